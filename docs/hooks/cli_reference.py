@@ -28,48 +28,36 @@ def on_files(files: Files, config: MkDocsConfig) -> None:
 def _blocks() -> Iterator[str]:
     commands = typer.main.get_command(application_for([])).commands
     names = {option.name for option in address_options()}
-    shared = [_row(option) for option in commands["members"].params if option.name in names]
+    shared = {name: row for name, row in _rows(commands["members"]).items() if name in names}
     yield INTRODUCTION
     yield "## Connection options\n\nThese options select the cluster. They may come before or after the command."
     yield _table(shared)
     for name, command in commands.items():
-        visible = [parameter for parameter in command.params if not getattr(parameter, "hidden", False)]
-        arguments = [_name(parameter) for parameter in visible if parameter.param_type_name == "argument"]
-        rows = [_row(parameter) for parameter in visible]
-        yield f"## dbgrains {name}\n\n```text\n{' '.join(['dbgrains', name, '[OPTIONS]', *arguments])}\n```"
+        usage = " ".join(["dbgrains", name, *command.collect_usage_pieces(typer.Context(command))])
+        usage = re.sub(r"[{}]", "", usage).replace("[[", "[").replace("]]", "]")
+        yield f"## dbgrains {name}\n\n```text\n{usage}\n```"
         for paragraph in inspect.cleandoc(command.help).replace("\b\n", "").split("\n\n"):
             yield paragraph if paragraph.startswith("    ") else _escaped(paragraph)
-        if set(shared) <= set(rows):
-            rows = [row for row in rows if row not in shared]
+        rows = _rows(command)
+        if shared.items() <= rows.items():
+            rows = {name: row for name, row in rows.items() if name not in shared}
             yield "Accepts the [connection options](#connection-options)."
         yield _table(rows)
 
 
-def _name(parameter: Any) -> str:
-    if parameter.param_type_name == "argument":
-        name = (parameter.metavar or parameter.name.upper()).strip("[]")
-        return name if parameter.required else f"[{name}]"
-    names = ", ".join([*parameter.opts, *parameter.secondary_opts])
-    return names if parameter.is_flag else f"{names} {parameter.metavar or parameter.type.name.upper()}"
+def _rows(command: Any) -> dict[str, str]:
+    """A table row for each visible argument and option, by the name of its parameter."""
+    context = typer.Context(command)
+    records = {parameter.name: parameter.get_help_record(context) for parameter in command.params}
+    return {name: f"| `{record[0]}` | {_escaped(record[1])} |" for name, record in records.items() if record}
 
 
-def _row(parameter: Any) -> str:
-    text = _escaped(" ".join((parameter.help or "").split()))
-    if choices := getattr(parameter.type, "choices", None):
-        text += f" One of {', '.join(f'`{choice}`' for choice in choices)}."
-    if parameter.show_default and parameter.default is not False and parameter.default not in (None, "", (), []):
-        text += f" Default: `{parameter.default}`."
-    if parameter.envvar:
-        text += f" Environment: `{parameter.envvar}`."
-    return f"| `{_name(parameter)}` | {text} |"
-
-
-def _table(rows: list[str]) -> str:
-    return "\n".join(["| Option | Description |", "|---|---|", *rows]) if rows else ""
+def _table(rows: dict[str, str]) -> str:
+    return "\n".join(["| Option | Description |", "|---|---|", *rows.values()]) if rows else ""
 
 
 def _escaped(text: str) -> str:
     """Escape help text for Markdown, except for its code spans."""
     parts = re.split(r"(`[^`]*`)", text)
-    parts[::2] = [re.sub(r"[*|]", r"\\\g<0>", html.escape(part, quote=False)) for part in parts[::2]]
+    parts[::2] = [re.sub(r"[][*|]", r"\\\g<0>", html.escape(part, quote=False)) for part in parts[::2]]
     return "".join(parts)
