@@ -123,6 +123,9 @@ log = get_logger(__name__)
 class Reminders:
     """The cluster extension that provides durable reminders and the outbox.
 
+    `Cluster` adds it automatically if it has `redis=`, a lookup that uses Redis, or no `lookup` at all. Pass your own
+    in `extensions` to change the store or the options.
+
     Without a `store`, reminders and jobs are stored with the grains' records: in Redis with `RedisIdentityStorage`. A
     single process without a database holds them in memory, and loses them when it exits.
 
@@ -424,8 +427,8 @@ class Reminders:
         """Advance the reminders' clock by `time`, and call each reminder that becomes due. For tests.
 
         Returns when these calls have finished, so a simulated month takes only as long as its calls. No other clock
-        moves. The reminders must be in memory, or in PostgreSQL with a single-process cluster; otherwise this raises
-        ConfigError.
+        moves, so compute a new time from the reminder's `due` instead of `datetime.now()`. The reminders must be in
+        memory, or in PostgreSQL with a single-process cluster; otherwise this raises ConfigError.
         """
         store = cast("PassesTime", self._store)
         if not hasattr(store, "pass_time") or (store.has_clock_per_member and self.cluster.provider is not None):

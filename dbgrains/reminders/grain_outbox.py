@@ -75,7 +75,12 @@ class GrainOutbox(Outbox):
 
         `name` must be unique within the job. The return annotation of `function` gives the result's type; without one
         the result must be plain data. A synchronous function runs in a thread. A `@transaction` method of this grain
-        commits together with its result, so it is applied exactly once.
+        commits together with its result, so it is applied exactly once. Any other function runs at least once. If the
+        step of an earlier attempt is still running in this activation, this attempt waits for it.
+
+        A result of another type, or above 1 MB, fails the job without repeating the step. An exception that the job
+        catches is replayed with its class and plain attributes only. Raises ConfigError outside a job, inside a
+        transaction, or if the class declares no state.
         """
         what = f"step({name!r:.80})"
         replay = self._replay(what)
@@ -100,7 +105,12 @@ class GrainOutbox(Outbox):
         """Return the value of the next `signal` with this name, as a `value_type`. TimeoutError after `timeout`.
 
         Until then the job is suspended: its turn ends, and the grain may be deactivated. It resumes by running its
-        method again from the top, so the code between its steps must be deterministic.
+        method again from the top, so the code between its steps must be deterministic. The suspension is a
+        BaseException, which steps, saves and grain calls in a `finally` block raise again. It resets the job's count of
+        failed attempts. Signals with the same name are consumed in order.
+
+        The job fails permanently if it waits in a transaction, a step or a separate task, or after it has committed a
+        transaction, stored a job or sent a signal outside a step.
         """
         name = check_name("outbox.wait: name", name, SIGNAL_BYTES_MAX)
         timeout_us = checked_delay(timeout, "outbox.wait", "timeout")

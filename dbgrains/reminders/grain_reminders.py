@@ -97,6 +97,7 @@ class GrainReminders:
 
         * `every` is the interval from the first due time, which is `at`, `after`, or one interval from now.
         * `cron` has five fields, in the time zone `zone` (default UTC): `cron="0 8 * * MON", zone="Europe/Berlin"`.
+          If it restricts both the day of the month and the day of the week, either one matches.
         * `until` and `times` limit a recurring reminder. `zone` also applies to naive datetimes.
         * `missed` handles due times that passed during an outage or an earlier call: call `"once"` for all of them,
           call for `"all"` in order, or `"skip"` them.
@@ -104,7 +105,11 @@ class GrainReminders:
 
         A reminder with the same name is replaced. A recurring reminder with the same schedule is unchanged, even if it
         has finished, so a grain can set it at each activation. With `at`, the schedule is the same if `at` is one of
-        its due times.
+        its due times. Any other change, even of `attempts`, restarts the schedule and drops a pending due time.
+
+        A finished reminder stays finished if `on_started` sets it, and restarts if a method sets it. To restart it
+        during its last call, `cancel` it first. If the class has `on_started`, a finished reminder with `times` or
+        `until` stays stored until it is cancelled.
 
         If the method has a parameter `due`, it receives the due time, which is the same in a retry. To pass other
         arguments, use `outbox.call_later`. Raises ConfigError if the reminder could never run.

@@ -55,7 +55,13 @@ class Outbox:
     ) -> Coroutine[Any, Any, None]:
         """Store a job that calls `method` of a grain with these arguments, and is retried until it succeeds.
 
-        Raises ConfigError or SerializationError if the call could never be executed.
+        `method` belongs to a grain reference, or in a grain to `self`, and cannot be a stream or `@oneway`. It is
+        stored by name, so `super().ship` runs the override of `ship`. The method must not use `context.respond`, which
+        marks the job as done.
+
+        Raises ConfigError or SerializationError if the call could never be executed, or its arguments exceed 256 KiB.
+        Raises OverloadedError if about 10,000 jobs are stored with the sending grain, or with the receiver if there is
+        no sending grain.
         """
         return self._store_only(self._stored_call(method, args, kwargs), None, 0)
 
@@ -108,7 +114,10 @@ class Outbox:
         return await self._reminders.job_status(parse_job_id(job))
 
     async def cancel(self, job: str) -> bool:
-        """Remove a job, and return whether it was stored. A running attempt may finish, but it is not retried."""
+        """Remove a job, and return whether it was stored. A running attempt may finish, but it is not retried.
+
+        Such an attempt stops at its next wait or `@transaction` step.
+        """
         return await self._reminders.cancel_job(parse_job_id(job))
 
     async def _store_only(self, call: StoredCall, due_us: int | None, delay_us: int) -> None:

@@ -140,8 +140,9 @@ class StateList(Declaration[SavedList[T]], Generic[T]):
         lines = StateList(str, maxlen=200)
         posts: StateList[str | Picture] = StateList(maxlen=200)
 
-    An item can have any type that a grain method accepts. All items are loaded at activation. For `name`, `version` and
-    `upgrade`, see `State`.
+    An item can have any type that a grain method accepts. All items are loaded at activation, so `maxlen` is at most
+    10,000. Treat items as immutable: a mutation is neither stored nor rolled back. On a grain object, the attribute is
+    a `SavedList`. For `name`, `version` and `upgrade`, see `State`.
     """
 
     @overload

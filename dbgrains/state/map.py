@@ -240,9 +240,11 @@ class StateMap(Declaration[SavedMap[K, V]], Generic[K, V]):
         seats = StateMap(str, Seat)
         holds: StateMap[str, Seat | None] = StateMap()
 
-    Activation loads no entries, so a map can have millions. Keys are `str`, `int`, `bytes`, `UUID`, `date` or
-    `datetime`. A value can have any type that a grain method accepts. For `name`, `version` and `upgrade`, see `State`.
-    `upgrade` runs when an entry is read.
+    Activation loads no entries, so a map can have millions. Keys are `str`, `int`, `bytes` or their subclasses, such
+    as enums, or `UUID`, `date` or a timezone-aware `datetime`. A key has at most 1,024 bytes. A value can have any type
+    that a grain method accepts. On a grain object, the attribute is a `SavedMap`.
+
+    For `name`, `version` and `upgrade`, see `State`. `upgrade` runs when an entry is read.
     """
 
     @overload

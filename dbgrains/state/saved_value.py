@@ -129,6 +129,9 @@ class SavedValue(ValueInMemory[T]):
         StateError means that nothing was written. After StorageUnavailableError the outcome is unknown, and an
         immediate retry is safe.
 
+        The value is stored as it is at this call, and never shares an object with another state field. A concurrent
+        transaction that changes the same value makes the save raise StateError.
+
         After an error, `self.value` is unchanged until the method returns. The next call sees the stored value.
         """
         if (transaction := self._session.transaction) is not None:

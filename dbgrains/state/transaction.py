@@ -159,6 +159,14 @@ def transaction(what: Any) -> Any:
     * An exception or a cancellation rolls everything back, mutations included. Plain attributes are not rolled back.
     * The transactions of a grain run one at a time. A nested one joins the outer one, and its failure fails both.
 
+    Read `.value` inside the transaction, or earlier in the same method: an object cached in an attribute is not
+    tracked. Tasks that a transaction starts belong to it until it exits. After a commit they save independently, and
+    after a rollback their saves raise StateError. A stream cannot `yield` inside a transaction.
+
+    The commit raises the errors of `save`, and has at most 10,000 changes. Another write of the grain waits for the
+    transaction, and raises StateError after 30 seconds or its caller's deadline, whichever is later. It raises
+    immediately if the transaction is waiting for that write through a cycle of calls.
+
     When a reminder, an outbox call or a topic message calls a `@transaction` method, the commit also records the
     delivery, so a redelivery changes nothing. If a subclass calls a `@transaction` `on_receive` several times for one
     message, each of these calls is applied once.

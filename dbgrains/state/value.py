@@ -55,7 +55,8 @@ class State(Declaration[SavedValue[T]], Generic[T]):
     * `version` is the current version of the type. It defaults to 1, or to the version after the last `upgrade`.
       Members with an older version reject the value, so also raise it for a field that they must not drop.
     * `index=True` enables searches such as `cluster.find(Cart, Cart.count > 5)`. The type must be ordered, such as a
-      number, a string, a date or an enum.
+      number, a string, a date or an enum. An indexed value has at most 1,024 bytes, and None is not indexed. It cannot
+      be combined with `default_factory`.
     * `name` is the name under which the value is stored; by default, the attribute's name. The value of
       `RedisGrainState` has the name `""`, and the only State of a class loads it automatically.
     """

@@ -7,7 +7,7 @@ docs/deployment.md runs it in containers.
 
 A seat is held for 15 minutes. If it isn't paid by then, a reminder frees it, also when all processes have been stopped
 meanwhile. Open pages see each change at once. They can miss the last ones of a process that is killed, until they are
-loaded again; "Publish what was saved" in docs/outbox.md shows how to miss none.
+loaded again; "Publishing after a commit" in docs/guides/jobs.md shows how to miss none.
 """
 
 from __future__ import annotations

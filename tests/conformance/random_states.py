@@ -2,8 +2,8 @@
 
 A program is one call of `Notebook.work`: it saves, changes in place, clears, and does steps within steps, while writes
 get lost, have no answer, arrive late, or are given up. It reports each change that it has asked for, and what became of
-it. `Model` follows the rules of docs/state.md ("When a save fails"): it knows all that may be stored after a change
-without an answer, and checks that what the next call sees is one of these.
+it. `Model` follows the rules of docs/guides/state.md ("Handling failed writes"): it knows all that may be stored
+after a change without an answer, and checks that what the next call sees is one of these.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The recipes of docs/recipes.md whose grains have an outbox, when a service fails at first."""
+"""The recipes of docs/guides/recipes.md whose grains have an outbox, when a service fails at first."""
 
 from __future__ import annotations
 
@@ -16,42 +16,47 @@ from tests.waiting import until
 recipes = test_recipes._shown
 
 
-async def test_an_order_can_not_be_called_off_once_it_was_paid_though_the_parcel_service_has_failed(
+async def test_a_paid_order_cannot_be_cancelled_while_shipping_is_retried(
     monkeypatch: pytest.MonkeyPatch,
 ):
     asked: list[str] = []
 
-    async def send(sku: str) -> str:
+    async def ship(sku: str) -> None:
         asked.append(sku)
         if len(asked) == 1:
             raise ConnectionError("no answer")
-        return "parcel 7"
 
-    monkeypatch.setattr(recipes, "send", send)
+    monkeypatch.setattr(recipes, "ship", ship)
     async with Cluster("recipes", kinds=[recipes.Purchase]) as cluster:
         purchase = cluster.grain(recipes.Purchase, "1")
         await purchase.order("tea", 500)
         await cluster.reminders.pass_time(timedelta(seconds=30))
         await until(lambda: bool(asked))
 
-        assert await purchase.call_off() == "being sent"
+        assert await purchase.cancel() == "shipping"
         await cluster.reminders.pass_time(timedelta(minutes=1))
-        assert await purchase.get_status() == "parcel 7"
+        assert await purchase.cancel() == "shipped"
 
 
-@pytest.mark.parametrize(("is_called_off", "status", "charged"), [(False, "parcel 7", [500]), (True, "called off", [])])
-async def test_an_order_that_is_sent_again_changes_nothing(monkeypatch, is_called_off, status, charged):
-    monkeypatch.setattr(recipes, "account", [])
+@pytest.mark.parametrize(("is_cancelled", "status", "charged"), [(False, "shipped", [500]), (True, "cancelled", [])])
+async def test_an_order_that_is_sent_again_changes_nothing(monkeypatch, is_cancelled, status, charged):
+    charges = []
+
+    async def charge(idempotency_key: str, cents: int) -> str:
+        charges.append(cents)
+        return "receipt"
+
+    monkeypatch.setattr(recipes, "charge", charge)
     async with Cluster("recipes", kinds=[recipes.Purchase]) as cluster:
         purchase = cluster.grain(recipes.Purchase, "1")
         await purchase.order("tea", 500)
-        if is_called_off:
-            await purchase.call_off()
+        if is_cancelled:
+            await purchase.cancel()
 
         await purchase.order("tea", 500)
         await cluster.reminders.pass_time(timedelta(minutes=1))
 
-        assert (await purchase.order("tea", 500), recipes.account) == (status, charged)
+        assert (await purchase.order("tea", 500), charges) == (status, charged)
 
 
 @pytest.mark.parametrize("is_asked_again", [False, True])
@@ -88,7 +93,7 @@ async def test_a_slow_reader_gets_the_whole_answer_of_an_agent_or_an_error(monke
 
 
 async def test_an_agent_that_was_stopped_writes_no_word_of_the_next_answer_twice(monkeypatch: pytest.MonkeyPatch):
-    """The call for the first question has failed, and comes again while the second one is being answered."""
+    """The job for the first question has failed, and is retried while the second one is being answered."""
     begun: list[str] = []
     goes_on = asyncio.Event()
 
@@ -100,6 +105,9 @@ async def test_an_agent_that_was_stopped_writes_no_word_of_the_next_answer_twice
         await goes_on.wait()
         yield "is."
 
+    async def only_the_second_job_is_stored() -> bool:
+        return await cluster.reminders.store.count("agent/ada") == 1
+
     monkeypatch.setattr(recipes, "language_model", language_model)
     async with Cluster("recipes", kinds=[recipes.Agent]) as cluster:
         agent = cluster.grain(recipes.Agent, "ada")
@@ -107,7 +115,8 @@ async def test_an_agent_that_was_stopped_writes_no_word_of_the_next_answer_twice
         await until(lambda: begun == ["one"])
         await agent.stop()
         await agent.ask("two")
-        await until(lambda: begun == ["one", "two", "two"])
+        await until(only_the_second_job_is_stored)
         goes_on.set()
 
         assert "".join([words async for words in agent.read()]) == "It is."
+        assert begun == ["one", "two"]
