@@ -4,6 +4,10 @@ Every process computes the owner from its view, so a first call takes one hop. T
 changes: grains with a new owner are deactivated, and reactivated there on their next call. The new owner activates
 nothing until every member has reported that it has deactivated the grains it no longer owns (`handover`). With ordered
 views, an identity therefore never has two activations.
+
+A grain that must move has 5 s to deactivate, and its turn is then cancelled. That also hits a short turn that calls
+another moving grain, which cannot activate until this one is gone. For the same reason, a moving topic cannot deliver
+its last messages to a moving grain.
 """
 
 from __future__ import annotations
@@ -38,6 +42,9 @@ log = get_logger(__name__)
 
 class ConsistentHashIdentityLookup(HandoverLookup):
     """Places each grain on the member that owns its identity by rendezvous hashing. Use one instance per cluster.
+
+    Grains move as soon as the membership changes, and calls between two moving grains can fail. Placement strategies
+    are ignored. A single activation is guaranteed only with an ordered provider.
 
     Identities are hashed into `slots` slots, which the members own. All members must use the same number. More slots
     balance better and use more memory. A member's `weight` label sets its relative fraction of the slots.

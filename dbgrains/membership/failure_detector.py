@@ -21,6 +21,10 @@ An overloaded member would find all others slow. As in Lifeguard, `LocalHealth` 
 time during which its own process was paused is not held against others (`after_local_pause`).
 
 A blocked member cannot renew its lease (`lookups/db/cleanup`). Its grains are reactivated once the lease has expired.
+
+Members that the provider has dropped count towards the majority for another minute, because they may be the larger side
+of a partition. So after half of the members have died, the next failure is left to the provider for that long. A member
+that had lost contact with the majority blocks no member for `unreachable_s`, because connections recover one by one.
 """
 
 from __future__ import annotations

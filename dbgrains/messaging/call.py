@@ -2,6 +2,25 @@
 
 Every attempt uses the same `ClusterCall` as its reply target. The error of a failed attempt goes to
 `Dispatcher.failed`, which may retry the call. The caller only sees an error that is not retried.
+
+Where an interrupted call is handled (docs/design/calls.md has the rules):
+
+* The caller's deadline expires: the timer wheel in `actor/future` calls `ClusterCall.expire`, up to 100 ms late. That
+  finds the stage through the send queue and `Dispatcher.discard`. A call that started inline uses `Future.expire`.
+* The receiver notices the deadline first: `TurnCell._expired` in the mailbox, `_admit_later` in `activation/invoker`
+  behind readers, `WaitingLine.expire` in a wait queue.
+* The send queue notices it first: `SendQueue.expire_due`. Plain actors and relayed requests rely on this.
+* A remote call is still queued near its deadline: `LinkReply.queued` sets a `DeadlineTimer`, which rejects it with 5%
+  of its time left, at most 250 ms.
+* The caller is cancelled: `ClusterCall.withdraw`, or `Future.cancel` after an inline start; `LinkReply.withdraw` on the
+  receiver.
+* The connection is lost: `SendQueue.lose_taken`, then `Dispatcher.failed`; `LinkReply.abandon` on the receiver.
+* The caller of a queued or `@cancellable` call has gone: `CallerSweep` runs `TurnCell._purge_abandoned` and the check
+  in `activation/cancellation`.
+
+Caller and receiver both check the deadline, and the first error wins. Both use `turn_not_reached` for a call that is
+still queued. `Future.has_begun` distinguishes queued from running calls, and is None if that is unknown, as for a
+remote call. `ReplyTo.queued`, `begins` and `waits_again` set it, also for callers that share an idempotency key.
 """
 
 from __future__ import annotations

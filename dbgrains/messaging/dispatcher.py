@@ -6,7 +6,16 @@ call joins the grain's `Route`, which finds the location once for all of this pr
 `Dispatcher.failed` sees the error of every failed attempt. If the call may be retried, it goes back to the route, and
 `retry.next_step` chooses when and where.
 
-Calls from this process to one grain stay in order as long as the activation does not move.
+Calls from this process to one grain stay in order as long as the activation does not move. Other exceptions:
+
+* A call that is retried after a lost connection or a rejection can be overtaken. If the retry takes a relay, the first
+  attempt can still arrive after it, and an `@idempotent` method without a key then runs again.
+* A call through a relay can be overtaken by a direct one, and a call that awaits an activation by a message to its PID.
+* New calls wait at most 3 s for earlier ones that are in flight to a member that has left.
+* One-way calls can be reordered if their grain's member leaves while an ordinary call is queued among them, or if their
+  grain is reactivated while they are sent from the buffer.
+* Buffered one-way calls can be overtaken by those of their sender's next activation, if the sender made them while
+  stopping, called `deactivate`, was evicted for `max_active`, or could not wait any longer.
 """
 
 from __future__ import annotations

@@ -80,7 +80,7 @@ def store_with_records(context: FencedContext, storage: IdentityStorage | None, 
         raise ConfigError(
             f"state of {context.cluster_identity}: RedisGrainState compares tokens with records of DbIdentityLookup, "
             f"and this cluster's {type(lookup).__name__} has none. Store context.token with your data and reject "
-            "smaller tokens ('Your own database' in docs/fencing.md), or use DbIdentityLookup"
+            "smaller tokens (see docs/explanation/leases.md), or use DbIdentityLookup"
         )
     if storage is None:
         raise ConfigError(

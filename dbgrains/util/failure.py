@@ -35,7 +35,10 @@ def is_exit_by_signal(error: BaseException) -> bool:
 
 
 def _comes_from_a_signal_handler(error: BaseException) -> bool:
-    """True if a Python signal handler has raised `error` inside the code that it interrupted."""
+    """True if a Python signal handler has raised `error` inside the code that it interrupted.
+
+    A handler that replaces itself with `signal.signal` before it raises is not recognized.
+    """
     handlers = [handler for handler in map(signal.getsignal, signal.valid_signals()) if callable(handler)]
     codes = [function.__code__ for function in map(function_behind, handlers) if function is not None]
     return any(frame.f_code in codes for frame, _ in walk_tb(error.__traceback__))

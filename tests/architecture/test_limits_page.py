@@ -1,4 +1,4 @@
-"""docs/limits.md has the limits that there are, with their defaults."""
+"""docs/reference/limits.md lists every configurable limit, with its default."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 from dbgrains import config
 from tests.architecture.source import ROOT
 
-PAGE = (ROOT / "docs" / "limits.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs" / "reference" / "limits.md").read_text(encoding="utf-8")
 
 SIZE = re.compile(r"(count|bytes|subscribers|subscriber_queue|activations|parked_requests|pid_cache)(_bytes)?_max")
 

@@ -350,7 +350,7 @@ async def promoted_with_lost_writes(world: World, outcome: Outcome) -> None:
         "new grains are granted", promoted_s + await world.fresh(), promoted_s + world.lease.quarantine_s + 2
     )
     await world.answers(now())
-    if promoted_s < world.unnoticed_s - world.lease.left_after_break_s():  # see docs/leases.md
+    if promoted_s < world.unnoticed_s - world.lease.left_after_break_s():  # see docs/explanation/leases.md
         undisturbed(world, outcome, at)
     # A counter whose record went with the primary has to be granted again.
     outcome.at_most("longest call", longest_s(world.calls(), at, now()), world.lease.quarantine_s + 7)

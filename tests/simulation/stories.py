@@ -46,19 +46,18 @@ from tests.architecture.source import ROOT
 
 PAGE: Final = ROOT / "docs" / "design" / "stories.md"
 
-INTRODUCTION: Final = """# Ten stories
+INTRODUCTION: Final = """# Failure scenarios
 
-What happens, in which order and why, when something goes wrong. `make docs` writes this page: whole members run in
-virtual time with the default lease, and each line is something that one of them, its client or Redis did. Members are
-called `a`, `b` and `c`. The grain is an account that saves its balance in Redis in each turn. Tokens are numbered from
-1 here; real ones are larger. [Leases](../leases.md) explains lease, record and token on one page.
+`make docs` generates these traces by running members `a`, `b` and `c` in virtual time, with the default lease. The
+grain is an account that saves its balance in each turn. Tokens are renumbered from 1.
+[Leases and fencing](../explanation/leases.md) explains the terms.
 """
 
 OUTCOMES: Final = {
-    Outcome.NOT_STARTED: "it was not done",
-    Outcome.REJECTED: "it was not done",
-    Outcome.MAY_HAVE_RUN: "it may have been done",
-    Outcome.RAN: "the method ran and failed",
+    Outcome.NOT_STARTED: "not run",
+    Outcome.REJECTED: "not run",
+    Outcome.MAY_HAVE_RUN: "may have run",
+    Outcome.RAN: "ran",
 }
 
 
@@ -79,25 +78,25 @@ class Account:
         self.story = story
 
     async def receive(self, context: GrainCell) -> Any:
-        member, name = _name(context.system.id), f"account/{context.identity}"
+        member, name = _name(context.system.id), context.identity
         match context.message:
             case Started():
                 self.balance = RedisGrainState(context, int, default=0)
-                self.story.tell(member, f"starts {name}, and reads its balance: {await self.balance.load()}")
+                self.story.tell(member, f"activates {name}, balance {await self.balance.load()}")
             case Deposit(amount, takes_s):
                 if takes_s:
-                    self.story.tell(member, f"{name} begins to add {amount}, which takes {takes_s:g} s")
+                    self.story.tell(member, f"starts deposit({amount}), duration {takes_s:g} s")
                     await asyncio.sleep(takes_s)
                 assert self.balance.value is not None
                 balance = self.balance.value + amount
                 try:
                     await self.balance.save(balance)
                 except StateLostError:
-                    self.story.tell(member, f"{name} hears that Redis has lost its newest balance, and saves it again")
+                    self.story.tell(member, "catches StateLostError, saves again")
                     await self.balance.load()
                     await self.balance.save(balance)
                 except StateFencedError:
-                    self.story.tell(member, f"{name} may not save a balance of {balance}: it may run elsewhere by now")
+                    self.story.tell(member, f"save({balance}) raises StateFencedError")
                     raise
                 return balance
         return None
@@ -166,7 +165,7 @@ class Story:
     async def b_joins(self) -> None:
         """A second member."""
         self.b = await self.sim.add_member("b")
-        self.tell("b", "joins the cluster")
+        self.tell("b", "joins")
         await asyncio.sleep(2)
 
     async def deposit(
@@ -174,13 +173,13 @@ class Story:
     ) -> None:
         """Have the client, or a member, call the account, and tell how that ended."""
         caller = via or self.client
-        self.tell(caller.name, f"asks account/{to} to add {amount}")
+        self.tell(caller.name, f"calls {to}.deposit({amount})")
         try:
             balance = await caller.request(to, "account", Deposit(amount, takes_s), timeout_s)
         except RequestError as error:
-            self.tell(caller.name, f"adding {amount} failed with {type(error).__name__}: {OUTCOMES[error.outcome]}")
+            self.tell(caller.name, f"deposit({amount}) raises {type(error).__name__}: {OUTCOMES[error.outcome]}")
         else:
-            self.tell(caller.name, f"adding {amount} gave a balance of {balance}")
+            self.tell(caller.name, f"deposit({amount}) returns {balance}")
 
     def begin(self, *args: Any, **named: Any) -> asyncio.Task[None]:
         """Begin a deposit, and go on."""
@@ -201,12 +200,12 @@ class Story:
                     lease = lookup._incarnation.shards[0].lease
                     left_s = member.process.true_time(lease.valid_until) - self.sim.now
                     if lease.phase is Phase.LEASED:
-                        what = "its lease is over by its own clock: none of its grains may act from now on"
+                        what = "lease expires locally, grains are suspended"
                         self._ends(member.name, member.id, left_s <= 0, what)
             for member_id, row in self.sim.shard().leases.items():
                 name = _name(member_id)
                 is_over = row.ends <= self.sim.primary.now_us and not row.killed
-                self._ends("Redis", member_id, is_over, f"the lease of {name} is over")
+                self._ends("Redis", member_id, is_over, f"{name}'s lease expires")
             await asyncio.sleep(0.005)
 
     def _ends(self, who: str, whose: str, is_over: bool, what: str) -> None:
@@ -219,40 +218,40 @@ class Story:
     def answered(self, member: str, verb: str, about: list[str], reply: Any) -> None:
         """Tell what Redis has answered to a member, if it is worth a line."""
         for grain, one in zip(about or [""], reply if isinstance(reply, list) else [reply], strict=False):
-            what, sort = self._answer(member, verb, grain, one), f"{type(one).__name__} {getattr(one, 'code', '')}"
+            what = self._answer(member, verb, grain.removeprefix("account/"), one)
+            sort = f"{type(one).__name__} {getattr(one, 'code', '')}"
             if what and self._told.get((member, verb, grain)) != sort:
                 self.tell("Redis", what)
             self._told[member, verb, grain] = sort
 
     def _answer(self, member: str, verb: str, grain: str, reply: Any) -> str:
         match reply:
-            case Claimed(token, previous):
-                why = f"the lease of {_name(previous)} is over" if previous else "no member has it"
-                return f"gives {grain} to {member}, with token {self.token(token)}: {why}"
+            case Claimed(token):
+                return f"grants {grain} to {member}, token {self.token(token)}"
             case Held(_, owner):
-                return f"doesn't give {grain} to {member}: {_name(owner)} has it"
+                return f"rejects {member}'s claim: {_name(owner)} owns {grain}"
             case Quarantined(remaining_s):
-                return f"doesn't give {grain} to {member} for up to {remaining_s:.0f} s: another member may run it"
+                return f"defers {member}'s claim on {grain}: quarantine, up to {remaining_s:.0f} s"
             case NoLease():
-                return f"doesn't give {grain} to {member}, which has no lease now"
+                return f"rejects {member}'s claim on {grain}: no lease"
             case LeaseReply(LeaseCode.REVIVED):
-                return f"renews the lease of {member}, and says that it was over"
+                return f"renews {member}'s expired lease"
             case LeaseReply(LeaseCode.REGEN):
-                return f"renews the lease of {member}, and says that some data may be lost"
+                return f"renews {member}'s lease, reports possible data loss"
             case LeaseReply(LeaseCode.LOST_DATA):
-                return f"doesn't know {member}, and gives it a new lease"
+                return f"recreates {member}'s lease"
             case LeaseReply(LeaseCode.KILLED):
-                return f"doesn't renew the lease of {member}: the others have blocked it"
+                return f"rejects {member}'s renewal: evicted"
             case SaveReply(SaveCode.FENCED, owner=owner):
-                return f"doesn't save {grain} for {member}: {_name(owner) or 'no member'} has it"
+                return f"rejects {member}'s write: {_name(owner) or 'no member'} owns {grain}"
             case ReassertCode.MINE:
-                return f"confirms that {member} has {grain}"
+                return f"confirms that {member} owns {grain}"
             case ReassertCode.RESTORED:
-                return f"notes again that {member} has {grain}, with the same token"
+                return f"restores {member}'s record of {grain}"
             case ReassertCode.LOST:
-                return f"says that {member} doesn't have {grain} any more"
+                return f"reports that {member} has lost {grain}"
             case int() if verb == "release" and reply:
-                return f"takes {grain} back from {member}"
+                return f"releases {member}'s record of {grain}"
         return ""
 
 
@@ -300,17 +299,14 @@ def _name(member_id: str) -> str:
 
 
 async def a_member_is_paused_for_longer_than_its_lease(story: Story) -> None:
-    """A process can stand still in the middle of a method: its machine was suspended, or had no processor to give. When
-    it goes on it believes that nothing has happened. Two checks keep it from writing. The member counts its lease by
-    its own clock, and it ends there earlier than in Redis: so here the member itself refuses the save. A write that
-    was on its way already would be refused by Redis, because it has token 1 and the record has token 2. The member
-    then gets a lease again, but not the grains that have moved."""
+    """The member resumes in the middle of a method, and its own lease check rejects the save. Redis would reject a
+    write that was already in flight, because of its old token."""
     await story.deposit(10)
     await story.b_joins()
     first = story.begin(5, takes_s=1)
     await asyncio.sleep(0.5)
-    story.tell("a", "stands still in the middle of that, for 9 s")
-    story.sim.timeline.after(9, lambda: story.tell("a", "goes on where it was"))
+    story.tell("a", "is paused for 9 s")
+    story.sim.timeline.after(9, lambda: story.tell("a", "resumes"))
     story.a.pause(9)
     await first
     await story.deposit(7)
@@ -318,7 +314,7 @@ async def a_member_is_paused_for_longer_than_its_lease(story: Story) -> None:
 
 
 async def a_member_is_killed(story: Story) -> None:
-    """Nobody can know at once whether a silent member is dead or slow. So its lease has to run out first."""
+    """A silent member may only be slow, so its lease must expire first."""
     await story.deposit(10)
     await story.b_joins()
     story.tell("a", "is killed")
@@ -327,36 +323,36 @@ async def a_member_is_killed(story: Story) -> None:
     await story.deposit(7)
 
 
-async def a_member_leaves_in_good_order(story: Story) -> None:
-    """A deployment. What has begun ends, the rest moves, and nobody waits for a lease."""
+async def a_member_shuts_down_gracefully(story: Story) -> None:
+    """The running call finishes, and the next one moves without waiting for a lease."""
     await story.deposit(10)
     await story.b_joins()
     running = story.begin(5, takes_s=0.5)
     await asyncio.sleep(0.1)
-    story.tell("a", "is told to leave (SIGTERM)")
+    story.tell("a", "receives SIGTERM")
     leaving = asyncio.create_task(story.a.leave())
     await asyncio.sleep(0.1)
     await asyncio.gather(running, story.deposit(7), leaving)
 
 
 async def a_member_cannot_reach_redis(story: Story) -> None:
-    """The others still reach it, and its process is well. It stops nevertheless, before another member can begin."""
+    """The member is healthy, but suspends its grains before another member can claim them."""
     await story.deposit(10)
     await story.b_joins()
-    story.tell("a", "doesn't reach Redis any more")
+    story.tell("a", "loses its Redis connection")
     story.a.link.is_cut = True
     await asyncio.sleep(4)
     await story.deposit(7)
-    story.tell("a", "reaches Redis again")
+    story.tell("a", "reconnects to Redis")
     story.a.link.is_cut = False
     await asyncio.sleep(2)
 
 
-async def redis_forgets_everything(story: Story) -> None:
-    """Members know what they run, and write it down again. Until all had time for that, Redis gives nothing away."""
+async def redis_is_flushed(story: Story) -> None:
+    """Members restore their records during the quarantine. New activations wait."""
     await story.deposit(10)
     await story.b_joins()
-    story.tell("Redis", "loses everything (FLUSHALL)")
+    story.tell("Redis", "runs FLUSHALL")
     story.sim.primary.flush()
     new = story.begin(1, to="bob")
     await asyncio.sleep(1)
@@ -365,12 +361,12 @@ async def redis_forgets_everything(story: Story) -> None:
 
 
 async def redis_fails_over_and_loses_a_write(story: Story) -> None:
-    """A replica becomes the primary, and hasn't received the last write. The grain still has the value in memory."""
+    """This grain uses `RedisGrainState`, and saves its value again. A grain with declared state is recreated."""
     await story.deposit(10)
     await story.b_joins()
     before = story.sim.primary.snapshot()
     await story.deposit(5)
-    story.tell("Redis", "a replica takes over, without the last write")
+    story.tell("Redis", "fails over, losing the last write")
     story.sim.primary = story.sim.primary.promote(lose_after=before)
     story.sim.connect_to(story.sim.primary, [story.a, story.b])
     await asyncio.sleep(1)
@@ -378,24 +374,22 @@ async def redis_fails_over_and_loses_a_write(story: Story) -> None:
 
 
 async def the_clock_of_redis_jumps(story: Story) -> None:
-    """By that clock all leases have ended long ago. But Redis compares how much time has passed since it was last
-    asked, and gives nothing away until every member has had the time to come back."""
+    """All leases seem to have expired. Redis detects the jump, and grants nothing until every member has renewed."""
     await story.deposit(10)
     await story.b_joins()
-    story.tell("Redis", "its clock jumps an hour forward")
+    story.tell("Redis", "clock jumps forward one hour")
     story.sim.primary.step_clock(3600)
     await asyncio.gather(story.deposit(5), story.deposit(1, to="bob"))
 
 
-async def two_members_want_the_same_grain(story: Story) -> None:
-    """Both are asked for it at the same moment. Redis answers one after the other."""
+async def two_members_claim_the_same_grain(story: Story) -> None:
+    """Redis grants the first claim, and the other call is redirected."""
     await story.b_joins()
     await asyncio.gather(story.deposit(5, via=story.a), story.deposit(7, via=story.b))
 
 
-async def a_call_meets_a_full_mailbox(story: Story) -> None:
-    """Every mailbox has a bound; here it is two messages. A call that finds it full waits for room. If there is none in
-    time, the call fails, and it is certain that it was not run."""
+async def a_call_finds_a_full_mailbox(story: Story) -> None:
+    """This mailbox holds two messages. A call that gets no space before its deadline fails without running."""
     await story.deposit(10)
     calls = []
     for amount, timeout_s in ((1, 30), (2, 30), (3, 30), (4, 1), (5, 30)):
@@ -405,13 +399,13 @@ async def a_call_meets_a_full_mailbox(story: Story) -> None:
 
 
 async def a_member_reaches_redis_but_no_other_member(story: Story) -> None:
-    """It could renew its lease for ever, and nobody could call its grains. So the others forbid the renewal."""
+    """Its grains are unreachable, so the other members evict it, and Redis stops renewing its lease."""
     await story.deposit(10)
     await story.b_joins()
     await story.sim.add_member("c")
-    story.tell("c", "joins the cluster")
+    story.tell("c", "joins")
     await asyncio.sleep(1)
-    story.tell("a", "is cut off from the other members and the client")
+    story.tell("a", "is partitioned from members and client")
     story.sim.network.cut("a")
     await asyncio.sleep(2)
     await story.deposit(7)
@@ -422,18 +416,18 @@ STORIES: Final = (
     a_member_is_killed,
     a_member_cannot_reach_redis,
     a_member_reaches_redis_but_no_other_member,
-    a_member_leaves_in_good_order,
-    two_members_want_the_same_grain,
-    redis_forgets_everything,
+    a_member_shuts_down_gracefully,
+    two_members_claim_the_same_grain,
+    redis_is_flushed,
     redis_fails_over_and_loses_a_write,
     the_clock_of_redis_jumps,
-    a_call_meets_a_full_mailbox,
+    a_call_finds_a_full_mailbox,
 )
 
 
 def section(happens: Callable[[Story], Awaitable[None]]) -> str:
     """A story as the page shows it."""
-    title = happens.__name__.replace("_", " ").replace("redis", "Redis").replace("cannot", "can't")
+    title = happens.__name__.replace("_", " ").replace("redis", "Redis")
     return f"## {title[0].upper()}{title[1:]}\n\n{inspect.getdoc(happens)}\n\n```text\n{Story().play(happens)}\n```\n"
 
 

@@ -127,7 +127,7 @@ CUT_S = 10.0
 @pytest.mark.parametrize("lookup", LOOKUPS)
 def test_the_window_in_which_two_can_act_while_a_member_is_cut_off(lookup: str, ordered: bool):
     """
-    Goal: the figures in docs/identity-lookups.md.
+    Goal: measure how long two activations can overlap.
     Method: a member is cut off from the registry and from all others for ten seconds, and all that it ran is called
     elsewhere all the time. With an order, its lease stops it before anybody else begins. Without one it goes on, and
     the others begin when its row has run out and it was waited for as long again: 4 s, of which the lease is 2 s.

@@ -20,7 +20,7 @@ BLOCK = 25
 
 def storm_of(seed: int) -> Storm:
     """All faults; but where the database loses everything its clock does not go back as well: then tokens can fall
-    if all who knew the larger ones are gone, which is a limit that docs/semantics.md names."""
+    if all who knew the larger ones are gone, which is listed in docs/reference/limitations.md."""
     without = {"flush", "crash", "power", "leave"} if seed % 4 == 0 else {"clock back"}
     return replace(STORM, faults=tuple(fault for fault in ALL_FAULTS if fault not in without))
 

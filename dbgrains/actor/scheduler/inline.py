@@ -7,6 +7,17 @@ parked worker, which takes over if the turn does wait. `pubsub/receiver/series.p
 
 This is only an optimization. A message that it declines goes to the mailbox, and `TurnCell.drain` runs it.
 `DBGRAINS_INLINE_TURNS=0 make test-all` runs all tests without it.
+
+* Isolation. `Context.run` gives each turn its own context variables. A context is reused until a turn sets one.
+* Threads. A call from another thread must not run inline. The check uses a lock that the system's thread holds, which
+  is faster than comparing thread IDs.
+* Tasks. A method that may wait needs a task, for example for `asyncio.timeout`. It starts on behalf of a parked worker
+  (`WorkerPool.begin`), which takes over if it waits. Such calls nest up to eight deep (`NESTED_MAX`). One method that
+  may wait (`util/can_wait`) makes its whole class need a worker.
+* Fairness. Every 64th inline call yields to the event loop. It yields after its turn, so that no later call overtakes
+  it. After 256 waiting turns in one iteration (`BEGUN_MAX`), further calls go to their mailboxes.
+* Activation. A grain without `on_started` or a constructor that waits is activated inline, if the lookup responds
+  immediately. A worker activates all other grains.
 """
 
 from __future__ import annotations

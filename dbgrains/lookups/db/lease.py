@@ -5,7 +5,7 @@ lease expires:
 
     * No new turn starts. Messages wait, and requests are rejected if the database stays unavailable (`refuses_at`).
       A running turn continues, but its reply and messages fail with FencedError, and its writes with StateFencedError.
-      With `hard_fence="kill"`, a turn that blocks the event loop kills the process (docs/fencing.md).
+      With `hard_fence="kill"`, a turn that blocks the event loop kills the process (docs/explanation/leases.md).
     * When the database responds again, each activation either resumes or is dropped. Dropping cancels a running turn,
       skips `on_stopping` and runs `on_stopped`.
     * Kinds with `guarantee="available"` keep running for up to `LeaseConfig.available_s`.

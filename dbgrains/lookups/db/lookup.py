@@ -50,7 +50,9 @@ log = get_logger(__name__)
 
 
 class DbIdentityLookup:
-    """Locates and admits activations using the records in `storage`.
+    """A record in `storage` names each grain's owner, and is valid while that member holds a lease.
+
+    `Cluster(redis=...)` creates one. Construct it yourself only to pass a custom or customized `storage`.
 
     An instance serves one cluster. It can be restarted after `stop` under a new member ID, which is how an evicted
     member rejoins.

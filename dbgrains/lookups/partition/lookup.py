@@ -46,6 +46,8 @@ log = get_logger(__name__)
 class PartitionIdentityLookup(HandoverLookup):
     """Tracks activations in an in-memory directory that is partitioned among the members. Use one instance per cluster.
 
+    Active grains stay in place when members join. A single activation is guaranteed only with an ordered provider.
+
     Identities are hashed into `slots` slots, which the members own. All members must use the same number.
 
     `transfer` selects how the directory moves after a membership change. With "push", members report to the new owners

@@ -1,4 +1,4 @@
-"""docs/membership.md draws the states that the code has."""
+"""docs/explanation/membership.md draws the states that the code has."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tests.unit.membership.membership_page import diagram
 
-PAGE = Path(__file__).parents[3] / "docs" / "membership.md"
+PAGE = Path(__file__).parents[3] / "docs" / "explanation" / "membership.md"
 
 
 def test_the_diagram_is_drawn_from_the_table_of_states():
