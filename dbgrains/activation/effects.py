@@ -1,12 +1,17 @@
 """Tracks a turn's side effects, such as saves, messages and calls, to decide whether its call may be retried.
 
-An error is `retryable` only if the turn had no effects, or its method is `@readonly` or `@idempotent`. docs/errors.md
-lists the effects for users. Two rules cover turns that run several tasks:
+An error is `retryable` only if the turn had no effects, or its method is `@readonly` or `@idempotent`. The effects are
+saves, outbox calls, changes to reminders (except setting one that recurs without `at`, `until` or `times`), messages,
+publishes, stream reads, calls of methods that are not repeatable, timers, child actors and `reenter_after`.
+
+Three rules cover turns that run several tasks:
 
 - An effect counts from its start, because another task may fail the turn while it is in flight. It is uncounted only if
   it fails without having changed anything.
 - A failure in any task but the turn's own counts as an effect. After one branch of an `asyncio.gather` has failed, the
   others keep running, and may have effects after the caller has been told that a retry is safe.
+- The effects of a background task count for every running turn, unless the turn that started the task is still running.
+  Work that one turn hands to another running turn is therefore not seen as its effect.
 """
 
 from __future__ import annotations

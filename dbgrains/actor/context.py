@@ -1,6 +1,7 @@
 """Context: the API that an actor uses during a turn. `ActorCell` implements it.
 
-Use a context only in its own actor. Use `message`, `sender` and `headers` only during the turn.
+Use a context only in its own actor. Use `message`, `sender` and `headers` only during the turn. Turns share their
+asyncio tasks, so do not keep `asyncio.current_task()`, a task group or a cancel scope beyond a turn.
 """
 
 from __future__ import annotations
@@ -81,13 +82,17 @@ class Context(Protocol):
 
     @property
     def headers(self) -> Headers:
-        """The headers of the current message, or an empty mapping. You can pass them on with another message."""
+        """The headers of the current message, or an empty mapping. You can pass them on with another message.
+
+        Do not mutate them: the receivers of a forwarded, broadcast or published message share them.
+        """
 
     @property
     def sender(self) -> Sender:
         """The sender of the current message: a PID (send it the response), a `ReplyTo` (call `reply` once), or None.
 
         A turn that reads this property may end without a response and reply later. Read it only if you will reply.
+        A task that outlives the turn must reply through the sender that the turn read, not through `respond`.
         """
 
     def respond(self, message: object, headers: Headers | None = None) -> None:
@@ -97,6 +102,9 @@ class Context(Protocol):
         """Send the current message to `target`, which responds to the original sender.
 
         Does nothing for `Started`, `Stopping`, `Stopped` and `Restarting`, which `target` would mistake for its own.
+
+        A forwarded request may be skipped once its caller has timed out, or another receiver has failed it. If `target`
+        must get the message regardless, use `send`, or call `respond` first.
         """
 
     def capture(self) -> CapturedContext:
@@ -117,10 +125,17 @@ class Context(Protocol):
         """Spawn a child whose generated name starts with `prefix`."""
 
     def send(self, target: PID | ReplyTo, message: object, headers: Headers | None = None) -> None:
-        """Send a message without waiting for a response."""
+        """Send a message without waiting for a response. Raises `MessageError` if it cannot be serialized.
+
+        A message for an unreachable process waits for `RemoteConfig.unreachable_after_s`, and then becomes a dead
+        letter. One that is in flight when the connection breaks or closes may be lost without a dead letter.
+        """
 
     def send_wait(self, target: PID, message: object, *, timeout: float | None = None) -> Coroutine[Any, Any, None]:
-        """Send a message. If the mailbox is full and has `Overflow.WAIT`, wait until it has capacity."""
+        """Send a message. If the mailbox is full and has `Overflow.WAIT`, wait until it has capacity.
+
+        For a remote actor or a `Broadcast` router, it returns immediately, as `send` does.
+        """
 
     def request(self, target: PID, message: object, headers: Headers | None = None) -> None:
         """Send a message with this actor as the sender. The response arrives as a message.
@@ -159,7 +174,11 @@ class Context(Protocol):
         """Poison an actor, and wait until it has stopped."""
 
     def watch(self, target: PID) -> None:
-        """Receive `Terminated` when `target` stops, or immediately if it does not exist."""
+        """Receive `Terminated` when `target` stops, or immediately if it does not exist.
+
+        `Terminated` overtakes queued messages. A watch on a remote actor survives reconnects. Do not reuse the names of
+        remote actors, or a watch may reach the next actor of that name.
+        """
 
     def unwatch(self, target: PID) -> None:
         """Undo `watch`."""

@@ -123,7 +123,9 @@ class EventStream:
     ) -> Subscription[E]:
         """Deliver events of these types and their subclasses to `handler`: a `def`, an `async def` or an actor's PID.
 
-        `where` filters the events. `queue_max` limits the queue of an async handler.
+        `where` filters the events. `queue_max` limits the queue of an async handler; further events are dropped with a
+        warning. An actor's subscription ends when it stops but survives a restart, so an actor that subscribes in
+        `Started` must unsubscribe in `Restarting`.
         """
         try:
             isinstance(None, events)

@@ -14,6 +14,10 @@ Receive middleware is a plain `def` or an `async def`:
 
 Plain middleware therefore keeps an actor on the inline fast path, and an `async def` that awaits does not. Sender and
 spawn middleware is always plain, because those operations never wait.
+
+A handler that middleware leaves running in a task, as `asyncio.shield` does after a timeout, sees the context of later
+messages. Sender middleware that delays an envelope must call the `next` that came with it, and one that replaces the
+headers should keep those that start with `dbgrains-`. Spawn middleware does not apply to grains.
 """
 
 from __future__ import annotations

@@ -165,6 +165,10 @@ class Grain(StandardGrain, TypedGrain):  # pyright: ignore[reportIncompatibleVar
 
     The kind name defaults to the class name in snake case; `class Cart(Grain, kind="basket")` overrides it. With
     `listed=True`, `cluster.find(Cart)` lists every grain that has saved state.
+
+    A generic class is not a kind, but a subclass such as `ItemStore(Store[Item])` is. If a method is named like a type
+    that annotations use, such as `list`, start the module with `from __future__ import annotations`. A cluster keeps
+    the first class that it sees for a kind, so create a new cluster after redefining a class in a notebook.
     """
 
     __reader: ClassVar[ContractReader]
@@ -209,11 +213,14 @@ class Grain(StandardGrain, TypedGrain):  # pyright: ignore[reportIncompatibleVar
 
         * `factory` constructs the grains; the default is the class. It takes `(context, identity)`, `(context)` or no
           arguments. It may be async, or return a context manager that is exited when the grain is deactivated.
+          An async context manager runs in its own task, so it may hold a task group. If it exits early, the grain is
+          deactivated.
         * `provider` injects the constructor's parameters by their annotations. It is an object with `get(type)`, such
           as a dependency container, or a function of the type.
         * `tracebacks` sends the traceback of a method's error to the caller.
         * `call_chain_reentrancy` lets a call that comes back to this grain (A calls B calls A) run inside the turn that
-          waits for it. Otherwise that call raises `CallCycleError`.
+          waits for it. Otherwise that call raises `CallCycleError`. Calls that are admitted this way interleave with
+          each other. One-way calls, and calls from streams and `@reentrant` methods, are never admitted early.
         * `turn_timeout_s` cancels a method or `on_receive` that runs longer, at its current `await`.
         * `forget_after` deletes a grain's stored data after it has been unused for that long.
         * `jobs_max` limits the outbox jobs that run concurrently in the grains of this kind on one member.

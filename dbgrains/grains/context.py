@@ -161,22 +161,34 @@ class GrainBase:
         """Called after the grain's state is loaded, before its first call.
 
         If it raises or calls `context.deactivate()`, the activation fails and the waiting callers get
-        `ActivationFailedError`.
+        `ActivationFailedError`. A `StorageUnavailableError` reaches them unchanged. Calls that it makes inherit the
+        latest deadline of the waiting callers, so give calls to a slowly starting grain a longer timeout.
         """
 
     async def on_stopping(self) -> None:
         """Called when the grain is deactivated gracefully. This is the last chance to save state.
 
         It is skipped if the grain has lost its lease, and after `forget`.
+
+        It may call other grains, even while the last member shuts down. Use `self.context` for that: in a task, as
+        under `asyncio.gather`, calls through the application's `Cluster` would wait for another member.
         """
 
     async def on_stopped(self) -> None:
-        """Called last, even if the lease was lost. Close connections and files here; do not write state."""
+        """Called last, even if the lease was lost. Close connections and files here; do not write state.
+
+        It is not called for an object that is replaced after a state conflict. Context managers from the kind's
+        `factory` or `provider` are exited in that case too, and `context.cancellation` is set.
+        """
 
     async def on_receive(self, message: Any) -> object | None:
         """Handle a message that is not a method call, such as a topic message or `ReceiveTimeout`.
 
         The return value is the reply. The sender and headers are in `self.context`.
+
+        A message that the grain sends to `context.self` arrives here, if necessary in its next activation on the same
+        member. It becomes a dead letter if the grain was already stopping, or its member leaves. A one-way call to
+        itself follows the grain to another member instead.
         """
         if isinstance(message, Lifecycle | Terminated):
             return None

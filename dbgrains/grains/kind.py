@@ -47,7 +47,9 @@ class ClusterKind:
       which is not retried.
     * `member_strategy` chooses the member for a new activation. The default is rendezvous hashing of the identity.
     * `local_affinity` activates a grain on the member that first calls it, if that member hosts the kind.
-    * `idle_timeout_s` deactivates a grain that has received no message from others for that long.
+    * `idle_timeout_s` deactivates a grain that has received no message from others for that long. Topic messages and
+      messages from its children reset the time; its own timers do not. By default, grains are never deactivated for
+      being idle.
     * `max_active` limits the activations per member. Beyond it, the least recently used grain is deactivated.
     * `mailbox_count_max` limits the queued messages of one activation. None uses the cluster's setting.
     * `guarantee` applies while the database is unreachable and the lease cannot be confirmed. `"strict"` (default)

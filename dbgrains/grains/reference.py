@@ -81,7 +81,12 @@ class GrainCalls:
         `timeout` applies to each call, in seconds; None uses `ClusterConfig.request_timeout_s`.
 
         With an `idempotency_key`, a call is retried even if it may already have run, and the activation deduplicates
-        it: see `request`. Streams ignore the key.
+        it: see `request`. A key has 1 to 256 printable characters, and is scoped to one method of the grain. A
+        duplicate must pass and omit the same arguments, or it fails with the code `idempotency_key_reused`. If the
+        activation may have evicted the key, an automatic retry fails as `MAY_HAVE_RUN` instead of running twice.
+        Streams ignore the key, and their `timeout` applies to each batch of items.
+
+        Raises `InvalidIdentityError` for an invalid identity, and `ConfigError` for an invalid timeout or key.
         """
         contract = contract_of(cls)
         known = self.use_contract(contract)

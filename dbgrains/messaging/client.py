@@ -66,7 +66,8 @@ class Requests:
 
         On failure, raises a RequestError whose `outcome` reports whether the call may have run. `timeout` is in
         seconds, and defaults to `request_timeout_s`. With an `idempotency_key`, the call is retried even if it may have
-        run: the activation runs each key once, and returns the stored response to duplicates.
+        run: the activation runs each key once, and returns the stored response to duplicates. Duplicates are recognized
+        by their public attributes, so an object in a keyed message should define `__eq__`.
 
         Cancelling the caller cancels a running turn only if its method is `@cancellable`.
         """

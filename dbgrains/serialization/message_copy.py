@@ -3,6 +3,10 @@
 Between processes, serialization provides that isolation. Within a process, `copied` deep-copies data: containers,
 dataclasses, Structs, attrs classes, pydantic models and protobuf messages. Immutable data is shared. Any other object,
 such as an event, a connection or an instance of a plain class, is passed by reference.
+
+Context managers, objects with `__del__` and ORM rows with their relationship collections are shared too. So are the
+members of set subclasses, the content of pydantic's `Secret`, and whatever an immutable dataclass holds outside its
+fields, such as the result of a `cached_property`. Data that cannot be copied is shared, with a warning.
 """
 
 from __future__ import annotations

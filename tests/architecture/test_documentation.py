@@ -72,12 +72,22 @@ def test_every_setting_has_a_description():
 
 
 def test_the_page_of_errors_has_each_error_that_is_raised():
-    page = (ROOT / "docs" / "errors.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "reference" / "errors.md").read_text(encoding="utf-8")
     classes = [each for each in vars(errors).values() if isinstance(each, type) and issubclass(each, Exception)]
     bases = {errors.DbgrainsError, errors.ClusterStateError, errors.RequestError, errors.MessageError}
     bases |= {errors.StorageError, errors.StateError}
 
     assert [each.__name__ for each in classes if each not in bases and f"`{each.__name__}`" not in page] == []
+
+
+def test_the_exception_tree_shows_each_error_below_its_base_class():
+    path, shown = [errors.DbgrainsError], {errors.DbgrainsError}
+    for indent, name in re.findall(r"^    ([│ ]*)[├└]── (\w+)", errors.__doc__ or "", flags=re.MULTILINE):
+        path[len(indent) // 4 + 1 :] = [getattr(errors, name)]
+        assert path[-2] in path[-1].__bases__, name
+        shown.add(path[-1])
+
+    assert shown == {each for each in vars(errors).values() if isinstance(each, type) and issubclass(each, Exception)}
 
 
 def test_the_log_events_that_operators_are_told_to_watch_exist():

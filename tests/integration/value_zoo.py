@@ -458,4 +458,4 @@ DOCUMENTED = [
     model("Keys", dict[int | str, int], {1: 1}),
     model("Paint", Colour | str, Colour.RED),
 ]
-"""Values that may arrive as something else, as "What arrives" in docs/grains.md says, and get no warning."""
+"""Values that do not round-trip and get no warning, as docs/reference/serialization.md describes."""

@@ -66,7 +66,10 @@ class RouteeList:
 
 
 def group(routees: Iterable[PID], strategy: Strategy) -> Props:
-    """Return Props for a router over existing actors. Stopping the router does not stop them."""
+    """Return Props for a router over existing actors. Stopping the router does not stop them.
+
+    A remote routee gets a new PID when its process rejoins the cluster. Replace it with `RemoveRoutee` and `AddRoutee`.
+    """
     pids = tuple(routees)
     return _props(lambda cell: GroupActor(cell, pids), strategy, owns_routees=False)
 
