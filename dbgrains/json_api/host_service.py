@@ -19,6 +19,7 @@ from dbgrains.errors import (
     NoMemberForKindError,
     NotHereError,
     OverloadedError,
+    UnreachableError,
 )
 from dbgrains.logger import get_logger
 from dbgrains.membership.features import Feature, supporting
@@ -34,7 +35,7 @@ WORK_MAX: Final = 100
 """The maximum number of requests that one member serves concurrently."""
 
 HOSTS_ASKED_MAX: Final = 3
-"""The number of members to try in turn, because some may be leaving."""
+"""The number of members to try in turn, because some may be leaving or have crashed."""
 
 T = TypeVar("T")
 
@@ -103,7 +104,7 @@ async def ask_host(
     for host in chosen:
         try:
             answer = await system.root.request_async(PID(host.address, HOST_SERVICE, host.id), request, timeout_s)
-        except NotHereError as failure:
+        except (NotHereError, UnreachableError) as failure:  # the request did not start
             error = failure
             continue
         if not isinstance(answer, reply):
