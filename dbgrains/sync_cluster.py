@@ -288,6 +288,16 @@ class SyncCluster:
 
     Each forked process joins separately. If the cluster was already running at the fork and has no `redis=`, calls in
     the child raise `ClusterNotRunningError`, because the child would activate its own copy of each grain.
+
+    A call after `close` starts a new `Cluster`. Publishers, PIDs, subscribed functions and in-memory reminders of the
+    previous one do not carry over, and a `PostgresStateStore` cannot be reused. Register custom serializers in the
+    `attach` method of an extension, which runs for each new cluster.
+
+    Grain references in results, also in lists, tuples, sets and dicts, are blocking too. A reference in a field of an
+    object stays asynchronous. Pass its calls to `run`. The outbox accepts only methods of asynchronous references.
+
+    Turns start with the context variables that were set when the `SyncCluster` was created. Threads cannot start during
+    interpreter shutdown, so call `close` earlier if your grains use `asyncio.to_thread`.
     """
 
     def __init__(

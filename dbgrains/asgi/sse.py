@@ -50,7 +50,8 @@ def sse_response(
     returns the items after that ID. If it raises ValueError for an ID, the status is 400.
 
     `id` and `event` return the event ID and the event name for an item. A topic, `lambda after: cluster.messages(topic,
-    after=after)`, takes neither: its IDs are the positions of its messages.
+    after=after)`, takes neither: its IDs are the positions of its messages. The event names `end` and `error` are
+    reserved. An error before the first item becomes the status of the response.
 
     `cluster` defaults to the one that `cluster_lifespan` started.
     """

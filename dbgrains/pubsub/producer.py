@@ -360,6 +360,10 @@ class BatchingProducer:
     """Publishes a stream of messages to one topic in batches. `cluster.batching_producer(topic)` creates it.
 
     Use it with `async with`, or call `await aclose()`, so that the queued messages are published.
+
+    With `wait_for="delivered"`, a batch that any subscriber failed to handle fails with `DeliveryFailedError`. Retrying
+    it sends it to all subscribers again. A grain must not use such a producer for a topic that it subscribes to,
+    because it would wait for its own turn.
     """
 
     def __init__(

@@ -149,11 +149,13 @@ class Publisher:
         """Publish a snapshot of one message. If it is not accepted, this raises a RequestError with an `outcome`.
 
         A grain that publishes with `wait_for="accepted"` does not wait for an unavailable topic: see
-        `PublishResult.accepted`.
+        `PublishResult.accepted`. A grain cannot wait for delivery to itself: `failures` lists it with `CallCycleError`.
 
         With an `idempotency_key`, the publish is retried even if it may have been accepted, and the topic deduplicates
         it until the key expires. The error code is `idempotency_key_reused` if the key was used for another message, or
-        if a `"delivered"` publish reuses the key of an `"accepted"` one.
+        if a `"delivered"` publish reuses the key of an `"accepted"` one. All publishers of a topic share its keys. A
+        non-persistent topic remembers them only within one activation. A persistent topic stores them with the
+        messages, so its retention must exceed `timeout`, and the members' clocks must agree.
         """
         taken = self.taken(message)
         digest = None if idempotency_key is None else self._early_digest([taken])

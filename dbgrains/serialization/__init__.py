@@ -6,7 +6,7 @@ The rule:
 2. A pydantic model is sent whole: with secrets, excluded fields and `model_fields_set`.
 3. An untyped position (`Any`, a bare `dict` or `list`) deserializes to plain dicts, lists and scalars.
 4. A value that does not round-trip logs a warning. `save` rejects one that would lose fields or become a string.
-5. Web clients see no more than FastAPI would show. docs/gateway.md lists two exceptions.
+5. Web clients see no more than FastAPI would show. The `gateway` docstring lists two exceptions.
 
 The type tree:
 

@@ -14,5 +14,5 @@ The other modules are:
     conformance/                       test suites for custom providers, lookups and stores
     waiting                            polling for a condition
 
-See docs/testing.md for a guide.
+See docs/guides/testing.md for a guide.
 """

@@ -4,7 +4,8 @@ Every block fenced as ```python is executed. The blocks of one page run in order
 types them into `python -m asyncio`: `await` works at the top level. A block that is a whole program
 (`asyncio.run(...)`) runs as one. `redis://localhost:6379` in a block is the embedded server, and
 `postgresql://localhost/shop` a server of this machine's PostgreSQL. What isn't meant to run is fenced with another word
-(console, toml, ...). A ```text block right below is what the one above it prints.
+(console, toml, ...). A ```text block right below is what the one above it prints. A block fenced as
+```protobuf title="NAME.proto" is compiled first, so that the examples can import its generated modules.
 """
 
 from __future__ import annotations
@@ -22,6 +23,8 @@ from types import ModuleType
 
 import pytest
 import uvloop
+
+from dbgrains.codegen.command import Job, write
 
 REDIS_URL = "redis://localhost:6379"
 POSTGRES_URL = "postgresql://localhost/shop"
@@ -73,10 +76,21 @@ def empty_module(name: str) -> ModuleType:
     return module
 
 
+def compile_protos(page: Path, request: pytest.FixtureRequest) -> None:
+    """Generate the modules of the page's titled .proto files, and make them importable."""
+    text = page.read_text(encoding="utf-8")
+    for name, source in re.findall(r'^```protobuf title="(\w+\.proto)"\n(.*?)^```', text, re.MULTILINE | re.DOTALL):
+        directory = request.getfixturevalue("tmp_path")
+        (directory / name).write_text(source, encoding="utf-8")
+        write(Job([directory / name], [directory], directory))
+        request.getfixturevalue("monkeypatch").syspath_prepend(directory)
+
+
 def run_examples(page: Path, request: pytest.FixtureRequest) -> None:
     """Run the page's Python, and compare what it prints with what the page says."""
     monkeypatch, capsys = request.getfixturevalue("monkeypatch"), request.getfixturevalue("capsys")
     request.getfixturevalue("no_logs")
+    compile_protos(page, request)
     python = examples(page)
     module = empty_module(f"documentation_{page.stem.replace('-', '_')}")
     monkeypatch.setitem(sys.modules, module.__name__, module)  # what looks up a class's annotations finds them here

@@ -1,4 +1,4 @@
-"""The cells of the table in docs/topics.md that no other test holds: what is lost with whom, in each guarantee."""
+"""The cells of the table of delivery guarantees in docs/guides/pubsub.md that no other test covers."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Topics whose members are processes: killed under load, restarted, and left.
 
-The tables of docs/topics.md say what may be lost with whom; these tests count it.
+The table in docs/guides/pubsub.md lists what each failure may lose; these tests count it.
 """
 
 from __future__ import annotations

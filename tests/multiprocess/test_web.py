@@ -1,4 +1,4 @@
-"""The shop of docs/web.md in real web servers: driven over HTTP, and stopped under load with no failed request."""
+"""The shop of docs/guides/fastapi.md in real web servers, which are stopped under load with no failed request."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.waiting import until
 pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(150)]
 
 ROOT = Path(__file__).parents[2]
-LAME_DUCK_S = 3.0
+LAME_DUCK_S = 3.0  # as on the page
 PROBE_INTERVAL_S = 0.1
 CALLERS = 8
 START_TIMEOUT_S = 60.0
@@ -32,7 +32,7 @@ CARTS = [f"user-{number}" for number in range(60)]
 
 def shop_server(folder: Path, redis_url: str) -> WebServer:
     """One process with the page's shop."""
-    return WebServer(folder, "shop:app", SHOP_REDIS=redis_url, SHOP_LAME_DUCK_S=str(LAME_DUCK_S))
+    return WebServer(folder, "shop:app", SHOP_REDIS=redis_url)
 
 
 class Balancer:
@@ -80,7 +80,7 @@ class Balancer:
 @asynccontextmanager
 async def shop(folder: Path, count: int) -> AsyncIterator[Balancer]:
     """The page's program in `count` servers, and a balancer in front of them."""
-    page = (ROOT / "docs" / "web.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "guides" / "fastapi.md").read_text(encoding="utf-8")
     program = re.search(r"```python\n(.*?)```", page, flags=re.DOTALL)
     assert program is not None
     # The program logs each event; one of them has the member's id.

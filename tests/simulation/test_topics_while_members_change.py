@@ -1,4 +1,4 @@
-"""The table of guarantees in docs/topics.md, while connections break and members leave, die, stand still and join."""
+"""The guarantees of docs/guides/pubsub.md, while connections break and members leave, crash, freeze and join."""
 
 from __future__ import annotations
 
