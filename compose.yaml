@@ -1,10 +1,10 @@
 # Redis, three members and a load driver.
 #
 #   docker compose up --build                          watch the rates that `load` prints
-#   docker compose up -d --scale member=5              five members, of the image that is there
-#   docker compose up -d --build                       after a change of the code: only --build makes a new image
-#   docker compose kill -s KILL member                 all members at once; name a container for one
-#   docker compose stop load                           it reads every counter and says whether anything is missing
+#   docker compose up -d --scale member=5              five members, from the existing image
+#   docker compose up -d --build                       rebuild the image after a code change
+#   docker compose kill -s KILL member                 kill all members; `docker kill` kills one
+#   docker compose stop load                           read every counter and report lost writes
 
 name: dbgrains-demo
 
@@ -12,7 +12,7 @@ x-node: &node
   image: dbgrains-demo
   build:
     context: .
-    # Installing the packages needs a network; some engines give builds none unless told.
+    # Installing the packages needs a network; some engines disable it for builds by default.
     network: host
   depends_on:
     redis:
@@ -21,15 +21,14 @@ x-node: &node
 services:
   redis:
     image: redis:7.0
-    # noeviction: an evicted lease or record would be a break of history. With the append-only file, what was
-    # acknowledged survives a restart of Redis. A crash may lose up to two seconds of it (everysec); `always` loses
-    # nothing, and waits for the disk with every write.
+    # noeviction: evicting a lease or record is data loss. The append-only file lets acknowledged writes survive a
+    # restart. With `everysec`, a crash can lose up to two seconds; `always` loses nothing, but syncs on every write.
     command: >
       redis-server --dir /data --save "" --appendonly yes --appendfsync everysec
       --maxmemory 600mb --maxmemory-policy noeviction --bind 0.0.0.0 --protected-mode no
     volumes:
       - redis-data:/data
-    # Not the exit code, which is 0 also while Redis still reads its file and refuses everything (LOADING).
+    # Check the output: redis-cli also exits with 0 while Redis is still loading its data.
     healthcheck:
       test: ["CMD-SHELL", "redis-cli ping | grep -q PONG"]
       interval: 1s
@@ -40,20 +39,20 @@ services:
 
   member:
     <<: *node
-    # --insecure: members talk without TLS, on the network that compose makes for them and nobody else joins.
-    # Anywhere else give RemoteConfig.tls certificates instead.
+    # --insecure: no TLS between members, because the Compose network is private.
+    # On a shared network, set RemoteConfig.tls instead.
     command: dbgrains.demo.member --redis redis://redis:6379 --host 0.0.0.0 --insecure --ready-file /tmp/ready
     deploy:
       replicas: 3
-    # The member touches the file every second while it is a member and its loop runs.
+    # The member touches the file every second while it has joined and its event loop is responsive.
     healthcheck:
       test: ["CMD", "sh", "-c", "test $$(( $$(date +%s) - $$(stat -c %Y /tmp/ready) )) -lt 5"]
       interval: 2s
       timeout: 3s
       retries: 5
       start_period: 20s
-    # A member that can't reach Redis when it starts ends with exit code 69, and is started again until it can. So is one
-    # that `dbgrains drain` has sent away; `on-failure` would leave all members away after a reboot of the machine.
+    # Restarts a member that cannot reach Redis at startup (exit code 69), and also one that was drained.
+    # `on-failure` would leave all members stopped after a reboot, because they exit with 0.
     restart: unless-stopped
     # A leaving member drains within ClusterConfig.shutdown_timeout_s, 15 s by default.
     stop_grace_period: 20s

@@ -2,14 +2,14 @@
 #
 #   docker build -f deploy/Dockerfile -t booking .        in a checkout of dbgrains
 #
-# For a service of your own, replace examples/booking and booking:app.
+# For your own service, replace examples/booking and booking:app.
 
 FROM python:3.11-slim-bookworm AS packages
 WORKDIR /source
 COPY pyproject.toml README.md LICENSE ./
 COPY protos ./protos
 COPY dbgrains ./dbgrains
-# `cli` is for `dbgrains doctor` in the container. pip also compiles all modules: the service itself can't write any file.
+# `cli` is for `dbgrains doctor` in the container. pip precompiles all modules, because the file system is read-only.
 RUN python -m venv --without-pip /packages \
     && python -m pip --python /packages/bin/python install --no-cache-dir --disable-pip-version-check \
        ".[hiredis,web,kubernetes,prometheus,cli]"
@@ -20,5 +20,5 @@ COPY examples/booking /service
 WORKDIR /service
 ENV PATH=/packages/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
 USER 10001:10001
-# The server is the first process, so SIGTERM reaches it. Open pages hold a connection: they have 10 s to end.
+# The exec form makes the server PID 1, so that it receives SIGTERM. Open requests get 10 s to finish.
 ENTRYPOINT ["uvicorn", "booking:app", "--host", "0.0.0.0", "--port", "8000", "--timeout-graceful-shutdown", "10"]

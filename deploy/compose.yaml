@@ -1,7 +1,7 @@
 # The booking service on one host: Redis, and a container with two members.
 #
 #   docker compose -f deploy/compose.yaml up --build --wait                 http://localhost:8000/concerts/jazz
-#   docker compose -f deploy/compose.yaml exec booking dbgrains doctor      is everything in order?
+#   docker compose -f deploy/compose.yaml exec booking dbgrains doctor      check the configuration
 #
 # A reverse proxy in front of port 8000 adds HTTPS.
 
@@ -10,12 +10,12 @@ name: booking
 services:
   redis:
     image: redis:7.0
-    # An evicted lease or state would be lost. everysec: a crash of Redis may lose up to two seconds.
+    # noeviction: evicting a lease or state is data loss. everysec: a Redis crash can lose up to two seconds.
     command: >
       redis-server --dir /data --save "" --appendonly yes --appendfsync everysec
       --maxmemory 600mb --maxmemory-policy noeviction --bind 0.0.0.0 --protected-mode no
     volumes: [redis-data:/data]
-    # Not the exit code, which is 0 also while Redis still reads its file.
+    # Check the output: redis-cli also exits with 0 while Redis is still loading its data.
     healthcheck:
       test: ["CMD-SHELL", "redis-cli ping | grep -q PONG"]
       interval: 1s
@@ -29,8 +29,8 @@ services:
     build:
       context: ..
       dockerfile: deploy/Dockerfile
-      network: host # some engines give builds no network unless told
-    command: ["--workers", "2"] # members of one container meet on its loopback, so they need no port and no certificates
+      network: host # some engines disable the network for builds by default
+    command: ["--workers", "2"] # members in one container use loopback, so they need no fixed port or TLS
     environment:
       BOOKING_REDIS: redis://redis:6379
       DBGRAINS_PROGRAM: booking:new_cluster # for `dbgrains doctor` and the other commands
@@ -42,7 +42,7 @@ services:
       timeout: 5s
       start_period: 60s
     restart: unless-stopped
-    stop_grace_period: 35s # 10 s for open pages, 15 s for the cluster (shutdown_timeout_s), and some
+    stop_grace_period: 35s # 10 s for open requests, 15 s for shutdown_timeout_s, and a margin
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]

@@ -1,16 +1,16 @@
-# The booking service on the internet, behind Traefik: a file for its file provider. docs/internet.md says why.
+# The booking service on the internet, behind Traefik: a file for its file provider. See docs/operations/security.md.
 #
-# The service runs beside it:  uvicorn booking:app --host 127.0.0.1 --port 8000 --proxy-headers
+# Run the service on the same host:  uvicorn booking:app --host 127.0.0.1 --port 8000 --proxy-headers
 
 http:
-  routers: # what has no router is 404: /health, /metrics, /dashboard and whatever comes later
+  routers: # all other paths return 404, including /health, /metrics and /dashboard
     booking:
       rule: Host(`booking.example.com`) && PathPrefix(`/concerts/`)
       entryPoints: [websecure]
       middlewares: [booking-calls, booking-open, booking-size]
       service: booking
       tls: {}
-    booking-events: # streams: a middleware that buffers would keep the events back
+    booking-events: # event streams bypass the buffering middleware, which would delay them
       rule: Host(`booking.example.com`) && Method(`GET`) && PathRegexp(`^/concerts/[^/]+/events$`)
       entryPoints: [websecure]
       middlewares: [booking-calls, booking-open]

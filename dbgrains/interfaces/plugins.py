@@ -269,8 +269,8 @@ class IdentityLookup(Protocol):
         """Decide whether this member may activate `identity` now. Never called concurrently for one identity.
 
         Grant it only if no other member runs it, and no member with an older membership list will activate it. A member
-        that has just become the owner must first confirm that with the previous owner; docs/identity-lookups.md has a
-        short example.
+        that has just become the owner must first confirm that with the previous owner, as in
+        examples/extending/one_host_lookup.py.
 
         Raises StorageUnavailableError if the storage is unreachable.
         """

@@ -8,6 +8,6 @@
     batching           combines concurrent requests into batches
 
 To write a lookup, implement `IdentityLookup`, pass it as `Cluster(lookup=...)`, and check it with
-`dbgrains.testing.conformance.identity_lookup`. docs/identity-lookups.md has a complete example. A built-in lookup is
+`dbgrains.testing.conformance.identity_lookup`. examples/extending has a complete example. A built-in lookup is
 also exported from `dbgrains`, and covered in `tests/typing` and `tests/conformance`.
 """

@@ -3,7 +3,7 @@
     uvicorn booking:app                                           # one process; everything is in memory
     BOOKING_REDIS=redis://localhost:6379 uvicorn booking:app      # as many as you like, with --port 8001, 8002 ...
 
-docs/deployment.md runs it in containers.
+docs/operations/deployment.md runs it in containers.
 
 A seat is held for 15 minutes. If it isn't paid by then, a reminder frees it, also when all processes have been stopped
 meanwhile. Open pages see each change at once. They can miss the last ones of a process that is killed, until they are

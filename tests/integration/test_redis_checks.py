@@ -473,7 +473,7 @@ VERSIONS = {EmbeddedRedis: (7, 2), DebianRedis: (7, 0), Redis62: (6, 2)}
 
 
 class TestAcl:
-    """The user of docs/redis-keys.md, on servers with an ACL."""
+    """The user of docs/operations/databases.md, on servers with an ACL."""
 
     @pytest.fixture(params=ALL_SERVERS)
     def guarded(self, request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[RedisServer]:

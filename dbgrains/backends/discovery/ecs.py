@@ -102,6 +102,10 @@ class EcsProvider:
 
     In a task, it needs no arguments: ECS supplies the address, the ECS cluster and the task role's credentials.
     `poll_interval_s` is the minimum interval between polls. Large clusters poll less often; see `look_interval_s`.
+
+    Use it together with Redis. With a lookup that has no database, a grain can be activated twice during a partition,
+    or if ECS shows one task's tags more than `poll_interval_s` later than another's. With such a lookup, a member that
+    finds no peer also waits for ECS to show its own tags, and raises StorageUnavailableError if that takes too long.
     """
 
     def __init__(self, *, poll_interval_s: float = 5.0) -> None:

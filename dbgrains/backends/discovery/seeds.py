@@ -64,6 +64,10 @@ class SeedProvider:
 
     `addresses` are the `host:port` of some members. All members can use the same list, even if it includes their own
     address. If a name resolves to several addresses, each is polled. Members are polled every `poll_interval_s`.
+
+    Name at least two seeds, and use this provider together with Redis. With a lookup that has no database, a grain can
+    be activated twice during a partition, and a process that finds no member delays its start by up to `ttl_s` plus
+    three times `poll_interval_s`.
     """
 
     def __init__(self, *addresses: str, poll_interval_s: float = 1.0) -> None:

@@ -2,10 +2,10 @@
 
     cluster = Cluster(..., extensions=[PostgresStateStore("postgresql://localhost/shop")])
 
-    async with atomic(self) as step:
-        connection = await step.connection()
+    async with transaction(self) as tx:
+        connection = await tx.connection()
         await connection.execute("INSERT INTO outbox (event) VALUES ($1)", "booked")
-        await self.sold.save(self.sold.value + 1)
+        self.sold.value += 1
 
 Fencing: a grain's row in `dbgrains_grains` holds the highest fencing token that has opened it. A write locks that row,
 then compares token and version. A new activation's `open` needs the same lock, so it either waits for the old
@@ -182,7 +182,8 @@ class PostgresStateStore(PostgresIndexes):
     `dsn` is a URL or a libpq connection string. `options` are passed to `asyncpg.create_pool`, and override `dsn`.
     `timeout_s` limits each statement, and `connections` is the pool size of this member.
 
-    Missing `dbgrains_*` tables are created in the connection's default schema.
+    Missing `dbgrains_*` tables are created in the connection's default schema. The member fails to start with
+    StorageConfigError if its role lacks a permission. Pass the store in `Cluster(extensions=[...])`.
     """
 
     forgets_grains = True

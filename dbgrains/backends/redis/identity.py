@@ -4,7 +4,7 @@ Each method runs a Lua script from `lua/identity/` on the keys of one shard. The
 encodes arguments and decodes replies. Start with `claim.lua`, then `_writer.lua`, which fences state writes.
 `dbgrains.lookups.db.lookup` explains the protocol.
 
-`ShardKeys` builds the key names, and docs/redis-keys.md describes their contents.
+`ShardKeys` builds the key names, and docs/reference/formats.md describes their contents.
 """
 
 from __future__ import annotations
@@ -103,6 +103,12 @@ class RedisIdentityStorage:
     Cluster). `password` may be a function, so that it can be rotated while members run. `allow_eviction` accepts a
     server that may evict keys. `continuity="strict"` rejects a server whose restarts cannot be detected.
     `client_factory` creates the connections to a single server, for settings that the options do not cover.
+
+    `username`, `password` and `tls` are alternatives to the URL's options; `sentinel_username` and `sentinel_password`
+    authenticate to the Sentinels. `connections` is the number of connections to each server for records and state.
+
+    At startup, wrong credentials raise StorageAuthError, and an unreachable server raises StorageUnavailableError. A
+    server that is too old, is a replica, evicts keys or denies a command raises StorageConfigError.
 
     With `durability="replicated"`, a write of state, reminders or outbox calls is acknowledged only when a replica has
     it. Leases and activation records never wait for a replica.

@@ -114,7 +114,7 @@ async def _examine_registry(server: str, registry: Registry, address: Address) -
             await registry.read()
             took.append(time.perf_counter() - began)
     except StorageError as error:
-        return [Finding(server, "problem", str(error), "docs/providers.md has what members need there")]
+        return [Finding(server, "problem", str(error), "see docs/operations/discovery.md")]
     else:
         return [_latency_finding(f"{server} latency", took, server), *await _permissions(server, registry)]
     finally:

@@ -1,5 +1,4 @@
-# An event loop uses one processor at most, and a member has one. So what counts is how much of it is used, not how much
-# of the pod's request.
+# A member is one event loop and uses at most one core, so the CPU target is absolute, not a share of the pod's request.
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
 metadata: {name: booking, labels: {app: booking}}
@@ -7,15 +6,15 @@ spec:
   scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: booking}
   minReplicas: 3
   maxReplicas: 12
-  metrics: # the one that asks for the most members counts; needs metrics-server
+  metrics: # the metric that needs the most replicas wins; requires metrics-server
   - type: Resource
     resource: {name: cpu, target: {type: AverageValue, averageValue: 600m}}
-  # Grains that wait in memory cost no processor time. These two need an adapter for metrics of Prometheus; without one
-  # the autoscaler goes by the first, and says so.
+  # Idle grains use memory but no CPU. The next two metrics require a Prometheus adapter. Without one, the autoscaler
+  # reports them as missing, and scales up by CPU but never down.
   - type: Pods
     pods:
       metric: {name: dbgrains_activations}
-      target: {type: AverageValue, averageValue: 50k} # below what the pod has memory for
+      target: {type: AverageValue, averageValue: 50k} # must fit the pod's memory limit
   - type: Pods
     pods:
       metric: {name: dbgrains_event_loop_lag_seconds}
@@ -23,7 +22,7 @@ spec:
   behavior:
     scaleUp:
       stabilizationWindowSeconds: 30
-      policies: [{type: Percent, value: 100, periodSeconds: 60}] # load needs a minute or two to even out
-    scaleDown: # one member after the other, and not for a short pause
+      policies: [{type: Percent, value: 100, periodSeconds: 60}] # rebalancing takes a minute or two
+    scaleDown: # one member at a time, and not for a brief dip
       stabilizationWindowSeconds: 600
       policies: [{type: Pods, value: 1, periodSeconds: 120}]

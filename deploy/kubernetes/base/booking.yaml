@@ -4,13 +4,13 @@ metadata: {name: booking, labels: {app: booking}}
 spec:
   replicas: 3
   selector: {matchLabels: {app: booking}}
-  strategy: {rollingUpdate: {maxSurge: 1, maxUnavailable: 0}} # a member leaves when another one has joined
+  strategy: {rollingUpdate: {maxSurge: 1, maxUnavailable: 0}} # stop an old member only after a new one has joined
   template:
     metadata: {labels: {app: booking}}
     spec:
       serviceAccountName: dbgrains
-      enableServiceLinks: false # variables such as BOOKING_PORT, made for each Service, could be taken for settings
-      # Above the sum of BOOKING_LAME_DUCK_S, the server's 10 s for open pages, and ClusterConfig.shutdown_timeout_s (15 s).
+      enableServiceLinks: false # generated variables such as BOOKING_PORT could be mistaken for settings
+      # Must exceed BOOKING_LAME_DUCK_S + 10 s for open requests + ClusterConfig.shutdown_timeout_s (15 s).
       terminationGracePeriodSeconds: 40
       securityContext:
         runAsNonRoot: true
@@ -18,7 +18,7 @@ spec:
         runAsGroup: 10001
         fsGroup: 10001
         seccompProfile: {type: RuntimeDefault}
-      topologySpreadConstraints: # a node that is lost takes one member with it
+      topologySpreadConstraints: # a node failure should affect only one member
       - maxSkew: 1
         topologyKey: kubernetes.io/hostname
         whenUnsatisfiable: ScheduleAnyway
@@ -32,15 +32,15 @@ spec:
         env:
         - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
         - {name: BOOKING_MEMBER_PORT, value: "8090"}
-        - {name: BOOKING_REDIS, value: "redis://booking-redis:6379"} # with a password: from a Secret
-        - {name: BOOKING_LAME_DUCK_S, value: "5"} # longer than it takes until no request comes any more
+        - {name: BOOKING_REDIS, value: "redis://booking-redis:6379"} # use a Secret if it has a password
+        - {name: BOOKING_LAME_DUCK_S, value: "5"} # longer than the load balancer needs to stop routing here
         - {name: DBGRAINS_PROGRAM, value: "booking:new_cluster"} # for `dbgrains doctor` and the other commands
         startupProbe: {httpGet: {path: /health/startupz, port: http}, periodSeconds: 1, failureThreshold: 60}
         readinessProbe: {httpGet: {path: /health/readyz, port: http}, periodSeconds: 1, failureThreshold: 2}
         livenessProbe: {httpGet: {path: /health/livez, port: http}, periodSeconds: 5, timeoutSeconds: 3}
         resources:
           requests: {cpu: 500m, memory: 256Mi}
-          limits: {memory: 512Mi} # none for cpu: a member that is held back looks dead
+          limits: {memory: 512Mi} # no CPU limit: a throttled member looks dead
         securityContext:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
@@ -63,7 +63,7 @@ spec:
   selector: {app: booking}
   ports: [{name: tcp-members, port: 8090, targetPort: members, appProtocol: tcp}]
 ---
-# When nodes are emptied, one member leaves after the other.
+# When nodes are drained, evict one member at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {name: booking}
@@ -71,7 +71,7 @@ spec:
   maxUnavailable: 1
   selector: {matchLabels: {app: booking}}
 ---
-# Everybody may send HTTP requests; the port of the members is for members.
+# The HTTP port is open to all pods; the member port only to members.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: booking}

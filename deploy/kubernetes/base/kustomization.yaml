@@ -1,7 +1,7 @@
 # The booking service: kubectl apply -n NAMESPACE -k deploy/kubernetes/base
-# With TLS between members, by cert-manager: deploy/kubernetes/tls
+# For TLS between members with cert-manager, use deploy/kubernetes/tls
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [members.yaml, booking.yaml, redis.yaml]
 images:
-- {name: booking, newName: registry.example.com/booking, newTag: "1.0"} # made by deploy/Dockerfile
+- {name: booking, newName: registry.example.com/booking, newTag: "1.0"} # built from deploy/Dockerfile

@@ -1,4 +1,4 @@
-# What KubernetesProvider needs: members find each other through Lease objects of their namespace.
+# Permissions for KubernetesProvider, which discovers members through Lease objects in their namespace.
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: dbgrains}

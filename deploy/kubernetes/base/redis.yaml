@@ -1,4 +1,4 @@
-# One Redis with a disk of its own. If you have another one, leave this file out and change BOOKING_REDIS.
+# A single Redis with a persistent volume. To use an existing Redis, omit this file and change BOOKING_REDIS.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: booking-redis, labels: {app: booking-redis}}
@@ -18,12 +18,12 @@ spec:
       containers:
       - name: redis
         image: redis:7.0
-        # noeviction: an evicted lease or state would be lost. maxmemory: a full Redis refuses writes, and is not killed.
-        # It needs up to as much again while it rewrites its file.
+        # noeviction: evicting a lease or state is data loss. maxmemory: a full Redis rejects writes instead of being
+        # killed. Rewriting the append-only file can double the memory usage.
         command: [redis-server, --dir, /data, --save, "", --appendonly, "yes", --maxmemory, 600mb,
                   --maxmemory-policy, noeviction, --bind, "0.0.0.0", --protected-mode, "no"]
         ports: [{name: redis, containerPort: 6379}]
-        # Not the exit code, which is 0 also while Redis still reads its file.
+        # Check the output: redis-cli also exits with 0 while Redis is still loading its data.
         readinessProbe: {exec: {command: [sh, -c, "redis-cli ping | grep -q PONG"]}, periodSeconds: 2, timeoutSeconds: 3}
         resources:
           requests: {cpu: 250m, memory: 256Mi}

@@ -1,4 +1,4 @@
-# An authority of this service alone: who has a certificate of it is a member.
+# A dedicated CA: any process with one of its certificates can join the cluster.
 apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata: {name: booking-authority}
@@ -11,7 +11,7 @@ spec:
   isCA: true
   commonName: booking-authority
   secretName: booking-authority
-  duration: 87600h # ten years: while it is replaced, members with old and new certificates refuse each other
+  duration: 87600h # ten years: during a CA rotation, members with old and new certificates reject each other
   privateKey: {algorithm: ECDSA, size: 256}
   issuerRef: {name: booking-authority, kind: Issuer}
 ---
@@ -25,7 +25,7 @@ kind: Certificate
 metadata: {name: booking-members}
 spec:
   secretName: booking-members
-  dnsNames: [booking] # TlsConfig.server_name: members are reached by address, and all show this name
+  dnsNames: [booking] # TlsConfig.server_name: members connect by IP address, and all present this name
   usages: [server auth, client auth]
   duration: 2160h
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}

@@ -1,5 +1,5 @@
 # The booking service with TLS between members: kubectl apply -n NAMESPACE -k deploy/kubernetes/tls
-# cert-manager must be there. It renews the certificates, and members use the new ones without a restart.
+# Requires cert-manager. It renews the certificates, and members reload them without a restart.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../base, certificates.yaml]

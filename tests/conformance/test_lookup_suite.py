@@ -1,34 +1,21 @@
-"""The lookup that docs/identity-lookups.md shows passes the suite, as the page says; and a careless one does not."""
+"""The conformance suite for lookups detects duplicate activations."""
 
 from __future__ import annotations
 
-import sys
-
 import pytest
+from one_host_lookup import OneHostLookup
 
 from dbgrains.interfaces.plugins import Elsewhere, Granted, Later
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 from dbgrains.testing.conformance.identity_lookup import IdentityLookupConformance
 from dbgrains.testing.conformance.lookup_changes import NODE_NAMES
 from dbgrains.testing.conformance.lookup_grains import MESSAGES, Witness, grain_kind
-from tests.architecture.pages import empty_module, examples
-from tests.architecture.source import ROOT
 
 pytestmark = pytest.mark.thorough
 
-PAGE = ROOT / "docs" / "identity-lookups.md"
 
-_shown = empty_module("lookup_of_the_page")
-sys.modules[_shown.__name__] = _shown
-for _block in examples(PAGE):
-    if "OneHostLookup" in _block.text:
-        exec(compile("\n" * _block.line + _block.text, str(PAGE), "exec"), _shown.__dict__)
-
-TestOneHost = _shown.TestOneHost
-
-
-class CarelessLookup(_shown.OneHostLookup):
-    """Asks nobody, and ends nothing."""
+class CarelessLookup(OneHostLookup):
+    """Grants without consulting other members, and never deactivates a grain."""
 
     async def admit(self, identity):
         host = self.host_of(identity.kind)
@@ -43,7 +30,7 @@ class CarelessLookup(_shown.OneHostLookup):
         """Do nothing."""
 
 
-async def test_the_suite_finds_a_lookup_that_asks_nobody():
+async def test_the_suite_rejects_a_lookup_that_grants_without_confirmation():
     witness = Witness()
     suite = IdentityLookupConformance()
     suite.spreads = False

@@ -1,4 +1,4 @@
-"""docs/redis-keys.md is true."""
+"""The Redis keys and ACL rules in the manual match the code."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ import fakeredis
 import pytest
 
 from dbgrains.backends.redis.client.acl import ACL_COMMANDS, acl_rules
-from dbgrains.backends.redis.client.client import load_scripts
 from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.backends.redis.membership import RedisProvider
 from dbgrains.backends.redis.reminders import RedisReminderStore
@@ -26,12 +25,17 @@ from tests.claiming import claim
 from tests.redis_servers import fake_server
 
 ROOT = Path(__file__).parents[4]
-PAGE = (ROOT / "docs/redis-keys.md").read_text()
+FORMATS = (ROOT / "docs/reference/formats.md").read_text(encoding="utf-8")
+DATABASES = (ROOT / "docs/operations/databases.md").read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize("version", [(6, 2), (7, 0), (7, 2)])
 def test_the_page_grants_what_the_package_needs(version: tuple[int, int]):
-    assert f"ACL SETUSER shop on >PASSWORD {acl_rules('shop', version)}\n" in PAGE
+    [rules] = re.findall(r"^ACL SETUSER shop on >PASSWORD (.*)$", DATABASES, re.MULTILINE)
+    notes = re.findall(r"Before Redis (\d+)\.(\d+), (?:also )?omit `(.*?)`", DATABASES)
+    omitted = {rule for major, minor, listed in notes if version < (int(major), int(minor)) for rule in listed.split()}
+
+    assert [rule for rule in rules.split() if rule not in omitted] == acl_rules("shop", version).split()
 
 
 def test_the_user_may_run_every_command_that_a_script_runs():
@@ -43,19 +47,15 @@ def test_the_user_may_run_every_command_that_a_script_runs():
     assert {f"+{command}" for command in commands} <= set(ACL_COMMANDS.split())
 
 
-@pytest.mark.parametrize(
-    "folder",
-    [
-        "backends/redis/lua/identity",
-        "backends/redis/lua/subscribers",
-        "backends/redis/lua/reminders",
-        "backends/redis/lua/membership",
-    ],
-)
-def test_the_page_lists_every_script_and_which_only_read(folder: str):
-    for script in load_scripts(ROOT / "dbgrains" / folder).values():
-        line = rf"^\| `{script.name}`{re.escape('*') if script.reads_only else ''}( \(provider\))? \|"
-        assert re.search(line, PAGE, re.MULTILINE), script
+def test_the_page_lists_every_postgres_table_with_its_columns():
+    source = "".join(path.read_text() for path in (ROOT / "dbgrains/backends/postgres").glob("*.py"))
+    tables = re.findall(r"CREATE TABLE IF NOT EXISTS (\w+) \((.*?), +PRIMARY KEY", source.replace("\n", " "))
+    created = {name: [column.split()[0] for column in columns.split(",")] for name, columns in tables}
+
+    rows = re.findall(r"^\| `(dbgrains_\w+)` \| (.*?) \|", FORMATS, re.MULTILINE)
+
+    assert created
+    assert {name: ["cluster", *re.findall(r"\w+", columns)] for name, columns in rows} == created
 
 
 async def test_the_page_lists_every_key_that_is_written():
@@ -103,7 +103,7 @@ async def test_the_page_lists_every_key_that_is_written():
     await storage.stop()
     await scene.close()
 
-    listed = re.findall(r"^\| `(\{?dg:[^`]+)` \| (?:hash|set|sorted set|stream) \|", PAGE, re.MULTILINE)
+    listed = re.findall(r"^\| `(\{?dg:[^`]+)` \| (?:hash|set|sorted set|stream) \|", FORMATS, re.MULTILINE)
     names = {
         "<cluster>": "shop",
         "<shard>": "0",
