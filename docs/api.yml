@@ -2,6 +2,7 @@
 #
 # Names are relative to `dbgrains`. Each lists its public members in reading order, including inherited ones.
 # `__init__` shows the constructor's signature. Members that are not listed here are internal.
+# `options` are passed to mkdocstrings.
 
 cluster:
   title: Cluster API
@@ -11,9 +12,9 @@ cluster:
   sections:
     Running a cluster:
       Cluster: [__init__, grain, find, outbox, publisher, batching_producer, subscribe, unsubscribe, messages,
-        start_member, start_client, prepare_to_leave, shutdown, state, name, is_client, is_leaving, health, member,
-        member_id, members, member_list, gossip, block_list, activation_count, activations, register_messages, system,
-        request, request_or_none, get]
+        start_member, start_client, prepare_to_leave, shutdown, joined, closing, stopped, state, name, is_client,
+        is_leaving, health, member, member_id, members, member_list, gossip, block_list, activation_count, activations,
+        register_messages, system, request, request_or_none, get]
       run.run: []
       SyncCluster: [__init__, grain, find, run, start, close, cluster]
     Status and events:
@@ -202,6 +203,7 @@ telemetry:
 errors:
   title: Exceptions
   text: The exception classes. [Errors](../errors.md) shows their hierarchy and what to do about each.
+  options: {show_bases: true}
   sections:
     Base class and outcomes:
       DbgrainsError: [outcome, retryable]

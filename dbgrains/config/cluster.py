@@ -37,8 +37,8 @@ class WaitingLineConfig:
     OverloadedError.
     """
 
-    count_max: int = 1_000_000
-    """The maximum number of waiting calls. Each takes about 1 KB, mostly in the caller's process."""
+    count_max: int = 1_000_000  # a waiting call takes about 1 KB
+    """The maximum number of waiting calls. They use memory mostly in the caller's process."""
 
     bytes_max: int = 2 * 1024 * 1024 * 1024
     """The maximum total size of the waiting calls' serialized arguments. Lower it if the process has less memory."""

@@ -88,7 +88,7 @@ class RemoteConfig:
 
     message_bytes_max: int = 4 * 1024 * 1024
     """The maximum size of a serialized message. The sender checks both its own limit and the receiver's. Collections
-    are decoded incrementally, but a large pydantic model blocks the receiver's event loop: 0.2 s or more for 4 MiB.
+    are decoded incrementally, but a large pydantic model blocks the receiver's event loop while it is decoded.
     """
 
     outbox_count_max: int = 50_000
@@ -100,8 +100,8 @@ class RemoteConfig:
     """The capacity of the send queue for one peer, in bytes. Overflow is handled as for `outbox_count_max`."""
 
     frame_count_max: int = 128
-    """The maximum number of messages per frame. The default amortizes the cost of a frame (about 50 µs per side), yet
-    keeps frames small enough for sender and receiver to work in parallel.
+    """The maximum number of messages per frame. The default amortizes the cost of a frame, yet keeps frames small
+    enough for sender and receiver to work in parallel.
     """
 
     frame_bytes_max: int = 128 * 1024

@@ -24,7 +24,7 @@ def _blocks(page: dict[str, Any]) -> Iterator[str]:
     for section, names in page["sections"].items():
         yield f"## {section}"
         for name, members in names.items():
-            options = {"members": [member for member in members if member != "__init__"]}
+            options = {**page.get("options", {}), "members": [member for member in members if member != "__init__"]}
             options["merge_init_into_class"] = "__init__" in members
             if name == "run.run":  # the function has the name of its module
                 options["heading"] = "dbgrains.run"
