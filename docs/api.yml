@@ -11,10 +11,10 @@ cluster:
     shows the first steps, and [Settings](../settings.md) lists the defaults.
   sections:
     Running a cluster:
-      Cluster: [__init__, grain, find, outbox, publisher, batching_producer, subscribe, unsubscribe, messages,
-        start_member, start_client, prepare_to_leave, shutdown, joined, closing, stopped, state, name, is_client,
-        is_leaving, health, member, member_id, members, member_list, gossip, block_list, activation_count, activations,
-        register_messages, system, request, request_or_none, get]
+      Cluster: [__init__, grain, find, outbox, reminders, publisher, batching_producer, subscribe, unsubscribe,
+        messages, start_member, start_client, prepare_to_leave, shutdown, joined, closing, stopped, state, name,
+        is_client, is_leaving, health, member, member_id, members, member_list, gossip, block_list, activation_count,
+        activations, register_messages, loop, system, request, request_or_none, get]
       run.run: []
       SyncCluster: [__init__, grain, find, run, start, close, cluster]
     Status and events:
@@ -92,7 +92,7 @@ jobs:
       OutboxWithOptions: [call, call_later, call_at]
       JobStatus: []
     The extension:
-      Reminders: [__init__]
+      Reminders: [__init__, pass_time]
 
 pubsub:
   title: Pub/sub API
@@ -156,9 +156,10 @@ testing:
         owners_of, agreed]
       testing.cluster_fixture.MemorySite: []
       testing.waiting.until: []
-    Database servers:
+    Servers:
       testing.redis_server.EmbeddedRedis: [__init__, url, start, stop, kill, restart, pause, resume, command, close]
       testing.postgres_server.PostgresServer: [__init__, dsn, start, stop]
+      testing.fake_consul.FakeConsul: []
     Virtual time and simulation:
       testing.virtual_clock.run: []
       testing.pytest_plugin.simulation: []

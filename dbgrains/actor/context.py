@@ -62,7 +62,8 @@ class Context(Protocol):
         """The object whose `receive` is called."""
 
     @property
-    def system(self) -> ActorSystem: ...
+    def system(self) -> ActorSystem:
+        """The actor system in which this actor runs."""
 
     @property
     def cluster(self) -> Any:
@@ -78,7 +79,8 @@ class Context(Protocol):
     # --- the current message
 
     @property
-    def message(self) -> Any: ...
+    def message(self) -> Any:
+        """The message that is being handled."""
 
     @property
     def headers(self) -> Headers:
@@ -191,7 +193,8 @@ class Context(Protocol):
         Messages that subclass `NotInfluenceReceiveTimeout` do not reset it.
         """
 
-    def cancel_receive_timeout(self) -> None: ...
+    def cancel_receive_timeout(self) -> None:
+        """Undo `set_receive_timeout`."""
 
     @property
     def timers(self) -> Timers:

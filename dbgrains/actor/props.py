@@ -32,7 +32,8 @@ if TYPE_CHECKING:
 class Actor(Protocol):
     """An object with a `receive` method, either `def` or `async def`. Its return value is the response."""
 
-    def receive(self, context: Any, /) -> Any: ...
+    def receive(self, context: Any, /) -> Any:
+        """Handle `context.message`. The return value is the response to a request."""
 
 
 Receive: TypeAlias = Callable[["Context"], Any]

@@ -52,6 +52,7 @@ class Directive(Enum):
     """Replace the actor with a new instance. Queued messages are kept, and the failed message is not retried."""
 
     STOP = "stop"
+    """Stop the actor."""
 
     ESCALATE = "escalate"
     """Fail the supervisor, so that its own supervisor decides."""

@@ -35,18 +35,26 @@ class Cluster(CoreCluster, TopicRequests):
         async with Cluster("shop", kinds=[Counter], redis="redis://localhost:6379") as cluster:
             await cluster.grain(Counter, "click-counter").increment()
 
-    `redis` is the URL of a Redis or Valkey server, used for membership, grain locations, state, topics and reminders.
-    The components behind these (`lookup`, `provider`, and `Topics` and `Reminders` in `extensions`) can also be passed
-    individually. Without any of them, the cluster is this one process and everything is in memory.
+    Without `redis`, `lookup` and `provider`, the cluster is this one process and everything is in memory. A `Cluster`
+    object starts once; create another one to join again.
 
-    With `durability="replicated"`, Redis acknowledges a write of state, reminders, outbox calls or topics only when a
-    replica has it, so the write survives a failover to that replica.
-
-    `messages` lists the types that are sent between processes besides protobuf messages: dataclasses, msgspec Structs
-    and pydantic models, as for `register_messages`.
-
-    Without a provider the cluster has one member, and without `remote` as well it opens no port. A `Cluster` object
-    starts once; create another one to join again.
+    * `name` identifies the cluster. All its members and clients use the same name.
+    * `kinds` lists the grains that this member hosts: classes, or the results of their `kind()` method.
+    * `redis` takes the URL of a Redis or Valkey server, for membership, grain locations, state, topics and reminders.
+      It supplies the `lookup`, `provider`, `Topics` and `Reminders` that you do not pass yourself.
+    * `durability` sets when Redis acknowledges a write of state, reminders, jobs or topics. With `"replicated"`, it
+      waits until a replica has the write, which then survives a failover to that replica.
+    * `lookup` replaces the identity lookup, which finds activations and decides which member may start one.
+    * `provider` replaces the cluster provider, which discovers the members. Without one, the cluster has one member.
+    * `messages` registers dataclasses, msgspec Structs and pydantic models that are sent between processes as plain
+      messages, like `register_messages`. Protobuf messages and the types in method signatures need no registration.
+    * `remote` takes a `RemoteConfig` with the address, port and TLS settings. The default is a free port on loopback,
+      or no port if the cluster has no provider.
+    * `config` takes a `ClusterConfig` with timeouts, limits and lease timing.
+    * `client` makes `async with` join as a client, which calls grains but hosts none.
+    * `extensions` lists components that start and stop with the cluster, such as `Topics` or `PostgresStateStore`.
+    * `system` takes an existing `ActorSystem`. By default, the cluster creates one and shuts it down at the end.
+    * `transport` replaces the network layer, for example with an in-memory network in tests.
     """
 
     extensions: Sequence[Extension]
@@ -131,9 +139,11 @@ class Extension(Protocol):
     `stop`, `drained` and `detach` are cancelled after a quarter of `ClusterConfig.shutdown_timeout_s`.
     """
 
-    async def start(self, cluster: Cluster) -> None: ...
+    async def start(self, cluster: Cluster) -> None:
+        """Start the component. Called after the cluster has joined."""
 
-    async def stop(self) -> None: ...
+    async def stop(self) -> None:
+        """Stop the component. Called before the cluster leaves."""
 
 
 def _checked_extensions(extensions: object) -> tuple[Extension, ...]:

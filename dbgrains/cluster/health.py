@@ -128,6 +128,7 @@ class LoopStalled:
     """The kind of the grain whose turn blocked the loop. Empty if no grain was found on the stack."""
 
     identity: str
+    """The ID of the grain whose turn blocked the loop. Empty if no grain was found on the stack."""
     stack: str
     """The stack of the loop's thread when the stall was detected, innermost frame last. Empty if the loop resumed
     before the stack was read.

@@ -44,11 +44,17 @@ class ClusterState(Enum):
     """The life cycle state of a cluster object."""
 
     NEW = "new"
+    """The cluster has not been started."""
     STARTING = "starting"
+    """This process is joining the cluster."""
     RUNNING = "running"
+    """This process has joined, and can call grains."""
     REJOINING = "rejoining"
+    """This process was evicted, and is joining with a new member ID."""
     STOPPING = "stopping"
+    """This process is shutting down."""
     STOPPED = "stopped"
+    """This process has left the cluster. The object cannot be started again."""
 
 
 class StopReason(Enum):
@@ -67,7 +73,9 @@ class JoinedAgain:
     """
 
     member_id: str
+    """The new member ID."""
     former_id: str
+    """The member ID that was evicted."""
     reason: str
     """The reason for the eviction."""
 

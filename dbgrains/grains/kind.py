@@ -236,7 +236,8 @@ def _unhosted() -> NoReturn:
 class HasClusterKind(Protocol):
     """An item of `Cluster(kinds=[...])`: a grain class, a `ClusterKind`, or an object that returns one."""
 
-    def cluster_kind(self) -> ClusterKind: ...
+    def cluster_kind(self) -> ClusterKind:
+        """Return the kind to register."""
 
 
 def kinds_by_name(kinds: Iterable[HasClusterKind]) -> dict[str, ClusterKind]:

@@ -55,20 +55,24 @@ class ClusterServices(Protocol):
     """The view of the cluster that a provider or lookup receives. Valid for one incarnation."""
 
     @property
-    def cluster_name(self) -> str: ...
+    def cluster_name(self) -> str:
+        """The name of the cluster."""
 
     @property
     def member(self) -> Member:
         """This process. A client has no kinds and an address of the form `client:<id>`."""
 
     @property
-    def is_client(self) -> bool: ...
+    def is_client(self) -> bool:
+        """True if this process hosts no grains."""
 
     @property
-    def config(self) -> ClusterConfig: ...
+    def config(self) -> ClusterConfig:
+        """The cluster's settings."""
 
     @property
-    def clock(self) -> Clock: ...
+    def clock(self) -> Clock:
+        """The clock to use instead of `time`, so that the component also works in virtual time."""
 
     @property
     def random(self) -> random.Random:

@@ -239,6 +239,7 @@ class ConsensusCheck:
         await self._wait(lambda: not self.is_reached, timeout)
 
     def close(self) -> None:
+        """Stop tracking the keys."""
         self._registered.pop(self, None)
 
     def evaluate(self, state: State, members: Collection[str]) -> None:

@@ -26,6 +26,7 @@ class GossipKeys:
     """The gossip keys that dbgrains itself publishes."""
 
     HEARTBEAT: Final = "dbgrains:heartbeat"
+    """The owner's `MemberHeartbeat`."""
     TOPOLOGY: Final = "dbgrains:topology"
     """The hash of the owner's view."""
 
@@ -53,6 +54,7 @@ class MemberState(Enum):
     """The member is running but does not accept grains yet."""
 
     ACTIVE = "active"
+    """The member hosts grains and accepts new ones."""
     LEAVING = "leaving"
     """The member is deactivating its grains and accepts no new ones."""
 
@@ -96,10 +98,12 @@ class MemberHeartbeat:
     """Address, kinds and labels, so that peers can reach the member before their provider lists it."""
 
     state: MemberState = MemberState.JOINING
+    """The member's lifecycle state."""
     incarnation: int = 0
     """A counter that the member increments to refute a suspicion."""
 
     actor_statistics: ActorStatistics = field(default_factory=ActorStatistics)
+    """The member's activation counts."""
     loop_lag_s: float = 0.0
     """The largest event-loop lag since the previous heartbeat."""
 

@@ -24,8 +24,11 @@ class TopologyChanged:
     """Published on the event stream when members join or leave."""
 
     topology: Topology
+    """The members after the change."""
     joined: tuple[Member, ...]
+    """The members that were added."""
     left: tuple[Member, ...]
+    """The members that were removed, whether they shut down or were evicted."""
     blocked: frozenset[str]
     """The ids of the members that have been evicted."""
 
@@ -47,13 +50,16 @@ class MemberList:
         self._suspected: dict[str, float] = {}
         self._waiting: set[asyncio.Future[None]] = set()
         self.topology = Topology()
+        """The current members, as a `Topology`."""
 
     @property
     def members(self) -> tuple[Member, ...]:
+        """The live members, sorted by ID."""
         return self.topology.members
 
     @property
     def blocked(self) -> frozenset[str]:
+        """The IDs of the members that have been evicted."""
         return self._blocked
 
     @property

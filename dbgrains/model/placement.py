@@ -34,7 +34,9 @@ class PlacementRequest:
     """The inputs from which a strategy places one identity."""
 
     kind: str
+    """The name of the grain's kind."""
     identity: str
+    """The ID of the grain to place."""
     hosts: tuple[Member, ...]
     """The candidate members, sorted by id. Never empty."""
 
@@ -56,7 +58,8 @@ class PlacementRequest:
 class MemberStrategy(Protocol):
     """Chooses one of `request.hosts` for a new activation. `choose` must not block or raise."""
 
-    def choose(self, request: PlacementRequest) -> Member: ...
+    def choose(self, request: PlacementRequest) -> Member:
+        """Return one of `request.hosts`."""
 
 
 def _checked(strategy: MemberStrategy | None) -> MemberStrategy | None:

@@ -38,6 +38,7 @@ class Topology:
     def __init__(self, members: Iterable[Member] = ()) -> None:
         self._by_id: dict[str, Member] = {m.id: m for m in sorted(members, key=lambda m: m.id)}
         self.members: tuple[Member, ...] = tuple(self._by_id.values())
+        """The members, sorted by ID."""
         self._by_kind: dict[str, tuple[Member, ...]] = {}
         digest = hashlib.blake2b(digest_size=8)
         for member in self.members:

@@ -43,6 +43,7 @@ class KeptMessage:
     """A message of a persistent topic."""
 
     value: Any
+    """The message as it was published."""
     position: str
     """Pass it as `after` to resume, in any process, within the topic's retention."""
 

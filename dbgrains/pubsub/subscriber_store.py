@@ -43,7 +43,8 @@ class SubscriberStore(Protocol):
     async def start(self, cluster: str) -> None:
         """Prepare to serve this cluster, or raise an error."""
 
-    async def stop(self) -> None: ...
+    async def stop(self) -> None:
+        """Release the store's connections."""
 
     async def open(self, topic: str) -> OpenedTopic:
         """Read the list and start a new epoch, atomically."""

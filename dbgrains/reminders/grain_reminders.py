@@ -48,7 +48,9 @@ class Reminder:
     """A stored reminder, as `set` and `list` return it."""
 
     name: str
+    """The name of the reminder, which is unique within its grain."""
     method: str
+    """The name of the method that the reminder calls."""
     due: datetime
     """The next due time, in UTC. While a call is in flight or being retried, the due time of that call."""
     attempts: int = 0

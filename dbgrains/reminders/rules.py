@@ -29,6 +29,7 @@ from dbgrains.reminders.schedule import NEVER_US, SECOND_US, Cron, Every, Schedu
 from dbgrains.util.backoff import backoff_s
 
 JobStatus: TypeAlias = Literal["pending", "waiting", "failed"]
+"""The status of a stored job: `"pending"` (due later or running), `"waiting"` (suspended) or `"failed"`."""
 
 Missed: TypeAlias = Literal["once", "all", "skip"]
 """The policy for due times that passed while no call was possible."""

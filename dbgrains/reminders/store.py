@@ -116,7 +116,8 @@ class ReminderStore(Protocol):
     async def start(self, cluster: str) -> None:
         """Prepare to serve this cluster, or raise an error."""
 
-    async def stop(self) -> None: ...
+    async def stop(self) -> None:
+        """Release the store's connections."""
 
     async def set(
         self, grain: str, name: str, plan: str, progress: str = "{}", *, due_us: int | None, delay_us: int, keep: bool

@@ -52,7 +52,9 @@ class CurrentRequest:
         self.kind = kind
         """The grain's kind. Outside grains, `kind`, `identity` and `method` are empty."""
         self.identity = identity
+        """The grain's ID."""
         self.method = method
+        """The name of the running method."""
 
     @property
     def values(self) -> Mapping[str, str]:

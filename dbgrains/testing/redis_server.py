@@ -196,6 +196,7 @@ class RedisServer(ServerContext):
         os.kill(self.pid, signal.SIGSTOP)
 
     def resume(self) -> None:
+        """Continue a paused server with SIGCONT."""
         os.kill(self.pid, signal.SIGCONT)
 
     def command(self, *words: str, timeout_s: float = 5.0) -> str:

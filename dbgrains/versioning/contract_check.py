@@ -55,7 +55,9 @@ class KindsDiffer:
     """Published on the system's event stream when a kind's contract differs between a member and this process."""
 
     member_id: str
+    """The ID of the member whose contract differs."""
     kind: str
+    """The name of the kind."""
     differences: tuple[str, ...]
     """One sentence per difference; "here" is this process, "there" is the member."""
 

@@ -77,7 +77,7 @@ class Storm:
 
     @property
     def answers_within_s(self) -> float:
-        """Time after healing within which every probe must succeed (I12)."""
+        """Time after healing within which every probe must succeed."""
         lease = self.stage.config.lease
         return lease.ttl_s + 3 * lease.quarantine_s + 2 * lease.renew_interval_s + 1.0
 
