@@ -149,7 +149,7 @@ class GrainActor:
             return None if self.has_no_start else grain.on_started
         if isinstance(message, Stopping):  # a deleted grain must not save anything
             return None if grain.__dbgrains_is_forgotten__ else grain.on_stopping
-        if isinstance(message, Stopped):
+        if isinstance(message, Stopped | Restarting):
             return grain.on_stopped
         return None
 

@@ -177,8 +177,7 @@ class GrainBase:
     async def on_stopped(self) -> None:
         """Called last, even if the lease was lost. Close connections and files here; do not write state.
 
-        It is not called for an object that is replaced after a state conflict. Context managers from the kind's
-        `factory` or `provider` are exited in that case too, and `context.cancellation` is set.
+        An object that is replaced after a state conflict gets this hook too, but no `on_stopping`.
         """
 
     async def on_receive(self, message: Any) -> object | None:
