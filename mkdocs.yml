@@ -47,12 +47,12 @@ plugins:
             allow_inspection: false
             docstring_style: null
             heading_level: 3
-            inherited_members: true
             group_by_category: false
             line_length: 80
             separate_signature: true
             show_attribute_values: false
             show_bases: false
+            show_overloads: false
             show_root_heading: true
             show_signature_annotations: true
             show_source: false
@@ -61,7 +61,7 @@ markdown_extensions:
   - admonition
   - tables
   - toc: {permalink: true}
-  - pymdownx.highlight
+  - pymdownx.highlight: {pygments_lang_class: true}
   - pymdownx.superfences
 validation:
   links: {anchors: warn, not_found: warn, unrecognized_links: warn}

@@ -203,7 +203,7 @@ telemetry:
 
 errors:
   title: Exceptions
-  text: The exception classes. [Errors](../errors.md) shows their hierarchy and what to do about each.
+  text: The exception classes. [Errors](../errors.md) explains what to do about each.
   options: {show_bases: true}
   sections:
     Base class and outcomes:

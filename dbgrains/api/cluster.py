@@ -46,8 +46,8 @@ class Cluster(CoreCluster, TopicRequests):
       waits until a replica has the write, which then survives a failover to that replica.
     * `lookup` replaces the identity lookup, which finds activations and decides which member may start one.
     * `provider` replaces the cluster provider, which discovers the members. Without one, the cluster has one member.
-    * `messages` registers dataclasses, msgspec Structs and pydantic models that are sent between processes as plain
-      messages, like `register_messages`. Protobuf messages and the types in method signatures need no registration.
+    * `messages` registers dataclasses, msgspec Structs and pydantic models that are sent to topics or actors, like
+      `register_messages`. Protobuf messages, and the arguments and results of grain calls, need no registration.
     * `remote` takes a `RemoteConfig` with the address, port and TLS settings. The default is a free port on loopback,
       or no port if the cluster has no provider.
     * `config` takes a `ClusterConfig` with timeouts, limits and lease timing.
@@ -124,14 +124,11 @@ class Extension(Protocol):
 
     Three more methods are optional. The cluster calls each of them once:
 
-        def attach(self, cluster: Cluster) -> Iterable[HasClusterKind]
-            While the cluster object is constructed. Register message types, and return the kinds to add. An extension
-            that provides topics, reminders or a state store sets `cluster.pubsub`, `cluster.reminders` or
-            `cluster.states` here.
-        async def drained(self) -> None
-            After this process's grains are deactivated, while it can still call other members.
-        async def detach(self) -> None
-            After the cluster has left or failed to start, when no activation remains.
+    * `def attach(self, cluster: Cluster) -> Iterable[HasClusterKind]` runs while the cluster object is constructed.
+      Register message types, and return the kinds to add. An extension that provides topics, reminders or a state store
+      sets `cluster.pubsub`, `cluster.reminders` or `cluster.states` here.
+    * `async def drained(self)` runs after this process's grains are deactivated, while it can still call other members.
+    * `async def detach(self)` runs after the cluster has left or failed to start, when no activation remains.
 
     An extension that implements `activation.interceptor.Interceptor` runs code around each call. A
     `actor.propagation.Propagator` carries context into everything that a call causes.

@@ -105,11 +105,12 @@ class GrainCalls:
         """Find the grains of a class whose saved state matches the conditions, ordered by the indexed value.
 
             async for order in cluster.find(Order, Order.status == "open", limit=100): ...
-            page = await cluster.find(Order, Order.due < today, descending=True).page(20, after=cursor)
+            page = await cluster.find(Order, Order.due < today).page(20, after=cursor)
             total = await cluster.find(Order, Order.status == "open").count()
 
         No grain is activated. The state needs `index=True`; a search without conditions needs `listed=True` on the
         class. Two conditions are two bounds for the same state. Raises ClusterStateError while the index is incomplete.
+        `descending=True` reverses the order.
         """
         kind = contract_of(cls).kind
         states = cls.__dbgrains_states__

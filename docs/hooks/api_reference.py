@@ -24,8 +24,13 @@ def _blocks(page: dict[str, Any]) -> Iterator[str]:
     for section, names in page["sections"].items():
         yield f"## {section}"
         for name, members in names.items():
-            options = {**page.get("options", {}), "members": [member for member in members if member != "__init__"]}
-            options["merge_init_into_class"] = "__init__" in members
+            shown = [member for member in members if member != "__init__"]
+            options = {
+                **page.get("options", {}),
+                "members": shown,
+                "inherited_members": bool(shown),  # with no members listed, True would show all inherited ones
+                "merge_init_into_class": "__init__" in members,
+            }
             if name == "run.run":  # the function has the name of its module
                 options["heading"] = "dbgrains.run"
             yield f"::: dbgrains.{name}\n    options: {json.dumps(options)}"

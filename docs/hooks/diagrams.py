@@ -45,7 +45,7 @@ def on_page_content(html: str, page: Page, **_: object) -> str:
     """Load the script, which is several megabytes, only on pages that have a diagram."""
     if '<pre class="mermaid">' not in html:
         return html
-    return f'{html}<script src="{get_relative_url(URI, page.url)}"></script>'
+    return html + "".join(f'<script src="{get_relative_url(uri, page.url)}"></script>' for uri in (URI, "diagrams.js"))
 
 
 def fetch() -> None:

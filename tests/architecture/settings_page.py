@@ -93,16 +93,16 @@ def _fields(node: ast.ClassDef) -> Iterator[Row]:
 
 
 def _table(heading: str, rows: Iterable[Row]) -> str:
-    lines = [f"| `{name}` | {_default(default)} | {_flat(text)} |\n" for name, default, text in rows]
-    return f"{heading}\n\n| Setting | Default | Description |\n|---|---|---|\n{''.join(lines)}"
+    lines = [f"| `{name}`<br>{_default(default)} | {_flat(text)} |\n" for name, default, text in rows]
+    return f"{heading}\n\n| Setting | Description |\n|---|---|\n{''.join(lines)}"
 
 
 def _default(source: str | None) -> str:
     if source is None:
-        return "required"
+        return "*required*"
     if size := re.fullmatch(r"(\d+)((?: \* 1024)+)", source):
-        return f"{size[1]} {'KMG'[size[2].count('*') - 1]}iB"
-    return f"`{source}`".replace("'", '"')
+        return f"= {size[1]} {'KMG'[size[2].count('*') - 1]}iB"
+    return f"= `{source}`".replace("'", '"')
 
 
 def _flat(text: str) -> str:

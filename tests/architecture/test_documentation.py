@@ -68,7 +68,7 @@ def test_the_settings_page_is_up_to_date():
 
 
 def test_every_setting_has_a_description():
-    assert re.findall(r"^\| (`\w+`) \|.*\|  \|$", settings_page.render(), flags=re.MULTILINE) == []
+    assert re.findall(r"^\| (`\w+`).*\|  \|$", settings_page.render(), flags=re.MULTILINE) == []
 
 
 def test_the_page_of_errors_has_each_error_that_is_raised():

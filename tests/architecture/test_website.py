@@ -69,10 +69,8 @@ def test_the_api_reference_lists_each_exported_name_once(package: str):
 
 def test_everything_in_the_api_reference_exists_and_has_a_docstring():
     package = griffe.load("dbgrains", search_paths=[ROOT], allow_inspection=False)
-    paths = [name for name, _ in _api_entries()]
-    paths += [f"{name}.{member}" for name, members in _api_entries() for member in members if member != "__init__"]
 
-    undocumented = [path for path in paths if not package[path].docstring]  # KeyError: no such name or member
+    undocumented = [path for path in _api_paths() if not package[path].docstring]  # KeyError: it does not exist
 
     assert not undocumented, listed("write a docstring:", undocumented)
 
@@ -87,8 +85,7 @@ def test_the_website_builds_without_warnings(tmp_path: Path):
     assert built.returncode == 0, built.stderr
     pages = {page.relative_to(tmp_path).as_posix(): page.read_text("utf-8") for page in tmp_path.rglob("*.html")}
     anchors = set(re.findall(r'id="dbgrains\.([\w.]+)"', "".join(pages.values())))
-    assert {"Cluster.grain", "Cluster.subscribe", "Grain.on_started", "asgi.gateway"} <= anchors
-    assert "Cluster.misfit" not in anchors
+    assert anchors == set(_api_paths())
     assert all(f'id="dbgrains-{command}"' in pages["reference/cli-options.html"] for command in COMMANDS)
     assert "examples/chat/chat.py.html" in pages
     for name, html in pages.items():
@@ -110,3 +107,10 @@ def _api_entries() -> Iterator[tuple[str, list[str]]]:
     for page in API.values():
         for names in page["sections"].values():
             yield from names.items()
+
+
+def _api_paths() -> Iterator[str]:
+    """The dotted path of each name and member in docs/api.yml."""
+    for name, members in _api_entries():
+        yield name
+        yield from (f"{name}.{member}" for member in members if member != "__init__")
