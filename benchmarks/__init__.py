@@ -1,8 +1,9 @@
-"""How fast it is, next to how fast it could be: `python -m benchmarks [NAME...] [--json FILE]`.
+"""The benchmarks: `python -m benchmarks [NAME...] [--json FILE]`.
 
-One question per file, each named after the question. Next to every figure of ours stands a *floor*: the same work by
-the bare parts underneath (a dict and a deque, a gRPC stream, plain redis-py), measured in the same run, in turns with
-ours. The neighbours of a machine change its speed from minute to minute; a ratio of two interleaved figures stays.
+Each benchmark is a module with a function `rows`. Its docstring has the form `Title: summary.`, followed by the method,
+and `page` publishes both. Most results have a baseline: the same work done by simpler means, such as plain redis-py, in
+alternating rounds. The speed of a shared machine varies from minute to minute, but that ratio is stable. The code and
+the JSON output call the baseline `floor`.
 
-Start with `runner` (how something is measured), `report` (what is printed), then `local_request`.
+To add a benchmark, read `runner` (measuring), `report` (output) and `local_request`, and list it in `questions`.
 """

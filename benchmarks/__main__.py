@@ -3,33 +3,38 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
-import logging
 import os
 import platform
+import shlex
 import sys
+import time
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
-import structlog
-import uvloop
 from rich.console import Console
 
 from benchmarks import page
-from benchmarks.questions import NAMES, Effort, question
+from benchmarks.isolated import run_isolated
+from benchmarks.questions import NAMES, Effort, describe
 from benchmarks.report import Row, print_table, read_baseline, write_json
 
 
-def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
-    """The command line."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks", description="Figures, floors and budgets.")
-    parser.add_argument("names", nargs="*", metavar="NAME", help=f"some of: {', '.join(NAMES)}; all when none is given")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write one object per budget row")
-    parser.add_argument("--baseline", type=Path, metavar="FILE", help="compare with a FILE written by --json before")
-    parser.add_argument("--page", action="store_true", help="write the figures into docs/figures.md")
-    parser.add_argument("--peers", action="store_true", help="measure the other actor libraries that are installed")
-    parser.add_argument("--rounds", type=int, default=5, help="rounds per figure; the median counts (default: 5)")
-    parser.add_argument("--quick", action="store_true", help="two short rounds: does it run at all?")
+def parse(arguments: Sequence[str]) -> argparse.Namespace:
+    """Parse and check the command line."""
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks",
+        description="Run benchmarks, and compare the results with their baselines and targets.",
+        epilog="\n".join(["benchmarks:", *(f"  {name:<18}{describe(name).summary}" for name in NAMES)]),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("names", nargs="*", metavar="NAME", help="default: all, or with --page the page's selection")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write the results as JSON")
+    parser.add_argument("--baseline", type=Path, metavar="FILE", help="show the change since an earlier --json FILE")
+    parser.add_argument("--page", action="store_true", help="replace docs/reference/benchmarks.md with this run")
+    parser.add_argument("--peers", action="store_true", help="also measure other libraries, if they are installed")
+    parser.add_argument("--rounds", type=int, default=5, help="report the median of this many rounds (default: 5)")
+    parser.add_argument("--quick", action="store_true", help="two short rounds, to check that a benchmark works")
     options = parser.parse_args(arguments)
     if unknown := [name for name in options.names if name not in NAMES]:
         parser.error(f"no such benchmark: {', '.join(unknown)}; there are {', '.join(NAMES)}")
@@ -38,39 +43,36 @@ def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     return options
 
 
-async def ask(names: Sequence[str], effort: Effort) -> dict[str, list[Row]]:
-    """The rows of each question, one question after the other."""
-    answers: dict[str, list[Row]] = {}
-    for name in names:
-        print(f"{name} ...", file=sys.stderr, flush=True)
-        answers[name] = await question(name)(effort)
-    return answers
-
-
-def main() -> int:
-    """Measure, print, write."""
-    options = parse()
-    structlog.configure(
-        wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR),
-        logger_factory=structlog.PrintLoggerFactory(sys.stderr),
-    )
-    baseline = read_baseline(options.baseline) if options.baseline else None
+def main(arguments: Sequence[str]) -> int:
+    """Run the benchmarks, and save the results after each one. Returns 1 if any of them failed."""
+    options = parse(arguments)
+    previous = read_baseline(options.baseline) if options.baseline else None
     effort = Effort(rounds=options.rounds, peers=options.peers)
     if options.quick:
         effort = Effort(rounds=2, scale=0.05, peers=options.peers)
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        answers = runner.run(ask(options.names or NAMES, effort))
-    rows = [row for answer in answers.values() for row in answer]
+    facts = page.environment(f"python -m benchmarks {shlex.join(arguments)}", effort) if options.page else {}
     console = Console(width=None if sys.stdout.isatty() else 200)
-    machine = f"{platform.python_implementation()} {platform.python_version()}, {os.cpu_count()} processors"
-    console.print(machine)
-    print_table(console, rows, baseline)
-    if options.page:
-        page.update(answers, machine)
-    if options.json:
-        write_json(options.json, rows)
-    return 0
+    console.print(f"{platform.python_implementation()} {platform.python_version()}, {os.cpu_count()} cores")
+
+    results: dict[str, list[Row] | None] = {}
+    qualified: list[Row] = []  # row names are unique only within a benchmark
+    for name in options.names or (page.SELECTION if options.page else NAMES):
+        print(f"{name} ...", file=sys.stderr, flush=True)
+        started = time.monotonic()
+        timeout_s = page.TIMEOUT_S if options.page and not options.names else None
+        rows = results[name] = run_isolated(name, effort, timeout_s)
+        if rows:
+            named = [replace(row, name=f"{name}: {row.name}") for row in rows]
+            print_table(console, f"{describe(name).title} ({time.monotonic() - started:.0f} s)", named, previous)
+            qualified += named
+        if options.json:
+            write_json(options.json, qualified)
+        if options.page:
+            page.PAGE.write_text(page.render(results, facts, quick=options.quick), encoding="utf-8")
+    if failed := [name for name, rows in results.items() if rows is None]:
+        print(f"failed: {', '.join(failed)}", file=sys.stderr)
+    return 1 if failed else 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(sys.argv[1:]))

@@ -1,10 +1,7 @@
-"""How fast does a grain come to life?
+"""Activation: throughput of first calls, which activate a grain.
 
-Across processes with a record in Redis, as a user meets it; without any storage; and the records alone, asked for as
-an activator asks. The floor of a record is one bulk script by plain redis-py, without leases, checks or fences.
-
-A cold call across processes wants two processors and a half: the caller, the member and Redis work side by side. The
-floor wants one. So on a busy machine their ratio says little; the processor time beside it says more.
+1,000 callers call new grains. Each remote activation claims an ownership record in Redis; the baseline writes such
+records with plain redis-py, without lease checks. The client, the member and Redis compete for CPU on a small machine.
 """
 
 from __future__ import annotations
@@ -35,7 +32,7 @@ PROBES: Final = 20
 
 
 async def rows(effort: Effort) -> list[Row]:
-    """The three budgets of a cold call."""
+    """Activations per second: remote, local, and the claims alone."""
     async with AsyncExitStack() as stack:
         site = await stack.enter_async_context(a_site(["host"]))
         local = await stack.enter_async_context(Cluster(name="bench", lookup=SingleNodeIdentityLookup(), kinds=kinds()))
@@ -51,32 +48,31 @@ async def rows(effort: Effort) -> list[Row]:
     bare, made = results["floor: records"], results["floor: objects"]
     return [
         Row.of(
-            "cold activation + first call across processes, Redis record",
+            "remote, with Redis",
             cold.rate,
             "/s",
             Target(at_least=20_000, also=(("1 Redis round trip", trips == 1),)),
             floor=bare.rate,
             ratio=cold.ratio_to(bare),
-            note=f"{trips:g} Redis round trip{'s' if trips != 1 else ''} per cold call; processor time: "
-            f"caller {cold.cpu_us:.0f} us, member {cold.peer_cpu_us:.0f} us; floor: bare claims, {bare.cpu_us:.0f} us",
+            note=f"Redis round trips: {trips:g}; CPU: caller {cold.cpu_us:.0f} µs, member {cold.peer_cpu_us:.0f} µs",
         ),
         Row.of(
-            "cold activation, local, no storage",
+            "local, without a database",
             alone.rate,
             "/s",
             Target(),
             floor=made.rate,
             ratio=alone.ratio_to(made),
-            note=f"processor time {alone.cpu_us:.0f} us; floor: make the object, put it into a dict",
+            note="baseline: a new object in a dict",
         ),
         Row.of(
-            "Redis records per member",
+            "ownership claims only",
             records.rate,
             "/s",
             Target(at_least=60_000),
             floor=bare.rate,
             ratio=records.ratio_to(bare),
-            note=f"processor time {records.cpu_us:.0f} us; floor: bare claims, {bare.cpu_us:.0f} us",
+            note=f"CPU {records.cpu_us:.0f} µs, baseline {bare.cpu_us:.0f} µs",
         ),
     ]
 
@@ -139,7 +135,7 @@ async def _measure(
             made = dict[str, QuickCounter]()
             for number, identity in enumerate(identities):
                 made[identity] = await _object()
-                if number % 1000 == 0:  # a member watches this loop, and would report that it stands still
+                if number % 1000 == 0:  # a member watches this loop, and would report it as blocked
                     await asyncio.sleep(0)
 
         return await measured(make(), operations)

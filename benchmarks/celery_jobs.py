@@ -1,6 +1,6 @@
 """The jobs of `outbox` in Celery with Redis, as its documentation shows first.
 
-`celery -A benchmarks.celery_jobs worker` does them, in one process per processor.
+`celery -A benchmarks.celery_jobs worker` runs them, in one process per core.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ async def rows(count: int) -> list[Row]:
             worker.terminate()
             await worker.wait()
     return [
-        Row.of(f"Celery: jobs stored, {count:,}, while they are done", stored_per_s, "/s", Target()),
-        Row.of(f"Celery: jobs stored and done, {count:,}", done_per_s, "/s", Target()),
+        Row.of(f"Celery, {count:,} jobs: enqueued", stored_per_s, "/s", Target()),
+        Row.of(f"Celery, {count:,} jobs: completed", done_per_s, "/s", Target()),
     ]
 
 

@@ -30,15 +30,15 @@ class Increment(msgspec.Struct, frozen=True):
 
 
 class ProcessorTime(msgspec.Struct, frozen=True):
-    """Answered with the seconds of processor time that the process has used."""
+    """Returns the seconds of CPU time that the process has used."""
 
 
 class ToldBytes(msgspec.Struct, frozen=True):
-    """Answered with the bytes that this member has told others of what it runs, since it started."""
+    """Returns the bytes that this member has told others of what it runs, since it started."""
 
 
 class AskLoopLag(msgspec.Struct, frozen=True):
-    """Answered with a `LoopLag` of this member, which must have a probe."""
+    """Returns a `LoopLag` of this member, which must have a probe."""
 
 
 class QuickCounter:

@@ -1,7 +1,6 @@
-"""Callers that live on the members: they call what they are told to call, and say where it runs.
+"""Load generators that run on the members, and report where each grain is hosted.
 
-For questions about very many identities. One client that called all of them would be what is measured, and whatever
-else is asked through it would wait for it rather than for the members.
+With very many grains, a single client would be the bottleneck.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ CALLERS: Final = 64
 TOLD_AT_ONCE: Final = 1_000
 TIMEOUT_S: Final = 60.0
 PATIENCE_S: Final = 120.0
-"""How long a caller goes on after errors that may pass."""
+"""How long a caller retries after transient errors."""
 
 
 class CallAll(msgspec.Struct, frozen=True):

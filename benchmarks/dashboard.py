@@ -1,7 +1,7 @@
-"""What does an open page of the dashboard cost the members, and the process that makes it for a hundred of them?
+"""Dashboard: the cost of an open dashboard, for one member and for a hundred.
 
-All members are in this process, with a network in memory, and know only themselves: so what they do for each other is
-not measured. Each figure has the processor time of both ends in it, that of the member and that of the asking process.
+All members run in one process on an in-memory network, without gossip. CPU time includes both the members and the
+dashboard.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Crowd(Inspector):
 
 
 async def rows(effort: Effort) -> list[Row]:
-    """Share of a processor for a member, time for a page of all, and its size."""
+    """Share of a core for a member, time for a page of all, and its size."""
     seconds = KEPT_S + max(3, int(SECONDS * effort.scale))
     async with _members(1) as (one, crowd):
         for number in range(GRAINS):
@@ -69,14 +69,14 @@ async def rows(effort: Effort) -> list[Row]:
     async with _members(MEMBERS) as (many, crowd):
         page_s, size = await _looked(many, Survey(crowd), seconds)
     return [
-        Row.of(f"a member with {GRAINS:,} grains, one open page", 100 * member_s / REFRESH_S, "%", Target(at_most=1.0)),
-        Row.of(f"page of {MEMBERS} members, and their answers", 1000 * page_s, "ms", Target(at_most=1000.0)),
-        Row.of(f"size of the page of {MEMBERS} members", size, "B", Target(at_most=100_000)),
+        Row.of(f"CPU for one browser tab, {GRAINS:,} grains", 100 * member_s / REFRESH_S, "%", Target(at_most=1.0)),
+        Row.of(f"CPU per refresh, {MEMBERS} members", 1000 * page_s, "ms", Target(at_most=1000.0)),
+        Row.of(f"response size, {MEMBERS} members", size, "B", Target(at_most=100_000)),
     ]
 
 
 async def _looked(members: Sequence[Cluster], survey: Survey, seconds: int) -> tuple[float, int]:
-    """Median processor time of one look at all members, and the bytes that the browser gets."""
+    """Median CPU time of one look at all members, and the bytes that the browser gets."""
     took, size = [], 0
     for second in range(seconds):
         for number in range(CALLS):

@@ -1,9 +1,8 @@
-"""How long is a grain away when its member dies, and what does that do to Redis?
+"""Failover: how long grains are unavailable after their member fails.
 
-Three members, the default lease. One is killed (SIGKILL) or stands still (SIGSTOP); from that moment every one of its
-grains is called until it answers. Then a member with very many activations is killed, and Redis tells which of the
-commands that cleaned up after it took longest. What Redis tells includes the time in which the machine ran something
-else; so the same commands are also charged with processor time alone (`loss_commands`).
+One of three members is killed (SIGKILL) or frozen (SIGSTOP), and each of its grains is called until it responds. The
+baseline is the default lease duration. The last two rows show how long Redis is blocked while the grains of a large
+member are taken over.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ SLOWLOG_FROM_US: Final = 200
 
 
 async def rows(effort: Effort) -> list[Row]:
-    """The fail-over budgets and the one of Redis."""
+    """Failover times, and the longest Redis command."""
     runs = 3 if effort.scale >= 1 else 1
     killed, stopped = list[float](), list[float]()
     async with a_site(["a", "b", "c"], lease="default") as site:
@@ -50,35 +49,34 @@ async def rows(effort: Effort) -> list[Row]:
     ttl_s = LeaseConfig().ttl_s
     return [
         Row.of(
-            "fail-over of a grain after SIGKILL, p99",
+            "after SIGKILL, p99",
             _p99(killed),
             "s",
             Target(at_most=5),
             floor=ttl_s,
-            note=_spread(killed) + "; floor: the lease's ttl",
+            note=_spread(killed),
         ),
         Row.of(
-            "fail-over of a grain after SIGSTOP, p99",
+            "after SIGSTOP, p99",
             _p99(stopped),
             "s",
             Target(at_most=8),
             floor=ttl_s,
-            note=_spread(stopped) + "; floor: the lease's ttl",
+            note=_spread(stopped),
         ),
         Row.of(
-            f"a member with {many:,} activations lost: longest Redis command",
+            f"longest Redis command, {many:,} grains",
             longest_ms,
             "ms",
             Target(at_most=LONGEST_COMMAND_MS),
-            note=f"{above} above {LONGEST_COMMAND_MS} ms, {len(commands)} above {SLOWLOG_FROM_US / 1000} ms; "
-            f"called again, sweep begun, after {seconds:.0f} s",
+            note=f"wall clock; {above} commands over {LONGEST_COMMAND_MS} ms in {seconds:.0f} s",
         ),
         Row.of(
-            "the same, processor time of the server",
+            "longest Redis command, CPU time",
             max(one.longest_ms for one in costs),
             "ms",
             Target(at_most=LONGEST_COMMAND_MS),
-            note="; ".join(map(str, costs)),
+            note=f"slowest of {len(costs)} server builds",
         ),
     ]
 
@@ -107,7 +105,7 @@ async def _answered(site: Site, identity: str, started: float) -> float:
             await asyncio.sleep(0.05)
         else:
             return perf_counter() - started
-    raise RuntimeError(f"grain {identity!r} was away for more than {LONGEST_S:g} s")
+    raise RuntimeError(f"grain {identity!r} was unavailable for more than {LONGEST_S:g} s")
 
 
 async def _busiest(site: Site, identities: list[str]) -> tuple[set[str], MemberProcess]:
@@ -166,4 +164,4 @@ def _p99(seconds: list[float]) -> float:
 
 
 def _spread(seconds: list[float]) -> str:
-    return f"median {statistics.median(seconds):.1f} s, longest {max(seconds):.1f} s, {len(seconds)} grains"
+    return f"median {statistics.median(seconds):.1f} s, max {max(seconds):.1f} s"

@@ -1,14 +1,11 @@
-"""How long does it take to find a page of grains among a million, and what does an index cost those that save?
+"""Queries: `find` among a million grains, and the cost of an index to saves.
 
-The grains are stored before anybody looks, and then added to their indexes as `dbgrains index` does it: in Redis all of
-them, in PostgreSQL one in fifty, while the others are copied into its tables with their entries. The floor of a page is
-one bare read of as many entries, that of a save the same save of a class without an index. PostgreSQL doesn't wait for
-its disk, and is left out where it isn't installed. `DBGRAINS_BENCH_GRAINS` sets another number of grains.
+Grains are stored first and indexed afterwards, as by `dbgrains index`. The baseline of a query is one plain range read;
+that of a save is a class without an index. PostgreSQL runs without fsync, and is skipped if it is not installed.
+`DBGRAINS_BENCH_GRAINS` sets the number of grains.
 
-The longest command is measured in processor time of Redis when the indexes are complete: pages, saves, and each step of
-a search through all grains for those that an index lacks. Each is done twice and the shorter time counts, because a
-virtual machine adds milliseconds now and then. The slow log of the whole run stands beside it. It goes by the clock, so
-it also has the moments in which the machine did not run Redis.
+The longest command is the lower CPU time of two runs, because a virtual machine adds pauses. The note gives the
+wall-clock times from Redis' slow log.
 """
 
 from __future__ import annotations
@@ -92,11 +89,11 @@ async def _in_redis(effort: Effort, grains: int) -> list[Row]:
         *found,
         Row.of("Redis: grains added to two indexes", added_per_s, "/s", Target(), note=f"{each:.0f} B each"),
         Row.of(
-            "Redis: longest command, in processor time",
+            "Redis: longest command, CPU time",
             longest_ms,
             "ms",
             Target(at_most=COMMAND_MS_MAX),
-            note=f"slow log: {len(slow)} of {commands:,} above {COMMAND_MS_MAX:g} ms, up to {max(slow, default=0):.0f}",
+            note=f"slow log: {len(slow)} of {commands:,} > {COMMAND_MS_MAX:g} ms, max {max(slow, default=0):.0f} ms",
         ),
     ]
 
@@ -176,7 +173,7 @@ async def _pages_and_saves(
             note=f"p99 {1e3 * results['page'].latency_s(0.99):.2f} ms",
         ),
         Row.of(
-            f"{database}: saves of a state with an index",
+            f"{database}: saves of an indexed field",
             results["save"].rate,
             "/s",
             Target(ratio_at_least=0.8),

@@ -1,8 +1,7 @@
-"""The least that a local request can cost: the parts underneath, bare, with no promises kept.
+"""Baselines for local calls.
 
-`BareActors` is the fastest way known to us of running turns one at a time per actor when turns may wait: a dict, a
-deque per actor that exists only while messages wait, and a shared pool of worker tasks. It has no supervision, no
-deadlines, no overload protection and no identity beyond a number.
+`BareActors` runs one message at a time per actor with a dict, a deque per busy actor and a shared pool of worker tasks.
+It has no supervision, deadlines or overload protection.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""What does a call through the HTTP gateway cost, compared with a hand-written FastAPI route?
+"""HTTP gateway: the overhead of a gateway request.
 
-Both are in one FastAPI application, and call the same grain. The application is called directly, without a server, so
-only its own work is measured. The floor is the route.
+The baseline is a hand-written FastAPI route that calls the same grain. The ASGI application is invoked directly,
+without a server.
 """
 
 from __future__ import annotations
@@ -68,10 +68,10 @@ async def _compare(app: FastAPI, method: str, effort: Effort) -> list[Row]:
     cases = [Case(name, partial(_round, app, path, body, effort.operations(2_000))) for name, path in paths.items()]
     results = await interleave(cases, rounds=effort.rounds)
     calls = {name: await _function_calls(app, path, body) for name, path in paths.items()}
-    title, no_more = f"gateway, {'one JSON argument' if body else 'no arguments'}", Target(ratio_at_most=1.0)
+    title, no_more = "one JSON argument" if body else "no arguments", Target(ratio_at_most=1.0)
     return [
         Row.of(f"{title}: CPU per request", results["gateway"].cpu_us, "µs", no_more, floor=results["route"].cpu_us),
-        Row.of(f"{title}: function calls", calls["gateway"], "calls", no_more, floor=calls["route"]),
+        Row.of(f"{title}: Python function calls", calls["gateway"], "calls", no_more, floor=calls["route"]),
     ]
 
 

@@ -1,8 +1,7 @@
-"""What does it cost to know each other, and how fast does news reach everybody?
+"""Gossip: convergence time, CPU and traffic for 10 to 1,000 members.
 
-Simulated members: the product's own decisions and encoding, with a network in place of the links. So the processor time
-is an upper bound for deciding and encoding (the simulation's own is in it), and the links' is not in it: about 0.12 ms
-per message, both ends together.
+Simulated members run the real protocol and encoding over an in-memory network. CPU time includes the simulator, and
+excludes network I/O.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ WARM_ROUNDS: Final = 5
 
 
 async def rows(effort: Effort) -> list[Row]:
-    """Rounds to a topology consensus, processor time of a member, and bytes per round."""
+    """Rounds to a topology consensus, CPU time of a member, and bytes per round."""
     found = [_consensus(size) for size in SIZES]
     for size in SIZES if effort.scale >= 1 else SIZES[:2]:
         found += _cost(size)
@@ -41,7 +40,7 @@ async def rows(effort: Effort) -> list[Row]:
 
 
 def exchange_bytes(size: int) -> int:
-    """Question and answer when the one who is asked has a newer heartbeat of everybody: there is never more to tell."""
+    """Size of a request and its reply in the worst case: the peer has a newer heartbeat of every member."""
     config = GossipConfig()
     members = [Member(f"node{n}.{ulid(1, n)}", "10.0.0.1:7000", frozenset({"cart"})) for n in range(size)]
     asking, asked = members[0].id, members[1].id
@@ -64,7 +63,7 @@ def exchange_bytes(size: int) -> int:
 
 
 def _consensus(size: int) -> Row:
-    """All start at once, and the provider tells everybody of all."""
+    """All members start together, and the provider gives each of them the full list."""
     world = SimulatedMembers(size, seed=1)
     took_s = world.run_until(world.topology_consensus, 30.0)
     assert took_s is not None
@@ -87,9 +86,9 @@ def _cost(size: int) -> list[Row]:
     share = 100 * cpu_s / (rounds * interval_s * size)
     sent = sum(process.traffic.bytes for process in world.members) / rounds / size
     messages = sum(process.traffic.messages for process in world.members) / (rounds * interval_s * size)
-    note = f"{messages:.0f} messages/s; deciding and encoding, the simulation's own time included"
+    note = f"{messages:.0f} messages/s"
     target = Target(at_most=2.0) if size == 100 else Target()
     return [
-        Row.of(f"processor time of a member, {size} members", share, "%", target, note=note),
+        Row.of(f"CPU per member, {size} members", share, "%", target, note=note),
         Row.of(f"bytes per round and member, {size} members", sent, "B", Target()),
     ]

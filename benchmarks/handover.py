@@ -1,9 +1,7 @@
-"""What does it cost the others when one of three members leaves?
+"""Graceful shutdown: the effect on callers when one of three members leaves.
 
-Three member processes hold 100,000 activations. One is told to end (SIGTERM) and leaves in good order. Then all that
-ran on it is called until it has answered, by callers on the two that stay; meanwhile some that live there are called
-all the time from a process that does nothing else. How long the loops of those members stand still is looked at from
-inside as well: on a busy machine a caller waits for the machine, and that must not be taken for the members.
+Three members host 100,000 grains, and one gets SIGTERM. Its grains are then called from the remaining members, while a
+client keeps calling unaffected grains. The baseline is the longest call in the second before the shutdown.
 """
 
 from __future__ import annotations
@@ -44,9 +42,9 @@ class Leaving:
     left_s: float
     all_answer_s: float
     pause_s: float
-    """The longest call of an identity elsewhere."""
+    """The longest call to other grains."""
     quiet_pause_s: float
-    """The same before anything happened: what the machine does to a call by itself."""
+    """The longest such call before the shutdown."""
     lag: LoopLag
     """Of the members that stay, the longest."""
     told_bytes: float
@@ -57,34 +55,32 @@ async def rows(effort: Effort) -> list[Row]:
     found: list[Row] = []
     for lookup in LOOKUPS:
         seen = await _leaving(effort, lookup)
-        name = f"{lookup}: one of three leaves with {seen.moved:,} of {seen.total:,} activations"
+        name = f"{lookup}: {seen.moved:,} of {seen.total:,} grains move"
         found += [
             Row.of(
-                f"{name}, longest call of an identity elsewhere",
+                f"{name}, longest call to other grains",
                 1e3 * seen.pause_s,
                 "ms",
                 Target(at_most=50),
                 floor=1e3 * seen.quiet_pause_s,
-                note=f"left after {seen.left_s:.2f} s, all of its identities had answered after "
-                f"{seen.all_answer_s:.2f} s; floor: longest call in the second before it left",
+                note=f"exited after {seen.left_s:.2f} s; all grains responded after {seen.all_answer_s:.2f} s",
             ),
             Row.of(
-                f"{lookup}: longest step of a loop that stays, processor time",
+                f"{lookup}: longest loop iteration on a remaining member, CPU time",
                 1e3 * seen.lag.processor_s,
                 "ms",
                 Target(at_most=50),
-                note=f"longest collection of garbage {1e3 * seen.lag.collection_s:.1f} ms; latest the loop was by the "
-                f"wall clock {1e3 * seen.lag.wall_s:.1f} ms",
+                note=f"longest GC pause {1e3 * seen.lag.collection_s:.1f} ms; loop lag {1e3 * seen.lag.wall_s:.1f} ms",
             ),
         ]
         if seen.told_bytes:
             found.append(
                 Row.of(
-                    f"{lookup}: bytes told per identity that moved or has a new owner",
+                    f"{lookup}: handover traffic per identity that moved or changed owner",
                     seen.told_bytes / (seen.moved + seen.new_owners),
                     "bytes",
                     Target(at_most=BYTES_PER_MOVED_MAX),
-                    note=f"{seen.told_bytes:,.0f} bytes in all, {seen.new_owners:,} with a new owner",
+                    note=f"{seen.told_bytes:,.0f} bytes in total, {seen.new_owners:,} with a new owner",
                 )
             )
     return found
@@ -138,7 +134,7 @@ async def _owners(members: Sequence[Member], identities: Sequence[str]) -> dict[
 
 
 def _shares(identities: Sequence[str], callers: Sequence[str], owners: Mapping[str, str]) -> dict[str, list[str]]:
-    """Who calls what: its owner where that is also its home, all in turns otherwise."""
+    """Assign each identity to a caller: its owner if `owners` has one, otherwise round-robin."""
     shares: dict[str, list[str]] = {caller: [] for caller in callers}
     for number, identity in enumerate(identities):
         shares[owners.get(identity, callers[number % len(callers)])].append(identity)

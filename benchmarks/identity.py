@@ -1,8 +1,7 @@
-"""What does the promise of one activation cost, and how long is a grain away when something breaks?
+"""Leases: the cost of claims and renewals in Redis, and failover time per lease profile.
 
-Claims by bulk size against a bare bulk script in the same run; what a record takes in Redis; what the renewals of a
-hundred members take from it; and, per lease profile and fault, how long a struck member's grains are away and how long
-others' grains are held up by that.
+The baseline of claims is a batch script with plain redis-py; that of a failover is the lease duration. Unaffected
+grains are called during each failover, to show whether it delays them.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ from dbgrains.testing.redis_server import EmbeddedRedis
 
 BULKS: Final = (1, 16, 64, RedisIdentityStorage.batch_max)
 IN_FLIGHT: Final = 3
-"""Bulk claims of a member that are under way at the same time, as its connections are."""
+"""Bulk claims of a member that are in flight at the same time, as its connections are."""
 
 MEMBERS: Final = 100
 MEMBER_ID: Final = "node-name.01K9ZZZZZZZZZZZZZZZZZZZZZZ"
@@ -70,7 +69,7 @@ async def a_storage(server: EmbeddedRedis) -> AsyncIterator[RedisIdentityStorage
 
 
 async def claims(effort: Effort, server: EmbeddedRedis, storage: RedisIdentityStorage) -> list[Row]:
-    """Claims per second by how many travel together, and the same by a bare script."""
+    """Claims per second by how many are in a batch, and the same by a bare script."""
     numbers = itertools.count(1)
     generation = (await storage.join(0, MEMBER_ID, "n", ADDRESS, 0)).generation
     floor = BareClaims(server.url)
@@ -105,13 +104,13 @@ async def claims(effort: Effort, server: EmbeddedRedis, storage: RedisIdentitySt
     spread = ", ".join(f"{bulk}: {results[str(bulk)].rate:,.0f}" for bulk in BULKS)
     return [
         Row.of(
-            "claims of one member, at its best bulk size",
+            "claims per member, best batch size",
             results[str(best)].rate,
             "/s",
             Target(at_least=60_000),
             floor=results["floor"].rate,
             ratio=results[str(best)].ratio_to(results["floor"]),
-            note=f"by bulk size {spread}; floor: bare claims by 64",
+            note=f"by batch size {spread}",
         )
     ]
 
@@ -129,7 +128,7 @@ async def bytes_per_record(effort: Effort, server: EmbeddedRedis, storage: Redis
             await storage.claim(0, MEMBER_ID, "n", batch, generation=generation)
         after = (await redis.info("memory"))["used_memory"]
     return Row.of(
-        "an activation record in Redis", (after - before) / count, "B", Target(at_most=250), note=f"{count:,} records"
+        "ownership record in Redis", (after - before) / count, "B", Target(at_most=250), note=f"{count:,} records"
     )
 
 
@@ -149,7 +148,7 @@ async def renewals(effort: Effort, server: EmbeddedRedis, storage: RedisIdentity
         spent_s = await _processor_s(redis) - began
     each_s = spent_s / (rounds * MEMBERS)
     return Row.of(
-        f"renewals of {MEMBERS} members, of a Redis core",
+        f"Redis CPU for the renewals of {MEMBERS} members",
         100 * each_s * per_s,
         "%",
         Target(at_most=1),
@@ -163,7 +162,7 @@ async def _processor_s(redis: Redis) -> float:
 
 
 async def away(effort: Effort, profile: str, lease: LeaseConfig) -> list[Row]:
-    """Per fault, how long grains are away, and the longest call to grains that had nothing to do with it."""
+    """Per fault, how long grains are unavailable, and the longest call to grains that had nothing to do with it."""
     faults: dict[str, Callable[[MemberProcess], None]] = {
         "SIGKILL": MemberProcess.kill,
         "SIGSTOP": MemberProcess.pause,
@@ -181,17 +180,17 @@ async def away(effort: Effort, profile: str, lease: LeaseConfig) -> list[Row]:
                     seconds += await absence(site, strike)
             found.append(
                 Row.of(
-                    f"fail-over after {fault}, profile {profile}, p99",
+                    f"failover after {fault}, profile {profile}, p99",
                     sorted(seconds)[min(len(seconds) - 1, int(0.99 * len(seconds)))],
                     "s",
                     Target(at_most=lease.ttl_s + 1),
                     floor=lease.ttl_s,
-                    note=f"median {statistics.median(seconds):.1f} s, {len(seconds)} grains; floor: the lease's ttl",
+                    note=f"median {statistics.median(seconds):.1f} s, {len(seconds)} grains",
                 )
             )
     found.append(
         Row.of(
-            f"longest call to unaffected grains meanwhile, profile {profile}",
+            f"longest call to unaffected grains, profile {profile}",
             max(stalls) * 1000,
             "ms",
             Target(at_most=50),
@@ -203,7 +202,7 @@ async def away(effort: Effort, profile: str, lease: LeaseConfig) -> list[Row]:
 
 @asynccontextmanager
 async def others_called(site: Site, stalls: list[float]) -> AsyncIterator[None]:
-    """Call other grains meanwhile; the calls to those that moved in that time do not count."""
+    """Call other grains during the block, and record the latencies of those that did not move."""
     identities = [f"other-{number}" for number in range(OTHERS)]
     took: dict[str, list[float]] = {identity: [] for identity in identities}
 

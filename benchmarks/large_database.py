@@ -1,8 +1,7 @@
-"""Does a member work as well in a database with a million records as in one with a few?
+"""Large database: activation and cleanup with a million stale ownership records in Redis.
 
-The records are those of a member that has just left without releasing them, as one does that had no time for it.
-Another member starts, its callers want some of those grains at once, and it removes what is left of the others. The
-same with fewer records stands beside each figure.
+A member has left without releasing its records. A new member activates some of those grains and deletes the remaining
+records. The baseline is the same run with 20,000 records.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ CALLED: Final = 10_000
 TIMEOUT_S: Final = 60.0
 
 SWEPT_FOR_S: Final = 10.0
-"""Time in which the new member removes records, some thousand per second, and Redis is watched."""
+"""How long the slow log is collected while the new member deletes stale records."""
 
 SLOW_MAX: Final = 10_000
 SLOW_LOG: Final = {"slowlog-log-slower-than": "100", "slowlog-max-len": str(SLOW_MAX)}
@@ -41,25 +40,26 @@ FORMER: Final = "former.01K9ZZZZZZZZZZZZZZZZZZZZZZ"
 
 
 async def rows(effort: Effort) -> list[Row]:
-    """First calls, memory, and the longest time for which Redis answers no other command."""
+    """First calls, memory, and the longest Redis command."""
     records = max(2 * USUAL, effort.operations(RECORDS))
     many, few = await _measured(records), await _measured(USUAL)
     return [
         Row.of(
-            f"first calls beside {records:,} records",
+            f"first calls with {records:,} records",
             many["first"],
             "/s",
             Target(ratio_at_least=0.5),
             floor=few["first"],
         ),
-        Row.of(f"one of {records:,} records", many["bytes"], "B", Target(ratio_at_most=1.5), floor=few["bytes"]),
         Row.of(
-            f"longest command in a Redis with {records:,} records",
+            f"size per record, {records:,} records", many["bytes"], "B", Target(ratio_at_most=1.5), floor=few["bytes"]
+        ),
+        Row.of(
+            f"longest Redis command with {records:,} records",
             many["command_ms"],
             "ms",
             Target(at_most=50.0),
             floor=few["command_ms"],
-            note=f"floor of each row: the same with {USUAL:,} records",
         ),
     ]
 

@@ -1,8 +1,7 @@
-"""Does a member with a million grains work like one with a few?
+"""Large member: throughput, memory and idle CPU with a million grains on one member.
 
-One member with records in Redis, in a process of its own. All grains get a first call, thousands at the same time as
-from one `asyncio.gather`; then all are called again; then the member is idle, and leaves. The same with fewer grains
-stands beside each figure: time and memory are to grow as the number does.
+Every grain is activated and called a second time. Then the member idles, and shuts down. The baseline is the same run
+with 20,000 grains.
 """
 
 from __future__ import annotations
@@ -34,24 +33,23 @@ IDLE_S: Final = 20.0
 
 
 async def rows(effort: Effort) -> list[Row]:
-    """First calls, later calls, memory, processor time while idle, and the time to leave."""
+    """First calls, later calls, memory, CPU time while idle, and the time to leave."""
     grains = max(2 * USUAL, effort.operations(GRAINS))
     many, few = await _measured(grains), await _measured(USUAL)
     grown = Target(ratio_at_least=0.5)
     return [
         Row.of(f"first calls to {grains:,} grains", many["first"], "/s", grown, floor=few["first"]),
         Row.of(f"later calls to {grains:,} grains", many["later"], "/s", grown, floor=few["later"]),
-        Row.of(f"grains that end as one of {grains:,} leaves", many["end"], "/s", grown, floor=few["end"]),
+        Row.of(f"deactivations at shutdown, {grains:,} grains", many["end"], "/s", grown, floor=few["end"]),
         Row.of(
-            f"memory of one of {grains:,} grains", many["bytes"], "B", Target(ratio_at_most=1.5), floor=few["bytes"]
+            f"memory per grain, {grains:,} grains", many["bytes"], "B", Target(ratio_at_most=1.5), floor=few["bytes"]
         ),
         Row.of(
-            f"processor time with {grains:,} idle grains",
+            f"CPU with {grains:,} idle grains",
             many["idle"],
             "%",
             Target(at_most=5.0),
             floor=few["idle"],
-            note=f"floor of each row: the same with {USUAL:,} grains",
         ),
     ]
 

@@ -1,8 +1,7 @@
-"""Does a topic with a million subscribers work like one with a few?
+"""Large topic: subscribing and publishing with a million subscribers.
 
-The subscribers are grains of one process. They are subscribed, thousands at the same time as from one `gather`. A first
-message starts all of them, and others follow. The same with fewer subscribers stands beside each figure: time and
-memory are to grow as the number does.
+The subscribers are grains of one process, and the first message activates them. The baseline is the same run with
+20,000 subscribers.
 """
 
 from __future__ import annotations
@@ -41,23 +40,24 @@ MESSAGES: Final = 5
 
 
 async def rows(effort: Effort) -> list[Row]:
-    """Subscriptions, deliveries, memory, and the longest step of the event loop."""
+    """Subscriptions, deliveries, memory, and the longest event-loop iteration."""
     subscribers = max(2 * USUAL, effort.operations(SUBSCRIBERS))
     many, few = await _measured(subscribers), await _measured(USUAL)
     grown = Target(ratio_at_least=0.5)
-    of_many = f"{subscribers:,} subscribers of a topic"
+    of_many = f"{subscribers:,} subscribers"
     return [
         Row.of(f"subscriptions, {of_many}", many["subscribed"], "/s", grown, floor=few["subscribed"]),
-        Row.of(f"first message to {of_many}", many["first"], "/s", grown, floor=few["first"], note="grains start"),
-        Row.of(f"next messages to {of_many}", many["next"], "/s", grown, floor=few["next"], note="deliveries"),
-        Row.of(f"memory of one of {of_many}", many["bytes"], "B", Target(ratio_at_most=1.5), floor=few["bytes"]),
         Row.of(
-            f"longest step of the loop, {of_many}",
+            f"first message to {of_many}", many["first"], "/s", grown, floor=few["first"], note="activates the grains"
+        ),
+        Row.of(f"next messages to {of_many}", many["next"], "/s", grown, floor=few["next"], note="deliveries"),
+        Row.of(f"memory per subscriber, {of_many}", many["bytes"], "B", Target(ratio_at_most=1.5), floor=few["bytes"]),
+        Row.of(
+            f"longest loop iteration, {of_many}",
             many["step_ms"],
             "ms",
             Target(at_most=50.0),
             floor=few["step_ms"],
-            note=f"floor of each row: the same with {USUAL:,} subscribers",
         ),
     ]
 

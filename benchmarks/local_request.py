@@ -1,4 +1,8 @@
-"""How fast is a call to a grain of this process, when it is warm?"""
+"""Local calls: throughput of calls to an active grain in the same process.
+
+The grain increments a counter in memory. The baseline is a minimal asyncio worker pool without deadlines or
+supervision; in the first row it is a plain `await`.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +24,11 @@ CALLERS: Final = 256
 GRAINS: Final = 1000
 CONTENDERS: Final = 1000
 TIMEOUT_S: Final = 30.0
-"""A request carries a deadline, as in any program; nobody shall meet this one."""
+"""Requests have a deadline, as in any application. This one is never reached."""
 
 
 async def rows(effort: Effort) -> list[Row]:
-    """The local budgets."""
+    """Calls per second, by type of method and number of callers."""
     results = await measure(effort)
     quick, waiting, many, contended = (
         results[name] for name in ("one caller, quick", "one caller, waiting", "many callers", "one contended actor")
@@ -37,16 +41,16 @@ async def rows(effort: Effort) -> list[Row]:
     against_peer = quick.ratio_to(results[fastest]) if fastest else None
     return [
         Row.of(
-            "local, 1 caller, method that cannot wait",
+            "1 caller, method without await",
             quick.rate,
             "/s",
             Target(also=() if against_peer is None else (("≥ 1.5 × the fastest peer", against_peer >= 1.5),)),
             floor=bare.rate,
             ratio=quick.ratio_to(bare),
-            note=_peer_note(fastest, others, against_peer) or "floor: a bare await",
+            note=_peer_note(fastest, others, against_peer),
         ),
         Row.of(
-            "local, 1 caller, method that may wait",
+            "1 caller, await that does not suspend",
             waiting.rate,
             "/s",
             Target(at_least=100_000),
@@ -54,7 +58,7 @@ async def rows(effort: Effort) -> list[Row]:
             ratio=waiting.ratio_to(pool),
         ),
         Row.of(
-            "local, 1 caller, method that suspends",
+            "1 caller, await that suspends",
             results["one caller, suspending"].rate,
             "/s",
             Target(),
@@ -62,28 +66,28 @@ async def rows(effort: Effort) -> list[Row]:
             ratio=results["one caller, suspending"].ratio_to(pool),
         ),
         Row.of(
-            f"local, {CALLERS} callers × {GRAINS:,} grains",
+            f"{CALLERS} callers, {GRAINS:,} grains, no await",
             many.rate,
             "/s",
             Target(),
             floor=pool_many.rate,
             ratio=many.ratio_to(pool_many),
-            note=f"{results['many callers, waiting'].rate / 1000:.0f} k/s with a method that may wait",
+            note=f"{results['many callers, waiting'].rate / 1000:.0f} k/s with a non-suspending await",
         ),
         Row.of(
-            f"one contended actor, {CONTENDERS:,} callers",
+            f"{CONTENDERS:,} callers, 1 grain, no await",
             contended.rate,
             "/s",
             Target(),
             floor=pool_contended.rate,
             ratio=contended.ratio_to(pool_contended),
-            note=f"{contended.cpu_us:.1f} µs of processor per call",
+            note=f"{contended.cpu_us:.1f} µs CPU per call",
         ),
     ]
 
 
 async def measure(effort: Effort) -> dict[str, Result]:
-    """Ours, the floors and the peers, in turns."""
+    """Ours, the baselines and the peers, in alternating rounds."""
     cluster = Cluster(name="bench", lookup=SingleNodeIdentityLookup(), kinds=kinds())
     actors = BareActors(nothing)
     message = Increment()

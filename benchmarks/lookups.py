@@ -1,8 +1,6 @@
-"""What does a lookup cost: a warm call, a first call, and finding the owner?
+"""Identity lookups: call throughput, activation and load distribution for each lookup.
 
-For each lookup three member processes and a client, all of them at once, so that their rounds can be made in turns:
-a machine that is busy for a while is busy for all. The database lookup keeps its records in a real server, and all find
-each other through one.
+Each lookup has three members and a client. The baseline is the database lookup.
 """
 
 from __future__ import annotations
@@ -45,27 +43,25 @@ async def rows(effort: Effort) -> list[Row]:
         warm, floor = results[f"warm {lookup}"], results["warm db"]
         found.append(
             Row.of(
-                f"warm request, {lookup}",
+                f"calls to active grains, {lookup}",
                 warm.rate,
                 "/s",
                 Target(ratio_at_least=0.9),
                 floor=floor.rate,
                 ratio=warm.ratio_to(floor),
-                note="floor: with the database lookup, round by round",
             )
         )
     for lookup in LOOKUPS:
         cold, floor = results[f"cold {lookup}"], results["cold db"]
         found.append(
             Row.of(
-                f"cold activation + first call, {lookup}",
+                f"first calls, {lookup}",
                 cold.rate,
                 "/s",
                 Target(),
                 floor=floor.rate,
                 ratio=cold.ratio_to(floor),
-                note=f"p50 {1e3 * cold.latency_s(0.5):.1f} ms, p99 {1e3 * cold.latency_s(0.99):.1f} ms with {CALLERS} "
-                "callers; floor: with the database lookup, round by round",
+                note=f"p50 {1e3 * cold.latency_s(0.5):.1f} ms, p99 {1e3 * cold.latency_s(0.99):.1f} ms",
             )
         )
     return [*found, _owner_row(effort), *(_share_row(count) for count in SHARES_OF)]
@@ -111,7 +107,7 @@ async def _call(site: Site, identities: list[str]) -> None:
 
 
 def _owner_row(effort: Effort) -> Row:
-    """Processor time, median of the rounds: what else the machine does is not what is asked."""
+    """CPU time, median of the rounds: what else the machine does is not what is asked."""
     ownership = Ownership(View(1, Topology(_members(MEMBERS))))
     identities = [str(number) for number in range(effort.operations(OWNERS_ASKED))]
     seconds = []
@@ -121,11 +117,11 @@ def _owner_row(effort: Effort) -> Row:
             ownership.owner_of(QUICK, identity)
         seconds.append(time.thread_time() - began)
     return Row.of(
-        f"owner of an identity, {MEMBERS} members, after the first time",
+        f"owner lookup, {MEMBERS} members, warm",
         1e6 * median(seconds[1:]) / len(identities),
-        "us",
+        "µs",
         Target(at_most=2),
-        note=f"{len(identities):,} identities; {1e6 * seconds[0] / len(identities):.1f} us the first time",
+        note=f"{len(identities):,} identities; {1e6 * seconds[0] / len(identities):.1f} µs cold",
     )
 
 
@@ -134,11 +130,11 @@ def _share_row(count: int) -> Row:
     owners = (ownership.owner_of(QUICK, str(number)) for number in range(SHARED))
     shares = Counter(owner.id for owner in owners if owner is not None)
     return Row.of(
-        f"largest share of {SHARED:,} identities, {count} members",
+        f"largest partition of {SHARED:,} identities, {count} members",
         max(shares.values()) / (SHARED / count),
-        "x mean",
+        "× mean",
         Target(at_most=SHARE_MAX),
-        note="exact: the same in each run",
+        note="deterministic",
     )
 
 

@@ -1,9 +1,8 @@
-"""How long does an event loop stand still? Looked at from inside the process whose loop it is.
+"""Measures how long an event loop is blocked, from inside its process.
 
-A timer ticks every millisecond. What is late is told in two clocks: the wall clock, which also counts the time in
-which the machine ran somebody else, and the processor time of the loop's thread, which does not. Between two ticks
-there may be several short steps, so both say at most too much. Collections of garbage are told apart: they are part
-of whatever step they happen in.
+A timer ticks every millisecond. Its lag is reported as wall-clock time, which includes the time given to other
+processes, and as CPU time of the loop's thread. Both are upper bounds, because several short iterations may run between
+two ticks. Garbage collection pauses are included, and also reported separately.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ class LoopProbe:
         self._wall_s = self._processor_s = self._collection_s = 0.0
 
     def take(self) -> LoopLag:
-        """What was seen; the next answer begins anew."""
+        """Return the maxima, and reset them."""
         seen = LoopLag(self._wall_s, self._processor_s, self._collection_s)
         self._clear()
         return seen

@@ -1,8 +1,7 @@
-"""What one Redis command costs while the records of a lost member are taken over and swept, server by server.
+"""CPU time per Redis command while a crashed member's records are taken over and swept.
 
-The storage's own commands, one after the other, on as many records as a large member has. Each is charged with the
-processor time that the server's thread spent on it, which other processes of the machine do not lengthen as they do
-what SLOWLOG shows.
+The storage's commands run sequentially on each installed server. Unlike the wall-clock times in SLOWLOG, the CPU time
+of the server's thread does not depend on other processes.
 """
 
 from __future__ import annotations
@@ -28,22 +27,14 @@ SWEPT: Final = 200
 
 @dataclass(frozen=True)
 class Costs:
-    """Milliseconds of a server's processor time, by what was asked of it."""
+    """Milliseconds of a server's CPU time, by what was asked of it."""
 
-    server: str
     by_command: dict[str, list[float]]
 
     @property
     def longest_ms(self) -> float:
         """Of any command."""
         return max(max(costs) for costs in self.by_command.values())
-
-    def __str__(self) -> str:
-        parts = [
-            f"{name} {sorted(costs)[len(costs) // 2]:.1f} to {max(costs):.1f}"
-            for name, costs in self.by_command.items()
-        ]
-        return f"{self.server}: {', '.join(parts)} ms"
 
 
 async def costs_of_a_loss(records: int) -> list[Costs]:
@@ -59,7 +50,7 @@ async def costs_of_a_loss(records: int) -> list[Costs]:
 
 
 class ServerClock:
-    """The processor time of the thread in which a server runs its commands."""
+    """The CPU time of the thread in which a server runs its commands."""
 
     def __init__(self, server: RedisServer) -> None:
         self._spent = Path(f"/proc/{server.pid}/task/{server.pid}/schedstat")
@@ -78,7 +69,6 @@ class _Loss:
     """One server, a member that is lost, and its heir."""
 
     def __init__(self, server: RedisServer) -> None:
-        self._server = server
         self._storage = RedisIdentityStorage(server.url)
         self._cost = ServerClock(server).cost
         self._requests = 0
@@ -102,7 +92,6 @@ class _Loss:
         finally:
             await storage.stop()
         return Costs(
-            type(self._server).__name__,
             {
                 f"claim of {storage.batch_max}": claims,
                 f"take-over of {storage.batch_max}": taken,

@@ -1,7 +1,6 @@
-"""For how long do 50,000 calls at once hold the event loop, as one `asyncio.gather` begins them?
+"""Call bursts: how long 50,000 calls in one `asyncio.gather` block the event loop.
 
-All of them make their first step in one iteration of the loop, whatever they do there. The floor is that of as many
-tasks that await a future. Then the calls begin in turns, and end, and each further step is to be short.
+All calls start in one event-loop iteration. The baseline is the same number of tasks that only await a future.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ async def rows(effort: Effort) -> list[Row]:
     count = effort.operations(CALLS)
     message, probe = Increment(), LoopProbe()
     bare, first, warm = list[float](), list[float](), list[float]()
-    later = {"first calls": 0.0, "calls to active grains that wait": 0.0}
+    later = {"first calls": 0.0, "calls to active grains": 0.0}
     async with Cluster(name="bench", lookup=SingleNodeIdentityLookup(), kinds=kinds(), extensions=[probe]) as cluster:
         for number in range(effort.rounds):
             identities = [f"{number}-{each}" for each in range(count)]
@@ -48,11 +47,11 @@ async def rows(effort: Effort) -> list[Row]:
         begin = 1e3 * statistics.median(steps)
         found += [
             Row.of(
-                f"{count:,} {name}, the step that begins them", begin, "ms",
-                Target(also=((f"≤ 400 ms above the floor: {begin - floor:.0f}", begin - floor <= 400.0),)),
-                floor=floor, note="floor: tasks that await a future",
+                f"{count:,} {name}, first loop iteration", begin, "ms",
+                Target(also=((f"≤ 400 ms over baseline: {begin - floor:.0f}", begin - floor <= 400.0),)),
+                floor=floor,
             ),
-            Row.of(f"{count:,} {name}, longest later step", 1e3 * later[name], "ms", Target(at_most=50.0)),
+            Row.of(f"{count:,} {name}, longest later iteration", 1e3 * later[name], "ms", Target(at_most=50.0)),
         ]  # fmt: skip
     return found
 
@@ -69,7 +68,7 @@ def _answer_all(answers: Iterable[asyncio.Future[None]]) -> None:
 
 
 async def _steps(probe: LoopProbe, calls: Iterable[Awaitable[Any]]) -> tuple[float, float]:
-    """Processor time of the iteration that begins all calls, and of the longest later one."""
+    """CPU time of the iteration that begins all calls, and of the longest later one."""
     loop = asyncio.get_running_loop()
     marks: list[float] = []
 

@@ -1,7 +1,7 @@
-"""Does a member with 100,000 subscribers, on one topic or on thousands, still let its event loop go on?
+"""Many subscribers: throughput and event-loop lag with 100,000 or more subscribers on one member.
 
-One message to each topic at once. What counts beside the rate is the longest time for which the loop of the member does
-nothing else: leases are renewed on it. The floor is the rate of one topic with 1,000 subscribers.
+One message is published to all topics concurrently. The longest event-loop iteration matters because leases are renewed
+on that loop. The baseline is one topic with 1,000 subscribers.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ AT_ONCE: Final = 10_000
 
 
 async def rows(effort: Effort) -> list[Row]:
-    """Deliveries per second, and the longest step of the event loop."""
+    """Deliveries per second, and the longest event-loop iteration."""
     usual, _ = await _measured(USUAL, effort)
     found = []
     for topics, each in SHAPES:
         shape = max(1, int(topics * effort.scale)), each if topics > 1 else max(1_000, int(each * effort.scale))
         rate, step_s = await _measured(shape, effort)
-        name = f"{shape[0]:,} × {shape[1]:,} subscribers"
+        name = f"{shape[0]:,} topics × {shape[1]:,} subscribers"
         found += [
-            Row.of(f"topics, {name}", rate, "/s", Target(ratio_at_least=0.5), floor=usual, note="deliveries"),
-            Row.of(f"topics, {name}, longest step of the loop", 1e3 * step_s, "ms", Target(at_most=50.0)),
+            Row.of(name, rate, "/s", Target(ratio_at_least=0.5), floor=usual, note="deliveries"),
+            Row.of(f"{name}, longest loop iteration", 1e3 * step_s, "ms", Target(at_most=50.0)),
         ]
     return found
 

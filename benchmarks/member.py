@@ -42,7 +42,7 @@ LEASES: dict[str, Callable[[], LeaseConfig]] = {
 """`benchmark`: what a dead member left is collected soon, and a new server opens sooner."""
 
 CROWD_ENDS_WITHIN_S = 120.0
-"""All of a crowd is to end in good order, on any machine."""
+"""All of a crowd is to end gracefully, on any machine."""
 
 LOOKUPS: dict[str, Callable[[str], IdentityLookup]] = {
     "db": lambda url: DbIdentityLookup(RedisIdentityStorage(url)),

@@ -1,7 +1,6 @@
-"""How much memory does a grain take that nobody calls?
+"""Memory: resident memory per idle grain.
 
-Measured in a process of its own, as growth of its resident memory: everything counts, the identity's text and the
-allocator's waste too.
+The grain is a low-level counter without persistent state. The baseline is the same object and its ID in a dict.
 """
 
 from __future__ import annotations
@@ -26,17 +25,16 @@ WAVE: Final = 1000
 
 
 async def rows(effort: Effort) -> list[Row]:
-    """The one budget."""
+    """Bytes per grain."""
     grains = max(10_000, effort.operations(GRAINS))
     ours, bare = await _in_a_process("grains", grains), await _in_a_process("objects", grains)
     return [
         Row.of(
-            f"idle grain, {grains:,} of them",
+            f"per grain, with {grains:,} grains",
             ours,
             "B",
             Target(at_most=450),
             floor=bare,
-            note="floor: identity, object and dict entry",
         )
     ]
 

@@ -1,6 +1,6 @@
-"""What does mutual TLS cost a call to another process?
+"""Mutual TLS: the cost of encrypting remote calls.
 
-Two clusters of one client and one member each, on loopback, measured in the same rounds.
+The baseline is the same client and member without TLS. CPU time is that of the calling process.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from dbgrains.api.cluster import Cluster
 IN_FLIGHT: Final = (1, 4, 16, 64, 256)
 
 RATIO: Final = 0.7
-"""Part of the calls without TLS that there should be with it."""
+"""Target throughput with TLS, as a fraction of the baseline."""
 
 GRAINS: Final = 1000
 TIMEOUT_S: Final = 30.0
@@ -39,18 +39,18 @@ async def rows(effort: Effort) -> list[Row]:
 
 def _compared(secure: Result, plain: Result, count: int) -> Row:
     return Row.of(
-        f"mutual TLS, {count} in flight",
+        f"mutual TLS, concurrency {count}",
         secure.rate,
         "/s",
         Target(ratio_at_least=RATIO),
         floor=plain.rate,
         ratio=secure.ratio_to(plain),
-        note=f"floor: plain text; {secure.cpu_us:.0f} µs of the caller's processor each, floor {plain.cpu_us:.0f} µs",
+        note=f"CPU {secure.cpu_us:.0f} µs, baseline {plain.cpu_us:.0f} µs",
     )
 
 
 async def measure(effort: Effort) -> dict[str, Result]:
-    """The two clusters in turns."""
+    """The two clusters in alternating rounds."""
     async with AsyncExitStack() as stack:
         certificates = stack.enter_context(tempfile.TemporaryDirectory(prefix="dbgrains-benchmark-"))
         _write_certificates(Path(certificates))

@@ -1,10 +1,8 @@
-"""How many calls can an outbox store, and make, per second?
+"""Jobs and outbox: throughput of background jobs and of transfers between grains.
 
-One member and a real server. The jobs come from a web process, which is no grain, as a job queue gets them; each is for
-one of a thousand grains. A payment is a step that saves the state of its giver and stores a call, whose method saves
-that of its taker, exactly once. The floor is the plain commands for as many reminders by redis-py, without any call.
-With `--peers` Celery does the same jobs with Redis, as its documentation shows first, if it is installed. It tells its
-server that a job is done before it runs; the outbox does so afterwards.
+200 callers enqueue empty jobs for 1,000 grains on one member, in a single round. A transfer is two transactions, linked
+by an outbox call. The baseline sends the minimal Redis commands and runs nothing. Celery uses its defaults, Redis as
+the broker and one synchronous producer.
 """
 
 from __future__ import annotations
@@ -81,9 +79,9 @@ async def rows(effort: Effort) -> list[Row]:
         _, paid_per_s = await _measure(count, pay)
     has_celery = effort.peers and importlib.util.find_spec("celery") is not None
     return [
-        Row.of(f"jobs stored, {count:,}, while they are done", stored_per_s, "/s", Target(), floor=floor_set),
-        Row.of(f"jobs stored and done, {count:,}", made_per_s, "/s", Target(), floor=floor_called),
-        Row.of(f"payments between {GRAINS:,} grains, {count:,}, until all have arrived", paid_per_s, "/s", Target()),
+        Row.of(f"{count:,} jobs: enqueued", stored_per_s, "/s", Target(), floor=floor_set),
+        Row.of(f"{count:,} jobs: completed", made_per_s, "/s", Target(), floor=floor_called),
+        Row.of(f"{count:,} transfers: completed", paid_per_s, "/s", Target()),
         *(await importlib.import_module("benchmarks.celery_jobs").rows(count) if has_celery else ()),
     ]
 

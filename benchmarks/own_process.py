@@ -1,6 +1,6 @@
-"""Figures that are measured in a process of their own, so that neither memory nor garbage is that of others.
+"""Runs a measurement in a new process, so that its memory and garbage collection are not shared with another.
 
-`python -m benchmarks.large_member 100000` measures, says the figures, and ends.
+For example, `python -m benchmarks.large_member 100000` measures, prints the results and exits.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""How fast does a topic take messages, and hand them to 1, 10, 100 and 1,000 subscribers?
+"""Pub/sub: topic throughput and latency.
 
-A batching producer, one topic, subscribers in one process or in three. The floor is what the subscribers themselves
-cost: their handlers, awaited one after the other for each message by a loop that knows them all.
+A batching producer publishes 16-byte messages to one topic. Rates count deliveries: messages times subscribers. Latency
+is from publish to handler, one message at a time. The baseline awaits the same handlers in a plain loop.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ EACH: Final = (1, 3, 33, 333)
 """Subscribers on each of three members."""
 
 VARIANTS: Final = {
-    "at least once": "fan-out to 100, at least once",
-    "may wait": "fan-out to 100 whose handlers may wait, and don't",
-    "single": "one message at a time to 1,000",
+    "at least once": "100 subscribers, at least once",
+    "may wait": "100 subscribers, non-suspending await",
+    "single": "1,000 subscribers, no batching",
 }
 
 NODES: Final = ("a", "b", "c")
@@ -46,89 +46,82 @@ READY_TIMEOUT_S: Final = 120.0
 
 
 async def rows(effort: Effort) -> list[Row]:
-    """The aims of one member, and what three members do."""
+    """Deliveries per second on one and three members, and latencies."""
     results = await measure(effort)
     one, bare_one = results["local 1"], results["floor 1"]
     found = [
         Row.of(
-            "topic, producer to 1 local subscriber",
+            "1 subscriber",
             one.rate,
             "/s",
             Target(at_least=100_000),
             floor=bare_one.rate,
             ratio=one.ratio_to(bare_one),
-            note=f"messages; {one.cpu_us:.1f} µs of processor each",
         )
     ]
     for size in SIZES[1:]:
         result, bare = results[f"local {size}"], results[f"floor {size}"]
         found.append(
             Row.of(
-                f"topic, fan-out to {size:,} on one member",
+                f"{size:,} subscribers",
                 result.rate,
                 "/s",
                 Target(at_least=300_000) if size >= 100 else Target(),
                 floor=bare.rate,
                 ratio=result.ratio_to(bare),
-                note=f"deliveries; {result.rate / size / 1000:.1f} k/s messages in",
             )
         )
     extra, bare_extra = _per_extra_us(results, "local"), _per_extra_us(results, "floor")
-    found.append(
-        Row.of("topic, one subscriber more", extra, "µs", Target(at_most=2.0), floor=bare_extra, note="per message")
-    )
+    found.append(Row.of("time per additional delivery", extra, "µs", Target(at_most=2.0), floor=bare_extra))
     for name, what in VARIANTS.items():
         result, bare = results[name], results["floor 100"]
         found.append(
             Row.of(
-                f"topic, {what}",
+                what,
                 result.rate,
                 "/s",
                 Target(),
                 floor=bare.rate,
                 ratio=result.ratio_to(bare),
-                note=f"deliveries; {result.cpu_us:.1f} µs of processor each",
             )
         )
     for each in EACH:
         result, bare = results[f"three members {each}"], results["floor 1000"]
         found.append(
             Row.of(
-                f"topic, fan-out to {3 * each:,} on three members",
+                f"{3 * each:,} subscribers on 3 members",
                 result.rate,
                 "/s",
                 Target(),
                 floor=bare.rate,
-                note=f"deliveries; {result.rate / (3 * each) / 1000:.1f} k/s messages in",
             )
         )
     for name, what, at_least in (
-        ("kept", "kept in Redis, producer to 1 local subscriber", 50_000),
-        ("kept, replay", "kept in Redis, old messages to a reader", 1_000_000 / 60),
+        ("kept", "persistent topic, 1 subscriber", 50_000),
+        ("kept, replay", "persistent topic, replay", 1_000_000 / 60),
     ):
         result, bare = results[name], results["floor 1"]
         found.append(
             Row.of(
-                f"topic, {what}",
+                what,
                 result.rate,
                 "/s",
                 Target(at_least=at_least),
                 floor=bare.rate,
-                note=f"messages; {result.cpu_us:.1f} µs of processor each",
             )
         )
     return found + latency_rows(results)
 
 
 def _per_extra_us(results: dict[str, Result], name: str) -> float:
-    """What one subscriber more costs per message: from the two largest sizes."""
+    """The cost per message of an additional subscriber, from the two largest sizes."""
     few, many = SIZES[-2], SIZES[-1]
     seconds = {size: size / results[f"{name} {size}"].rate for size in (few, many)}
     return 1e6 * (seconds[many] - seconds[few]) / (many - few)
 
 
 async def measure(effort: Effort) -> dict[str, Result]:
-    """One process and three, and the floors, in turns."""
+    """One process and three, and the baselines, in alternating rounds."""
     deliveries = effort.operations(DELIVERIES)
     async with AsyncExitStack() as stack:
         local = await stack.enter_async_context(_local())
@@ -146,7 +139,7 @@ async def measure(effort: Effort) -> dict[str, Result]:
         kept = [0]
         await keeping.subscribe("kept", _counting(kept), guarantee="at_least_once")
         await _produced(keeping, "replayed", deliveries, 0, [0])
-        latencies = await latency_cases({"here": local, "elsewhere": client}, effort, READY_TIMEOUT_S)
+        latencies = await latency_cases({"local": local, "remote": client}, effort, READY_TIMEOUT_S)
 
         async def fan_out(topic: str, size: int, count: list[int]) -> Sample:
             messages = max(10, deliveries // size)
@@ -178,7 +171,7 @@ async def measure(effort: Effort) -> dict[str, Result]:
         return await interleave(cases, rounds=effort.rounds)
 
 
-# --- the places -------------------------------------------------------------------------------------------
+# --- the clusters -----------------------------------------------------------------------------------------
 
 
 @asynccontextmanager

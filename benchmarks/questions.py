@@ -1,10 +1,12 @@
-"""The questions there are, in the order in which they are asked, and how long to ask them."""
+"""The list of benchmarks, and how much work they do."""
 
 from __future__ import annotations
 
+import ast
 import importlib
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final
 
 from benchmarks.report import Row
@@ -42,6 +44,24 @@ NAMES: Final = (
 
 
 @dataclass(frozen=True)
+class Description:
+    """The parts of a benchmark's docstring: `Title: summary.` in the first line, then the method."""
+
+    title: str
+    summary: str
+    method: str
+
+
+def describe(name: str) -> Description:
+    """Read the docstring of a benchmark without importing it, because its dependencies may be missing."""
+    module = Path(__file__).with_name(f"{name}.py")
+    source = module if module.exists() else module.with_name(name) / "__init__.py"
+    first_line, _, method = (ast.get_docstring(ast.parse(source.read_bytes())) or "").partition("\n")
+    title, summary = first_line.split(": ", 1)
+    return Description(title, summary[0].upper() + summary[1:], method.strip())
+
+
+@dataclass(frozen=True)
 class Effort:
     """How much to measure; less is quicker and noisier."""
 
@@ -58,6 +78,6 @@ class Effort:
 
 
 def question(name: str) -> Callable[[Effort], Awaitable[list[Row]]]:
-    """The function that answers `name`: each module of this package named after a question has one called `rows`."""
+    """The `rows` function of the benchmark `name`."""
     answer: Callable[[Effort], Awaitable[list[Row]]] = importlib.import_module(f"benchmarks.{name}").rows
     return answer

@@ -1,8 +1,7 @@
-"""The least that claims and reminders can cost in Redis: plain redis-py, one connection, no checks of any kind.
+"""Baselines for claims and reminders: plain redis-py on one connection, without any checks.
 
-Per claim a bulk script reads the record, takes the next token and writes owner, token and address: what any claim has
-to do. There is no lease, no generation, no quarantine, no verification of who asks. A bare reminder is written and
-called by the plain commands that it needs at least, `BATCH` in a pipeline; calling it does nothing.
+For each claim, a batch script reads the record, takes the next token and writes the owner, token and address. Reminders
+are written and removed with the minimal commands, `BATCH` per pipeline, and nothing is called.
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ class Register(Grain):
         return len(DELAYS_S)
 
     async def processor_s(self) -> float:
-        """Processor time that the process has used."""
+        """CPU time that the process has used."""
         return time.process_time()
 
     async def take(self) -> bytes:

@@ -1,10 +1,8 @@
-"""How many reminders can be set and called per second, and how late do they come when a million others are set?
+"""Reminders: throughput and delay with a million reminders scheduled.
 
-One member, and then two, on this machine together with their Redis. Most reminders are due in a year: they are the load
-on the database. Then come some that are all late, as after a night: the members call them as fast as they can. The last
-ones become due at an even rate, each for another grain, which has to start. The delay is the time from the due time to
-the first line of the grain's method. The floors are the plain commands for the same reminders by redis-py, without any
-call. On a busy machine the processor time per reminder says more than the rates.
+One member, then two, run a backlog of overdue reminders, followed by reminders that fall due at a steady rate. Each
+reminder activates a grain. The delay is from the due time to the start of the method. The baseline sends the minimal
+Redis commands and runs nothing.
 """
 
 from __future__ import annotations
@@ -46,7 +44,7 @@ CLUSTER: Final = "bench"
 
 
 async def rows(effort: Effort) -> list[Row]:
-    """The budgets of reminders."""
+    """The cost of reminders."""
     many = effort.operations(MANY)
     due = effort.operations(PER_SECOND * SECONDS)
     async with EmbeddedRedis() as server, Redis.from_url(server.url) as redis:
@@ -62,41 +60,41 @@ async def rows(effort: Effort) -> list[Row]:
         slow = await redis.slowlog_get(10_000)
         await store.stop()
     return [
-        Row.of(f"reminders set, {many:,}, one process", set_per_s, "/s", Target(), floor=floor_set),
+        Row.of(f"{many:,} reminders scheduled by one process", set_per_s, "/s", Target(), floor=floor_set),
         *(
             Row.of(
-                f"reminders called, {due:,} late ones, {one.who}",
+                f"{due:,} overdue reminders run, {one.who}",
                 one.per_s,
                 "/s",
                 Target(),
                 floor=floor_called,
-                note=f"processor time: members {one.members_us:.0f} us, Redis {one.redis_us:.0f} us",
+                note=f"CPU: members {one.members_us:.0f} µs, Redis {one.redis_us:.0f} µs",
             )
             for one in found
         ),
         *(
             Row.of(
-                f"{PER_SECOND:,} reminders due per second beside {many:,}, delay p99, {one.who}",
+                f"p99 delay at {PER_SECOND:,} reminders per second, {one.who}",
                 one.delay_s(0.99),
                 "s",
                 Target(at_most=1),
-                note=f"p50 {one.delay_s(0.5):.3f} s, max {one.delay_s(1):.2f} s, earliest {one.delay_s(0):.4f} s",
+                note=f"p50 {one.delay_s(0.5):.3f} s, max {one.delay_s(1):.2f} s, min {one.delay_s(0):.4f} s",
             )
             for one in found
         ),
         Row.of(
-            "Redis command for the most reminders at once, median",
+            "Redis command for the largest batches, median",
             _largest_ms(slow),
             "ms",
             Target(at_most=COMMAND_MS_MAX),
-            note=f"longest of all: {max((entry['duration'] for entry in slow), default=0) / 1000:.1f} ms",
+            note=f"max {max((entry['duration'] for entry in slow), default=0) / 1000:.1f} ms",
         ),
     ]
 
 
 def _largest_ms(slow: Sequence[dict[str, Any]]) -> float:
     """The median time of the scripts with the most keys. Single commands, even the smallest, take longer when the
-    machine runs something else meanwhile."""
+    machine runs other processes."""
     scripts = [
         (int(entry["command"].split()[2]), entry["duration"]) for entry in slow if b"EVALSHA" in entry["command"]
     ]
@@ -113,7 +111,7 @@ class Called:
     """Late reminders called per second."""
 
     members_us: float
-    """Processor time of all members for each of them."""
+    """CPU time of all members for each of them."""
 
     redis_us: float
 
@@ -175,7 +173,7 @@ async def _delays(client: Cluster, nodes: Sequence[str], count: int) -> Sequence
 
 
 async def _processor_s(client: Cluster, nodes: Sequence[str], redis: Redis) -> tuple[float, float]:
-    """Processor time that the members and Redis have used."""
+    """CPU time that the members and Redis have used."""
     used = await redis.info("cpu")
     members = [await client.grain(register_of(node), "all").processor_s() for node in nodes]
     return sum(members), used["used_cpu_user"] + used["used_cpu_sys"]

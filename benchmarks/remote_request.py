@@ -1,7 +1,7 @@
-"""How fast is a call to a grain of another process, when its place is known?
+"""Remote calls: throughput and latency of calls to an active grain in another process.
 
-One client, one member, loopback. The floor is one bare gRPC stream between two processes, batched the same way. Then
-the same with three members, which should not cost much more per call. The grain suspends once in each call.
+One client calls one member over loopback, and the grain suspends once per call. The baseline is a batched gRPC echo
+stream without any dispatch.
 """
 
 from __future__ import annotations
@@ -29,23 +29,23 @@ TIMEOUT_S: Final = 30.0
 
 
 async def rows(effort: Effort) -> list[Row]:
-    """The budgets across processes."""
+    """Calls per second, latency and CPU time."""
     results = await measure(effort)
     one, many, large, spread = results["one"], results["many"], results["large"], results["spread"]
     bare_one, bare_many, bare_large = results["floor: one"], results["floor: many"], results["floor: large"]
     p50, bare_p50 = one.latency_s(0.5), bare_one.latency_s(0.5)
     return [
         Row.of(
-            "two processes, 1 in flight",
+            "1 caller",
             one.rate,
             "/s",
-            Target(ratio_at_least=0.9, also=(("p50 ≤ 1.15 × floor", p50 <= 1.15 * bare_p50),)),
+            Target(ratio_at_least=0.9, also=(("p50 ≤ 1.15 × baseline", p50 <= 1.15 * bare_p50),)),
             floor=bare_one.rate,
             ratio=one.ratio_to(bare_one),
-            note=f"p50 {1e6 * p50:.0f} µs, floor {1e6 * bare_p50:.0f} µs",
+            note=f"p50 {1e6 * p50:.0f} µs, baseline {1e6 * bare_p50:.0f} µs",
         ),
         Row.of(
-            f"two processes, {CALLERS} × {GRAINS:,}",
+            f"{CALLERS} callers, {GRAINS:,} grains",
             many.rate,
             "/s",
             Target(at_least=70_000),
@@ -53,16 +53,16 @@ async def rows(effort: Effort) -> list[Row]:
             ratio=many.ratio_to(bare_many),
         ),
         Row.of(
-            f"three members, {CALLERS} × {GRAINS:,}",
+            f"{CALLERS} callers, {GRAINS:,} grains on 3 members",
             spread.rate,
             "/s",
             Target(),
             floor=many.rate,
             ratio=spread.ratio_to(many),
-            note=f"caller {spread.cpu_us:.1f} µs of processor each; floor: the same with one member",
+            note="baseline: 1 member",
         ),
         Row.of(
-            f"two processes, {FEW_CALLERS} × 1 KiB",
+            f"{FEW_CALLERS} callers, 1 KiB messages",
             large.rate,
             "/s",
             Target(),
@@ -70,7 +70,7 @@ async def rows(effort: Effort) -> list[Row]:
             ratio=large.ratio_to(bare_large),
         ),
         Row.of(
-            f"processor per remote call at {CALLERS} in flight, the costlier side",
+            f"CPU per call on the busier side, {CALLERS} callers",
             max(many.cpu_us, many.peer_cpu_us),
             "µs",
             Target(),
@@ -81,7 +81,7 @@ async def rows(effort: Effort) -> list[Row]:
 
 
 async def measure(effort: Effort) -> dict[str, Result]:
-    """Ours and the bare link, in turns."""
+    """Ours and the bare link, in alternating rounds."""
     async with AsyncExitStack() as stack:
         site = await stack.enter_async_context(a_site(["callee"]))
         wide = await stack.enter_async_context(a_site(["a", "b", "c"]))

@@ -1,4 +1,4 @@
-"""Figures next to their floors and targets: as a table for people, as JSON for programs, against a baseline."""
+"""Results with their baselines and targets, as a table or as JSON."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ JSON_FIELDS = ("name", "value", "unit", "floor", "ratio", "target", "met")
 
 @dataclass(frozen=True)
 class Target:
-    """What a row has to reach: bounds on the figure, on its ratio to the floor, and on figures beside it.
+    """What a row has to reach: limits on its value and on its ratio to the baseline.
 
-    `also` are further conditions of the same budget, as text and whether they hold.
+    `also` are further conditions of the same target, as text and whether they hold.
     """
 
     at_least: float | None = None
@@ -50,8 +50,8 @@ class Target:
             for sign, bound, kind in [
                 ("≥", self.at_least, unit),
                 ("≤", self.at_most, unit),
-                ("≥", self.ratio_at_least, "× floor"),
-                ("≤", self.ratio_at_most, "× floor"),
+                ("≥", self.ratio_at_least, "× baseline"),
+                ("≤", self.ratio_at_most, "× baseline"),
             ]
             if bound is not None
         ]
@@ -60,13 +60,13 @@ class Target:
 
 @dataclass(frozen=True)
 class Row:
-    """One line of the budget table."""
+    """One result of a benchmark."""
 
     name: str
     value: float
     unit: str
     floor: float | None
-    """The same work by the bare parts underneath, in the same unit."""
+    """The baseline, in the same unit."""
 
     ratio: float | None
     target: str
@@ -85,7 +85,7 @@ class Row:
         ratio: float | None = None,
         note: str = "",
     ) -> Row:
-        """A row with its verdict. `ratio` is value ÷ floor unless the runner measured a better one, round by round."""
+        """A row with its verdict. `ratio` defaults to value ÷ baseline."""
         if ratio is None and floor:
             ratio = value / floor
         return cls(name, value, unit, floor, ratio, target.text(unit), target.met(value, ratio), note)
@@ -119,17 +119,17 @@ def read_baseline(path: Path) -> dict[str, float]:
     return {entry["name"]: float(entry["value"]) for entry in json.loads(path.read_text(encoding="utf-8"))}
 
 
-def print_table(console: Console, rows: Sequence[Row], baseline: dict[str, float] | None = None) -> None:
-    """The budget table; with a baseline, how far each figure moved since."""
-    table = Table(title="dbgrains against its floors and budgets", title_justify="left", title_style="bold")
-    table.add_column("scenario")
-    for heading in ("measured", "floor", "ratio"):
+def print_table(console: Console, title: str, rows: Sequence[Row], previous: dict[str, float] | None = None) -> None:
+    """Print the rows of one benchmark. With the values of a `previous` run, also print the change."""
+    table = Table(title=title, title_justify="left", title_style="bold")
+    table.add_column("Scenario")
+    for heading in ("Result", "Baseline", "Ratio"):
         table.add_column(heading, justify="right")
-    table.add_column("target")
-    table.add_column("met", justify="center")
-    if baseline is not None:
-        table.add_column("since baseline", justify="right")
-    table.add_column("beside it", style="dim")
+    table.add_column("Target")
+    table.add_column("Met", justify="center")
+    if previous is not None:
+        table.add_column("Change", justify="right")
+    table.add_column("Notes", style="dim")
     for row in rows:
         cells = [
             row.name,
@@ -137,10 +137,10 @@ def print_table(console: Console, rows: Sequence[Row], baseline: dict[str, float
             quantity(row.floor, row.unit) if row.floor is not None else "",
             f"{row.ratio:.2f}" if row.ratio is not None else "",
             row.target,
-            "[green]yes[/]" if row.met else "[red]no[/]",
+            ("[green]yes[/]" if row.met else "[red]no[/]") if row.target else "",
         ]
-        if baseline is not None:
-            cells.append(_change(row, baseline.get(row.name)))
+        if previous is not None:
+            cells.append(_change(row, previous.get(row.name)))
         table.add_row(*cells, row.note)
     console.print(table)
 

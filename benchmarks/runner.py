@@ -1,7 +1,7 @@
-"""Measure several ways of doing the same work in turns, so that all of them meet the same weather.
+"""Measures several cases in alternating rounds, so that changes in the machine's load affect all of them alike.
 
-A case runs one round and returns a `Sample`. `interleave` runs round after round over all cases; the order rotates,
-because whoever goes first after a pause pays for waking the machine. What counts is the median.
+A case runs one round and returns a `Sample`. `interleave` rotates the order of the cases, because the first one after
+an idle period is slower. Results are medians over the rounds.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import statistics
 import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 
@@ -23,13 +23,12 @@ class Sample:
     operations: int
     seconds: float
     cpu_s: float = 0.0
-    """Processor time of this process during the round."""
+    """CPU time of this process during the round."""
 
     peer_cpu_s: float = 0.0
-    """Processor time of the process at the other end, where there is one."""
+    """CPU time of the process at the other end, where there is one."""
 
     latencies_s: Sequence[float] = ()
-    extra: dict[str, float] = field(default_factory=dict)
 
     @property
     def rate(self) -> float:
@@ -59,22 +58,18 @@ class Result:
 
     @property
     def cpu_us(self) -> float:
-        """Microseconds of processor time per operation, this process."""
+        """Microseconds of CPU time per operation, this process."""
         return statistics.median(1e6 * sample.cpu_s / sample.operations for sample in self.samples)
 
     @property
     def peer_cpu_us(self) -> float:
-        """Microseconds of processor time per operation, the process at the other end."""
+        """Microseconds of CPU time per operation, the process at the other end."""
         return statistics.median(1e6 * sample.peer_cpu_s / sample.operations for sample in self.samples)
 
     def latency_s(self, fraction: float) -> float:
         """The latency that `fraction` of all operations stayed below; rounds are pooled."""
         ordered = sorted(latency for sample in self.samples for latency in sample.latencies_s)
         return ordered[min(len(ordered) - 1, int(fraction * len(ordered)))]
-
-    def extra(self, name: str) -> float:
-        """Median of something that only this case measures."""
-        return statistics.median(sample.extra[name] for sample in self.samples)
 
     def ratio_to(self, other: Result) -> float:
         """Median over the rounds of this rate ÷ the other's in the same round."""
@@ -116,7 +111,7 @@ def one_by_one(name: str, operations: int, operation: Callable[[int], Awaitable[
 
 
 async def interleave(cases: Sequence[Case], *, rounds: int) -> dict[str, Result]:
-    """Run all cases `rounds` times in turns, after one round that doesn't count."""
+    """Run all cases `rounds` times in alternating rounds, after one round that doesn't count."""
     samples: dict[str, list[Sample]] = {case.name: [] for case in cases}
     for number in range(rounds + 1):
         shift = number % len(cases)

@@ -1,7 +1,7 @@
-"""How does the throughput of saving calls change with ten times the grains, or ten times the state?
+"""State size and grain count: throughput of calls that save state.
 
-64 callers, one member and Redis. Each call changes one record of a list, and saves the whole list. The floor is the
-base case: 1,000 grains with about 1 KB of state each.
+64 callers share one member. Each call changes one record in a list and saves the whole list to Redis, without fsync.
+The baseline is the first row; 25 records are about 1 KB.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ async def rows(effort: Effort) -> list[Row]:
             )
             baskets = [cluster.grain(Basket, str(number)) for number in range(count)]
             await callers(CALLERS, count, partial(_fill, baskets, lines))
-            name = f"saving calls, {count:,} grains with {lines} records each"
+            name = f"{count:,} grains, {lines} records each"
             cases.append(Case(name, partial(_add, itertools.cycle(baskets), operations)))
         results = await interleave(cases, rounds=effort.rounds)
     base = results[cases[0].name]
@@ -69,7 +69,7 @@ async def rows(effort: Effort) -> list[Row]:
             Target(),
             floor=base.rate,
             ratio=result.ratio_to(base),
-            note=f"{result.cpu_us:.0f} µs of CPU per call",
+            note=f"{result.cpu_us:.0f} µs CPU per call",
         )
         for name, result in results.items()
     ]

@@ -1,7 +1,6 @@
-"""What does it cost to change one of 50,000 seats, and to read from a map with very many entries?
+"""Large state: operations on a `StateMap` with many entries.
 
-One member and a real server, each change by a call of the grain. The floor is one HSET of the same bytes, awaited, by
-redis-py alone.
+One caller calls a local grain whose map is in Redis. The baseline is one `HSET` with plain redis-py.
 """
 
 from __future__ import annotations
@@ -75,7 +74,7 @@ async def rows(effort: Effort) -> list[Row]:
             await bare.aclose()
     floor = results["floor"]
     names = {
-        "entry": f"change one of {SEATS:,} entries of a StateMap",
+        "entry": f"update 1 of {SEATS:,} entries",
         "page": f"read {PAGE} of {entries:,} entries, in order",
         "count": f"count {entries:,} entries",
     }

@@ -1,16 +1,14 @@
-"""How long does a message take from `publish` to the handlers of 1 and of 1,000 subscribers?
+"""The latency cases of `pubsub`: from `publish` to the handlers of 1 and of 1,000 subscribers.
 
-One message at a time: the next one is published when all have the last one. Each subscriber's latency counts, so with
-1,000 the 99th percentile is nearly what the last of them waits. The topic is in the process of its publisher and its
-subscribers, or in another one. The floor is one round of the event loop, and then the same handlers, awaited one after
-the other.
+The next message is published when every subscriber has the previous one. All deliveries are pooled, so with 1,000
+subscribers p99 is close to the wait of the last one. The topic is in the publisher's process (local) or in another one
+(remote). The baseline is one event-loop iteration, followed by the same handlers in a plain loop.
 """
 
 from __future__ import annotations
 
 import asyncio
 import gc
-import statistics
 from array import array
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -25,7 +23,7 @@ from dbgrains.api.cluster import Cluster
 
 SIZES: Final = (1, 1000)
 MESSAGES: Final = {1: 1_000, 1000: 200}
-PLACES: Final = ("here", "elsewhere")
+PLACES: Final = ("local", "remote")
 
 
 async def latency_cases(clusters: dict[str, Cluster], effort: Effort, timeout_s: float) -> list[Case]:
@@ -48,16 +46,15 @@ def latency_rows(results: dict[str, Result]) -> list[Row]:
     for place in PLACES:
         for size in SIZES:
             result, bare = results[f"latency {place} {size}"], results[f"latency floor {size}"]
-            last = f"the last one of {size:,} has it after {1e6 * result.extra('last_s'):,.0f} µs" if size > 1 else ""
-            for name, fraction, note in (("p50", 0.5, last), ("p99", 0.99, "")):
+            subscribers = f"{size:,} subscriber{'s' if size > 1 else ''}"
+            for name, fraction in (("p50", 0.5), ("p99", 0.99)):
                 found.append(
                     Row.of(
-                        f"topic {place}, publish to receive by {size:,}, {name}",
+                        f"{name}, {place} topic, {subscribers}",
                         1e6 * result.latency_s(fraction),
                         "µs",
                         Target(),
                         floor=1e6 * bare.latency_s(fraction),
-                        note=note,
                     )
                 )
     return found
@@ -102,7 +99,7 @@ class Listeners:
         return await self._clocked(call, messages)
 
     async def _clocked(self, send: Callable[[], Awaitable[None]], messages: int) -> Sample:
-        self._latencies, lasts = array("d"), []
+        self._latencies = array("d")
         gc.collect()
         started = perf_counter()
         for _ in range(messages):
@@ -110,10 +107,4 @@ class Listeners:
             self._all_came.clear()
             await send()
             await self._all_came.wait()
-            lasts.append(self._latencies[-1])
-        return Sample(
-            messages,
-            perf_counter() - started,
-            latencies_s=self._latencies,
-            extra={"last_s": statistics.median(lasts)},
-        )
+        return Sample(messages, perf_counter() - started, latencies_s=self._latencies)

@@ -1,8 +1,7 @@
-"""What do traces cost that are not recorded?
+"""Tracing: the overhead of OpenTelemetry on remote calls at low sampling rates.
 
-Clusters of one client and one member each, on loopback, measured in the same rounds: without tracing; with it, where no
-trace is recorded; with one of a hundred; and in a web request whose trace isn't recorded. With 256 calls in flight; in
-such a web request also one at a time.
+256 callers call one member, unless a row specifies one caller. The baseline has no tracing. CPU time is that of both
+processes.
 """
 
 from __future__ import annotations
@@ -27,19 +26,19 @@ CALLERS: Final = 256
 GRAINS: Final = 1000
 TIMEOUT_S: Final = 30.0
 PLAIN: Final = "no tracing"
-FREE: Final = "none recorded"
-RECORDED: Final = {FREE: 0.0, "1 of 100 recorded": 0.01}
-WEB: Final = "in a web request that isn't recorded"
-PLAIN_ALONE: Final = "no tracing, one at a time"
-WEB_ALONE: Final = "in a web request that isn't recorded, one at a time"
+FREE: Final = "none sampled"
+RECORDED: Final = {FREE: 0.0, "1% sampled": 0.01}
+WEB: Final = "in an unsampled web request"
+PLAIN_ALONE: Final = "no tracing, 1 caller"
+WEB_ALONE: Final = "in an unsampled web request, 1 caller"
 RATIO: Final = 0.95
-"""Part of the calls without tracing that there should be with it while none is recorded."""
+"""Target throughput when no trace is sampled, as a fraction of the baseline."""
 
 REQUEST: Final = NonRecordingSpan(SpanContext(1, 1, is_remote=False, trace_flags=TraceFlags(0)))
 
 
 async def rows(effort: Effort) -> list[Row]:
-    """The budget of tracing."""
+    """The cost of tracing."""
     results = await measure(effort)
     floors = dict.fromkeys((*RECORDED, WEB), results[PLAIN]) | {WEB_ALONE: results[PLAIN_ALONE]}
     return [
@@ -50,7 +49,7 @@ async def rows(effort: Effort) -> list[Row]:
             Target(ratio_at_least=RATIO) if name == FREE else Target(),
             floor=floor.rate,
             ratio=results[name].ratio_to(floor),
-            note=f"floor: no tracing; processor {_cpu_us(results[name]):.1f} µs, {_more(results[name], floor):+.0%}",
+            note=f"CPU {_cpu_us(results[name]):.1f} µs, {_more(results[name], floor):+.0%}",
         )
         for name, floor in floors.items()
     ]
@@ -61,13 +60,13 @@ def _cpu_us(result: Result) -> float:
 
 
 def _more(result: Result, floor: Result) -> float:
-    """Part of processor time that a call takes more than without tracing: median over the rounds."""
+    """Part of CPU time that a call takes more than without tracing: median over the rounds."""
     pairs = zip(result.samples, floor.samples, strict=True)
     return median((one.cpu_s + one.peer_cpu_s) / (other.cpu_s + other.peer_cpu_s) for one, other in pairs) - 1.0
 
 
 async def measure(effort: Effort) -> dict[str, Result]:
-    """All cases in turns."""
+    """All cases in alternating rounds."""
     async with AsyncExitStack() as stack:
         sites = {PLAIN: await stack.enter_async_context(a_site(["a"]))}
         for name, recorded in RECORDED.items():
@@ -76,7 +75,7 @@ async def measure(effort: Effort) -> dict[str, Result]:
             await asyncio.gather(*(_add(site, number) for number in range(GRAINS)))
         many, few = effort.operations(60_000), effort.operations(8_000)
         cases = [Case(name, partial(_calls, site, many)) for name, site in sites.items()]
-        sampled = sites["1 of 100 recorded"]
+        sampled = sites["1% sampled"]
         cases += [
             Case(WEB, partial(_calls, sampled, many, in_request=True)),
             Case(PLAIN_ALONE, partial(_calls, sites[PLAIN], few, at_once=1)),

@@ -1,7 +1,6 @@
-"""How does the grpcio transport compare with the built-in one?
+"""Transports: remote calls over the optional grpcio transport.
 
-Two clusters of one client and one member each, on loopback without TLS, measured in alternating rounds. The floor is
-the built-in transport. CPU time is that of the calling process, including grpcio's threads.
+The baseline is the built-in transport. CPU time is that of the calling process, including grpcio's threads.
 """
 
 from __future__ import annotations
@@ -22,11 +21,11 @@ async def rows(effort: Effort) -> list[Row]:
 
 def _row(grpcio: Result, native: Result, count: int) -> Row:
     return Row.of(
-        f"grpcio, {count} in flight",
+        f"grpcio, concurrency {count}",
         grpcio.rate,
         "/s",
         Target(),
         floor=native.rate,
         ratio=grpcio.ratio_to(native),
-        note=f"{grpcio.cpu_us:.0f} µs of CPU per call, built-in {native.cpu_us:.0f} µs",
+        note=f"CPU {grpcio.cpu_us:.0f} µs, baseline {native.cpu_us:.0f} µs",
     )

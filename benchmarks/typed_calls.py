@@ -1,7 +1,6 @@
-"""What does a typed or generated call to a grain of this process cost beyond a bare request to an actor?
+"""Typed calls: the overhead of method calls and generated clients over a low-level request.
 
-All run in the same rounds; the difference is of processor time, because that is what the extra work takes. Where
-an argument has to go through its bytes, encoding and decoding that alone is measured as well, and shown beside it.
+All calls are local, and the baseline is `cluster.request`. Notes give the additional CPU time per call.
 """
 
 from __future__ import annotations
@@ -127,12 +126,12 @@ async def rows(effort: Effort) -> list[Row]:
         return _row(name, results[case], results[bare], None if encoding is None else results[encoding])
 
     return [
-        row("typed call, method that cannot wait", "typed"),
-        row("typed call, method that may wait", "typed, waiting", "bare, waiting"),
-        row("typed call, a default left out", "typed, default"),
-        row("typed call, a named argument", "typed, named"),
-        row("typed call, an int for a float", "typed, int", encoding="bytes of a number"),
-        row("typed call, an argument that is copied", "typed, copied", encoding="bytes of a dataclass"),
+        row("typed call, method without await", "typed"),
+        row("typed call, non-suspending await", "typed, waiting", "bare, waiting"),
+        row("typed call, default argument", "typed, default"),
+        row("typed call, keyword argument", "typed, named"),
+        row("typed call, int passed as float", "typed, int", encoding="bytes of a number"),
+        row("typed call, copied argument", "typed, copied", encoding="bytes of a dataclass"),
         row("generated call without a request", "generated"),
         row("generated call with a request", "generated, request"),
     ]
@@ -143,15 +142,15 @@ def _row(name: str, result: Result, bare: Result, encoding: Result | None) -> Ro
         _cpu_us(mine) - _cpu_us(its) for mine, its in zip(result.samples, bare.samples, strict=True)
     )
     encoding_us = 0.0 if encoding is None else statistics.median(map(_cpu_us, encoding.samples))
-    within = "" if encoding is None else f", {encoding_us:.2f} of them to encode and decode"
+    within = "" if encoding is None else f", serialization {encoding_us:.2f} µs"
     return Row.of(
         name,
         result.rate,
         "/s",
-        Target(also=((f"≤ {MORE_US:g} µs more than bare", extra_us <= MORE_US),)),
+        Target(also=((f"≤ {MORE_US:g} µs over baseline", extra_us <= MORE_US),)),
         floor=bare.rate,
         ratio=result.ratio_to(bare),
-        note=f"{extra_us:.2f} µs of processor more than a bare request{within}",
+        note=f"{extra_us:+.2f} µs CPU{within}",
     )
 
 
@@ -160,7 +159,7 @@ def _cpu_us(sample: Sample) -> float:
 
 
 async def measure(effort: Effort) -> dict[str, Result]:
-    """Bare requests and calls, in turns."""
+    """Bare requests and calls, in alternating rounds."""
     hosted: list[HasClusterKind] = [*kinds(), QuickTally, WaitingTally, GeneratedTallyActor.kind(GeneratedTally)]
     cluster = Cluster(name="bench", lookup=SingleNodeIdentityLookup(), kinds=hosted)
     operations = effort.operations(60_000 // SHORTER)

@@ -1,12 +1,16 @@
 # Long runs, included by the Makefile. `make long` lists them; `make long NAME=chaos` and `make chaos` start one.
 
-LONG_RUNS := chaos collector compose-test matrix mutants orders packages peers proof registries reminders rolling sim \
-    soak states twins workflows
+LONG_RUNS := bench-page chaos collector compose-test matrix mutants orders packages peers proof registries reminders \
+    rolling sim soak states twins workflows
 PEERS ?= remote_peers durable_http outbox
 PEERS_ENV ?= .matrix/peers
 PEERS_PYTHON ?= python3.12
+BENCH_WITH_PEERS = PATH="$(abspath $(PEERS_ENV))/bin:$$PATH" $(PEERS_ENV)/bin/python -m benchmarks
 
-.PHONY: $(LONG_RUNS)
+.PHONY: $(LONG_RUNS) peers-env
+
+bench-page: peers-env  ## write docs/reference/benchmarks.md from one run with peers, in about 15 minutes on an idle machine
+	$(BENCH_WITH_PEERS) --page --peers --rounds 3 $(ARGS)
 
 chaos: $(VENV)/.dev  ## inject faults into real processes and servers, and print a table; ARGS="--rows 1,11 --lease default"
 	$(BIN)/python -m tests.chaos $(ARGS)
@@ -30,14 +34,16 @@ orders: $(VENV)/.dev  ## check every order of four events around one grain for a
 packages: $(VENV)/.dev  ## install wheel, sdist and git URL on every CPython found, and run the README's first program
 	$(BIN)/python -m tests.matrix.packages $(ARGS)
 
-peers:  ## benchmark against other actor libraries, Celery, Restate and DBOS; PEERS=durable_http PEERS_PYTHON=python3.13
+peers: peers-env  ## benchmark against other actor libraries, Celery, Restate and DBOS; PEERS=durable_http PEERS_PYTHON=python3.13
+	$(BENCH_WITH_PEERS) $(PEERS) --peers $(ARGS)
+
+peers-env:
 	@test -x $(PEERS_ENV)/bin/python || $(PEERS_PYTHON) -m venv $(PEERS_ENV)
 	@$(PEERS_ENV)/bin/python -m pip install --quiet --upgrade --editable ".[cli,embedded,hiredis,postgres,web]" \
-	    rich psutil casty celery lapinbeam thespian xoscar dbos restate-sdk hypercorn
+	    rich psutil grpcio opentelemetry-sdk trustme casty celery lapinbeam thespian xoscar dbos restate-sdk hypercorn
 	-@npm install --silent --ignore-scripts --prefix $(PEERS_ENV) @restatedev/restate-server && \
 	    ln -sf $(abspath $(PEERS_ENV))/node_modules/@restatedev/restate-server-*/bin/restate-server $(PEERS_ENV)/bin/
 	-@command -v wrk >/dev/null || apt-get install --yes --quiet wrk
-	PATH="$(abspath $(PEERS_ENV))/bin:$$PATH" $(PEERS_ENV)/bin/python -m benchmarks $(PEERS) --peers $(ARGS)
 
 proof: $(VENV)/.dev  ## check call histories under random faults for linearizability; ARGS="--minutes 60"
 	@$(BIN)/python -m tests.chaos.proof $(ARGS)

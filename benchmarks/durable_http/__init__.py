@@ -1,10 +1,9 @@
-"""How many durable HTTP calls per second, compared with plain SQL and durable execution engines?
+"""Durable HTTP calls: requests per second that are acknowledged only after fsync.
 
-Each request adds 1 to one of 1,000 counters, and is acknowledged after fsync. wrk sends the requests. Each system has
-one Python process on uvloop. The floor is a FastAPI route with one asyncpg upsert. The run fails unless every response
-is a 200 and the stored counters add up to the number of responses.
-
-`make peers` adds Restate and DBOS. The databases are in the temporary directory, so `TMPDIR` must be on a real disk.
+wrk sends requests that each increment one of 1,000 counters. Each application is one Python process on uvloop; Restate
+adds its server. The baseline is a FastAPI route with one asyncpg upsert. Restate and DBOS also record each invocation
+so that they can resume it, which a grain call does not. The run fails unless the stored counters add up to the number
+of responses.
 """
 
 from __future__ import annotations
@@ -28,9 +27,9 @@ from dbgrains.testing.redis_server import EmbeddedRedis
 CONNECTIONS: Final = (1, 64)
 ROUND_S: Final = 2.0
 
-ON_REDIS: Final = "gateway, Redis"
-ON_POSTGRES: Final = "gateway, PostgreSQL"
-FLOOR: Final = "FastAPI + one asyncpg upsert"
+ON_REDIS: Final = "dbgrains gateway, Redis"
+ON_POSTGRES: Final = "dbgrains gateway, PostgreSQL"
+FLOOR: Final = "FastAPI with asyncpg"
 RESTATE: Final = "Restate virtual object"
 DBOS: Final = "DBOS workflow"
 
@@ -43,6 +42,7 @@ async def rows(effort: Effort) -> list[Row]:
         report_skipped("durable_http", "it needs wrk and PostgreSQL: apt-get install wrk postgresql")
         return []
     async with AsyncExitStack() as stack:
+        # The databases are in the temporary directory, so TMPDIR must be on a real disk.
         redis = EmbeddedRedis(persistent=True, options={"appendfsync": "always"}, skip_quarantine=True)
         postgres = postgres_server.PostgresServer(settings=("fsync=on", "max_connections=200", "shared_buffers=128MB"))
         databases = Databases((await stack.enter_async_context(redis)).url, stack.enter_context(postgres).dsn)
@@ -87,13 +87,16 @@ def _systems(*, peers: bool) -> dict[str, Start]:
 def _row(results: dict[str, Result], name: str, connections: int) -> Row:
     result, floor = results[f"{name}, {connections}"], results[f"{FLOOR}, {connections}"]
     restate = results.get(f"{RESTATE}, {connections}")
+    title = f"{name}, {connections} connection{'s' if connections > 1 else ''}"
+    if name == FLOOR:
+        return Row.of(title, result.rate, "/s", Target(), note="the baseline")
     note, also = "", list[tuple[str, bool]]()
     if restate is not None and name in (ON_REDIS, ON_POSTGRES):
         note = f"{result.ratio_to(restate):.2f} × Restate"
         if connections > 1:
             also.append(("≥ 2 × Restate", result.ratio_to(restate) >= 2))
     return Row.of(
-        f"{name}, {connections} connection{'s' if connections > 1 else ''}",
+        title,
         result.rate,
         "/s",
         Target(ratio_at_least=RATIO_TARGETS.get((name, connections)), also=tuple(also)),

@@ -1,15 +1,13 @@
-"""How fast is a call to another process, beside the other actor libraries for Python?
+"""Other actor libraries: remote calls compared with casty, lapinbeam, thespian and xoscar.
 
-Each library has a module here with the same counters. `python -m benchmarks.remote_peers.NAME` runs them in a process
-of their own, and `connect` calls them from this one, both as the library's documentation shows first. Those that are
-not installed are skipped; `make peers` installs all of them, for a Python that all of them accept.
-
-Each call awaits: `asyncio.sleep(0)` in dbgrains, lapinbeam and xoscar, a write to Redis in `dbgrains_saving`, and a
-write of its in-memory state in casty. The handlers of thespian cannot await.
+Each library increments 1,000 counters in another process. The handlers await `asyncio.sleep(0)`, except that casty
+awaits a write to its in-memory state, and thespian is synchronous and has one counter. Only the rows that save to Redis
+persist anything, and they do not wait for fsync. The baseline is the fastest other library.
 """
 
 from __future__ import annotations
 
+import asyncio
 import importlib.util
 import itertools
 from collections.abc import Awaitable, Callable, Iterator
@@ -27,16 +25,19 @@ CALLERS: Final = 256
 COUNTERS: Final = 1000
 FIRST_CALLERS: Final = 64
 
-ONE: Final = "1 in flight"
-MANY: Final = f"{CALLERS} × {COUNTERS:,}"
-FIRST: Final = f"first calls of {FIRST_CALLERS} callers"
+ONE: Final = "1 caller"
+MANY: Final = f"{CALLERS} callers"
+FIRST: Final = f"{FIRST_CALLERS} callers, new actors"
 RATIO_TARGETS: Final = {ONE: 1.6, MANY: 2.5, FIRST: 0.9}
 
-OURS: Final = ("dbgrains", "dbgrains_saving")
-PEERS: Final = ("casty", "lapinbeam", "thespian", "xoscar")
+OURS: Final = {"dbgrains": "dbgrains (in memory)", "dbgrains_saving": "dbgrains (saves to Redis)"}
+"""Module name to row label."""
 
-ONE_CALLER_ONLY: Final = ("thespian",)
-"""Libraries whose calls block their thread."""
+PEERS: Final = ("casty", "lapinbeam", "thespian", "xoscar")
+"""Each has a module here, which serves the counters when run as a program, and whose `connect` calls them."""
+
+BLOCKING: Final = ("thespian",)
+"""Libraries whose calls block their thread. They are measured with one caller only."""
 
 VIRTUAL: Final = (*OURS, "casty")
 """Libraries whose actors start with their first call. Their `connect` reaches any number of counters."""
@@ -63,10 +64,10 @@ async def rows(effort: Effort) -> list[Row]:
             await stack.enter_async_context(await MemberProcess.start(f"benchmarks.remote_peers.{name}", str(port)))
             connect: Connect = importlib.import_module(f"benchmarks.remote_peers.{name}").connect
             increment = await stack.enter_async_context(connect(port))
-            for number in range(COUNTERS):
-                await increment(number)
-            cases.append(Case(f"{name}, {ONE}", partial(call, increment, 1, effort.operations(2_000))))
-            if name not in ONE_CALLER_ONLY:
+            measure = call_in_thread if name in BLOCKING else call
+            await measure(increment, 1, COUNTERS)  # warm up
+            cases.append(Case(f"{name}, {ONE}", partial(measure, increment, 1, effort.operations(2_000))))
+            if name not in BLOCKING:
                 cases.append(Case(f"{name}, {MANY}", partial(call, increment, CALLERS, effort.operations(20_000))))
             if name in VIRTUAL:
                 first = partial(call_first, increment, itertools.count(COUNTERS), effort.operations(3_000))
@@ -76,16 +77,16 @@ async def rows(effort: Effort) -> list[Row]:
 
 
 def _row(results: dict[str, Result], name: str, load: str) -> Row:
-    """The row of one library. For dbgrains, the floor is the fastest peer under the same load."""
+    """The row of one library. For dbgrains, the baseline is the fastest peer under the same load."""
     result = results[f"{name}, {load}"]
-    title = f"to another process: {result.name}"
-    peers = [results[key] for peer in PEERS if (key := f"{peer}, {load}") in results]
+    title = f"{load}: {OURS.get(name, name)}"
+    peers = {peer: results[key] for peer in PEERS if (key := f"{peer}, {load}") in results}
     if name in PEERS or not peers:
         return Row.of(title, result.rate, "/s", Target())
-    best = max(peers, key=lambda peer: peer.rate)
+    fastest, best = max(peers.items(), key=lambda peer: peer[1].rate)
     target = Target(ratio_at_least=RATIO_TARGETS[load] if name == "dbgrains" else None)
     ratio = result.ratio_to(best)
-    return Row.of(title, result.rate, "/s", target, floor=best.rate, ratio=ratio, note=f"floor: {best.name}")
+    return Row.of(title, result.rate, "/s", target, floor=best.rate, ratio=ratio, note=f"baseline: {fastest}")
 
 
 async def call(increment: Increment, count: int, operations: int) -> Sample:
@@ -96,6 +97,11 @@ async def call(increment: Increment, count: int, operations: int) -> Sample:
             await increment(number % COUNTERS)
 
     return await measured(callers(count, operations, caller), operations)
+
+
+async def call_in_thread(increment: Increment, count: int, operations: int) -> Sample:
+    """Run a whole round of blocking calls in another thread, so that the clients on this event loop keep running."""
+    return await asyncio.to_thread(asyncio.run, call(increment, count, operations))
 
 
 async def call_first(increment: Increment, fresh: Iterator[int], operations: int) -> Sample:

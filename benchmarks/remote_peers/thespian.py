@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import sys
 from collections.abc import AsyncIterator
@@ -12,6 +13,9 @@ from thespian.actors import Actor, ActorSystem
 
 from benchmarks.remote_peers import Increment
 from dbgrains.testing.member_process import announce, parent_gone
+
+# Use loopback like the other libraries. By default, thespian looks for the route to a public address.
+os.environ["THESPIAN_BASE_IPADDR"] = "127.0.0.1"
 
 
 class Counter(Actor):
@@ -39,7 +43,7 @@ async def connect(port: int) -> AsyncIterator[Increment]:
 async def main() -> None:
     system = ActorSystem("multiprocUDPBase", {"Admin Port": int(sys.argv[1])})
     end = asyncio.ensure_future(parent_gone())
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, end.cancel)  # else its processes go on
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, end.cancel)  # or its processes survive
     announce()
     try:
         await asyncio.wait([end])

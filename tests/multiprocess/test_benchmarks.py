@@ -14,6 +14,8 @@ import pytest
 
 from benchmarks.durable_http.service import Service
 from benchmarks.durable_http.wrk import Load
+from benchmarks.isolated import run_isolated
+from benchmarks.questions import Effort
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(120)]
 
@@ -61,6 +63,11 @@ async def test_an_unknown_benchmark_is_refused_with_those_that_there_are():
     assert done.returncode == 2
     assert "no such benchmark: speed; there are local_request, " in done.stderr
     assert ", remote_request, " in done.stderr
+
+
+def test_a_benchmark_that_times_out_is_reported_as_failed(capfd):
+    assert run_isolated("gateway", Effort(), timeout_s=0) is None
+    assert "TimeoutError" in capfd.readouterr().err
 
 
 @pytest.mark.skipif(shutil.which("wrk") is None, reason="wrk is not installed")

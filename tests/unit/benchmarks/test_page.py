@@ -1,29 +1,48 @@
-"""Measuring one question again costs docs/figures.md none of its other figures."""
+"""The benchmark page is generated from one run, and a failing benchmark does not lose the others."""
 
 from __future__ import annotations
 
-from pathlib import Path
+import json
 
 import pytest
 
+from benchmarks import __main__ as command
 from benchmarks import page
+from benchmarks.questions import NAMES, describe
 from benchmarks.report import Row, Target
 
 
-@pytest.fixture
-def copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    path = tmp_path / "figures.md"
-    path.write_bytes(page.PAGE.read_bytes())
-    monkeypatch.setattr(page, "PAGE", path)
-    return path
+@pytest.mark.parametrize("name", NAMES)
+def test_every_benchmark_has_a_title_a_summary_and_a_method(name):
+    about = describe(name)
+
+    assert len(about.title.split()) <= 5
+    assert about.summary.endswith(".")
+    assert about.method
 
 
-def test_a_question_replaces_its_own_section_and_leaves_all_others_as_they_are(copy: Path):
-    before = copy.read_text(encoding="utf-8").split("\n## ")
+def test_the_page_has_the_results_and_lists_the_other_benchmarks():
+    text = page.render({"memory": [Row.of("a grain", 5, "B", Target())], "durable_http": []}, {"CPU": "Z80"})
 
-    page.update({"memory": [Row.of("a grain", 5, "B", Target())]}, "a machine")
+    assert "| CPU | Z80 |" in text
+    assert "| Scenario | Result |\n|---|--:|\n| a grain | 5 B |\n" in text
+    assert "This benchmark was skipped" in text
+    assert "| `gossip` |" in text
+    assert "| `memory` |" not in text
 
-    after = copy.read_text(encoding="utf-8").split("\n## ")
-    [changed] = [new for old, new in zip(before, after, strict=True) if new != old]
-    assert "| a grain | 5 B |" in changed
-    assert changed.endswith("`make bench ARGS=memory`, a machine.\n")
+
+def test_the_results_before_and_after_a_failure_are_saved(tmp_path, monkeypatch):
+    row = Row.of("calls", 5, "/s", Target())
+    monkeypatch.setattr(command, "run_isolated", lambda name, *_: None if name == "gateway" else [row])
+    monkeypatch.setattr(page, "PAGE", tmp_path / "page.md")
+
+    code = command.main(["memory", "gateway", "states", "--page", "--json", str(tmp_path / "out.json")])
+
+    assert code == 1
+    assert [row["name"] for row in json.loads((tmp_path / "out.json").read_text())] == [
+        "memory: calls",
+        "states: calls",
+    ]
+    text = page.PAGE.read_text(encoding="utf-8")
+    assert text.count("| calls | 5 /s |") == 2
+    assert text.count("This benchmark failed") == 1

@@ -31,7 +31,7 @@ def test_a_target_is_met_when_every_bound_holds(target, value, ratio, met):
 def test_a_target_reads_as_one_sentence():
     target = Target(at_least=120_000, ratio_at_least=0.5, also=(("1 round trip", True),))
 
-    assert target.text("/s") == "≥ 120 k/s and ≥ 0.50 × floor and 1 round trip"
+    assert target.text("/s") == "≥ 120 k/s and ≥ 0.50 × baseline and 1 round trip"
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ def test_the_table_says_how_far_a_figure_moved_since_the_baseline():
     rows = [Row.of("calls", 50.0, "/s", Target(at_least=60)), Row.of("new one", 1.0, "s", Target(at_most=2))]
     console = Console(file=io.StringIO(), width=200)
 
-    print_table(console, rows, {"calls": 40.0})
+    print_table(console, "Calls", rows, {"calls": 40.0})
 
     text = console.file.getvalue()
     assert "+25%" in text

@@ -1,0 +1,48 @@
+"""Runs each benchmark in a new process, so that neither its failure nor its garbage affects the next one."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import multiprocessing
+import sys
+from multiprocessing.connection import Connection
+
+import structlog
+import uvloop
+
+from benchmarks.questions import Effort, question
+from benchmarks.report import Row
+
+
+def run_isolated(name: str, effort: Effort, timeout_s: float | None = None) -> list[Row] | None:
+    """The rows of a benchmark, or None if it raised, timed out or crashed. Tracebacks go to stderr."""
+    context = multiprocessing.get_context("spawn")
+    receiver, sender = context.Pipe(duplex=False)
+    process = context.Process(target=_child, args=(name, effort, timeout_s, sender), name=name)
+    process.start()
+    sender.close()
+    with receiver:
+        try:
+            rows: list[Row] = receiver.recv()
+        except EOFError:
+            process.join()
+            print(f"{name} failed with exit code {process.exitcode}", file=sys.stderr, flush=True)
+            return None
+    process.kill()  # the benchmark has cleaned up, and the exit handlers of some peers fail
+    process.join()
+    return rows
+
+
+def _child(name: str, effort: Effort, timeout_s: float | None, results: Connection) -> None:
+    structlog.configure(
+        wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR),
+        logger_factory=structlog.PrintLoggerFactory(sys.stderr),
+    )
+
+    async def measure() -> list[Row]:
+        async with asyncio.timeout(timeout_s):
+            return await question(name)(effort)
+
+    with results:
+        results.send(uvloop.run(measure()))
