@@ -1,8 +1,8 @@
 """The chaos table: python -m tests.chaos [--rows 1,18,40] [--lease default|fast|failover] [--minutes 60]
     [--pause 0.6] [--lookup database|partition|consistent-hash]
 
-Five members, three clients and real Redis servers as processes; each row is a fault of the catalogue, with the figures
-that were required and seen. Exit code 1 when one does not hold.
+Five members, three clients and real Redis servers as processes; each row is one fault, with the observed values and
+their limits. Exits with status 1 if a limit is exceeded.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ async def table(numbers: set[str], lease: str, minutes: float, pause_s: float, l
     say(f"{len(rows)} experiments, {lookup} lookup, lease profile {lease}, {os.cpu_count()} cores\n")
     say("In each row that says nothing else: no double activations, no leaks, no lost acknowledged writes (where Redis")
     say("itself loses none).\n")
-    say("| # | fault | seen |")
+    say("| # | Fault | Observed (limit) |")
     say("|---|---|---|")
     holds, began = True, time.monotonic()
     async for row, outcome in experiments(rows, lease, minutes, pause_s, lookup):
@@ -43,10 +43,10 @@ async def table(numbers: set[str], lease: str, minutes: float, pause_s: float, l
 def main() -> int:
     """The command line."""
     made = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    made.add_argument("--rows", default="", help="numbers, comma separated; all without")
+    made.add_argument("--rows", default="", help="comma-separated row numbers (default: all)")
     made.add_argument("--lease", default="default", choices=["fast", "default", "failover"])
     made.add_argument("--lookup", default=DATABASE, choices=LOOKUPS)
-    made.add_argument("--minutes", type=float, default=1.0, help="how long rows S1 and S2 go on")
+    made.add_argument("--minutes", type=float, default=1.0, help="duration of the soak tests S1 and S2")
     made.add_argument("--pause", type=float, default=PAUSE_S, help="seconds between a client's calls to one grain")
     options = made.parse_args()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))

@@ -141,7 +141,7 @@ ROWS = [
         needs_records=True,
     ),
     Row("9", "all members are killed and started again", "redis", all_killed, keeps_state=True),
-    Row("10", "a member stands still for 1 s", "redis", stopped_for_a_moment),
-    Row("11", "a member stands still until its grains have moved", "redis", stopped_for_long),
+    Row("10", "a member is frozen for 1 s", "redis", stopped_for_a_moment),
+    Row("11", "a member is frozen until its grains have moved", "redis", stopped_for_long),
     Row("12", "a turn blocks the event loop", "redis", blocked, needs_places=True),
 ]

@@ -219,11 +219,11 @@ def _listed(blocked: dict[str, str]) -> str:
 
 
 ROWS = [
-    Row("17", "a member is cut off from everybody but Redis", "network", cut_from_all_but_redis),
-    Row("20", f"packets from one member to another vanish, for {LONG_S:g} s", "network", one_way_cut),
+    Row("17", "a member can reach only Redis", "network", cut_from_all_but_redis),
+    Row("20", f"packets from one member to another are dropped for {LONG_S:g} s", "network", one_way_cut),
     Row("21", "the members are split 2 | 3, all reach Redis", "network", split),
     Row("22", "the same, and only the 2 reach Redis and the clients", "network", split_with_redis_on_the_smaller_side),
-    Row("23", f"{LOSS:.0%} of all packets to members vanish, for {LONG_S:g} s", "network", lossy),
+    Row("23", f"{LOSS:.0%} of all packets to members are dropped for {LONG_S:g} s", "network", lossy),
     Row(
         "24",
         f"half of all packets to members (not Redis') are answered by a reset, for {RESETS_S:g} s",

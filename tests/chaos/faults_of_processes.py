@@ -309,8 +309,8 @@ ROWS = [
         starved_of_processor,
         needs_places=True,
     ),
-    Row("14", "a turn wants more memory than there is", "redis", out_of_memory, needs_places=True),
+    Row("14", "a turn runs out of memory", "redis", out_of_memory, needs_places=True),
     Row("15", "a member has no file descriptor left", "redis", out_of_descriptors, needs_places=True),
-    Row("16", f"{STORM:,} calls at once to one grain", "redis", stormed, needs_places=True),
+    Row("16", f"{STORM:,} concurrent calls to one grain", "redis", stormed, needs_places=True),
     Row("56", "a process with the identity of another one", "redis", copied),
 ]

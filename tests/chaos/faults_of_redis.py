@@ -481,7 +481,7 @@ def _removed(outcome: Outcome, removal: Removal, records: int) -> None:
 
 ROWS = [
     Row("18", "a member is cut off from Redis", "redis", cut_one),
-    Row("19a", "all members are cut off from Redis for less than a lease", "redis", cut_all_shortly),
+    Row("19a", "all members are cut off from Redis briefly", "redis", cut_all_shortly),
     Row("19b", "all members are cut off for longer than their leases", "redis", cut_all_for_long),
     Row(
         "36",
@@ -510,16 +510,16 @@ ROWS = [
         new_tasks=15,  # three clients for the new primary; those for the old one stay, because the URL names it
     ),
     Row("43", "slots move to another node", "redis cluster", resharded),
-    Row("44a", "Redis stands still for less than a lease", "redis", stalled_shortly),
-    Row("44b", "Redis stands still for longer than the leases", "redis", stalled_for_long),
+    Row("44a", "Redis is frozen briefly", "redis", stalled_shortly),
+    Row("44b", "Redis is frozen for longer than the leases", "redis", stalled_for_long),
     Row("45", "CLIENT PAUSE", "redis", clients_paused),
-    Row("46", "Redis is busy with a foreign script", "redis", busy_with_a_foreign_script),
+    Row("46", "Redis is busy with another client's script", "redis", busy_with_a_foreign_script),
     Row("47", "Redis refuses writes (memory, replicas)", "redis", refuses_writes),
     Row("48", "one reply of Redis in five is lost", "redis", replies_lost),
     Row("49", "commands arrive long after their sender gave up", "redis", commands_late),
     Row("50", "half of all callers are cancelled", "redis", callers_cancelled),
     Row("51", "records are deleted by hand", "redis", deleted_by_hand, needs_records=True),
-    Row("52", "a key of ours has another type", "redis", wrong_type, keeps_state=False),
+    Row("52", "a dbgrains key has the wrong type", "redis", wrong_type, keeps_state=False),
     Row("R1", "a dead member's 1 M records are removed", "server only", removed_million, needs_records=True),
     Row(
         "R2",

@@ -1,8 +1,8 @@
-"""A run that a stranger can judge: python -m tests.chaos.proof [--minutes 10] [--seed 1] [--lookup database,partition]
+"""Linearizability check: python -m tests.chaos.proof [--minutes 10] [--seed 1] [--lookup database,partition]
 
-Clusters of five members are hurt in ways that are drawn, while three clients count, and send money from account to
-account. All calls are written down; two checkers look for an order that explains the answers. The result is a page,
-build/proof/index.html, with the calls beside it. Exit code 1 when a promise was broken.
+Injects random faults into clusters of five members, while three clients increment counters and transfer money. Two
+checkers search the recorded calls for an order that explains the responses. The report is build/proof/index.html, next
+to the call histories. Exits with status 1 on a violation.
 """
 
 from __future__ import annotations
