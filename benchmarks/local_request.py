@@ -88,6 +88,7 @@ async def rows(effort: Effort) -> list[Row]:
 
 async def measure(effort: Effort) -> dict[str, Result]:
     """Ours, the baselines and the peers, in alternating rounds."""
+    others = peers.installed_peers() if effort.peers else []  # before the member starts: imports block the loop
     cluster = Cluster(name="bench", lookup=SingleNodeIdentityLookup(), kinds=kinds())
     actors = BareActors(nothing)
     message = Increment()
@@ -137,7 +138,7 @@ async def measure(effort: Effort) -> dict[str, Result]:
             Case("many callers, waiting", lambda: together(WAITING, CALLERS, GRAINS, some)),
             Case("one contended actor", lambda: together(QUICK, CONTENDERS, 1, some)),
         ]
-        for other in peers.installed_peers() if effort.peers else ():
+        for other in others:
             increment = await stack.enter_async_context(other.counters(GRAINS))
             cases.append(Case(f"peer: {other.name}", partial(peer, increment, few)))
         return await interleave(cases, rounds=effort.rounds)
