@@ -105,10 +105,16 @@ def dashboard(
     * `login(scope)` returns the name of the authenticated user, or None to reject the request. It may be async. The
       cluster's `AccessPolicy`, if any, decides whether that user may view and operate. Without `login`, requests need a
       generated token: append `DashboardApp.first_fragment` to the URL.
-    * `hosts` lists the allowed host names, in addition to loopback.
+    * `hosts` lists the host names that browsers use, in addition to loopback. Requests with another `Host` or `Origin`
+      are rejected.
     * `actions=True` lets users deactivate grains, drain members and retry reminders.
-    * `states=True` shows grain state to users who may operate.
+    * `states=True` shows grain state to users who may operate: from memory if the grain is active, otherwise from
+      storage. It shows the first 50 entries of a map and the last 50 items of a list, and truncates large values.
+      `repr=False` fields and `SecretStr` values are hidden.
     * `timeout_s` limits each request to a member.
+
+    The pages show grain names and source lines, but no arguments or results. While a page is open, each member samples
+    up to 500 calls per second and is queried at most once per second. Sampling stops 15 seconds after the last query.
     """
     return DashboardApp(cluster, login=login, hosts=hosts, actions=actions, states=states, timeout_s=timeout_s)
 
@@ -166,7 +172,7 @@ class DashboardApp:
         elif path[1:] not in FILES:
             await _refuse(send, Refusal(HTTPStatus.NOT_FOUND, "The dashboard has no such page."))
         elif scope["method"] not in ("GET", "HEAD"):
-            await _refuse(send, Refusal(HTTPStatus.METHOD_NOT_ALLOWED, "GET and HEAD are answered here."))
+            await _refuse(send, Refusal(HTTPStatus.METHOD_NOT_ALLOWED, "Only GET and HEAD are allowed here."))
         else:
             content, content_type = self._files[path[1:]]
             await _send(send, HTTPStatus.OK, b"" if scope["method"] == "HEAD" else content, content_type)
@@ -184,7 +190,7 @@ class DashboardApp:
             user = None
         is_action = name in _ACTIONS
         if refusal is None and is_action and not self._has_actions:
-            refusal = Refusal(HTTPStatus.FORBIDDEN, "This dashboard only shows. Its actions are switched off.")
+            refusal = Refusal(HTTPStatus.FORBIDDEN, "This dashboard is read-only: actions are disabled.")
         if refusal is None and scope["method"] != ("POST" if is_action else "GET"):
             refusal = Refusal(HTTPStatus.METHOD_NOT_ALLOWED, "Actions are POST requests, all others GET.")
         if refusal is None and is_action and headers.get("content-type") != "application/json":
@@ -248,7 +254,9 @@ class DashboardApp:
                 command = shlex.join(("dbgrains", "topics", asked, "--cluster", cluster.name))
                 listed = (await self._views_of(cluster)[0].look()).topics
                 if not any(isinstance(one.row, TopicRow) and one.row.name == asked for one in listed):
-                    raise ClusterStateError(f"This topic is not among the busiest active ones. Ask it with: {command}")
+                    raise ClusterStateError(
+                        f"This topic is not among the busiest active ones. Inspect it with: {command}"
+                    )
                 topic = await look_at_topic(cluster, asked)  # checked above, because this would activate the topic
                 return {**msgspec.structs.asdict(topic), "cluster": cluster.name, "command": command}
             case "retry":
@@ -264,7 +272,7 @@ class DashboardApp:
 
     async def _state_of(self, inspector: Inspector, view: GrainView, user: Any) -> StateView:
         if user is not None and not inspector.cluster.access.allows(user, Action.OPERATE):
-            return StateView("Only operators see it: AccessPolicy.operators has none of your names.")
+            return StateView("Only operators can see state, and you are not in AccessPolicy.operators.")
         return await look_at_state(inspector, view)
 
     def _views_of(self, cluster: Cluster) -> tuple[Survey, SharedAnswer[RemindersView]]:

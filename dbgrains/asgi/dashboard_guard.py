@@ -39,14 +39,14 @@ def page_refusal(headers: Mapping[str, str], hosts: Collection[str]) -> Refusal 
         )
     origin = headers.get("origin")
     if origin is not None and address_of(origin) != host.lower() and hostname_of(origin) not in hosts:
-        return Refusal(HTTPStatus.FORBIDDEN, f"The dashboard doesn't answer pages of {origin!r:.100}.")
+        return Refusal(HTTPStatus.FORBIDDEN, f"The dashboard rejects cross-origin requests from {origin!r:.100}.")
     return None
 
 
 def api_refusal(headers: Mapping[str, str], token: str | None) -> Refusal | None:
     """Check an API request. Return None if it is allowed. `token` is None if the dashboard uses a login."""
     if headers.get("sec-fetch-site", "") not in OWN_PAGE:
-        return Refusal(HTTPStatus.FORBIDDEN, "The dashboard answers only its own page.")
+        return Refusal(HTTPStatus.FORBIDDEN, "The dashboard accepts only same-origin requests.")
     if token is None:
         return None
     given = headers.get("authorization", "").removeprefix("Bearer ")
@@ -54,8 +54,8 @@ def api_refusal(headers: Mapping[str, str], token: str | None) -> Refusal | None
         return None
     return Refusal(
         HTTPStatus.UNAUTHORIZED,
-        "This address lacks the token of the dashboard, or has that of an earlier run. Open the whole address that "
-        "`dbgrains dashboard` has printed.",
+        "The dashboard token is missing, or is from an earlier run. Open the full URL that "
+        "`dbgrains dashboard` printed.",
     )
 
 

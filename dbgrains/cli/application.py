@@ -120,10 +120,10 @@ def before_each_command(
     ] = False,
     **given: Any,
 ) -> None:
-    """Virtual actors for Python, placed by leases in Redis.
+    """Run, inspect and operate clusters of dbgrains, virtual actors for Python.
 
-    `dbgrains COMMAND --help` has its options. Those that say which cluster is meant, such as --cluster and --redis, may
-    also stand before the command.
+    Run `dbgrains COMMAND --help` for a command's options. Connection options, such as --cluster and --redis, can come
+    before or after the command.
     """
     if context.invoked_subcommand is not None:
         pass_on(context, context.invoked_subcommand, given)

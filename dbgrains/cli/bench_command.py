@@ -42,16 +42,16 @@ Call = Callable[[str], Awaitable[object]]
 
 
 def bench(
-    seconds: Annotated[float, typer.Option(min=0.2, max=600, help="How long each of the figures is measured.")] = 2.0,
-    redis: Annotated[str | None, typer.Option(help="Use this server instead of an embedded one.")] = None,
+    seconds: Annotated[float, typer.Option(min=0.2, max=600, help="Duration of each measurement.")] = 2.0,
+    redis: Annotated[str | None, typer.Option(help="Use this Redis URL instead of an embedded server.")] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Measure what a call from a client to a member process costs here, with an embedded or a given Redis."""
+    """Measure the throughput and latency of calls from a client to a member process on this machine."""
     rows = carry_out(lambda: _measured(seconds, redis, quiet=as_json), as_json=as_json)
     if as_json:
         show_json(rows)
         return
-    shown = table("", "what", ">per second", ">p50", ">p99")
+    shown = table("", "benchmark", ">per second", ">p50", ">p99")
     for row in rows:
         shown.add_row(row["name"], f"{row['value']:,.0f}", f"{row['p50_ms']:.3f} ms", f"{row['p99_ms']:.3f} ms")
     console().print(shown)
@@ -82,7 +82,7 @@ async def measure(seconds: float, redis_url: str | None, step: Callable[[str], N
         # Disable the hard fence: it would kill the member if the machine stalls, and nothing would restart it.
         arguments = ("--redis", redis_url, "--cluster", name, "--with-parent", "--hard-fence", "off")
         await stack.enter_async_context(await MemberProcess.start(MEMBER_MODULE, *arguments))
-        step("a new database waits before it grants anything")
+        step("waiting for the quarantine of a new database")
         await _ready(cluster)
         grains = [f"grain-{number}" for number in range(GRAINS)]
         step("Redis")
@@ -91,7 +91,7 @@ async def measure(seconds: float, redis_url: str | None, step: Callable[[str], N
         rows.append(await timed(f"first call to a grain, {CALLERS} callers", _reads(cluster), grains, CALLERS, None))
         step("calls, one at a time")
         rows.append(await timed("call, one at a time", _reads(cluster), grains, 1, seconds))
-        step("calls, many at a time")
+        step("concurrent calls")
         rows.append(await timed(f"call, {CALLERS} callers", _reads(cluster), grains, CALLERS, seconds))
         step("saved increments")
         rows.append(await timed(f"saved increment, {CALLERS} callers", _saves(cluster), grains, CALLERS, seconds))
@@ -105,7 +105,7 @@ async def _ready(cluster: Cluster) -> None:
             while not cluster.member_list.members:
                 await cluster.member_list.on_next_change()
     except TimeoutError:
-        raise ClusterStateError(f"the member process was not heard of within {JOIN_TIMEOUT_S:g} s") from None
+        raise ClusterStateError(f"the member process did not join within {JOIN_TIMEOUT_S:g} s") from None
     try:
         await cluster.request("first", KIND, ReadCounter(), timeout=REQUEST_TIMEOUT_S)
     except RequestError as error:

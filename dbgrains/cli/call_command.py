@@ -18,16 +18,19 @@ from dbgrains.json_api.calls import ITEMS_MAX, CallWithJson, JsonAnswer, call_wi
 @looks_at_cluster()
 def call(
     grain: GrainName,
-    method: Annotated[str, typer.Argument(metavar="METHOD")],
+    method: Annotated[str, typer.Argument(metavar="METHOD", help="The name of the method.")],
     address: Address,
     arguments: Annotated[
-        str, typer.Argument(metavar="[ARGS]", help="""JSON with their names, such as '{"sku": "tea"}'; - reads it.""")
+        str, typer.Argument(metavar="[ARGS]", help="""A JSON object, such as '{"sku": "tea"}', or - for stdin.""")
     ] = "{}",
     as_json: AsJson = False,
 ) -> None:
-    """Call a method of a grain, and print its result as JSON. Activates the grain if needed.
+    """Call a grain method and print its result as JSON. Activates the grain if needed.
 
-    Exits with 1 when the method raised an error, with 2 when it was not called.
+    `@internal` methods can be called too. A stream is printed as a list of its first 1,000 items. --timeout applies to
+    the whole call.
+
+    Exits with 1 if the method raised an error, and with 2 if the call was rejected or timed out.
     """
     kind, identity = grain_named(grain)
     given = sys.stdin.buffer.read() if arguments == "-" else arguments.encode(errors="surrogateescape")
@@ -57,9 +60,9 @@ async def _call(address: Address, asked: CallWithJson) -> JsonAnswer | GrainErro
             return error
         except RequestTimeoutError as error:
             name = typed_name(asked.kind, asked.identity)
-            state = "it may still run" if error.outcome is Outcome.MAY_HAVE_RUN else "it did not begin"
+            state = "it may still run" if error.outcome is Outcome.MAY_HAVE_RUN else "it did not start"
             raise RequestTimeoutError(
-                f"{asked.kind}/{asked.identity}.{asked.method}: no answer within {asked.timeout_s:g} s; {state}. "
-                f"`dbgrains why {name}` says what holds it up",
+                f"{asked.kind}/{asked.identity}.{asked.method}: no response within {asked.timeout_s:g} s; {state}. "
+                f"Run `dbgrains why {name}` to see what is blocking it",
                 outcome=error.outcome,
             ) from error

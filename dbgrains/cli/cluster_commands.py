@@ -44,9 +44,10 @@ SHOWN: int = 100
 
 @looks_at_cluster()
 def members(address: Address, as_json: AsJson = False) -> None:
-    """List the members: how long each has been running, and how many grains it hosts.
+    """List the members with their state, uptime and active grains.
 
-    Exits with 1 when there are no members, or when a listed one doesn't answer.
+    Also lists differences between the members' grain classes. Exits with 1 if there are no members, or if a member does
+    not respond.
     """
     found = carry_out(lambda: _members(address), as_json=as_json)
     if as_json:
@@ -58,7 +59,7 @@ def members(address: Address, as_json: AsJson = False) -> None:
             say(f"Cluster {address.cluster!r} has no members: start one, or correct --cluster.", stderr=True)
             others = carry_out(lambda: clusters_beside(address), as_json=False)
             if others:
-                say(f"This Redis has members of: {', '.join(others)}", stderr=True)
+                say(f"Other clusters in this Redis: {', '.join(others)}", stderr=True)
         for line in _differences(found):
             say(line)
     sys.exit(EXIT_GOOD if found and all(one["error"] is None for one in found) else EXIT_BAD_NEWS)
@@ -66,13 +67,13 @@ def members(address: Address, as_json: AsJson = False) -> None:
 
 def _member_table(cluster: str, found: list[dict[str, Any]]) -> FittingTable:
     shown = table(
-        f"{counted(len(found), 'member')} of {cluster}", "member", "?address", "state", "?>up", ">grains", "kinds"
+        f"{counted(len(found), 'member')} of {cluster}", "member", "?address", "state", "?>uptime", ">grains", "kinds"
     )
     for one in found:
         hosted = {kind: count for kind, count in sorted(one["activations"].items()) if not is_system_kind(kind)}
         kinds = ", ".join(f"{kind} {count:,}" if count else kind for kind, count in hosted.items())
         up = "" if one["up_s"] is None else duration(one["up_s"])
-        state = one["state"] if one["error"] is None else f"no answer: {one['error']}"
+        state = one["state"] if one["error"] is None else f"no response: {one['error']}"
         grains = f"{sum(hosted.values()):,}" if one["error"] is None else ""
         registered = ", ".join(kind for kind in one["kinds"] if not is_system_kind(kind))
         shown.add_row(short_id(one["id"]), one["address"], state, up, grains, kinds or registered)
@@ -95,16 +96,16 @@ def where(
     address: Address,
     as_json: AsJson = False,
 ) -> None:
-    """Find out where a grain is active: its owner, its fencing token, and the age of its lease. Never activates it.
+    """Show which member hosts a grain, with its fencing token and lease. Does not activate the grain.
 
-    Exits with 1 when it isn't active.
+    Exits with 1 if the grain is not active.
     """
     kind, name = grain_named(identity)
     found = carry_out(lambda: _where(address, kind, name), as_json=as_json)
     if as_json:
         show_json(found)
     elif found["member"] is None:
-        say(f"{kind}/{name} is recorded nowhere: the next call activates it.")
+        say(f"{kind}/{name} is not active: the next call activates it.")
     else:
         say(f"{kind}/{name} is on {found['member']} at {found['address']}, token {found['token']}.")
         if found["lease_age_s"] is not None:
@@ -116,14 +117,14 @@ def where(
 @looks_at_cluster()
 def activations(
     address: Address,
-    kind: Annotated[str, typer.Option("--kind", help="Only this kind.")] = "",
-    member: Annotated[str, typer.Option("--member", help="Only this member: its id, or how that begins or ends.")] = "",
-    limit: Annotated[int, typer.Option("--limit", min=0, help="Grains to show of each member; 0 for all.")] = SHOWN,
+    kind: Annotated[str, typer.Option("--kind", help="List only grains of this kind.")] = "",
+    member: Annotated[str, typer.Option("--member", help="List only this member (ID, prefix or suffix).")] = "",
+    limit: Annotated[int, typer.Option("--limit", min=0, help="Maximum grains per member; 0 for all.")] = SHOWN,
     as_json: AsJson = False,
 ) -> None:
-    """List active grains and their members. Grains may come and go meanwhile.
+    """List active grains and the members that host them.
 
-    Exits with 1 when a member doesn't answer.
+    The list is read in pages, so it is not a consistent snapshot. Exits with 1 if a member does not respond.
     """
     found = carry_out(lambda: _activations(address, kind, member, limit), as_json=as_json)
     if as_json:
@@ -141,7 +142,7 @@ def activations(
             shown.add_row(f"{row['kind']}/{row['identity']}", str(row["token"]), short_id(row["member"]))
         console().print(shown)
         for name, text in found["errors"].items():
-            say(f"{name} does not answer: {text}", stderr=True)
+            say(f"{name} does not respond: {text}", stderr=True)
     sys.exit(EXIT_BAD_NEWS if found["errors"] else EXIT_GOOD)
 
 
@@ -198,15 +199,15 @@ async def _where(address: Address, kind: str, identity: str) -> dict[str, Any]:
 def _state_of(found: dict[str, Any]) -> str:
     if not found["active"]:
         return (
-            "It is recorded, and not active: its member is starting or ending it, or has just gone."
+            "It is not active: its member is activating or deactivating it, or has just crashed."
             if found["lease_is_running"]
-            else "Its member's lease has run out: the next call activates it elsewhere."
+            else "Its member's lease has expired: the next call activates it elsewhere."
         )
     if found["may_act_s"] is None:
-        return "It is active; no lease is involved."
+        return "It is active. This cluster does not use leases."
     if found["may_act_s"] <= 0:
-        return "It is active and suspended: its member's lease was not renewed in time."
-    return f"It is active, and may act for {found['may_act_s']:.1f} s if the lease is not renewed before."
+        return "It is suspended: its member's lease was not renewed in time."
+    return f"It is active. Without a renewal, its lease is valid for another {found['may_act_s']:.1f} s."
 
 
 async def _activations(address: Address, kind: str, name: str, limit: int) -> dict[str, Any]:

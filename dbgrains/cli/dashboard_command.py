@@ -21,17 +21,17 @@ DEFAULT_PORT: Final = 8642
 @looks_at_cluster()
 def dashboard(
     address: Address,
-    port: Annotated[int, typer.Option(min=0, max=65535, help="Port on this machine; 0 for a free one.")] = DEFAULT_PORT,
+    port: Annotated[int, typer.Option(min=0, max=65535, help="Local port; 0 picks a free port.")] = DEFAULT_PORT,
     actions: Annotated[
-        bool, typer.Option("--actions", help="Offer to deactivate grains and to drain members.")
+        bool, typer.Option("--actions", help="Add buttons to deactivate grains, drain members and retry reminders.")
     ] = False,
     states: Annotated[
-        bool, typer.Option("--states", help="Show the states of grains. Members may want the right to operate.")
+        bool, typer.Option("--states", help="Show grain state. Needs operator permission under an access policy.")
     ] = False,
 ) -> None:
-    """Serve pages that show what the cluster does, at an address for the browsers of this machine, until Ctrl-C.
+    """Serve the web dashboard on localhost until Ctrl-C.
 
-    The address has a token, without which the server tells nothing. For a browser on another machine forward the port:
+    Open the printed URL, which contains an access token. For a browser on another machine, forward the port:
     ssh -L 8642:127.0.0.1:8642 HOST
     """
     carry_out(lambda: _serve(address, port, actions=actions, states=states), as_json=False)

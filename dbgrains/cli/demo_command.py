@@ -16,17 +16,17 @@ from dbgrains.errors import ConfigError
 
 
 def demo(
-    members: Annotated[int, typer.Option(help="Member processes.")] = DemoSettings.members,
-    counters: Annotated[int, typer.Option(help="Counters that are spread over them.")] = DemoSettings.counters,
-    seconds: Annotated[float, typer.Option(help="How long the counters are incremented.")] = DemoSettings.seconds,
-    redis: Annotated[str | None, typer.Option(help="Use this server instead of an embedded one.")] = None,
+    members: Annotated[int, typer.Option(help="Number of member processes.")] = DemoSettings.members,
+    counters: Annotated[int, typer.Option(help="Number of counter grains.")] = DemoSettings.counters,
+    seconds: Annotated[float, typer.Option(help="Duration of the load.")] = DemoSettings.seconds,
+    redis: Annotated[str | None, typer.Option(help="Use this Redis URL instead of an embedded server.")] = None,
     lookup: Annotated[
-        str, typer.Option(help="How grains are found: db, partition or consistent-hash.")
+        str, typer.Option(help="Identity lookup: db, partition or consistent-hash.")
     ] = DemoSettings.lookup,
     as_json: AsJson = False,
     transport: TransportName = None,
 ) -> None:
-    """Run a cluster of several processes and kill one of them: nothing that was acknowledged is lost.
+    """Start a local cluster, kill one member, and check that no acknowledged write is lost.
 
     Exits with 0 only if every acknowledged increment is accounted for.
     """

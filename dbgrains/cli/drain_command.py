@@ -23,14 +23,15 @@ BEYOND_BUDGET_S: Final = 5.0
 
 @looks_at_cluster()
 def drain(
-    member: Annotated[str, typer.Argument(metavar="MEMBER", help="Its id, or how that begins or ends.")],
+    member: Annotated[str, typer.Argument(metavar="MEMBER", help="A member ID, or a unique prefix or suffix.")],
     address: Address,
-    force: Annotated[bool, typer.Option("--force", help="Also when no other member hosts one of its kinds.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Drain even the last member that hosts a kind.")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Make a member leave in good order, as SIGTERM does: it finishes its turns and releases its grains.
+    """Shut a member down gracefully, like SIGTERM: it finishes its calls and releases its grains.
 
-    Waits until the member has left. Exits with 1 when it is still there after its budget, with 2 when it refuses.
+    Waits until the member has left. Exits with 1 if it is still running after its shutdown timeout, and with 2 if it
+    rejects the request.
     """
     found = carry_out(lambda: _drain(address, member, force, quiet=as_json), as_json=as_json)
     if as_json:
@@ -39,7 +40,7 @@ def drain(
         hosted = counted(found["activations"], "grain")
         say(f"{found['member']} has left after {found['seconds']:.1f} s; it hosted {hosted}.")
     else:
-        say(f"{found['member']} is still there after {found['seconds']:.1f} s.")
+        say(f"{found['member']} is still running after {found['seconds']:.1f} s.")
     sys.exit(EXIT_GOOD if found["left"] else EXIT_BAD_NEWS)
 
 
@@ -56,7 +57,7 @@ async def _drain(address: Address, name: str, force: bool, *, quiet: bool) -> di
         deadline = began + begun.budget_s + BEYOND_BUDGET_S
         remaining: int | None = begun.activations
         with progress:
-            bar = progress.add_task("grains that have ended", total=begun.activations)
+            bar = progress.add_task("grains deactivated", total=begun.activations)
             while remaining is not None and loop.time() < deadline:
                 await asyncio.sleep(POLL_INTERVAL_S)
                 remaining = await _remaining(observer, member, remaining)

@@ -13,9 +13,9 @@ from dbgrains.management.member.operator import DeactivateGrain, DeactivationBeg
 
 @looks_at_cluster()
 def end(identity: GrainName, address: Address, as_json: AsJson = False) -> None:
-    """End a grain that hangs, or is to start anew. A method that waits is cancelled, and its caller gets an error.
+    """Deactivate a grain, even if it is stuck. Its running method is cancelled, and the caller gets an error.
 
-    Calls that wait behind it go on to the next activation. Exits with 1 when the grain isn't active.
+    Queued calls run in the next activation. Exits with 1 if the grain is not active.
     """
     kind, name = grain_named(identity)
     found = carry_out(lambda: _end(address, kind, name), as_json=as_json)
@@ -24,9 +24,9 @@ def end(identity: GrainName, address: Address, as_json: AsJson = False) -> None:
     elif found["member"] is None:
         say(f"{kind}/{name} is not active.")
     elif found["cancelled"]:
-        say(f"{kind}/{name} ends on {found['member']}; its method {found['cancelled']} was cancelled.")
+        say(f"{kind}/{name} is being deactivated on {found['member']}; its method {found['cancelled']} was cancelled.")
     else:
-        say(f"{kind}/{name} ends on {found['member']}.")
+        say(f"{kind}/{name} is being deactivated on {found['member']}.")
     sys.exit(EXIT_BAD_NEWS if found["member"] is None else EXIT_GOOD)
 
 

@@ -21,12 +21,12 @@ POLL_INTERVAL_S: Final = 1.5
 @looks_at_cluster()
 def events(
     address: Address,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on with new events until Ctrl-C.")] = False,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream new events until Ctrl-C.")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """List what has happened to the members lately: joined, left, blocked, lease lapsed, history broke, loop stalled.
+    """List recent cluster events, such as joins, evictions, expired leases and event loop stalls.
 
-    Each member remembers its latest 200 events. With `--follow --json` there is one JSON value per line.
+    Each member retains its latest 200 events. `--follow --json` prints one JSON value per line.
     """
     if follow:
         carry_out(lambda: _follow(address, as_json=as_json), as_json=as_json)

@@ -28,7 +28,7 @@ NAMED_MAX: Final = 10
 """Maximum number of skipped grains that are listed by name."""
 
 Postgres = Annotated[
-    str, typer.Option("--postgres", metavar="URL", help="The PostgreSQL that has the states and reminders, not Redis.")
+    str, typer.Option("--postgres", metavar="URL", help="Use this PostgreSQL database instead of Redis.")
 ]
 
 
@@ -36,14 +36,14 @@ Postgres = Annotated[
 def export(
     address: Address,
     out: Annotated[Path, typer.Option("--out", metavar="FILE", help="The file to write, or to resume.")],
-    kind: Annotated[str, typer.Option("--kind", help="Only grains of this kind.")] = "",
+    kind: Annotated[str, typer.Option("--kind", help="Export only grains of this kind.")] = "",
     postgres: Postgres = "",
     as_json: AsJson = False,
 ) -> None:
-    """Write the state, reminders and outbox calls of grains to a file.
+    """Export the state, reminders and jobs of grains to a file.
 
     An export from PostgreSQL is one consistent snapshot. For a consistent export from Redis, export from a server that
-    was started on an RDB copy. With --program the file also has the values as JSON.
+    was started on an RDB copy. With --program, the file also contains the values as JSON.
     """
     found, is_snapshot = carry_out(lambda: _export(address, out, kind, postgres), as_json=as_json)
     is_kind_missing = bool(kind) and not found.grains and not found.changing
@@ -53,11 +53,11 @@ def export(
         show_json({"grains": found.grains, "changing": found.changing})
     else:
         say(f"{counted(found.grains, 'grain')} of {address.cluster} {'is' if found.grains == 1 else 'are'} in {out}.")
-        _name("These change all the time and were left out", found.changing)
+        _name("Skipped, because they kept changing", found.changing)
     if not is_snapshot:
         say(
-            "Grains were read one after the other. If the service has made outbox calls meanwhile, a restore can lose "
-            "or repeat them. For a consistent backup, stop the service first, or export from a snapshot copy.",
+            "This export is not a snapshot. If the service ran jobs or outbox calls during it, a restore can lose "
+            "or duplicate them. For a consistent backup, stop the service first, or export from a snapshot copy.",
             stderr=True,
         )
     _name_database("read", address, postgres)
@@ -67,17 +67,17 @@ def export(
 @looks_at_cluster()
 def import_(
     address: Address,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="A file of `dbgrains export`.")],
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="A file written by `dbgrains export`.")],
     postgres: Postgres = "",
     max_line_mb: Annotated[
         int, typer.Option("--max-line-mb", min=1, metavar="MB", help="Reject a file that has a longer line.")
     ] = LINE_MB_MAX,
     as_json: AsJson = False,
 ) -> None:
-    """Store the grains of a file. One that runs, or has saved something already, is left alone.
+    """Import grains from an export file. Grains that are active or already have stored data are skipped.
 
-    An import that was stopped goes on when it is repeated. Exits with 1 when grains were left alone, or when the
-    export had left some out of the file.
+    Run the command again to resume an interrupted import. Exits with 1 if grains were skipped, by this import or by the
+    export.
     """
     found, left_out = carry_out(lambda: _import(address, file, postgres, max_line_mb), as_json=as_json)
     if as_json:
@@ -85,9 +85,9 @@ def import_(
     else:
         known = f" {found.known:,} were there already." if found.known else ""
         say(f"{counted(found.grains, 'grain')} {'was' if found.grains == 1 else 'were'} imported.{known}")
-        _name("These run or have saved something else, and were left alone", found.others)
+        _name("Skipped, because they are active or have different stored data", found.others)
         say("Topics and indexes are not in the file. The first search rebuilds an index.")
-    _name("These are not in the file, because they changed all the time during the export", left_out, stderr=True)
+    _name("Missing from the file, because they kept changing during the export", left_out, stderr=True)
     _name_database("written", address, postgres)
     sys.exit(EXIT_BAD_NEWS if found.others or left_out else EXIT_GOOD)
 
@@ -150,7 +150,7 @@ def _backend(address: Address, postgres: str) -> ExportBackend:
     storage = getattr(program.lookup, "storage", None)
     if program.states is None and isinstance(storage, RedisIdentityStorage):
         return RedisExportBackend(program.name, storage, reminders, program.config.lease, on_wait=_waiting())
-    raise ConfigError(f"cluster {program.name!r} keeps its states neither in Redis nor in PostgreSQL")
+    raise ConfigError(f"cluster {program.name!r} stores its state neither in Redis nor in PostgreSQL")
 
 
 def _check_same_postgres(given: PostgresStateStore, program: Any) -> None:
@@ -170,7 +170,7 @@ def _name_database(done: str, address: Address, postgres: str) -> None:
     if postgres or address.program is None:
         used, other = ("PostgreSQL", "Redis") if postgres else ("Redis", "PostgreSQL")
         helps = "--program instead of --postgres" if postgres else "--program"
-        say(f"Only {used} was {done}. If the service keeps states or reminders in {other}, use {helps}.", stderr=True)
+        say(f"Only {used} was {done}. If the service stores data in {other}, use {helps}.", stderr=True)
 
 
 def _reminders_of(program: Any) -> ListedReminders | None:
@@ -181,7 +181,7 @@ def _reminders_of(program: Any) -> ListedReminders | None:
     if isinstance(store, MemoryReminderStore):
         return None  # in-memory reminders cannot be exported
     if not hasattr(store, "grains"):
-        raise ConfigError(f"{store!r} can't tell which grains have reminders; expected a method `grains`")
+        raise ConfigError(f"{store!r} cannot list the grains that have reminders; expected a method `grains`")
     found: ListedReminders = store
     return found
 

@@ -22,7 +22,7 @@ PAGE: int = 500
 
 POLL_INTERVAL_S: float = 0.5
 
-Kind = Annotated[str, typer.Argument(metavar="KIND", help="Such as order.")]
+Kind = Annotated[str, typer.Argument(metavar="KIND", help="A grain kind, such as order.")]
 
 
 @looks_at_cluster()
@@ -31,19 +31,23 @@ def find(
     address: Address,
     conditions: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[STATE=VALUE]...", help="Or with '<', '<=', '>', '>=', or =VALUE* for a beginning."),
+        typer.Argument(metavar="[STATE=VALUE]...", help="Conditions with =, <, <=, > or >=. VALUE* is a prefix."),
     ] = None,
-    limit: Annotated[int, typer.Option("--limit", min=0, help="Grains to show; 0 for all.")] = SHOWN,
-    after: Annotated[str, typer.Option("--after", metavar="PLACE", help="Go on behind an earlier page.")] = "",
+    limit: Annotated[int, typer.Option("--limit", min=0, help="Maximum number of grains; 0 for all.")] = SHOWN,
+    after: Annotated[str, typer.Option("--after", metavar="CURSOR", help="Continue after an earlier page.")] = "",
     descending: Annotated[bool, typer.Option("--descending", help="Largest value first.")] = False,
     count: Annotated[bool, typer.Option("--count", help="Print only the number of matching grains.")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Find grains by their saved states, such as `find order status=open`, or all of a kind. None is activated."""
+    """Find grains by their indexed state, as in `find order status=open`. Does not activate them.
+
+    All conditions must refer to the same state field. Write a datetime as 2026-12-24T18:00:00Z. Without conditions,
+    lists all grains of a kind that has `listed=True`.
+    """
     try:
         last = base64.urlsafe_b64decode(after)
     except ValueError:
-        raise typer.BadParameter(f"--after: got {after!r:.80}; expected what an earlier page has named") from None
+        raise typer.BadParameter(f"--after: got {after!r:.80}; expected the cursor of an earlier page") from None
     search = FindTyped(kind, conditions or [], 0, last, descending, count)
     if count:
         total = carry_out(lambda: _count(address, search), as_json=as_json)
@@ -59,7 +63,7 @@ def find(
         for name in grains:
             say(f"{kind}/{name}")
         if more:
-            say(f"There are more: repeat this command with --after {more}, or with --limit 0.", stderr=True)
+            say(f"More grains match: run this command with --after {more}, or with --limit 0.", stderr=True)
     sys.exit(EXIT_GOOD)
 
 
@@ -96,7 +100,7 @@ def index(kind: Kind, address: Address, as_json: AsJson = False) -> None:
     elif done.problem:
         say(f"The indexes are not complete: {done.problem}", stderr=True)
     else:
-        say(f"The indexes of {kind} are complete: {done.added:,} of {done.looked_at:,} grains were added now.")
+        say(f"The indexes of {kind} are complete: {done.added:,} of {done.looked_at:,} grains were added.")
     sys.exit(EXIT_BAD_NEWS if done.problem else EXIT_GOOD)
 
 
@@ -110,5 +114,5 @@ async def _index(address: Address, kind: str, *, shows: bool) -> IndexProgress:
             asked = AddToIndexes(kind, begins=False)
             if shows and progress.looked_at != shown:
                 shown = progress.looked_at
-                say(f"{progress.looked_at:,} grains looked at, {progress.added:,} added", stderr=True)
+                say(f"{progress.looked_at:,} grains scanned, {progress.added:,} added", stderr=True)
             await asyncio.sleep(POLL_INTERVAL_S)

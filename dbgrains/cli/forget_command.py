@@ -17,21 +17,21 @@ from dbgrains.grains.context import ForgetGrain, GrainForgotten
 def forget(
     identity: GrainName,
     address: Address,
-    yes: Annotated[bool, typer.Option("--yes", help="Don't ask whether you are sure.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation prompt.")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Remove all that is stored for a grain: its states, reminders and outbox. It can't be undone.
+    """Permanently delete a grain's state, reminders and jobs.
 
-    Outbox calls that are due and have not started are still made. This also works for a grain that cannot start.
+    Outbox calls that are due and have not started are still delivered. Also works for a grain that fails to activate.
     """
     kind, name = grain_named(identity)
-    if not yes and not as_json and sys.stdin.isatty() and not typer.confirm(f"Remove all data of {kind}/{name}?"):
+    if not yes and not as_json and sys.stdin.isatty() and not typer.confirm(f"Delete all data of {kind}/{name}?"):
         sys.exit(EXIT_COULD_NOT_RUN)
     found = carry_out(lambda: _forget(address, kind, name), as_json=as_json)
     if as_json:
         show_json(found)
     else:
-        say(f"{kind}/{name} is forgotten.")
+        say(f"Deleted the data of {kind}/{name}.")
     sys.exit(EXIT_GOOD)
 
 

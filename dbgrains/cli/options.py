@@ -29,13 +29,15 @@ from dbgrains.errors import DbgrainsError
 from dbgrains.model.identity import read_grain_name
 from dbgrains.remote.transport.factory import TRANSPORT_VARIABLE, select_transport
 
-AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON value and nothing else.")]
+AsJson = Annotated[bool, typer.Option("--json", help="Print machine-readable JSON.")]
 
-GrainName = Annotated[str, typer.Argument(metavar="KIND/ID", help="A slash in the kind is written %2F.")]
+GrainName = Annotated[
+    str, typer.Argument(metavar="KIND/ID", help="A grain, such as order/7. Write / in a kind as %2F.")
+]
 
 TransportName = Annotated[
     str | None,
-    typer.Option("--transport", metavar="NAME", help="How members connect: native (the default) or grpcio."),
+    typer.Option("--transport", metavar="NAME", help="Member transport: native (the default) or grpcio."),
 ]
 
 DEFAULT_TIMEOUT_S = 5.0
@@ -102,7 +104,7 @@ def address_options(*, hidden: bool = False) -> list[inspect.Parameter]:
     found = list(inspect.signature(address_of, eval_str=True).parameters.values())
     for one in found:
         declared = get_args(one.annotation)[1]
-        declared.rich_help_panel, declared.hidden = "Which cluster", hidden
+        declared.rich_help_panel, declared.hidden = "Connection", hidden
     return found
 
 
@@ -124,20 +126,20 @@ def with_address_options(
 def address_of(
     cluster: Annotated[
         str,
-        typer.Option("--cluster", metavar="NAME", envvar=CLUSTER_VARIABLE, help="The name that the members share."),
+        typer.Option("--cluster", metavar="NAME", envvar=CLUSTER_VARIABLE, help="The cluster name."),
     ] = "",
     redis: Annotated[
         str | None,
         typer.Option(
-            "--redis", metavar="URL", envvar=REDIS_VARIABLE, show_default=DEFAULT_REDIS_URL, help="The members' Redis."
+            "--redis", metavar="URL", envvar=REDIS_VARIABLE, show_default=DEFAULT_REDIS_URL, help="The Redis URL."
         ),
     ] = None,
     consul: Annotated[
         str | None,
-        typer.Option("--consul", metavar="URL", envvar=CONSUL_VARIABLE, help="The members' Consul, if they use one."),
+        typer.Option("--consul", metavar="URL", envvar=CONSUL_VARIABLE, help="Discover members in this Consul."),
     ] = None,
     kubernetes: Annotated[
-        bool, typer.Option("--kubernetes", help="The members' list is in the Kubernetes namespace of this pod.")
+        bool, typer.Option("--kubernetes", help="Discover members in the Kubernetes namespace of this pod.")
     ] = False,
     program: Annotated[
         str | None,
@@ -145,21 +147,19 @@ def address_of(
             "--program",
             metavar="MODULE:CLUSTER",
             envvar=PROGRAM_VARIABLE,
-            help="The members' own program, as for `dbgrains run`: for any provider.",
+            help="Read the cluster name, provider and TLS settings from your application.",
         ),
     ] = None,
     timeout: Annotated[
-        float, typer.Option("--timeout", metavar="S", help="How long one member may take to answer.")
+        float, typer.Option("--timeout", metavar="S", help="Timeout for each request to a member, in seconds.")
     ] = DEFAULT_TIMEOUT_S,
     tls_certificate: Annotated[
-        str | None, typer.Option("--tls-certificate", metavar="PEM", help="Members speak TLS: our certificate.")
+        str | None, typer.Option("--tls-certificate", metavar="PEM", help="Client certificate for mutual TLS.")
     ] = None,
-    tls_key: Annotated[str | None, typer.Option("--tls-key", metavar="PEM", help="Its key.")] = None,
+    tls_key: Annotated[str | None, typer.Option("--tls-key", metavar="PEM", help="Private key.")] = None,
     tls_ca: Annotated[
         str | None,
-        typer.Option(
-            "--tls-ca", metavar="PEM", help="Certificate of the authority that signed the members' certificates."
-        ),
+        typer.Option("--tls-ca", metavar="PEM", help="CA certificate that signed the members' certificates."),
     ] = None,
 ) -> Address:
     if timeout <= 0:
@@ -167,9 +167,7 @@ def address_of(
     tls = None
     if tls_certificate or tls_key or tls_ca:
         if not (tls_certificate and tls_key and tls_ca):
-            raise typer.BadParameter(
-                "--tls-certificate, --tls-key and --tls-ca go together: both sides show a certificate"
-            )
+            raise typer.BadParameter("--tls-certificate, --tls-key and --tls-ca go together: members use mutual TLS")
         tls = TlsConfig(certificate_path=tls_certificate, key_path=tls_key, ca_path=tls_ca)
     address = Address(
         cluster=cluster,

@@ -24,15 +24,15 @@ SHOWN: int = 100
 @looks_at_cluster()
 def reminders(
     address: Address,
-    failed: Annotated[bool, typer.Option("--failed", help="Only those that are not called any more.")] = False,
-    kind: Annotated[str, typer.Option("--kind", help="Only reminders of this kind.")] = "",
-    limit: Annotated[int, typer.Option("--limit", min=0, help="Reminders to show; 0 for all.")] = SHOWN,
+    failed: Annotated[bool, typer.Option("--failed", help="Show only entries with no attempts left.")] = False,
+    kind: Annotated[str, typer.Option("--kind", help="Only entries stored by, or sent to, this kind.")] = "",
+    limit: Annotated[int, typer.Option("--limit", min=0, help="Maximum number of entries; 0 for all.")] = SHOWN,
     retry: Annotated[
         str,
         typer.Option(
             "--retry",
             metavar="KIND/ID NAME",
-            help="Repeat its failed call now, such as 'subscription/ada renew'.",
+            help="Retry one failed entry now and reset its attempts, such as 'subscription/ada renew'.",
         ),
     ] = "",
     give_up: Annotated[
@@ -40,22 +40,25 @@ def reminders(
         typer.Option(
             "--give-up",
             metavar="KIND/ID NAME",
-            help="Remove it, so that it is never called again; with a method as NAME all stored calls of it.",
+            help="Remove one entry permanently. With a method as NAME, remove all outbox calls of that method.",
         ),
     ] = "",
     give_up_all: Annotated[
         bool,
-        typer.Option("--give-up-failed", help="Remove all that have failed, or those of one --kind."),
+        typer.Option("--give-up-failed", help="Remove all failed entries, optionally of one --kind."),
     ] = False,
     retry_all: Annotated[
         bool,
-        typer.Option("--retry-failed", help="Repeat the failed calls of all, or of one --kind."),
+        typer.Option("--retry-failed", help="Retry all failed entries, optionally of one --kind."),
     ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """List reminders: those that have failed first, then the others by their next due time.
+    """List, retry or remove reminders and jobs.
 
-    Exits with 1 when there are failed ones, or when there is no failed call to repeat.
+    Failed entries come first, then the others by due time in UTC. A suspended job shows the signal that it waits for,
+    and its deadline as the due time.
+
+    Exits with 1 if the list has failed entries, or if --retry or --give-up finds no such entry.
     """
     if retry:
         asked = _asked("--retry", retry)
@@ -64,9 +67,7 @@ def reminders(
             show_json({"kind": asked.kind, "identity": asked.identity, "name": asked.name, "found": found})
         else:
             grain = f"{asked.kind}/{asked.identity}"
-            say(
-                f"{grain} is called now." if found else f"{grain} has no reminder {asked.name!r} whose call has failed."
-            )
+            say(f"Retrying {asked.name!r} of {grain}." if found else f"{grain} has no failed reminder {asked.name!r}.")
         sys.exit(EXIT_GOOD if found else EXIT_BAD_NEWS)
     if give_up:
         asked = _asked("--give-up", give_up)
@@ -75,7 +76,7 @@ def reminders(
             show_json({"kind": asked.kind, "identity": asked.identity, "name": asked.name, "found": found})
         else:
             grain = f"{asked.kind}/{asked.identity}"
-            say(f"{asked.name!r} of {grain} is given up." if found else f"{grain} has no reminder {asked.name!r}.")
+            say(f"Removed {asked.name!r} of {grain}." if found else f"{grain} has no reminder {asked.name!r}.")
         sys.exit(EXIT_GOOD if found else EXIT_BAD_NEWS)
     if retry_all or give_up_all:
         question = RetryReminder if retry_all else partial(GiveUpReminder, if_failed=True)
@@ -83,21 +84,20 @@ def reminders(
         if as_json:
             show_json([_as_json(row) for row in done])
         else:
-            what = "called now" if retry_all else "given up"
-            say(f"{counted(len(done), 'reminder')} {'is' if len(done) == 1 else 'are'} {what}.")
+            say(f"{'Retrying' if retry_all else 'Removed'} {counted(len(done), 'reminder')}.")
         sys.exit(EXIT_GOOD)
     rows = carry_out(lambda: _reminders(address, kind, limit, failed=failed), as_json=as_json)
     if as_json:
         show_json([_as_json(row) for row in rows])
     else:
         title = f"{counted(len(rows), 'reminder')} of {address.cluster}"
-        shown = table(title, "grain", "name", "method", "due (UTC)", "?repeats", "state")
+        shown = table(title, "grain", "name", "method", "due (UTC)", "?schedule", "state")
         for row in rows:
             due = from_us(row.due_us).strftime("%Y-%m-%d %H:%M:%S")
             shown.add_row(f"{row.kind}/{row.identity}", row.name, row.method, due, _repeats(row), _state(row))
         console().print(shown)
         if any(row.failed for row in rows):
-            say("To call the failed ones again, repeat this command with --retry-failed, or with --retry for one.")
+            say("To retry the failed entries, use --retry-failed, or --retry for one.")
             say("To remove them, use --give-up-failed, or --give-up for one.")
     sys.exit(EXIT_BAD_NEWS if any(row.failed for row in rows) else EXIT_GOOD)
 
@@ -149,7 +149,7 @@ def _state(row: ReminderRow) -> str:
         return f"failed: {row.error}"
     if row.waits_for is not None:
         return waiting_text(row)
-    return f"is tried again: {row.error}" if row.error else ""
+    return f"retrying: {row.error}" if row.error else ""
 
 
 def _as_json(row: ReminderRow) -> dict[str, Any]:

@@ -37,16 +37,17 @@ _NOT_OF_PROGRAM: Final = frozenset(("dbgrains", "importlib", "_frozen_importlib"
 
 
 def run(
-    program: Annotated[str, typer.Argument(metavar="MODULE:CLUSTER", help="The cluster, as in shop:cluster.")],
-    workers: Annotated[int, typer.Option(min=1, max=256, help="Member processes.")] = 1,
-    reload: Annotated[bool, typer.Option("--reload", help="Start again when a Python file changes.")] = False,
-    dev: Annotated[bool, typer.Option("--dev", help="Start a Redis beside it, unless there is one already.")] = False,
+    program: Annotated[str, typer.Argument(metavar="MODULE:CLUSTER", help="A Cluster or factory: shop:cluster.")],
+    workers: Annotated[int, typer.Option(min=1, max=256, help="Number of member processes.")] = 1,
+    reload: Annotated[bool, typer.Option("--reload", help="Restart when a Python file changes.")] = False,
+    dev: Annotated[bool, typer.Option("--dev", help="Start a temporary Redis if port 6379 is free.")] = False,
     log_level: Annotated[str, typer.Option(help="debug, info, warning or error.")] = "info",
     transport: TransportName = None,
 ) -> None:
-    """Run the cluster of a program until Ctrl-C or SIGTERM, which it leaves in good order.
+    """Run an application's cluster in one or more member processes.
 
-    The exit code says why it ended: see `dbgrains.run`.
+    Ctrl-C or SIGTERM starts a graceful shutdown, and a second signal exits immediately. Exits with 0 after a graceful
+    shutdown, 69 if Redis or another server is unavailable at startup, and 78 for a configuration error.
     """
     level = logging.getLevelNamesMapping().get(log_level.upper())
     if level is None:
@@ -101,7 +102,7 @@ async def _supervise(program: str, workers: int, log_level: str, *, reload: bool
                 print(f"Using the server at {url}.", file=sys.stderr)
             else:
                 await stack.enter_async_context(EmbeddedRedis(port=urlsplit(url).port, skip_quarantine=True))
-                print(f"Started a server at {url}. It forgets everything when this command ends.", file=sys.stderr)
+                print(f"Started a server at {url}. Its data is lost when this command exits.", file=sys.stderr)
             os.environ.setdefault(REDIS_VARIABLE, url)
         return await WorkerProcesses(command, workers).run(Path.cwd() if reload else None)
 

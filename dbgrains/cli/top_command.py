@@ -40,13 +40,13 @@ ROWS: Final = 10
 @looks_at_cluster()
 def top(
     address: Address,
-    interval: Annotated[float, typer.Option(metavar="S", min=1.0, max=60.0, help="Time between two looks.")] = 2.0,
+    interval: Annotated[float, typer.Option(metavar="S", min=1.0, max=60.0, help="Refresh interval in seconds.")] = 2.0,
     as_json: AsJson = False,
 ) -> None:
-    """Show what the members do: calls, errors, the turns that have been running for longest, the busiest methods.
+    """Show live activity: call and error rates, the longest-running turns and the busiest methods.
 
-    On a terminal the table is renewed until Ctrl-C. Otherwise it is printed once. Exits with 1 when a member doesn't
-    answer.
+    Refreshes until Ctrl-C on a terminal, and prints once otherwise. Grain counts include topics and reminder queues.
+    Exits with 1 if a member does not respond.
     """
     is_live = console().is_terminal and not as_json
     view = carry_out(lambda: _watch(address, interval) if is_live else _look(address), as_json=as_json)
@@ -93,12 +93,12 @@ def _versions(view: ClusterView) -> list[str]:
     what = ", ".join(kinds[:3]) + (" and others" if len(kinds) > 3 else "")
     names = ", ".join(short_id(member.id) for member in older[:ROWS]) + (", ..." if len(older) > ROWS else "")
     count = f"{len(older)} of {counted(len(view.members), 'member')}"
-    return [f"versions side by side: {count} have an older version of {what}: {names}"]
+    return [f"mixed versions: {count} have an older version of {what}: {names}"]
 
 
 def _lost(member: LostMember) -> str:
     when = time.strftime("%H:%M:%S", time.localtime(member.at))
-    return f"{short_id(member.id)} was lost at {when}: {member.reason}"
+    return f"{short_id(member.id)} failed at {when}: {member.reason}"
 
 
 def _bottleneck(one: Bottleneck) -> str:
@@ -112,7 +112,9 @@ def _members(view: ClusterView, rows: int | None) -> FittingTable:
     grains = sum(member.activations for member in view.members)
     calls_text = f"{calls:,.0f}" if view.measured_s else "…"
     title = f"{view.cluster}: {counted(len(view.members), 'member')}, {counted(grains, 'grain')}, {calls_text} calls/s"
-    found = table(title, "member", "state", "?>up", ">grains", ">calls/s", ">errors/s", "?>lag", "?>memory", "trouble")
+    found = table(
+        title, "member", "state", "?>uptime", ">grains", ">calls/s", ">errors/s", "?>lag", "?>memory", "problem"
+    )
     ordered = sorted(view.members, key=lambda member: (not trouble_of(member), -(member.calls_per_s or 0.0)))
     for member in ordered[:rows]:
         found.add_row(
@@ -135,12 +137,14 @@ def trouble_of(member: MemberView) -> str:
     if member.error:
         return member.error
     if member.unreachable:
-        return f"does not reach {', '.join(map(short_id, member.unreachable[:3]))}"
+        return f"cannot reach {', '.join(map(short_id, member.unreachable[:3]))}"
     return member.storage
 
 
 def _running(view: ClusterView) -> FittingTable:
-    found = table(f"{counted(view.running_count, 'turn')} in progress", "grain", "method", ">for", ">in line", "member")
+    found = table(
+        f"{counted(view.running_count, 'turn')} in progress", "grain", "method", ">running", ">queued", "member"
+    )
     for placed in view.running[:ROWS]:
         turn: Any = placed.row
         name = f"{turn.kind}/{turn.identity:.60}"
@@ -149,8 +153,8 @@ def _running(view: ClusterView) -> FittingTable:
 
 
 def _methods(view: ClusterView) -> FittingTable:
-    title = "busiest methods" if view.measured_s else "busiest methods: the measurement has just begun"
-    found = table(title, "method", ">calls/s", ">errors/s", "?>refused/s", ">p50", ">p99")
+    title = "busiest methods" if view.measured_s else "busiest methods: collecting data"
+    found = table(title, "method", ">calls/s", ">errors/s", "?>rejected/s", ">p50", ">p99")
     for row in view.methods[:ROWS]:
         rates = (rate(row.calls_per_s), rate(row.errors_per_s), rate(row.refusals_per_s))
         p50, p99 = f"{row.p50_s * 1000:,.1f} ms", f"{row.p99_s * 1000:,.1f} ms"

@@ -28,17 +28,17 @@ from dbgrains.pubsub.replay import start_text
 @looks_at_cluster()
 def topics(
     address: Address,
-    topic: Annotated[str, typer.Argument(metavar="[TOPIC]", help="Show the subscribers of this one.")] = "",
+    topic: Annotated[str, typer.Argument(metavar="[TOPIC]", help="Show this topic's subscribers and their lag.")] = "",
     start: Annotated[
         str,
         typer.Option(
             "--from",
             metavar="START",
-            help="Read along from here: 'first', 'now', a position, or a time such as 2026-03-01T12:00+01:00.",
+            help="Stream messages from 'first', 'now', a position, or a timestamp such as 2026-03-01T12:00+01:00.",
         ),
     ] = "",
     limit: Annotated[
-        int, typer.Option("--limit", min=0, help="Stop after this many messages or dead letters; 0: no limit.")
+        int, typer.Option("--limit", min=0, help="Stop after this many messages or dead letters; 0 for no limit.")
     ] = 0,
     dead_letters: Annotated[
         bool, typer.Option("--dead-letters", help="List the dead letters of TOPIC, or of all topics.")
@@ -48,14 +48,15 @@ def topics(
         typer.Option(
             "--redeliver",
             metavar="POSITION",
-            help="Give a dead letter to the subscriber that failed; 'all' for all that --dead-letters lists.",
+            help="Redeliver a dead letter to the subscriber that failed, or 'all' that --dead-letters lists.",
         ),
     ] = "",
     as_json: AsJson = False,
 ) -> None:
-    """List the active topics, with their subscribers and retained messages; or list and redeliver dead letters.
+    """Inspect topics, read their messages, and list or redeliver dead letters.
 
-    Exits with 1 when there are no active topics, or when a redelivery fails.
+    Readers of `cluster.messages` and gateway clients do not count as subscribers. Exits with 1 if there are no active
+    topics, or if a redelivery fails.
     """
     if dead_letters or redeliver:
         after = _place(start or FIRST)
@@ -83,7 +84,7 @@ def topics(
         else:
             shown = table(
                 f"{counted(len(rows), 'active topic')} of {address.cluster}",
-                "topic", ">subscribers", ">unfinished", ">kept", "?member",
+                "topic", ">subscribers", ">in flight", ">retained", "?member",
             )  # fmt: skip
             for one in rows:
                 row = msgspec.to_builtins(one.row)
@@ -100,18 +101,20 @@ def _place(start: str) -> str:
         return start_text(start if start == FIRST or start[:5].isdecimal() else datetime.fromisoformat(start))
     except (ConfigError, ValueError):
         raise typer.BadParameter(
-            f"--from: got {start!r}; expected 'first', 'now', a position, or a time with its zone"
+            f"--from: got {start!r}; expected 'first', 'now', a position, or a timestamp with a time zone"
         ) from None
 
 
 def _show(view: TopicView) -> None:
     last = int(view.last.partition("-")[2])
     kept = (
-        f"keeps {counted(last - view.first + 1, 'message')}, {view.size_bytes:,} bytes" if view.first else "keeps none"
+        f"{counted(last - view.first + 1, 'retained message')}, {view.size_bytes:,} bytes"
+        if view.first
+        else "no retained messages"
     )
     shown = table(
         f"{view.topic}: {counted(view.subscribers_count, 'subscriber')}, {kept}, last position {view.last}",
-        "subscriber", ">behind", ">failures", "?guarantee",
+        "subscriber", ">lag", ">failures", "?guarantee",
     )  # fmt: skip
     for row in view.subscribers:
         shown.add_row(row.name, f"{row.behind:,}", f"{row.attempts:,}", row.guarantee)

@@ -20,15 +20,15 @@ def why(
     identity: GrainName,
     address: Address,
     with_state: Annotated[
-        bool, typer.Option("--state", help="Print the grain's state too. Members may want the right to operate.")
+        bool, typer.Option("--state", help="Also print its state. Needs operator permission under an access policy.")
     ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Say why a grain doesn't answer: what it does, since when, at which line, and whom it waits for.
+    """Diagnose a stuck grain: show its running method, the line where it waits, and its queued calls.
 
-    Follows the chain of who waits for whom, and names cycles. Never activates a grain.
+    Follows calls to other grains and detects deadlocks. Does not activate any grain.
 
-    Exits with 1 when something keeps the grain from answering.
+    Exits with 1 if the grain cannot respond now.
     """
     kind, name = grain_named(identity)
     found, state = carry_out(lambda: _explained(address, kind, name, with_state=with_state), as_json=as_json)
@@ -84,7 +84,7 @@ def _show(view: GrainView) -> None:
             say(f"      {frame.code}")
     for waiting in report.waiting:
         caller = f" from {waiting.caller}" if waiting.caller else ""
-        limit = "" if waiting.gives_up_in_s is None else f", gives up in {waiting.gives_up_in_s:.1f} s"
-        say(f"  waiting: {waiting.method}{caller}{limit}")
+        limit = "" if waiting.gives_up_in_s is None else f", times out in {waiting.gives_up_in_s:.1f} s"
+        say(f"  queued: {waiting.method}{caller}{limit}")
     if report.waiting_count > len(report.waiting):
         say(f"  and {report.waiting_count - len(report.waiting):,} more")

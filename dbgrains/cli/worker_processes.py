@@ -88,7 +88,7 @@ class WorkerProcesses:
             elif process in self._replaced:
                 self._replaced.discard(process)
             elif reloads:
-                print("The member ended; it starts again when a file has changed.", file=sys.stderr)
+                print("The member exited. It restarts when a file changes.", file=sys.stderr)
                 self._changed.clear()
                 await self._first_of(self._changed)
             elif code == EXIT_MISCONFIGURED and not (is_replacement and self._running):
@@ -99,7 +99,7 @@ class WorkerProcesses:
             else:
                 failures = 1 if asyncio.get_running_loop().time() - began_at > BACKOFF_RESET_S else failures + 1
                 pause_s = backoff_s(failures - 1, first_s=BACKOFF_FIRST_S, max_s=BACKOFF_MAX_S, jitter=0.0, random=0.0)
-                print(f"A member ended with exit code {code}. Another one starts in {pause_s:g} s.", file=sys.stderr)
+                print(f"A member exited with code {code}. Restarting it in {pause_s:g} s.", file=sys.stderr)
                 with suppress(TimeoutError):
                     async with asyncio.timeout(pause_s):
                         await self._stopping.wait()
@@ -116,7 +116,7 @@ class WorkerProcesses:
 
         async for changes in awatch(folder, watch_filter=PythonFilter()):
             names = sorted({str(Path(path).relative_to(folder)) for _, path in changes})
-            print(f"{', '.join(names[:3])} changed: starting again.", file=sys.stderr)
+            print(f"{', '.join(names[:3])} changed: restarting.", file=sys.stderr)
             self._replaced |= self._running
             self._signal_all(signal.SIGTERM)
             self._changed.set()

@@ -89,7 +89,7 @@ def main() -> int:
     parser.add_argument("--redis", required=True, metavar="URL")
     parser.add_argument("--cluster", default=CLUSTER)
     parser.add_argument("--counters", type=int, default=1000)
-    parser.add_argument("--seconds", type=float, default=None, help="stop by itself after this long")
+    parser.add_argument("--seconds", type=float, default=None, help="stop after this many seconds")
     options = parser.parse_args()
     try:
         with asyncio.Runner(loop_factory=loop_factory()) as runner:

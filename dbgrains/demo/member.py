@@ -31,11 +31,13 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m dbgrains.demo.member", description="Host counters.")
     parser.add_argument("--redis", required=True, metavar="URL")
     parser.add_argument("--cluster", default=CLUSTER)
-    parser.add_argument("--lookup", choices=LOOKUPS, default="db", help="how grains are found")
-    parser.add_argument("--node", default=None, help="first part of the member's id; default: the host's name")
+    parser.add_argument("--lookup", choices=LOOKUPS, default="db", help="identity lookup")
+    parser.add_argument("--node", default=None, help="prefix of the member ID; default: the host name")
     parser.add_argument("--host", default="127.0.0.1", help="address to listen on; 0.0.0.0 is advertised by host name")
     parser.add_argument("--port", type=int, default=0)
-    parser.add_argument("--insecure", action="store_true", help="permit plain text on an address that is not loopback")
+    parser.add_argument(
+        "--insecure", action="store_true", help="allow connections without TLS on a non-loopback address"
+    )
     parser.add_argument("--hard-fence", choices=("kill", "off"), default=None, help="default: as its kinds need it")
     parser.add_argument("--ready-file", type=Path, default=None, help="touched every second while this is a member")
     parser.add_argument("--with-parent", action="store_true", help="announce, and leave when standard input ends")

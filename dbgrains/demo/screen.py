@@ -153,39 +153,37 @@ def _pace(view: ScreenView) -> str:
         f"{view.calls_per_s:7,.0f} calls/s   p50 {1000 * view.latency_p50_s:.1f} ms   "
         f"p99 {1000 * view.latency_p99_s:.1f} ms"
     )
-    return f"{text}   waiting for a new home: {view.waiting}" if view.waiting else text
+    return f"{text}   awaiting failover: {view.waiting}" if view.waiting else text
 
 
 def _numbers(report: DemoReport) -> Table:
-    table = Table(title="The numbers", title_justify="left", title_style="bold", show_header=False, box=None)
+    table = Table(title="Results", title_justify="left", title_style="bold", show_header=False, box=None)
     table.add_column(style="dim")
     table.add_column()
     spread = ", ".join(f"{name} {count}" for name, count in sorted(report.spread.items()))
     table.add_row("members, counters", f"{report.members}, {report.counters}  ({spread})")
     table.add_row("increments acknowledged", f"{report.acknowledged:,}")
-    table.add_row("calls/s", f"{report.calls_per_s:,.0f} over {report.seconds:.1f} s, the outage included")
+    table.add_row("calls/s", f"{report.calls_per_s:,.0f} over {report.seconds:.1f} s, including the outage")
     table.add_row("latency p50, p99", f"{report.latency_p50_ms:.1f} ms, {report.latency_p99_ms:.1f} ms")
     if report.first_back_s is not None and report.last_back_s is not None:
         table.add_row(
             "after SIGKILL",
-            f"{report.back_elsewhere} of {report.counters_of_killed} counters of {report.killed} came back elsewhere, "
+            f"{report.back_elsewhere} of {report.counters_of_killed} counters of {report.killed} failed over, "
             f"the first after {report.first_back_s:.2f} s, the last after {report.last_back_s:.2f} s",
         )
     if report.given_up_s is not None and report.replaced_s is not None and report.healed_s is not None:
         table.add_row(
-            "healed",
-            f"{report.killed} was blocked after {report.given_up_s:.2f} s; another process joined on its port within "
-            f"{report.replaced_s:.2f} s, and all members agreed on it after {report.healed_s:.2f} s more",
+            "recovery",
+            f"{report.killed} was evicted after {report.given_up_s:.2f} s; its replacement joined in "
+            f"{report.replaced_s:.2f} s, and membership converged {report.healed_s:.2f} s later",
         )
     failed = ", ".join(f"{name} {count}" for name, count in sorted(report.errors.items())) or "none"
-    table.add_row(
-        "callers that saw an error", f"{failed} (may have run: {report.unknown}, not done: {report.not_done})"
-    )
+    table.add_row("failed calls", f"{failed} (may have run: {report.unknown}, did not run: {report.not_done})")
     table.add_row("sum of all counters", f"{report.sum_of_counters:,}")
     if report.discrepancies:
-        table.add_row("lost or doubled", Text("\n".join(report.discrepancies[:20]), style="bold red"))
+        table.add_row("lost or duplicated", Text("\n".join(report.discrepancies[:20]), style="bold red"))
     else:
-        table.add_row("lost or doubled", Text("nothing: every acknowledged increment is there", style="bold green"))
+        table.add_row("lost or duplicated", Text("none: every acknowledged increment is stored", style="bold green"))
     if unclean := {name: code for name, code in report.exit_codes.items() if code != 0}:
-        table.add_row("members that did not leave in order", Text(str(unclean), style="bold red"))
+        table.add_row("unclean exits", Text(str(unclean), style="bold red"))
     return table

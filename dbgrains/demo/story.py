@@ -77,13 +77,13 @@ async def play(settings: DemoSettings, screen: Screen) -> DemoReport:
         if url is None:
             server = await stack.enter_async_context(EmbeddedRedis(skip_quarantine=True))
             url = server.url
-            screen.tell(f"An embedded Valkey listens on {url}.")
+            screen.tell(f"Started an embedded Valkey at {url}.")
         else:
             stack.push_async_callback(forget_cluster, url, name)
         cluster = await stack.enter_async_context(client_cluster(url, name, settings.lookup))
         processes = await stack.enter_async_context(member_processes(url, name, settings.lookup, settings.members))
         await all_agree(cluster, processes.ids)
-        screen.tell(f"{settings.members} members joined the cluster {name}, each a process of its own.")
+        screen.tell(f"{settings.members} members joined the cluster {name}, each in its own process.")
         return await _Story(settings, screen, cluster, processes).play()
 
 
@@ -144,15 +144,15 @@ class _Story:
         while len(progress.places) < len(self._counters):
             if self._loop.time() > deadline:
                 raise DemoFailedError(
-                    f"only {len(progress.places)} of {len(self._counters)} counters have answered within "
-                    f"{RETURN_TIMEOUT_S:g} s; errors of their callers: {dict(progress.errors) or 'none'}"
+                    f"only {len(progress.places)} of {len(self._counters)} counters responded within "
+                    f"{RETURN_TIMEOUT_S:g} s; errors: {dict(progress.errors) or 'none'}"
                 )
             await asyncio.sleep(0.02)
         report.spread = self._hosted()
         self._screen.tell(
-            f"{len(self._counters)} counters came to life: "
+            f"{len(self._counters)} counters were activated by their first call: "
             + ", ".join(f"{count} on {name}" for name, count in report.spread.items())
-            + ". They did not have to be created first."
+            + "."
         )
         progress.latencies = Latencies()  # discard the startup latencies
 
@@ -169,7 +169,7 @@ class _Story:
             TopologyChanged, lambda change: self._on_topology_change(change, report)
         )
         self._processes.members[self._killed].kill()
-        self._screen.tell(f"SIGKILL for {self._killed}, which hosts {len(self._orphaned)} counters. The others go on.")
+        self._screen.tell(f"Killed {self._killed} with SIGKILL. It hosted {len(self._orphaned)} counters.")
 
     async def _wait_for_failover(self) -> None:
         """Step 3: wait until the killed member's lease has expired and its counters respond from other members."""
@@ -181,7 +181,7 @@ class _Story:
         """Record when the client sees that the killed member has been evicted."""
         if report.given_up_s is None and self._dead_id not in change.topology:
             report.given_up_s = self._loop.time() - self._killed_at
-            self._screen.tell(f"The other members blocked {self._killed} {report.given_up_s:.1f} s after the SIGKILL.")
+            self._screen.tell(f"The other members evicted {self._killed} {report.given_up_s:.1f} s after the SIGKILL.")
 
     async def _heal(self, report: DemoReport) -> None:
         """Step 4: start a replacement with the same name and port. It joins as a new member."""
@@ -201,9 +201,8 @@ class _Story:
             assert isinstance(reply, CounterValue)
             report.newcomers_of_healed += reply.member_id == id_of(process)
         self._screen.tell(
-            f"{name} is back on its port as a new member, {report.replaced_s:.1f} s after its process was started; "
-            f"{report.healed_s:.1f} s later all {self._settings.members} had agreed on it. It got "
-            f"{report.newcomers_of_healed} of {len(newcomers)} counters that were called for the first time."
+            f"Restarted {name} on the same port. It joined in {report.replaced_s:.1f} s, "
+            f"and received {report.newcomers_of_healed} of {len(newcomers)} new counters."
         )
 
     async def _account(self, report: DemoReport) -> None:
@@ -224,17 +223,17 @@ class _Story:
         """Step 6: report missing and duplicate topic messages."""
         news = self._news
         report.news_published, report.news_missing, report.news_repeated = news.published, news.missing, news.repeated
-        lives = f"{len(news.epochs)} lives" if len(news.epochs) > 1 else "one life"
+        reactivated = ", which was reactivated" if len(news.epochs) > 1 else ""
         self._screen.tell(
-            f"{news.published} messages were published to the topic 'news' meanwhile, which had {lives}: "
-            f"{news.missing} are missing, {news.repeated} came twice."
+            f"{news.published} messages were published to the topic 'news'{reactivated}: "
+            f"{news.missing} missing, {news.repeated} duplicated."
         )
 
     async def _leave(self, report: DemoReport) -> None:
         living = self._processes.members
         codes = await asyncio.gather(*(process.terminate() for process in living.values()))
         report.exit_codes = dict(zip(living, codes, strict=True))
-        self._screen.tell("All members drained and left.")
+        self._screen.tell("All members shut down.")
 
     def _answered(self, counter: str, member_id: str) -> None:
         name = self._names.get(member_id)
@@ -245,7 +244,7 @@ class _Story:
             self._back_s.append(self._loop.time() - self._killed_at)
             if not self._orphaned:
                 self._screen.tell(
-                    f"All {len(self._back_s)} counters of {self._killed} are back on other members, with their values: "
+                    f"All {len(self._back_s)} counters of {self._killed} were reactivated on other members: "
                     f"the first after {self._back_s[0]:.1f} s, the last after {self._back_s[-1]:.1f} s."
                 )
 

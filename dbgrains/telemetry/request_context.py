@@ -110,6 +110,9 @@ def request_values(values: Mapping[str, str] | None = None, /, **more: str) -> I
 
     Pass a mapping for names that are not Python identifiers. The values propagate only in clusters with the
     `RequestContext` extension.
+
+    Raises ConfigError if a value is not a string, or if the context would exceed 32 values or 8,192 bytes including the
+    names.
     """
     current = _CURRENT.get()
     more = {**(values or {}), **more}
@@ -135,7 +138,15 @@ def _header_name(name: object) -> str:
 
 
 class RequestContext:
-    """An extension that propagates the values of `request_values` with calls. Add it in every process."""
+    """An extension that propagates the values of `request_values` with calls. Add it in every process.
+
+    A process without the extension neither reads nor forwards the values. They also propagate to the activation that a
+    call needs, `reenter_after` callbacks, messages, timers, reminders and topic subscribers. Reminders and recurring
+    timers set in `on_started` get no values, because they do not belong to one caller.
+
+    `traceparent`, `tracestate` and `baggage` are sent as headers of the same name. Other names get the prefix
+    `context-`.
+    """
 
     async def start(self, cluster: Cluster) -> None:
         """Do nothing: no setup is needed."""

@@ -64,6 +64,16 @@ WAIT_SHOWN_NS: Final = 5_000_000
 class Tracing:
     """An extension that creates spans for the calls that this process sends and handles.
 
+    Call spans are named like `cart/add`. Their attributes are `rpc.system.name` (`dbgrains`), `rpc.method`,
+    `dbgrains.identity`, and `error.type` if the call failed. Work that a call causes has its own spans:
+
+    * `wait`: at least 5 ms spent in the mailbox or waiting for activation.
+    * `cart/on_started`: the activation that the call needed.
+    * `load state` and `save state`.
+    * `publish`, and a span such as `mail/OrderPlaced` for each subscriber. Other messages to `on_receive` or to a plain
+      actor are named in the same way.
+    * `cart/add` of kind `INTERNAL`: a `reenter_after` callback.
+
     Creating and discarding an unsampled span in the SDK costs more than a call. With a ratio-based sampler, this
     extension therefore makes the sampling decision itself. An unsampled call carries no trace headers, and the calls
     that it causes are not traced either. An unsampled trace from an external caller is propagated without spans.

@@ -1,4 +1,4 @@
-# Alerts for Prometheus on the metrics of docs/metrics.md. Check changes with: promtool check rules rules.yml
+# Prometheus alerts on the metrics in docs/reference/metrics.md. Check changes with: promtool check rules rules.yml
 groups:
   - name: dbgrains
     rules:
@@ -8,7 +8,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has not been part of cluster {{ $labels.cluster }} for a minute"
-      - alert: DbgrainsNoMembers  # members that are gone tell nothing, so the rules about their figures are silent
+      - alert: DbgrainsNoMembers  # stopped members export no metrics, so the other rules cannot fire
         expr: absent(dbgrains_cluster_state{state="running"} == 1)
         for: 1m
         labels: {severity: critical}
@@ -19,7 +19,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "No grain of {{ $labels.cluster }} can start on {{ $labels.instance }}: look at its database"
+          summary: "{{ $labels.instance }} cannot activate grains of {{ $labels.cluster }}: check the database"
       - alert: DbgrainsMembersDisagree
         expr: >-
           max by (cluster, namespace) (sum without (state) (dbgrains_members))
@@ -33,13 +33,13 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not reach {{ $value }} members of {{ $labels.cluster }}"
+          summary: "{{ $labels.instance }} cannot reach {{ $value }} members of {{ $labels.cluster }}"
       - alert: DbgrainsEventLoopSlow
         expr: dbgrains_event_loop_lag_seconds > 0.25
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The event loop of {{ $labels.instance }} is late by {{ $value }} s: a turn computes for too long"
+          summary: "Event loop lag on {{ $labels.instance }} is {{ $value }} s: blocking code or CPU overload"
       - alert: DbgrainsGrainStuck
         expr: dbgrains_turn_longest_seconds > 300
         labels: {severity: warning}
@@ -50,23 +50,23 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Grains of kind {{ $labels.kind }} can't start on {{ $labels.instance }}: see its log"
+          summary: "Grains of kind {{ $labels.kind }} fail to activate on {{ $labels.instance }}: see its log"
       - alert: DbgrainsLeaseLost
         expr: sum without (kind) (increase(dbgrains_activations_ended_total{reason="lease lost"}[5m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has lost the lease of {{ $value }} grains: it was paused or cut off from Redis"
+          summary: "{{ $labels.instance }} lost its lease on {{ $value }} grains: it was paused or cut off from Redis"
       - alert: DbgrainsStorageErrors
         expr: sum without (operation) (rate(dbgrains_storage_operations_total{outcome="error"}[5m])) > 0.1
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Redis fails {{ $value }} operations of {{ $labels.instance }} each second"
+          summary: "{{ $value }} Redis operations per second are failing on {{ $labels.instance }}"
       - alert: DbgrainsHandshakesRefused
         expr: increase(dbgrains_handshakes_refused_total[5m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} refuses processes of another cluster, version or with other settings"
+          summary: "{{ $labels.instance }} rejects peers with a different cluster name, version or settings"
       - alert: DbgrainsJobsFailed
         expr: sum by (cluster, namespace) (dbgrains_jobs_failed) > 0
         labels: {severity: warning}
@@ -88,4 +88,4 @@ groups:
         expr: increase(dbgrains_topic_dead_lettered_total[5m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} topic messages of {{ $labels.cluster }} were given up: see the topic dead-letters"
+          summary: "{{ $value }} topic messages of {{ $labels.cluster }} were dead-lettered: see dbgrains topics --dead-letters"

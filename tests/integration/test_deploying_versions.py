@@ -267,7 +267,7 @@ async def test_operators_see_versions_side_by_side_and_when_that_is_over():
         console = Console(width=200)
         with console.capture() as shown:
             console.print(tables(view, None))
-        assert "versions side by side: 1 of 2 members have an older version of cart" in shown.get()
+        assert "mixed versions: 1 of 2 members have an older version of cart" in shown.get()
 
         await cluster.leave(older)
         view = await seen(lambda view: "one version again" in [event.what for event in view.events])

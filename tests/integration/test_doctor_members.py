@@ -41,8 +41,8 @@ async def test_a_member_that_died_is_called_dead_and_its_address_is_not_blamed(s
 
     assert found.status == "warning"
     assert "refuses connections" in found.found
-    assert "it ended without leaving" in found.found
-    assert found.advice.startswith("nothing to correct: it is listed ")
+    assert "it has crashed" in found.found
+    assert found.advice.startswith("no action needed: it stays listed ")
 
 
 async def test_a_living_member_that_advertises_a_wrong_port_is_told_so(server: RedisServer):

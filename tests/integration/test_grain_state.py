@@ -70,7 +70,7 @@ async def test_the_state_of_a_grain_that_hangs_comes_from_its_memory(fixture: Cl
     hanging.cancel()
 
     sold, best, seats, news = found.states
-    assert found.source == f"In the memory of {owner}, unsaved changes included."
+    assert found.source == f"Read from the memory of {owner}, including unsaved changes."
     assert (sold.name, sold.value, sold.note) == ("sold", -1, "")
     assert best.value == {"name": "Eve", "card": "(not shown)"}
     assert (len(seats.value), seats.note) == (50, "The first 50 entries of more.")
@@ -90,7 +90,7 @@ async def test_the_state_of_a_grain_that_is_not_active_is_read_and_the_grain_not
 
     found, nobody = await state_of(fixture), await state_of(fixture, "hall/other")
 
-    assert found.source == "As it is stored: the grain is not active."
+    assert found.source == "Read from storage: the grain is not active."
     assert [row.value for row in found.states] == [
         1,
         {"name": "Eve", "card": "(not shown)"},
@@ -124,4 +124,4 @@ async def test_a_member_may_refuse_and_no_other_member_tells_instead():
 async def test_a_class_without_states_is_said_to_have_none(fixture: ClusterFixture):
     await fixture.client.grain(Door, "front").knock()
 
-    assert await state_of(fixture, "door/front") == StateView("Its class declares no states.")
+    assert await state_of(fixture, "door/front") == StateView("Its class declares no state.")

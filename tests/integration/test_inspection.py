@@ -85,11 +85,11 @@ async def test_a_stuck_grain_is_found_and_explained_with_the_grain_that_it_waits
         frame.code for frame in reversed(store.report.turns[0].stack) if not frame.is_library
     )
     assert re.fullmatch(
-        rf"order/7 has been running pay for \d+\.\d s on {order.member_id}\. 2 messages wait for it\. "
-        r"It waits for store/north\.take\.",
+        rf"order/7 has been running pay for \d+\.\d s on {order.member_id}\. 2 messages are queued\. "
+        r"It is waiting for store/north\.take\.",
         why.findings[0],
     )
-    assert "It waits for no grain, but in Store.take, line" in why.findings[1]
+    assert "It is waiting in Store.take, line" in why.findings[1]
     Store.doors["north"].set()
     assert await asyncio.gather(*calls) == ["taken"] * 3
 

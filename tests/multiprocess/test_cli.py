@@ -1,4 +1,4 @@
-"""The commands as an operator types them: those of docs/cli.md, in order, against member processes and a real Redis."""
+"""The commands as an operator types them: those of docs/reference/cli.md, against members and a real Redis."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.waiting import until
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(300)]
 
-PAGE = Path(__file__).parents[2] / "docs" / "cli.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "cli.md"
 GRAINS = ["click-counter", *(f"with/slash {number}" for number in range(29))]
 REQUEST_TIMEOUT_S = 30.0
 
@@ -70,11 +70,11 @@ async def test_the_commands_of_the_page_tell_the_truth_and_drain_a_member():
     assert f"shop: 2 members, {len(GRAINS)} grains" in outputs["top"]
     assert outputs["events"].count(" joined ") >= 2
     assert re.search(r"lease was renewed \d\.\d s ago", outputs["where counter/click-counter"])
-    assert "may act for" in outputs["where counter/click-counter"]
+    assert "lease is valid for another" in outputs["where counter/click-counter"]
     assert f"{len(GRAINS)} of {KIND} are active" in outputs["activations --kind counter --limit 20"]
     for check in ("version", "role", "latency", "persistence", "eviction", "memory", "clock", "port"):
         assert check in outputs["doctor"]
-    assert re.match(r"counter/click-counter ends on [ab]\.", outputs["end counter/click-counter"])
+    assert re.match(r"counter/click-counter is being deactivated on [ab]\.", outputs["end counter/click-counter"])
     assert "has left after" in outputs["drain a"]
     assert left == 0
     assert refused == 2
@@ -147,7 +147,7 @@ async def test_reminders_that_have_failed_are_listed_and_called_again():
     assert (row["identity"], row["name"], row["attempts"], row["failed"]) == ("ada", "renew", 1, True)
     assert "the bank is closed" in row["error"]
     assert (retried[0], again[0], code) == (0, 1, 0)
-    assert "subscription/ada is called now" in retried[1]
+    assert "Retrying 'renew' of subscription/ada" in retried[1]
     assert "(UTC)" in output
     assert "0 reminders of shop" in output
     assert (all_of_them[0], json.loads(all_of_them[1])) == (0, [])
@@ -229,8 +229,8 @@ async def test_all_reminders_of_a_kind_that_have_failed_are_called_again_at_once
 
         for one in some:
             await until(lambda one=one: has_ended(one), 30)
-    assert "0 reminders are called now" in others
-    assert (code, output.strip()) == (0, "3 reminders are called now."), errors
+    assert "Retrying 0 reminders" in others
+    assert (code, output.strip()) == (0, "Retrying 3 reminders."), errors
 
 
 async def has_ended(subscription: Subscription) -> bool:
@@ -255,10 +255,10 @@ async def test_a_grain_that_hangs_can_be_found_and_ended():
     assert ended[0] == 0, ended
     assert "its method hang was cancelled" in ended[1]
     assert again[:2] == (1, "subscription/ada is not active.\n")
-    assert forgotten[:2] == (0, "subscription/ada is forgotten.\n"), forgotten
+    assert forgotten[:2] == (0, "Deleted the data of subscription/ada.\n"), forgotten
     assert code == 2
-    assert errors.startswith("subscription/ada.has_failed: no answer within 1 s; it ")
-    assert "`dbgrains why subscription/ada` says what holds it up" in errors
+    assert errors.startswith("subscription/ada.has_failed: no response within 1 s; it ")
+    assert "`dbgrains why subscription/ada` to see what is blocking it" in errors
 
 
 @pytest.mark.smoke
@@ -268,7 +268,7 @@ async def test_a_cluster_without_members_may_have_another_name():
 
     assert (code, output) == (1, "")
     assert "'shpo' has no members: start one, or correct --cluster" in errors
-    assert "This Redis has members of: shop" in errors
+    assert "Other clusters in this Redis: shop" in errors
 
 
 async def test_the_bench_measures_every_layer():

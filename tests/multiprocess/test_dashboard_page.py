@@ -115,13 +115,14 @@ async def test_a_lost_member_and_the_cause_of_a_jam_come_first_and_refusals_are_
 
     async with served({"cluster": view_of(a, b, failed_reminders=12)}) as url, a_page() as page:
         await page.open(url)
-        await page.shows("members, 1 lost")
+        await page.shows("members, 1 failed")
         lines = await news(page)
         first_row = await page.evaluate("document.querySelector('tbody tr').innerText")
 
-    assert lines[0] == "vm BAZ9 was lost 2\u00a0min ago: it does not answer"
-    assert "bank/nordea has been running charge for 500\u00a0ms; 14 wait for it, order/8 longest: 8\u00a0min" in lines
-    assert "12 reminders have failed for good" in lines
+    assert lines[0] == "vm BAZ9 failed 2\u00a0min ago: it does not answer"
+    jam = "bank/nordea has been running charge for 500\u00a0ms; 14 are waiting for it, order/8 the longest: 8\u00a0min"
+    assert jam in lines
+    assert "12 reminders have failed permanently" in lines
     assert not any("take" in line for line in lines)
     assert first_row.startswith("bank/nordea")
 
@@ -132,11 +133,11 @@ async def test_a_member_that_others_do_not_reach_is_named_and_they_are_not():
 
     async with served({"cluster": view_of(*others, report_of(hung))}) as url, a_page() as page:
         await page.open(url)
-        await page.shows("isn't reached by")
+        await page.shows("is unreachable from")
         lines = await news(page)
 
     assert len(lines) == 1
-    assert lines[0].startswith("vm BAZ9 isn't reached by vm-A.")
+    assert lines[0].startswith("vm BAZ9 is unreachable from vm-A.")
 
 
 @pytest.mark.smoke
@@ -144,7 +145,7 @@ async def test_pages_can_be_told_apart_and_read_by_keyboard():
     cluster = view_of(report_of("vm-a.01JG5ZZZZZZZZZZZZZZZZZAAAA"))
     async with served({"cluster": cluster}) as url, a_page() as page:
         await page.open(url)
-        await page.shows("All members answer")
+        await page.shows("All members are healthy")
         found = []
         for place in ("#/kinds", "#/grain/order%2F7", "#/grain/7"):
             await page.evaluate(f"location.hash = '{place}'")
@@ -152,7 +153,7 @@ async def test_pages_can_be_told_apart_and_read_by_keyboard():
             found.append(await page.evaluate("[document.title, document.activeElement.innerText]"))
         links = await page.evaluate("[...document.querySelectorAll('main a')].map((link) => link.innerText)")
         await page.evaluate("location.hash = '#/'")
-        await page.shows("All members answer")
+        await page.shows("All members are healthy")
         searched = await page.evaluate("document.getElementById('name').value")
 
         assert page.errors == []
@@ -187,12 +188,12 @@ async def test_the_focus_follows_its_row_and_an_action_says_what_became_of_it():
         await page.evaluate("window.confirm = () => true; document.querySelectorAll('main button')[1].focus()")
         moved = await focused_after("2", "3")
         await page.evaluate("document.activeElement.click()")
-        await page.shows("renew of order/2 is called now")
+        await page.shows("Retrying renew of order/2")
         found = [moved, await focused_after("3"), await focused_after()]
 
         assert await page.evaluate("document.getElementById('done').role") == "status"
 
-    assert found == ["Call renew of order/2 again", "Call renew of order/3 again", "heading"]
+    assert found == ["Retry renew of order/2", "Retry renew of order/3", "heading"]
 
 
 async def test_jobs_are_listed_with_their_method_and_their_problem():
@@ -210,7 +211,7 @@ async def test_jobs_are_listed_with_their_method_and_their_problem():
         await page.open(url)
         await page.shows("Overdue jobs: 30")
         await page.evaluate("document.querySelector('.news a').click()")
-        await page.shows("waits for approval")
+        await page.shows("waiting for approval")
         text = await page.text()
 
     for expected in ("Jobs whose method no member has: 1", "order/7.ship", "mail/<b>ada</b>.send", "order/7.fulfil"):
@@ -232,7 +233,7 @@ async def test_a_page_without_an_answer_says_since_when_and_says_it_once():
         await page.shows("as of")
         is_silent = True
         before = time.strftime("%H:%M:%S")
-        await page.shows("No answer since")
+        await page.shows("No response since")
         text = await page.evaluate("document.getElementById('status').innerText")
         await page.evaluate(
             "window.told = 0; new MutationObserver(() => window.told++).observe(document.getElementById('status'), "
@@ -261,7 +262,7 @@ async def test_a_phone_shows_the_whole_width_of_each_page():
     async with served(answers) as url, a_page() as page:
         await page.looks_like(*PHONE, phone=True)
         await page.open(url)
-        for place, text in (("", "All members"), ("kinds", "Busiest"), ("reminders", "Call again")):
+        for place, text in (("", "All members"), ("kinds", "Busiest"), ("reminders", "Retry")):
             await page.evaluate(f"location.hash = '#/{place}'")
             await page.shows(text)
 
@@ -280,7 +281,7 @@ async def test_the_name_of_a_topic_leads_to_what_it_keeps_and_a_kind_to_its_grai
         await page.open(f"{url}#/extensions")
         await page.shows("room/<i>")
         await page.evaluate("document.querySelector('main a.name').click()")
-        await page.shows("Subscribers: 1. Kept messages: 3")
+        await page.shows("Subscribers: 1. Retained messages: 3")
         await page.shows("order/7")
         await page.evaluate("location.hash = '#/grains/order'")
         await page.shows("Grains of order")

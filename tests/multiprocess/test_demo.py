@@ -78,7 +78,7 @@ async def test_the_demo_plays_on_a_given_server_with_a_given_number_of_members()
     assert code == 0, output + errors
     assert keys_left == 0, "the demo leaves nothing on somebody's server"
     assert "2 members joined" in output
-    assert "every acknowledged increment is there" in output
+    assert "every acknowledged increment is stored" in output
 
 
 @pytest.mark.parametrize(

@@ -62,7 +62,7 @@ async def test_a_class_gets_indexes_after_its_grains_were_stored():
             active = len(cluster.activations())
 
     assert (total[1], newest[1]) == ("31\n", "order/new one\norder/o 59\n")
-    assert (done[0], done[1]) == (0, "The indexes of order are complete: 60 of 61 grains were added now.\n"), done
+    assert (done[0], done[1]) == (0, "The indexes of order are complete: 60 of 61 grains were added.\n"), done
     assert [len(page["grains"]), len(json.loads(second[1])["grains"])] == [20, 11]
     assert below[1].split("\n") == ["order/o 2", "order/o 3", "order/o 4", ""]
     assert "'color=red' can't be searched for: 'color' has no index" in wrong[2]

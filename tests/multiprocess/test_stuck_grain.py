@@ -59,7 +59,7 @@ async def test_the_command_why_names_the_turn_since_when_it_runs_and_whom_it_wai
     assert code == 1, errors
     order, store = output.splitlines()[:2]
     assert re.match(rf"order/7 has been running pay for [\d.]+ (s|min) on {re.escape(shop.hosts['order/7'])}\.", order)
-    assert "It waits for store/north.take." in order
+    assert "It is waiting for store/north.take." in order
     assert re.match(
         rf"store/north has been running take for [\d.]+ (s|min) on {re.escape(shop.hosts['store/north'])}", store
     )
@@ -72,7 +72,7 @@ async def test_the_command_why_prints_the_state_if_it_is_asked_to(shop: Shop):
     _, as_json, _ = await run("why", "order/7", "--state", "--json", *shop.options)
     _, without, _ = await run("why", "order/7", "--json", *shop.options)
 
-    assert f"State. In the memory of {shop.hosts['order/7']}" in output, errors
+    assert f"State. Read from the memory of {shop.hosts['order/7']}" in output, errors
     assert 'note: "<img src=x onerror=alert(1)> two teas"' in output
     assert json.loads(as_json)["state"]["states"][0]["value"] == "<img src=x onerror=alert(1)> two teas"
     assert "state" not in json.loads(without)
@@ -99,11 +99,11 @@ async def test_the_dashboard_leads_from_its_first_page_to_the_reason(shop: Shop)
         await until(lambda: page.evaluate("[...document.links].some((link) => link.innerText === 'order/7')"))
 
         await page.evaluate("[...document.links].find((link) => link.innerText === 'order/7').click()")
-        await page.shows("Whom it waits for", timeout=60)
+        await page.shows("Waiting for", timeout=60)
         text = await page.text()
 
         assert re.search(r"order/7 has been running pay for [\d.]+ (s|min)", text)
-        assert "It waits for store/north.take." in text
+        assert "It is waiting for store/north.take." in text
         assert re.search(r"store/north has been running take for [\d.]+ (s|min)", text)
         assert "await asyncio.Event().wait()" in text
         assert "two teas" not in text

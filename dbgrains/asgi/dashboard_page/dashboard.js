@@ -21,7 +21,7 @@ let heard = Date.now(); // time of the last response
 let cluster = "";
 let isNew = false; // the user has just navigated to this page
 
-// --- making elements ---------------------------------------------------------------------------------------
+// --- DOM helpers -------------------------------------------------------------------------------------------
 
 // Patches `old` to match `fresh`. Reusing the elements preserves the focus and scroll position.
 function morph(old, fresh) {
@@ -71,7 +71,7 @@ function table(columns, rows, below = () => null) {
 
 function orderButton(title, by) {
   const change = () => { largest = largest === by ? "" : by; show(last); };
-  return h("button", { class: "order", title: "Show the largest first, or again those with troubles", onclick: change }, largest === by ? `${title} ↓` : title);
+  return h("button", { class: "order", title: "Sort descending, or restore the default order", onclick: change }, largest === by ? `${title} ↓` : title);
 }
 
 // The first rows of a long list, with a button for the others.
@@ -130,12 +130,12 @@ const unreachedBy = (one, all) => all.filter((other) => other.unreachable.includ
 
 // Member problems, most severe first: a function that describes an affected member, and the text for several.
 const TROUBLES = [
-  [(one) => one.state === "no answer" && `doesn't answer: ${one.error}`, "don't answer"],
-  [(one) => one.storage && `can start no new grains: ${one.storage}`, "can start no new grains"],
-  [(one, all) => isCutOff(one, all) && `doesn't reach ${someOf(one.unreachable, 3)}`, "don't reach most others"],
-  [(one, all) => unreachedBy(one, all).length > 0 && `isn't reached by ${someOf(unreachedBy(one, all), 3)}`, "aren't reached by some others"],
-  [(one) => one.loop_lag_s > LATE_LOOP_S && `its event loop was late by ${duration(one.loop_lag_s)}`, "had an event loop that was late"],
-  [(one, all) => one.members !== null && one.members !== all.length && `knows ${one.members} ${one.members === 1 ? "member" : "members"}, not ${all.length}`, "don't know the same members as this page"],
+  [(one) => one.state === "no answer" && `is not responding: ${one.error}`, "are not responding"],
+  [(one) => one.storage && `cannot activate grains: ${one.storage}`, "cannot activate grains"],
+  [(one, all) => isCutOff(one, all) && `cannot reach ${someOf(one.unreachable, 3)}`, "cannot reach most others"],
+  [(one, all) => unreachedBy(one, all).length > 0 && `is unreachable from ${someOf(unreachedBy(one, all), 3)}`, "are unreachable from some others"],
+  [(one) => one.loop_lag_s > LATE_LOOP_S && `has an event loop lag of ${duration(one.loop_lag_s)}`, "have high event loop lag"],
+  [(one, all) => one.members !== null && one.members !== all.length && `sees ${one.members} ${one.members === 1 ? "member" : "members"}, not ${all.length}`, "have a different membership view"],
 ];
 
 // The index of a member's most severe problem, or the length of the list if it has none.
@@ -163,14 +163,14 @@ function versions(view) {
   if (!older.length) return [];
   const kinds = [...new Set(older.flatMap((one) => one.outdated_kinds))].sort();
   const names = older.slice(0, 5).map((one, index) => [index ? ", " : "", member(one.id)]);
-  return [h("li", {}, h("b", {}, "Two versions run side by side"), `: ${older.length} of ${view.members.length} members have an older version of `,
+  return [h("li", {}, h("b", {}, "Mixed versions"), `: ${older.length} of ${view.members.length} members have an older version of `,
     `${kinds.slice(0, 3).join(", ")}${kinds.length > 3 ? " and others" : ""}: `, names, older.length > 5 ? ` and ${older.length - 5} more` : "")];
 }
 
 function lostMembers(view) {
   const lines = view.lost.slice(0, 5).map((one) => h("li", {}, h("b", {}, member(one.id)),
-    ` was lost ${duration(Math.max(1, view.at - one.at))} ago: ${one.reason}`, one.is_replaced ? ". Another member has joined since" : ""));
-  if (view.lost.length > 5) lines.push(h("li", {}, `${view.lost.length - 5} more members were lost`));
+    ` failed ${duration(Math.max(1, view.at - one.at))} ago: ${one.reason}`, one.is_replaced ? ". Another member has joined since" : ""));
+  if (view.lost.length > 5) lines.push(h("li", {}, `${view.lost.length - 5} more members failed`));
   return lines;
 }
 
@@ -178,10 +178,10 @@ function lostMembers(view) {
 function bottleneck(one) {
   const name = grain(one.kind, one.identity);
   const victim = one.victim && grain(one.victim.kind, one.victim.identity);
-  const waits = victim && one.waiting === 1 ? [victim, " waits for it"]
-    : one.waiting ? [`${number(one.waiting)} wait for it`, victim ? [", ", victim, ` longest: ${duration(one.victim.runs_for_s)}`] : ""] : null;
-  if (one.ring.length) return h("li", {}, `${one.ring.join(" → ")} → ${one.ring[0]} wait for each other. `, name, ` has been running ${one.method} for ${duration(one.runs_for_s)}`);
-  if (one.runs_for_s === null) return h("li", {}, name, ": no member tells what it does; ", waits);
+  const waits = victim && one.waiting === 1 ? [victim, " is waiting for it"]
+    : one.waiting ? [`${number(one.waiting)} are waiting for it`, victim ? [", ", victim, ` the longest: ${duration(one.victim.runs_for_s)}`] : ""] : null;
+  if (one.ring.length) return h("li", {}, `Deadlock: ${one.ring.join(" → ")} → ${one.ring[0]}. `, name, ` has been running ${one.method} for ${duration(one.runs_for_s)}`);
+  if (one.runs_for_s === null) return h("li", {}, name, ": no member reports its activity; ", waits);
   return h("li", {}, name, ` has been running ${one.method} for ${duration(one.runs_for_s)}`, waits ? ["; ", waits] : "");
 }
 
@@ -190,13 +190,13 @@ function attention(view) {
   for (const row of view.methods.filter((row) => row.errors_per_s > 0.05 * row.calls_per_s).slice(0, 5)) {
     found.push(h("li", {}, `${row.kind}.${row.method} fails in ${number((100 * row.errors_per_s) / row.calls_per_s)}\u00a0% of its calls`));
   }
-  if (view.failed_reminders) found.push(h("li", {}, h("a", { href: "#/reminders" }, view.failed_reminders === 1 ? "1 reminder has" : `${number(view.failed_reminders)} reminders have`, " failed for good")));
+  if (view.failed_reminders) found.push(h("li", {}, h("a", { href: "#/reminders" }, view.failed_reminders === 1 ? "1 reminder has" : `${number(view.failed_reminders)} reminders have`, " failed permanently")));
   for (const [problem, title] of Object.entries(JOB_PROBLEMS)) {
     if (view.job_problems?.[problem]) found.push(h("li", {}, h("a", { href: "#/reminders" }, `${title}: ${number(view.job_problems[problem])}`)));
   }
   if (!view.members.length) found.push(h("li", {}, "The cluster has no members."));
-  return found.length ? h("ul", { class: "news", "aria-label": "What needs attention" }, found)
-    : h("ul", { class: "news good" }, h("li", {}, "All members answer, none was lost lately, and no grain keeps others waiting."));
+  return found.length ? h("ul", { class: "news", "aria-label": "Problems" }, found)
+    : h("ul", { class: "news good" }, h("li", {}, "All members are healthy: no recent failures and no stuck grains."));
 }
 
 function figures(view) {
@@ -204,7 +204,7 @@ function figures(view) {
   const rates = view.measured_s > 0;
   const lost = view.lost.filter((one) => !one.is_replaced).length;
   const rows = [
-    [number(view.members.length), `${view.members.length === 1 ? "member" : "members"}${lost ? `, ${lost} lost` : ""}`, lost],
+    [number(view.members.length), `${view.members.length === 1 ? "member" : "members"}${lost ? `, ${lost} failed` : ""}`, lost],
     [number(sum("activations")), "active grains"],
     [rates ? rate(sum("calls_per_s")) : "…", "calls/s"],
     [rates ? rate(sum("errors_per_s")) : "…", "errors/s"],
@@ -218,8 +218,8 @@ function runningTable(rows) {
   return table([
     ["grain", ({ row }) => grain(row.kind, row.identity)],
     ["method", ({ row }) => row.method],
-    ["for", ({ row }) => duration(row.runs_for_s), { number: true }],
-    ["in line", ({ row }) => number(row.waiting), { number: true }],
+    ["running", ({ row }) => duration(row.runs_for_s), { number: true }],
+    ["queued", ({ row }) => number(row.waiting), { number: true }],
     ["member", (placed) => member(placed.member_id), { extra: true }],
   ], rows);
 }
@@ -230,23 +230,23 @@ function membersTable(view) {
   return some("members", rows, (part) => table([
     ["member", (one) => [member(one.id), h("div", { class: "quiet extra" }, one.address)]],
     ["state", (one) => h("span", { class: place.get(one) < TROUBLES.length ? "state bad" : "state" }, one.state)],
-    ["up", (one) => duration(one.up_s), { number: true, extra: true, by: "up_s" }],
+    ["uptime", (one) => duration(one.up_s), { number: true, extra: true, by: "up_s" }],
     ["grains", (one) => (one.state === "no answer" ? "" : number(one.activations)), { number: true, by: "activations" }],
     ["calls/s", (one) => rate(one.calls_per_s), { number: true, by: "calls_per_s" }],
     ["errors/s", (one) => rate(one.errors_per_s), { number: true, extra: true, by: "errors_per_s" }],
-    ["loop late by", (one) => duration(one.loop_lag_s), { number: true, extra: true, by: "loop_lag_s" }],
-    ["lease renewed in", (one) => duration(one.storage_latency_s), { number: true, extra: true, by: "storage_latency_s" }],
+    ["loop lag", (one) => duration(one.loop_lag_s), { number: true, extra: true, by: "loop_lag_s" }],
+    ["renewal latency", (one) => duration(one.storage_latency_s), { number: true, extra: true, by: "storage_latency_s" }],
     ["memory", (one) => (one.memory_bytes ? `${number(one.memory_bytes / 2 ** 20)} MB` : ""), { number: true, extra: true, by: "memory_bytes" }],
     ["version", (one) => one.version, { extra: true }],
-    ...(view.has_actions ? [["action", (one) => h("button", { "aria-label": `Drain ${one.id}`, onclick: () => act("drain", { member_id: one.id }, `Make ${one.id} leave the cluster?`, `${one.id} is leaving the cluster.`) }, "Drain")]] : []),
+    ...(view.has_actions ? [["action", (one) => h("button", { "aria-label": `Drain ${one.id}`, onclick: () => act("drain", { member_id: one.id }, `Shut down ${one.id} gracefully?`, `${one.id} is leaving the cluster.`) }, "Drain")]] : []),
   ], part));
 }
 
 function eventsTable(events) {
-  if (!events.length) return h("p", { class: "quiet" }, "Nothing has happened.");
+  if (!events.length) return h("p", { class: "quiet" }, "No events.");
   return some("events", events, (part) => table([
-    ["at", (event) => h("time", { title: new Date(event.at * 1000).toISOString() }, time(event.at)), { number: true }],
-    ["what", (event) => [event.what, event.times > 1 ? ` ${event.times} times` : ""]],
+    ["time", (event) => h("time", { title: new Date(event.at * 1000).toISOString() }, time(event.at)), { number: true }],
+    ["event", (event) => [event.what, event.times > 1 ? ` ${event.times} times` : ""]],
     ["member", (event) => member(event.about)],
     ["details", (event) => event.text, { extra: true }],
   ], part));
@@ -259,7 +259,7 @@ function clusterPage(view) {
     figures(view),
     h("h2", {}, "Turns in progress"), runningTable(view.running),
     h("h2", {}, "Members"), membersTable(view),
-    h("h2", {}, "What happened lately"), eventsTable(view.events),
+    h("h2", {}, "Recent events"), eventsTable(view.events),
   ];
 }
 
@@ -276,21 +276,21 @@ function kindsPage(view) {
     some("kinds", view.kinds, (part) => table([
       ["kind", (kind) => grains(kind.name, "", kind.name)],
       ["active", (kind) => number(kind.active), { number: true }],
-      ["starting, ending", (kind) => number(kind.changing), { number: true, extra: true }],
+      ["starting, stopping", (kind) => number(kind.changing), { number: true, extra: true }],
       ["calls/s", (kind) => rate(kind.calls_per_s), { number: true }],
       ["errors/s", (kind) => rate(kind.errors_per_s), { number: true }],
       ["members", (kind) => number(kind.members), { number: true, extra: true }],
     ], part)),
     h("h2", {}, "Methods"),
-    h("p", { class: "quiet" }, view.measured_s ? `Calls that ended in the last ${number(view.measured_s)} seconds. Those that still run are on the `
-      : "The measurement has just begun. Calls that still run are on the ", h("a", { href: "#/" }, "first page"), ". A call is refused by an error with a code, such as sold_out."),
+    h("p", { class: "quiet" }, view.measured_s ? `Calls completed in the last ${number(view.measured_s)} seconds. Running calls are on the `
+      : "Collecting data. Running calls are on the ", h("a", { href: "#/" }, "Cluster page"), ". An error with a code, such as sold_out, counts as a rejection."),
     some("methods", view.methods, (part) => table([
       ["method", (row) => h("span", { class: "name" }, `${row.kind}.${row.method}`)],
       ["calls/s", (row) => rate(row.calls_per_s), { number: true }],
       ["errors/s", (row) => h("span", { class: row.errors_per_s ? "bad" : undefined }, rate(row.errors_per_s)), { number: true }],
-      ["refused/s", (row) => rate(row.refusals_per_s), { number: true, extra: true }],
-      ["half within", (row) => duration(row.p50_s), { number: true, extra: true }],
-      ["99 % within", (row) => duration(row.p99_s), { number: true }],
+      ["rejected/s", (row) => rate(row.refusals_per_s), { number: true, extra: true }],
+      ["p50", (row) => duration(row.p50_s), { number: true, extra: true }],
+      ["p99", (row) => duration(row.p99_s), { number: true }],
     ], part)),
     h("div", { class: "columns" },
       h("section", {}, h("h2", {}, "Busiest grains"), callsTable(view.busiest, "calls/s", ({ row }) => rate(row.calls_per_s))),
@@ -302,7 +302,7 @@ function kindsPage(view) {
 function grainsPage(view) {
   return [
     heading(`Grains of ${view.kind}`),
-    h("p", { class: "quiet" }, "All that have saved something, active or not."),
+    h("p", { class: "quiet" }, "All grains with stored state, active or not."),
     view.grains.length ? h("ul", {}, view.grains.map((identity) => h("li", {}, grain(view.kind, identity)))) : h("p", {}, "None."),
     view.after ? h("p", {}, grains(view.kind, view.after, "Next page")) : null,
   ];
@@ -310,11 +310,11 @@ function grainsPage(view) {
 
 // Descriptions of the topic statistics. Other extensions' statistics show only their names.
 const FIGURES = {
-  published: "messages that topics have accepted", refused: "messages that overloaded topics have refused",
-  delivered: "messages that subscribers have handled", failed: "messages that a subscriber did not handle",
-  redelivered: "messages that were sent again", dead_lettered: "messages that went to the dead-letter topic",
-  gaps: "times that a subscriber has missed messages", removed: "subscribers that ended without unsubscribing",
-  topics: "active now", in_flight: "messages that some subscriber has not finished now", lag: "messages that wait now for the slowest subscriber of each member",
+  published: "messages accepted by topics", refused: "messages rejected by overloaded topics",
+  delivered: "messages handled by subscribers", failed: "failed deliveries",
+  redelivered: "redelivered messages", dead_lettered: "messages sent to the dead-letter topic",
+  gaps: "times a subscriber missed messages", removed: "subscribers that stopped without unsubscribing",
+  topics: "active topics", in_flight: "messages not yet handled by all subscribers", lag: "messages queued for the slowest subscriber of each member",
 };
 
 function extensionsPage(view) {
@@ -324,15 +324,15 @@ function extensionsPage(view) {
     view.topics.length ? some("topics", view.topics, (part) => table([
       ["topic", ({ row }) => h("a", { class: "name", href: `#/topic/${encodeURIComponent(row.name)}` }, row.name)],
       ["subscribers", ({ row }) => number(row.subscribers), { number: true }],
-      ["unfinished messages", ({ row }) => number(row.unfinished), { number: true }],
-      ["kept messages", ({ row }) => number(row.kept), { number: true, extra: true }],
+      ["in flight", ({ row }) => number(row.unfinished), { number: true }],
+      ["retained", ({ row }) => number(row.kept), { number: true, extra: true }],
       ["member", (placed) => member(placed.member_id), { extra: true }],
     ], part)) : h("p", { class: "quiet" }, "No topic is active."),
     found.map(([name, values]) => [
       h("h2", {}, name === "Topics" ? "All topics" : name),
-      h("p", { class: "quiet" }, "All members together, since each has started."),
+      h("p", { class: "quiet" }, "Summed over all members. Counters reset when a member restarts."),
       table([
-        ["figure", ([key]) => h("span", { class: "name" }, key.replaceAll("_", " "))],
+        ["metric", ([key]) => h("span", { class: "name" }, key.replaceAll("_", " "))],
         ["value", ([, value]) => number(value, 2), { number: true }],
         ...(name === "Topics" ? [["meaning", ([key]) => h("span", { class: "quiet" }, FIGURES[key])]] : []),
       ], Object.entries(values)),
@@ -346,11 +346,11 @@ function topicPage(view) {
   const kept = Number(view.last.split("-")[1]) - view.first + 1;
   return [
     heading(`Topic ${view.topic}`),
-    h("p", {}, `Subscribers: ${number(view.subscribers_count)}. Kept messages: ${view.first ? `${number(kept)}, with ${number(view.size_bytes)} bytes` : "none"}. Last position: ${view.last}. `, grain("dbgrains.topic", view.topic, "Its grain")),
+    h("p", {}, `Subscribers: ${number(view.subscribers_count)}. Retained messages: ${view.first ? `${number(kept)}, with ${number(view.size_bytes)} bytes` : "none"}. Last position: ${view.last}. `, grain("dbgrains.topic", view.topic, "Topic grain")),
     view.subscribers.length ? some("subscribers", view.subscribers, (part) => table([
       ["subscriber", (row) => row.name],
-      ["messages behind", (row) => number(row.behind), { number: true }],
-      ["failures in a row", (row) => number(row.attempts), { number: true }],
+      ["lag", (row) => number(row.behind), { number: true }],
+      ["consecutive failures", (row) => number(row.attempts), { number: true }],
       ["guarantee", (row) => row.guarantee, { extra: true }],
     ], part)) : null,
     view.first ? [h("p", {}, "To read its messages:"), block("Command", `${view.command} --from first`)] : null,
@@ -366,27 +366,27 @@ function when(us) {
 function remindersPage(view) {
   // The method of a job includes its receiver, and its name is an id. A reminder's name is chosen by the application.
   const method = (row) => [h("span", { class: "name" }, row.method), row.name === row.method ? null : h("div", { class: "name quiet" }, row.name)];
-  const waits = (row) => (row.waits_for === null ? null : h("div", { class: "name quiet" }, row.waits_for ? `waits for ${row.waits_for}` : "sleeps"));
+  const waits = (row) => (row.waits_for === null ? null : h("div", { class: "name quiet" }, row.waits_for ? `waiting for ${row.waits_for}` : "sleeping"));
   const repeats = (row) => row.cron || (row.every_us ? `every ${duration(row.every_us / 1e6)}` : "once");
-  const again = (row) => h("button", { "aria-label": `Call ${row.name} of ${row.kind}/${row.identity} again`, onclick: () => act("retry", { name: nameOf(row.kind, row.identity), reminder: row.name }, `Call ${row.method} of ${row.kind}/${row.identity.slice(0, 100)} now?`,
-    `${row.name} of ${row.kind}/${row.identity.slice(0, 100)} is called now. If all attempts fail, it comes back to this list.`) }, "Call again");
+  const again = (row) => h("button", { "aria-label": `Retry ${row.name} of ${row.kind}/${row.identity}`, onclick: () => act("retry", { name: nameOf(row.kind, row.identity), reminder: row.name }, `Retry ${row.method} of ${row.kind}/${row.identity.slice(0, 100)} now?`,
+    `Retrying ${row.name} of ${row.kind}/${row.identity.slice(0, 100)}. If all attempts fail, it returns to this list.`) }, "Retry");
   const list = (key, rows, buttons) => some(key, rows, (part) => table([
     ["grain", (row) => grain(row.kind, row.identity)],
     ["method", (row) => [method(row), waits(row)]],
-    ["repeats", repeats, { extra: true }],
+    ["schedule", repeats, { extra: true }],
     ["due", (row) => when(row.due_us), { number: true }],
   ], part, (row) => (row.error ? [buttons ? again(row) : null, h("span", { class: "bad" }, row.error)] : null)));
   return [
-    heading("Reminders that have failed for good"),
+    heading("Failed reminders and jobs"),
     view.failed.length ? [
-      h("p", { class: "quiet" }, "They are not called any more. This command calls all of them again. Add --redis URL if DBGRAINS_REDIS is not set:"),
+      h("p", { class: "quiet" }, "They have no attempts left. This command retries all of them. Add --redis URL if DBGRAINS_REDIS is not set:"),
       block("Command", view.retry_command),
       list("failed", view.failed, view.has_actions)] : h("p", { class: "quiet" }, "None."),
     Object.entries(JOB_PROBLEMS).filter(([problem]) => view.problems.counts[problem]).map(([problem, title]) => [
       h("h2", {}, `${title}: ${number(view.problems.counts[problem])}`),
       list(problem, view.problems.examples[problem], view.has_actions)]),
-    h("h2", {}, "Next reminders"),
-    view.next.length ? list("next", view.next, false) : h("p", { class: "quiet" }, "No reminder is set."),
+    h("h2", {}, "Upcoming"),
+    view.next.length ? list("next", view.next, false) : h("p", { class: "quiet" }, "Nothing is scheduled."),
   ];
 }
 
@@ -395,13 +395,13 @@ function remindersPage(view) {
 function stack(frames) {
   if (!frames.length) return null;
   const lines = frames.map((frame) => h("span", { class: frame.is_library ? "library" : "own" }, `${frame.file}:${frame.line} in ${frame.function}\n    ${frame.code}\n`));
-  return block("Where the turn waits", lines);
+  return block("Stack trace", lines);
 }
 
 function turnOf(one) {
   return [
     h("p", {}, h("b", {}, one.method), ` has been running for ${duration(one.runs_for_s)}`, one.callers.length ? `, called by ${one.callers.join(" → ")}` : ""),
-    one.awaits.length ? h("p", {}, "It waits for ", one.awaits.map((call, index) => [index ? ", " : "", call.kind ? grain(call.kind, call.identity) : call.identity, call.method ? `.${call.method}` : ""])) : null,
+    one.awaits.length ? h("p", {}, "It is waiting for ", one.awaits.map((call, index) => [index ? ", " : "", call.kind ? grain(call.kind, call.identity) : call.identity, call.method ? `.${call.method}` : ""])) : null,
     stack(one.stack),
   ];
 }
@@ -414,11 +414,11 @@ function grainCard(view, hasActions, title = null) {
     if (record.lease_age_s !== null) facts.push(`lease renewed ${duration(record.lease_age_s)} ago`);
   }
   const isLate = record.lease_age_s !== null && report?.may_act_s > 0 && report.may_act_s < record.lease_age_s;
-  if (isLate) facts.push(`the renewal is late: it may act for ${duration(report.may_act_s)} more`);
+  if (isLate) facts.push(`renewal is late: the lease is valid for another ${duration(report.may_act_s)}`);
   if (report?.age_s) facts.push(`active for ${duration(report.age_s)}`);
   const name = `${view.kind}/${view.identity.slice(0, 100)}`;
   const end = () => act("deactivate", { member_id: view.member_id, name: nameOf(view.kind, view.identity), token: report.token },
-    `End ${name}? Its running turn is cancelled, and the next call starts it again.`, `${name} was told to end. The next call starts it again.`);
+    `Deactivate ${name}? Its running turn is cancelled, and the next call reactivates it.`, `Deactivating ${name}. The next call reactivates it.`);
   return h("section", { class: "card" },
     title,
     h("p", {}, report?.state === "not here" ? h("b", {}, "not active") : [h("b", {}, report?.state ?? view.error), view.member_id ? [" on ", member(view.member_id)] : ""]),
@@ -426,13 +426,13 @@ function grainCard(view, hasActions, title = null) {
     report?.failure ? h("p", { class: "bad" }, report.failure) : null,
     (report?.turns ?? []).map(turnOf),
     report?.waiting_count ? [
-      h("p", {}, `Messages in line: ${number(report.waiting_count)}`),
+      h("p", {}, `Queued messages: ${number(report.waiting_count)}`),
       table([
         ["method", (row) => row.method],
         ["called by", (row) => row.caller || h("span", { class: "quiet" }, "a client")],
-        ["gives up in", (row) => duration(row.gives_up_in_s), { number: true }],
+        ["times out in", (row) => duration(row.gives_up_in_s), { number: true }],
       ], report.waiting)] : null,
-    hasActions && report?.token ? h("p", {}, h("button", { "aria-label": `End this activation of ${name}`, onclick: end }, "End this activation")) : null);
+    hasActions && report?.token ? h("p", {}, h("button", { "aria-label": `Deactivate ${name}`, onclick: end }, "Deactivate")) : null);
 }
 
 // The grain's declared state. Values are JSON, rendered as text.
@@ -452,10 +452,10 @@ function grainPage(found) {
   const [first, ...others] = found.grains;
   return [
     heading(`${first.kind}/${first.identity}`, { class: "name", title: `${first.kind}/${first.identity}`.slice(0, 1000) }),
-    h("ul", { class: found.is_stuck ? "news" : "news good", "aria-label": "Why it answers or not" }, found.findings.map((text) => h("li", {}, text))),
+    h("ul", { class: found.is_stuck ? "news" : "news good", "aria-label": "Diagnosis" }, found.findings.map((text) => h("li", {}, text))),
     grainCard(first, found.has_actions),
     found.state ? stateOf(found.state) : null,
-    others.length ? h("h2", {}, "Whom it waits for") : null,
+    others.length ? h("h2", {}, "Waiting for") : null,
     others.map((view) => grainCard(view, found.has_actions, h("h3", {}, grain(view.kind, view.identity)))),
   ];
 }
@@ -469,7 +469,7 @@ function kindsOf(identity, view) {
   ];
 }
 
-// --- asking ------------------------------------------------------------------------------------------------
+// --- requests ----------------------------------------------------------------------------------------------
 
 async function ask(path, options = {}) {
   const headers = { ...(token ? { Authorization: `Bearer ${token}` } : {}), ...options.headers };
@@ -482,7 +482,7 @@ async function act(name, body, question, answer) {
   if (!window.confirm(question)) return;
   try {
     const { found } = await ask(name, { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) });
-    done.textContent = `${time(Date.now() / 1000)}: ${found === false ? "Nothing to do: somebody else was faster." : answer}`;
+    done.textContent = `${time(Date.now() / 1000)}: ${found === false ? "Nothing to do: it was already retried or removed." : answer}`;
     refresh();
   } catch (error) {
     window.alert(error.message);
@@ -524,12 +524,12 @@ async function refresh() {
     status.className = "";
     status.removeAttribute("role"); // do not announce the time to screen readers
     const isCopied = last !== null && !getSelection().isCollapsed; // do not disturb a text selection
-    status.textContent = isCopied ? "The page stands still while text is selected" : `Cluster ${cluster}, as of ${time(heard / 1000)}`;
+    status.textContent = isCopied ? "Updates are paused while text is selected" : `Cluster ${cluster}, as of ${time(heard / 1000)}`;
     if (!isCopied) show(found);
   } catch (error) {
     if (mine !== turn) return;
     document.body.classList.add("stale");
-    const text = error instanceof TypeError || error.name === "TimeoutError" ? `No answer since ${time(heard / 1000)}. Does the dashboard still run?` : error.message;
+    const text = error instanceof TypeError || error.name === "TimeoutError" ? `No response since ${time(heard / 1000)}. Is the dashboard still running?` : error.message;
     if (status.className === "bad" && status.textContent === text) return; // a screen reader would repeat it
     status.className = "bad";
     status.setAttribute("role", "alert");

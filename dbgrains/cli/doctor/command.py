@@ -42,18 +42,19 @@ STATUS_STYLES: Final = {"ok": "green", "warning": "yellow", "problem": "red"}
 
 @looks_at_cluster(needs_name=False, uses_every_redis=True)
 def doctor(address: Address, as_json: AsJson = False) -> None:
-    """Examine Redis (version, role, latency, persistence, eviction), the clocks, and with --cluster members and jobs.
+    """Check Redis, the clocks, the members and the jobs for problems, and suggest fixes.
 
-    With --consul or --kubernetes the list of members there, and Redis only if --redis names one. With --program all
-    that the program uses, its address and its certificate. Run it where a member runs, and it looks at the container.
+    Members and jobs are checked if you give a cluster name. --consul and --kubernetes check that registry, and skip
+    Redis unless --redis is given. --program adds the application's servers, address and certificate. Inside a
+    container, the CPU and memory limits and signal delivery are checked too.
 
-    Changes nothing. Exits with 1 when there is a problem; warnings don't count.
+    Changes nothing. Exits with 1 if there is a problem. Warnings do not affect the exit code.
     """
     findings = carry_out(lambda: examine(address), as_json=as_json)
     if as_json:
         show_json([msgspec.to_builtins(finding) for finding in findings])
     else:
-        shown = table("", "check", "", "found", "what helps")
+        shown = table("", "check", "status", "result", "how to fix")
         for finding in findings:
             status = Text(finding.status, STATUS_STYLES[finding.status])
             shown.add_row(finding.check, status, finding.found, finding.advice)
@@ -81,7 +82,7 @@ async def examine(address: Address) -> list[Finding]:
         try:
             findings += await examine_members(address)
         except StorageError as error:
-            findings.append(Finding("members", "problem", str(error), "the list of members can't be read from here"))
+            findings.append(Finding("members", "problem", str(error), "check access to the membership list"))
     return findings
 
 
@@ -105,7 +106,7 @@ async def _examine_redis(server: Deployment, timeout_s: float) -> list[Finding]:
 async def _examine_registry(server: str, registry: Registry, address: Address) -> list[Finding]:
     """Measure the latency of reading the membership list, and check the permission to write it."""
     if not address.cluster:
-        return [Finding(server, "warning", "not examined: permissions depend on the cluster", "add --cluster NAME")]
+        return [Finding(server, "warning", "not checked: permissions depend on the cluster", "add --cluster NAME")]
     took: list[float] = []
     try:
         await registry.open(address.cluster, address.timeout_s)
@@ -129,15 +130,15 @@ async def _permissions(server: str, registry: Registry) -> list[Finding]:
     try:
         await check()
     except StorageError as error:
-        return [Finding(f"{server} rights", "warning", str(error), "members with these rights can't start")]
+        return [Finding(f"{server} rights", "warning", str(error), "members cannot start with these permissions")]
     return [Finding(f"{server} rights", "ok", "members may register")]
 
 
 def _advice(error: StorageError) -> str:
     if isinstance(error, StorageAuthError):
-        return "name the user and the password: --redis redis://USER:PASSWORD@HOST"
+        return "add credentials: --redis redis://USER:PASSWORD@HOST"
     if "(LOADING)" in str(error):
-        return "wait until it has read its file; don't restart it, or it begins anew"
+        return "wait until it has loaded its data; a restart starts the load over"
     return "start it, or correct --redis"
 
 
@@ -146,7 +147,7 @@ async def examine_server(client: RedisClient) -> list[Finding]:
     where = str(client.target)
     info = await client.command("INFO")
     if not isinstance(info, Mapping) or "redis_version" not in info:
-        advice = "permit INFO, or look at the server itself instead of a proxy"
+        advice = "allow INFO, or connect to the server instead of a proxy"
         return [Finding(f"{where} INFO", "warning", "it is hidden", advice)]
     return [
         _version(where, info),
@@ -175,8 +176,8 @@ def _role(where: str, info: Mapping[str, Any]) -> Finding:
         primary = f"{info.get('master_host', '?')}:{info.get('master_port', '?')}"
         return Finding(f"{where} role", "problem", f"replica of {primary}", "connect to the primary")
     if str(info.get("min_slaves_good_slaves")) == "0":  # only reported if min-replicas-to-write is set
-        advice = "bring a replica back, or set min-replicas-to-write to 0: writes are refused"
-        return Finding(f"{where} role", "problem", "primary without the replicas that it needs", advice)
+        advice = "restore a replica, or set min-replicas-to-write to 0: writes are rejected"
+        return Finding(f"{where} role", "problem", "primary with too few replicas", advice)
     return Finding(f"{where} role", "ok", f"primary with {info.get('connected_slaves', 0)} replicas")
 
 
@@ -196,27 +197,27 @@ def _latency_finding(check: str, took: list[float], server: str) -> Finding:
     deadline_s = LeaseConfig().storage_timeout_s
     if worst >= deadline_s:
         advice = (
-            f"renewals give up after {deadline_s:g} s by default: bring {server} nearer, or see LeaseConfig.failover()"
+            f"renewals time out after {deadline_s:g} s by default: move {server} closer, or use LeaseConfig.failover()"
         )
         return Finding(check, "problem", found, advice)
     status: Status = "warning" if median >= SLOW_S else "ok"
-    return Finding(check, status, found, f"bring {server} nearer to the members" if status != "ok" else "")
+    return Finding(check, status, found, f"move {server} closer to the members" if status != "ok" else "")
 
 
 def _persistence(where: str, info: Mapping[str, Any]) -> list[Finding]:
     check = f"{where} persistence"
     if info.get("aof_enabled") in (1, "1"):
         if info.get("aof_last_write_status", "ok") != "ok":
-            return [Finding(check, "problem", "the append-only file cannot be written", "look at its disk")]
+            return [Finding(check, "problem", "the append-only file cannot be written", "check its disk")]
         return [Finding(check, "ok", "append-only file")]
     if info.get("rdb_last_bgsave_status", "ok") != "ok":
-        return [Finding(check, "problem", "the last snapshot failed", "look at its disk")]
+        return [Finding(check, "problem", "the last snapshot failed", "check its disk")]
     return [
         Finding(
             check,
             "warning",
             "no append-only file",
-            "CONFIG SET appendonly yes: after a crash Redis forgets records and saved state since its last snapshot",
+            "CONFIG SET appendonly yes: otherwise a crash loses all writes since the last snapshot",
         )
     ]
 
@@ -227,7 +228,7 @@ def _eviction(where: str, info: Mapping[str, Any]) -> Finding:
         return Finding(f"{where} eviction", "ok", policy)
     status: Status = "problem" if policy.startswith("allkeys-") else "warning"
     return Finding(
-        f"{where} eviction", status, policy, "CONFIG SET maxmemory-policy noeviction: leases must not vanish"
+        f"{where} eviction", status, policy, "CONFIG SET maxmemory-policy noeviction: leases must not be evicted"
     )
 
 
@@ -235,13 +236,11 @@ def _memory(where: str, info: Mapping[str, Any]) -> Finding:
     used, limit = int(info.get("used_memory", 0)), int(info.get("maxmemory", 0))
     found = f"{used / 2**20:,.0f} MiB used of {f'{limit / 2**20:,.0f} MiB' if limit else 'no limit'}"
     if limit and used >= limit:
-        return Finding(f"{where} memory", "problem", found, "raise maxmemory, or free some: writes are refused")
+        return Finding(f"{where} memory", "problem", found, "raise maxmemory, or delete data: writes are rejected")
     if limit and used >= 0.8 * limit:
-        return Finding(f"{where} memory", "warning", found, "raise maxmemory before writes are refused")
+        return Finding(f"{where} memory", "warning", found, "raise maxmemory before writes are rejected")
     if not limit:
-        help = (
-            "set maxmemory below what its machine or container has: a full Redis refuses writes, a killed one is gone"
-        )
+        help = "set maxmemory below the host or container limit, so that a full Redis rejects writes and is not killed"
         return Finding(f"{where} memory", "warning", found, help)
     return Finding(f"{where} memory", "ok", found)
 
@@ -260,5 +259,5 @@ async def _clock(where: str, client: RedisClient) -> Finding:
 def _boot_clock() -> Finding:
     """Check for a clock that advances during system suspend, which leases need."""
     if hasattr(time, BOOT_CLOCK):
-        return Finding("clock of leases", "ok", f"{BOOT_CLOCK}: goes on while this machine is suspended")
-    return Finding("clock of leases", "warning", f"no {BOOT_CLOCK}", "don't suspend a machine of this kind")
+        return Finding("clock of leases", "ok", f"{BOOT_CLOCK}: counts time in system suspend")
+    return Finding("clock of leases", "warning", f"no {BOOT_CLOCK}", "do not suspend this machine")

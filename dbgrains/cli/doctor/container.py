@@ -42,7 +42,7 @@ def _first_process(root: Path) -> Finding | None:
     program = Path(command.split()[0]).name.removeprefix("-")
     if program not in SHELLS:
         return Finding("SIGTERM", "ok", f"goes to {program}, the first process of this container")
-    advice = 'a shell keeps SIGTERM from the member: ENTRYPOINT ["uvicorn", ...], or `exec uvicorn` in the script'
+    advice = 'a shell does not forward SIGTERM: use ENTRYPOINT ["uvicorn", ...], or `exec uvicorn` in the script'
     return Finding("SIGTERM", "warning", f"goes to a shell: {command:.60}", advice)
 
 
@@ -58,11 +58,11 @@ def _cpu(group: Path) -> Finding | None:
         return None  # "max", or no cgroups
     processors = int(quota) / int(period)
     throttled_s = _counters(group / "cpu.stat").get("throttled_usec", 0) / 1e6
-    found = f"limited to {processors:g} processors"
+    found = f"limited to {processors:g} CPUs"
     if not throttled_s:
-        return Finding("processor time", "ok", f"{found}, and not held back so far")
-    advice = "request processor time instead of limiting it: a member that is held back looks dead"
-    return Finding("processor time", "warning", f"{found}, held back for {throttled_s:.1f} s in all", advice)
+        return Finding("processor time", "ok", f"{found}, not throttled so far")
+    advice = "set a CPU request instead of a limit: a throttled member can be declared dead"
+    return Finding("processor time", "warning", f"{found}, throttled for {throttled_s:.1f} s in total", advice)
 
 
 def _memory(group: Path) -> Finding | None:
@@ -73,7 +73,7 @@ def _memory(group: Path) -> Finding | None:
     used = int(_text(group / "memory.current") or 0) - files
     found = f"{used / 2**20:,.0f} MiB used of {int(limit) / 2**20:,.0f} MiB"
     if killed := _counters(group / "memory.events").get("oom_kill", 0):
-        return Finding("memory", "problem", f"{found}; {killed} processes were killed for it", "raise the limit")
+        return Finding("memory", "problem", f"{found}; {killed} processes were OOM-killed", "raise the limit")
     if used > MEMORY_SHARE_MAX * int(limit):
         return Finding("memory", "warning", found, "raise the limit: beyond it the member is killed")
     return Finding("memory", "ok", found)

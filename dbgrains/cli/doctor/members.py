@@ -41,7 +41,7 @@ async def examine_members(address: Address) -> list[Finding]:
                 silent.append((member, error))
             else:
                 took_ms = 1000 * (asyncio.get_running_loop().time() - began)
-                findings.append(Finding(_check(member), "ok", f"{member.address} answers after {took_ms:.1f} ms"))
+                findings.append(Finding(_check(member), "ok", f"{member.address} responds in {took_ms:.1f} ms"))
                 findings += [
                     Finding(
                         f"{member.id} kinds", "warning", f"differs from {text}", "finish the upgrade of all members"
@@ -62,15 +62,15 @@ async def _explain(observer: Observer, member: Member, error: DbgrainsError) -> 
     left_s = await _left_without_renewal(observer, member)
     if left_s is not None and left_s < math.inf:
         refuses = isinstance(error, UnreachableError) and error.refused
-        found = f"{member.address} {'refuses connections' if refuses else 'does not answer'}, and the member has "
-        found += f"stopped renewing its entry: it ended without leaving{'' if refuses else ', or stands still'}"
+        found = f"{member.address} {'refuses connections' if refuses else 'does not respond'}, and the member has "
+        found += f"stopped renewing its registration: it has crashed{'' if refuses else ' or is frozen'}"
         until = f"for {left_s:.1f} s more" if left_s > 0 else "until another member starts"
-        return Finding(_check(member), "warning", found, f"nothing to correct: it is listed {until}")
-    advice = "is the port open, and advertised_host right?"
+        return Finding(_check(member), "warning", found, f"no action needed: it stays listed {until}")
+    advice = "check that the port is open and advertised_host is correct"
     if is_loopback(split(member.address)[0]):
-        advice = "only its own machine reaches this address: set RemoteConfig.host or advertised_host"
+        advice = "this address is only reachable from its own machine: set RemoteConfig.host or advertised_host"
     if left_s is None:
-        advice = f"if it has just ended, nothing: its entry goes by itself. Otherwise: {advice}"
+        advice = f"if it has just crashed, its registration expires automatically. Otherwise: {advice}"
     return Finding(_check(member), "problem", f"{member.address}: {error}", advice)
 
 

@@ -45,7 +45,7 @@ def examine_settings(remote: RemoteConfig) -> list[Finding]:
     if remote.tls is not None:
         found.append(_certificate(remote.tls, remote.tls.server_name or host))
     elif not is_loopback(host):
-        found.append(Finding("certificate", "ok", "none: the network must keep others from the port of the members"))
+        found.append(Finding("certificate", "ok", "none: restrict the member port to a trusted network"))
     return found
 
 
@@ -55,12 +55,12 @@ def _address(host: str) -> Finding:
         others = next((others for variable, others in PLATFORMS.items() if variable in os.environ), None)
         if others is None:
             return Finding(check, "ok", f"{host}: for members of this machine")
-        advice = "set RemoteConfig.host to the address of this one"
+        advice = "set RemoteConfig.host to an address that they can reach"
         return Finding(check, "problem", f"{host}: other {others} can't reach it", advice)
     try:
         socket.getaddrinfo(host, None)
     except socket.gaierror as error:
-        advice = "set RemoteConfig.advertised_host to a name or an address that the other members know"
+        advice = "set RemoteConfig.advertised_host to a name or an address that the other members can resolve"
         return Finding(check, "problem", f"{host}: {error.strerror}", advice)
     return Finding(check, "ok", host)
 
@@ -78,13 +78,13 @@ def _certificate(tls: TlsConfig, name: str) -> Finding:
                 with suppress(ssl.SSLWantReadError):
                     end.do_handshake()
     except ConfigError as error:
-        return Finding(check, "problem", str(error), "members don't start with it")
+        return Finding(check, "problem", str(error), "members cannot start with it")
     except ssl.SSLError as error:
         reason = getattr(error, "verify_message", "") or error.reason or str(error)
-        advice = f"it must name {name!r} (TlsConfig.server_name), be for servers and clients, and come from tls.ca_path"
-        return Finding(check, "problem", f"{tls.certificate_path}: other members refuse it: {reason}", advice)
+        advice = f"it must name {name!r} (TlsConfig.server_name), allow server and client use, and chain to tls.ca_path"
+        return Finding(check, "problem", f"{tls.certificate_path}: other members reject it: {reason}", advice)
     ends = str((connecting.getpeercert() or {}).get("notAfter", ""))
     if ssl.cert_time_to_seconds(ends) - time.time() < RENEW_DAYS * 86_400:
         advice = "renew it: members read the new file without a restart"
-        return Finding(check, "warning", f"{tls.certificate_path} ends at {ends}", advice)
+        return Finding(check, "warning", f"{tls.certificate_path} expires at {ends}", advice)
     return Finding(check, "ok", f"for {name!r} until {ends}")

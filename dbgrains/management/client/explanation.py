@@ -189,21 +189,21 @@ def _about(view: GrainView) -> list[str]:
     if record.member_id and not record.live and (report is None or report.state == "not here"):
         return [f"{name} was on {record.member_id}, whose lease has expired: the next call activates it elsewhere."]
     if report is None:
-        where = f" It is recorded on {record.member_id}, and no other member can have it before that lease expires."
-        return [f"{name}: {view.error or 'nothing is known'}.{where if record.live else ''}"]
+        where = f" It is recorded on {record.member_id}, and cannot move before that member's lease expires."
+        return [f"{name}: {view.error or 'no information'}.{where if record.live else ''}"]
     where = f"on {view.member_id}"
     match report.state:
         case "not here" if report.failure:
-            return [f"{name} could not start {where} a moment ago: {report.failure}"]
+            return [f"{name} recently failed to activate {where}: {report.failure}"]
         case "not here" if report.storage:
-            return [f"{name} is not active, and no grain can start now: {report.storage}."]
+            return [f"{name} is not active, and activations are blocked: {report.storage}."]
         case "not here" if record.live:
             return [f"{name} is recorded {where} and not active there: it is being activated or deactivated."]
         case "not here":
             return [f"{name} is not active: the next call activates it."]
         case "waiting for its grant":
             why = f": {report.storage}" if report.storage else ""
-            return [f"{name} waits {where} for permission to start{why}. {_waiting(report)}"]
+            return [f"{name} is waiting {where} for the database to grant its activation{why}. {_waiting(report)}"]
         case "suspended":
             return [f"{name} is suspended {where}: its member could not renew its lease in time. {_waiting(report)}"]
         case "failed":
@@ -240,18 +240,18 @@ def _reason(turn: TurnReport) -> str:
         _short(f"{call.kind}/{call.identity}") + (f".{call.method}" if call.method else "") for call in turn.awaits
     )
     if called and (not turn.stack or _CALLS_GRAIN.search(turn.stack[-1].file)):
-        return f"It waits for {called}."
+        return f"It is waiting for {called}."
     if not turn.stack:
-        return "It waits for no grain."
+        return "It is not waiting for a grain."
     frame = next((frame for frame in reversed(turn.stack) if not frame.is_library), turn.stack[-1])
     # The call may run in a separate task while the turn awaits something else.
-    begins = f"It has called {called}, and is" if called else "It waits for no grain, but"
+    begins = f"It has called {called}, and is" if called else "It is waiting"
     return f"{begins} in {frame.function}, line {frame.line} of {frame.file}: {frame.code}"
 
 
 def _waiting(report: ActivationReport) -> str:
     count = report.waiting_count
-    return "" if not count else f"{count} message{'s wait' if count > 1 else ' waits'} for it."
+    return "" if not count else f"{count} message{'s are' if count > 1 else ' is'} queued."
 
 
 def _short(name: str) -> str:

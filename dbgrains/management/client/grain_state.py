@@ -55,7 +55,7 @@ async def look_at_state(inspector: Inspector, view: GrainView) -> StateView:
 
 def _source(report: StateReport, member: Member, problem: str) -> str:
     if not report.states:
-        return "Its class declares no states."
+        return "Its class declares no state."
     if report.is_in_memory:
-        return f"In the memory of {member.id}, unsaved changes included."
-    return f"{problem} This is what is stored.".strip() if problem else "As it is stored: the grain is not active."
+        return f"Read from the memory of {member.id}, including unsaved changes."
+    return f"{problem} Read from storage.".strip() if problem else "Read from storage: the grain is not active."

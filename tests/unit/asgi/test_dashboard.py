@@ -78,18 +78,18 @@ async def test_the_page_of_a_topic_shows_how_far_its_subscribers_are_and_starts_
 @pytest.mark.parametrize(
     ("headers", "status", "reason"),
     [
-        ({"authorization": ""}, 401, "lacks the token"),
-        ({"authorization": "Bearer guess"}, 401, "lacks the token"),
+        ({"authorization": ""}, 401, "token is missing"),
+        ({"authorization": "Bearer guess"}, 401, "token is missing"),
         ({"host": "evil.example"}, 403, "not expected at the host 'evil.example'"),
         ({"host": "127.0.0.1.evil.example:8642"}, 403, "not expected"),
         ({"host": ""}, 403, "not expected"),
         ({"host": "["}, 403, "not expected"),
         ({"host": "localhost@evil.example"}, 403, "not expected"),
-        ({"origin": "http://evil.example"}, 403, "doesn't answer pages of 'http://evil.example'"),
-        ({"origin": "http://127.0.0.1:9999"}, 403, "doesn't answer pages of"),
-        ({"origin": "null"}, 403, "doesn't answer pages of"),
-        ({"sec-fetch-site": "same-site"}, 403, "only its own page"),
-        ({"sec-fetch-site": "cross-site"}, 403, "only its own page"),
+        ({"origin": "http://evil.example"}, 403, "cross-origin requests from 'http://evil.example'"),
+        ({"origin": "http://127.0.0.1:9999"}, 403, "cross-origin requests from"),
+        ({"origin": "null"}, 403, "cross-origin requests from"),
+        ({"sec-fetch-site": "same-site"}, 403, "only same-origin"),
+        ({"sec-fetch-site": "cross-site"}, 403, "only same-origin"),
     ],
 )
 async def test_others_learn_nothing(cluster: Cluster, headers: dict[str, str], status: int, reason: str):
@@ -170,7 +170,7 @@ async def test_states_are_shown_if_they_are_switched_on_and_the_user_may_operate
         ]
 
     assert off["state"] is None
-    assert ada == {"source": "Only operators see it: AccessPolicy.operators has none of your names.", "states": []}
+    assert ada == {"source": "Only operators can see state, and you are not in AccessPolicy.operators.", "states": []}
     assert ops["states"] == [{"name": "note", "value": "two teas", "note": "Nothing is stored: this is the default."}]
 
 

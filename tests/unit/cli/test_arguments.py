@@ -109,7 +109,7 @@ def test_a_cluster_that_nobody_is_in_has_no_members():
     ("options", "check", "advice"),
     [
         ({"maxmemory": "100mb", "maxmemory-policy": "allkeys-lru"}, "eviction", "noeviction"),
-        ({"min-replicas-to-write": "1"}, "role", "bring a replica back"),
+        ({"min-replicas-to-write": "1"}, "role", "restore a replica"),
     ],
 )
 def test_the_doctor_finds_what_would_lose_leases(options: dict[str, str], check: str, advice: str):
@@ -142,7 +142,7 @@ def test_the_help_begins_with_the_commands_and_flags_take_no_value():
     whole, command = run("--help").stdout, run("members", "--help").stdout
 
     assert "--tls-certificate" not in whole
-    assert command.index("--json") < command.index("Which cluster") < command.index("--cluster")
+    assert command.index("--json") < command.index("Connection") < command.index("--cluster")
     assert "bool" not in whole.lower() + command.lower()
 
 
@@ -170,8 +170,8 @@ def test_export_and_import_without_the_program_say_that_they_have_used_redis_alo
         exported, imported = run("export", "--out", file, *where), run("import", file, "--json", *where)
         as_text = run("import", file, *where)
 
-    assert "Only Redis was read. If the service keeps states or reminders in PostgreSQL" in exported.stderr
-    assert "outbox calls meanwhile, a restore can lose" in exported.stderr
+    assert "Only Redis was read. If the service stores data in PostgreSQL" in exported.stderr
+    assert "outbox calls during it, a restore can lose" in exported.stderr
     assert "Only Redis was written" in imported.stderr
     assert "The first search rebuilds an index" in as_text.stdout
     assert json.loads(imported.stdout)["grains"] == 0

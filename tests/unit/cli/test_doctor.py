@@ -44,7 +44,7 @@ def refusing(request: pytest.FixtureRequest) -> Iterator[str]:
 @pytest.mark.thorough
 @pytest.mark.parametrize(
     ("refusing", "advice"),
-    [(LOADING, "wait until it has read its file"), (NO_PASSWORD, "name the user and the password")],
+    [(LOADING, "wait until it has loaded its data"), (NO_PASSWORD, "add credentials")],
     indirect=["refusing"],
 )
 async def test_a_redis_that_refuses_everything_is_a_problem_with_its_own_advice(refusing: str, advice: str):
@@ -77,10 +77,10 @@ CONTAINER = {
         ({GROUP + "cpu.max": "50000 100000", GROUP + "cpu.stat": "throttled_usec 0"}, "processor time", "ok", "0.5 "),
         (
             {GROUP + "cpu.max": "50000 100000", GROUP + "cpu.stat": "nr_periods 9\nthrottled_usec 2500000"},
-            "processor time", "warning", "held back for 2.5 s",
+            "processor time", "warning", "throttled for 2.5 s",
         ),
         ({GROUP + "memory.current": str(600 * 2**20)}, "memory", "warning", "500 MiB used of 512 MiB"),
-        ({GROUP + "memory.events": "oom_kill 3"}, "memory", "problem", "3 processes were killed"),
+        ({GROUP + "memory.events": "oom_kill 3"}, "memory", "problem", "3 processes were OOM-killed"),
     ],
 )  # fmt: skip
 def test_what_stops_a_member_in_its_container_is_found(

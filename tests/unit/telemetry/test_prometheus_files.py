@@ -111,14 +111,14 @@ def test_the_alerts_tell_what_they_are_meant_to_tell(tmp_path: Path):
         alert(
             "DbgrainsEventLoopSlow",
             5,
-            "The event loop of b is late by 0.4 s: a turn computes for too long",
+            "Event loop lag on b is 0.4 s: blocking code or CPU overload",
             severity="warning",
             instance="b",
         ),
         alert(
             "DbgrainsNoNewGrains",
             5,
-            "No grain of shop can start on a: look at its database",
+            "a cannot activate grains of shop: check the database",
             severity="critical",
             instance="a",
         ),
