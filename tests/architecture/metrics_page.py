@@ -1,92 +1,74 @@
-"""docs/metrics.md, written from the catalogue in `dbgrains/telemetry/metrics.py`."""
+"""Generates docs/reference/metrics.md from the catalog in `dbgrains/telemetry/metrics.py`."""
 
 from __future__ import annotations
 
 from dbgrains.telemetry.metrics import METRICS, Type
 from tests.architecture.source import ROOT
 
-PAGE = ROOT / "docs" / "metrics.md"
+PAGE = ROOT / "docs" / "reference" / "metrics.md"
 
 INTRODUCTION = """# Metrics
 
-Generated from `dbgrains/telemetry/metrics.py` by `make docs`. Each process tells its own part; add them up in your
-queries. They are read when a metrics server asks, in any thread, and cost nothing otherwise. A process whose event loop
-does not answer within 2 s has only `dbgrains_event_loop_lag_seconds`.
+<!-- Generated from dbgrains/telemetry/metrics.py by `make docs`. -->
 
-For Prometheus, `pip install 'dbgrains[prometheus]'` and let the [health application](web.md#health) answer
-`/health/metrics`:
+[Observability](../operations/observability.md#metrics) shows how to serve these metrics, and links to alert rules and a
+Grafana dashboard. Each process reports its own values, so aggregate them in your queries. In Prometheus, every metric
+also has the labels `cluster` and `member`, and counters have the suffix `_total`.
 
-```python
-from fastapi import FastAPI
-from dbgrains import Cluster
-from dbgrains.asgi import cluster_lifespan, health_app
+Values are read on each scrape. If a process's event loop does not respond within 2 seconds, the scrape contains only
+`dbgrains_event_loop_lag_seconds`. The `dbgrains_jobs_*` values come from the previous scrape, and are refreshed at most
+every 15 seconds. They are lower bounds if a reminder queue has more than 256 failed or 1,024 due entries.
 
-cluster = Cluster("shop")
-app = FastAPI(lifespan=cluster_lifespan(cluster))
-app.mount("/health", health_app(metrics=True))
+## All metrics
+
+| Metric | Type | Description | Alert when |
+|---|---|---|---|
+"""
+
+EXPORTERS = """
+The `outcome` of a call is `ok`, `error` or `cancelled`. This query returns the calls per second of each method:
+
+```promql
+sum by (kind, method) (rate(dbgrains_call_duration_seconds_count[1m]))
 ```
 
-The workers of `uvicorn --workers` share one port. Whichever is asked answers with the figures of all, and the label
-`member` tells them apart.
+## Using an existing Prometheus registry
 
-A member that is no web service answers `/metrics` on a port of its own:
-
-```python
-from dbgrains.telemetry.prometheus import MetricsServer
-
-member = Cluster("shop", extensions=[MetricsServer(port=9464, host="0.0.0.0")])    # default: loopback
-```
-
-An application with a registry of its own adds them there. Several clusters of one process need one collector:
-`ClusterCollector(shop, bank)`.
+If your application already serves metrics, register a collector. Pass it all clusters of the process.
 
 ```python
 from prometheus_client import REGISTRY
+
+from dbgrains import Cluster
 from dbgrains.telemetry.prometheus import ClusterCollector
 
+cluster = Cluster("shop")
 REGISTRY.register(ClusterCollector(cluster))
 ```
 
-For OpenTelemetry, `pip install 'dbgrains[otel]'`; the names have a point after `dbgrains`:
+## Exporting to OpenTelemetry
+
+With the `otel` extra, `observe` registers the metrics with the process's meter provider:
 
 ```python
 from dbgrains.telemetry.opentelemetry import observe
 
-observe(cluster)                                # the meter provider that the process has configured
+observe(cluster)
 ```
 
-Calls by kind, method and outcome (`ok`, `error`, `cancelled`), with their latency, have to be measured one by one. So
-they need an extension on each member:
-
-```python
-from dbgrains.telemetry.call_metrics import CallMetrics
-
-measured = Cluster("shop", extensions=[CallMetrics()])
-```
-
-It measures a method from its first line to its end, and not the time before, in which the call waits. For OpenTelemetry
-that is the histogram `rpc.server.call.duration`, with `rpc.method` and `error.type`, as its conventions say.
-
-In Prometheus, `sum by (kind, method) (rate(dbgrains_call_duration_seconds_count[30s]))` is the calls per second:
-
-![Three members of a shop while customers arrive: add and take rise to 105 calls per second, pay to 42](metrics.png)
-
-[Alert rules](../deploy/prometheus/rules.yml) for the last column are in the repository, and a
-[dashboard for Grafana](../deploy/prometheus/grafana.json): import the file, and choose your Prometheus. Prometheus adds
-`_total` to the names of counters.
-
-| name | type | labels | what it tells | alert when |
-|---|---|---|---|---|
+The names start with `dbgrains.` instead of `dbgrains_`. Call durations follow the RPC semantic conventions: the
+histogram is `rpc.server.call.duration`, with the attributes `rpc.method` and `error.type`.
 """
 
 
 def render() -> str:
     """The page as it should be."""
     rows = (
-        f"| `{metric.name}` | {metric.type.value} | {metric.labels} | {metric.meaning} | {metric.alert} |\n"
+        f"| `{metric.name}`{metric.labels and f'<br>by {metric.labels}'} "
+        f"| {metric.type.value} | {metric.meaning} | {metric.alert} |\n"
         for metric in METRICS
     )
-    return INTRODUCTION + "".join(rows)
+    return INTRODUCTION + "".join(rows) + EXPORTERS
 
 
 def names() -> set[str]:

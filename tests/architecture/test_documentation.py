@@ -91,7 +91,8 @@ def test_the_exception_tree_shows_each_error_below_its_base_class():
 
 
 def test_the_log_events_that_operators_are_told_to_watch_exist():
-    section = (ROOT / "docs" / "operations.md").read_text(encoding="utf-8").partition("## Logs")[2].partition("## ")[0]
+    page = (ROOT / "docs" / "operations" / "troubleshooting.md").read_text(encoding="utf-8")
+    section = page.partition("## Log events")[2].partition("## ")[0]
     events = re.findall(r"^\| `([^`]+)`", section, flags=re.MULTILINE)
     logged = {
         node.args[0].value
