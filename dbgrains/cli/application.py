@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import inspect
 import os
 import re
 import sys
@@ -150,11 +151,17 @@ def pass_on(context: typer.Context, name: str, given: Mapping[str, Any]) -> None
 with_address_options(before_each_command, hidden=True)
 
 
+def _help_of(command: object) -> str:
+    """Unwrap a docstring's paragraphs. Typer would keep their line breaks, whatever the terminal's width."""
+    return re.sub(r"(?<!\n)\n(?!\n)", " ", inspect.getdoc(command) or "")
+
+
 def application_for(arguments: Sequence[str]) -> typer.Typer:
     """Build the CLI. If the arguments start with a command, import only that command, for a faster start."""
     application = typer.Typer(cls=_Commands, no_args_is_help=True, pretty_exceptions_enable=False)
-    application.callback()(before_each_command)
+    application.callback(help=_help_of(before_each_command))(before_each_command)
     for name in [name for name in arguments[:1] if name in COMMANDS] or COMMANDS:
         file, _, function = COMMANDS[name].partition(":")
-        application.command(name, cls=_Command)(getattr(importlib.import_module(f"dbgrains.cli.{file}"), function))
+        command = getattr(importlib.import_module(f"dbgrains.cli.{file}"), function)
+        application.command(name, cls=_Command, help=_help_of(command))(command)
     return application

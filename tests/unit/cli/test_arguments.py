@@ -146,6 +146,13 @@ def test_the_help_begins_with_the_commands_and_flags_take_no_value():
     assert "bool" not in whole.lower() + command.lower()
 
 
+def test_the_help_does_not_keep_the_line_breaks_of_docstrings():
+    command = application_for(["doctor"]).registered_commands[0]
+
+    assert "and skip Redis unless" in command.help
+    assert "\n\nChanges nothing." in command.help
+
+
 def test_the_version_is_that_of_the_package():
     assert run("--version").stdout.strip() == f"dbgrains {__version__}"
 
