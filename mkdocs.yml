@@ -147,10 +147,10 @@ nav:
           - Overview: design/README.md
           - The call path: design/calls.md
           - The lease protocol: design/leases.md
-          - Lease scenarios: design/stories.md
+          - Failure scenarios: design/stories.md
           - Connections: design/links.md
-          - Identity lookups: design/lookups.md
+          - Lookups without a database: design/lookups.md
           - The membership protocol: design/membership.md
           - The Redis backend: design/redis.md
           - Topic delivery: design/topics.md
-          - Origins: design/origins.md
+          - Prior work: design/origins.md

@@ -26,8 +26,8 @@ INTRODUCTION = """# Settings
 
 <!-- Generated from docstrings by `make docs`. -->
 
-This page lists every option with its default. Names that end in `_s` are in seconds. An invalid value raises
-`ConfigError` before anything starts.
+This page lists the options of clusters, kinds and reminders, and all settings classes, with their defaults. Names that
+end in `_s` are in seconds. An invalid value raises `ConfigError` before anything starts.
 
 ```python
 from dbgrains import Cluster, ClusterConfig, Grain, Reminders
@@ -102,7 +102,7 @@ def _default(source: str | None) -> str:
         return "*required*"
     if size := re.fullmatch(r"(\d+)((?: \* 1024)+)", source):
         return f"= {size[1]} {'KMG'[size[2].count('*') - 1]}iB"
-    return f"= `{source}`".replace("'", '"')
+    return f"=&nbsp;`{source}`".replace("'", '"')
 
 
 def _flat(text: str) -> str:
