@@ -4,7 +4,8 @@ import re
 import subprocess
 import sys
 
-from tests.architecture.pages import examples
+from dbgrains.testing.waiting import until
+from tests.architecture.pages import empty_module, examples
 from tests.architecture.source import ROOT
 
 PAGE = ROOT / "docs" / "tutorial" / "service.md"
@@ -21,3 +22,19 @@ def test_the_service_passes_its_tests(tmp_path):
     )
 
     assert "3 passed" in done.stdout, done.stdout + done.stderr
+
+
+async def test_the_service_works_in_two_members_on_redis(redis_url, monkeypatch):
+    tickets = empty_module("tickets")
+    monkeypatch.setitem(sys.modules, "tickets", tickets)
+    monkeypatch.setenv("REDIS_URL", redis_url)
+    exec("\n".join(block.text for block in examples(PAGE)[:-1]), vars(tickets))
+
+    async with tickets.make_cluster() as first, tickets.make_cluster() as second:
+        for number in range(4):
+            await first.grain(tickets.Concert, "mahler").book(tickets.Booking(str(number), f"{number}@example.com", 2))
+
+        async def all_counted():
+            return await second.grain(tickets.Sales, "all").total() == 8
+
+        await until(all_counted)
