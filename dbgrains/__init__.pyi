@@ -65,6 +65,7 @@ from dbgrains.errors import AccessDeniedError as AccessDeniedError
 from dbgrains.errors import ActivationFailedError as ActivationFailedError
 from dbgrains.errors import ActorFailedError as ActorFailedError
 from dbgrains.errors import AlreadyStartedError as AlreadyStartedError
+from dbgrains.errors import CallAbandonedError as CallAbandonedError
 from dbgrains.errors import CallCycleError as CallCycleError
 from dbgrains.errors import ClusterNotRunningError as ClusterNotRunningError
 from dbgrains.errors import ClusterStateError as ClusterStateError

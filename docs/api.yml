@@ -212,7 +212,7 @@ errors:
     Errors raised by a method:
       GrainError: [__init__, code, details, type_name, retry_after_s]
       NonRetryableError: [__init__]
-      errors.CallAbandonedError: []
+      CallAbandonedError: []
       ActorFailedError: []
       ReminderOutdatedError: []
     Failed calls:

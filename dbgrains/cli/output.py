@@ -114,7 +114,7 @@ class FittingTable:
         kept = [index for index, name in enumerate(self._columns) if not leave_out or leave_out not in name[:2]]
         for index in kept:
             name = self._columns[index]
-            made.add_column(name.lstrip("?>"), justify="right" if ">" in name[:2] else "left")
+            made.add_column(name.lstrip("?>"), justify="right" if ">" in name[:2] else "left", overflow="fold")
         for cells in self._rows:
             chosen = [cells[index] for index in kept if index < len(cells)]
             made.add_row(*(plain(cell) if isinstance(cell, str) else cell for cell in chosen))

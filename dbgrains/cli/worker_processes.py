@@ -99,7 +99,8 @@ class WorkerProcesses:
             else:
                 failures = 1 if asyncio.get_running_loop().time() - began_at > BACKOFF_RESET_S else failures + 1
                 pause_s = backoff_s(failures - 1, first_s=BACKOFF_FIRST_S, max_s=BACKOFF_MAX_S, jitter=0.0, random=0.0)
-                print(f"A member exited with code {code}. Restarting it in {pause_s:g} s.", file=sys.stderr)
+                # One write, because the members log to the same stream.
+                sys.stderr.write(f"A member exited with code {code}. Restarting it in {pause_s:g} s.\n")
                 with suppress(TimeoutError):
                     async with asyncio.timeout(pause_s):
                         await self._stopping.wait()

@@ -258,7 +258,7 @@ class HardFence:
         """Record that lease number `lease` is valid until `valid_until`, in boottime."""
         if not self._is_announced:
             self._is_announced = True
-            self._log.info("hard fence: the kernel kills this process if it cannot suspend its grains in time")
+            self._log.info("hard fence enabled: the process exits if a blocked event loop outlasts its lease")
         self._gates_shut_at[lease] = valid_until
         self._arm()
 

@@ -47,3 +47,14 @@ def test_a_narrow_terminal_gets_fewer_columns_and_whole_words(capsys: pytest.Cap
     assert "10.0.0.17:4000" in wide and "25 s" in wide
     assert "10.0.0.17" not in narrow and "25 s" not in narrow
     assert all(word in narrow for word in ("vm BAZ9", "running", "1,200", "and 3 more"))
+
+
+def test_a_long_name_is_wrapped_and_not_truncated():
+    shown = table("jobs", "name")
+    shown.add_row("x" * 100)
+    narrow = Console(width=40)
+
+    with narrow.capture() as capture:
+        narrow.print(shown)
+
+    assert capture.get().count("x") == 100
