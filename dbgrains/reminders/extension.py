@@ -1,9 +1,8 @@
 """Reminders: the extension that provides reminders and the outbox.
 
-    Cluster(..., kinds=[Subscription], extensions=[Reminders()])
-
-Each member has one. A grain per queue of the store (`queue`) calls the entries that are due. A member activates the
-grains of the queues that the identity lookup would place on it, so the members share the work.
+Each member has one, which `Cluster` usually adds automatically. A grain per queue of the store (`queue`) calls the
+entries that are due. A member activates the grains of the queues that the identity lookup would place on it, so the
+members share the work.
 """
 
 from __future__ import annotations
