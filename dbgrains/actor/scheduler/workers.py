@@ -1,7 +1,7 @@
 """The ready queue of an actor system, and the reusable tasks that run its turns.
 
 A worker takes scheduled cells from the ready queue in order, and runs their turns. One worker is enough as long as no
-turn waits. When a turn waits, its worker waits with it, and another worker is woken or created for the remaining cells.
+turn waits. When a turn waits, its worker waits with it, and other workers are woken or created for the remaining cells.
 So there is one worker per waiting turn, plus some parked ones.
 
 A handler that can wait always runs inside a task, so `asyncio.timeout`, `TaskGroup` and `current_task()` work as usual.
@@ -24,7 +24,7 @@ from typing import Any, Final, Protocol, TypeAlias
 from dbgrains.actor.scheduler.turn_context import StartContext, WaitingTurnRunner
 from dbgrains.util.clock import CoarseClock
 from dbgrains.util.tasks import is_cancelled, new_task
-from dbgrains.util.time_slice import SLICE_S
+from dbgrains.util.time_slice import SLICE_S, TURNS_PER_STEP
 
 PARKED_MAX: Final = 1024
 """Most idle workers to keep for the next burst. Creating one takes longer than most turns; a thousand need 3 MB."""
@@ -65,7 +65,7 @@ class Runnable(Protocol):
 class Worker:
     """A task that runs turns. While it is parked, it waits for `wakeup`."""
 
-    __slots__ = ("begun", "is_awake", "loop", "runner", "task", "wakeup", "yielded")
+    __slots__ = ("begun", "is_awake", "loop", "runner", "shares_slice", "task", "wakeup", "yielded")
 
     def __init__(self, pool: WorkerPool, loop: asyncio.AbstractEventLoop, start: StartContext) -> None:
         self.begun: Runnable | None = None
@@ -74,6 +74,8 @@ class Worker:
         """The future that this turn awaits, or None if it has only yielded to the event loop."""
         self.is_awake = False
         """True if this worker is serving the ready queue, or will in this event-loop iteration."""
+        self.shares_slice = False
+        """True if it was woken behind another worker, whose time slice it continues."""
         self.loop = loop
         self.wakeup: asyncio.Future[None] = loop.create_future()
         self.runner = WaitingTurnRunner(start)
@@ -115,6 +117,8 @@ class WorkerPool:
         self.turns = 0
         self._step_ends_at = 0.0
         """The end of the current time slice, in `stopwatch` time."""
+        self._yield_at = 0
+        """The value of `turns` at which the current time slice ends."""
         self._ready: deque[Runnable] = deque()
         self._awake = 0
         self.stepping: Worker | None = None
@@ -275,11 +279,11 @@ class WorkerPool:
         """True if the current worker must stop draining: its time slice is used up, or its task was cancelled."""
         return self.stopwatch() > self._step_ends_at or self.is_turn_cancelled()
 
-    def _wake(self) -> None:
+    def _wake(self, *, shares_slice: bool = False) -> None:
         if not self.is_closed:
             worker = self._next_worker()
             self._awake += 1
-            worker.is_awake = True
+            worker.is_awake, worker.shares_slice = True, shares_slice
             worker.wakeup.set_result(None)
 
     def _next_worker(self) -> Worker:
@@ -292,12 +296,17 @@ class WorkerPool:
         worker.task.add_done_callback(partial(self._ended, worker))
         return worker
 
-    def _mark_unavailable(self, worker: Worker) -> None:
-        """Take a waiting or parking worker off the ready queue, and wake another one if cells are still ready."""
+    # A worker can start only one turn that waits, and a woken worker runs in the next event-loop iteration. If each
+    # worker woke a single successor, a burst of such turns would start at one per iteration, and their database
+    # requests could not be batched. So a worker whose turn waits wakes several. They share one time slice.
+
+    def _mark_unavailable(self, worker: Worker, *, successors: int = 1) -> None:
+        """Take a waiting or parking worker off the ready queue. If it was the last, wake others for the ready cells."""
         worker.is_awake = False
         self._awake -= 1
         if self._ready and self._awake == 0:
-            self._wake()
+            for number in range(min(successors, len(self._ready))):
+                self._wake(shares_slice=number > 0)
 
     def _ended(self, worker: Worker, task: asyncio.Task[None]) -> None:
         is_cancelled_from_outside = task.cancelled() and not self.cancels(task)
@@ -335,7 +344,7 @@ class WorkerPool:
             if turn is not None:
                 self._begun -= 1
             elif self._ready:
-                turn = self._run_ready(worker)
+                turn = self._run_ready(worker, shares_slice=worker.shares_slice)
             while turn is not None:
                 cell, waiting = turn
                 result = error = None
@@ -371,16 +380,18 @@ class WorkerPool:
             if worker.wakeup.done():  # woken again immediately, because cells are still ready
                 await asyncio.sleep(0)
 
-    def _run_ready(self, worker: Worker) -> tuple[Runnable, Waiting] | None:
+    def _run_ready(self, worker: Worker, *, shares_slice: bool = False) -> tuple[Runnable, Waiting] | None:
         """Drain ready cells until a turn waits, and return that cell and turn.
 
         Returns None if no cell is ready, if the worker was cancelled, or if it is time to yield to the event loop.
         """
         ready = self._ready
         task = worker.task
-        self._coarse.refresh()  # turns read `last_used` from it
-        yield_at = self.turns + STEP_TURNS_MAX
-        self._step_ends_at = self.stopwatch() + SLICE_S
+        if not shares_slice:
+            self._coarse.refresh()  # turns read `last_used` from it
+            self._yield_at = self.turns + STEP_TURNS_MAX
+            self._step_ends_at = self.stopwatch() + SLICE_S
+        yield_at = self._yield_at
         while ready and self.turns < yield_at and not is_cancelled(task) and self.stopwatch() < self._step_ends_at:
             cell = ready.popleft()
             self.stepping = worker
@@ -388,7 +399,7 @@ class WorkerPool:
             self.stepping = None
             if waiting is not None:
                 self._waiting[cell] = task
-                self._mark_unavailable(worker)
+                self._mark_unavailable(worker, successors=TURNS_PER_STEP)
                 return cell, waiting
         return None
 
