@@ -170,7 +170,7 @@ class StateList(Declaration[SavedList[T]], Generic[T]):
 
     async def bind(self, session: StateSession, stored: StoredValues, *, is_only: bool) -> SavedList[T]:
         (item,) = self.types
-        codec = VersionedCodec(self.what, item, self.history, session.context, grain=session.what)
+        codec = VersionedCodec(self.what, item, self.history, session.context, is_bound=True)
         items: SavedList[T] = SavedList(session, self.name, codec, self._maxlen)
         await items.load()
         return items

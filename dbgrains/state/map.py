@@ -275,7 +275,7 @@ class StateMap(Declaration[SavedMap[K, V]], Generic[K, V]):
     async def bind(self, session: StateSession, stored: StoredValues, *, is_only: bool) -> SavedMap[K, V]:
         key, value = self.types
         keys = KeyCodec(f"{self.what} of {session.what}", key)
-        values = VersionedCodec(self.what, value, self.history, session.context, grain=session.what)
+        values = VersionedCodec(self.what, value, self.history, session.context, is_bound=True)
         version_key = f"@{self.name}"  # holds the newest version of any entry, since none is read now
         version = int(stored.values.get(version_key, b"1"))
         values.check_known(version)

@@ -52,11 +52,16 @@ _NO_TOPICS: Final[frozenset[str]] = frozenset()
 
 
 class StateSession:
+    __slots__ = (
+        "_is_retrying", "_journal", "_messages", "_signals", "context", "keeps_unnamed", "maintained_indexes",
+        "open_changes", "store", "topics", "topics_of_blocks", "values", "writer",
+    )  # fmt: skip
+
     def __init__(self, writer: StateWriter) -> None:
         self.writer = writer
         self.context = writer.context
         self.store = writer.store
-        self.values: list[SavedValue[Any]] = []
+        self.values: tuple[SavedValue[Any], ...] = ()
         self.open_changes: dict[Changes, None] = {}
         """The changes of open blocks, and of plain saves that wait behind a transaction."""
         # Created on first use: most grains need none of the three, and they take 900 bytes.

@@ -55,6 +55,12 @@ def declared_state_store(cluster: CoreCluster) -> StateStore:
     """The store for the declared state of `cluster`. Raises ConfigError if it has none."""
     if cluster.states is not None:
         return cluster.states
+    if cluster.default_states is None:
+        cluster.default_states = _default_store(cluster)
+    return cluster.default_states
+
+
+def _default_store(cluster: CoreCluster) -> StateStore:
     storage = _storage_of(cluster.lookup)
     if storage is None:
         if (memory := _memory_of(cluster)) is not None:
@@ -95,7 +101,7 @@ def _store_in(storage: IdentityStorage, durability: Durability = "primary") -> D
         raise ConfigError(
             f"{storage!r} cannot store grain state; expected the methods of ValueStorage, as in RedisIdentityStorage"
         )
-    if hasattr(storage, "find_descending"):  # this runs for each activation, and isinstance of a Protocol is slow
+    if hasattr(storage, "find_descending"):
         return PagedDatabaseStore(storage, durability)
     store = IndexedDatabaseStore if hasattr(storage, "keep_indexes") else DatabaseStateStore
     return store(storage, durability)
@@ -130,15 +136,12 @@ class DatabaseStateStore:
 
     def __init__(self, storage: ValueStorage, durability: Durability = "primary") -> None:
         self._storage = storage
-        self._write = storage.write
-        self._writer: FencedContext | None = None
-        """The activation to which `_shard` and `_key` belong. Each activation has its own store object."""
-        self._shard, self._key = 0, ""
+        self._replicated: _Replicated | None = None
         self.durability: Durability = "replicated" if is_replicated(storage) else durability
         if durability == "replicated":
             if not isinstance(storage, _Replicated):
                 raise ConfigError(f"durability='replicated': {storage!r} has no replicas; expected 'primary'")
-            self._write = storage.write_replicated
+            self._replicated = storage
 
     @property
     def forgets_grains(self) -> bool:
@@ -156,13 +159,11 @@ class DatabaseStateStore:
         return await self._storage.open(*_shard_and_key(self._storage, identity))
 
     async def write(self, activation: FencedContext, version: int, write: Write) -> SaveReply:
-        if activation is not self._writer:
-            self._shard, self._key = _shard_and_key(self._storage, activation)
-            self._writer = activation
-        arguments = self._shard, self._key, activation.system.id, activation.token, version, write
-        reply = await self._write(*arguments)
+        send = self._storage.write if self._replicated is None else self._replicated.write_replicated
+        arguments = *_shard_and_key(self._storage, activation), activation.system.id, activation.token, version, write
+        reply = await send(*arguments)
         if reply.code is SaveCode.FENCED and await _is_confirmed(activation):
-            reply = await self._write(*arguments)
+            reply = await send(*arguments)
         return reply
 
     async def sample_grains(self) -> Sequence[str]:

@@ -136,13 +136,13 @@ class State(Declaration[SavedValue[T]], Generic[T]):
     async def bind(self, session: StateSession, stored: StoredValues, *, is_only: bool) -> SavedValue[T]:
         (annotation,) = self.types
         key, metadata = storage_key_of(self.name, stored, is_only=is_only)
-        codec = VersionedCodec(self.what, annotation, self.history, session.context, grain=session.what)
+        codec = VersionedCodec(self.what, annotation, self.history, session.context, is_bound=True)
         value: SavedValue[T] = SavedValue(session, key, codec, self._default, metadata, self.index)
         value.show(stored.values.get(key))
         if self._has_factory:
             value.has_factory = True
             value.keep_default()
-        session.values.append(value)
+        session.values += (value,)
         return value
 
     async def look(self, reader: StateReader, stored: StoredValues | None) -> StateSeen:

@@ -97,11 +97,11 @@ class RedisGrainState(SavedValue[T]):
         if session is None:
             store = store_with_records(context, storage, durability)
             session = _LoadingSession(_LenientWriter(cast("Any", context), store))  # a test may pass a fake context
-        codec = VersionedCodec("RedisGrainState", type, TypeHistory(None, None), context, grain=identity)
+        codec = VersionedCodec("RedisGrainState", type, TypeHistory(None, None), context, is_bound=True)
         super().__init__(session, UNNAMED, codec, lambda: deepcopy(default), {})
         self._bytes_max = _BYTES_MAX
         self._value = deepcopy(default)
-        session.values.append(self)
+        session.values += (self,)
 
     @property
     def version(self) -> int:

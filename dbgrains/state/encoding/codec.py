@@ -29,21 +29,27 @@ _LARGE: Final = 1_000_000
 class StateCodec:
     """Encodes and decodes the values of one state. `what` names it in errors.
 
-    Grain references in the values call on behalf of the activation `caller`. Raises ConfigError if `annotation` is not
-    serializable.
+    Grain references in the values call on behalf of the activation `caller`. With `names_caller`, errors also name its
+    grain. Raises ConfigError if `annotation` is not serializable.
     """
 
-    __slots__ = ("_caller", "_codec", "_codecs", "_name", "_what")
+    __slots__ = ("_caller", "_codec", "_codecs", "_name", "_names_caller", "_what")
 
-    def __init__(self, what: str, annotation: Any, caller: Any = None) -> None:
+    def __init__(self, what: str, annotation: Any, caller: Any = None, *, names_caller: bool = False) -> None:
         self._what = what
         self._caller = caller
+        self._names_caller = names_caller
         self._name = sys.intern(annotation.__name__ if isinstance(annotation, type) else str(annotation))
         try:
             self._codecs = _codecs_of(annotation)
         except TypeError as error:
-            raise ConfigError(f"{what}: a value of type {self._name} cannot be stored: {error}") from error
+            raise ConfigError(f"{self.what}: a value of type {self._name} cannot be stored: {error}") from error
         self._codec = None if annotation is bytes else self._codecs.default
+
+    @property
+    def what(self) -> str:
+        """The name for error messages."""
+        return f"{self._what} of {self._caller.cluster_identity}" if self._names_caller else self._what
 
     def encode(self, value: Any) -> bytes:
         """Raises TypeError if `value` would not round-trip."""
@@ -53,19 +59,19 @@ class StateCodec:
         """The bytes as `encode` returns them, and the value as it would be loaded."""
         if self._codec is None:
             if not isinstance(value, bytes):
-                raise TypeError(f"{self._what} must be bytes, got {type(value).__name__}")
+                raise TypeError(f"{self.what} must be bytes, got {type(value).__name__}")
             return value, value
         try:
             if type(value) is self._codecs.scalar:
                 return self._codec.pack(value), value
             payload, back = self._packed(value)
         except ValueError as error:
-            raise TypeError(f"{self._what} must be {self._name}, got {value!r:.80}: {error}") from error
+            raise TypeError(f"{self.what} must be {self._name}, got {value!r:.80}: {error}") from error
         lost = first_untyped(self._codec.node, value)
         is_equal = not lost and back == value
         if lost := lost or (None if is_equal else first_lost(value, back)):
             raise TypeError(
-                f"{self._what}: value{lost[0]} is {lost[1]!r:.80}, and would load as another type, because "
+                f"{self.what}: value{lost[0]} is {lost[1]!r:.80}, and would load as another type, because "
                 f"{self._name} does not specify its type. Annotate it, as in dict[str, datetime.date] or in the "
                 "fields of a dataclass"
             )
@@ -91,7 +97,7 @@ class StateCodec:
                 if not isinstance(error, ValueError):
                     raise error from None
                 raise StorageCorruptError(
-                    f"{self._what}: the {len(payload)} stored bytes are not a valid {self._name}: {error}"
+                    f"{self.what}: the {len(payload)} stored bytes are not a valid {self._name}: {error}"
                 ) from error
         return value if self._codecs.fill_defaults is None else self._codecs.fill_defaults(value)
 

@@ -101,23 +101,23 @@ def taken_by(step: Upgrade) -> Any:
 
 
 class VersionedCodec:
-    """Encodes and decodes the values of one state. `state` and `grain` name it in errors.
+    """Encodes and decodes the values of one state. `state` names it in errors.
 
-    Grain references in the values call on behalf of the activation `caller`.
+    Grain references in the values call on behalf of the activation `caller`. `is_bound` is True if the values are that
+    activation's own state: errors then name its grain, and decoding warns of renamed fields.
     """
 
-    __slots__ = ("_annotation", "_caller", "_checks_left", "_codec", "_history", "_state", "_what")
+    __slots__ = ("_annotation", "_caller", "_checks_left", "_codec", "_history", "_state")
 
     def __init__(
-        self, state: str, annotation: Any, history: TypeHistory, caller: Any = None, *, grain: str = ""
+        self, state: str, annotation: Any, history: TypeHistory, caller: Any = None, *, is_bound: bool = False
     ) -> None:
         self._state = state
-        self._what = f"{state} of {grain}" if grain else state
         self._annotation = annotation
-        self._codec = StateCodec(self._what, annotation, caller)
+        self._codec = StateCodec(state, annotation, caller, names_caller=is_bound)
         self._history = history
         self._caller = caller
-        self._checks_left = CHECKED_MAX if grain and caller is not None else 0
+        self._checks_left = CHECKED_MAX if is_bound else 0
 
     @property
     def state(self) -> str:
@@ -175,7 +175,7 @@ class VersionedCodec:
         if not steps:
             return self._decode_current(payload)
         try:
-            value = steps[0](StateCodec(self._what, self._taken_by(steps[0])).decode(payload))
+            value = steps[0](StateCodec(self._codec.what, self._taken_by(steps[0])).decode(payload))
             for step in steps[1:]:
                 value = self._upgraded(step, value)
             return self._codec.convert(value)
@@ -183,7 +183,7 @@ class VersionedCodec:
             raise
         except Exception as error:
             raise StorageCorruptError(
-                f"{self._what}: its value of version {version} could not be upgraded to version {known}: "
+                f"{self._codec.what}: its value of version {version} could not be upgraded to version {known}: "
                 f"{summary_of(error)}"
             ) from error
 
@@ -212,7 +212,8 @@ class VersionedCodec:
         if version > known:
             # Callers of 0.2.0 recognize this error by the words "this member knows versions up to".
             error = StorageUnavailableError(
-                f"{self._what}: version {version} of its type is stored, and this member knows versions up to {known}. "
+                f"{self._codec.what}: version {version} of its type is stored, and "
+                f"this member knows versions up to {known}. "
                 "It was left as it is: members that run the newer program can read it"
             )
             error.is_newer_state = True
@@ -222,7 +223,7 @@ class VersionedCodec:
         """Apply one upgrade function. It receives the same input as for a value that was stored in its version."""
         taken = self._taken_by(step)
         try:
-            return step(StateCodec(self._what, taken).convert(value))
+            return step(StateCodec(self._codec.what, taken).convert(value))
         except Exception:
             # Earlier releases passed the previous function's result unconverted, and the function may rely on that.
             with suppress(Exception):
@@ -241,6 +242,6 @@ class VersionedCodec:
     def _check_size(self, size: int, bytes_max: int) -> None:
         advice = "Split it into a StateMap, whose entries are saved individually"
         if size > bytes_max:
-            raise ValueError(f"{self._what}: {size:,} bytes, expected at most {bytes_max:,}. {advice}")
+            raise ValueError(f"{self._codec.what}: {size:,} bytes, expected at most {bytes_max:,}. {advice}")
         event = "a state is large, and written whole each time"
         _warnings.warning_once(event, {"bytes": size, "advice": advice}, state=self._state)

@@ -339,7 +339,7 @@ async def test_overlapping_saves_take_effect_one_after_another(database: MemoryD
 async def test_only_values_that_can_be_loaded_again_are_saved(database: MemoryDatabase):
     context = await activation(database)
 
-    with pytest.raises(TypeError, match="must be int, got 'one'"):
+    with pytest.raises(TypeError, match=r"^RedisGrainState of counter/a/b must be int, got 'one'"):
         await RedisGrainState(context, int).save("one")
     with pytest.raises(TypeError, match="must be bytes, got str"):
         await RedisGrainState(context, bytes).save("one")

@@ -48,8 +48,8 @@ def entitle(old: dict[str, str]) -> dict[str, str]:
     return {**old, "title": "Dr."}
 
 
-def codec(annotation: Any, state: str = "state", grain: str = "", **history: Any) -> VersionedCodec:
-    return VersionedCodec(state, annotation, TypeHistory(history.get("version"), history.get("upgrade")), grain=grain)
+def codec(annotation: Any, state: str = "state", **history: Any) -> VersionedCodec:
+    return VersionedCodec(state, annotation, TypeHistory(history.get("version"), history.get("upgrade")))
 
 
 def test_version_1_has_the_bytes_of_redis_grain_state():
@@ -145,12 +145,12 @@ def test_a_large_value_is_warned_of_once_for_each_state_and_a_larger_one_refused
     warned: list[Any] = []
     log = SimpleNamespace(warning=lambda event, **fields: warned.append((fields["state"], fields["bytes"])))
     monkeypatch.setattr(codecs, "_warnings", LogSummary(log))
-    text = codec(str, "Page.text", "page/a")
+    text = codec(str, "Page.text")
 
     for size in (1_000_000, 1_000_001, 2_000_000):
         text.encode("x" * (size - 5))
-    codec(str, "Page.text", "page/b").encode("x" * 2_000_000)
-    codec(str, "Page.notes", "page/a").encode("x" * 2_999_995)
+    codec(str, "Page.text").encode("x" * 2_000_000)
+    codec(str, "Page.notes").encode("x" * 2_999_995)
     with pytest.raises(ValueError, match="33,000,005 bytes, expected at most 32,000,000"):
         text.encode("x" * 33_000_000)
 
