@@ -149,7 +149,7 @@ def test_a_grain_that_starts_again_ends_its_streams():
         await grain.ping()
         return list(life)
 
-    assert play(feed, work) == ["started", "started"]
+    assert play(feed, work) == ["started", "stopped", "started"]
 
 
 def test_a_grain_that_is_asked_during_a_long_call_to_itself_is_not_idle():
