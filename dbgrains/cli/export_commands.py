@@ -89,6 +89,8 @@ def import_(
         say("Topics and indexes are not in the file. The first search rebuilds an index.")
     _name("Missing from the file, because they kept changing during the export", left_out, stderr=True)
     _name_database("written", address, postgres)
+    if postgres:
+        say("Imported reminders and jobs run only in members with Reminders(states.reminder_store()).", stderr=True)
     sys.exit(EXIT_BAD_NEWS if found.others or left_out else EXIT_GOOD)
 
 
