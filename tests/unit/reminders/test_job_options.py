@@ -79,7 +79,8 @@ async def test_a_key_deduplicates_per_receiver_while_its_job_is_stored(cluster):
     await cluster.reminders.pass_time(DAY)
     later = await keyed.call_later(HOUR, ada.send, "later")
 
-    assert (len(set(jobs)), SEEN) == (1, ["ada 0", "bob"])
+    assert len(set(jobs)) == 1
+    assert SEEN in [[f"ada {number}", "bob"] for number in range(3)]  # any of the concurrent calls may win
     assert (await cluster.outbox.status(jobs[0]), await cluster.outbox.cancel(jobs[0])) == (None, False)
     assert await cluster.outbox.status(later) == "pending"
 
