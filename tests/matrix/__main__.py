@@ -100,7 +100,8 @@ def requirements_of(row: Row) -> list[str]:
     extras = extras.replace("codegen,", "") if row.name == FLOOR else extras
     if row.name == SMOKE:  # without fakeredis[lua]: compiling it for a new Python takes minutes
         extras = extras.replace(",test", "")
-        others = ["fakeredis", "hypothesis", *(one for one in others if not one.startswith(("moto", "flask")))]
+        others = [one for one in others if not one.startswith(("moto", "flask"))]
+        others += ["fakeredis", "httpx", "hypothesis"]
     return [f".{extras}", *(one for one in others if not one.startswith(NOT_NEEDED))]
 
 
