@@ -50,7 +50,7 @@ async def fetch_certificate(address: str, files: CertificateFiles, timeout_s: fl
     except OSError as error:
         reason = str(error)
     finally:
-        writer.close()
+        writer.transport.abort()  # a TLS shutdown would continue in the background, and could outlive the event loop
     raise UnreachableError(
         f"{address} cannot be reached: it does not accept the certificate of this process "
         f"({files.config.certificate_path}): {reason}"
