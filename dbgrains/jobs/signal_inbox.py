@@ -15,16 +15,16 @@ from urllib.parse import unquote
 import msgspec
 
 from dbgrains.errors import ConfigError, DbgrainsError, OverloadedError, SerializationError
+from dbgrains.jobs.entries import wakeup_for
 from dbgrains.model.identity import encoded, key_form
-from dbgrains.reminders.jobs import wakeup_for
 from dbgrains.reminders.schedule import SECOND_US
 from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.state.changes import Changes
 from dbgrains.state.encoding.codec import StateCodec
 
 if TYPE_CHECKING:
+    from dbgrains.jobs.journal import OpenWait
     from dbgrains.state.session import StateSession
-    from dbgrains.state.workflows.journal import OpenWait
 
 PREFIX: Final = "@signal "
 

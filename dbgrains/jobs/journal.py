@@ -25,8 +25,8 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from dbgrains.errors import DbgrainsError
+from dbgrains.jobs.entries import find_job
 from dbgrains.reminders.calls import CallId, job_of
-from dbgrains.reminders.jobs import find_job
 from dbgrains.state.changes import Changes
 
 if TYPE_CHECKING:
@@ -68,7 +68,7 @@ class OpenWait(msgspec.Struct, frozen=True):
     since_us: int
     until_us: int
     job_version: int
-    """The version of the job's entry that the last suspension replaces: see `reminders.jobs`."""
+    """The version of the job's entry that the last suspension replaces: see `jobs.entries`."""
 
     def as_record(self) -> bytes:
         return _OPEN + msgspec.json.encode(self)

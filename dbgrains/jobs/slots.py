@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable
 from contextvars import Context
 
 from dbgrains.errors import Outcome, RequestCancelledError
+from dbgrains.jobs.entries import status_of
 from dbgrains.reminders.calls import CallId, may_still_run
-from dbgrains.reminders.jobs import status_of
 from dbgrains.reminders.store import ReminderStore
 from dbgrains.util.tasks import new_task
 

@@ -19,16 +19,16 @@ from msgspec.structs import replace
 
 from dbgrains.activation.job_attempt import IN_STEP, JobAttempt, JobSuspended
 from dbgrains.errors import ConfigError, DbgrainsError, GrainError, NonRetryableError
+from dbgrains.jobs.entries import find_job, park_job, remove_job
+from dbgrains.jobs.journal import WAIT_MARK, Journal, OpenWait
+from dbgrains.jobs.signal_inbox import signal_codec
+from dbgrains.jobs.step_failure import decode_failure, encode_failure, has_recorded_class
+from dbgrains.jobs.step_function import StepFunction
 from dbgrains.model.identity import encoded
 from dbgrains.reminders.calls import is_acknowledged
-from dbgrains.reminders.jobs import find_job, park_job, remove_job
 from dbgrains.reminders.rules import Waiting
 from dbgrains.state.changes import Changes
 from dbgrains.state.encoding.codec import StateCodec
-from dbgrains.state.workflows.journal import WAIT_MARK, Journal, OpenWait
-from dbgrains.state.workflows.signal_inbox import signal_codec
-from dbgrains.state.workflows.step_failure import decode_failure, encode_failure, has_recorded_class
-from dbgrains.state.workflows.step_function import StepFunction
 from dbgrains.util.tasks import new_task
 
 if TYPE_CHECKING:
@@ -192,7 +192,7 @@ class Replay:
 
     # Signal against suspension. Both hold the grain's write lock, and both are fenced writes, so they have an order.
     # If the signal is first, the wait finds it in the inbox. If the wait is first, the signal finds its open record and
-    # commits a wake-up, which `reminders.jobs` delivers whether or not the job is parked by then.
+    # commits a wake-up, which `jobs.entries` delivers whether or not the job is parked by then.
     #
     # Signal against deadline. One write records the outcome and consumes the signal. Every replay reads that record.
     #
