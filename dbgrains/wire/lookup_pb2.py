@@ -14,7 +14,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15\x64\x62grains/lookup.proto\x12\x0f\x64\x62grains.lookup\"\'\n\x07ViewTag\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x0c\n\x04hash\x18\x02 \x01(\x06\"M\n\nIdentities\x12\r\n\x05kinds\x18\x01 \x03(\t\x12\x11\n\tkind_rows\x18\x02 \x03(\r\x12\r\n\x05names\x18\x03 \x03(\t\x12\x0e\n\x06tokens\x18\x04 \x03(\x04\"\xae\x02\n\x05\x43hunk\x12&\n\x04view\x18\x01 \x01(\x0b\x32\x18.dbgrains.lookup.ViewTag\x12\x11\n\tmember_id\x18\x02 \x01(\t\x12\x0f\n\x07session\x18\x03 \x01(\x04\x12\x0e\n\x06number\x18\x04 \x01(\r\x12\x0c\n\x04last\x18\x05 \x01(\x08\x12\'\n\x05since\x18\x06 \x01(\x0b\x32\x18.dbgrains.lookup.ViewTag\x12)\n\x04held\x18\x07 \x01(\x0b\x32\x1b.dbgrains.lookup.Identities\x12\x36\n\x08\x64\x65parted\x18\x08 \x03(\x0b\x32$.dbgrains.lookup.Chunk.DepartedEntry\x1a/\n\rDepartedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"]\n\nChunkReply\x12)\n\x07verdict\x18\x01 \x01(\x0e\x32\x18.dbgrains.lookup.Verdict\x12\x10\n\x08\x65xpected\x18\x02 \x01(\r\x12\x12\n\nsuperseded\x18\x03 \x03(\r\"n\n\x04Pull\x12&\n\x04view\x18\x01 \x01(\x0b\x32\x18.dbgrains.lookup.ViewTag\x12\x11\n\tmember_id\x18\x02 \x01(\t\x12+\n\x06wanted\x18\x03 \x01(\x0b\x32\x1b.dbgrains.lookup.Identities\"t\n\tPullReply\x12)\n\x07verdict\x18\x01 \x01(\x0e\x32\x18.dbgrains.lookup.Verdict\x12\x0c\n\x04idle\x18\x02 \x01(\x08\x12\x10\n\x08has_left\x18\x03 \x01(\x08\x12\r\n\x05\x65nded\x18\x04 \x03(\r\x12\r\n\x05tells\x18\x05 \x01(\x08\"&\n\x04\x46ind\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x10\n\x08identity\x18\x02 \x01(\t\":\n\x05\x46ound\x12\x11\n\tmember_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\r\n\x05token\x18\x03 \x01(\x04\"p\n\x06\x43laims\x12&\n\x04view\x18\x01 \x01(\x0b\x32\x18.dbgrains.lookup.ViewTag\x12\x11\n\tmember_id\x18\x02 \x01(\t\x12+\n\x06wanted\x18\x03 \x01(\x0b\x32\x1b.dbgrains.lookup.Identities\"\xaa\x01\n\x0b\x43laimsReply\x12)\n\x07verdict\x18\x01 \x01(\x0e\x32\x18.dbgrains.lookup.Verdict\x12*\n\x08outcomes\x18\x02 \x03(\x0e\x32\x18.dbgrains.lookup.Claimed\x12\x0e\n\x06tokens\x18\x03 \x03(\x04\x12\x0f\n\x07members\x18\x04 \x03(\t\x12\x13\n\x0bmember_rows\x18\x05 \x03(\r\x12\x0e\n\x06reason\x18\x06 \x01(\t\"I\n\x08Releases\x12\x11\n\tmember_id\x18\x01 \x01(\t\x12*\n\x05\x65nded\x18\x02 \x01(\x0b\x32\x1b.dbgrains.lookup.Identities\" \n\rReleasesReply\x12\x0f\n\x07\x66oreign\x18\x01 \x03(\r\"O\n\tSupersede\x12\x11\n\tmember_id\x18\x01 \x01(\t\x12/\n\nsuperseded\x18\x02 \x01(\x0b\x32\x1b.dbgrains.lookup.Identities\"\x10\n\x0eSupersedeReply*q\n\x07Verdict\x12\x0c\n\x08\x41\x43\x43\x45PTED\x10\x00\x12\x0c\n\x08REPEATED\x10\x01\x12\x07\n\x03GAP\x10\x02\x12\t\n\x05OLDER\x10\x03\x12\t\n\x05NEWER\x10\x04\x12\r\n\tDIFFERENT\x10\x05\x12\x0c\n\x08STRANGER\x10\x06\x12\x0e\n\nINCOMPLETE\x10\x07*0\n\x07\x43laimed\x12\x0b\n\x07GRANTED\x10\x00\x12\r\n\tELSEWHERE\x10\x01\x12\t\n\x05LATER\x10\x02\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15\x64\x62grains/lookup.proto\x12\x0f\x64\x62grains.lookup\"\'\n\x07ViewTag\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x0c\n\x04hash\x18\x02 \x01(\x06\"M\n\nIdentities\x12\r\n\x05kinds\x18\x01 \x03(\t\x12\x11\n\tkind_rows\x18\x02 \x03(\r\x12\r\n\x05names\x18\x03 \x03(\t\x12\x0e\n\x06tokens\x18\x04 \x03(\x04\"\xae\x02\n\x05\x43hunk\x12&\n\x04view\x18\x01 \x01(\x0b\x32\x18.dbgrains.lookup.ViewTag\x12\x11\n\tmember_id\x18\x02 \x01(\t\x12\x0f\n\x07session\x18\x03 \x01(\x04\x12\x0e\n\x06number\x18\x04 \x01(\r\x12\x0c\n\x04last\x18\x05 \x01(\x08\x12\'\n\x05since\x18\x06 \x01(\x0b\x32\x18.dbgrains.lookup.ViewTag\x12)\n\x04held\x18\x07 \x01(\x0b\x32\x1b.dbgrains.lookup.Identities\x12\x36\n\x08\x64\x65parted\x18\x08 \x03(\x0b\x32$.dbgrains.lookup.Chunk.DepartedEntry\x1a/\n\rDepartedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"]\n\nChunkReply\x12)\n\x07verdict\x18\x01 \x01(\x0e\x32\x18.dbgrains.lookup.Verdict\x12\x10\n\x08\x65xpected\x18\x02 \x01(\r\x12\x12\n\nsuperseded\x18\x03 \x03(\r\"n\n\x04Pull\x12&\n\x04view\x18\x01 \x01(\x0b\x32\x18.dbgrains.lookup.ViewTag\x12\x11\n\tmember_id\x18\x02 \x01(\t\x12+\n\x06wanted\x18\x03 \x01(\x0b\x32\x1b.dbgrains.lookup.Identities\"k\n\tPullReply\x12)\n\x07verdict\x18\x01 \x01(\x0e\x32\x18.dbgrains.lookup.Verdict\x12\x0c\n\x04idle\x18\x02 \x01(\x08\x12\x10\n\x08has_left\x18\x03 \x01(\x08\x12\r\n\x05\x65nded\x18\x04 \x03(\rJ\x04\x08\x05\x10\x06\"&\n\x04\x46ind\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x10\n\x08identity\x18\x02 \x01(\t\":\n\x05\x46ound\x12\x11\n\tmember_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\r\n\x05token\x18\x03 \x01(\x04\"p\n\x06\x43laims\x12&\n\x04view\x18\x01 \x01(\x0b\x32\x18.dbgrains.lookup.ViewTag\x12\x11\n\tmember_id\x18\x02 \x01(\t\x12+\n\x06wanted\x18\x03 \x01(\x0b\x32\x1b.dbgrains.lookup.Identities\"\xaa\x01\n\x0b\x43laimsReply\x12)\n\x07verdict\x18\x01 \x01(\x0e\x32\x18.dbgrains.lookup.Verdict\x12*\n\x08outcomes\x18\x02 \x03(\x0e\x32\x18.dbgrains.lookup.Claimed\x12\x0e\n\x06tokens\x18\x03 \x03(\x04\x12\x0f\n\x07members\x18\x04 \x03(\t\x12\x13\n\x0bmember_rows\x18\x05 \x03(\r\x12\x0e\n\x06reason\x18\x06 \x01(\t\"I\n\x08Releases\x12\x11\n\tmember_id\x18\x01 \x01(\t\x12*\n\x05\x65nded\x18\x02 \x01(\x0b\x32\x1b.dbgrains.lookup.Identities\" \n\rReleasesReply\x12\x0f\n\x07\x66oreign\x18\x01 \x03(\r\"O\n\tSupersede\x12\x11\n\tmember_id\x18\x01 \x01(\t\x12/\n\nsuperseded\x18\x02 \x01(\x0b\x32\x1b.dbgrains.lookup.Identities\"\x10\n\x0eSupersedeReply*q\n\x07Verdict\x12\x0c\n\x08\x41\x43\x43\x45PTED\x10\x00\x12\x0c\n\x08REPEATED\x10\x01\x12\x07\n\x03GAP\x10\x02\x12\t\n\x05OLDER\x10\x03\x12\t\n\x05NEWER\x10\x04\x12\r\n\tDIFFERENT\x10\x05\x12\x0c\n\x08STRANGER\x10\x06\x12\x0e\n\nINCOMPLETE\x10\x07*0\n\x07\x43laimed\x12\x0b\n\x07GRANTED\x10\x00\x12\r\n\tELSEWHERE\x10\x01\x12\t\n\x05LATER\x10\x02\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -23,10 +23,10 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_CHUNK_DEPARTEDENTRY']._loaded_options = None
   _globals['_CHUNK_DEPARTEDENTRY']._serialized_options = b'8\001'
-  _globals['_VERDICT']._serialized_start=1387
-  _globals['_VERDICT']._serialized_end=1500
-  _globals['_CLAIMED']._serialized_start=1502
-  _globals['_CLAIMED']._serialized_end=1550
+  _globals['_VERDICT']._serialized_start=1378
+  _globals['_VERDICT']._serialized_end=1491
+  _globals['_CLAIMED']._serialized_start=1493
+  _globals['_CLAIMED']._serialized_end=1541
   _globals['_VIEWTAG']._serialized_start=42
   _globals['_VIEWTAG']._serialized_end=81
   _globals['_IDENTITIES']._serialized_start=83
@@ -40,21 +40,21 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_PULL']._serialized_start=562
   _globals['_PULL']._serialized_end=672
   _globals['_PULLREPLY']._serialized_start=674
-  _globals['_PULLREPLY']._serialized_end=790
-  _globals['_FIND']._serialized_start=792
-  _globals['_FIND']._serialized_end=830
-  _globals['_FOUND']._serialized_start=832
-  _globals['_FOUND']._serialized_end=890
-  _globals['_CLAIMS']._serialized_start=892
-  _globals['_CLAIMS']._serialized_end=1004
-  _globals['_CLAIMSREPLY']._serialized_start=1007
-  _globals['_CLAIMSREPLY']._serialized_end=1177
-  _globals['_RELEASES']._serialized_start=1179
-  _globals['_RELEASES']._serialized_end=1252
-  _globals['_RELEASESREPLY']._serialized_start=1254
-  _globals['_RELEASESREPLY']._serialized_end=1286
-  _globals['_SUPERSEDE']._serialized_start=1288
-  _globals['_SUPERSEDE']._serialized_end=1367
-  _globals['_SUPERSEDEREPLY']._serialized_start=1369
-  _globals['_SUPERSEDEREPLY']._serialized_end=1385
+  _globals['_PULLREPLY']._serialized_end=781
+  _globals['_FIND']._serialized_start=783
+  _globals['_FIND']._serialized_end=821
+  _globals['_FOUND']._serialized_start=823
+  _globals['_FOUND']._serialized_end=881
+  _globals['_CLAIMS']._serialized_start=883
+  _globals['_CLAIMS']._serialized_end=995
+  _globals['_CLAIMSREPLY']._serialized_start=998
+  _globals['_CLAIMSREPLY']._serialized_end=1168
+  _globals['_RELEASES']._serialized_start=1170
+  _globals['_RELEASES']._serialized_end=1243
+  _globals['_RELEASESREPLY']._serialized_start=1245
+  _globals['_RELEASESREPLY']._serialized_end=1277
+  _globals['_SUPERSEDE']._serialized_start=1279
+  _globals['_SUPERSEDE']._serialized_end=1358
+  _globals['_SUPERSEDEREPLY']._serialized_start=1360
+  _globals['_SUPERSEDEREPLY']._serialized_end=1376
 # @@protoc_insertion_point(module_scope)

@@ -102,18 +102,16 @@ class Pull(_message.Message):
     def __init__(self, view: _Optional[_Union[ViewTag, _Mapping]] = ..., member_id: _Optional[str] = ..., wanted: _Optional[_Union[Identities, _Mapping]] = ...) -> None: ...
 
 class PullReply(_message.Message):
-    __slots__ = ("verdict", "idle", "has_left", "ended", "tells")
+    __slots__ = ("verdict", "idle", "has_left", "ended")
     VERDICT_FIELD_NUMBER: _ClassVar[int]
     IDLE_FIELD_NUMBER: _ClassVar[int]
     HAS_LEFT_FIELD_NUMBER: _ClassVar[int]
     ENDED_FIELD_NUMBER: _ClassVar[int]
-    TELLS_FIELD_NUMBER: _ClassVar[int]
     verdict: Verdict
     idle: bool
     has_left: bool
     ended: _containers.RepeatedScalarFieldContainer[int]
-    tells: bool
-    def __init__(self, verdict: _Optional[_Union[Verdict, str]] = ..., idle: bool = ..., has_left: bool = ..., ended: _Optional[_Iterable[int]] = ..., tells: bool = ...) -> None: ...
+    def __init__(self, verdict: _Optional[_Union[Verdict, str]] = ..., idle: bool = ..., has_left: bool = ..., ended: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Find(_message.Message):
     __slots__ = ("kind", "identity")

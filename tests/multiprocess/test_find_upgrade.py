@@ -1,4 +1,4 @@
-"""Searches during a rolling upgrade from 0.2.0, on indexes that 0.2.0 built."""
+"""Searches during a rolling upgrade from the previous release, on indexes that 0.2.0 built."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from dbgrains import FeatureUnavailableError, RedisIdentityStorage
+from dbgrains import RedisIdentityStorage
 from dbgrains.state.search import finder
 from dbgrains.testing.cluster_fixture import open_storage
 from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess.ticket_member import COUNT, Ticket, search, tickets
-from tests.released.packages import environment_of, unpack
+from tests.released.packages import PREVIOUS, environment_of, unpack
 from tests.waiting import until
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.thorough, pytest.mark.timeout(200)]
@@ -29,7 +29,7 @@ MODULE = "tests.multiprocess.ticket_member"
 async def test_no_search_fails_or_is_misordered_and_a_stale_index_is_rebuilt(database, tmp_path, monkeypatch):
     if database == "postgres" and binaries() is None:
         pytest.skip("PostgreSQL is not installed")
-    released = environment_of(unpack("0.2.0", tmp_path))
+    builder, released = (environment_of(unpack(version, tmp_path)) for version in ("0.2.0", PREVIOUS))
     monkeypatch.setattr(finder, "BUILD_WAIT_S", 0.0)  # as if every build were too long to wait for
     async with AsyncExitStack() as stack:
         urls = [(await stack.enter_async_context(EmbeddedRedis())).url]
@@ -37,7 +37,7 @@ async def test_no_search_fails_or_is_misordered_and_a_stale_index_is_rebuilt(dat
             urls.append(stack.enter_context(PostgresServer()).dsn)
         await open_storage(RedisIdentityStorage(urls[0]), "tickets")
         command = [sys.executable, "-m", MODULE, "store", *urls]
-        await asyncio.to_thread(subprocess.run, command, env=os.environ | released, timeout=60, check=True)
+        await asyncio.to_thread(subprocess.run, command, env=os.environ | builder, timeout=60, check=True)
         old = await stack.enter_async_context(
             await MemberProcess.start(MODULE, "serve", *urls, environment=released, ready_timeout_s=60)
         )
@@ -45,10 +45,6 @@ async def test_no_search_fails_or_is_misordered_and_a_stale_index_is_rebuilt(dat
         newest = client.find(Ticket, Ticket.number >= 0, descending=True)
 
         await search(client, Ticket)
-        for unsupported in (newest.count, lambda: newest.page(3)):
-            with pytest.raises(FeatureUnavailableError, match="older release") as raised:
-                await unsupported()
-            assert raised.value.retryable
 
         new = await stack.enter_async_context(tickets([Ticket], *urls))
         await until(lambda: len(client.members) == len(new.members) == 2, timeout=30)
