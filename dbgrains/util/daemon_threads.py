@@ -1,0 +1,59 @@
+"""A thread pool that does not keep the process alive.
+
+Python joins the threads of every `ThreadPoolExecutor` at exit, without a timeout. This pool is for work that may be
+abandoned instead, because another process repeats it.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import TypeAlias
+
+_Call: TypeAlias = tuple[Callable[[], object], Future[object]]
+
+
+class DaemonThreads:
+    """Starts threads on demand and reuses them, so thread-local resources such as connections are reused too."""
+
+    def __init__(self, threads_max: int, name: str) -> None:
+        self._threads_max = threads_max
+        self._name = name
+        self._changed = threading.Condition()
+        """Guards the fields below."""
+        self._queued: deque[_Call] = deque()
+        self._started = 0
+        self._idle = 0
+
+    def submit(self, function: Callable[[], object]) -> Future[object]:
+        """Run `function` when a thread is free, unless the future is cancelled first. The caller limits the queue."""
+        result: Future[object] = Future()
+        with self._changed:
+            if len(self._queued) >= self._idle and self._started < self._threads_max:
+                threading.Thread(target=self._work, name=f"{self._name} {self._started}", daemon=True).start()
+                self._started += 1
+            self._queued.append((function, result))
+            self._changed.notify()
+        return result
+
+    def _work(self) -> None:
+        while True:
+            _run(*self._next_call())
+
+    def _next_call(self) -> _Call:
+        with self._changed:
+            self._idle += 1
+            self._changed.wait_for(lambda: self._queued)
+            self._idle -= 1
+            return self._queued.popleft()
+
+
+def _run(function: Callable[[], object], result: Future[object]) -> None:
+    if not result.set_running_or_notify_cancel():
+        return
+    try:
+        result.set_result(function())
+    except BaseException as error:  # noqa: BLE001  the future raises it
+        result.set_exception(error)
