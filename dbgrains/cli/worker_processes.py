@@ -1,7 +1,7 @@
 """Supervise several worker processes until a signal arrives.
 
-A worker that exits unexpectedly is restarted with exponential backoff. A drained worker is not replaced. A
-configuration error stops all workers, unless it occurs in a replacement while others are serving: the code or a
+A worker that exits is restarted with exponential backoff, unless an operator drained it. An application that fails to
+load or is misconfigured stops all workers, unless that occurs in a replacement while others are serving: the code or a
 password may be changing, so that worker is retried. Workers exit when their stdin closes, so they never outlive the
 supervisor.
 """
@@ -18,8 +18,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from dbgrains.member_process import EXIT_LEFT, EXIT_MISCONFIGURED
+from dbgrains.member_process import EXIT_LEFT, EXIT_MISCONFIGURED, EXIT_STOPPED
 from dbgrains.util.backoff import backoff_s
+
+EXIT_NOT_LOADED: Final = 80
+"""From a worker only: the application raised while it was loaded."""
+
+EXIT_DRAINED: Final = 81
+"""From a worker only: it left on an operator's request, and not because of a signal."""
 
 BACKOFF_FIRST_S: Final = 0.5
 BACKOFF_MAX_S: Final = 10.0
@@ -84,18 +90,19 @@ class WorkerProcesses:
             code = await process.wait()
             self._running.discard(process)
             if self._stopping.is_set():
-                self._code = self._code or (128 - code if code < 0 else code)  # the shell's convention
+                self._code = self._code or _code_of_command(code)
             elif process in self._replaced:
                 self._replaced.discard(process)
             elif reloads:
                 print("The member exited. It restarts when a file changes.", file=sys.stderr)
                 self._changed.clear()
                 await self._first_of(self._changed)
-            elif code == EXIT_MISCONFIGURED and not (is_replacement and self._running):
-                self._code = code
+            elif code in (EXIT_NOT_LOADED, EXIT_MISCONFIGURED) and not (is_replacement and self._running):
+                self._code = _code_of_command(code)
                 self._stop()
-            elif code == EXIT_LEFT:
-                return  # drained by an operator
+            elif code == EXIT_DRAINED:
+                sys.stderr.write("A member was drained. It is not replaced.\n")
+                return
             else:
                 failures = 1 if asyncio.get_running_loop().time() - began_at > BACKOFF_RESET_S else failures + 1
                 pause_s = backoff_s(failures - 1, first_s=BACKOFF_FIRST_S, max_s=BACKOFF_MAX_S, jitter=0.0, random=0.0)
@@ -121,6 +128,13 @@ class WorkerProcesses:
             self._replaced |= self._running
             self._signal_all(signal.SIGTERM)
             self._changed.set()
+
+
+def _code_of_command(worker_code: int) -> int:
+    """The exit code that a shell would report if the member had run without a supervisor."""
+    if worker_code < 0:
+        return 128 - worker_code
+    return {EXIT_NOT_LOADED: EXIT_STOPPED, EXIT_DRAINED: EXIT_LEFT}.get(worker_code, worker_code)
 
 
 def _send(process: Process, number: signal.Signals) -> None:

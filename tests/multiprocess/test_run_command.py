@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import signal
@@ -88,10 +89,13 @@ def test_it_runs_the_cluster_until_it_is_told_to_end(tmp_path: Path):
         (["shop:Counter"], 78, "shop:Counter is .*; expected a Cluster"),
         (["shop:alone", "--workers", "2"], 78, "each would have grains of its own; add redis='redis://localhost:6379'"),
         (["broken"], 1, 'File ".*broken.py", line 1, in <module>\n    1 / 0'),
+        (["broken", "--workers", "2"], 1, "ZeroDivisionError"),
+        (["exiting", "--workers", "2"], 1, "REDIS_URL is not set"),
     ],
 )
 def test_what_is_wrong_with_the_program_is_told_without_frames_of_the_command(tmp_path, arguments, code, told):
     (tmp_path / "broken.py").write_text("1 / 0\n")
+    (tmp_path / "exiting.py").write_text("raise SystemExit('REDIS_URL is not set')\n")
     with running(tmp_path, *arguments) as command:
         ended_with, output = command.ended()
 
@@ -122,6 +126,24 @@ async def test_a_member_that_dies_is_replaced_and_none_outlives_the_command(tmp_
             gone, alive = psutil.wait_procs(members, timeout=60)
 
     assert (len(gone), alive) == (2, [])
+
+
+@pytest.mark.timeout(180)
+async def test_a_terminated_worker_is_replaced_and_a_drained_one_is_not(tmp_path: Path):
+    async with EmbeddedRedis() as redis:
+        with running(tmp_path, "shop:make_cluster", "--workers", "2", DBGRAINS_REDIS=redis.url) as command:
+            command.wait_for("joined cluster='shop'", 2)
+            command.members()[0].terminate()
+            output = command.wait_for("joined cluster='shop'", 3)
+
+            member = re.findall(r"joined cluster='shop'.*? member\w*='([^']+)'", output)[-1]
+            drain = [sys.executable, "-m", "dbgrains", "drain", member, "--cluster", "shop", "--redis", redis.url]
+            await asyncio.to_thread(subprocess.run, drain, timeout=60, check=True)
+            command.wait_for("A member was drained. It is not replaced")
+
+            assert len(command.members()) == 1
+            command.process.terminate()
+            assert command.ended()[0] == 0
 
 
 async def test_members_serve_on_while_a_replacement_cannot_start(tmp_path: Path):
