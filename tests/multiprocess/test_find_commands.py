@@ -151,6 +151,23 @@ async def test_grains_that_a_released_version_has_stored_move_to_another_redis(r
     assert sorted(found) == sorted(names)
 
 
+@pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
+async def test_import_and_export_use_postgres_if_redis_is_given_too(tmp_path):
+    file = str(tmp_path / "orders.jsonl")
+    with EmbeddedRedis() as redis, PostgresServer() as postgres:
+        await store_all("open", redis.url, version=unpack("0.2.0", tmp_path))
+        common = ("--redis", redis.url, "--cluster", stored_orders.NAME, "--json")
+        await run("export", "--out", file, *common)
+        redis.reply_to("FLUSHALL")
+
+        imported = await run("import", file, "--postgres", postgres.dsn, *common)
+        exported = await run("export", "--out", f"{file}.copy", "--postgres", postgres.dsn, *common)
+
+    for code, output, errors in (imported, exported):
+        assert (code, json.loads(output)["grains"]) == (0, len(stored_orders.IDENTITIES))
+        assert "Only PostgreSQL was" in errors
+
+
 async def test_an_import_names_the_grains_that_the_export_has_left_out(tmp_path):
     file = tmp_path / "shop.jsonl"
     with ExportWriter(file, Head(FORMAT, "shop")) as writer:

@@ -193,7 +193,6 @@ def test_export_and_import_without_the_program_say_that_they_have_used_redis_alo
         (("--program", "PROGRAM", "--postgres", NO_POSTGRES), {}, "uses no PostgreSQL"),
         (("--postgres", NO_POSTGRES), {"DBGRAINS_PROGRAM": "PROGRAM"}, "uses no PostgreSQL"),
         (("--program", "PROGRAM", "--cluster", "staging"), {}, "uses the data of cluster 'shop'"),
-        (("--cluster", "c", "--redis", NOBODY, "--postgres", NOBODY), {}, "name two databases"),
         (("--cluster", "c", "--redis", NOBODY, "--consul", NOBODY, "--kubernetes"), {}, "conflict"),
     ],
 )
