@@ -6,7 +6,9 @@ spec:
   selector: {matchLabels: {app: booking}}
   strategy: {rollingUpdate: {maxSurge: 1, maxUnavailable: 0}} # stop an old member only after a new one has joined
   template:
-    metadata: {labels: {app: booking}}
+    metadata:
+      labels: {app: booking}
+      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "8000", prometheus.io/path: /health/metrics}
     spec:
       serviceAccountName: dbgrains
       enableServiceLinks: false # generated variables such as BOOKING_PORT could be mistaken for settings
