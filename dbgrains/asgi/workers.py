@@ -8,7 +8,6 @@ locked has a sibling.
 from __future__ import annotations
 
 import hashlib
-import multiprocessing
 import os
 import sys
 import tempfile
@@ -18,6 +17,7 @@ from pathlib import Path
 
 from dbgrains.api.cluster import Cluster
 from dbgrains.logger import get_logger
+from dbgrains.util.web_worker import server_id
 
 log = get_logger(__name__)
 
@@ -26,7 +26,7 @@ log = get_logger(__name__)
 def warning_of_isolated_workers(cluster: Cluster) -> Iterator[None]:
     """Warn if another worker of the same server runs this cluster too, and the two cannot find each other."""
     with ExitStack() as stack:
-        if cluster.provider is None and _is_worker() and _has_sibling(cluster.name, stack):
+        if cluster.provider is None and server_id() is not None and _has_sibling(cluster.name, stack):
             log.warning(
                 "several web workers run this cluster without Redis, so they share nothing",
                 cluster=cluster.name,
@@ -34,11 +34,6 @@ def warning_of_isolated_workers(cluster: Cluster) -> Iterator[None]:
                 help="pass redis=... to Cluster (is its environment variable unset?), or run one worker",
             )
         yield
-
-
-def _is_worker() -> bool:
-    """True under uvicorn, Hypercorn and Granian, which use `multiprocessing`, and under Gunicorn, which forks."""
-    return multiprocessing.parent_process() is not None or os.environ.get("SERVER_SOFTWARE", "").startswith("gunicorn")
 
 
 def _has_sibling(cluster: str, stack: ExitStack) -> bool:

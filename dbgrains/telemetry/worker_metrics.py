@@ -8,10 +8,9 @@ through the cluster, and responds for all of them.
 from __future__ import annotations
 
 import re
-import socket
 from collections.abc import Iterable
-from contextlib import suppress
 from typing import Final
+from weakref import WeakKeyDictionary
 
 from dbgrains.api.cluster import Cluster
 from dbgrains.cluster.lifecycle import ClusterState
@@ -19,12 +18,12 @@ from dbgrains.management.client.inspector import Inspector
 from dbgrains.management.member.messages import MetricsReport, ReportMetrics
 from dbgrains.management.member.operator import FURTHER_ANSWERS
 from dbgrains.telemetry.prometheus import page
+from dbgrains.util.web_worker import server_id
 
 ANSWER_S: Final = 2.0
 """Timeout for the other workers, well below Prometheus's default scrape timeout of 10 s."""
 
-DESCRIPTORS_MAX: Final = 1000
-"""Number of file descriptors to scan. A server opens its socket early, so the descriptor is low."""
+_scraped_ports: Final[WeakKeyDictionary[Cluster, set[int]]] = WeakKeyDictionary()
 
 
 async def page_of_workers(cluster: Cluster, port: int | None) -> bytes:
@@ -35,10 +34,12 @@ async def page_of_workers(cluster: Cluster, port: int | None) -> bytes:
     own = page(cluster)
     if port is None or cluster.is_client or cluster.state is not ClusterState.RUNNING:
         return own
+    _scraped_ports.setdefault(cluster, set()).add(port)
+    query = ReportMetrics(port, server_id())
     address = cluster.member.address
     others = [one for one in cluster.members if _host(one.address) == _host(address) and one.address != address]
     pages, silent = {address: own}, []
-    for member, answer in await Inspector(cluster, ANSWER_S).ask_all(others, ReportMetrics(port), MetricsReport):
+    for member, answer in await Inspector(cluster, ANSWER_S).ask_all(others, query, MetricsReport):
         if isinstance(answer, MetricsReport):
             pages[member.address] = answer.page.encode()
         else:
@@ -47,7 +48,7 @@ async def page_of_workers(cluster: Cluster, port: int | None) -> bytes:
 
 
 def _report(asked: ReportMetrics, cluster: Cluster) -> MetricsReport:
-    return MetricsReport(page(cluster).decode() if _serves(asked.port) else "")
+    return MetricsReport(page(cluster).decode() if _serves(cluster, asked) else "")
 
 
 FURTHER_ANSWERS[ReportMetrics] = _report
@@ -57,13 +58,15 @@ def _host(address: str) -> str:
     return address.rpartition(":")[0]
 
 
-def _serves(port: int) -> bool:
-    """True if this process has a socket bound to `port`, whether it opened or inherited it."""
-    for descriptor in range(DESCRIPTORS_MAX):
-        with suppress(OSError), socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM) as found:
-            if found.getsockname()[1:2] == (port,):
-                return True
-    return False
+def _serves(cluster: Cluster, asked: ReportMetrics) -> bool:
+    """True if a scrape of the port could also have reached this member.
+
+    ASGI reveals the port only in requests, and Prometheus may keep its connection to one worker forever. Until its own
+    first scrape, a worker therefore assumes that it shares the port of the other workers of its server.
+    """
+    if ports := _scraped_ports.get(cluster):
+        return asked.port in ports
+    return asked.server_id is not None and asked.server_id == server_id()
 
 
 def _joined(pages: Iterable[bytes]) -> bytes:

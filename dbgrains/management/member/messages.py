@@ -256,6 +256,8 @@ class ReportMetrics(msgspec.Struct, frozen=True):
     """Request a MetricsReport, which has the member's metrics if it serves this port."""
 
     port: int
+    server_id: str | None = None
+    """The web server of the scraped process, if that is a worker."""
 
 
 class MetricsReport(msgspec.Struct, frozen=True):

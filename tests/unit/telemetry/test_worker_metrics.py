@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import socket
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 
 import httpx
+import psutil
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -23,10 +23,10 @@ class Cart(Grain):
 
 
 @pytest.fixture
-def port() -> Iterator[int]:
-    """A port on which this process listens, and with it each member that the test makes."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        yield server.getsockname()[1]
+def port(monkeypatch: pytest.MonkeyPatch) -> int:
+    """The port of a server whose workers are the members of the test."""
+    monkeypatch.setenv("SERVER_SOFTWARE", "gunicorn/23")
+    return 8000
 
 
 @pytest.fixture
@@ -61,9 +61,26 @@ async def test_each_worker_of_a_port_answers_with_the_metrics_of_all(shop: Clust
 
 
 async def test_members_that_serve_another_port_are_not_on_the_page(shop: ClusterFixture, port: int):
-    asked, _ = shop.members
+    asked, other = shop.members
+    await page_of(other, port + 1)
 
-    assert list(started(await page_of(asked, port=1))) == [asked.member.address]
+    assert list(started(await page_of(asked, port))) == [asked.member.address]
+
+
+async def test_separate_servers_share_a_page_once_both_were_scraped_on_one_port(shop: ClusterFixture):
+    first, second = [await page_of(server, 8000) for server in shop.members]
+
+    assert (len(started(first)), len(started(second))) == (1, 2)
+
+
+async def test_scrapes_leave_no_files_open(shop: ClusterFixture, port: int):
+    await page_of(shop.members[0], port)
+    before = psutil.Process().num_fds()
+
+    for _ in range(10):
+        await page_of(shop.members[0], port)
+
+    assert psutil.Process().num_fds() < before + 10
 
 
 @pytest.mark.short_lease
