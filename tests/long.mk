@@ -62,8 +62,8 @@ sim: $(VENV)/.dev  ## simulate 140,000 seeded fault schedules; ARGS="--first 200
 	nice $(BIN)/python -m tests.simulation.wrong_members $(ARGS)
 	nice $(BIN)/python -m tests.simulation.lookups $(ARGS)
 
-soak: $(VENV)/.dev  ## look for leaks in an hour of load on a member whose peers keep crashing; ARGS="--minutes 5"
-	$(BIN)/python -m tests.multiprocess.dying_peers $(ARGS)
+soak: $(VENV)/.dev  ## look for leaks in a monitored deployment under load, for 30 minutes; ARGS="--store redis"
+	$(BIN)/python -m tests.soak $(ARGS)
 
 states: $(VENV)/.dev  ## compare each state store with a model in an hour of random programs; MINUTES=5 ARGS="-k redis"
 	DBGRAINS_STATE_MINUTES=$(or $(MINUTES),60) nice $(BIN)/python -m pytest -q -rP --show-capture=stdout --timeout 0 tests/conformance/test_random_states.py $(ARGS)
