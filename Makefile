@@ -11,7 +11,7 @@ WORKERS ?=
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-all lint format docs protos bench long release clean quick check site ci
+.PHONY: help demo test test-all lint format docs api protos bench long release clean quick check site ci
 
 # Prints the targets of a makefile that have a ## comment, each after a prefix.
 list = grep -E '^[a-z-]+:.*\#\#' $(1) | sed -E 's/^([a-z-]+):.*\#\#[[:space:]]*/  $(2)\1\t/' | expand -t 18
@@ -44,6 +44,9 @@ docs: $(VENV)/.dev  ## regenerate the generated pages, run the examples in READM
 	$(BIN)/python -m tests.architecture.metrics_page
 	$(BIN)/python -m tests.simulation.stories
 	$(BIN)/python -m pytest -q tests/architecture/test_documentation.py
+
+api: $(VENV)/.dev  ## record additions to the public API; fails if a recorded entry is gone or incompatible
+	$(BIN)/python -m tests.architecture.api_list
 
 protos: $(VENV)/.dev  ## generate dbgrains/wire from protos/
 	$(BIN)/python protos/generate.py
