@@ -22,10 +22,10 @@ from dbgrains.member_process import EXIT_LEFT, EXIT_MISCONFIGURED, EXIT_STOPPED
 from dbgrains.util.backoff import backoff_s
 
 EXIT_NOT_LOADED: Final = 80
-"""From a worker only: the application raised while it was loaded."""
+"""A worker's exit code if the application raised while it was loaded."""
 
 EXIT_DRAINED: Final = 81
-"""From a worker only: it left on an operator's request, and not because of a signal."""
+"""A worker's exit code if it left on an operator's request, and not because of a signal."""
 
 BACKOFF_FIRST_S: Final = 0.5
 BACKOFF_MAX_S: Final = 10.0
