@@ -4,10 +4,14 @@
     @call <grain> <number> <step>               the result of a step, or the reason why it has none
     @call <grain> <number> <step> function      the name of the function that returned this result
     @call <grain> <number> <step> error         a failure of the step that the job caught
+    @call <grain> <number> <step> cancelled     the job cancelled the step after so many seconds, and continued
+    @call <grain> <number> <step> type          the type of a result whose function has no annotation
+    @call <grain> <number> <step> nested        the step ran inside another one, so a replay may skip it
     @call <grain> <number> @wait <signal> <n>   the job's nth wait for a signal: open, or its outcome
     @call <grain> <number> @sleep <n>           its nth sleep
 
-`grain` is the one with which the job is stored. 0.2.0 reads only the first two forms, and prunes all of them.
+`grain` is the one with which the job is stored. `step` is a name, followed by a number from its second use on.
+0.2.0 reads only the first two forms, and prunes all of them.
 
 Records are fenced writes of the activation. They are pruned some time after their job has left the outbox. A duplicate
 that arrives even later finds no stored job, and so commits nothing. `replay` has the steps and waits that use them.
@@ -20,17 +24,19 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
 from dbgrains.errors import DbgrainsError
 from dbgrains.jobs.entries import find_job
+from dbgrains.model.identity import encoded
 from dbgrains.reminders.calls import CallId, job_of
 from dbgrains.state.changes import Changes
 
 if TYPE_CHECKING:
     from dbgrains.activation.turn import Turn
+    from dbgrains.reminders.store import ReminderStore
     from dbgrains.state.session import StateSession
 
 PREFIX: Final = "@call "
@@ -57,7 +63,45 @@ BACKLOG_MAX: Final = 16
 BACKLOG_BYTES_MAX: Final = 64_000
 """A grain that loads the records of more jobs, or more bytes, prunes them before it starts."""
 
+# The first byte of the record of a step or wait.
+RESULT: Final = b"="
+NO_RESULT: Final = b"!"
+TIMED_OUT: Final = b"-"
 _OPEN: Final = b"?"
+
+
+class StepKey(NamedTuple):
+    """Identifies a step in its job. The properties are the keys of its records."""
+
+    name: str
+    repetition: int
+
+    @property
+    def result(self) -> str:
+        return f"{encoded(self.name)} {self.repetition}" if self.repetition else encoded(self.name)
+
+    @property
+    def function(self) -> str:
+        return f"{self.result} function"
+
+    @property
+    def error(self) -> str:
+        return f"{self.result} error"
+
+    @property
+    def cancelled(self) -> str:
+        return f"{self.result} cancelled"
+
+    @property
+    def type(self) -> str:
+        return f"{self.result} type"
+
+    @property
+    def nested(self) -> str:
+        return f"{self.result} nested"
+
+    def __str__(self) -> str:
+        return repr(self.name[:40]) + (f" #{self.repetition + 1}" if self.repetition else "")
 
 
 class OpenWait(msgspec.Struct, frozen=True):
@@ -81,7 +125,7 @@ class Journal:
         """`stored` has all values that were loaded."""
         self.session = session
         self.open_waits: dict[tuple[CallId, str], OpenWait] = {}
-        self.running_steps: dict[tuple[CallId, str], asyncio.Event] = {}
+        self.running_steps: dict[tuple[CallId, StepKey], asyncio.Event] = {}
         """Each event is set when its step ends. A step can outlive the attempt that started it."""
         self._records: dict[CallId, dict[str, bytes]] = {}
         self._prunes_in_s = 0.0
@@ -121,21 +165,36 @@ class Journal:
         """Record, in the block that the running code is in, that the job is done."""
         await self.session.save(self.changes(job, {DONE: b""}))
 
-    def warn_of_skipped_waits(self, turn: Turn) -> None:
-        """Warn if the job of `turn` has returned without reaching a wait that an earlier run reached."""
+    def waits_of(self, job: CallId) -> list[str]:
+        """The keys of a job's waits and sleeps, open or ended."""
+        return [key for key in self._records.get(job, ()) if key.startswith(WAIT_MARK)]
+
+    @property
+    def has_waits(self) -> bool:
+        """True from a job's first wait or sleep until its records are pruned."""
+        return any(map(self.waits_of, self._records))
+
+    def warn_of_skipped_records(self, turn: Turn) -> None:
+        """Warn if the job of `turn` has returned without reaching a wait or step that an earlier attempt reached."""
         job = job_of(turn.headers) if self._records else None
         if job is None or turn.job is None:
             return
         reached = () if turn.job.replay is None else turn.job.replay.reached
-        if skipped := [key for key in self._records.get(job, ()) if key.startswith(WAIT_MARK) and key not in reached]:
-            context = self.session.context
-            context.system.summary.warning(
-                "replayed job returned before a recorded wait, and is now finished",
-                {"identity": context.identity, "wait": skipped[0].removeprefix(WAIT_MARK)},
-                kind=context.kind,
-                method=turn.method,
-                help="a resumed job runs from the top: read state that may change in a step",
+        records = self._records.get(job, {})
+        steps = [key for key in records if f"{key} function" in records and f"{key} nested" not in records]
+        if skipped := [key for key in (*self.waits_of(job), *steps) if key not in reached]:
+            self.warn(
+                turn,
+                "replayed job returned before a recorded wait or step, and is now finished",
+                {"skipped": skipped[0].removeprefix(WAIT_MARK)},
+                help="a resumed job runs from the top: read state that may change in a step, and do not rename steps",
             )
+
+    def warn(self, turn: Turn, event: str, details: Mapping[str, str], *, help: str) -> None:
+        """Log a mistake in the method that `turn` runs, once."""
+        context = self.session.context
+        about = {"identity": context.identity, **details}
+        context.system.summary.warning_once(event, about, kind=context.kind, method=turn.method, help=help)
 
     def _changes(self, values: Mapping[str, bytes | None]) -> Changes:
         return Changes(values=values, saved=partial(self._apply, values))
@@ -176,6 +235,11 @@ class Journal:
 
     # --- pruning ------------------------------------------------------------------------------------------
 
+    async def delete(self, *jobs: CallId) -> None:
+        """Delete the records of jobs that are no longer stored."""
+        if names := [_name_of(job, key) for job in jobs for key in self._records.get(job, ())]:
+            await self.session.save(self._changes(dict.fromkeys(names)))
+
     async def prune_backlog(self) -> None:
         """Prune now if much was loaded: the timer never fires in activations shorter than `PRUNE_S`."""
         while len(self._records) > BACKLOG_MAX or self._size() > BACKLOG_BYTES_MAX:
@@ -206,8 +270,7 @@ class Journal:
         with suppress(DbgrainsError):  # the timer retries
             found = await asyncio.gather(*(find_job(self._store, job) for job in jobs))
             gone = [job for job, stored in zip(jobs, found, strict=True) if stored is None]
-            if names := [_name_of(job, key) for job in gone for key in self._records.get(job, ())]:
-                await self.session.save(self._changes(dict.fromkeys(names)))
+            await self.delete(*gone)
             for job in jobs:
                 if job in self._records:
                     self._records[job] = self._records.pop(job)  # the next page starts with the unchecked jobs
@@ -215,17 +278,18 @@ class Journal:
         return 0
 
     @property
-    def _store(self) -> Any:
-        return self.session.context.system.cluster.reminders.store
+    def _store(self) -> ReminderStore:
+        store: ReminderStore = self.session.context.system.cluster.reminders.store
+        return store
 
     def __repr__(self) -> str:
         return f"Journal({len(self._records)} jobs)"
 
 
-def jobs_with_open_waits(stored: Mapping[str, bytes]) -> list[CallId]:
-    """The jobs that have an open wait or sleep in these values of a grain. Some may have been cancelled."""
-    records = ((*_parse(name), value) for name, value in stored.items() if name.startswith(PREFIX))
-    return sorted({job for job, key, value in records if _is_open_wait(key, value)})
+def jobs_with_steps(stored: Mapping[str, bytes]) -> list[CallId]:
+    """The jobs that have a step, wait or sleep in these values of a grain. Some may have ended."""
+    records = (_parse(name) for name in stored if name.startswith(PREFIX))
+    return sorted({job for job, key in records if key != DONE})
 
 
 def _is_open_wait(key: str, value: bytes) -> bool:

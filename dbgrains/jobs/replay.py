@@ -1,194 +1,162 @@
-"""Replay: the steps, waits and sleeps of one attempt of a job.
+"""Replay: one attempt's way through the journal of its job, with its waits and sleeps.
 
 Every attempt runs the job's method from the top. What the `Journal` has a record of returns or raises as it did before.
-Everything else runs, and is recorded.
+Everything else runs, and is recorded. `step` does that for a single step.
 """
 
 from __future__ import annotations
 
 import asyncio
-import traceback
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from functools import partial
-from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import unquote
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, NoReturn
 
 from msgspec.structs import replace
 
-from dbgrains.activation.job_attempt import IN_STEP, JobAttempt, JobSuspended
-from dbgrains.errors import ConfigError, DbgrainsError, GrainError, NonRetryableError
+from dbgrains.activation.job_attempt import IN_STEP, JobAttempt, JobSuspended, ending_attempt
+from dbgrains.errors import DbgrainsError, NonRetryableError
+from dbgrains.jobs.caught_failures import CaughtFailures
+from dbgrains.jobs.cleanup import schedule_cleanup
 from dbgrains.jobs.entries import find_job, park_job, remove_job
-from dbgrains.jobs.journal import WAIT_MARK, Journal, OpenWait
+from dbgrains.jobs.journal import RESULT, TIMED_OUT, WAIT_MARK, Journal, OpenWait, StepKey
 from dbgrains.jobs.signal_inbox import signal_codec
-from dbgrains.jobs.step_failure import decode_failure, encode_failure, has_recorded_class
-from dbgrains.jobs.step_function import StepFunction
-from dbgrains.model.identity import encoded
+from dbgrains.model.identity import encoded, key_form
 from dbgrains.reminders.calls import is_acknowledged
 from dbgrains.reminders.rules import Waiting
-from dbgrains.state.changes import Changes
-from dbgrains.state.encoding.codec import StateCodec
-from dbgrains.util.tasks import new_task
 
 if TYPE_CHECKING:
     from dbgrains.activation.turn import Turn
     from dbgrains.reminders.calls import CallId
+    from dbgrains.reminders.extension import Reminders
     from dbgrains.reminders.store import StoredReminder
-
-RESULT_BYTES_MAX: Final = 1_000_000
-"""Largest result of a step. All results are loaded when the grain is activated."""
 
 MANY_WAITS: Final = 1_000
 """A job with more waits and sleeps is reported. Each resume replays all of them."""
 
-_RESULT: Final = b"="
-_NO_RESULT: Final = b"!"
-_TIMED_OUT: Final = b"-"
+STEPS_SHOWN: Final = 5
+"""The latest finished steps that an error names. A stored error has a limited length."""
 
 
 class Replay:
     def __init__(self, journal: Journal, job: CallId, turn: Turn, attempt: JobAttempt) -> None:
+        self.journal, self.job, self.turn = journal, job, turn
         self.reached: set[str] = set()
         """The journal keys of the steps and waits so far."""
-        self._journal, self._session, self._context = journal, journal.session, journal.session.context
-        self._job, self._turn, self._attempt = job, turn, attempt
-        self._failures: dict[str, Exception] = {}
-        """The errors of steps in this attempt, by their journal keys."""
-        self._wait_counts = Counter[str]()
+        self.finished: list[StepKey] = []
+        self.failures = CaughtFailures()
+        self._attempt, self._session, self._context = attempt, journal.session, journal.session.context
+        self._reminders: Reminders = self._context.system.cluster.reminders
+        self._store = self._reminders.store
+        self._started_at = asyncio.get_running_loop().time()
+        self._step_counts, self._wait_counts = Counter[str](), Counter[str]()
+        self._step_tasks: dict[str, asyncio.Task[object] | None] = {}
+        """The task that may repeat each name. None if the name was used inside a step."""
+        self._waits_ahead = set(journal.waits_of(job))
+        self._failed_step: StepKey | None = None
+        self._has_cleanup, self._cleanup_lock = False, asyncio.Lock()
 
     # --- steps --------------------------------------------------------------------------------------------
 
-    async def step(self, name: str, call: partial[Any]) -> Any:
-        """Return the recorded result of a step, or run `call` and record its result."""
-        what, key = f"outbox.step({name!r:.80}) of {self._session.what}", encoded(name)
-        function = StepFunction(call, what)
-        codec = StateCodec(f"{what}: the result", function.result_type, self._context)
-        if key in self.reached:
-            raise ConfigError(f"{what}: this job has a step of that name already; give each one its own")
-        self.reached.add(key)
-        while (earlier_run := self._journal.running_steps.get((self._job, key))) is not None:
-            await earlier_run.wait()
-            if self._turn.is_over:
-                raise GrainError(f"{what} was not run: its attempt ended while it waited for the step's earlier run")
-        self._journal.running_steps[self._job, key] = asyncio.Event()
-        if not function.needs_thread:
-            return await self._step(name, function, codec)
-        # A thread cannot be cancelled. So the step outlives a cancelled attempt and records its result, and the next
-        # attempt waits for that instead of starting a second thread.
-        task = new_task(self._step(name, function, codec), name="dbgrains step")
-        task.add_done_callback(lambda done: done.cancelled() or done.exception())
-        return await asyncio.shield(task)
-
-    async def _step(self, name: str, function: StepFunction, codec: StateCodec) -> Any:
-        key = encoded(name)
-        try:
-            if (record := await self._journal.read(self._job, key)) is not None:
-                self._warn_if_changed(name, function)
-                if record.startswith(_NO_RESULT):
-                    raise GrainError(record[1:].decode(), code="step_without_result")
-                return codec.decode(record[1:])
-            if (record := await self._journal.read(self._job, f"{key} error")) is not None:
-                error = self._failures[f"{key} error"] = decode_failure(record)
-                raise error
-            await self._save(self._caught_failures())
-            self._attempt.check_not_suspended()
-            if (transaction := function.transaction_on(self._context.actor.grain)) is None:
-                with _in_step():
-                    return await self._run(key, function, codec)
-            # The records of a deleted job are pruned, so a late duplicate of that job would commit a second time.
-            if not is_acknowledged(self._turn):
-                await self._stored_job()
-            with _in_step():
-                async with transaction:
-                    payload, result = _encoded(await self._result_of(key, function), codec)
-                    await self._save({key: _RESULT + payload, f"{key} function": function.name.encode()})
-            return result
-        finally:
-            self._journal.running_steps.pop((self._job, key)).set()
-
-    async def _run(self, key: str, function: StepFunction, codec: StateCodec) -> Any:
-        """Run a step whose effects cannot be rolled back."""
-        is_after_forget = self._is_forgotten
-        if is_after_forget:
-            self._warn("a step runs after forget: once its call has run a step, it may not be retried if it fails",
-                       help="call `forget` last")  # fmt: skip
-        result = await self._result_of(key, function)
-        if is_after_forget:  # no result can be recorded, so another attempt would repeat the step
-            await remove_job(self._store, self._job)
-        try:
-            payload, result = _encoded(result, codec)
-        except Exception as error:  # a validator may raise anything
-            why = f"{error}. The step has run, and is not repeated; give it another name to let it run again"
-            await self._save({key: _NO_RESULT + why.encode(errors="backslashreplace")})
-            raise GrainError(why, code="step_without_result") from error
-        await self._save({key: _RESULT + payload, f"{key} function": function.name.encode()})
-        return result
-
-    async def _result_of(self, key: str, function: StepFunction) -> Any:
-        try:
-            return await function.run()
-        except Exception as error:
-            self._failures[f"{key} error"] = error
-            raise
-
-    def _warn_if_changed(self, name: str, function: StepFunction) -> None:
-        recorded = self._journal.get(self._job, f"{encoded(name)} function")
-        if recorded is not None and recorded.decode() != function.name:
-            self._warn(
-                "replayed step has another function, and returns the result of the recorded one",
-                {"step": name, "recorded": recorded.decode(), "function": function.name},
-                help="make the code between steps deterministic, or name each step after its function",
+    def reach_step(self, name: str) -> StepKey:
+        """Number the uses of a name. Tasks may interleave differently in a replay, which also skips nested steps."""
+        task = None if IN_STEP.get() else asyncio.current_task()
+        key = StepKey(name, self._step_counts[name])
+        if self._step_tasks.setdefault(name, task) is not task or (key.repetition and task is None):
+            raise NonRetryableError(
+                f"outbox.step({name!r:.80}) of {self._session.what}: this job has a step of that name already. Give "
+                "steps in separate tasks, or inside other steps, their own names"
             )
+        self._step_counts[name] += 1
+        self.reached.add(key.result)
+        self.failures.step_started()
+        return key
 
-    # --- failures of steps --------------------------------------------------------------------------------
-    #
-    # A method that continues after a failed step has taken a branch, and its retry must take the same one: otherwise
-    # both the step and its fallback take effect. So the failure is recorded before the next step or wait starts.
-    # The method may still re-raise it later. Then the record is deleted, or the job could never recover. After a crash
-    # before that deletion, one more attempt replays the failure, ends with it, and deletes the record.
+    async def prepare_to_run(self, step: StepKey) -> None:
+        """Record the branch that has led to a new step. Ends the attempt if the job was cancelled."""
+        await self.save(self._unrecorded_failures())
+        if self.is_forgotten:
+            event = "a step runs after forget: once its call has run a step, it may not be retried if it fails"
+            self.warn(event, help="call `forget` last")
+        else:
+            await self._schedule_cleanup()
+            if not is_acknowledged(self.turn):
+                await self._stored_job()  # this also stops a late duplicate, whose records have been pruned
+        self._attempt.check_not_suspended()
+        if self._waits_ahead:
+            self._warn_of_difference(f"step {step} runs before a recorded wait or sleep")
 
-    def _caught_failures(self) -> dict[str, bytes | None]:
-        if self._turn.is_over:  # a task has outlived the attempt, so nothing caught these
+    def _unrecorded_failures(self) -> dict[str, bytes]:
+        if self.turn.is_over:  # a task has outlived the attempt, so nothing caught these
             return {}
-        unrecorded = (key for key in self._failures if self._journal.get(self._job, key) is None)
-        return {key: encode_failure(self._failures[key]) for key in unrecorded}
+        return {one.key: one.record for one in self.failures if self.journal.get(self.job, one.key) is None}
+
+    # --- the end of an attempt ----------------------------------------------------------------------------
+
+    def abort_in(self, step: StepKey, error: Exception) -> NoReturn:
+        """End the attempt with an error that the function of `step` did not raise."""
+        self._failed_step = self._failed_step or step
+        with ending_attempt(self.turn):
+            raise error
 
     async def failed(self, error: BaseException) -> None:
         """Let the next attempt rerun the steps whose failures have ended this one with `error`."""
-        failures, self._failures = self._failures, {}
-        if isinstance(error, NonRetryableError) or not failures:
+        failures, self.failures = self.failures, CaughtFailures()
+        reraised = failures.reraised_by(error)
+        causes = reraised or failures.reraised_by(error.__context__ or error)
+        self._failed_step = causes[0].step if causes else None
+        recorded = [one for one in reraised if self.journal.get(self.job, one.key) is not None]
+        if isinstance(error, NonRetryableError) or not recorded:
             return
-        keys = {id(failure): key for key, failure in failures.items()}
-        records = {key: record for key in _causes(error, keys) if (record := self._journal.get(self._job, key))}
-        for key, record in records.items():
-            # An inexact replay has ended the attempt. A rerun of the step could take effect on top of its fallback.
-            lacks_attribute = isinstance(error, AttributeError) and error.obj is failures[key]
-            if lacks_attribute or not has_recorded_class(failures[key], record):
-                raise NonRetryableError(
-                    f"Cannot replay the failure of step {unquote(key.removesuffix(' error'))!r:.80}: its class or "
-                    "attributes cannot be restored from plain data. Catch the exception inside the step, and return "
-                    f"what the job needs. The replay raised: {error}"
-                ) from error
+        for failure in recorded:
+            failure.check_replayable(error)
+        self.warn(
+            "failed step will run again, although later steps have run",
+            {"step": recorded[0].step.name},
+            help="after a compensation, return or raise NonRetryableError instead of re-raising",
+        )
         with suppress(DbgrainsError):
-            await self._save(dict.fromkeys(records))
+            await self.save({failure.key: None for failure in recorded})
+
+    def describe(self) -> str:
+        """The step that has failed and those that have finished, for operators. Empty without steps."""
+        parts = [] if self._failed_step is None else [f"step {self._failed_step} failed"]
+        if self.finished:
+            omitted = len(self.finished) - STEPS_SHOWN
+            names = ", ".join(map(str, self.finished[-STEPS_SHOWN:]))
+            parts.append(f"finished: {names}" + (f" and {omitted:,} earlier" if omitted > 0 else ""))
+        return "; ".join(parts)
 
     # --- waits --------------------------------------------------------------------------------------------
 
-    async def wait(self, signal: str, value_type: Any, timeout_us: int) -> Any:
+    async def wait(self, signal: str, value_type: object, timeout_us: int) -> object:
         """Return the value of the next signal of this name, or raise TimeoutError. Suspends until either is due."""
         what = f"outbox.wait({signal!r:.80}) of {self._session.what}"
-        codec = signal_codec(what, value_type, self._context)
-        record = await self._outcome(f"{WAIT_MARK}wait {encoded(signal)}", signal, timeout_us)
-        if record == _TIMED_OUT:
-            raise TimeoutError(f"{what}: no signal arrived before the timeout")
-        try:
-            return codec.decode(record[1:])[0]
-        except Exception as error:  # a validator may raise anything
-            raise NonRetryableError(f"The signal has another type than its wait expects: {error}") from error
+        with ending_attempt(self.turn):
+            codec = signal_codec(what, value_type, self._context)
+            record = await self._outcome(f"{WAIT_MARK}wait {encoded(signal)}", signal, timeout_us)
+            if record != TIMED_OUT:
+                try:
+                    return codec.decode(record[1:])[0]
+                except Exception as error:  # a validator may raise anything
+                    raise NonRetryableError(f"The signal has another type than its wait expects: {error}") from error
+        raise TimeoutError(f"{what}: no signal arrived before the timeout")
 
     async def sleep(self, duration_us: int) -> None:
         await self._outcome(f"{WAIT_MARK}sleep", "", duration_us)
+
+    def _reach_wait(self, name: str, timeout_us: int) -> str:
+        """Return the journal key of the next wait with this name, and warn if the way here was not repeatable."""
+        key = f"{name} {self._wait_counts[name]}"
+        self._wait_counts[name] += 1
+        self.reached.add(key)
+        if key in self._waits_ahead and self._attempt.has_unrecorded_save:
+            self.warn("job saves state outside a step, which each resume repeats", help="save it in a step")
+        self._waits_ahead.discard(key)
+        wait = self.journal.open_waits.get((self.job, key))
+        if wait is not None and not wait.signal and wait.until_us - wait.since_us != timeout_us:
+            self._warn_of_difference("a sleep has another duration, and ends at the recorded time")
+        return key
 
     # Signal against suspension. Both hold the grain's write lock, and both are fenced writes, so they have an order.
     # If the signal is first, the wait finds it in the inbox. If the wait is first, the signal finds its open record and
@@ -200,29 +168,28 @@ class Replay:
     # deadline of the first run applies.
     async def _outcome(self, name: str, signal: str, timeout_us: int) -> bytes:
         """The record of a wait that has ended. Raises JobSuspended if it has not."""
-        journal, job = self._journal, self._job
-        key = f"{name} {self._wait_counts[name]}"
-        self._wait_counts[name] += 1
-        self.reached.add(key)
+        journal, job, key = self.journal, self.job, self._reach_wait(name, timeout_us)
         if (record := await journal.read(job, key)) is not None and (job, key) not in journal.open_waits:
             return record
-        self._context.system.cluster.reminders.require_jobs("outbox.wait" if signal else "outbox.sleep")
+        self._reminders.require_jobs("outbox.wait" if signal else "outbox.sleep")
         if self._wait_counts.total() > MANY_WAITS:
-            self._warn(
+            self.warn(
                 "job has waited many times, and its journal keeps growing",
                 help="for periodic work, use a reminder, or end the job with `outbox.call_later` of its own method",
             )
+        await self._schedule_cleanup()
         stored = await self._stored_job()
         async with journal.locked():
             now_us, earlier = self._store.now_us, journal.open_waits.get((job, key))
             wait = earlier or OpenWait(signal, now_us, now_us + timeout_us, stored.version)
-            changes, outcome = Changes(), None
+            changes, outcome = self._session.signals.expiring(), None
             if signal and (found := self._session.signals.take(wait, is_new=earlier is None)) is not None:
-                outcome, changes = _RESULT + found[0], found[1]
+                outcome = RESULT + found[0]
+                changes.add(found[1])
             elif now_us >= wait.until_us:
-                outcome = _TIMED_OUT
+                outcome = TIMED_OUT
             record = outcome or replace(wait, job_version=stored.version).as_record()
-            changes.add(journal.changes(job, {**self._caught_failures(), key: record}))
+            changes.add(journal.changes(job, {**self._unrecorded_failures(), key: record}))
             await self._session.writer.write(changes, is_locked=True)
         if outcome is not None:
             return outcome
@@ -232,7 +199,7 @@ class Replay:
 
     async def _stored_job(self) -> StoredReminder:
         """The job's entry. Ends the attempt if the job was cancelled, has finished or has failed permanently."""
-        stored = await find_job(self._store, self._job)
+        stored = await find_job(self._store, self.job)
         if stored is None or stored.read()[1].failed:
             raise self._suspension()
         return stored
@@ -243,61 +210,39 @@ class Replay:
 
     # --- helpers ------------------------------------------------------------------------------------------
 
-    async def _save(self, records: dict[str, bytes | None]) -> None:
-        if records and not self._is_forgotten:  # a rejected save would repeat the step in each attempt
-            await self._session.save(self._journal.changes(self._job, records))
+    async def save(self, records: Mapping[str, bytes | None]) -> None:
+        if records and not self.is_forgotten:  # a rejected save would repeat the step in each attempt
+            await self._session.save(self.journal.changes(self.job, records))
+
+    async def remove_job(self) -> None:
+        await remove_job(self._store, self.job)
+
+    async def _schedule_cleanup(self) -> None:
+        async with self._cleanup_lock:  # concurrent steps wait too, and so start in their order
+            if not self._has_cleanup:
+                receiver = key_form(self._context.kind, self._context.identity)
+                await schedule_cleanup(self._store, receiver, self.job)
+                self._reminders.activate_queue_of(receiver)
+                self._has_cleanup = True
 
     @property
-    def _is_forgotten(self) -> bool:
-        return getattr(getattr(self._context.actor, "grain", None), "__dbgrains_is_forgotten__", False)
+    def elapsed_s(self) -> float:
+        return asyncio.get_running_loop().time() - self._started_at
 
     @property
-    def _store(self) -> Any:
-        return self._context.system.cluster.reminders.store
+    def grain(self) -> object:
+        return getattr(self._context.actor, "grain", None)
 
-    def _warn(self, event: str, details: dict[str, str] | None = None, *, help: str) -> None:
-        about = {"identity": self._context.identity, **(details or {})}
-        self._context.system.summary.warning(event, about, kind=self._context.kind, help=help)
+    @property
+    def is_forgotten(self) -> bool:
+        return getattr(self.grain, "__dbgrains_is_forgotten__", False)
 
+    def warn(self, event: str, details: Mapping[str, str] | None = None, *, help: str) -> None:
+        self.journal.warn(self.turn, event, details or {}, help=help)
 
-@contextmanager
-def _in_step() -> Iterator[None]:
-    token = IN_STEP.set(True)
-    try:
-        yield
-    finally:
-        IN_STEP.reset(token)
-
-
-def _encoded(result: object, codec: StateCodec) -> tuple[bytes, Any]:
-    payload, copy = codec.encode_and_copy(result)
-    if len(payload) > RESULT_BYTES_MAX:
-        raise TypeError(f"The result of a step has {len(payload):,} bytes; expected at most {RESULT_BYTES_MAX:,}")
-    return payload, copy
-
-
-def _causes(error: BaseException, failures: dict[int, str]) -> Iterator[str]:
-    """The keys of the step failures that `error` is, groups, or was raised in place of.
-
-    The search stops at a step's failure: if a fallback step fails, the failure before it is still a caught one.
-    """
-    pending, seen = [error], set[int]()
-    while pending:
-        error = pending.pop()
-        if id(error) in seen:
-            continue
-        seen.add(id(error))
-        if id(error) in failures:
-            yield failures[id(error)]
-        elif isinstance(error, BaseExceptionGroup):
-            pending += error.exceptions
-        elif error.__cause__ is not None:
-            pending.append(error.__cause__)
-        elif error.__context__ is not None and _is_raised_by_handler(error, error.__context__):
-            pending.append(error.__context__)
-
-
-def _is_raised_by_handler(error: BaseException, caught: BaseException) -> bool:
-    """True if the function that caught `caught` raised `error` itself. False if something that it called failed."""
-    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
-    return bool(frames) and caught.__traceback__ is not None and frames[-1] is caught.__traceback__.tb_frame
+    def _warn_of_difference(self, difference: str) -> None:
+        self.warn(
+            "replayed job differs from its journal",
+            {"difference": difference},
+            help="keep the code between steps deterministic, and give a changed workflow a new method",
+        )

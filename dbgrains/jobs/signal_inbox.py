@@ -10,7 +10,6 @@ from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import unquote
 
 import msgspec
 
@@ -29,7 +28,7 @@ if TYPE_CHECKING:
 PREFIX: Final = "@signal "
 
 RETENTION_US: Final = 7 * 86_400 * SECOND_US
-"""Maximum age of a signal at the start of the wait that consumes it."""
+"""The age at which a signal expires, unless a job of its grain has begun to wait or sleep by then."""
 
 SIGNALS_MAX: Final = 1_000
 BYTES_MAX: Final = 1_000_000
@@ -72,18 +71,22 @@ class SignalInbox:
 
         The time at which a signal was sent decides between signal and deadline, not the time at which the job resumes.
         """
-        suffix = f" {encoded(wait.signal)}"
+        suffix, expired = f" {encoded(wait.signal)}", self._expired()
         for key, signal in self._signals.items():
-            is_in_time = wait.since_us - RETENTION_US <= signal.sent_us and (is_new or signal.sent_us <= wait.until_us)
-            if key.endswith(suffix) and is_in_time:
+            is_in_time = is_new or wait.since_us - RETENTION_US <= signal.sent_us <= wait.until_us
+            if key.endswith(suffix) and is_in_time and key not in expired:
                 return signal.payload, self._changes({key: None})
         return None
 
+    def expiring(self) -> Changes:
+        """The changes that delete the expired signals. A wait includes them, because its record would revive these."""
+        return self._changes(dict.fromkeys(self._expired()))
+
     async def prune(self) -> None:
         """Delete the expired signals."""
-        if self._signals and (expired := self._expired()):
+        if self._signals and (changes := self.expiring()).size:
             with suppress(DbgrainsError):  # the next signal or activation deletes them
-                await self._session.save(self._changes(dict.fromkeys(expired)))
+                await self._session.save(changes)
 
     def _adding(self, name: str, payload: bytes, uncommitted: Mapping[str, bytes | None]) -> Changes:
         context = self._session.context
@@ -110,11 +113,10 @@ class SignalInbox:
         return changes
 
     def _expired(self) -> set[str]:
-        """The signals that are too old for a new wait, except those that an open wait may still consume."""
+        """The signals that are too old. Ended waits retain them too, since their job may be on its way to the next."""
         oldest_us = self._session.context.system.cluster.reminders.store.now_us - RETENTION_US
-        old = [key for key, signal in self._signals.items() if signal.sent_us < oldest_us]
-        awaited = {wait.signal for wait in self._session.journal.open_waits.values()} if old else set()
-        return {key for key in old if unquote(key.rpartition(" ")[2]) not in awaited}
+        old = {key for key, signal in self._signals.items() if signal.sent_us < oldest_us}
+        return set() if old and self._session.journal.has_waits else old
 
     def _changes(self, values: Mapping[str, bytes | None]) -> Changes:
         return Changes(values=values, saved=partial(self._apply, values))

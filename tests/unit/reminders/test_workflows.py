@@ -100,7 +100,7 @@ class Driver:
         await self.do(deactivate)
 
     async def error_of(self, job):
-        [stored] = await self.cluster.reminders.store.of_grain(job.rpartition("/")[0])
+        stored = await self.cluster.reminders.store.get(*job.rsplit("/", 1))
         return stored.read()[1].error
 
 
@@ -277,7 +277,7 @@ async def test_a_transaction_as_a_step_commits_with_its_result_or_not_at_all(dri
     write = type(states).write
 
     async def recording(self, activation, version, changes):
-        writes.append({name.split(" ", 3)[-1] for name in changes.values})
+        writes.append({name.split(" ", 3)[-1] for name, value in changes.values.items() if value})
         return await write(self, activation, version, changes)
 
     monkeypatch.setattr(type(states), "write", recording)
@@ -315,6 +315,7 @@ async def test_a_job_waits_without_using_attempts_and_resumes_at_its_signal(driv
     await driver.signal("approval", 7)
 
     assert (SEEN, await driver.status(job)) == (["reserve", 7], None)
+    await driver.pass_time(HOUR)
     assert await driver.cluster.reminders.store.next_us() is None
 
 

@@ -1,0 +1,184 @@
+"""Step: one call of `outbox.step`. It replays the recorded outcome, or runs the function and records its result.
+
+Only the function's own exception reaches the job's method, which may compensate for it. Any other error, such as a
+failed write of the result, says nothing about the step's effect, and so ends the attempt.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine, Iterator
+from contextlib import contextmanager
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from functools import partial
+from typing import Any, Final, NoReturn, TypeVar
+from uuid import UUID
+
+from dbgrains.activation.job_attempt import IN_STEP
+from dbgrains.errors import GrainError, NonRetryableError
+from dbgrains.jobs.caught_failures import Failure
+from dbgrains.jobs.journal import NO_RESULT, RESULT
+from dbgrains.jobs.replay import Replay
+from dbgrains.jobs.step_failure import decode_failure, encode_failure
+from dbgrains.jobs.step_function import StepFunction
+from dbgrains.state.encoding.codec import StateCodec
+from dbgrains.util.tasks import new_task
+
+T = TypeVar("T")
+
+RESULT_BYTES_MAX: Final = 1_000_000
+"""Largest result of a step. All results are loaded when the grain is activated."""
+
+CANCEL_GRACE_S: Final = 60.0
+"""How much longer than the original attempt a replay may take to cancel a step."""
+
+_SCALARS: Final = {cls.__name__.encode(): cls for cls in (UUID, Decimal, date, datetime, time, timedelta)}
+"""Results that need no annotation, because their type is recorded."""
+
+
+class Step:
+    def __init__(self, replay: Replay, name: str, call: partial[Any]) -> None:
+        self._replay, self._journal, self._job = replay, replay.journal, replay.job
+        self._what = f"outbox.step({name!r:.80}) of {replay.journal.session.what}"
+        self._function = StepFunction(call, self._what)
+        self._codec = self._codec_of(self._function.result_type)
+        self._key = replay.reach_step(name)
+        self._is_nested = IN_STEP.get()
+        self._own_error: Exception | None = None
+        """What the function has raised, in this attempt or in the recorded one."""
+
+    async def result(self) -> object:
+        """Return the function's result, or raise its exception."""
+        replay = self._replay
+        try:
+            result = await self._run_exclusively()
+        except asyncio.CancelledError as error:
+            replay.failures.add(Failure(self._key, error, repr(replay.elapsed_s).encode()))
+            raise
+        except Exception as error:
+            if error is not self._own_error:
+                replay.abort_in(self._key, error)
+            record = self._journal.get(self._job, self._key.error) or encode_failure(error)
+            replay.failures.add(Failure(self._key, error, record))
+            raise
+        replay.finished.append(self._key)
+        return result
+
+    async def _run_exclusively(self) -> object:
+        if (record := await self._journal.read(self._job, self._key.cancelled)) is not None:
+            await self._replay_cancellation(float(record))
+        while (earlier_run := self._journal.running_steps.get((self._job, self._key))) is not None:
+            await earlier_run.wait()
+            if self._replay.turn.is_over:
+                raise GrainError(f"{self._what} was not run: its attempt ended while it waited for an earlier run")
+        self._journal.running_steps[self._job, self._key] = asyncio.Event()
+        if not self._function.needs_thread:
+            return await self._replay_or_run()
+        # A thread cannot be cancelled. So the step outlives a cancelled attempt and records its result, and the next
+        # attempt waits for that instead of starting a second thread.
+        return await asyncio.shield(_detached(self._replay_or_run()))
+
+    async def _replay_cancellation(self, cancelled_after_s: float) -> NoReturn:
+        """Wait to be cancelled again. Only the method's own timeout or race can lead it into the same branch."""
+        await asyncio.sleep(cancelled_after_s + CANCEL_GRACE_S)
+        raise NonRetryableError(
+            f"Cannot replay {self._what}: an earlier attempt cancelled it and continued, but this one awaits it. Put "
+            "the timeout inside the step, or rename the step to let it run again"
+        )
+
+    async def _replay_or_run(self) -> object:
+        try:
+            if (record := await self._journal.read(self._job, self._key.result)) is not None:
+                return self._decode(record)
+            if (record := await self._journal.read(self._job, self._key.error)) is not None:
+                self._own_error = decode_failure(record)
+                raise self._own_error
+            await self._replay.prepare_to_run(self._key)
+            with _in_step():
+                if (transaction := self._function.transaction_on(self._replay.grain)) is None:
+                    return await self._run_without_transaction()
+                async with transaction:
+                    records, result = self._encode(await self._call())
+                    await self._replay.save(records)
+                return result
+        finally:
+            self._journal.running_steps.pop((self._job, self._key)).set()
+
+    async def _run_without_transaction(self) -> object:
+        is_after_forget = self._replay.is_forgotten
+        result = await self._call()
+        if is_after_forget:  # no result can be recorded, so another attempt would repeat the step
+            await self._replay.remove_job()
+        try:
+            records, result = self._encode(result)
+        except Exception as error:  # a validator may raise anything
+            why = f"{error}. The step has run, and is not repeated; give it another name to let it run again"
+            await self._record({self._key.result: NO_RESULT + why.encode(errors="backslashreplace")})
+            raise NonRetryableError(why) from error
+        await self._record(records)
+        return result
+
+    async def _call(self) -> object:
+        try:
+            return await self._function.run()
+        except Exception as error:
+            self._own_error = error
+            raise
+
+    async def _record(self, records: dict[str, bytes]) -> None:
+        """The step has taken effect, so a cancellation waits for this write."""
+        write = _detached(self._replay.save(records))
+        try:
+            await asyncio.shield(write)
+        except asyncio.CancelledError:
+            await asyncio.wait([write])
+            raise
+
+    def _encode(self, result: object) -> tuple[dict[str, bytes], object]:
+        """The records of a result, and the result as a replay will return it."""
+        records = {self._key.function: self._function.name.encode()}
+        if self._is_nested:
+            records[self._key.nested] = b""
+        try:
+            payload, copy = self._codec.encode_and_copy(result)
+        except TypeError:
+            if self._function.result_type is not Any or type(result) not in _SCALARS.values():
+                raise
+            payload, copy = self._codec_of(type(result)).encode_and_copy(result)
+            records[self._key.type] = type(result).__name__.encode()
+        if len(payload) > RESULT_BYTES_MAX:
+            raise TypeError(f"The result of a step has {len(payload):,} bytes; expected at most {RESULT_BYTES_MAX:,}")
+        return {self._key.result: RESULT + payload, **records}, copy
+
+    def _decode(self, record: bytes) -> object:
+        function = self._journal.get(self._job, self._key.function)
+        if function is not None and function.decode() != self._function.name:
+            self._replay.warn(
+                "replayed step has another function, and returns the result of the recorded one",
+                {"step": self._key.name, "recorded": function.decode(), "function": self._function.name},
+                help="make the code between steps deterministic, or name each step after its function",
+            )
+        if record.startswith(NO_RESULT):
+            raise NonRetryableError(record[1:].decode())
+        scalar = self._journal.get(self._job, self._key.type)
+        return (self._codec if scalar is None else self._codec_of(_SCALARS[scalar])).decode(record[1:])
+
+    def _codec_of(self, annotation: object) -> StateCodec:
+        return StateCodec(f"{self._what}: the result", annotation, self._journal.session.context)
+
+
+def _detached(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    """A task whose exception is not logged if its waiter has been cancelled."""
+    task = new_task(work, name="dbgrains step")
+    task.add_done_callback(lambda done: done.cancelled() or done.exception())
+    return task
+
+
+@contextmanager
+def _in_step() -> Iterator[None]:
+    token = IN_STEP.set(True)
+    try:
+        yield
+    finally:
+        IN_STEP.reset(token)
