@@ -87,6 +87,8 @@ class HostedKind:
         """Shared by the pending identities that have never had a parked request. Nothing is added to it."""
         self.started_count = 0
         self.failed_count = 0
+        self.failed_writes = {"error": 0, "fenced": 0, "conflict": 0, "lost": 0}
+        """State writes that a store did not acknowledge, by metric label."""
         self.ended = {"released": 0, "handed over": 0, "member left": 0, "lease lost": 0}
         """Deactivations by metric label. `released` covers idle timeouts, evictions and explicit deactivations."""
 

@@ -16,9 +16,13 @@ from dbgrains.config import described
 from dbgrains.config.checks import check_installed
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.plugins import StoredLookup, StoredProvider
+from dbgrains.management.member.databases import DATABASES
 
 METRICS_TYPE: Final = b"text/plain; version=0.0.4; charset=utf-8"
 """Content type of the Prometheus text format."""
+
+_DATABASE_WAIT_S: Final = 0.2
+"""Far below the timeout of a probe, so that a database that hangs cannot fail it."""
 
 
 def health_app(cluster: Cluster | None = None, *, metrics: bool = False) -> HealthApp:
@@ -82,8 +86,8 @@ class HealthApp:
             good = all(found == "ok" for found in checks.values())
             status = HTTPStatus.OK if good else HTTPStatus.SERVICE_UNAVAILABLE
             body: dict[str, Any] = {"status": "ok" if good else "unavailable", "checks": checks}
-            if checks.get("storage") == "ok" and (trouble := _storage_error(cluster)):
-                body["notes"] = {"storage": trouble}
+            if probe == self._ready and cluster.state is ClusterState.RUNNING and (notes := await _outages(cluster)):
+                body["notes"] = notes
             await _respond(scope, send, status, body)
 
     def _probe_of(self, scope: Scope) -> Callable[[Cluster], dict[str, str]] | None:
@@ -119,6 +123,13 @@ class HealthApp:
 
     def _started(self, cluster: Cluster) -> dict[str, str]:
         return {"joined": "ok" if cluster.joined.is_reached else cluster.state.value}
+
+
+async def _outages(cluster: Cluster) -> dict[str, str]:
+    """Return the error of each database that rejects writes, and under `storage` the error that blocks activations."""
+    statuses = await DATABASES.require(cluster).current(_DATABASE_WAIT_S)
+    errors = {"storage": _storage_error(cluster)} | {status.database: status.error for status in statuses}
+    return {name: error for name, error in errors.items() if error}
 
 
 def _storage_error(cluster: Cluster) -> str:

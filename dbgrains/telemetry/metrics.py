@@ -19,6 +19,7 @@ from dbgrains.backends.redis.client.operations import OperationCounts
 from dbgrains.cluster.lifecycle import ClusterState
 from dbgrains.interfaces.plugins import StoredLookup
 from dbgrains.management.member.activity import longest_turns
+from dbgrains.management.member.databases import DATABASES
 from dbgrains.management.member.messages import TurnRow
 from dbgrains.membership.heartbeat import GossipKeys, MemberHeartbeat
 from dbgrains.pubsub.topics import Topics
@@ -138,6 +139,18 @@ def _ended(cluster: Cluster) -> Iterable[Sample]:
         for kind in _hosted(cluster)
         for reason, count in kind.ended.items()
     ]
+
+
+def _failed_writes(cluster: Cluster) -> Iterable[Sample]:
+    return [
+        ({"kind": kind.name, "reason": reason}, count)
+        for kind in _hosted(cluster)
+        for reason, count in kind.failed_writes.items()
+    ]
+
+
+def _databases(cluster: Cluster) -> Iterable[Sample]:
+    return [({"database": one.database}, float(not one.error)) for one in DATABASES.require(cluster).latest()]
 
 
 def _hosted(cluster: Cluster) -> Iterable[HostedKind]:
@@ -346,9 +359,27 @@ METRICS: Final = (
     ),
     _LOOP_LAG,
     Metric(
+        "dbgrains_database_available",
+        Type.GAUGE,
+        "0 if `redis` or `postgres` is unreachable, is read-only or has too few replicas, otherwise 1. Each scrape "
+        "reports the previous check",
+        _databases,
+        labels="database",
+        alert="0 for longer than a failover takes",
+    ),
+    Metric(
+        "dbgrains_state_writes_failed",
+        Type.COUNTER,
+        "Failed state writes in any store, by reason: `error` (in the database), `fenced`, `conflict`, or `lost` (the "
+        "database has lost earlier writes)",
+        _failed_writes,
+        labels="kind, reason",
+        alert="a sustained rate of `error`, or any `lost`",
+    ),
+    Metric(
         "dbgrains_storage_available",
         Type.GAUGE,
-        "1 if grains can be activated, 0 while the database is unavailable or in quarantine",
+        "1 if grains can be activated, 0 while the database of the leases is unavailable or in quarantine",
         _storage,
         alert="0 for longer than `LeaseConfig.quarantine_s`",
     ),

@@ -14,6 +14,29 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No process is part of any cluster, or Prometheus reaches none"
+      - alert: DbgrainsOnlyClients
+        expr: max by (cluster, namespace) (sum without (state) (dbgrains_members)) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Cluster {{ $labels.cluster }} has clients but no members, so every call fails"
+      - alert: DbgrainsDatabaseUnavailable
+        expr: dbgrains_database_available == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write to {{ $labels.database }}: see dbgrains doctor"
+      - alert: DbgrainsWritesFail
+        expr: sum without (kind) (increase(dbgrains_state_writes_failed_total{reason="error"}[2m])) > 0
+        for: 3m  # longer than the range, so that one failover does not fire it
+        labels: {severity: critical}
+        annotations:
+          summary: "State writes keep failing on {{ $labels.instance }}: see dbgrains doctor"
+      - alert: DbgrainsWritesLost
+        expr: increase(dbgrains_state_writes_failed_total{reason="lost"}[15m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Grains of kind {{ $labels.kind }} lost writes: search the log of {{ $labels.instance }} for StateLostError"
       - alert: DbgrainsNoNewGrains
         expr: dbgrains_storage_available == 0
         for: 30s

@@ -241,7 +241,7 @@ def test_a_server_without_a_replica_is_reported_at_startup():
         capture_logs() as logs,
         SyncCluster("bank", kinds=[Account], redis=redis.url, durability="replicated"),
     ):
-        assert any(log["log_level"] == "error" and "has no replica" in log["event"] for log in logs)
+        assert any(log["log_level"] == "error" and "too few replicas" in log["event"] for log in logs)
 
 
 async def test_a_server_that_rejects_wait_is_reported_at_startup():

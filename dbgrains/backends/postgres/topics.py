@@ -16,6 +16,7 @@ from dbgrains.backends.postgres.url import parse_url
 from dbgrains.config import check_count, check_positive
 from dbgrains.config.checks import check_installed
 from dbgrains.errors import ConfigError, StorageCorruptError, StorageUnavailableError
+from dbgrains.interfaces.database_check import DatabaseCheck
 from dbgrains.model.identity import check_cluster_name, check_topic
 from dbgrains.pubsub.message_log import Changed, LogSummary, StoredBatch
 from dbgrains.pubsub.rules import Position
@@ -187,14 +188,7 @@ class PostgresSubscriberStore:
         if self._pool is not None:
             raise ConfigError("postgres: this subscriber store is started already; one store serves one cluster")
         self._cluster = check_cluster_name(cluster)
-        self._pool = PostgresPool(
-            self._url,
-            TABLES,
-            timeout_s=self._timeout_s,
-            connections=self._connections,
-            options=self._options,
-            name="PostgresSubscriberStore",
-        )
+        self._pool = self._new_pool()
         try:
             await self._pool.open()
         except BaseException:
@@ -279,6 +273,19 @@ class PostgresSubscriberStore:
                 epoch,
                 sequence,
             )
+
+    def _new_pool(self) -> PostgresPool:
+        return PostgresPool(
+            self._url,
+            TABLES,
+            timeout_s=self._timeout_s,
+            connections=self._connections,
+            options=self._options,
+            name="PostgresSubscriberStore",
+        )
+
+    def _database_check(self) -> DatabaseCheck:
+        return DatabaseCheck("postgres", (self._pool or self._new_pool()).check_writable)
 
     def __repr__(self) -> str:
         return f"PostgresSubscriberStore(cluster={self._cluster!r})"

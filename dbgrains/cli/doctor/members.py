@@ -11,6 +11,7 @@ import math
 from typing import Final
 
 from dbgrains.backends.redis.membership import RedisProvider
+from dbgrains.cli.doctor.databases import examine_member_stores
 from dbgrains.cli.doctor.finding import Finding
 from dbgrains.cli.doctor.jobs import examine_jobs
 from dbgrains.cli.observer import Address, Observer, observing
@@ -26,12 +27,13 @@ WATCHED_MAX_S: Final = 10.0
 
 
 async def examine_members(address: Address) -> list[Finding]:
-    """Query each member, diagnose the unreachable ones, and check the jobs."""
+    """Query each member, diagnose the unreachable ones, and check the stores and the jobs."""
     async with observing(address) as observer:
         if not observer.members:
             advice = "start a member, or correct --cluster"
-            return [Finding("members", "warning", f"cluster {address.cluster!r} has none", advice)]
+            return [Finding("members", "problem", f"cluster {address.cluster!r} has none", advice)]
         findings = []
+        responding: list[Member] = []
         silent: list[tuple[Member, DbgrainsError]] = []
         for member in observer.members:
             began = asyncio.get_running_loop().time()
@@ -40,6 +42,7 @@ async def examine_members(address: Address) -> list[Finding]:
             except DbgrainsError as error:
                 silent.append((member, error))
             else:
+                responding.append(member)
                 took_ms = 1000 * (asyncio.get_running_loop().time() - began)
                 findings.append(Finding(_check(member), "ok", f"{member.address} responds in {took_ms:.1f} ms"))
                 findings += [
@@ -49,8 +52,10 @@ async def examine_members(address: Address) -> list[Finding]:
                     for text in told.differences
                 ]
         explained = asyncio.gather(*(_explain(observer, *one) for one in silent))
-        unreachable, jobs = await asyncio.gather(explained, examine_jobs(observer.cluster))
-        return [*findings, *unreachable, *jobs]
+        unreachable, stores, jobs = await asyncio.gather(
+            explained, examine_member_stores(observer, responding), examine_jobs(observer.cluster)
+        )
+        return [*findings, *unreachable, *stores, *jobs]
 
 
 def _check(member: Member) -> str:

@@ -5,6 +5,7 @@
     activity        the member's kinds, call rates and running turns
     activation      one grain's turns with their stacks, the calls that it awaits, and its queued messages
     state           one grain's declared state, shortened by `json_form`
+    databases       whether the member's databases accept writes
     call_meter      samples method calls while an operator is watching
     event_log       the member's recent events
 

@@ -267,7 +267,24 @@ class MetricsReport(msgspec.Struct, frozen=True):
     """Empty if the member does not serve the port."""
 
 
+class ReportDatabases(msgspec.Struct, frozen=True):
+    """Request a DatabaseReport."""
+
+
+class DatabaseStatus(msgspec.Struct, frozen=True):
+    database: str
+    error: str = ""
+    """The reason why writes fail. Empty if the database is available."""
+    warning: str = ""
+
+
+class DatabaseReport(msgspec.Struct, frozen=True):
+    statuses: list[DatabaseStatus]
+
+
 MESSAGES: Final = (
+    ReportDatabases,
+    DatabaseReport,
     ReportActivity,
     ActivityReport,
     ReportActivation,

@@ -28,7 +28,7 @@ from dbgrains.backends.redis.client.connection import connection_to
 from dbgrains.backends.redis.client.errors import FAILURES
 from dbgrains.backends.redis.client.refresher import AGREED_FOR_S, Refresher
 from dbgrains.backends.redis.client.url import RedisTarget, WatchedPrimary
-from dbgrains.errors import StorageConfigError, StorageError, StorageUnavailableError
+from dbgrains.errors import StorageAuthError, StorageConfigError, StorageError, StorageUnavailableError
 from dbgrains.logger import get_logger
 from dbgrains.util.circuit_breaker import Breaker
 
@@ -193,6 +193,11 @@ class SentinelClient(RedisClient):
         )
 
     def _unknown_primary(self, attempts: int) -> StorageError:
+        if all(isinstance(problem, redis_errors.AuthenticationError) for problem in self._problems.values()):
+            return StorageAuthError(
+                f"redis: the Sentinels rejected the login: {self._describe_errors()}. They do not get the primary's "
+                "credentials: set ?sentinel_password= in the URL, and sentinel_username= for an ACL user"
+            )
         if self._is_unknown_name():
             return StorageConfigError(
                 f"redis: no Sentinel knows a primary named {self._watched.name!r}; use the name of their "

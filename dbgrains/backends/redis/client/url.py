@@ -23,7 +23,7 @@ from typing import Any, Final, TypeAlias
 from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlencode, urlsplit
 
 from dbgrains.backends.redis.client.url_options import RedisTls as RedisTls
-from dbgrains.backends.redis.client.url_options import read_options, tls_of
+from dbgrains.backends.redis.client.url_options import confirming_replicas_of, read_options, tls_of
 from dbgrains.errors import ConfigError, StorageAuthError
 from dbgrains.util.failure_text import summary_of
 
@@ -64,6 +64,8 @@ class RedisTarget:
     username: str | None = field(repr=False)
     password: Password | None = field(repr=False)
     tls: RedisTls | None = None
+    confirming_replicas: int = 1
+    """The number of replicas that must confirm a write with `durability="replicated"`."""
     _used: deque[str] = field(default_factory=lambda: deque(maxlen=2), init=False, repr=False, compare=False)
     """The last two passwords from the function. Connections may use either during a rotation."""
 
@@ -107,6 +109,7 @@ class RedisTarget:
             username=username if username is not None else _decoded(parts.username) or options.get("username"),
             password=password if password is not None else _decoded(parts.password) or options.get("password"),
             tls=tls_of(scheme, options, tls),
+            confirming_replicas=confirming_replicas_of(options),
         )
 
     @property
@@ -248,6 +251,9 @@ def parse_deployment(
     if url.lower().startswith("sentinel://"):
         url = _from_celery_sentinels(url)
     scheme, servers, rest = split_url(url)
+    query = dict(parse_qsl(rest.partition("?")[2]))
+    sentinel_username = query.get("sentinel_username") if sentinel_username is None else sentinel_username
+    sentinel_password = query.get("sentinel_password") if sentinel_password is None else sentinel_password
     if not scheme.endswith(_SENTINEL) and (sentinel_username is not None or sentinel_password is not None):
         raise ConfigError(f"redis url: got credentials of a Sentinel with {scheme}://; expected redis+sentinel://")
     if scheme.endswith(_SENTINEL):

@@ -6,6 +6,7 @@ serve several libraries: dbgrains derives its timeouts from the lease, and manag
 
 from __future__ import annotations
 
+import re
 import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -23,7 +24,9 @@ _TUNING: Final = frozenset((
     "socket_connect_timeout", "socket_keepalive", "socket_read_size", "socket_timeout", "timeout",
 ))  # fmt: skip
 
-_GENERAL: Final = ("db", "virtual_host", "username", "password")
+_GENERAL: Final = (
+    "db", "virtual_host", "username", "password", "sentinel_username", "sentinel_password", "confirming_replicas",
+)  # fmt: skip
 
 _PASSED_ON: Final = ("ssl_ca_data", "ssl_ca_path", "ssl_ciphers", "ssl_min_version", "ssl_password")
 
@@ -75,6 +78,13 @@ def read_options(query: str) -> dict[str, str]:
             "or the timeouts and tuning options of redis-py"
         )
     return options
+
+
+def confirming_replicas_of(options: Mapping[str, str]) -> int:
+    count = options.get("confirming_replicas", "1")
+    if not re.fullmatch("[1-9][0-9]?", count):
+        raise ConfigError("redis url: got an invalid confirming_replicas; expected a number from 1 to 99")
+    return int(count)
 
 
 def tls_of(scheme: str, options: Mapping[str, str], given: RedisTls | None) -> RedisTls | None:

@@ -1,0 +1,22 @@
+"""How a built-in store reports whether its database accepts writes. `management/member/databases` runs the checks."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Literal, Protocol, TypeAlias, runtime_checkable
+
+Database: TypeAlias = Literal["redis", "postgres"]
+
+
+@dataclass(frozen=True, slots=True)
+class DatabaseCheck:
+    database: Database
+
+    run: Callable[[], Awaitable[str | None]]
+    """Raises if writes would fail, and otherwise returns a warning or None. It writes nothing."""
+
+
+@runtime_checkable
+class CheckedStore(Protocol):
+    def _database_check(self) -> DatabaseCheck: ...

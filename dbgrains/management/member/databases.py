@@ -1,0 +1,99 @@
+"""DatabaseHealth: whether the databases of a member accept writes, for metrics, `/readyz` and `dbgrains doctor`.
+
+Lease renewals show neither a PostgreSQL outage nor a missing replica, and failed writes show them only while there is
+traffic. So the stores are checked directly. Checks run on demand, one round at a time, and their results are cached.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from math import inf
+from typing import TYPE_CHECKING, Final
+
+from dbgrains.cluster.extensions import Slot
+from dbgrains.cluster.lifecycle import ClusterState
+from dbgrains.errors import DbgrainsError
+from dbgrains.interfaces.database_check import CheckedStore, DatabaseCheck
+from dbgrains.logger import get_logger
+from dbgrains.management.member.messages import DatabaseStatus
+from dbgrains.pubsub.topics import Topics
+from dbgrains.reminders.extension import Reminders
+from dbgrains.util.reading_timeout import ReadingTimeout
+from dbgrains.util.tasks import TaskSet
+
+if TYPE_CHECKING:
+    from dbgrains.cluster.cluster import CoreCluster
+
+CACHE_S: Final = 3.0
+
+TIMEOUT_S: Final = 3.0
+
+DATABASES: Final[Slot[DatabaseHealth]] = Slot("database health")
+
+log = get_logger(__name__)
+
+
+def install_database_health(cluster: CoreCluster) -> None:
+    health = DatabaseHealth(cluster)
+    DATABASES.fill(cluster, health)
+    cluster._hooks.on_close.append(health.close)
+
+
+class DatabaseHealth:
+    """The status of each database of a running member. Other processes have none."""
+
+    def __init__(self, cluster: CoreCluster) -> None:
+        self._cluster = cluster
+        self._tasks = TaskSet(log, "database check failed")
+        self._statuses: Sequence[DatabaseStatus] = ()
+        self._expires_at = -inf
+
+    def latest(self) -> Sequence[DatabaseStatus]:
+        """The last results, without waiting. Starts a refresh if they have expired."""
+        cluster = self._cluster
+        if cluster.is_client or cluster.state is not ClusterState.RUNNING:
+            return ()
+        if not self._tasks and cluster.system.now() >= self._expires_at and (checks := checks_of(cluster)):
+            self._tasks.spawn(self._refresh(checks), "dbgrains database health")
+        return self._statuses
+
+    async def current(self, wait_s: float = inf) -> Sequence[DatabaseStatus]:
+        """Like `latest`, but wait up to `wait_s` for the refresh. Safe to call on any event loop."""
+        if (loop := self._cluster.system.loop_elsewhere) is not None:
+            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.current(wait_s), loop))
+        self.latest()
+        await self._tasks.idle(wait_s)
+        return self.latest()
+
+    async def close(self) -> None:
+        await self._tasks.close()
+
+    async def _refresh(self, checks: Sequence[DatabaseCheck]) -> None:
+        try:
+            self._statuses = await run_checks(checks, TIMEOUT_S)
+        finally:
+            self._expires_at = self._cluster.system.now() + CACHE_S
+
+
+def checks_of(cluster: CoreCluster) -> list[DatabaseCheck]:
+    stores: list[object] = [getattr(cluster.lookup, "storage", None), cluster.states]
+    stores += [extension._store for extension in cluster.extensions if isinstance(extension, Topics | Reminders)]
+    return [store._database_check() for store in stores if isinstance(store, CheckedStore)]
+
+
+async def run_checks(checks: Sequence[DatabaseCheck], timeout_s: float) -> list[DatabaseStatus]:
+    """Return one status per database: the worst among its stores."""
+    statuses = await asyncio.gather(*(_run(check, timeout_s) for check in checks))
+    worst_last = sorted(statuses, key=lambda status: (status.error, status.warning))
+    return list({status.database: status for status in worst_last}.values())
+
+
+async def _run(check: DatabaseCheck, timeout_s: float) -> DatabaseStatus:
+    try:
+        async with ReadingTimeout(asyncio.get_running_loop().time() + timeout_s):
+            return DatabaseStatus(check.database, warning=await check.run() or "")
+    except DbgrainsError as error:
+        return DatabaseStatus(check.database, error=str(error))
+    except TimeoutError:
+        return DatabaseStatus(check.database, error=f"{check.database}: no response within {timeout_s:g} s")
