@@ -1,0 +1,30 @@
+"""Sentinels that require a login."""
+
+import pytest
+
+from dbgrains import Cluster, StorageAuthError
+from dbgrains.testing.redis_deployments import SentinelServers
+
+pytestmark = pytest.mark.thorough
+
+
+@pytest.fixture(scope="module")
+def url():
+    with SentinelServers(replicas=0, sentinels=1, down_after_s=60) as servers:
+        servers.sentinels[0].reply_to("ACL", "SETUSER", "shop", "on", "+@all", ">of-shop")
+        servers.sentinels[0].reply_to("ACL", "SETUSER", "default", "resetpass", ">made&up")
+        yield servers.url
+
+
+@pytest.mark.parametrize("query", ["sentinel_password=made%26up", "sentinel_username=shop&sentinel_password=of-shop"])
+async def test_a_member_logs_in_with_the_credentials_in_the_url(url, query):
+    async with Cluster("shop", redis=f"{url}?{query}") as cluster:
+        assert len(cluster.members) == 1
+
+
+@pytest.mark.parametrize("query", ["", "sentinel_password=mistyped"])
+async def test_a_rejected_login_names_the_option_and_not_the_password(url, query):
+    with pytest.raises(StorageAuthError, match="sentinel_password=") as raised:
+        await Cluster("shop", redis=f"{url}?{query}").start_member()
+
+    assert "mistyped" not in str(raised.value)
