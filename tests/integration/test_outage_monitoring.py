@@ -210,9 +210,12 @@ async def test_a_frozen_replica_that_must_confirm_is_reported(tmp_path):
 
 
 @pytest.mark.thorough
-async def test_members_and_doctor_warn_of_replicas_that_need_not_confirm():
+@pytest.mark.parametrize("one_is_down", [False, True])
+async def test_members_and_doctor_warn_of_replicas_that_need_not_confirm(one_is_down):
     async with SentinelServers(replicas=2, sentinels=1, down_after_s=60) as servers:
         await until(lambda: servers.primary().reply_to("INFO", "replication").count("state=online") == 2)
+        if one_is_down:
+            servers.servers[2].kill()
 
         with capture_logs() as logs:
             async with Cluster("shop", kinds=[Wallet], redis=servers.url, durability="replicated"):

@@ -10,7 +10,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
-from dbgrains.backends.redis.client.url import RedisTarget
+from dbgrains.backends.redis.client.client import RedisClient
 from dbgrains.config.durability import Durability
 from dbgrains.errors import StorageUnavailableError
 
@@ -18,12 +18,12 @@ LAG_MAX_S: Final = 5
 """Replicas report every second. Redis lists a frozen one as online for a minute, but it confirms nothing."""
 
 
-def check_replicas(info: Mapping[str, Any], target: RedisTarget, durability: Durability) -> str | None:
+def check_replicas(info: Mapping[str, Any], server: RedisClient, durability: Durability) -> str | None:
     """Raise StorageUnavailableError if writes would fail, and return a warning if they are less safe than requested.
 
     `info` is the server's reply to INFO.
     """
-    required = target.confirming_replicas
+    target, required = server.target, server.target.confirming_replicas
     if info.get("role", "master") != "master":
         raise StorageUnavailableError(f"redis: {target} is a replica, so writes fail. Connect to the primary")
     if str(info.get("min_slaves_good_slaves")) == "0":  # only reported if min-replicas-to-write is set
@@ -39,12 +39,17 @@ def check_replicas(info: Mapping[str, Any], target: RedisTarget, durability: Dur
         for name, replica in info.items()
         if re.fullmatch(r"slave\d+", name) and isinstance(replica, Mapping)
     )
-    found = f"redis: {target} has {online} {'replica' if online == 1 else 'replicas'} online"
     if online < required:
-        raise StorageUnavailableError(f"{found}, and {required} must confirm, so writes fail. Restore a replica")
-    if online > required:
+        raise StorageUnavailableError(
+            f"redis: {target} has {online} {'replica' if online == 1 else 'replicas'} online, and {required} must "
+            "confirm, so writes fail. Restore a replica"
+        )
+    total = max(int(info["connected_slaves"]), server.known_replicas)  # a disconnected replica can be promoted too
+    if total > required:
+        removed = ". If you have removed a replica, run SENTINEL RESET" if server.known_replicas > online else ""
         return (
-            f"{found}, and only {required} must confirm, so a failover can lose acknowledged writes. To prevent that, "
-            f"set ?confirming_replicas={online} in the URL; writes then fail while any replica is down"
+            f"redis: {target} has {total} replicas, and only {required} must confirm, so a failover can lose "
+            f"acknowledged writes. To prevent that, set ?confirming_replicas={total} in the URL; writes then fail "
+            f"while any replica is down{removed}"
         )
     return None

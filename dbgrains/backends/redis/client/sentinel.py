@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from redis import exceptions as redis_errors
@@ -104,6 +104,7 @@ class SentinelClient(RedisClient):
                     server=str(self._watched.at(candidate.host, candidate.port)),
                     reason=problem,
                 )
+        self.known_replicas = max((answer.replicas for answer in answers if answer), default=self.known_replicas)
         self._follow(choice)
         return "" if any(answers) else f"no Sentinel answers: {self._describe_errors()}"
 
@@ -221,6 +222,7 @@ class NamedPrimary:
     epoch: int
     host: str
     port: int
+    replicas: int = field(default=0, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -273,7 +275,7 @@ def named_primary(master: Any, address: Any) -> NamedPrimary:
     fields = dict(zip(words[::2], words[1::2], strict=False))
     match address:
         case [bytes(host), bytes(port)] if "config-epoch" in fields:
-            return NamedPrimary(int(fields["config-epoch"]), host.decode(), int(port))
+            return NamedPrimary(int(fields["config-epoch"]), host.decode(), int(port), int(fields.get("num-slaves", 0)))
         case _:
             raise ValueError(f"not what a Sentinel answers: {master!r:.80}, {address!r:.80}")
 
