@@ -7,6 +7,7 @@ from dbgrains import Cluster, Grain, Reminders, State
 from dbgrains.backends.redis.reminders import RedisReminderStore
 from dbgrains.errors import StorageUnavailableError
 from dbgrains.reminders.queue_poller import QueuePoller
+from dbgrains.reminders.store_clock import StoreClock
 from dbgrains.testing.redis_server import EmbeddedRedis
 from dbgrains.testing.waiting import until
 
@@ -64,7 +65,7 @@ async def test_all_waiting_queues_share_one_poll():
             raise StorageUnavailableError("down")
         return [2]
 
-    poller = QueuePoller(poll, interval_s=0.05)
+    poller = QueuePoller(poll, interval_s=0.05, clock=StoreClock())
     await asyncio.gather(*(poller.wait(queue, 30) for queue in (1, 2, 3)))
     await poller.stop()
 
