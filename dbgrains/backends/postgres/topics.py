@@ -8,7 +8,7 @@ shared lock, and `open` needs an exclusive lock to raise it. So no write commits
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from dbgrains.backends.postgres.pool import PostgresPool, may_be_committed
@@ -18,6 +18,7 @@ from dbgrains.config.checks import check_installed
 from dbgrains.errors import ConfigError, StorageCorruptError, StorageUnavailableError
 from dbgrains.interfaces.database_check import DatabaseCheck
 from dbgrains.model.identity import check_cluster_name, check_topic
+from dbgrains.pubsub.expiry import UnusedLog
 from dbgrains.pubsub.message_log import Changed, LogSummary, StoredBatch
 from dbgrains.pubsub.rules import Position
 from dbgrains.pubsub.subscriber_store import OpenedTopic
@@ -121,12 +122,35 @@ It deletes a range of sequence numbers, which increase across epochs. A join can
 missing or stale.
 """
 
+_EXPIRE_OLDEST: Final = f"""
+WITH {_LOCKED}, expired AS (
+    SELECT oldest.epoch, sequence, EXISTS (SELECT FROM dbgrains_positions WHERE {_OF_TOPIC}) AS has_cursors
+    FROM known, (SELECT * FROM dbgrains_messages WHERE {_OF_TOPIC} ORDER BY epoch, sequence LIMIT 1) AS oldest
+    WHERE known.epoch = $3 AND at_ms < $4
+), emptied AS (
+    UPDATE dbgrains_messages SET count = 0, data = ''
+    WHERE {_OF_TOPIC} AND (epoch, sequence) = (SELECT epoch, sequence FROM expired WHERE has_cursors)
+)
+DELETE FROM dbgrains_messages
+WHERE {_OF_TOPIC} AND (epoch, sequence) = (SELECT epoch, sequence FROM expired WHERE NOT has_cursors)
+"""
+"""Deletes the row that `_TRIM` leaves, if it is from before the timestamp $4. While the log has cursors, an empty row
+keeps its last position, so that each subscriber's loss can be reported."""
+
+_UNUSED: Final = f"""
+SELECT topic, epoch, (
+    SELECT at_ms FROM dbgrains_messages WHERE cluster = $1 AND topic = known.topic AND count > 0 AND NOT is_active
+    ORDER BY epoch, sequence LIMIT 1
+) FROM dbgrains_topics AS known WHERE cluster = $1 AND topic > $2 ORDER BY topic LIMIT {READ_BATCH}
+"""
+"""A page of topics. Those that are inactive and have messages come with the time of the oldest."""
+
 _READ: Final = f"""
 SELECT epoch, sequence, count, at_ms, data FROM (
     SELECT *, sum(octet_length(data)) OVER (ORDER BY epoch, sequence) AS size,
         row_number() OVER (ORDER BY epoch, sequence) AS place
     FROM (
-        SELECT * FROM dbgrains_messages WHERE {_OF_TOPIC} AND (epoch, sequence) > ($3, $4)
+        SELECT * FROM dbgrains_messages WHERE {_OF_TOPIC} AND (epoch, sequence) > ($3, $4) AND count > 0
         ORDER BY epoch, sequence LIMIT {READ_BATCH}
     ) AS next
 ) AS page WHERE size <= $5 OR place = 1 ORDER BY epoch, sequence
@@ -319,6 +343,24 @@ class PostgresMessageLog:
             self._remember(topic, _Measured(Position(*ends[0][:2]), measured.last, measured.size_bytes - size_bytes))
         return bool(count == TRIM_BATCH or measured.last < summary.last)
 
+    async def unused(self) -> AsyncIterator[UnusedLog]:
+        cluster, _ = self._store.place("any")
+        after = ""
+        while True:
+            async with self._store.pool.connection() as connection:
+                rows = await connection.fetch(_UNUSED, cluster, after)
+            for topic, epoch, oldest_ms in rows:
+                if oldest_ms is not None:
+                    yield UnusedLog(topic, epoch, oldest_ms)
+            if len(rows) < READ_BATCH:
+                return
+            after = rows[-1]["topic"]
+
+    async def expire(self, topic: str, epoch: int, before_ms: int) -> None:
+        while await self._value(_TRIM, topic, epoch, before_ms, 0) == TRIM_BATCH:
+            pass
+        await self._rows(_EXPIRE_OLDEST, topic, epoch, before_ms)
+
     async def read(self, topic: str, after: Position, bytes_max: int) -> Sequence[StoredBatch]:
         rows = await self._rows(_READ, topic, after.epoch, after.sequence, bytes_max)
         return [
@@ -341,7 +383,7 @@ class PostgresMessageLog:
             return None, _NOTHING
         first_epoch, first_sequence, count, last_epoch, last_sequence, at_ms, has_measured_last = ends[0]
         first, last = Position(first_epoch, first_sequence), Position(last_epoch, last_sequence)
-        if measured.first != first or not has_measured_last:
+        if measured.first != first or not has_measured_last or count == 0:
             measured = _NOTHING
         if measured.last < last:
             [(until, size_bytes)] = await self._rows(_MEASURE, topic, measured.last.epoch, measured.last.sequence)

@@ -1,0 +1,57 @@
+"""Deletes the expired messages of inactive topics, in stores that have no expiry of their own.
+
+An active topic trims its own log. A topic that is never used again would keep its messages forever.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, runtime_checkable
+
+from dbgrains.errors import DbgrainsError
+
+if TYPE_CHECKING:
+    from dbgrains.pubsub.runtime import TopicRuntime
+
+SWEEP_INTERVAL_S: Final = 300.0
+"""A sweep looks at every topic, so it is rare."""
+
+
+class UnusedLog(NamedTuple):
+    topic: str
+    epoch: int
+    oldest_ms: int
+    """The timestamp of its oldest message."""
+
+
+@runtime_checkable
+class SweptLog(Protocol):
+    """Optional for a MessageLog."""
+
+    def unused(self) -> AsyncIterator[UnusedLog]:
+        """The logs of inactive topics that have messages."""
+        ...
+
+    async def expire(self, topic: str, epoch: int, before_ms: int) -> None:
+        """If `epoch` is current, remove all batches before that timestamp. `MessageLog.append` says what remains."""
+
+
+async def sweep_forever(runtime: TopicRuntime, log: SweptLog, is_responsible: Callable[[], bool]) -> None:
+    """Sweep while this member is the responsible one. Concurrent sweeps are harmless."""
+    while True:
+        try:
+            if is_responsible():
+                await _sweep(runtime, log)
+        except DbgrainsError as error:
+            runtime.summary.warning("old messages not removed", {"text": str(error)}, member=runtime.system.id)
+        await asyncio.sleep(SWEEP_INTERVAL_S)
+
+
+async def _sweep(runtime: TopicRuntime, log: SweptLog) -> None:
+    async for unused in log.unused():
+        if (keep_s := runtime.keep_s(unused.topic)) is None:
+            continue  # a forgotten entry in `keep` must not delete messages
+        before_ms = int((runtime.system.clock.wall() - keep_s) * 1000)
+        if unused.oldest_ms < before_ms:
+            await log.expire(unused.topic, unused.epoch, before_ms)
