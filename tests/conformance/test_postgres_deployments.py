@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 import subprocess
+import sys
 import uuid
 from collections.abc import AsyncIterator, Iterator
 from datetime import timedelta
@@ -32,11 +33,13 @@ from dbgrains import (
     StorageConfigError,
     StorageUnavailableError,
     atomic,
+    transaction,
 )
+from dbgrains.backends.postgres import maps as postgres_maps
 from dbgrains.backends.postgres import pool as postgres_pool
 from dbgrains.backends.postgres import reminders as postgres_reminders
-from dbgrains.backends.postgres import state as postgres
 from dbgrains.interfaces.state_store import KeyRange, MapWrite, Write
+from dbgrains.model.identity import shard_of
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.waiting import until
 from tests.conformance.test_state_store import Activation
@@ -78,6 +81,11 @@ class Till(Grain):
             connection = await step.connection()
             await connection.execute("INSERT INTO receipts VALUES ('of nothing')")
             await self.total.save(0)
+
+    async def forward(self, to: str) -> int:
+        async with transaction(self) as tx:
+            await (await tx.connection()).execute("INSERT INTO outbox VALUES ($1)", to)
+            return await self.context.grain(Till, to).pay(1)
 
     async def close(self) -> None: ...
 
@@ -162,6 +170,67 @@ async def test_members_work_behind_pgbouncer_with_the_defaults(database: Any, pg
 
     assert sold == [8] * 20
     assert await database.fetchval("SELECT count(*) FROM outbox") == 20
+
+
+PAYING_PROCESS = """
+import asyncio, sys
+from tests.conformance.test_postgres_deployments import Till, cluster_on
+
+async def main():
+    async with cluster_on(sys.argv[1], timeout_s=30) as cluster:
+        await cluster.grain(Till, "front", timeout=30).pay(1)
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.timeout(120)
+async def test_several_processes_start_behind_pgbouncer(database: Any, pgbouncer: str):
+    for _ in range(2):  # each process numbers its prepared statements from 1
+        process = await asyncio.create_subprocess_exec(
+            sys.executable, "-c", PAYING_PROCESS, database.dsn + pgbouncer, cwd=Path(__file__).parents[2]
+        )
+        assert await process.wait() == 0
+
+    async with cluster_on(database.dsn) as cluster:
+        assert await cluster.grain(Till, "front").sum() == 2
+
+
+async def test_maps_work_behind_pgbouncer(database: Any, pgbouncer: str):
+    store = store_on(database.dsn + pgbouncer, timeout_s=20)
+    await store.write(Activation(1), 0, Write({}, maps={"prices": MapWrite(entries={b"tea": b"3", b"pot": b"9"})}))
+    await store.write(Activation(1), 1, Write({}, maps={"prices": MapWrite(entries={b"pot": None, b"cup": None})}))
+
+    found = await asyncio.gather(*(store.read(Activation(1), "prices", [b"pot", b"tea"]) for _ in range(200)))
+
+    assert found == [[None, b"3"]] * 200
+    await store.detach()
+
+
+async def test_more_transactions_than_connections_can_call_grains_that_save(database: Any):
+    async with cluster_on(database.dsn) as cluster:
+        calls = [cluster.grain(Till, str(number), timeout=20).forward(f"safe {number}") for number in range(30)]
+
+        assert await asyncio.gather(*calls) == [1] * 30
+
+
+async def test_a_poll_wakes_only_the_queue_with_a_due_reminder(database: Any):
+    states = store_on(database.dsn)
+    store = states.reminder_store()
+    await store.start("shop")
+    for number in range(50):
+        await store.set(f"till/{number}", "later", "{}", due_us=None, delay_us=10**12, keep=False)
+    waits = [asyncio.create_task(store.wait(queue, 60)) for queue in range(store.queues)]
+
+    await store.set("till/0", "soon", "{}", due_us=None, delay_us=1_000_000, keep=False)
+    due = waits[shard_of("till/0", store.queues)]
+    await due
+
+    assert [wait for wait in waits if wait.done()] == [due]
+    store.pass_time(1)
+    await asyncio.gather(*waits)
+    await store.stop()
+    await states.detach()
 
 
 async def test_a_member_that_stands_still_behind_pgbouncer_keeps_its_topic_for_a_limited_time(
@@ -361,7 +430,7 @@ async def test_a_process_without_others_saves_after_a_restart_whatever_its_token
 
 
 async def test_a_map_is_counted_and_cleared_in_pieces(database: Any, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(postgres, "PIECE", 3)
+    monkeypatch.setattr(postgres_maps, "PIECE", 3)
     store, activation = store_on(database.dsn), Activation(1)
     version = (await store.open(activation)).version
     for count in (0, 1, 3, 4, 10):
@@ -373,4 +442,17 @@ async def test_a_map_is_counted_and_cleared_in_pieces(database: Any, monkeypatch
         assert await store.count(activation, "prices", KeyRange(b"\x01", b"\x07")) == max(0, min(count, 7) - 1)
         version = (await store.write(activation, version, Write(maps={"prices": MapWrite(clears=True)}))).version
         assert await store.count(activation, "prices", KeyRange()) == 0
+    await store.detach()
+
+
+async def test_a_connection_that_the_server_ends_is_replaced(database: Any):
+    store = store_on(database.dsn, connections=1)
+
+    for _ in range(3):
+        step = await store.begin(Activation(1))
+        with pytest.raises(StorageUnavailableError), store.pool.translated():
+            await step.connection.execute("SELECT pg_terminate_backend(pg_backend_pid())")
+        await step.end(commits=False)
+
+    assert (await store.open(Activation(1))).version == 0
     await store.detach()
