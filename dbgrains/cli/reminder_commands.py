@@ -49,7 +49,7 @@ def reminders(
     ] = False,
     retry_all: Annotated[
         bool,
-        typer.Option("--retry-failed", help="Retry all failed entries, optionally of one --kind."),
+        typer.Option("--retry-failed", help="Retry all failed entries without on_failure, optionally of one --kind."),
     ] = False,
     as_json: AsJson = False,
 ) -> None:
@@ -80,11 +80,17 @@ def reminders(
         sys.exit(EXIT_GOOD if found else EXIT_BAD_NEWS)
     if retry_all or give_up_all:
         question = RetryReminder if retry_all else partial(GiveUpReminder, if_failed=True)
-        done = carry_out(lambda: _ask_about_failed(address, kind, question), as_json=as_json)
+        done, handled = carry_out(lambda: _ask_about_failed(address, kind, question), as_json=as_json)
         if as_json:
             show_json([_as_json(row) for row in done])
         else:
             say(f"{'Retrying' if retry_all else 'Removed'} {counted(len(done), 'reminder')}.")
+        if handled:
+            note = (
+                f"Skipped {counted(len(handled), 'job')} whose on_failure handler has been stored: a retry could apply "
+                "work that the handler has undone. Remove such jobs with --give-up-failed, or force one with --retry."
+            )
+            typer.echo(note, err=as_json)
         sys.exit(EXIT_GOOD)
     rows = carry_out(lambda: _reminders(address, kind, limit, failed=failed), as_json=as_json)
     if as_json:
@@ -107,7 +113,7 @@ def _asked(option: str, text: str) -> RetryReminder:
     kind, slash, identity = grain.partition("/")
     if not slash or not name:
         raise typer.BadParameter(f"{option}: got {text!r}; expected 'KIND/ID NAME', such as 'subscription/ada renew'")
-    return RetryReminder(unquote(kind), unquote(identity), name)
+    return RetryReminder(unquote(kind), unquote(identity), name, even_if_handled=True)
 
 
 async def _reminders(address: Address, kind: str, limit: int, *, failed: bool) -> list[ReminderRow]:
@@ -120,9 +126,12 @@ async def _reminders(address: Address, kind: str, limit: int, *, failed: bool) -
 
 async def _ask_about_failed(
     address: Address, kind: str, question: Callable[[str, str, str], RetryReminder | GiveUpReminder]
-) -> list[ReminderRow]:
+) -> tuple[list[ReminderRow], set[ReminderRow]]:
+    """Returns the entries to which the question applied, and those that were skipped for their `on_failure`."""
     async with observing(address) as observer:
-        return await ask_about_failed(observer.cluster, kind, question)
+        failed = await read_reminders(observer.cluster, kind, 0, failed=True)
+        done = await ask_about_failed(observer.cluster, failed, question)
+    return done, {row for row in failed if row.is_handled}.difference(done)
 
 
 async def _retry(address: Address, asked: RetryReminder) -> bool:
@@ -145,6 +154,8 @@ def _repeats(row: ReminderRow) -> str:
 
 
 def _state(row: ReminderRow) -> str:
+    if row.is_handled:
+        return f"failed, passed to on_failure: {row.error}"
     if row.failed:
         return f"failed: {row.error}"
     if row.waits_for is not None:

@@ -18,8 +18,8 @@ from msgspec.structs import replace
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.state_store import ReminderWrite
 from dbgrains.model.identity import shard_of
-from dbgrains.reminders.calls import CallId, id_of
-from dbgrains.reminders.rules import ATTEMPTS, JobStatus, Plan, Progress, StoredCall, Waiting, Wakeup
+from dbgrains.reminders.calls import FAILURE_HEADER, CallId, id_of
+from dbgrains.reminders.rules import ATTEMPTS, JobStatus, Plan, Progress, StoredCall, Successor, Waiting, Wakeup
 from dbgrains.reminders.schedule import SECOND_US
 from dbgrains.reminders.store import ReminderChange
 
@@ -61,8 +61,23 @@ async def find_job(store: ReminderStore, job: CallId) -> StoredReminder | None:
     return stored if not plan.method or id_of(stored.grain, stored.name, plan.call) == job else None
 
 
+async def _find_shared(store: ReminderStore, job: CallId) -> StoredReminder | None:
+    """Like `find_job`, but a successor finds the entry that it still shares with the job that stored it."""
+    stored = await store.get(job.grain, job.name)
+    if stored is None or not job.has_key:
+        return stored
+    plan = stored.read()[0]
+    ids = id_of(job.grain, job.name, plan.call), latest_id(job, plan)
+    return stored if not plan.method or job in ids else None
+
+
+def latest_id(job: CallId, plan: Plan) -> CallId:
+    """The id of the newest job with the key of `job`, whose entry has this plan."""
+    return id_of(job.grain, job.name, plan.call if plan.successor is None else plan.successor.plan.call)
+
+
 async def status_of(store: ReminderStore, job: CallId) -> JobStatus | None:
-    if (stored := await find_job(store, job)) is None:
+    if (stored := await _find_shared(store, job)) is None:
         return None
     plan, progress = stored.read()
     if plan.method and plan.call is None:
@@ -82,10 +97,49 @@ async def remove_job(store: ReminderStore, job: CallId) -> bool:
     if not job.has_key:
         return await store.cancel(job.grain, job.name)
     was_stored = False
-    while (stored := await find_job(store, job)) is not None:  # by version, to spare a new job with the same key
+    while (stored := await _find_shared(store, job)) is not None:  # by version, to spare a new job with its key
         was_stored = True
         await _change(store, ReminderChange(stored, None))
     return was_stored
+
+
+async def finish_job(store: ReminderStore, job: CallId) -> None:
+    """Remove a job that has succeeded."""
+    if not job.has_key:
+        await store.cancel(job.grain, job.name)
+        return
+    while (stored := await find_job(store, job)) is not None:
+        await _change(store, end_of(stored, stored.read()[0]))
+
+
+def end_of(stored: StoredReminder, plan: Plan) -> ReminderChange:
+    """The change that removes a finished entry, or passes it to the job's successor."""
+    if (successor := plan.successor) is None:
+        return ReminderChange(stored, None)
+    due_us = successor.due_us
+    after = replace(stored, due_us=due_us, plan=successor.plan.as_text(), progress=successor.progress.as_text())
+    return ReminderChange(stored, after, due_us)
+
+
+def with_successor(stored: StoredReminder, successor: Successor) -> StoredReminder:
+    """The entry of a running job that stores a job under its own key. Replacing it would end that job's retries."""
+    plan, progress = stored.read()
+    plan, progress = replace(plan, successor=successor), replace(progress, running=True)
+    return replace(stored, plan=plan.as_text(), progress=progress.as_text())
+
+
+async def store_successor(store: ReminderStore, running: CallId, successor: Successor) -> CallId:
+    """Store the successor of a job, unless that job has one or was cancelled. Returns the successor's id."""
+    while (stored := await find_job(store, running)) is not None:
+        if (plan := stored.read()[0]).successor is not None:
+            return latest_id(running, plan)
+        await _change(store, ReminderChange(stored, with_successor(stored, successor), store.now_us))
+    return latest_id(running, successor.plan)
+
+
+async def write_progress(store: ReminderStore, stored: StoredReminder, progress: Progress, at_us: int) -> None:
+    """Replace the progress of an unchanged entry, and schedule it for `at_us`."""
+    await _change(store, ReminderChange(stored, replace(stored, progress=progress.as_text()), at_us))
 
 
 async def park_job(store: ReminderStore, stored: StoredReminder, waiting: Waiting) -> None:
@@ -129,7 +183,8 @@ async def store_failure_handler(store: ReminderStore, failed: StoredReminder, ha
     The handler is first stored for later, under a name that a retry after a crash uses too. One write then makes it due
     and takes the failed job out of the queue. So the handler is neither lost, nor stored again after it has run.
     """
-    progress = Progress(headers=failed.read()[1].headers).as_text()
+    last = failed.read()[1]
+    progress = Progress(headers={**last.headers, FAILURE_HEADER: last.error}).as_text()
     job, plan = new_job(failed.grain, "", handler, f"{failed.name}-{failed.due_us}")
     stored = await store.set(*job, plan.as_text(), progress, due_us=None, delay_us=HANDLER_DELAY_US, keep=True)
     due = replace(stored, due_us=store.now_us)

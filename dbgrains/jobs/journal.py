@@ -161,6 +161,17 @@ class Journal:
         await self.session.writer.check_stored(_name_of(job, DONE))
         return True
 
+    async def has_committed(self, job: CallId) -> bool:
+        """Like `is_done`, after settling every write of the job's records whose outcome is unknown."""
+        writer, prefix = self.session.writer, _name_of(job, DONE)
+        for name in [name for name in writer.values_in_doubt if name.startswith(prefix)]:
+            await writer.settle_value(name)
+        return await self.is_done(job)
+
+    def count_results(self, job: CallId) -> int:
+        """The number of the job's steps that have finished."""
+        return sum(key.endswith(" function") for key in self._records.get(job, ()))
+
     async def record_done(self, job: CallId) -> None:
         """Record, in the block that the running code is in, that the job is done."""
         await self.session.save(self.changes(job, {DONE: b""}))

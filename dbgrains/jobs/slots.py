@@ -1,7 +1,8 @@
 """JobSlots: enforces the `jobs_max` of kinds, on the member that hosts the receiving grains.
 
 A job waits for its slot before it enters the mailbox. Waiting in a turn would block the grain's other calls, and so
-deadlock a running job that calls this grain.
+deadlock a running job that calls this grain. Of the jobs that a grain runs one at a time, only the first competes for a
+slot: the others would hold theirs while they wait in the mailbox.
 """
 
 from __future__ import annotations
@@ -9,27 +10,38 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextvars import Context
+from weakref import WeakValueDictionary
 
 from dbgrains.errors import Outcome, RequestCancelledError
 from dbgrains.jobs.entries import status_of
+from dbgrains.model.identity import ClusterIdentity
 from dbgrains.reminders.calls import CallId, may_still_run
 from dbgrains.reminders.store import ReminderStore
 from dbgrains.util.tasks import new_task
 
 
 class JobSlots:
-    def __init__(self) -> None:
+    def __init__(self, store: ReminderStore) -> None:
+        self._store = store
         self._slots: dict[str, asyncio.Semaphore] = {}
+        self._grain_locks = WeakValueDictionary[ClusterIdentity, asyncio.Lock]()
         self._jobs: dict[CallId, asyncio.Task[None]] = {}
         """The jobs that have or wait for a slot. The queues limit their number."""
 
     async def run(
-        self, store: ReminderStore, kind: str, jobs_max: int, job: CallId, call: Callable[[], Awaitable[object]]
+        self,
+        job: CallId,
+        grain: ClusterIdentity,
+        call: Callable[[], Awaitable[object]],
+        *,
+        jobs_max: int,
+        is_exclusive: bool,
     ) -> None:
         """Await `call` in a slot. A second request for the same job, from a queue that has moved, joins the first."""
         if (task := self._jobs.get(job)) is None:
-            slots = self._slots.setdefault(kind, asyncio.Semaphore(jobs_max))
-            task = new_task(self._run(store, slots, job, call), name="dbgrains job slot", context=Context())
+            slots = self._slots.setdefault(grain.kind, asyncio.Semaphore(jobs_max))
+            lock = self._grain_locks.setdefault(grain, asyncio.Lock()) if is_exclusive else asyncio.Lock()
+            task = new_task(self._run(lock, slots, job, call), name="dbgrains job slot", context=Context())
             task.add_done_callback(lambda done: done.cancelled() or done.exception())
             self._jobs[job] = task
         await asyncio.wait((task,))  # the slot stays taken if the queue stops waiting, because the turn continues
@@ -38,12 +50,12 @@ class JobSlots:
         task.result()
 
     async def _run(
-        self, store: ReminderStore, slots: asyncio.Semaphore, job: CallId, call: Callable[[], Awaitable[object]]
+        self, grain_lock: asyncio.Lock, slots: asyncio.Semaphore, job: CallId, call: Callable[[], Awaitable[object]]
     ) -> None:
         try:
-            is_stale = slots.locked()
-            async with slots:
-                while not is_stale or await status_of(store, job) == "pending":  # it may have been cancelled
+            is_stale = grain_lock.locked() or slots.locked()
+            async with grain_lock, slots:
+                while not is_stale or await status_of(self._store, job) == "pending":  # it may have been cancelled
                     try:
                         await call()
                     except Exception as error:

@@ -3,6 +3,7 @@
 Entries belong to *lanes*, normally one per receiving grain. A lane has a limit of calls in flight, so that a slow grain
 blocks no other. When a lane is full, the cursor skips its entries, and remembers the first. When half of the lane's
 calls have ended, the cursor rewinds to that entry. It rereads until the lane is full again, and then jumps forward.
+An entry whose lane has a parent needs capacity in both.
 """
 
 from __future__ import annotations
@@ -15,6 +16,10 @@ from dbgrains.reminders.store import Place
 class Lane(NamedTuple):
     name: object
     limit: int
+    parent: Lane | None = None
+
+    def with_parent(self) -> tuple[Lane, ...]:
+        return (self,) if self.parent is None else (self, self.parent)
 
 
 class QueueCursor:
@@ -30,23 +35,26 @@ class QueueCursor:
 
     def admit(self, lane: Lane, at_us: int) -> bool:
         """Count a call in `lane`. Returns False, and skips the entry, if the lane is full or has skipped entries."""
-        count = self._in_flight.get(lane, 0)
-        if lane not in self._skipped and count < lane.limit:
-            self._in_flight[lane] = count + 1
-            return True
-        self._skipped[lane] = min(at_us, self._skipped.get(lane, at_us))
-        self._rewound_for.discard(lane)
-        return False
+        lanes = lane.with_parent()
+        for one in lanes:
+            if one in self._skipped or self._in_flight.get(one, 0) >= one.limit:
+                self._skipped[one] = min(at_us, self._skipped.get(one, at_us))
+                self._rewound_for -= {one, lane}
+                return False
+        for one in lanes:
+            self._in_flight[one] = self._in_flight.get(one, 0) + 1
+        return True
 
     def release(self, lane: Lane) -> None:
         """Count the end of a call in `lane`."""
-        if count := self._in_flight.pop(lane) - 1:
-            self._in_flight[lane] = count
-        if count <= lane.limit // 2 and lane in self._skipped:
-            self.rewind(self._skipped.pop(lane), lane)
+        for one in lane.with_parent():
+            if count := self._in_flight.pop(one) - 1:
+                self._in_flight[one] = count
+            if count <= one.limit // 2 and one in self._skipped:
+                self.rewind(self._skipped.pop(one), one)
 
     def has_skipped(self, lane: Lane) -> bool:
-        return lane in self._skipped
+        return lane in self._skipped or lane.parent in self._skipped
 
     def advance(self, place: Place) -> bool:
         """Move past an entry. Returns False if that ends a rewind early, so that the rest of the page is obsolete."""

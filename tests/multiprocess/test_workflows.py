@@ -1,4 +1,4 @@
-"""Workflows on real processes and databases: crashes, a rolling deploy, and the upgrade from 0.2.0."""
+"""Workflows on real processes and databases: crashes, a rolling deploy, and upgrades."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import subprocess
 import sys
 from contextlib import AsyncExitStack
 from datetime import timedelta
+from functools import partial
 
 import pytest
 
@@ -16,6 +17,7 @@ from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess.job_member import Parcel, parcels
+from tests.multiprocess.stored_jobs import STATUSES, Sale, sales
 from tests.multiprocess.workflows import Order, experiment, shop
 from tests.released.packages import environment_of, unpack
 from tests.waiting import until
@@ -66,6 +68,39 @@ class Approval(Grain):
 
     async def is_granted(self) -> bool:
         return self.granted.value
+
+
+async def test_running_waiting_and_failed_jobs_of_0_3_0_continue(tmp_path, store):
+    async with AsyncExitStack() as stack:
+        url = (await stack.enter_async_context(EmbeddedRedis(skip_quarantine=True))).url
+        postgres = stack.enter_context(PostgresServer()).dsn if store == "postgres" else ""
+        released = environment_of(unpack("0.3.0", tmp_path))
+        module = "tests.multiprocess.stored_jobs"
+        async with await MemberProcess.start(module, url, postgres, environment=released, ready_timeout_s=90) as old:
+            old.kill()
+        cluster = await stack.enter_async_context(sales(url, postgres))
+        await until(lambda: len(cluster.members) == 1, timeout=60)
+
+        async def reminders(*options):
+            command = [sys.executable, "-m", "dbgrains", "reminders", "--redis", url, "--cluster", "sales", *options]
+            return await asyncio.to_thread(subprocess.check_output, command, text=True, timeout=90)
+
+        async def shipped(name):
+            events = await cluster.grain(Sale, name).events()
+            return "shipped by new" in events and events
+
+        await cluster.grain(Sale, "waiting").approve()
+        output = await reminders("--retry-failed")
+
+        assert "Retrying 1 reminder.\nSkipped 1 job whose on_failure" in output
+        for name in STATUSES.keys() - {"refunded"}:
+            packed = ["packed by old"] if name == "running" else []
+            assert await until(partial(shipped, name), timeout=90) == ["charged by old", *packed, "shipped by new"]
+        assert await cluster.grain(Sale, "refunded").events() == ["charged by old", "refunded by old"]
+
+        [refunded] = [one for one in await cluster.reminders.store.of_grain("sale/refunded") if one.read()[1].failed]
+        await reminders("--retry", f"sale/refunded {refunded.name}")
+        await until(partial(shipped, "refunded"), timeout=90)
 
 
 async def test_a_job_and_its_journal_of_0_2_0_resume(tmp_path):

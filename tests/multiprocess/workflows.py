@@ -1,4 +1,4 @@
-"""Workflows with steps, waits and signals, on member processes that are killed and redeployed:
+"""Workflows with steps, waits and signals, on member processes that are killed, redeployed and disconnected:
 
     python -m tests.multiprocess.workflows [--count 10000] [--store redis|postgres]
     python -m tests.multiprocess.workflows --idle       # Redis commands per second while workflows wait
@@ -18,6 +18,7 @@ from contextlib import AsyncExitStack
 from datetime import timedelta
 from typing import Final
 
+import asyncpg
 import structlog
 from redis.asyncio import Redis
 
@@ -39,6 +40,8 @@ from dbgrains.testing.redis_server import EmbeddedRedis
 
 CONCURRENCY: Final = 32
 TIMEOUT_S: Final = 120.0
+RESETS: Final = 20
+RESET_INTERVAL_S: Final = 0.5
 DAY: Final = timedelta(days=1)
 
 
@@ -63,7 +66,10 @@ class Order(Grain):
         await self.outbox.step("charge", self.record, f"charged {amount}")
         await self.outbox.sleep(timedelta(seconds=1))
         parcel = await self.outbox.wait("packed", int, timeout=DAY)
-        await self.outbox.step("ship", self.record, f"shipped {parcel}")
+        try:
+            await self.outbox.step("ship", self.record, f"shipped {parcel}")
+        except Exception:  # noqa: BLE001 - as in a saga; no fault may look like a failure of the step
+            await self.outbox.step("refund", self.record, "refunded")
 
     @transaction
     async def record(self, entry: str) -> None:
@@ -167,8 +173,24 @@ def shop(redis: str, postgres: str = "", *, client: bool = False, idle_s: float 
     )  # fmt: skip
 
 
+async def reset_connections(redis: str, postgres: str) -> None:
+    """Make the experiment's databases close the connections of all members."""
+    async with Redis.from_url(redis) as admin:
+        await admin.client_kill_filter(_type="normal", skipme=True)
+    if postgres:
+        connection = await asyncpg.connect(postgres)
+        await connection.execute(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity "
+            "WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()"
+        )
+        await connection.close()
+
+
 async def experiment(count: int, store: str) -> list[str]:
-    """Run workflows on three members. Three are killed, and a rolling deploy replaces all. Returns what is wrong."""
+    """Run workflows on three members. Returns what is wrong.
+
+    Three are killed, a rolling deploy replaces all, and their database connections are reset repeatedly.
+    """
     async with AsyncExitStack() as stack:
         redis = await stack.enter_async_context(EmbeddedRedis())
         postgres = stack.enter_context(PostgresServer()).dsn if store == "postgres" else ""
@@ -181,6 +203,16 @@ async def experiment(count: int, store: str) -> list[str]:
         members = [await start() for _ in range(3)]
         customers = Customers(await stack.enter_async_context(shop(redis.url, client=True)), count)
 
+        starting = asyncio.Lock()  # a member exits if its first connection fails
+
+        async def inject_resets() -> None:
+            for number in range(1, RESETS + 1):
+                while customers.requests < 2 * count * number // RESETS:
+                    await asyncio.sleep(0.05)
+                async with starting:
+                    await reset_connections(redis.url, postgres)
+                await asyncio.sleep(RESET_INTERVAL_S)
+
         async def inject_faults() -> None:
             faults = ["kill", "kill", "deploy", "deploy", "deploy", "kill"]
             for number, fault in enumerate(faults, 1):
@@ -190,9 +222,10 @@ async def experiment(count: int, store: str) -> list[str]:
                     members.pop(0).kill()
                 else:
                     await members.pop(0).terminate()
-                members.append(await start())
+                async with starting:
+                    members.append(await start())
 
-        await asyncio.gather(inject_faults(), customers.run())
+        await asyncio.gather(inject_faults(), inject_resets(), customers.run())
         return await customers.check(TIMEOUT_S + count / 20)
 
 

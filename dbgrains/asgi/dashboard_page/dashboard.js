@@ -375,11 +375,11 @@ function remindersPage(view) {
     ["method", (row) => [method(row), waits(row)]],
     ["schedule", repeats, { extra: true }],
     ["due", (row) => when(row.due_us), { number: true }],
-  ], part, (row) => (row.error ? [buttons ? again(row) : null, h("span", { class: "bad" }, row.error)] : null)));
+  ], part, (row) => (row.error ? [row.is_handled ? "Passed to on_failure: " : buttons ? again(row) : null, h("span", { class: "bad" }, row.error)] : null)));
   return [
     heading("Failed reminders and jobs"),
     view.failed.length ? [
-      h("p", { class: "quiet" }, "They have no attempts left. This command retries all of them. Add --redis URL if DBGRAINS_REDIS is not set:"),
+      h("p", { class: "quiet" }, "They have no attempts left. This command retries those without on_failure. Add --redis URL if DBGRAINS_REDIS is not set:"),
       block("Command", view.retry_command),
       list("failed", view.failed, view.has_actions)] : h("p", { class: "quiet" }, "None."),
     Object.entries(JOB_PROBLEMS).filter(([problem]) => view.problems.counts[problem]).map(([problem, title]) => [

@@ -210,3 +210,52 @@ async def test_a_job_that_waits_for_a_slot_leaves_its_grain_free_and_can_be_canc
         await cluster.reminders.pass_time(HOUR)
 
     assert SEEN == ["0", "1", "3"]
+
+
+async def test_the_backlog_of_one_grain_leaves_slots_to_the_others_in_its_queue():
+    started, may_end = [], asyncio.Event()
+
+    class Tenant(Grain):
+        async def plan(self) -> None:
+            for number, name in enumerate(["big"] * 100 + ["small"]):
+                await self.outbox.call(self.context.grain(Tenant, name).export, number)
+
+        async def export(self, number: int) -> None:
+            started.append(number)
+            await may_end.wait()
+
+    async with Cluster("test", kinds=[Tenant.kind(jobs_max=3)]) as cluster:
+        await cluster.grain(Tenant, "planner").plan()
+        await until(lambda: 100 in started)
+        may_end.set()
+        await cluster.reminders.pass_time(HOUR)
+
+    assert [number for number in started if number != 100] == list(range(100))
+
+
+async def test_each_finished_step_resets_the_attempts_and_the_handler_reads_the_last_error():
+    asked, errors = [], []
+
+    async def fetch(page: int) -> None:
+        asked.append(page)
+        if page == 3 or asked.count(page) == 1:
+            raise ConnectionError(f"no page {page}")
+
+    class Import(Grain):
+        status = State(str, default="")
+
+        async def run(self) -> None:
+            assert self.outbox.failure is None
+            for page in range(4):
+                await self.outbox.step(f"page {page}", fetch, page)
+
+        async def report(self) -> None:
+            errors.append(self.outbox.failure)
+
+    async with Cluster("test", kinds=[Import]) as cluster:
+        grain = cluster.grain(Import, "all")
+        await cluster.outbox.options(attempts=2, on_failure=grain.report).call(grain.run)
+        await cluster.reminders.pass_time(HOUR)
+
+    assert asked == [0, 0, 1, 1, 2, 2, 3, 3]
+    assert ["no page 3" in error for error in errors] == [True]
