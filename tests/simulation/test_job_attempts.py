@@ -23,7 +23,7 @@ def _clear_seen():
 
 async def note(event: str) -> None:
     SEEN.append(event)
-    await asyncio.sleep(1)
+    await asyncio.sleep(60 if event == "poison" else 1)
 
 
 class Worker(Grain):
@@ -61,6 +61,7 @@ async def crash(sim):
 
 
 async def outlast_lease(sim):
+    await sim.sleep(10)  # until the member of the last fault has rejoined
     sim.owner("ada", "worker").pause(6)
 
 
@@ -89,12 +90,42 @@ def test_a_job_that_blocks_the_only_member_succeeds_when_its_lease_is_back():
         await client.process.run(client.cluster.outbox.options(attempts=1).call(ada.work, "report"))
         await sim.until(lambda: SEEN)
 
-        await outlast_lease(sim)
+        sim.members[0].pause(6)
         await sim.until(lambda: not entries(sim))
 
     simulate(story, [Worker], members=1)
 
     assert SEEN == ["report"]
+
+
+class Picture(Grain):
+    async def resize(self) -> None:
+        SEEN.append("resized")
+
+
+class StoredPicture(Picture):
+    size = State(int, default=0)
+
+
+@pytest.mark.parametrize("kind", [Picture, StoredPicture])
+def test_crashes_count_for_a_method_that_never_awaits(kind):
+    async def story(sim, client):
+        outbox = client.cluster.outbox
+        job = await client.process.run(
+            outbox.options(attempts=1).call_later(SOON, client.cluster.grain(kind, "a").resize)
+        )
+
+        for count in range(3):
+            member = sim.members[0]
+            member.link.losing = {"cancel reminder"}
+            await sim.until(lambda count=count: len(SEEN) > count, timeout_s=60)
+            member.crash()
+            await sim.add_member(member.name)
+        await sim.sleep(20)
+
+        assert (len(SEEN), await client.process.run(outbox.status(job))) == (3, "failed")
+
+    simulate(story, [kind], members=1)
 
 
 def test_crashes_do_not_add_up_while_steps_finish():
