@@ -56,7 +56,7 @@ def test_a_client_and_an_operator_see_what_a_job_waits_for_and_can_cancel_it():
         cluster, run = client.cluster, client.process.run
         await run(cluster.grain(Shop, "7").place())
         job = await run(cluster.outbox.options().call(cluster.grain(Order, "8").fulfil))
-        await sim.until(lambda: [bool(one.read()[1].waiting) for one in entries(sim).values()] == [True, True])
+        await sim.until(lambda: sum(bool(one.read()[1].waiting) for one in entries(sim).values()) == 2)
 
         [sentence] = await run(describe_waiting_jobs(cluster, "order", "7"))
         assert "(order/7.fulfil) waits for signal 'paid' until" in sentence
