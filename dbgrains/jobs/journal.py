@@ -154,8 +154,9 @@ class Journal:
         finally:
             self.session.end_transaction()
 
-    async def is_done(self, job: CallId) -> bool:
+    async def is_done(self, job: tuple[str, str]) -> bool:
         """True if the job has committed. StateConflictError if the database has lost that commit."""
+        job = CallId(*job)
         if await self.read(job, DONE) is None:
             return False
         await self.session.writer.check_stored(_name_of(job, DONE))
@@ -172,9 +173,9 @@ class Journal:
         """The number of the job's steps that have finished."""
         return sum(key.endswith(" function") for key in self._records.get(job, ()))
 
-    async def record_done(self, job: CallId) -> None:
+    async def record_done(self, job: tuple[str, str]) -> None:
         """Record, in the block that the running code is in, that the job is done."""
-        await self.session.save(self.changes(job, {DONE: b""}))
+        await self.session.save(self.changes(CallId(*job), {DONE: b""}))
 
     def waits_of(self, job: CallId) -> list[str]:
         """The keys of a job's waits and sleeps, open or ended."""

@@ -45,7 +45,7 @@ class Replay:
         """The journal keys of the steps and waits so far."""
         self.finished: list[StepKey] = []
         self.failures = CaughtFailures()
-        self._attempt, self._session, self._context = attempt, journal.session, journal.session.context
+        self.attempt, self._session, self._context = attempt, journal.session, journal.session.context
         self._reminders: Reminders = self._context.system.cluster.reminders
         self._store = self._reminders.store
         self._started_at = asyncio.get_running_loop().time()
@@ -82,7 +82,7 @@ class Replay:
             await self._schedule_cleanup()
             if not is_acknowledged(self.turn):
                 await self._stored_job()  # this also stops a late duplicate, whose records have been pruned
-        self._attempt.check_not_suspended()
+        self.attempt.check_not_suspended()
         if self._waits_ahead:
             self._warn_of_difference(f"step {step} runs before a recorded wait or sleep")
 
@@ -150,7 +150,7 @@ class Replay:
         key = f"{name} {self._wait_counts[name]}"
         self._wait_counts[name] += 1
         self.reached.add(key)
-        if key in self._waits_ahead and self._attempt.has_unrecorded_save:
+        if key in self._waits_ahead and self.attempt.has_unrecorded_save:
             self.warn("job saves state outside a step, which each resume repeats", help="save it in a step")
         self._waits_ahead.discard(key)
         wait = self.journal.open_waits.get((self.job, key))
@@ -205,7 +205,7 @@ class Replay:
         return stored
 
     def _suspension(self) -> JobSuspended:
-        self._attempt.is_suspended = True
+        self.attempt.is_suspended = True
         return JobSuspended()
 
     # --- helpers ------------------------------------------------------------------------------------------
