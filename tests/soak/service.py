@@ -14,7 +14,9 @@ import uuid
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 from fastapi import FastAPI, Request, Response
 
@@ -34,9 +36,13 @@ from dbgrains import (
     asgi,
     transaction,
 )
+from dbgrains.model import placement
+from dbgrains.pubsub.engine import persistent_log
+from dbgrains.remote import link
 from dbgrains.telemetry.call_metrics import CallMetrics
 
 ACCOUNTS = 40
+CACHE_ENTRIES = 256
 SAMPLE_INTERVAL_S = 10
 LEASE = LeaseConfig(ttl_s=15, renew_interval_s=2, margin_s=3.75, gap_s=3.3, quarantine_s=15, storage_timeout_s=1.8)
 """Long enough for a busy machine."""
@@ -160,20 +166,33 @@ def new_cluster():
 
 
 async def report_usage():
-    """Keep the figures that only this process can measure in the file `<pid>.usage`."""
+    """Keep the figures that only this process can measure in the file `<pid>.usage`, and its tasks in `.tasks`."""
     draft = Path(f"{os.getpid()}.draft")
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     while True:
         gc.collect()
         if trim is not None:
             trim(0)  # free pages that glibc retains are no leak
-        draft.write_text(json.dumps({"tasks": len(asyncio.all_tasks()), "objects": sys.getallocatedblocks()}))
+        tasks = sorted(task.get_name() for task in asyncio.all_tasks())
+        draft.with_suffix(".tasks").write_text("\n".join(tasks))
+        draft.write_text(json.dumps({"tasks": len(tasks), "objects": sys.getallocatedblocks()}))
         draft.replace(draft.with_suffix(".usage"))
         await asyncio.sleep(SAMPLE_INTERVAL_S)
 
 
+def shrink_caches():
+    """Lower the limits of caches that this load would fill for hours, which looks like a leak and would hide one."""
+    for owner, name, smaller in (
+        (link, "FrameEncoder", partial(link.FrameEncoder, names_max=CACHE_ENTRIES)),
+        (placement, "Rendezvous", partial(placement.Rendezvous, slots=CACHE_ENTRIES)),
+        (persistent_log, "RECENT_COUNT_MAX", CACHE_ENTRIES),
+    ):
+        patch.object(owner, name, smaller).start()
+
+
 @asynccontextmanager
 async def lifespan(app):
+    shrink_caches()
     async with asgi.cluster_lifespan(new_cluster)(app) as state, asyncio.TaskGroup() as tasks:
         cluster = state["cluster"]
         await cluster.subscribe("interest", cluster.grain(Account, "0"), guarantee="at_least_once")
