@@ -56,6 +56,9 @@ class CaughtFailures:
         self._failures.append(failure)
         self._unhandled[failure.task] = failure
 
+    def has_failed(self, step: StepKey) -> bool:
+        return any(failure.step == step for failure in self._failures)
+
     def step_started(self) -> None:
         """Note that the current task continues. Cleanup during its cancellation, as in a shutdown, is no branch."""
         task = asyncio.current_task()

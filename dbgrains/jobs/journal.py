@@ -177,6 +177,11 @@ class Journal:
         """Record, in the block that the running code is in, that the job is done."""
         await self.session.save(self.changes(CallId(*job), {DONE: b""}))
 
+    def steps_of(self, job: CallId) -> list[str]:
+        """The keys of a job's finished steps, except the nested ones, which a replay may skip."""
+        records = self._records.get(job, {})
+        return [key for key in records if f"{key} function" in records and f"{key} nested" not in records]
+
     def waits_of(self, job: CallId) -> list[str]:
         """The keys of a job's waits and sleeps, open or ended."""
         return [key for key in self._records.get(job, ()) if key.startswith(WAIT_MARK)]
@@ -192,9 +197,7 @@ class Journal:
         if job is None or turn.job is None:
             return
         reached = () if turn.job.replay is None else turn.job.replay.reached
-        records = self._records.get(job, {})
-        steps = [key for key in records if f"{key} function" in records and f"{key} nested" not in records]
-        if skipped := [key for key in (*self.waits_of(job), *steps) if key not in reached]:
+        if skipped := [key for key in (*self.waits_of(job), *self.steps_of(job)) if key not in reached]:
             self.warn(
                 turn,
                 "replayed job returned before a recorded wait or step, and is now finished",

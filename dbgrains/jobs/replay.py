@@ -62,11 +62,15 @@ class Replay:
         """Number the uses of a name. Tasks may interleave differently in a replay, which also skips nested steps."""
         task = None if IN_STEP.get() else asyncio.current_task()
         key = StepKey(name, self._step_counts[name])
-        if self._step_tasks.setdefault(name, task) is not task or (key.repetition and task is None):
+        owner = self._step_tasks.get(name, task)
+        # Any task may retry a failed step: in Python 3.11, each `asyncio.wait_for` starts a new one.
+        is_retry = self.failures.has_failed(StepKey(name, key.repetition - 1)) and (owner is None) == (task is None)
+        if key.repetition and not is_retry and (task is None or task is not owner):
             raise NonRetryableError(
                 f"outbox.step({name!r:.80}) of {self._session.what}: this job has a step of that name already. Give "
                 "steps in separate tasks, or inside other steps, their own names"
             )
+        self._step_tasks[name] = task
         self._step_counts[name] += 1
         self.reached.add(key.result)
         self.failures.step_started()

@@ -190,6 +190,35 @@ async def test_a_name_may_repeat_in_a_loop(driver, caplog):
     assert not [record for record in caplog.records if record.levelname == "WARNING"]
 
 
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize("work", [timed_out_step, lambda flow: flow.outbox.step("slow", fail_once, "slow")])
+async def test_another_task_may_retry_a_step(driver, work, is_nested):
+    async def retry(flow):
+        with suppress(TimeoutError, ConnectionError):
+            await asyncio.create_task(work(flow))
+        await asyncio.create_task(flow.outbox.step("slow", see, "retried"))
+
+    async def body(flow):
+        await (flow.outbox.step("outer", retry, flow) if is_nested else retry(flow))
+        await flow.outbox.sleep(HOUR)
+
+    job = await driver.start(body)
+    await driver.pass_time(DAY)
+
+    assert (SEEN, await driver.status(job)) == (["slow", "retried"], None)
+
+
+async def test_changing_step_names_do_not_reset_the_attempts_forever(driver):
+    async def body(flow):
+        await flow.outbox.step(f"send {uuid4()}", see, "sent")
+        raise ConnectionError
+
+    job = await driver.start(body, attempts=3)
+    await driver.pass_time(timedelta(minutes=2))
+
+    assert (len(SEEN), await driver.status(job)) == (4, "failed")
+
+
 async def test_tasks_cannot_share_a_name(driver):
     job = await driver.start(lambda flow: in_task_group(*(flow.outbox.step("send", see, to) for to in "ab")))
 
