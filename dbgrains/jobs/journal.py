@@ -250,7 +250,12 @@ class Journal:
 
     # --- pruning ------------------------------------------------------------------------------------------
 
-    async def delete(self, *jobs: CallId) -> None:
+    async def clean_up(self, job: CallId) -> None:
+        """Delete the records of a job, unless it is still stored. A queue of 0.3.0 requests this without checking."""
+        if await find_job(self._store, job) is None:
+            await self._delete(job)
+
+    async def _delete(self, *jobs: CallId) -> None:
         """Delete the records of jobs that are no longer stored."""
         if names := [_name_of(job, key) for job in jobs for key in self._records.get(job, ())]:
             await self.session.save(self._changes(dict.fromkeys(names)))
@@ -285,7 +290,7 @@ class Journal:
         with suppress(DbgrainsError):  # the timer retries
             found = await asyncio.gather(*(find_job(self._store, job) for job in jobs))
             gone = [job for job, stored in zip(jobs, found, strict=True) if stored is None]
-            await self.delete(*gone)
+            await self._delete(*gone)
             for job in jobs:
                 if job in self._records:
                     self._records[job] = self._records.pop(job)  # the next page starts with the unchecked jobs

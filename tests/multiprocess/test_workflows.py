@@ -103,6 +103,59 @@ async def test_running_waiting_and_failed_jobs_of_0_3_0_continue(tmp_path, store
         await until(partial(shipped, "refunded"), timeout=90)
 
 
+class Booking(Grain):
+    history = State(list[str], default_factory=list)
+
+    async def book(self) -> None:
+        await self.outbox.step("charge", self._record, "charged")
+        await self.outbox.wait("confirmed", timeout=timedelta(days=1))
+        await self.outbox.step("reserve", self._reserve)
+
+    async def confirm(self) -> None:
+        await self.outbox.signal("confirmed")
+
+    async def events(self) -> list[str]:
+        return self.history.value
+
+    async def _reserve(self):
+        await self._record("tried")
+        raise ConnectionError
+
+    async def _record(self, event):
+        await self.history.save([*self.history.value, event])
+
+
+async def test_a_job_in_a_queue_of_0_3_0_keeps_its_journal_and_runs_out_of_attempts(tmp_path, monkeypatch):
+    monkeypatch.setattr("dbgrains.jobs.cleanup.DELAY_US", 1_000_000)
+    released = environment_of(unpack("0.3.0", tmp_path))
+    async with AsyncExitStack() as stack:
+        url = (await stack.enter_async_context(EmbeddedRedis())).url
+        old = await MemberProcess.start(MODULE, "serve", url, environment=released, ready_timeout_s=60)
+        await stack.enter_async_context(old)
+        new = await stack.enter_async_context(parcels(url, [Parcel, Booking]))
+        await until(lambda: len(new.members) == 2, timeout=30)
+
+        async def book(name):
+            async def has_status(status):
+                return await new.outbox.status(job) == status
+
+            async def cleanup_has_run():
+                entries = [one.read() for one in await new.reminders.store.of_grain(f"booking/{name}")]
+                return all(plan.call or progress.done for plan, progress in entries)
+
+            booking = new.grain(Booking, name)
+            job = await new.outbox.options(attempts=2).call(booking.book)
+            await until(partial(has_status, "waiting"), timeout=30)
+            await until(cleanup_has_run, timeout=30)
+            await booking.confirm()
+            await until(partial(has_status, "failed"), timeout=30)
+            return await booking.events()
+
+        histories = await asyncio.gather(*(book(str(number)) for number in range(16)))  # in queues of both members
+
+    assert histories == [["charged", "tried", "tried"]] * 16
+
+
 async def test_a_job_and_its_journal_of_0_2_0_resume(tmp_path):
     old = os.environ | environment_of(unpack("0.2.0", tmp_path))
     async with EmbeddedRedis() as redis:
