@@ -146,6 +146,41 @@ async def test_a_terminated_worker_is_replaced_and_a_drained_one_is_not(tmp_path
             assert command.ended()[0] == 0
 
 
+SLOW_TO_STOP = """
+import asyncio, os
+from dbgrains import Cluster, Grain
+
+class Counter(Grain):
+    async def touch(self) -> None: ...
+
+class Cleanup:
+    async def start(self, cluster): ...
+
+    async def stop(self):
+        print("cleaning up", flush=True)
+        while not os.path.exists("proceed"):
+            await asyncio.sleep(0.01)
+
+cluster = Cluster("shop", kinds=[Counter], redis=os.environ["DBGRAINS_REDIS"], extensions=[Cleanup()])
+"""
+
+
+async def test_workers_stop_gracefully_if_all_processes_get_sigterm(tmp_path: Path):
+    (tmp_path / "slow.py").write_text(SLOW_TO_STOP)
+    async with EmbeddedRedis() as redis:
+        with running(tmp_path, "slow", "--workers", "2", DBGRAINS_REDIS=redis.url) as command:
+            command.wait_for("joined cluster='shop'", 2)
+
+            command.process.terminate()
+            command.wait_for("cleaning up", 2)
+            for worker in command.members():
+                worker.terminate()
+            (tmp_path / "proceed").touch()
+
+            code, output = command.ended()
+    assert code == 0, output
+
+
 async def test_members_serve_on_while_a_replacement_cannot_start(tmp_path: Path):
     async with EmbeddedRedis() as redis:
         with running(tmp_path, "shop:make_cluster", "--workers", "2", DBGRAINS_REDIS=redis.url) as command:
