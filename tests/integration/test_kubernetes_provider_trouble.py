@@ -137,7 +137,7 @@ async def test_in_a_pod_the_provider_and_the_commands_need_no_argument(tmp_path:
 
     assert a.seen == ["a"]
     found = {one.check: one.status for one in findings}
-    assert found.items() >= {"Kubernetes latency": "ok", "Kubernetes rights": "ok", "members": "problem"}.items()
+    assert found.items() >= {"Kubernetes latency": "ok", "Kubernetes rights": "ok", "members": "warning"}.items()
 
 
 def test_outside_of_a_pod_the_missing_settings_are_named(monkeypatch: pytest.MonkeyPatch):

@@ -184,7 +184,7 @@ async def test_lost_writes_and_a_cluster_without_members_fire_alerts(redis, tmp_
 
         await member.shutdown()
         await until_critical("WritesLost", "OnlyClients")
-        assert (await doctor(redis.url))["members"] == "problem"
+        assert (await doctor(redis.url))["members"] == "warning"
 
 
 @pytest.mark.thorough
@@ -236,6 +236,13 @@ async def test_doctor_checks_the_postgres_of_a_program_and_creates_no_tables(pos
         assert await status() == "problem"
     async with asyncpg.create_pool(postgres.dsn, min_size=0) as pool:
         assert await pool.fetchval("SELECT count(*) FROM pg_tables WHERE schemaname = 'public'") == 0
+
+
+async def test_doctor_finds_no_problem_before_the_first_deployment(redis):
+    found = await doctor(redis.url, Cluster("shop", kinds=[Wallet], redis=redis.url))
+
+    assert found["members"] == "warning"
+    assert "problem" not in found.values()
 
 
 async def test_doctor_reports_a_program_that_needs_a_missing_replica(redis):

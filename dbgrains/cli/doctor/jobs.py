@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.cli.doctor.finding import Finding, Status
+from dbgrains.cli.doctor.finding import Finding
 from dbgrains.management.client.reminders import read_job_problems
 from dbgrains.reminders.messages import JobProblem, ReminderRow
 
@@ -30,8 +30,7 @@ async def examine_jobs(cluster: Cluster) -> list[Finding]:
         if count := problems.counts.get(problem):
             named = ", ".join(map(_name_of, problems.examples[problem][:NAMED_MAX]))
             more = ", ..." if count > NAMED_MAX else ""
-            status: Status = "problem" if problem is JobProblem.FAILED else "warning"
-            findings.append(Finding("jobs", status, f"{count:,} {state}: {named}{more}", advice))
+            findings.append(Finding("jobs", "warning", f"{count:,} {state}: {named}{more}", advice))
     if problems.counts and not findings:
         unchecked = f" (not checked: the queues of {', '.join(silent)})" if silent else ""
         findings.append(Finding("jobs", "ok", f"none has failed or is overdue{unchecked}"))

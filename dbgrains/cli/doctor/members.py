@@ -29,9 +29,9 @@ WATCHED_MAX_S: Final = 10.0
 async def examine_members(address: Address) -> list[Finding]:
     """Query each member, diagnose the unreachable ones, and check the stores and the jobs."""
     async with observing(address) as observer:
-        if not observer.members:
+        if not observer.members:  # only a warning, because scripts also run doctor before a deployment
             advice = "start a member, or correct --cluster"
-            return [Finding("members", "problem", f"cluster {address.cluster!r} has none", advice)]
+            return [Finding("members", "warning", f"cluster {address.cluster!r} has none", advice)]
         findings = []
         responding: list[Member] = []
         silent: list[tuple[Member, DbgrainsError]] = []

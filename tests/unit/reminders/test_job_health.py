@@ -60,7 +60,7 @@ def test_each_problem_is_counted_and_named():
             await asyncio.sleep(100)
             assert await scraped(cluster) == {"failed": 1, "without_method": 1, "overdue": 1}
             assert [(one.status, one.found) for one in await examine_jobs(cluster)] == [
-                ("problem", "1 failed permanently: order/failed.fail"),
+                ("warning", "1 failed permanently: order/failed.fail"),
                 ("warning", "1 waiting for a method that no member has: order/old.renamed"),
                 ("warning", "1 overdue: order/retried.fail"),
             ]
