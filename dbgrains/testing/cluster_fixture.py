@@ -294,6 +294,7 @@ class UnpluggableStorage:
             if not name.startswith("_"):
                 setattr(self, name, self._pluggable(name))
         self.forgets_grains = getattr(storage, "forgets_grains", False)
+        self.drops_ranges = getattr(storage, "drops_ranges", False)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._storage, name)
