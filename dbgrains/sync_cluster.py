@@ -527,6 +527,7 @@ class _Items(Iterator[Any]):
         self._error: BaseException | None = None
         self._has_begun = False
         self._is_over = False
+        self._is_exhausted = False
 
     def __next__(self) -> Any:
         if self._error is not None:
@@ -543,7 +544,7 @@ class _Items(Iterator[Any]):
             self._error = error
             self.close()
             raise
-        self._is_over = True
+        self._is_over = self._is_exhausted = True
         raise StopIteration
 
     async def _next_item(self) -> tuple[Any, ...]:
@@ -564,7 +565,10 @@ class SyncSearch(_Items, Generic[G]):
     """The grains that `SyncCluster.find` matches. Iterate with `for`, or call `page` or `count`."""
 
     def __iter__(self) -> Iterator[SyncGrain[G]]:
-        return self
+        """Resume the search, or run it again if a loop has reached its end. The returned iterator never restarts."""
+        if self._is_exhausted:
+            self._is_exhausted = self._is_over = self._has_begun = False
+        return iter(self.__next__, None)
 
     def __next__(self) -> SyncGrain[G]:
         grain: SyncGrain[G] = super().__next__()

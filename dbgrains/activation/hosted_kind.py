@@ -58,6 +58,9 @@ START_WITHOUT_TURN_S: Final = 1.0
 
 EVICTION_CANDIDATES: Final = 16
 
+ACTIVE_WARNED: Final = 100_000
+"""A kind that never deactivates its grains logs a warning above this many activations on one member."""
+
 log = get_logger(__name__)
 
 
@@ -91,6 +94,15 @@ class HostedKind:
         """State writes that a store did not acknowledge, by metric label."""
         self.ended = {"released": 0, "handed over": 0, "member left": 0, "lease lost": 0}
         """Deactivations by metric label. `released` covers idle timeouts, evictions and explicit deactivations."""
+
+    def warn_if_unlimited(self) -> None:
+        if len(self.active) > ACTIVE_WARNED and self.kind.idle_timeout_s is None and not self.has_max_active:
+            self.activator.system.summary.warning_once(
+                "idle grains are never deactivated, so memory grows with each identity",
+                {"active": len(self.active)},
+                kind=self.name,
+                help="register the kind with idle_timeout_s= or max_active=",
+            )
 
     def cell(self, identity: str) -> GrainCell | None:
         """The activation of an identity, in any phase."""

@@ -7,7 +7,7 @@ A search is a range of index entries. A cursor is the last entry of a page, so t
 from __future__ import annotations
 
 from base64 import b64decode, urlsafe_b64encode
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -42,8 +42,12 @@ class Page(Generic[G]):
     """A URL-safe cursor to pass as `after` for the next page; None on the last page."""
 
 
-class Search(PageReader[G]):
-    """The grains that `cluster.find` matches. Iterate with `async for`, or call `page` or `count`."""
+class Search(AsyncIterator[G]):
+    """The grains that `cluster.find` matches. Iterate with `async for`, or call `page` or `count`.
+
+    After a loop has reached the end, the next loop runs the search again. Until then loops share one position, so a
+    loop resumes after a `break` or a timeout, and concurrent loops divide the results.
+    """
 
     def __init__(
         self,
@@ -56,7 +60,23 @@ class Search(PageReader[G]):
         self._limit = limit
         self._run = run
         self._grain_at = partial(_grain_at, grain)
-        super().__init__(f"search for {query.kind}", _batches(run, query, limit, self._grain_at))
+        self._reader = self._new_reader()
+
+    def __aiter__(self) -> AsyncIterator[G]:
+        if self._reader._is_exhausted:
+            self._reader = self._new_reader()
+        return self._reader
+
+    async def __anext__(self) -> G:
+        return await anext(self._reader)
+
+    async def aclose(self) -> None:
+        """Stop reading. `anext` then returns no more items."""
+        await self._reader.aclose()
+
+    def _new_reader(self) -> PageReader[G]:
+        batches = _batches(self._run, self._query, self._limit, self._grain_at)
+        return PageReader(f"search for {self._query.kind}", batches)
 
     async def page(self, size: int, *, after: str | None = None) -> Page[G]:
         """Return up to `size` grains, at most 1,000. `after` is the `next` cursor of the previous page.

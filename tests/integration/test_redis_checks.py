@@ -604,3 +604,15 @@ class TestTls:
     async def test_plain_text_to_a_tls_port_gets_no_answer(self, guarded: RedisServer):
         with pytest.raises(StorageUnavailableError):
             await start_on(f"redis://127.0.0.1:{guarded.port}")
+
+
+@pytest.mark.parametrize(("is_local", "persistent", "count"), [(False, False, 1), (False, True, 0), (True, False, 0)])
+async def test_a_remote_server_without_persistence_is_reported_once(is_local, persistent, count, monkeypatch):
+    monkeypatch.setattr(RedisTarget, "is_loopback", is_local)
+
+    async with EmbeddedRedis(persistent=persistent) as redis:
+        with capture_logs() as logs:
+            await start_on(redis.url)
+            await start_on(redis.url)
+
+    assert sum("appendonly yes" in line.get("help", "") for line in logs) == count

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from dbgrains.activation.activation import GrainCell, TypedCell
 from dbgrains.activation.delivery import deliver, refuse
-from dbgrains.activation.hosted_kind import Phase
+from dbgrains.activation.hosted_kind import ACTIVE_WARNED, Phase
 from dbgrains.actor.process import ReplyTo, is_abandoned
 from dbgrains.errors import (
     ActivationFailedError,
@@ -317,6 +317,8 @@ class ActivationStarter:
             hosted.failures.pop(identity, None)
         hosted.active[identity] = cell
         hosted.started_count += 1
+        if hosted.started_count > ACTIVE_WARNED:
+            hosted.warn_if_unlimited()
         if identity in hosted.kind.always:
             hosted.always_started_at[identity] = self._system.clock.boottime()
         if pending.timer is not None:  # without a timer, `_start` is still running and delivers the requests

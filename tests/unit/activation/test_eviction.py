@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from structlog.testing import capture_logs
 
 from dbgrains import Cluster, Grain
 from tests.waiting import until
@@ -28,3 +29,21 @@ async def test_a_grain_runs_its_queued_calls_before_it_is_evicted(max_active, gr
         await until(lambda: len([one for one in cluster.activations() if one.kind == "price"]) <= max_active)
 
     assert len(activations) == grains
+
+
+@pytest.mark.parametrize(("limits", "expected"), [({}, [6]), ({"max_active": 50}, []), ({"idle_timeout_s": 600}, [])])
+async def test_a_kind_without_limits_warns_once_of_many_activations(limits, expected, monkeypatch):
+    for module in ("hosted_kind", "lifecycle.activate"):
+        monkeypatch.setattr(f"dbgrains.activation.{module}.ACTIVE_WARNED", 5)
+
+    class Visit(Grain):
+        async def touch(self) -> None: ...
+
+    with capture_logs() as logs:
+        async with Cluster("shop", kinds=[Visit.kind(**limits)]) as cluster:
+            for number in range(10):
+                await cluster.grain(Visit, str(number)).touch()
+
+    assert [
+        line["active"] for line in logs if "never deactivated" in line["event"] and line["kind"] == "visit"
+    ] == expected

@@ -224,3 +224,24 @@ async def test_a_grain_that_cannot_be_upgraded_is_named_by_the_search():
     async with member_on(store, Broken) as cluster:
         with pytest.raises(ClusterStateError, match="chat/zero cannot be indexed"):
             await cluster.find(Broken, Broken.active > 0).count()
+
+
+async def test_a_loop_resumes_an_unfinished_search_and_reruns_a_finished_one():
+    async with Cluster("chats", kinds=[Chat]) as cluster:
+        await touch_all(cluster, {"a": 1, "b": 2})
+        search = cluster.find(Chat, Chat.active > 0)
+
+        assert names([await anext(search)]) == ["a"]
+        assert names([chat async for chat in search]) == ["b"]
+        await touch_all(cluster, {"c": 3})
+        assert names([chat async for chat in search]) == ["a", "b", "c"]
+
+
+def test_a_synchronous_search_can_be_iterated_twice():
+    with SyncCluster("chats", kinds=[Chat]) as cluster:
+        cluster.grain(Chat, "a").touch(1)
+        search = cluster.find(Chat, Chat.active > 0)
+
+        assert [len(list(search)), len(list(search))] == [1, 1]
+        iterator = iter(search)
+        assert [len(list(iterator)), len(list(iterator))] == [1, 0]
