@@ -76,7 +76,7 @@ async def test_only_the_message_on_which_a_handler_hangs_is_dead_lettered():
     ("keep", "days"), [({}, None), (KEEP, 7), ({**KEEP, "dead-letters": timedelta(days=30)}, 30)], ids=str
 )
 def test_dead_letters_have_the_longest_retention_unless_keep_names_them(keep, days):
-    assert Topics(keep=keep)._keep_s("dead-letters") == (days and days * 86_400)
+    assert Topics(keep=keep)._retention.keep_s("dead-letters") == (days and days * 86_400)
 
 
 async def test_a_dead_letter_is_redelivered_only_to_the_subscriber_that_failed():

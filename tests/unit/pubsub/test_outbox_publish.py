@@ -1,0 +1,92 @@
+"""`outbox.publish`: messages that commit with a transaction."""
+
+import asyncio
+from dataclasses import dataclass
+from datetime import timedelta
+
+import pytest
+from structlog.testing import capture_logs
+
+from dbgrains import Cluster, ConfigError, Grain, GrainError, MessageError, PoisonPill, State, Topics, transaction
+from dbgrains.testing.cluster_fixture import cluster_of
+
+KEEP = {"bookings": timedelta(days=7)}
+
+
+@dataclass
+class Booked:
+    number: int
+
+
+class Hall(Grain):
+    sold = State(list[int], default_factory=list)
+
+    @transaction
+    async def book(self, number: int) -> None:
+        self.sold.value.append(number)
+        await self.outbox.publish("bookings", Booked(number))
+        if number < 0:
+            raise GrainError("declined")
+
+    async def announce(self) -> None:
+        await self.context.cluster.publisher().publish("bookings", 0)
+
+    @transaction
+    async def announce_early(self) -> None:
+        await self.announce()
+
+    async def numbers(self) -> list[int]:
+        return self.sold.value
+
+
+async def booked(cluster, count):
+    messages = cluster.messages("bookings", start="first")
+    async with asyncio.timeout(40):
+        return [(await anext(messages)).value.number for _ in range(count)]
+
+
+async def test_only_committed_messages_are_published():
+    async with Cluster("shop", kinds=[Hall], messages=[Booked], extensions=[Topics(keep=KEEP)]) as cluster:
+        hall = cluster.grain(Hall, "main")
+
+        await hall.book(1)
+        with pytest.raises(GrainError, match="declined"):
+            await hall.book(-1)
+        await hall.book(2)
+
+        assert await booked(cluster, 2) == [1, 2]
+
+
+async def test_a_client_publishes_a_class_that_no_member_has():
+    async with cluster_of(2, client=True, extensions=lambda: [Topics(keep=KEEP)]) as fixture:
+        fixture.client.register_messages(Booked)
+
+        for number in range(20):
+            await fixture.client.outbox.publish("bookings", Booked(number))
+
+        assert await booked(fixture.client, 20) == list(range(20))
+
+
+@pytest.mark.parametrize(
+    ("topic", "message", "error", "text"),
+    [
+        ("", 1, ConfigError, "topic"),
+        ("bookings", Booked(1), MessageError, "not registered"),
+        ("bookings", PoisonPill(), MessageError, "cannot be published"),
+        ("bookings", [bytes(300_000)], ConfigError, "at most 262,144"),
+    ],
+)
+async def test_a_message_that_could_never_be_published_is_rejected(topic, message, error, text):
+    async with Cluster("shop") as cluster:
+        with pytest.raises(error, match=text):
+            await cluster.outbox.publish(topic, message)
+
+
+@pytest.mark.parametrize(("method", "count"), [("announce", 0), ("announce_early", 1)])
+async def test_a_direct_publish_warns_once_inside_a_transaction(method, count):
+    async with Cluster("shop", kinds=[Hall]) as cluster:
+        with capture_logs() as logs:
+            for name in "ab":
+                await getattr(cluster.grain(Hall, name), method)()
+
+    assert sum("outbox.publish" in line.get("help", "") for line in logs) == count
