@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 
 import pytest
 
@@ -44,6 +45,7 @@ def jobs(sim):
 def test_each_committed_message_is_published_once_through_faults(seed):
     async def story(sim):
         draw = sim.random("faults")
+        sim.add_member = partial(sim.add_member, offset_s=0)  # the search for duplicates needs clocks that agree
         await sim.open_database()
         for name in ("one", "two"):
             await sim.add_member(name)
@@ -70,7 +72,7 @@ def test_a_backlog_is_published_once_and_in_order_after_a_long_outage():
 
     async def story(sim):
         await sim.open_database()
-        member = await sim.add_member("one")
+        member = await sim.add_member("one", offset_s=0)
         member.cluster.reminders.store.change = lambda *_: asyncio.Event().wait()  # never reaches the database
         await member.process.run(member.cluster.grain(Hall, "main").book(numbers))
         await member.process.run(anext(member.cluster.messages("bookings", start="first")))
@@ -78,7 +80,7 @@ def test_a_backlog_is_published_once_and_in_order_after_a_long_outage():
         await sim.sleep(600)
         assert len(jobs(sim)) == len(numbers)
 
-        member = await sim.add_member("two")
+        member = await sim.add_member("two", offset_s=0)
         await sim.until(lambda: not jobs(sim), timeout_s=300)
 
         assert await member.process.run(published(member.cluster)) == numbers
