@@ -33,7 +33,7 @@ RESULT_BYTES_MAX: Final = 1_000_000
 CANCEL_GRACE_S: Final = 60.0
 """How much longer than the original attempt a replay may take to cancel a step."""
 
-_SCALARS: Final = {cls.__name__.encode(): cls for cls in (UUID, Decimal, date, datetime, time, timedelta)}
+SCALARS: Final = {cls.__name__.encode(): cls for cls in (UUID, Decimal, date, datetime, time, timedelta)}
 """Results that need no annotation, because their type is recorded."""
 
 
@@ -143,7 +143,7 @@ class Step:
         try:
             payload, copy = self._codec.encode_and_copy(result)
         except TypeError:
-            if self._function.result_type is not Any or type(result) not in _SCALARS.values():
+            if self._function.result_type is not Any or type(result) not in SCALARS.values():
                 raise
             payload, copy = self._codec_of(type(result)).encode_and_copy(result)
             records[self._key.type] = type(result).__name__.encode()
@@ -162,7 +162,7 @@ class Step:
         if record.startswith(NO_RESULT):
             raise NonRetryableError(record[1:].decode())
         scalar = self._journal.get(self._job, self._key.type)
-        return (self._codec if scalar is None else self._codec_of(_SCALARS[scalar])).decode(record[1:])
+        return (self._codec if scalar is None else self._codec_of(SCALARS[scalar])).decode(record[1:])
 
     def _codec_of(self, annotation: object) -> StateCodec:
         return StateCodec(f"{self._what}: the result", annotation, self._journal.session.context)

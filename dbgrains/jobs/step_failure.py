@@ -43,7 +43,7 @@ def encode_failure(error: Exception) -> bytes:
 
 def decode_failure(record: bytes) -> Exception:
     failure = msgspec.msgpack.decode(record, type=_Failure)
-    known = {_name_of(cls): cls for cls in _subclasses(Exception)}
+    known = {_name_of(cls): cls for cls in subclasses_of(Exception)}
     args = [failure.text] if failure.args is None else failure.args
     error = Exception(failure.text)
     for cls in filter(None, map(known.get, failure.classes)):
@@ -75,7 +75,7 @@ def _name_of(cls: type) -> str:
     return f"{cls.__module__}.{cls.__qualname__}"
 
 
-def _subclasses(cls: type[Exception]) -> Iterator[type[Exception]]:
+def subclasses_of(cls: type[Exception]) -> Iterator[type[Exception]]:
     yield cls
     for subclass in cls.__subclasses__():
-        yield from _subclasses(subclass)
+        yield from subclasses_of(subclass)

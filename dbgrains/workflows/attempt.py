@@ -1,0 +1,66 @@
+"""Attempt: one try of a step. The method requests it on its own loop, and the member's event loop runs it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Protocol
+
+from dbgrains.errors import GrainError
+from dbgrains.jobs.step_failure import encode_failure, subclasses_of
+from dbgrains.reminders.rules import PAUSE_MAX_S, PAUSE_MIN_S
+from dbgrains.util.backoff import backoff_s
+from dbgrains.util.failure_text import headline_of
+from dbgrains.workflows.records import AttemptEnded, AttemptId
+
+if TYPE_CHECKING:
+    from dbgrains.workflows.matching import Signature
+
+
+class Action(Protocol):
+    """What a step does: a `FunctionStep` or a `CallStep`."""
+
+    @property
+    def signature(self) -> Signature: ...
+
+    async def run(self, attempt: Attempt) -> AttemptEnded:
+        """Make one attempt, on the member's event loop. Failures are returned."""
+        ...
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Attempt:
+    id: AttemptId
+    action: Action
+    call_id: str
+    """A hexadecimal hash of the run, and of the step's name and count."""
+    failures: int
+    """The earlier attempts that count against the step's limit."""
+    started_us: int
+    may_have_run: bool
+    """True if an earlier execution has started it."""
+
+    def done(self, payload: bytes) -> AttemptEnded:
+        return AttemptEnded(self.id, "done", payload=payload)
+
+    def failed(self, error: Exception, *, attempts: int) -> AttemptEnded:
+        if self.failures + 1 >= attempts or _is_deliberate(error):
+            return AttemptEnded(self.id, "failed", headline_of(error), payload=encode_failure(error))
+        return AttemptEnded(self.id, "retry", headline_of(error), self._backoff_s)
+
+    def unsent(self, error: Exception) -> AttemptEnded:
+        return AttemptEnded(self.id, "unsent", headline_of(error), self._backoff_s)
+
+    def unusable(self, error: Exception) -> AttemptEnded:
+        return AttemptEnded(self.id, "unusable", headline_of(error))
+
+    @property
+    def _backoff_s(self) -> float:
+        fraction = int(self.call_id, 16) / (1 << 4 * len(self.call_id))
+        return backoff_s(self.id.attempt - 1, first_s=PAUSE_MIN_S, max_s=PAUSE_MAX_S, jitter=0.25, random=fraction)
+
+
+def _is_deliberate(error: Exception) -> bool:
+    """True for a GrainError that does not wrap another exception."""
+    if not isinstance(error, GrainError) or error.retryable:
+        return False
+    return error.code != GrainError.code or any(cls.__name__ == error.type_name for cls in subclasses_of(GrainError))

@@ -1,0 +1,170 @@
+"""The history of a run in users' terms, for the command line and the dashboard. It needs no application classes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Literal
+
+import msgspec
+
+from dbgrains.reminders.schedule import NEVER_US, from_us
+from dbgrains.workflows.names import RunName
+from dbgrains.workflows.records import (
+    AttemptEnded,
+    AttemptOutcome,
+    Cancel,
+    ChildEnded,
+    Decision,
+    EndState,
+    Entry,
+    Signal,
+    Start,
+    StepKind,
+    Timer,
+)
+from dbgrains.workflows.run import Caller, WorkflowStatus, status_of
+from dbgrains.workflows.run_grain import run_class
+
+
+@dataclass(slots=True)
+class AttemptSeen:
+    started_at: datetime
+    ended_at: datetime | None = None
+    outcome: AttemptOutcome | None = None
+    error: str = ""
+
+
+@dataclass(slots=True)
+class StepSeen:
+    name: str
+    count: int
+    kind: StepKind
+    attempts: list[AttemptSeen] = field(default_factory=list)
+    result: object = None
+
+
+@dataclass(slots=True)
+class WaitSeen:
+    signal: str
+    started_at: datetime
+    ended_at: datetime | None = None
+
+
+@dataclass(slots=True)
+class ChildSeen:
+    """A run that this one has started or awaited. Only an awaited one reports its end."""
+
+    run_id: str
+    started_at: datetime
+    ended_at: datetime | None = None
+    state: EndState | None = None
+    error: str = ""
+
+
+@dataclass(slots=True)
+class EventSeen:
+    kind: Literal["signal", "timer", "cancel"]
+    at: datetime
+    name: str = ""
+    value: object = None
+
+
+@dataclass(slots=True, kw_only=True)
+class History:
+    """Arguments, results and the values of signals are plain data. They are None unless they were requested."""
+
+    run_id: str
+    status: WorkflowStatus
+    parent: str
+    due_at: datetime | None
+    """The next timer of a waiting run, the end of a pause, or the deletion of a run that has ended."""
+    arguments: dict[str, object] | None = None
+    result: object = None
+    steps: list[StepSeen] = field(default_factory=list)
+    waits: list[WaitSeen] = field(default_factory=list)
+    children: list[ChildSeen] = field(default_factory=list)
+    events: list[EventSeen] = field(default_factory=list)
+
+
+async def read_history(caller: Caller, run_id: str, *, with_values: bool = False) -> History:
+    """Read a run without executing its code. Values leave its member only `with_values`."""
+    name = RunName.parse(run_id)
+    grain = caller.grain(run_class(name.kind), name.identity)
+    record, read = await grain.status(), grain.history_with_values if with_values else grain.history
+    due_us = None if record.state == "running" else record.due_us
+    due_at = None if due_us is None or due_us >= NEVER_US else from_us(due_us)
+    history = History(run_id=run_id, status=status_of(record), parent=record.parent, due_at=due_at)
+    reader, first = _Reader(history, record.parameters), 0
+    while first < record.entries and (entries := await read(first)):
+        for entry in entries[: record.entries - first]:
+            reader.add(entry)
+        first += len(entries)
+    if with_values and record.state == "done" and (ending := (await grain.result()).ending) is not None:
+        history.result = _plain(ending.payload)
+    return history
+
+
+class _Reader:
+    """Adds journal entries to a history."""
+
+    def __init__(self, history: History, parameters: tuple[str, ...]) -> None:
+        self._history, self._parameters = history, parameters
+        self._steps: dict[tuple[str, int], StepSeen] = {}
+        self._waits: dict[int, WaitSeen] = {}
+        self._children: dict[str, ChildSeen] = {}
+
+    def add(self, entry: Entry) -> None:
+        history, received, at = self._history, entry.input, from_us(entry.at_us)
+        value = _plain(received.payload)
+        match received:
+            case Start():
+                history.arguments = (
+                    dict(zip(self._parameters, value, strict=False)) if isinstance(value, list) else None
+                )
+            case AttemptEnded():
+                step = self._steps[received.id.name, received.id.count]
+                step.attempts[-1] = AttemptSeen(step.attempts[-1].started_at, at, received.outcome, received.error)
+                step.result = value if received.outcome == "done" else None
+                if received.child:
+                    self._child(received.child, at).started_at = step.attempts[-1].started_at
+            case ChildEnded():
+                child = self._child(received.run_id, at)
+                child.ended_at, child.state, child.error = at, received.state, received.error
+            case Signal():
+                history.events.append(
+                    EventSeen("signal", at, received.name, value[0] if isinstance(value, list) else None)
+                )
+            case Timer():
+                history.events.append(EventSeen("timer", at))
+            case Cancel():
+                history.events.append(EventSeen("cancel", at))
+        if entry.decision is not None:
+            self._add_decision(entry.decision)
+
+    def _add_decision(self, decision: Decision) -> None:
+        at = from_us(decision.at_us)
+        for started in decision.started:
+            if (key := (started.id.name, started.id.count)) not in self._steps:
+                self._steps[key] = StepSeen(*key, started.kind)
+                self._history.steps.append(self._steps[key])
+            self._steps[key].attempts.append(AttemptSeen(at))
+        for number, signal in decision.waits:
+            self._waits[number] = WaitSeen(signal, at)
+            self._history.waits.append(self._waits[number])
+        for number in decision.ended_waits:
+            if (wait := self._waits.pop(number, None)) is not None:  # changed code may have added a wait
+                wait.ended_at = at
+
+    def _child(self, run_id: str, at: datetime) -> ChildSeen:
+        if run_id not in self._children:
+            self._children[run_id] = ChildSeen(run_id, at)
+            self._history.children.append(self._children[run_id])
+        return self._children[run_id]
+
+
+def _plain(payload: bytes) -> object:
+    try:
+        return msgspec.msgpack.decode(payload) if payload else None
+    except msgspec.DecodeError:  # a result of type `bytes` is stored unencoded
+        return payload

@@ -1,0 +1,65 @@
+"""Lists workflows and their runs. Only `runs_of` needs the application's classes."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, get_args
+
+from dbgrains.config import described
+from dbgrains.errors import ConfigError
+from dbgrains.grains.codec import TypedValue
+from dbgrains.grains.reference import contract_of
+from dbgrains.grains.search import Search
+from dbgrains.interfaces.state_index import INDEX_LABEL
+from dbgrains.model.identity import check_name
+from dbgrains.workflows.method import Workflow
+from dbgrains.workflows.names import RunName
+from dbgrains.workflows.records import RunState
+from dbgrains.workflows.run import WorkflowRun, result_decoder
+from dbgrains.workflows.run_grain import run_class
+from dbgrains.workflows.store import StoredRun, owner_prefix
+
+if TYPE_CHECKING:
+    from dbgrains.cluster.cluster import CoreCluster
+    from dbgrains.grains.method import ResultCodec
+
+STATES: Final[tuple[RunState, ...]] = get_args(RunState)
+
+
+def workflow_names(cluster: CoreCluster) -> list[str]:
+    """The workflows that live members host, such as `order.fulfil`. Their kinds are recognized by their indexes."""
+    indexes = StoredRun.kind().index_versions
+    members = cluster.member_list.topology.members
+    return sorted({kind for one in members for kind in one.kinds if one.labels.get(INDEX_LABEL + kind) == indexes})
+
+
+def runs_of(
+    cluster: CoreCluster, workflow: object, state: RunState | None, identity: str | None
+) -> Search[WorkflowRun[Any]]:
+    """See `Cluster.runs`."""
+    if not isinstance(workflow, Workflow):
+        raise ConfigError(f"runs: got {described(workflow)}; expected a @workflow of a class, such as Order.fulfil")
+    method = contract_of(workflow._owner).workflows[workflow._name]
+    return find_runs(cluster, method.full_name, state=state, identity=identity, result=method.result)
+
+
+def find_runs(
+    cluster: CoreCluster,
+    workflow: str,
+    *,
+    state: RunState | None = None,
+    identity: str | None = None,
+    result: ResultCodec | None = None,
+) -> Search[WorkflowRun[Any]]:
+    """The runs of a workflow, ordered by state and id. None is activated. Without `result`, results are plain data."""
+    if state is not None and state not in STATES:
+        raise ConfigError(f"runs: state is {state!r:.80}; expected one of {', '.join(STATES)}")
+    runs, decode = run_class(workflow), result_decoder(result or TypedValue(workflow, Any))
+    if identity is not None:
+        condition = runs.run_owner.startswith(owner_prefix(check_name("identity", identity)) + (state or ""))
+    else:
+        condition = runs.run_state > "" if state is None else runs.run_state == state
+    assert runs.__dbgrains_states__ is not None
+    query = runs.__dbgrains_states__.search_for(runs, workflow, [condition])
+    return Search(
+        query, None, cluster.find_entries, lambda found: WorkflowRun(cluster, RunName(workflow, found), decode)
+    )
