@@ -23,7 +23,7 @@ from dbgrains.backends.redis.client.opening import client_for
 from dbgrains.backends.redis.client.url import parse_deployment
 from dbgrains.cli.options import AsJson
 from dbgrains.cli.output import carry_out, console, show_json, table
-from dbgrains.demo.counter import KIND, Increment, ReadCounter
+from dbgrains.demo.counter import Counter
 from dbgrains.demo.load import Latencies
 from dbgrains.demo.members import client_cluster, forget_cluster
 from dbgrains.errors import ClusterStateError, RequestError
@@ -107,7 +107,7 @@ async def _ready(cluster: Cluster) -> None:
     except TimeoutError:
         raise ClusterStateError(f"the member process did not join within {JOIN_TIMEOUT_S:g} s") from None
     try:
-        await cluster.request("first", KIND, ReadCounter(), timeout=REQUEST_TIMEOUT_S)
+        await cluster.grain(Counter, "first", timeout=REQUEST_TIMEOUT_S).read()
     except RequestError as error:
         await _retry(_reads(cluster), "first", error)
 
@@ -121,14 +121,14 @@ def _asks_redis(redis: ScriptClient, name: str) -> Call:
 
 def _reads(cluster: Cluster) -> Call:
     async def read(grain: str) -> object:
-        return await cluster.request(grain, KIND, ReadCounter(), timeout=REQUEST_TIMEOUT_S)
+        return await cluster.grain(Counter, grain, timeout=REQUEST_TIMEOUT_S).read()
 
     return read
 
 
 def _saves(cluster: Cluster) -> Call:
     async def save(grain: str) -> object:
-        return await cluster.request(grain, KIND, Increment(), timeout=REQUEST_TIMEOUT_S)
+        return await cluster.grain(Counter, grain, timeout=REQUEST_TIMEOUT_S).increment()
 
     return save
 

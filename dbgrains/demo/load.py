@@ -10,13 +10,14 @@ others.
 from __future__ import annotations
 
 import asyncio
+import collections
 import math
-from collections import Counter
+import uuid
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from dbgrains.demo.counter import KIND, CounterValue, Increment
+from dbgrains.demo.counter import Counter
 from dbgrains.errors import DbgrainsError, Outcome
 
 if TYPE_CHECKING:
@@ -29,7 +30,7 @@ SLOW_S: Final = 0.1
 
 PAUSE_AFTER_ERROR_S: Final = 0.2
 
-REQUEST_TIMEOUT_S: Final = 10.0
+REQUEST_TIMEOUT_S: Final = 30.0
 """Longer than a failover, so that callers see a slow response instead of an error."""
 
 BUCKETS_PER_DOUBLING: Final = 8
@@ -50,13 +51,18 @@ class Load:
         counters: Sequence[str],
         ledger: Ledger,
         *,
+        uses_keys: bool = True,
         on_answer: Callable[[str, str], None] | None = None,
     ) -> None:
-        """`on_answer` is called with the counter and the member ID for each acknowledged increment."""
+        """`on_answer` is called with the counter and the member ID for each acknowledged increment.
+
+        `uses_keys` has calls retried after a crash. That is safe only for counters that store their idempotency keys.
+        """
         self.progress = LoadProgress()
         self._cluster = cluster
         self._counters = counters
         self._ledger = ledger
+        self._uses_keys = uses_keys
         self._on_answer = on_answer
         self.window = asyncio.Semaphore(WINDOW)
         self.waiting = 0
@@ -107,8 +113,10 @@ class Load:
                 await asyncio.sleep(PAUSE_AFTER_ERROR_S)
 
     async def _increment(self, counter: str) -> bool:
+        key = uuid.uuid4().hex if self._uses_keys else None
+        grain = self._cluster.grain(Counter, counter, timeout=REQUEST_TIMEOUT_S, idempotency_key=key)
         try:
-            reply = await self._cluster.request(counter, KIND, Increment(), timeout=REQUEST_TIMEOUT_S)
+            reply = await grain.increment()
         except DbgrainsError as error:
             self._ledger.failed(counter, error)
             self.progress.errors[type(error).__name__] += 1
@@ -116,7 +124,6 @@ class Load:
         except asyncio.CancelledError:
             self._ledger.abandoned(counter)
             raise
-        assert isinstance(reply, CounterValue)
         self._ledger.acknowledge(counter)
         self.progress.places[counter] = reply.member_id
         if self._on_answer is not None:
@@ -177,7 +184,7 @@ class LoadProgress:
     latencies: Latencies = field(default_factory=Latencies)
     places: dict[str, str] = field(default_factory=dict)
     """ID of the member that last responded, by counter."""
-    errors: Counter[str] = field(default_factory=Counter)
+    errors: collections.Counter[str] = field(default_factory=collections.Counter)
     """Number of errors by class."""
 
 
@@ -191,8 +198,8 @@ class Ledger:
     def __init__(self, starting_values: Mapping[str, int] | None = None) -> None:
         """`starting_values` are the values before the first call."""
         self._starting = dict(starting_values or {})
-        self._acknowledged: Counter[str] = Counter()
-        self._unknown: Counter[str] = Counter()
+        self._acknowledged: collections.Counter[str] = collections.Counter()
+        self._unknown: collections.Counter[str] = collections.Counter()
         self.not_done = 0
 
     @property

@@ -10,7 +10,6 @@ from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Final, Literal
 
-from dbgrains.actor.props import Props
 from dbgrains.api.cluster import Cluster, Extension
 from dbgrains.backends.redis.client.client import RedisClient
 from dbgrains.backends.redis.client.url import RedisTarget
@@ -18,9 +17,8 @@ from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.backends.redis.membership import RedisProvider
 from dbgrains.backends.redis.subscribers import RedisSubscriberStore
 from dbgrains.config import ClusterConfig, LeaseConfig, RemoteConfig
-from dbgrains.demo.counter import KIND, MESSAGES, Counter, CounterValue, ReadCounter, TokenCounter, TokenStates
+from dbgrains.demo.counter import Counter, TokenCounter, TokenStates
 from dbgrains.errors import ConfigError, DbgrainsError, StorageError
-from dbgrains.grains.kind import ClusterKind
 from dbgrains.interfaces.plugins import IdentityLookup
 from dbgrains.logger import get_logger
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
@@ -68,17 +66,16 @@ def member_cluster(
 ) -> Cluster:
     """Create the `Cluster` of a process that hosts counters."""
     extensions: list[Extension] = [Topics(RedisSubscriberStore(redis_url))]
-    counters = Props.from_producer(Counter)
+    counters = Counter.kind()
     if lookup != "db":
         states = TokenStates(redis_url, name)
         extensions.append(states)
-        counters = Props.from_producer(lambda: TokenCounter(states))
+        counters = TokenCounter.kind(lambda: TokenCounter(states))
     return Cluster(
         name=name,
         provider=RedisProvider(redis_url),
         lookup=lookup_of(lookup, redis_url),
-        kinds=[ClusterKind(KIND, counters)],
-        messages=MESSAGES,
+        kinds=[counters],
         extensions=extensions,
         remote=remote or RemoteConfig.bind_to_localhost(),
         config=ClusterConfig(node_name=node_name, lease=LEASE, hard_fence=hard_fence),
@@ -90,7 +87,6 @@ def client_cluster(redis_url: str, name: str = CLUSTER, lookup: str = "db") -> C
         name=name,
         provider=RedisProvider(redis_url),
         lookup=lookup_of(lookup, redis_url),
-        messages=MESSAGES,
         config=ClusterConfig(lease=LEASE),
         client=True,
         extensions=[Topics()],
@@ -185,8 +181,7 @@ async def read_counters(cluster: Cluster, counters: Sequence[str]) -> dict[str, 
 
     async def reader() -> None:
         for counter in remaining:
-            reply = await cluster.request(counter, KIND, ReadCounter(), timeout=READ_TIMEOUT_S)
-            assert isinstance(reply, CounterValue)
+            reply = await cluster.grain(Counter, counter, timeout=READ_TIMEOUT_S).read()
             values[counter] = reply.value
 
     try:

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from dbgrains.api.cluster import Cluster
-from dbgrains.demo.counter import KIND, CounterValue, ReadCounter
+from dbgrains.demo.counter import Counter
 from dbgrains.demo.load import DemoReport, Latencies, Ledger, Load
 from dbgrains.demo.members import (
     LEASE,
@@ -96,7 +96,9 @@ class _Story:
         self._names = {id_of(process): name for name, process in processes.members.items()}
         self._counters = [f"click-counter-{number}" for number in range(settings.counters)]
         self._ledger = Ledger()
-        self._load = Load(cluster, self._counters, self._ledger, on_answer=self._answered)
+        self._load = Load(
+            cluster, self._counters, self._ledger, uses_keys=settings.lookup == "db", on_answer=self._answered
+        )
         self._news = NewsFeed(cluster)
         self._loop = asyncio.get_running_loop()
         self._answers = dict.fromkeys(processes.members, 0)
@@ -195,10 +197,7 @@ class _Story:
         self._states[name] = "alive"
         newcomers = [f"newcomer-{number}" for number in range(NEWCOMERS_PER_MEMBER * self._settings.members)]
         for counter in newcomers:
-            reply = await self._cluster.request(
-                counter, KIND, ReadCounter(), timeout=RETURN_TIMEOUT_S, idempotency_key=counter
-            )
-            assert isinstance(reply, CounterValue)
+            reply = await self._cluster.grain(Counter, counter, timeout=RETURN_TIMEOUT_S).read()
             report.newcomers_of_healed += reply.member_id == id_of(process)
         self._screen.tell(
             f"Restarted {name} on the same port. It joined in {report.replaced_s:.1f} s, "

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from dbgrains import Cluster, Grain, GrainError, RequestCancelledError, Topics, TopicsConfig
-from dbgrains.demo.counter import KIND, ReadCounter
+from dbgrains.demo.counter import KIND, Counter
 from dbgrains.demo.members import client_cluster
 from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.redis_server import EmbeddedRedis
@@ -44,7 +44,7 @@ async def test_the_commands_of_the_page_tell_the_truth_and_drain_a_member():
             members[node] = await stack.enter_async_context(started)
         client = await stack.enter_async_context(client_cluster(redis.url, "shop"))
         for name in GRAINS:
-            await client.request(name, KIND, ReadCounter(), timeout=REQUEST_TIMEOUT_S)
+            await client.grain(Counter, name, timeout=REQUEST_TIMEOUT_S).read()
         hosts = {name: (await client.get(name, KIND, timeout=REQUEST_TIMEOUT_S)).member_id for name in GRAINS}
 
         for line in sorted(commands, key=lambda line: line.startswith(("end", "drain"))):
@@ -90,7 +90,7 @@ async def test_what_nobody_hosts_and_nobody_is_called_is_refused():
         started = await MemberProcess.start("dbgrains.demo.member", *where, "--with-parent")
         await stack.enter_async_context(started)
         async with client_cluster(redis.url, "shop") as client:
-            await client.request("1", KIND, ReadCounter(), timeout=REQUEST_TIMEOUT_S)
+            await client.grain(Counter, "1", timeout=REQUEST_TIMEOUT_S).read()
 
         ends = [await run(*command, *where, "--timeout", "30", "--json") for command in commands]
 
