@@ -14,11 +14,12 @@ import collections
 import math
 import uuid
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from dbgrains.demo.counter import Counter
-from dbgrains.errors import DbgrainsError, Outcome
+from dbgrains.demo.counter import Counter, CounterValue
+from dbgrains.errors import DbgrainsError, GrainError, Outcome
 
 if TYPE_CHECKING:
     from dbgrains.api.cluster import Cluster
@@ -29,6 +30,10 @@ WINDOW: Final = 64
 SLOW_S: Final = 0.1
 
 PAUSE_AFTER_ERROR_S: Final = 0.2
+
+RETRIES: Final = 3
+
+RETRY_PAUSE_S: Final = 1.0
 
 REQUEST_TIMEOUT_S: Final = 30.0
 """Longer than a failover, so that callers see a slow response instead of an error."""
@@ -113,10 +118,8 @@ class Load:
                 await asyncio.sleep(PAUSE_AFTER_ERROR_S)
 
     async def _increment(self, counter: str) -> bool:
-        key = uuid.uuid4().hex if self._uses_keys else None
-        grain = self._cluster.grain(Counter, counter, timeout=REQUEST_TIMEOUT_S, idempotency_key=key)
         try:
-            reply = await grain.increment()
+            reply = await self._call(counter)
         except DbgrainsError as error:
             self._ledger.failed(counter, error)
             self.progress.errors[type(error).__name__] += 1
@@ -129,6 +132,20 @@ class Load:
         if self._on_answer is not None:
             self._on_answer(counter, reply.member_id)
         return True
+
+    async def _call(self, counter: str) -> CounterValue:
+        """dbgrains retries after a crash. If the method itself fails, as on a Redis timeout, its key allows a retry."""
+        key = uuid.uuid4().hex if self._uses_keys else None
+        grain = self._cluster.grain(Counter, counter, timeout=REQUEST_TIMEOUT_S, idempotency_key=key)
+        try:
+            return await grain.increment()
+        except GrainError:
+            for _ in range(RETRIES if self._uses_keys else 0):
+                self.progress.retries += 1
+                await asyncio.sleep(RETRY_PAUSE_S)
+                with suppress(DbgrainsError):
+                    return await grain.increment()
+            raise
 
 
 class _CallSlot:
@@ -186,6 +203,7 @@ class LoadProgress:
     """ID of the member that last responded, by counter."""
     errors: collections.Counter[str] = field(default_factory=collections.Counter)
     """Number of errors by class."""
+    retries: int = 0
 
 
 class Ledger:
@@ -270,6 +288,8 @@ class DemoReport:
     not_done: int = 0
     unknown: int = 0
     errors: dict[str, int] = field(default_factory=dict)
+    retries: int = 0
+    """Calls that the demo itself repeated with their idempotency key, after an error in the method."""
     latency_p50_ms: float = 0.0
     latency_p99_ms: float = 0.0
     killed: str = ""

@@ -179,6 +179,8 @@ def _numbers(report: DemoReport) -> Table:
         )
     failed = ", ".join(f"{name} {count}" for name, count in sorted(report.errors.items())) or "none"
     table.add_row("failed calls", f"{failed} (may have run: {report.unknown}, did not run: {report.not_done})")
+    if report.retries:
+        table.add_row("retries with the same key", f"{report.retries:,}")
     table.add_row("sum of all counters", f"{report.sum_of_counters:,}")
     if report.discrepancies:
         table.add_row("lost or duplicated", Text("\n".join(report.discrepancies[:20]), style="bold red"))

@@ -210,6 +210,7 @@ class _Story:
         progress = self._load.progress
         report.acknowledged, report.unknown = self._ledger.acknowledged, self._ledger.unknown
         report.not_done, report.errors = self._ledger.not_done, dict(progress.errors)
+        report.retries = progress.retries
         report.latency_p50_ms = 1000 * progress.latencies.quantile_s(0.5)
         report.latency_p99_ms = 1000 * progress.latencies.quantile_s(0.99)
         report.back_elsewhere = len(self._back_s)
