@@ -1,7 +1,7 @@
 # Long runs, included by the Makefile. `make long` lists them; `make long NAME=chaos` and `make chaos` start one.
 
-LONG_RUNS := bench-page chaos collector compose-test matrix mutants orders packages peers proof registries reminders \
-    rolling sim soak states twins workflows
+LONG_RUNS := bench-page chaos collector compose-test deposits matrix mutants orders packages peers proof registries \
+    reminders rolling sim soak states twins workflows
 PEERS ?= remote_peers durable_http outbox
 PEERS_ENV ?= .matrix/peers
 PEERS_PYTHON ?= python3.12
@@ -21,6 +21,9 @@ collector: $(VENV)/.dev  ## test traces with a real OpenTelemetry Collector; bui
 
 compose-test: $(VENV)/.dev  ## run compose.yaml in Docker under load, kill a member, restart Redis
 	$(BIN)/python -m tests.compose
+
+deposits: $(VENV)/.dev  ## make 10,000 keyed deposits through repeated kill -9, and check the sum; ARGS="--store postgres"
+	$(BIN)/python -m tests.multiprocess.deposits $(ARGS)
 
 matrix:  ## test on every CPython found, and with the lowest dependency versions; ARGS=floor, 3.14 or smoke for one row
 	$(PYTHON) -m tests.matrix $(ARGS)

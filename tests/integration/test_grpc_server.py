@@ -29,8 +29,10 @@ from dbgrains import (
     Grain,
     GrainError,
     Props,
+    State,
     StorageUnavailableError,
     internal,
+    transaction,
 )
 from dbgrains.asgi import gateway
 from dbgrains.codegen.command import Job, write
@@ -324,6 +326,27 @@ async def test_a_repeated_key_runs_once(served, kitchen):
     ]
 
     assert [reply.count for reply in replies] == [1, 1, 2, 1]
+
+
+async def test_the_key_of_a_transaction_outlives_its_activation(kitchen):
+    class Oven(kitchen.Oven):
+        cakes = State(int, default=0)
+
+        @transaction
+        async def bake(self, cake):
+            self.cakes.value += 1
+            self.context.deactivate()
+            return kitchen.Cake(count=self.cakes.value)
+
+    server = GrpcServer([Oven], GrpcServerConfig(port=0))
+    async with (
+        Cluster("k", kinds=[Oven], extensions=[server]),
+        aio.insecure_channel(f"127.0.0.1:{server.port}") as channel,
+    ):
+        caller, keys = Caller(channel, kitchen), [("grain-idempotency-key", key) for key in "abac"]
+        counts = [(await caller.call("Bake", kitchen.Cake(), metadata=[key])).count for key in keys]
+
+    assert counts == [1, 2, 1, 3]
 
 
 async def test_a_key_belongs_to_one_caller(kitchen):
