@@ -20,6 +20,9 @@ if TYPE_CHECKING:
 TOUCH_INTERVAL_S: Final = 1.0
 """An entry's LRU position is updated at most this often, or every tenth of the TTL if that is shorter."""
 
+SWEEP_COUNT_MAX: Final = 1000
+"""Expired entries that one insertion removes. It bounds the pause after a burst has expired."""
+
 
 class LocationCache:
     """An LRU cache of locations, with a TTL since the last use."""
@@ -31,6 +34,8 @@ class LocationCache:
         self.locations: dict[str, OrderedDict[str, CachedLocation]] = {}
         """By kind and identity, least recently used first."""
         self._touch_interval_s = min(TOUCH_INTERVAL_S, ttl_s / 10)
+        self._sweep_at = 0.0
+        """No entry expires before this time."""
         self.hits = 0
         self._by_member: dict[str, dict[int, CachedLocation]] = {}
         self._size = 0
@@ -68,21 +73,25 @@ class LocationCache:
 
     def put(self, kind: str, identity: str, address: str, member_id: str, host_id: str = "") -> CachedLocation:
         """Cache that the grain is on `member_id`, or on `host_id` with `member_id` as the relay."""
+        now = self._now()
+        if now > self._sweep_at:
+            self._sweep(now)
         locations = self.locations.get(kind)
         old = locations.get(identity) if locations is not None else None
         if old is not None and (old.member_id, old.address, old.host_id) == (member_id, address, host_id):
-            old.used_at = self._now()
+            old.used_at = now
             self.locations[kind].move_to_end(identity)
             return old
         if old is not None:
             self._remove(old)
             self._forgotten += 1
         elif self._size >= self._count_max:
-            self._evict()
+            self._remove(self._least_recently_used())
+            self._evicted += 1
         locations = self.locations.get(kind)
         if locations is None:
             locations = self.locations[kind] = OrderedDict()
-        location = locations[identity] = CachedLocation(kind, identity, address, member_id, self._now(), host_id)
+        location = locations[identity] = CachedLocation(kind, identity, address, member_id, now, host_id)
         self._by_member.setdefault(member_id, {})[id(location)] = location
         self._size += 1
         return location
@@ -120,10 +129,19 @@ class LocationCache:
     def __len__(self) -> int:
         return self._size
 
-    def _evict(self) -> None:
+    def _sweep(self, now: float) -> None:
+        """Remove expired entries. `get` never meets those of grains that are called only once."""
+        for _ in range(min(self._size, SWEEP_COUNT_MAX)):
+            oldest = self._least_recently_used()
+            self._sweep_at = oldest.used_at + self._ttl_s
+            if now <= self._sweep_at:
+                return
+            self._remove(oldest)
+            self._expired += 1
+
+    def _least_recently_used(self) -> CachedLocation:
         heads = [next(iter(locations.values())) for locations in self.locations.values() if locations]
-        self._remove(min(heads, key=lambda location: location.used_at))
-        self._evicted += 1
+        return min(heads, key=lambda location: location.used_at)
 
     def _remove(self, location: CachedLocation) -> None:
         self._size -= 1

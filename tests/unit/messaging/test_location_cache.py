@@ -112,3 +112,14 @@ def test_its_indexes_agree_whatever_happens(operations):
     left = len(cache)
     assert cache.forget_member("m1") + cache.forget_member("m2") == left
     assert len(cache) == 0
+
+
+def test_locations_that_are_never_read_again_expire():
+    second = 0
+    cache = LocationCache(count_max=1000, ttl_s=10, now=lambda: second)
+
+    for second in range(100):
+        cache.put("visitor", str(second), "a:1", "a")
+
+    assert list(cache.locations["visitor"]) == [str(second) for second in range(89, 100)]
+    assert cache.statistics().expired == 89
