@@ -1,0 +1,270 @@
+"""Bugs, changed code and crashes stop a run without ending it."""
+
+import asyncio
+import sys
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from dbgrains import (
+    Cluster,
+    Reminders,
+    WorkflowBlockedError,
+    workflow,
+)
+from dbgrains.testing.simulation.simulation import Simulation, Stage
+from dbgrains.testing.waiting import until
+from tests.unit.workflows.shop import (
+    DAY,
+    Account,
+    Order,
+    crash,
+    deployed,
+    effects,
+    evict,
+    gates,
+    note,
+    reaches,
+    start,
+)
+
+
+def charge_and_wait(name: str, *, checks: bool = False) -> Any:
+    async def script(_: Order) -> Any:
+        if checks and workflow.patched("check"):
+            await workflow.step("check", note, "check")
+        await workflow.step(name, note, "charge")
+        await workflow.wait("go")
+
+    return script
+
+
+async def test_a_renamed_step_blocks_the_run_until_the_code_matches(cluster: Cluster) -> None:
+    run = await start(cluster, charge_and_wait("charge"))
+    await reaches(run, "waiting")
+    await evict(cluster)
+
+    deployed["script"] = charge_and_wait("pay")
+    await run.signal("go")
+    with pytest.raises(WorkflowBlockedError, match=r"'charge'.*'pay'"):
+        await run.result()
+    deployed["script"] = charge_and_wait("charge")
+    assert await run.retry()
+
+    assert (await run.result(), effects) == (None, ["charge"])
+
+
+async def test_a_patch_applies_only_to_new_runs(cluster: Cluster) -> None:
+    old = await start(cluster, charge_and_wait("charge"))
+    await reaches(old, "waiting")
+    new = await start(cluster, charge_and_wait("charge", checks=True))
+    await reaches(new, "waiting")
+    await evict(cluster)
+
+    for run in (old, new):
+        await run.signal("go")
+        await run.result()
+
+    assert effects == ["charge", "check", "charge"]
+
+
+async def test_a_bug_blocks_the_run_and_a_fix_resumes_it(cluster: Cluster) -> None:
+    async def script(_: Order) -> Any:
+        return deployed[await workflow.step("charge", note, "price")]
+
+    run = await start(cluster, script)
+    with pytest.raises(WorkflowBlockedError, match="KeyError"):
+        await run.result()
+    deployed["price"] = 5
+    assert await run.retry()
+
+    assert (await run.result(), effects) == (5, ["price"])
+
+
+async def test_a_loop_in_another_order_swaps_no_results(cluster: Cluster) -> None:
+    async def script(_: Order) -> Any:
+        for item in deployed["items"]:
+            await workflow.step("reserve", note, item)
+            await workflow.wait("go")
+
+    deployed["items"] = ["tea", "cups"]
+    run = await start(cluster, script)
+    await reaches(run, "waiting")
+    await evict(cluster)
+    deployed["items"].reverse()
+    await run.signal("go")
+
+    assert ((await run.status()).state, effects) == ("blocked", ["tea"])
+    assert await run.terminate()
+    assert (await run.status()).state == "cancelled"
+
+
+async def test_a_run_that_keeps_losing_its_member_pauses(cluster: Cluster) -> None:
+    async def kill() -> None:
+        effects.append("kill")
+        crash(cluster, "order.script")
+        await asyncio.Event().wait()
+
+    async def script(_: Order) -> Any:
+        await workflow.step("render", kill)
+
+    run = await start(cluster, script)
+    await cluster.reminders.pass_time(DAY)
+
+    assert (await run.status()).state == "paused"
+    assert 4 <= len(effects) <= 16
+
+
+async def reads_state(self: Order) -> Any:
+    return self.status.value
+
+
+async def uses_a_thread(_: Order) -> Any:
+    await asyncio.to_thread(effects.append, "thread")
+
+
+async def uses_the_cluster(_: Order) -> Any:
+    await deployed["cluster"].grain(Account, "ada").debit(1)
+
+
+async def races_coroutines(_: Order) -> Any:
+    with suppress(StopIteration):
+        await next(iter(asyncio.as_completed([workflow.step("a", note, 1)])))
+
+
+async def spins(_: Order) -> Any:
+    while True:
+        await asyncio.sleep(0)
+
+
+async def returns_no_data(_: Order) -> Any:
+    try:
+        await workflow.step("open", object)
+    except BaseException:
+        await workflow.step("undo", note, "undo")
+        raise
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        reads_state,
+        uses_a_thread,
+        uses_the_cluster,
+        races_coroutines,
+        pytest.param(spins, marks=pytest.mark.thorough),
+        returns_no_data,
+    ],
+)
+async def test_misuse_blocks_the_run_without_an_effect(cluster: Cluster, script: Any) -> None:
+    deployed["cluster"] = cluster
+    await cluster.grain(Account, "ada").get()
+
+    run = await start(cluster, script)
+
+    with pytest.raises(WorkflowBlockedError):
+        await run.result()
+    assert effects == []
+
+
+async def test_only_a_retry_replays_a_blocked_run_in_one_deployment(cluster, caplog):
+    async def script(_):
+        effects.append("post")
+        sys.exit("bug")
+
+    run = await start(cluster, script)
+    await evict(cluster)
+    await cluster.reminders.pass_time(30 * DAY)
+    await run.signal("go")
+    with pytest.raises(WorkflowBlockedError):
+        await run.result()
+    assert ((await run.status()).state, effects) == ("blocked", ["post"])
+    assert [one.levelname for one in caplog.records if "workflow blocked" in one.message] == ["ERROR"]
+
+    await run.retry()
+    assert effects == ["post", "post"]
+
+
+def test_a_newer_deployment_resumes_blocked_runs_without_a_call():
+    async def story(sim):
+        await sim.open_database()
+        old = await sim.add_member("old")
+        for _ in range(5):
+            await old.process.run(start(old.cluster, lambda _: workflow.step("ship", note, deployed["carrier"])))
+        await asyncio.sleep(1)
+        deployed["carrier"] = "post"
+        await sim.add_member("new")
+        await asyncio.sleep(4)
+        await old.leave()
+        await until(lambda: effects == ["post"] * 5)
+
+    Simulation(Stage(kinds=lambda _: [Order], extensions=lambda _: [Reminders()]), seed=1).run(story)
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+async def test_a_bug_that_was_compensated_fails_the_run(cluster, is_wrapped):
+    async def script(_):
+        try:
+            return deployed["carrier"]
+        except KeyError as error:
+            await asyncio.gather(workflow.step("refund", note, "refund"))
+            if is_wrapped:
+                raise RuntimeError("refunded") from error
+            raise
+
+    await reaches(await start(cluster, script), "failed")
+
+
+async def test_a_fix_does_not_take_a_refund_for_an_ordinary_step(cluster):
+    async def script(self):
+        buyer = self.context.grain(Account, "ada")
+        try:
+            await buyer.credit(deployed["cashback"])
+        except KeyError:
+            await buyer.credit(500)
+            await workflow.wait("go")
+            raise
+        await workflow.wait("go")
+        await workflow.step("ship", note, "ship")
+
+    run = await start(cluster, script)
+    await reaches(run, "waiting")
+    await evict(cluster)
+    deployed["cashback"] = 5
+    await run.signal("go")
+
+    assert ((await run.status()).state, effects) == ("blocked", [])
+
+
+async def test_a_single_step_may_change_its_arguments(cluster):
+    async def script(_):
+        return [await workflow.step("ask", note, deployed["prompt"]), await workflow.wait("go")]
+
+    deployed["prompt"] = "Hello"
+    run = await start(cluster, script)
+    await reaches(run, "waiting")
+    await evict(cluster)
+    deployed["prompt"] = "Hello."
+    await run.signal("go")
+
+    assert await run.result() == ["Hello", None]
+
+
+@pytest.mark.parametrize("ends_while_blocked", [False, True])
+async def test_a_retry_does_not_repeat_a_step_that_was_running(cluster, ends_while_blocked):
+    async def script(_):
+        charge = asyncio.create_task(workflow.step("charge", note, "charge"))
+        return deployed[await workflow.wait("go")] + await charge
+
+    gates["charge"] = asyncio.Event()
+    run = await start(cluster, script)
+    await run.signal("go", "fix")
+    if ends_while_blocked:
+        gates["charge"].set()
+        await evict(cluster)
+    deployed["fix"] = "one "
+    assert await run.retry()
+    gates["charge"].set()
+
+    assert (await run.result(), effects) == ("one charge", ["charge"])

@@ -1,0 +1,237 @@
+"""Function steps and grain calls: attempts, keys and dependencies."""
+
+import asyncio
+from contextlib import asynccontextmanager, suppress
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from pydantic import BaseModel
+
+from dbgrains import (
+    Cluster,
+    GrainError,
+    WorkflowBlockedError,
+    workflow,
+)
+from dbgrains.testing.waiting import until
+from dbgrains.workflows.history import read_history
+from tests.unit.workflows.shop import (
+    DAY,
+    Account,
+    Order,
+    broken,
+    crash,
+    deployed,
+    effects,
+    evict,
+    gates,
+    note,
+    reaches,
+    start,
+)
+
+
+async def test_a_saga_compensates_once_when_its_attempts_are_spent(cluster: Cluster) -> None:
+    deployed["ship"], ada = broken, cluster.grain(Account, "ada")
+    run = await cluster.grain(Order, "17").fulfil.start(ada, 500)
+
+    await run.signal("approval", True)
+    await cluster.reminders.pass_time(DAY)
+
+    with pytest.raises(GrainError, match="carrier is down"):
+        await run.result()
+    assert (await ada.get(), effects) == (1000, ["debit", *["ship"] * 5])
+    assert [one.outcome for one in (await read_history(cluster, run.id)).steps[1].attempts] == [
+        *["retry"] * 4,
+        "failed",
+    ]
+
+
+async def test_a_rejection_is_not_retried(cluster: Cluster) -> None:
+    with pytest.raises(GrainError, match="insufficient"):
+        await cluster.grain(Order, "17").fulfil(cluster.grain(Account, "ada"), 5000)
+
+    assert effects == ["debit"]
+
+
+async def test_a_step_that_timed_out_keeps_its_fallback(cluster: Cluster) -> None:
+    async def script(_: Order) -> Any:
+        try:
+            booked = await workflow.options(attempts=1, timeout=timedelta(milliseconds=10)).step("first", note, "first")
+        except TimeoutError:
+            booked = await workflow.step("second", note, "second")
+        await workflow.wait("go")
+        return booked
+
+    gates["first"] = asyncio.Event()
+    run = await start(cluster, script)
+    await reaches(run, "waiting")
+    await evict(cluster)
+    await run.signal("go")
+
+    assert (await run.result(), effects) == ("second", ["first", "second"])
+
+
+async def test_an_own_transaction_waits_for_an_exclusive_method(cluster: Cluster) -> None:
+    async def script(self: Order) -> Any:
+        await self.set_status("shipped")
+
+    gates["append"], order = asyncio.Event(), cluster.grain(Order, "17")
+    appending = asyncio.create_task(order.slow_append())
+    await until(lambda: effects)
+    run = await start(cluster, script)
+    await reaches(run, "running")
+
+    gates["append"].set()
+    await asyncio.gather(appending, run.result())
+
+    assert await order.get() == "shipped"
+
+
+async def lose_the_reply_of_a_debit(cluster):
+    """Return a blocked run whose debit has committed, but is not in its journal."""
+
+    async def script(self):
+        await self.context.grain(Account, deployed["buyer"]).debit(500)
+
+    gates["debit"], deployed["buyer"] = asyncio.Event(), "ada"
+    run = await start(cluster, script)
+    await until(lambda: effects)
+    del deployed["buyer"]
+    crash(cluster, "order.script")
+    gates["debit"].set()
+    assert await cluster.grain(Account, "ada").get() == 500
+    crash(cluster, "account")
+    await cluster.reminders.pass_time(timedelta(minutes=1))
+    await reaches(run, "blocked")
+    deployed["buyer"] = "ada"
+    return run
+
+
+async def test_a_debit_that_is_resent_after_days_is_applied_once(cluster):
+    run = await lose_the_reply_of_a_debit(cluster)
+    await cluster.reminders.pass_time(5 * DAY)
+
+    await run.retry()
+    await run.result()
+
+    assert await cluster.grain(Account, "ada").get() == 500
+
+
+async def test_a_debit_is_not_resent_once_its_key_may_have_expired(cluster):
+    run = await lose_the_reply_of_a_debit(cluster)
+    await cluster.reminders.pass_time(10 * DAY)
+
+    await run.retry()
+
+    with pytest.raises(WorkflowBlockedError, match="unknown for 6 days"):
+        await run.result()
+    assert await cluster.grain(Account, "ada").get() == 500
+
+
+async def test_a_grain_method_that_raises_is_retried_only_as_a_step(cluster):
+    async def script(self):
+        with suppress(GrainError):
+            await workflow.options(attempts=3).step("mail", self.send_mail)
+        await self.send_mail()
+
+    run = await start(cluster, script)
+    await cluster.reminders.pass_time(DAY)
+
+    assert ((await run.status()).state, effects) == ("failed", ["mail"] * 4)
+
+
+async def test_a_grain_that_cannot_start_uses_no_attempt():
+    def account():
+        return deployed["account"]()
+
+    async with Cluster("shop", kinds=[Order, Account.kind(account)]) as cluster:
+        run = await start(cluster, lambda self: self.context.grain(Account, "ada").get())
+        await reaches(run, "waiting")
+        deployed["account"] = Account
+        await cluster.reminders.pass_time(DAY)
+
+        assert await run.result() == 1000
+
+
+async def test_a_call_id_survives_retries_and_a_new_uuid(cluster, caplog):
+    async def charge():
+        await (note if deployed.get("is_new") else broken)(workflow.call_id)
+
+    async def script(_):
+        if deployed.get("is_new"):
+            workflow.uuid()
+        for _ in range(2):
+            await workflow.step("charge", charge)
+
+    run = await start(cluster, script)
+    await cluster.reminders.pass_time(timedelta(hours=1))
+    await evict(cluster)
+    deployed["is_new"] = True
+    await cluster.reminders.pass_time(DAY)
+    await run.result()
+
+    assert (len(set(effects[:-1])), len(set(effects))) == (1, 2)
+    assert "carrier is down" in caplog.text
+
+
+async def test_a_final_failure_keeps_its_class(cluster):
+    async def script(_):
+        try:
+            await workflow.options(attempts=1).step("ship", broken, "ship")
+        except ConnectionError as error:
+            return str(error)
+
+    assert await (await start(cluster, script)).result() == "carrier is down"
+
+
+async def test_a_private_step_has_dependencies_and_the_cluster(cluster):
+    async def script(self):
+        return [await workflow.step("total", self._total, 1), self.CURRENCY, await self.identify(self)]
+
+    assert await (await start(cluster, script)).result() == [1026, "EUR", "17"]
+
+
+async def test_the_resources_of_a_private_step_are_closed():
+    @asynccontextmanager
+    async def order():
+        yield Order()
+        effects.append("closed")
+
+    async with Cluster("shop", kinds=[Account, Order.kind(order)]) as cluster:
+        run = await start(cluster, lambda self: workflow.step("total", self._total, 1))
+
+        assert (await run.result(), effects) == (1026, ["closed"])
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        lambda self: note(self.fee),
+        lambda self: workflow.step("total", lambda: self._total(1)),
+        lambda self: workflow.step("status", self._read_status),
+    ],
+)
+async def test_what_only_the_grain_has_blocks_immediately(cluster, script):
+    with pytest.raises(WorkflowBlockedError, match="outside its grain"):
+        await (await start(cluster, script)).result()
+
+
+class Receipt(BaseModel):
+    cents: int
+
+
+async def test_a_retry_reruns_a_step_whose_result_was_unusable(cluster):
+    async def annotated() -> Receipt:
+        return Receipt(cents=5)
+
+    async def script(_):
+        return (await workflow.step("charge", deployed["charge"])).cents
+
+    deployed["charge"] = lambda: Receipt(cents=5)
+    run = await start(cluster, script)
+    await reaches(run, "blocked")
+    deployed["charge"] = annotated
+
+    assert (await run.retry(), await run.result(), await run.retry()) == (True, 5, False)
