@@ -25,11 +25,20 @@ if TYPE_CHECKING:
 STATES: Final[tuple[RunState, ...]] = get_args(RunState)
 
 
+_INDEXES: Final = StoredRun.kind().index_versions
+
+
+def is_workflow(cluster: CoreCluster, kind: str) -> bool:
+    """True if this member or a live one hosts the runs of a workflow as `kind`. Their indexes identify them."""
+    if (hosted := cluster.kinds.get(kind)) is not None:
+        return hosted.index_versions == _INDEXES
+    return any(one.labels.get(INDEX_LABEL + kind) == _INDEXES for one in cluster.member_list.topology.members)
+
+
 def workflow_names(cluster: CoreCluster) -> list[str]:
-    """The workflows that live members host, such as `order.fulfil`. Their kinds are recognized by their indexes."""
-    indexes = StoredRun.kind().index_versions
-    members = cluster.member_list.topology.members
-    return sorted({kind for one in members for kind in one.kinds if one.labels.get(INDEX_LABEL + kind) == indexes})
+    """The workflows that live members host, such as `order.fulfil`."""
+    kinds = {kind for one in cluster.member_list.topology.members for kind in one.kinds}
+    return sorted(kind for kind in kinds if is_workflow(cluster, kind))
 
 
 def runs_of(
