@@ -23,7 +23,7 @@ from inspect import isawaitable
 from multiprocessing.util import Finalize, is_exiting
 from traceback import walk_stack
 from types import TracebackType
-from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
+from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast, overload
 
 from dbgrains.actor.scheduler.turn_context import StartContext
 from dbgrains.api.cluster import Cluster
@@ -37,6 +37,9 @@ from dbgrains.model.identity import ClusterIdentity, check_name
 from dbgrains.pubsub.topics import Topics
 from dbgrains.util.tasks import new_task
 from dbgrains.util.thread_call import ThreadCall
+from dbgrains.workflows.method import Workflow
+from dbgrains.workflows.records import RunState
+from dbgrains.workflows.sync import SyncRun, SyncWorkflow
 
 G = TypeVar("G")
 P = ParamSpec("P")
@@ -177,6 +180,21 @@ class ClusterThread:
             raise
         finally:
             call.cancel()  # after Ctrl-C
+
+    def run_with(self, work: Callable[[Cluster], Awaitable[T] | T]) -> T:
+        """Call `work` with the cluster on its event loop, await the result if needed, and block until done."""
+        is_waiting = True
+
+        async def call() -> object:
+            if not is_waiting:  # after Ctrl-C, the caller may have mutated the arguments
+                return None
+            result = work(self.cluster)
+            return await result if isawaitable(result) else result
+
+        try:
+            return cast("T", self.run(call()))
+        finally:
+            is_waiting = False
 
     def run_later(self, work: Coroutine[Any, Any, Any]) -> None:
         """Schedule a coroutine without waiting, or drop it if the event loop has stopped. Safe in any thread."""
@@ -333,11 +351,30 @@ class SyncCluster:
         """Return a blocking reference to a grain. Nothing is sent until a method is called. See `Cluster.grain`."""
         return SyncGrain(self, cls, identity, {"timeout": timeout, "idempotency_key": idempotency_key})
 
-    def find(self, cls: type[G], *conditions: Any, limit: int | None = None, descending: bool = False) -> SyncSearch[G]:
+    def find(
+        self, cls: type[G], *conditions: Any, limit: int | None = None, descending: bool = False
+    ) -> SyncSearch[SyncGrain[G]]:
         """Find the grains of a class whose saved state matches the conditions. See `Cluster.find`."""
         thread = self._started()
         search = thread.cluster.find(cast("Any", cls), *conditions, limit=limit, descending=descending)
         return SyncSearch(thread, search, lambda grain: SyncGrain(self, cls, grain.cluster_identity.identity, {}))
+
+    @overload
+    def workflow(self, run_id: str, result_type: type[T]) -> SyncRun[T]: ...
+
+    @overload
+    def workflow(self, run_id: str, result_type: object = ...) -> SyncRun[Any]: ...
+
+    def workflow(self, run_id: str, result_type: object = Any) -> SyncRun[Any]:
+        """Return the run with this `id`. It has the methods of `WorkflowRun`, which block. See `Cluster.workflow`."""
+        return SyncRun(self, self._run_with(lambda cluster: cluster.workflow(run_id, result_type)))
+
+    def runs(
+        self, workflow: Workflow[..., T], *, state: RunState | None = None, identity: str | None = None
+    ) -> SyncSearch[SyncRun[T]]:
+        """Find the stored runs of a workflow. See `Cluster.runs`."""
+        thread = self._started()
+        return SyncSearch(thread, thread.cluster.runs(workflow, state=state, identity=identity), partial(SyncRun, self))
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the cluster's event loop, block until it finishes, and return its result.
@@ -367,6 +404,19 @@ class SyncCluster:
 
     def __exit__(self, _: type[BaseException] | None, __: BaseException | None, ___: TracebackType | None) -> None:
         self.close()
+
+    def _run_with(self, work: Callable[[Cluster], Awaitable[T] | T]) -> T:
+        return self._started().run_with(work)
+
+    def _to_sync(self, value: Any) -> Any:
+        """Convert grain references in a result to `SyncGrain`, including those inside built-in containers."""
+        if isinstance(value, GrainReference):
+            return SyncGrain(self, value.__class__, value.cluster_identity.identity, {})
+        if type(value) in (list, tuple, set, frozenset):
+            return type(value)(map(self._to_sync, value))
+        if type(value) is dict:
+            return {self._to_sync(key): self._to_sync(item) for key, item in value.items()}
+        return value
 
     def _started(self) -> ClusterThread:
         thread = self._current_thread(starts=True)
@@ -461,7 +511,9 @@ class SyncGrain(GrainReference, Generic[G]):
             result = self._method(name)(*args, **kwargs)
         return result
 
-    def __getattr__(self, name: str) -> Callable[..., Any]:
+    def __getattr__(self, name: str) -> Any:
+        if name in self._contract.workflows:
+            return SyncWorkflow(self._cluster, lambda cluster: getattr(self._reference(cluster), name))
         return self._method(name)
 
     def _method(self, name: str) -> Callable[..., Any]:
@@ -471,36 +523,17 @@ class SyncGrain(GrainReference, Generic[G]):
 
     def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
         thread = self._cluster._started()
-
-        is_waiting = True
-
-        async def call() -> Any:
-            if not is_waiting:  # after Ctrl-C, the caller may have mutated the arguments
-                return None
-            grain = thread.cluster.grain(self._class, self._identity.identity, **self._options)
-            result = getattr(grain, name)(*args, **kwargs)
-            return await result if isawaitable(result) else result
-
-        try:
-            result = thread.run(call())
-        finally:
-            is_waiting = False
+        result = thread.run_with(lambda cluster: getattr(self._reference(cluster), name)(*args, **kwargs))
         codec = self._contract.methods[name].result
-        read = self._to_sync if codec is not None and codec.refers else _unchanged
+        read = self._cluster._to_sync if codec is not None and codec.refers else _unchanged
         return _Items(thread, result, read) if isinstance(result, AsyncIterator) else read(result)
 
-    def _to_sync(self, value: Any) -> Any:
-        """Convert grain references in a result to `SyncGrain`, including those inside built-in containers."""
-        if isinstance(value, GrainReference):
-            return SyncGrain(self._cluster, value.__class__, value.cluster_identity.identity, {})
-        if type(value) in (list, tuple, set, frozenset):
-            return type(value)(map(self._to_sync, value))
-        if type(value) is dict:
-            return {self._to_sync(key): self._to_sync(item) for key, item in value.items()}
-        return value
+    def _reference(self, cluster: Cluster) -> G:
+        reference: G = cluster.grain(self._class, self._identity.identity, **self._options)
+        return reference
 
     def __dir__(self) -> Iterable[str]:
-        return ["call", "cluster_identity", *self._contract.methods]
+        return ["call", "cluster_identity", *self._contract.methods, *self._contract.workflows]
 
     def __repr__(self) -> str:
         return f"SyncGrain({self._identity})"
@@ -561,25 +594,25 @@ class _Items(Iterator[Any]):
     __del__ = close
 
 
-class SyncSearch(_Items, Generic[G]):
-    """The grains that `SyncCluster.find` matches. Iterate with `for`, or call `page` or `count`."""
+class SyncSearch(_Items, Generic[T]):
+    """The results of `SyncCluster.find` or `runs`. Iterate with `for`, or call `page` or `count`."""
 
-    def __iter__(self) -> Iterator[SyncGrain[G]]:
+    def __iter__(self) -> Iterator[T]:
         """Resume the search, or run it again if a loop has reached its end. The returned iterator never restarts."""
         if self._is_exhausted:
             self._is_exhausted = self._is_over = self._has_begun = False
         return iter(self.__next__, None)
 
-    def __next__(self) -> SyncGrain[G]:
-        grain: SyncGrain[G] = super().__next__()
-        return grain
+    def __next__(self) -> T:
+        item: T = super().__next__()
+        return item
 
-    def page(self, size: int, *, after: str | None = None) -> Page[SyncGrain[G]]:
-        """Return up to `size` grains, at most 1,000. `after` is the `next` cursor of the previous page."""
+    def page(self, size: int, *, after: str | None = None) -> Page[T]:
+        """Return up to `size` items, at most 1,000. `after` is the `next` cursor of the previous page."""
         page = self._thread.run(self._stream.page(size, after=after))
-        return Page([self._read(grain) for grain in page.items], page.next)
+        return Page([self._read(item) for item in page.items], page.next)
 
     def count(self) -> int:
-        """Return the number of matching grains, up to the `limit` of the search."""
+        """Return the number of matching items, up to the `limit` of the search."""
         total: int = self._thread.run(self._stream.count())
         return total

@@ -1,0 +1,105 @@
+"""Blocking workflows and runs, for `SyncCluster`.
+
+They look up their asynchronous counterparts for each call, because a fork or `close` replaces the cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
+
+from dbgrains.workflows.run import WorkflowRun, WorkflowStatus
+
+if TYPE_CHECKING:
+    from dbgrains.api.cluster import Cluster
+    from dbgrains.workflows.method import BoundWorkflow
+
+R = TypeVar("R")
+T = TypeVar("T")
+
+
+class BlockingCluster(Protocol):
+    def _run_with(self, work: Callable[[Cluster], Awaitable[T] | T]) -> T: ...
+
+    def _to_sync(self, value: T) -> T: ...
+
+
+class SyncWorkflow:
+    """A workflow of one grain of a `SyncCluster`. See `BoundWorkflow`."""
+
+    def __init__(self, cluster: BlockingCluster, bind: Callable[[Cluster], BoundWorkflow[..., Any]]) -> None:
+        self._cluster, self._bind = cluster, bind
+
+    def options(self, *, key: str) -> SyncWorkflow:
+        """Return this workflow with a key. The grain has one run per key."""
+        return SyncWorkflow(self._cluster, lambda cluster: self._bind(cluster).options(key=key))
+
+    @property
+    def run(self) -> SyncRun[Any]:
+        """The run with the key of `options`, whether or not it has started."""
+        return SyncRun(self._cluster, self._cluster._run_with(lambda cluster: self._bind(cluster).run))
+
+    def start(self, /, *args: Any, **kwargs: Any) -> SyncRun[Any]:
+        """Start a run, and return it once it is stored."""
+        run: WorkflowRun[Any] = self._cluster._run_with(lambda cluster: self._bind(cluster).start(*args, **kwargs))
+        return SyncRun(self._cluster, run)
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Start a run and block until it has a result."""
+        return self.start(*args, **kwargs).result()
+
+
+class SyncRun(Generic[R]):
+    """A `WorkflowRun` whose methods block."""
+
+    def __init__(self, cluster: BlockingCluster, run: WorkflowRun[R]) -> None:
+        self._cluster = cluster
+        self._name, self._decode, self._timeout_s = run._name, run._decode, run._timeout_s
+
+    @property
+    def id(self) -> str:
+        """An opaque string that identifies the run in its cluster."""
+        return self._name.id
+
+    def result(self) -> R:
+        """Block until the run has ended, which may take days, and return its result."""
+        return self._cluster._to_sync(self._call(lambda run: run.result()))
+
+    def status(self) -> WorkflowStatus:
+        """Return the run's state."""
+        return self._call(WorkflowRun.status)
+
+    def signal(self, name: str, value: object = None, /, *, key: str | None = None) -> None:
+        """Store a value for one `workflow.wait`. A repeated `key` for this name is ignored."""
+        self._call(lambda run: run.signal(name, value, key=key))
+
+    def cancel(self) -> bool:
+        """Raise `asyncio.CancelledError` in the method. False if the run has ended."""
+        return self._call(WorkflowRun.cancel)
+
+    def terminate(self) -> bool:
+        """End the run without its cleanup steps. False if it has ended."""
+        return self._call(WorkflowRun.terminate)
+
+    def retry(self) -> bool:
+        """Replay a blocked or paused run. False for any other run."""
+        return self._call(WorkflowRun.retry)
+
+    def delete(self) -> bool:
+        """Delete a run that has ended. False if it does not exist."""
+        return self._call(WorkflowRun.delete)
+
+    def __eq__(self, other: object) -> bool:
+        return self._name == other._name if isinstance(other, SyncRun) else NotImplemented
+
+    def __hash__(self) -> int:
+        return hash(self._name)
+
+    def __repr__(self) -> str:
+        return f"SyncRun({self.id})"
+
+    def _call(self, method: Callable[[WorkflowRun[R]], Awaitable[T]]) -> T:
+        def call(cluster: Cluster) -> Awaitable[T]:
+            return method(WorkflowRun(cluster, self._name, self._decode, self._timeout_s))
+
+        return self._cluster._run_with(call)
