@@ -33,7 +33,9 @@ SUITES = [
 ]
 SMOKE_SUITES = [
     DOCUMENTATION,
+    "tests/integration/test_workflow_export.py",
     "tests/simulation/test_timeline.py",
+    "tests/simulation/test_workflow_runs.py",
     "tests/unit/test_introspection.py",
     "tests/unit/actor/test_can_wait.py",
     "tests/unit/actor/test_workers.py",
@@ -42,6 +44,7 @@ SMOKE_SUITES = [
     "tests/unit/serialization/test_forward_references.py",
     "tests/unit/serialization/test_type_aliases.py",
     "tests/unit/state/test_declarations.py",
+    "tests/unit/workflows",
 ]
 """The tests of what changes between Python versions: annotations, bytecode and asyncio's internals."""
 NOT_NEEDED = ("mypy", "pyright", "ruff", "import-linter", "grpc-stubs", "types-", "mkdocs", "opentelemetry-exporter")
