@@ -42,7 +42,7 @@ async def test_a_paid_order_cannot_be_cancelled_while_shipping_is_retried(
 async def test_an_order_that_is_sent_again_changes_nothing(monkeypatch, is_cancelled, status, charged):
     charges = []
 
-    async def charge(idempotency_key: str, cents: int) -> str:
+    async def charge(cents: int) -> str:
         charges.append(cents)
         return "receipt"
 
