@@ -74,5 +74,5 @@ states: $(VENV)/.dev  ## compare each state store with a model in an hour of ran
 twins: $(VENV)/.dev  ## compare the Lua scripts with their in-memory twin in 20,000 random operations per server
 	DBGRAINS_TWIN_OPERATIONS=20000 nice $(BIN)/python -m pytest -q --timeout 3600 tests/conformance/test_storage_twins.py $(ARGS)
 
-workflows: $(VENV)/.dev  ## run 10,000 workflows through kill -9 and a rolling deploy; ARGS="--store postgres", or --idle
+workflows: $(VENV)/.dev  ## run 10,000 workflows through kill -9 and a rolling deploy; ARGS="--store postgres", --jobs or --idle
 	$(BIN)/python -m tests.multiprocess.workflows $(ARGS)

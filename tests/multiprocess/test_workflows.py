@@ -17,8 +17,10 @@ from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess.job_member import Parcel, parcels
+from tests.multiprocess.job_orders import Customers, Order
 from tests.multiprocess.stored_jobs import STATUSES, Sale, sales
-from tests.multiprocess.workflows import Order, experiment, shop
+from tests.multiprocess.workflow_orders import Sales
+from tests.multiprocess.workflows import experiment, shop
 from tests.released.packages import environment_of, unpack
 from tests.waiting import until
 
@@ -34,8 +36,9 @@ def store(request):
     return request.param
 
 
-async def test_no_signal_is_lost_and_no_step_applied_twice_through_kills_and_a_rolling_deploy(store):
-    assert await experiment(200, store) == []
+@pytest.mark.parametrize("load", [Sales, Customers], ids=["workflows", "jobs"])
+async def test_no_signal_is_lost_and_no_step_applied_twice_through_kills_and_a_rolling_deploy(load, store):
+    assert await experiment(load, 200, store) == []
 
 
 async def test_thousands_of_jobs_are_stored_concurrently(store):

@@ -1,173 +1,53 @@
-"""Workflows with steps, waits and signals, on member processes that are killed, redeployed and disconnected:
+"""Workflows on member processes that are killed, redeployed and disconnected:
 
-    python -m tests.multiprocess.workflows [--count 10000] [--store redis|postgres]
-    python -m tests.multiprocess.workflows --idle       # Redis commands per second while workflows wait
+    python -m tests.multiprocess.workflows [--count 10000] [--store redis|postgres] [--jobs]
+    python -m tests.multiprocess.workflows --idle       # the cost of waiting runs, compared with that of 100
 
-Each step appends to the history of its order. In the end, every history must have each entry exactly once. Waits time
-out only after a day, so a lost signal or wake-up leaves its history incomplete.
+The load and its checks are in `workflow_orders`, or with `--jobs` in `job_orders`.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import sys
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Iterable
 from contextlib import AsyncExitStack
-from datetime import timedelta
 from typing import Final
 
 import asyncpg
+import psutil
 import structlog
 from redis.asyncio import Redis
 
 from dbgrains import (
     Cluster,
     ClusterConfig,
-    DbgrainsError,
-    Grain,
     LeaseConfig,
     PostgresStateStore,
     Reminders,
-    State,
     run,
-    transaction,
 )
 from dbgrains.testing.member_process import MemberProcess, announce, parent_gone
 from dbgrains.testing.postgres_server import PostgresServer
 from dbgrains.testing.redis_server import EmbeddedRedis
+from tests.multiprocess.job_orders import Customers, Order, Shop
+from tests.multiprocess.order_load import Load
+from tests.multiprocess.workflow_orders import Account, Sale, Sales
 
-CONCURRENCY: Final = 32
+KINDS: Final = (Order, Shop, Account, Sale)
 TIMEOUT_S: Final = 120.0
+IDLE_WINDOW_S: Final = 15.0
 RESETS: Final = 20
 RESET_INTERVAL_S: Final = 0.5
-DAY: Final = timedelta(days=1)
-
-
-class Order(Grain):
-    history = State(list[str], default_factory=list)
-    seen = State(set[str], default_factory=set)
-    """The requests that were applied. The client retries a call whose outcome is unknown."""
-
-    @transaction
-    async def place(self) -> None:
-        if self._is_new("place"):
-            await self.outbox.call(self.fulfil)
-
-    @transaction
-    async def send(self, signal: str, value: int) -> None:
-        if self._is_new(signal):
-            await self.outbox.signal(signal, value)
-
-    async def fulfil(self) -> None:
-        await self.outbox.step("reserve", self.record, "reserved")
-        amount = await self.outbox.wait("paid", int, timeout=DAY)
-        await self.outbox.step("charge", self.record, f"charged {amount}")
-        await self.outbox.sleep(timedelta(seconds=1))
-        parcel = await self.outbox.wait("packed", int, timeout=DAY)
-        try:
-            await self.outbox.step("ship", self.record, f"shipped {parcel}")
-        except Exception:  # noqa: BLE001 - as in a saga; no fault may look like a failure of the step
-            await self.outbox.step("refund", self.record, "refunded")
-
-    @transaction
-    async def record(self, entry: str) -> None:
-        self.history.value.append(entry)
-
-    async def entries(self) -> list[str]:
-        return self.history.value
-
-    def _is_new(self, request: str) -> bool:
-        is_new = request not in self.seen.value
-        self.seen.value.add(request)
-        return is_new
-
-
-class Shop(Grain):
-    """Stores the job of an order with itself, so that signals have to wake a job in another queue."""
-
-    is_placed = State(bool, default=False)
-
-    @transaction
-    async def place(self) -> None:
-        if not self.is_placed.value:
-            self.is_placed.value = True
-            await self.outbox.options(key="order").call(self.context.grain(Order, self.context.identity).fulfil)
-
-
-class Customers:
-    def __init__(self, client: Cluster, count: int) -> None:
-        self.requests = 0
-        self._client, self._count = client, count
-
-    async def place(self, numbers: Iterable[int]) -> None:
-        await self._each(numbers, self._place)
-
-    async def run(self) -> None:
-        """Place each order and send its two signals: some before their waits, some during them, some long after."""
-
-        async def start(number: int) -> None:
-            if number % 3 == 0:
-                await self._send(number, "paid")
-            await self._place(number)
-            if number % 3 == 1:
-                await self._send(number, "paid")
-
-        async def finish(number: int) -> None:
-            await self._send(number, "packed")
-            if number % 3 == 2:
-                await self._send(number, "paid")
-
-        await self._each(range(self._count), start)
-        await self._each(range(self._count), finish)
-
-    async def check(self, timeout_s: float) -> list[str]:
-        """Return the wrong histories, once all are complete or the timeout has passed."""
-        histories: dict[int, list[str]] = {}
-
-        async def read(number: int) -> None:
-            histories[number] = await self._client.grain(Order, str(number), timeout=30).entries()
-
-        loop, pending = asyncio.get_running_loop(), list(range(self._count))
-        until = loop.time() + timeout_s
-        while pending and loop.time() < until:
-            await asyncio.sleep(1)
-            await self._each(pending, read)
-            pending = [number for number in pending if len(histories[number]) < 3]
-        await self._each(range(self._count), read)  # a duplicate may have come after the first complete history
-        return [
-            f"order {number}: {history}"
-            for number, history in histories.items()
-            if history != ["reserved", f"charged {number}", f"shipped {number}"]
-        ]
-
-    async def _place(self, number: int) -> None:
-        await self._client.grain(Shop if number % 2 else Order, str(number), timeout=30).place()
-
-    async def _send(self, number: int, signal: str) -> None:
-        await self._client.grain(Order, str(number), timeout=30).send(signal, number)
-
-    async def _each(self, numbers: Iterable[int], request: Callable[[int], Awaitable[None]]) -> None:
-        remaining = iter(numbers)
-
-        async def work() -> None:
-            for number in remaining:
-                while True:
-                    try:
-                        await request(number)
-                        break
-                    except DbgrainsError:
-                        await asyncio.sleep(0.2)
-                self.requests += 1
-
-        await asyncio.gather(*(work() for _ in range(CONCURRENCY)))
 
 
 def shop(redis: str, postgres: str = "", *, client: bool = False, idle_s: float = 10.0) -> Cluster:
     states = PostgresStateStore(postgres) if postgres and not client else None
     return Cluster(
-        "shop", kinds=[] if client else [kind.kind(idle_timeout_s=idle_s) for kind in (Order, Shop)], client=client,
+        "shop", kinds=[] if client else [kind.kind(idle_timeout_s=idle_s) for kind in KINDS], client=client,
         redis=redis, config=ClusterConfig(lease=LeaseConfig.fast()),
         extensions=[] if states is None else [states, Reminders(states.reminder_store())],
     )  # fmt: skip
@@ -186,7 +66,7 @@ async def reset_connections(redis: str, postgres: str) -> None:
         await connection.close()
 
 
-async def experiment(count: int, store: str) -> list[str]:
+async def experiment(load: type[Load], count: int, store: str) -> list[str]:
     """Run workflows on three members. Returns what is wrong.
 
     Three are killed, a rolling deploy replaces all, and their database connections are reset repeatedly.
@@ -201,7 +81,7 @@ async def experiment(count: int, store: str) -> list[str]:
             return await stack.enter_async_context(member)
 
         members = [await start() for _ in range(3)]
-        customers = Customers(await stack.enter_async_context(shop(redis.url, client=True)), count)
+        customers = load(await stack.enter_async_context(shop(redis.url, client=True)), count)
 
         starting = asyncio.Lock()  # a member exits if its first connection fails
 
@@ -229,30 +109,38 @@ async def experiment(count: int, store: str) -> list[str]:
         return await customers.check(TIMEOUT_S + count / 20)
 
 
-async def idle_commands(counts: Iterable[int], seconds: float = 15.0) -> dict[int, float]:
-    """Redis commands per second, including those inside scripts, for each number of waiting workflows."""
-    rates: dict[int, float] = {}
-    async with EmbeddedRedis() as redis, shop(redis.url, idle_s=1.0) as cluster, Redis.from_url(redis.url) as stats:
-        store = cluster.reminders.store
+async def database_work(redis: str, postgres: str) -> dict[str, int]:
+    """Totals since the start of the servers. Redis counts the commands inside scripts too."""
+    async with Redis.from_url(redis) as admin:
+        work = {"Redis commands": (await admin.info("stats"))["total_commands_processed"]}
+    if postgres:
+        connection = await asyncpg.connect(postgres)
+        query = "SELECT sum(xact_commit + xact_rollback)::bigint FROM pg_stat_database"
+        work["PostgreSQL transactions"] = await connection.fetchval(query)
+        await connection.close()
+    return work
+
+
+async def report_idle_cost(load: type[Load], counts: Iterable[int], store: str) -> None:
+    """Print the database work and the memory of one member, for each number of waiting workflows."""
+    async with AsyncExitStack() as stack:
+        redis = await stack.enter_async_context(EmbeddedRedis())
+        postgres = stack.enter_context(PostgresServer()).dsn if store == "postgres" else ""
+        cluster = await stack.enter_async_context(shop(redis.url, postgres, idle_s=1.0))
         for count in counts:
-            await Customers(cluster, count).place(range(count))
-            waiting = 0
-            while waiting < count or any(one.kind in ("order", "shop") for one in cluster.activations()):
+            orders = load(cluster, count)
+            await orders.place()
+            while await orders.waiting() < count or any("dbgrains" not in one.kind for one in cluster.activations()):
                 await asyncio.sleep(2)
-                waiting = 0
-                for queue in range(store.queues):
-                    page = await store.page(queue, 0, failed=False)
-                    while True:
-                        waiting += sum(one.read()[1].waiting is not None for one in page.reminders)
-                        if not page.next:
-                            break
-                        page = await store.page(queue, page.next, failed=False)
-            await asyncio.sleep(2)  # the last deactivations release their records
-            before, began = (await stats.info("stats"))["total_commands_processed"], time.monotonic()
-            await asyncio.sleep(seconds)
-            after = (await stats.info("stats"))["total_commands_processed"]
-            rates[count] = (after - before) / (time.monotonic() - began)
-    return rates
+            await asyncio.sleep(IDLE_WINDOW_S)  # deactivations release their records, and PostgreSQL's counters lag
+            before, began = await database_work(redis.url, postgres), time.monotonic()
+            await asyncio.sleep(IDLE_WINDOW_S)
+            after, seconds = await database_work(redis.url, postgres), time.monotonic() - began
+            gc.collect()
+            costs = [f"{(after[name] - before[name]) / seconds:.0f} {name} per second" for name in after]
+            costs.append(f"{sys.getallocatedblocks():,} live memory blocks")
+            costs.append(f"{psutil.Process().memory_info().rss / 1e6:.0f} MB resident")
+            sys.stdout.write(f"{count:,} waiting workflows: {', '.join(costs)}\n")
 
 
 async def _serve(cluster: Cluster) -> None:
@@ -264,6 +152,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--count", type=int, default=10_000)
     parser.add_argument("--store", default="redis", choices=("redis", "postgres"))
+    parser.add_argument("--jobs", dest="load", action="store_const", const=Customers, default=Sales)
     parser.add_argument("--idle", action="store_true")
     parser.add_argument("--member", help=argparse.SUPPRESS)
     parser.add_argument("--postgres", default="", help=argparse.SUPPRESS)
@@ -272,11 +161,10 @@ def main() -> int:
     if options.member:
         return run(shop(options.member, options.postgres), until=_serve)
     if options.idle:
-        for count, rate in asyncio.run(idle_commands([100, options.count])).items():
-            sys.stdout.write(f"{count:,} waiting workflows: {rate:.0f} Redis commands per second\n")
+        asyncio.run(report_idle_cost(options.load, [100, options.count], options.store))
         return 0
     began = time.monotonic()
-    wrong = asyncio.run(experiment(options.count, options.store))
+    wrong = asyncio.run(experiment(options.load, options.count, options.store))
     seconds = time.monotonic() - began
     sys.stdout.write(f"{options.count:,} workflows in {seconds:.0f} s: {len(wrong)} wrong {wrong[:3]}\n")
     return 1 if wrong else 0

@@ -12,7 +12,7 @@ from dbgrains import Grain, Reminders
 from dbgrains.management.client.reminders import describe_waiting_jobs, read_reminders
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.daily import daily
-from tests.multiprocess.workflows import Customers, Order, Shop
+from tests.multiprocess.job_orders import Customers, Order, Shop
 from tests.simulation.random_faults import strike
 
 
