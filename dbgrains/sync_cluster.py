@@ -181,7 +181,7 @@ class ClusterThread:
         finally:
             call.cancel()  # after Ctrl-C
 
-    def run_with(self, work: Callable[[Cluster], Awaitable[T] | T]) -> T:
+    def run_with(self, work: Callable[[Cluster], object]) -> Any:
         """Call `work` with the cluster on its event loop, await the result if needed, and block until done."""
         is_waiting = True
 
@@ -192,7 +192,7 @@ class ClusterThread:
             return await result if isawaitable(result) else result
 
         try:
-            return cast("T", self.run(call()))
+            return self.run(call())
         finally:
             is_waiting = False
 
@@ -367,7 +367,7 @@ class SyncCluster:
 
     def workflow(self, run_id: str, result_type: object = Any) -> SyncRun[Any]:
         """Return the run with this `id`. It has the methods of `WorkflowRun`, which block. See `Cluster.workflow`."""
-        return SyncRun(self, self._run_with(lambda cluster: cluster.workflow(run_id, result_type)))
+        return SyncRun(self, self._started().run_with(lambda cluster: cluster.workflow(run_id, result_type)))
 
     def runs(
         self, workflow: Workflow[..., T], *, state: RunState | None = None, identity: str | None = None
@@ -405,8 +405,9 @@ class SyncCluster:
     def __exit__(self, _: type[BaseException] | None, __: BaseException | None, ___: TracebackType | None) -> None:
         self.close()
 
-    def _run_with(self, work: Callable[[Cluster], Awaitable[T] | T]) -> T:
-        return self._started().run_with(work)
+    def _run_with(self, work: Callable[[Cluster], Awaitable[T]]) -> T:
+        result: T = self._started().run_with(work)
+        return result
 
     def _to_sync(self, value: Any) -> Any:
         """Convert grain references in a result to `SyncGrain`, including those inside built-in containers."""

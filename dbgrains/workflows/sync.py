@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 
 class BlockingCluster(Protocol):
-    def _run_with(self, work: Callable[[Cluster], Awaitable[T] | T]) -> T: ...
+    def _run_with(self, work: Callable[[Cluster], Awaitable[T]]) -> T: ...
 
     def _to_sync(self, value: T) -> T: ...
 
@@ -37,11 +37,15 @@ class SyncWorkflow:
     @property
     def run(self) -> SyncRun[Any]:
         """The run with the key of `options`, whether or not it has started."""
-        return SyncRun(self._cluster, self._cluster._run_with(lambda cluster: self._bind(cluster).run))
+
+        async def find(cluster: Cluster) -> WorkflowRun[Any]:
+            return self._bind(cluster).run
+
+        return SyncRun(self._cluster, self._cluster._run_with(find))
 
     def start(self, /, *args: Any, **kwargs: Any) -> SyncRun[Any]:
         """Start a run, and return it once it is stored."""
-        run: WorkflowRun[Any] = self._cluster._run_with(lambda cluster: self._bind(cluster).start(*args, **kwargs))
+        run = self._cluster._run_with(lambda cluster: self._bind(cluster).start(*args, **kwargs))
         return SyncRun(self._cluster, run)
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
