@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class Action(Protocol):
-    """What a step does: a `FunctionStep` or a `CallStep`."""
+    """The work of a step: a `FunctionStep` or a `CallStep`."""
 
     @property
     def signature(self) -> Signature: ...

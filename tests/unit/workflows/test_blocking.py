@@ -153,11 +153,12 @@ async def returns_no_data(_: Order) -> Any:
         uses_a_thread,
         uses_the_cluster,
         races_coroutines,
-        pytest.param(spins, marks=pytest.mark.thorough),
+        spins,
         returns_no_data,
     ],
 )
-async def test_misuse_blocks_the_run_without_an_effect(cluster: Cluster, script: Any) -> None:
+async def test_misuse_blocks_the_run_without_an_effect(cluster, script, monkeypatch):
+    monkeypatch.setattr("dbgrains.workflows.loop.CALLBACKS_MAX", 1000)
     deployed["cluster"] = cluster
     await cluster.grain(Account, "ada").get()
 
