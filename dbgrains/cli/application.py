@@ -30,6 +30,7 @@ COMMANDS: Final = {
     "find": "find_command:find",
     "call": "call_command:call",
     "reminders": "reminder_commands:reminders",
+    "workflows": "workflows_command:workflows",
     "topics": "topics_command:topics",
     "end": "end_command:end",
     "forget": "forget_command:forget",

@@ -23,10 +23,10 @@ def dashboard(
     address: Address,
     port: Annotated[int, typer.Option(min=0, max=65535, help="Local port; 0 picks a free port.")] = DEFAULT_PORT,
     actions: Annotated[
-        bool, typer.Option("--actions", help="Add buttons to deactivate grains, drain members and retry reminders.")
+        bool, typer.Option("--actions", help="Add buttons that act on grains, members, reminders and runs.")
     ] = False,
     states: Annotated[
-        bool, typer.Option("--states", help="Show grain state. Needs operator permission under an access policy.")
+        bool, typer.Option("--states", help="Show grain state and the values of runs. Needs operator permission.")
     ] = False,
 ) -> None:
     """Serve the web dashboard on localhost until Ctrl-C.

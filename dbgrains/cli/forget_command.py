@@ -9,8 +9,9 @@ import typer
 
 from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.options import AsJson, GrainName, grain_named, looks_at_cluster, who_asks
-from dbgrains.cli.output import EXIT_COULD_NOT_RUN, EXIT_GOOD, carry_out, say, show_json
+from dbgrains.cli.output import EXIT_COULD_NOT_RUN, EXIT_GOOD, carry_out, counted, say, show_json
 from dbgrains.grains.context import ForgetGrain, GrainForgotten
+from dbgrains.workflows.operations.client import RunInspector
 
 
 @looks_at_cluster()
@@ -20,7 +21,9 @@ def forget(
     yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation prompt.")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Permanently delete a grain's state, reminders and jobs.
+    """Permanently delete a grain's state, reminders, jobs and workflow runs.
+
+    Its runs are terminated first, without their cleanup steps.
 
     Outbox calls that are due and have not started are still delivered. Also works for a grain that fails to activate.
     """
@@ -31,7 +34,8 @@ def forget(
     if as_json:
         show_json(found)
     else:
-        say(f"Deleted the data of {kind}/{name}.")
+        runs = f", including {counted(found['runs'], 'workflow run')}" if "runs" in found else ""
+        say(f"Deleted the data of {kind}/{name}{runs}.")
     sys.exit(EXIT_GOOD)
 
 
@@ -39,6 +43,8 @@ async def _forget(address: Address, kind: str, identity: str) -> dict[str, Any]:
     address.check_same_redis()
     async with observing(address) as observer:
         observer.check_hosted(kind)
+        # Runs go first, because their steps would write to the grain again.
+        runs = await RunInspector(observer.cluster, address.timeout_s).forget(kind, identity, asked_by=who_asks())
         member = next(member for member in observer.members if kind in member.kinds)
         await observer.ask(member, ForgetGrain(kind, identity, asked_by=who_asks()), GrainForgotten)
-        return {"kind": kind, "identity": identity, "forgotten": True}
+        return {"kind": kind, "identity": identity, "forgotten": True, **({"runs": runs} if runs else {})}

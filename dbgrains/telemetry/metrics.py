@@ -26,6 +26,7 @@ from dbgrains.pubsub.topics import Topics
 from dbgrains.reminders.extension import Reminders
 from dbgrains.reminders.messages import JobProblem
 from dbgrains.telemetry.call_metrics import CallMetrics, DurationHistogram
+from dbgrains.workflows.hosting import Workflows
 
 READ_S: Final = 2.0
 """Timeout for reading the metrics on the event loop from another thread."""
@@ -260,6 +261,32 @@ def _jobs(problem: JobProblem) -> Callable[[Cluster], Iterable[Sample]]:
                 yield {}, report.counts[problem]
 
     return read
+
+
+def _workflows(cluster: Cluster) -> list[Workflows]:
+    is_member = not cluster.is_client and cluster.state is ClusterState.RUNNING
+    return [extension for extension in cluster.extensions if is_member and isinstance(extension, Workflows)]
+
+
+def _runs(cluster: Cluster) -> Iterable[Sample]:
+    for workflows in _workflows(cluster):
+        for name in workflows.hosts:
+            for state, count in workflows.latest_counts(cluster, name).items():
+                yield {"workflow": name, "state": state}, count
+
+
+def _ended_runs(cluster: Cluster) -> Iterable[Sample]:
+    for workflows in _workflows(cluster):
+        for name, host in workflows.hosts.items():
+            for state, count in host.ended_runs.items():
+                yield {"workflow": name, "state": state}, count
+
+
+def _ended_attempts(cluster: Cluster) -> Iterable[Sample]:
+    for workflows in _workflows(cluster):
+        for name, host in workflows.hosts.items():
+            for outcome, count in host.ended_attempts.items():
+                yield {"workflow": name, "outcome": outcome}, count
 
 
 def _calls(cluster: Cluster) -> Iterable[Sample]:
@@ -507,6 +534,31 @@ METRICS: Final = (
         "Jobs and reminders in this member's queues that were due over a minute ago, and are queued or in backoff",
         _jobs(JobProblem.OVERDUE),
         alert="any for ten minutes: `dbgrains doctor` names them",
+    ),
+    Metric(
+        "dbgrains_workflow_runs",
+        Type.GAUGE,
+        "Runs in the whole cluster that are `running`, `waiting`, `paused`, `blocked` or `failed`. One host of each "
+        "workflow reports the count that an earlier scrape started",
+        _runs,
+        labels="workflow, state",
+        alert="any `paused`, `blocked` or `failed`: `dbgrains workflows` shows why",
+    ),
+    Metric(
+        "dbgrains_workflow_runs_ended",
+        Type.COUNTER,
+        "Runs that ended on this member as `done`, `failed` or `cancelled`",
+        _ended_runs,
+        labels="workflow, state",
+    ),
+    Metric(
+        "dbgrains_workflow_attempts",
+        Type.COUNTER,
+        "Attempts of steps on this member, by outcome: `done`, `retry`, `failed` (no attempts left), `unsent` (an "
+        "outage), or `unusable` (blocks the run)",
+        _ended_attempts,
+        labels="workflow, outcome",
+        alert="a sustained rate of `retry` or `unsent`",
     ),
     Metric("dbgrains_topics", Type.GAUGE, "Active topics in this process", _topics("topics")),
     Metric("dbgrains_topic_published", Type.COUNTER, "Messages accepted by local topics", _topics("published")),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final, get_args
 
 from dbgrains.config import described
@@ -39,6 +40,20 @@ def workflow_names(cluster: CoreCluster) -> list[str]:
     """The workflows that live members host, such as `order.fulfil`."""
     kinds = {kind for one in cluster.member_list.topology.members for kind in one.kinds}
     return sorted(kind for kind in kinds if is_workflow(cluster, kind))
+
+
+def state_named(text: str) -> RunState | None:
+    """Parse a filter that an operator has typed. None stands for all states."""
+    for state in STATES:
+        if state == text:
+            return state
+    if text:
+        raise ConfigError(f"state is {text!r:.80}; expected one of {', '.join(STATES)}")
+    return None
+
+
+async def count_runs(cluster: CoreCluster, workflow: str, states: Iterable[RunState]) -> dict[RunState, int]:
+    return {state: await find_runs(cluster, workflow, state=state).count() for state in states}
 
 
 def runs_of(

@@ -107,6 +107,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} jobs of {{ $labels.cluster }} are overdue: see dbgrains doctor"
+      - alert: DbgrainsWorkflowRunsNeedRepair
+        expr: max by (cluster, namespace, workflow, state) (dbgrains_workflow_runs{state=~"blocked|paused|failed"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} {{ $labels.state }} runs of {{ $labels.workflow }}: see dbgrains workflows"
       - alert: DbgrainsDeadLetters
         expr: increase(dbgrains_topic_dead_lettered_total[5m]) > 0
         labels: {severity: warning}

@@ -65,14 +65,17 @@ def view_of(*reports: ActivityReport, **more: Any) -> dict[str, Any]:
 
 @asynccontextmanager
 async def served(
-    answers: dict[str, Any], asked_in_vain: Callable[[], bool] = lambda: False, cluster: Cluster | None = None
+    answers: dict[str, Any],
+    asked_in_vain: Callable[[], bool] = lambda: False,
+    cluster: Cluster | None = None,
+    **options: Any,
 ) -> AsyncIterator[str]:
     """The address of a dashboard. `answers` are those of its API; others are asked of a real cluster.
 
     `asked_in_vain` is called for each question, and returns whether it gets no answer.
     """
     async with cluster or Cluster("shop", kinds=[Order]) as started:
-        pages = dashboard(started, login=lambda scope: "ops")
+        pages = dashboard(started, login=lambda scope: "ops", **options)
 
         async def app(scope: Any, receive: Any, send: Any) -> None:
             found = answers.get(scope["path"].removeprefix("/api/"))

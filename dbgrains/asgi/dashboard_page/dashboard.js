@@ -3,6 +3,8 @@
 // All data from the cluster goes through `h`, which creates text nodes and attributes, never HTML.
 
 import { h } from "./elements.js";
+import { block, duration, grain, grains, heading, member, nameOf, number, rate, time, when } from "./texts.js";
+import { runPage, runProblems, workflowsPage } from "./workflows.js";
 
 const INTERVAL_MS = 2000;
 const LATE_LOOP_S = 0.25;
@@ -82,42 +84,6 @@ function some(key, rows, make, count = ROWS) {
   return [make(whole ? rows : rows.slice(0, count)), h("p", {}, h("button", { onclick: change }, whole ? "Show less" : `Show all ${rows.length}`))];
 }
 
-// --- texts -------------------------------------------------------------------------------------------------
-
-const number = (value, digits = 0) => (value ?? 0).toLocaleString("en", { maximumFractionDigits: digits });
-const rate = (value) => (value === null || value === undefined ? "" : number(value, value < 10 ? 1 : 0));
-const time = (at) => new Date(at * 1000).toLocaleTimeString("en-GB");
-
-function duration(seconds) {
-  if (seconds === null || seconds === undefined) return "";
-  if (seconds > 0 && seconds < 0.00005) return "<\u00a00.1\u00a0ms";
-  if (seconds < 1) return `${number(seconds * 1000, seconds < 0.01 ? 1 : 0)}\u00a0ms`;
-  for (const [size, unit] of [[86400, "d"], [3600, "h"], [60, "min"]]) if (seconds >= 2 * size) return `${number(seconds / size)}\u00a0${unit}`;
-  return `${number(seconds, seconds < 10 ? 1 : 0)}\u00a0s`;
-}
-
-const nameOf = (kind, identity) => `${kind.replaceAll("%", "%25").replaceAll("/", "%2F")}/${identity}`;
-
-function grain(kind, identity, text = `${kind}/${identity}`) {
-  return h("a", { class: "name", href: `#/grain/${encodeURIComponent(nameOf(kind, identity))}`, title: `${kind}/${identity}`.slice(0, 300) }, text);
-}
-
-function grains(kind, after, text) {
-  return h("a", { class: "name", href: `#/grains/${encodeURIComponent(nameOf(kind, after))}` }, text);
-}
-
-// A member ID such as `host.01JG5Z…` is the node name plus an ID that is generated at each start.
-function member(id) {
-  const dot = id.lastIndexOf(".");
-  return h("span", { title: id }, dot < 0 ? id : [id.slice(0, dot), h("span", { class: "quiet" }, ` ${id.slice(-4)}`)]);
-}
-
-// Preformatted text that can be scrolled with the keyboard.
-const block = (label, text) => h("pre", { tabindex: "0", role: "group", "aria-label": label }, text);
-
-// The page heading. It gets the focus after navigation, so that keyboard navigation continues from there.
-const heading = (text, attributes) => h("h2", { id: "heading", tabindex: "-1", ...attributes }, text);
-
 // --- the cluster -------------------------------------------------------------------------------------------
 
 const JOB_PROBLEMS = { no_method: "Jobs whose method no member has", overdue: "Overdue jobs" };
@@ -194,6 +160,7 @@ function attention(view) {
   for (const [problem, title] of Object.entries(JOB_PROBLEMS)) {
     if (view.job_problems?.[problem]) found.push(h("li", {}, h("a", { href: "#/reminders" }, `${title}: ${number(view.job_problems[problem])}`)));
   }
+  found.push(...runProblems(view.run_problems));
   if (!view.members.length) found.push(h("li", {}, "The cluster has no members."));
   return found.length ? h("ul", { class: "news", "aria-label": "Problems" }, found)
     : h("ul", { class: "news good" }, h("li", {}, "All members are healthy: no recent failures and no stuck grains."));
@@ -357,12 +324,6 @@ function topicPage(view) {
   ];
 }
 
-function when(us) {
-  const at = new Date(us / 1000);
-  const text = at.toLocaleString("en-GB", { day: "numeric", month: "short", hour: "2-digit", minute: "2-digit" });
-  return h("time", { datetime: at.toISOString(), title: at.toISOString() }, text);
-}
-
 function remindersPage(view) {
   // The method of a job includes its receiver, and its name is an id. A reminder's name is chosen by the application.
   const method = (row) => [h("span", { class: "name" }, row.method), row.name === row.method ? null : h("div", { class: "name quiet" }, row.name)];
@@ -478,18 +439,20 @@ async function ask(path, options = {}) {
   return answer.json();
 }
 
-async function act(name, body, question, answer) {
+// `nextUrl` is for an action that removes the subject of the current page.
+async function act(name, body, question, answer, nextUrl = null) {
   if (!window.confirm(question)) return;
   try {
-    const { found } = await ask(name, { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) });
-    done.textContent = `${time(Date.now() / 1000)}: ${found === false ? "Nothing to do: it was already retried or removed." : answer}`;
-    refresh();
+    const { found, changed } = await ask(name, { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) });
+    done.textContent = `${time(Date.now() / 1000)}: ${changed === false ? "Nothing to do: the state of the run has changed." : found === false ? "Nothing to do: it was already retried or removed." : answer}`;
+    if (nextUrl) location.hash = nextUrl;
+    else refresh();
   } catch (error) {
     window.alert(error.message);
   }
 }
 
-const PAGES = { __proto__: null, "": clusterPage, kinds: kindsPage, extensions: extensionsPage, reminders: remindersPage, grain: grainPage, grains: grainsPage, topic: topicPage };
+const PAGES = { __proto__: null, "": clusterPage, kinds: kindsPage, extensions: extensionsPage, reminders: remindersPage, grain: grainPage, grains: grainsPage, topic: topicPage, workflows: workflowsPage, run: runPage };
 
 // The current page and its URL-encoded grain name. The user may have edited the URL.
 function route() {
@@ -506,7 +469,7 @@ function show(found) {
   last = found;
   const [page, name] = route();
   const identity = page === "grain" && found.kinds ? decodeURIComponent(name) : null;
-  renew(identity === null ? (PAGES[page] ?? clusterPage)(found) : kindsOf(identity, found));
+  renew(identity === null ? (PAGES[page] ?? clusterPage)(found, { table, act }) : kindsOf(identity, found));
   if (isNew) document.getElementById("heading")?.focus({ preventScroll: true });
   isNew = false;
 }
@@ -515,7 +478,7 @@ async function refresh() {
   const mine = ++turn; // responses can arrive out of order
   const [page, name] = route();
   try {
-    const found = await ask(page === "grain" && name.includes("%2F") ? `grain?name=${name}` : page === "grains" || page === "topic" ? `${page}?name=${name}` : page === "reminders" ? page : "cluster");
+    const found = await ask(page === "grain" && name.includes("%2F") ? `grain?name=${name}` : ["grains", "topic", "workflows", "run"].includes(page) ? `${page}?name=${name}` : page === "reminders" ? page : "cluster");
     if (mine !== turn) return;
     heard = Date.now();
     cluster = found.cluster;
@@ -541,7 +504,7 @@ async function refresh() {
 function entitle() {
   const [page, name] = route();
   const link = document.querySelector("nav a[aria-current]");
-  const title = page === "grain" || page === "topic" ? decodeURIComponent(name).slice(0, 100) : page && link ? link.textContent : "";
+  const title = ["grain", "topic", "run"].includes(page) ? decodeURIComponent(name).slice(0, 100) : page && link ? link.textContent : "";
   document.title = [title, cluster, "dbgrains"].filter(Boolean).join(" · ");
 }
 

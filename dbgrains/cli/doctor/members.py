@@ -14,11 +14,13 @@ from dbgrains.backends.redis.membership import RedisProvider
 from dbgrains.cli.doctor.databases import examine_member_stores
 from dbgrains.cli.doctor.finding import Finding
 from dbgrains.cli.doctor.jobs import examine_jobs
+from dbgrains.cli.doctor.workflows import examine_workflows
 from dbgrains.cli.observer import Address, Observer, observing
 from dbgrains.errors import DbgrainsError, UnreachableError
 from dbgrains.management.member.operator import DescribeMember, MemberDescription
 from dbgrains.model.topology import Member
 from dbgrains.remote.transport.addresses import is_loopback, split
+from dbgrains.workflows.operations.client import RunInspector
 
 POLL_INTERVAL_S: Final = 0.1
 
@@ -52,10 +54,13 @@ async def examine_members(address: Address) -> list[Finding]:
                     for text in told.differences
                 ]
         explained = asyncio.gather(*(_explain(observer, *one) for one in silent))
-        unreachable, stores, jobs = await asyncio.gather(
-            explained, examine_member_stores(observer, responding), examine_jobs(observer.cluster)
+        unreachable, stores, jobs, runs = await asyncio.gather(
+            explained,
+            examine_member_stores(observer, responding),
+            examine_jobs(observer.cluster),
+            examine_workflows(RunInspector(observer.cluster, observer.timeout_s)),
         )
-        return [*findings, *unreachable, *stores, *jobs]
+        return [*findings, *unreachable, *stores, *jobs, *runs]
 
 
 def _check(member: Member) -> str:

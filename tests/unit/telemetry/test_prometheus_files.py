@@ -78,6 +78,8 @@ def test_the_alerts_tell_what_they_are_meant_to_tell(tmp_path: Path):
             for problem in ("failed", "without_method", "overdue")
             for instance in "ab"
         ),
+        series('dbgrains_workflow_runs{cluster="shop", workflow="order.fulfil", state="waiting"}', "9x9"),
+        series('dbgrains_workflow_runs{cluster="shop", workflow="order.fulfil", state="blocked"}', "0 0 2x7"),
     ]
     running = series('dbgrains_cluster_state{cluster="shop", instance="a", state="running"}', "1x4 _x20")
     expected = [
@@ -106,6 +108,15 @@ def test_the_alerts_tell_what_they_are_meant_to_tell(tmp_path: Path):
         ),
         alert("DbgrainsJobsOverdue", 9),
         alert("DbgrainsJobsOverdue", 12, "4 jobs of shop are overdue: see dbgrains doctor", severity="warning"),
+        alert("DbgrainsWorkflowRunsNeedRepair", 1),
+        alert(
+            "DbgrainsWorkflowRunsNeedRepair",
+            3,
+            "2 blocked runs of order.fulfil: see dbgrains workflows",
+            severity="warning",
+            workflow="order.fulfil",
+            state="blocked",
+        ),
         alert("DbgrainsMembersDisagree", 4),
         alert("DbgrainsMembersDisagree", 9, "Processes of shop see different numbers of members", severity="warning"),
         alert(

@@ -1,0 +1,68 @@
+"""WorkflowViews: the data of the dashboard's workflow pages."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Final
+from urllib.parse import unquote
+
+import msgspec
+
+from dbgrains.errors import ClusterStateError, ConfigError
+from dbgrains.management.client.shared_answer import SharedAnswer
+from dbgrains.workflows.names import RunName
+from dbgrains.workflows.operations.client import PROBLEM_STATES, RunInspector
+from dbgrains.workflows.operations.messages import Command, ListRuns
+from dbgrains.workflows.search import state_named
+
+if TYPE_CHECKING:
+    from dbgrains.api.cluster import Cluster
+
+COUNTS_FRESH_S: Final = 5.0
+
+
+class RunAction(msgspec.Struct):
+    id: str
+    command: Command
+
+
+class WorkflowViews:
+    def __init__(self, cluster: Cluster, timeout_s: float) -> None:
+        self._runs = RunInspector(cluster, timeout_s)
+        self._counts = SharedAnswer(self._runs.counts, COUNTS_FRESH_S)
+        self.problems = SharedAnswer(partial(self._runs.counts, PROBLEM_STATES), COUNTS_FRESH_S)
+
+    async def overview(self, selection: str) -> dict[str, object]:
+        """The counts, and the runs that `WORKFLOW/STATE/CURSOR` selects. Each part may be empty."""
+        workflow, _, rest = selection.partition("/")
+        state, _, cursor = rest.partition("/")
+        try:
+            request = ListRuns(unquote(workflow), state_named(state), after=cursor)
+            page = await self._runs.page(request) if workflow else None
+        except ConfigError as error:  # the user has edited the URL
+            raise msgspec.ValidationError(str(error)) from None
+        return {"counts": await self._counts.get(), "workflow": request.kind, "state": state, "page": page}
+
+    async def run(self, run_id: str, *, with_values: bool) -> dict[str, object]:
+        name = _parse_id(run_id)
+        try:
+            timeline = await self._runs.timeline(run_id, with_values=with_values)
+        except ClusterStateError:
+            if not with_values:
+                raise
+            return await self.run(run_id, with_values=False)  # `ClusterConfig.operator_states` is off
+        owner = {"workflow": name.kind, "kind": name.owner_kind, "identity": name.owner_identity}
+        return {**msgspec.structs.asdict(timeline), **owner, "has_values": with_values}
+
+    async def change(self, action: RunAction, asked_by: str) -> dict[str, object]:
+        changed = await self._runs.change(_parse_id(action.id).id, action.command, asked_by=asked_by)
+        self._counts.forget()
+        self.problems.forget()
+        return {"changed": changed}
+
+
+def _parse_id(run_id: str) -> RunName:
+    try:
+        return RunName.parse(run_id)
+    except ConfigError as error:
+        raise msgspec.ValidationError(str(error)) from None

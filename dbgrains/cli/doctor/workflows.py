@@ -1,0 +1,33 @@
+"""Check for workflow runs that are blocked, paused or have failed."""
+
+from __future__ import annotations
+
+import shlex
+from typing import Final
+
+from dbgrains.cli.doctor.finding import Finding
+from dbgrains.cli.output import counted
+from dbgrains.errors import DbgrainsError
+from dbgrains.workflows.operations.client import PROBLEM_STATES, RunInspector
+
+_ADVICE: Final = {
+    "blocked": "deploy a fix, or use --retry or --terminate",
+    "paused": "check whether a step crashes its member",
+    "failed": "handle each failure, then use --delete",
+}
+
+
+async def examine_workflows(runs: RunInspector) -> list[Finding]:
+    try:
+        counts = await runs.counts(PROBLEM_STATES)
+    except DbgrainsError as error:
+        return [Finding("workflows", "warning", f"not checked: {error}", "fix the members and databases first")]
+    findings = []
+    for name, by_state in counts.items():
+        for state, count in by_state.items():
+            if count:
+                advice = f"see `dbgrains workflows {shlex.quote(name)} --state {state}`; {_ADVICE[state]}"
+                findings.append(Finding("workflows", "warning", f"{counted(count, f'{state} run')} of {name}", advice))
+    if counts and not findings:
+        findings.append(Finding("workflows", "ok", "no run is blocked, paused or failed"))
+    return findings

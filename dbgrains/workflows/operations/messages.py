@@ -1,0 +1,119 @@
+"""Operators' requests about runs, and their replies. In each request, `kind` is the name of the workflow."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import TYPE_CHECKING, Final, Literal, TypeAlias
+
+import msgspec
+
+from dbgrains.workflows.records import RunState
+
+if TYPE_CHECKING:
+    from dbgrains.cluster.cluster import CoreCluster
+
+PAGE_RUNS: Final = 50
+"""The most runs in one reply. Reading a run's status activates its grain."""
+
+Command: TypeAlias = Literal["retry", "cancel", "terminate", "delete"]
+
+
+class CountRuns(msgspec.Struct, frozen=True):
+    kind: str
+    states: tuple[RunState, ...]
+
+
+class RunCounts(msgspec.Struct, frozen=True):
+    by_state: dict[RunState, int]
+
+
+class ListRuns(msgspec.Struct, frozen=True):
+    kind: str
+    state: RunState | None = None
+    identity: str | None = None
+    count: int = PAGE_RUNS
+    after: str | None = None
+
+
+class RunRow(msgspec.Struct, frozen=True):
+    id: str
+    state: RunState | Literal["unreadable"]
+    problem: str
+    started_at: datetime | None = None
+    updated_at: datetime | None = None
+
+
+class RunPage(msgspec.Struct, frozen=True):
+    runs: list[RunRow]
+    next: str | None
+
+
+class ShowRun(msgspec.Struct, frozen=True):
+    """Request a Timeline without the application's data."""
+
+    kind: str
+    run_id: str
+
+
+class ShowRunWithValues(ShowRun, frozen=True):
+    """A separate type, because it needs operator permission."""
+
+
+class Period(msgspec.Struct, frozen=True):
+    """An attempt, a wait or the life of a child. An event ends when it starts."""
+
+    started_at: datetime
+    ended_at: datetime | None
+    outcome: str
+    error: str = ""
+
+
+class TimelineRow(msgspec.Struct):
+    type: Literal["step", "call", "child", "wait", "signal", "timer", "cancel"]
+    name: str
+    """For a child, its run id."""
+    periods: list[Period]
+    attempts: int = 0
+    """Includes attempts that are omitted from `periods`."""
+    value: object = None
+
+
+class Timeline(msgspec.Struct, frozen=True, kw_only=True):
+    run: RunRow
+    parent: str
+    due_at: datetime | None
+    until: datetime
+    """The end of the run, or else the database's time."""
+    rows: list[TimelineRow]
+    omitted: int
+    """The number of earlier rows that are not in `rows`."""
+    arguments: object
+    result: object
+
+
+class ChangeRun(msgspec.Struct, frozen=True):
+    kind: str
+    run_id: str
+    command: Command
+    asked_by: str
+
+
+class SignalRun(msgspec.Struct, frozen=True):
+    kind: str
+    run_id: str
+    name: str
+    value: object
+    key: str | None
+    asked_by: str
+
+
+class RunChanged(msgspec.Struct, frozen=True):
+    changed: bool
+    """False if the command does not apply to the run's state."""
+
+
+def register_messages(cluster: CoreCluster) -> None:
+    requests = CountRuns, ListRuns, ShowRun, ShowRunWithValues, ChangeRun, SignalRun
+    if cluster.remote is not None:
+        for cls in (*requests, RunCounts, RunPage, Timeline, RunChanged):
+            cluster.remote.serializers.register(cls, f"dbgrains.workflows.{cls.__name__}")

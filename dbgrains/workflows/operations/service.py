@@ -1,0 +1,102 @@
+"""RunService: serves operators' requests on a member that hosts workflows."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any
+
+from dbgrains.config import Action
+from dbgrains.errors import ClusterStateError, DbgrainsError, GrainError
+from dbgrains.json_api.host_service import HOST_SERVICE, HostService
+from dbgrains.logger import get_logger
+from dbgrains.management.member.operator import NAME_LENGTH_MAX
+from dbgrains.reminders.schedule import from_us
+from dbgrains.reminders.slot import REMINDERS
+from dbgrains.workflows.history import read_history
+from dbgrains.workflows.operations.messages import (
+    PAGE_RUNS,
+    ChangeRun,
+    CountRuns,
+    ListRuns,
+    RunChanged,
+    RunCounts,
+    RunPage,
+    RunRow,
+    ShowRun,
+    ShowRunWithValues,
+    SignalRun,
+    Timeline,
+)
+from dbgrains.workflows.operations.timeline import row_of, timeline_of
+from dbgrains.workflows.run import WorkflowRun, run_with_id
+from dbgrains.workflows.search import count_runs, find_runs
+
+if TYPE_CHECKING:
+    from dbgrains.cluster.cluster import CoreCluster
+
+log = get_logger(__name__)
+
+
+class RunService:
+    def __init__(self, cluster: CoreCluster) -> None:
+        self._cluster = cluster
+
+    def install(self) -> None:
+        service = host_service(self._cluster)
+        service.handlers[CountRuns] = Action.LOOK, self._count
+        service.handlers[ListRuns] = Action.LOOK, self._list
+        service.handlers[ShowRun] = Action.LOOK, self._show
+        service.handlers[ShowRunWithValues] = Action.OPERATE, self._show
+        service.handlers[ChangeRun] = Action.OPERATE, self._change
+        service.handlers[SignalRun] = Action.OPERATE, self._signal
+
+    async def _count(self, request: CountRuns) -> RunCounts:
+        return RunCounts(await count_runs(self._cluster, request.kind, request.states))
+
+    async def _list(self, request: ListRuns) -> RunPage:
+        search = find_runs(self._cluster, request.kind, state=request.state, identity=request.identity)
+        page = await search.page(min(request.count, PAGE_RUNS), after=request.after)
+        rows = await asyncio.gather(*map(_read_row, page.items))
+        return RunPage([row for row in rows if row is not None], page.next)
+
+    async def _show(self, request: ShowRun) -> Timeline:
+        cluster, with_values = self._cluster, isinstance(request, ShowRunWithValues)
+        if with_values and not cluster.config.operator_states:
+            raise ClusterStateError(f"member {cluster.member_id} shows no values: ClusterConfig.operator_states is off")
+        history = await read_history(cluster, request.run_id, with_values=with_values)
+        return timeline_of(history, from_us(REMINDERS.require(cluster).store.now_us))
+
+    async def _change(self, request: ChangeRun) -> RunChanged:
+        run = self._admit(request, request.command)
+        commands = {"retry": run.retry, "cancel": run.cancel, "terminate": run.terminate, "delete": run.delete}
+        return RunChanged(await commands[request.command]())
+
+    async def _signal(self, request: SignalRun) -> RunChanged:
+        await self._admit(request, "signal").signal(request.name, request.value, key=request.key)
+        return RunChanged(changed=True)
+
+    def _admit(self, request: ChangeRun | SignalRun, command: str) -> WorkflowRun[object]:
+        """Log a command and return its run, unless this member takes no commands."""
+        cluster = self._cluster
+        if not cluster.config.operator_drain:
+            raise ClusterStateError(
+                f"member {cluster.member_id} takes no commands: ClusterConfig.operator_drain is off"
+            )
+        asked_by = request.asked_by[:NAME_LENGTH_MAX]
+        log.warning("workflow command from an operator", run=request.run_id, command=command, asked_by=asked_by)
+        return run_with_id(cluster, request.run_id, Any)
+
+
+def host_service(cluster: CoreCluster) -> HostService:
+    service = cluster._hooks.services[HOST_SERVICE]
+    assert isinstance(service, HostService)
+    return service
+
+
+async def _read_row(run: WorkflowRun[object]) -> RunRow | None:
+    """None if the run was deleted since the search. An unreadable run must not hide the others."""
+    try:
+        return row_of(run.id, await run.status())
+    except DbgrainsError as error:
+        is_deleted = isinstance(error, GrainError) and error.code == "run_not_found"
+        return None if is_deleted else RunRow(run.id, "unreadable", str(error))
