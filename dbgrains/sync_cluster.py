@@ -561,7 +561,6 @@ class _Items(Iterator[Any]):
         self._error: BaseException | None = None
         self._has_begun = False
         self._is_over = False
-        self._is_exhausted = False
 
     def __next__(self) -> Any:
         if self._error is not None:
@@ -578,7 +577,7 @@ class _Items(Iterator[Any]):
             self._error = error
             self.close()
             raise
-        self._is_over = self._is_exhausted = True
+        self._is_over = True
         raise StopIteration
 
     async def _next_item(self) -> tuple[Any, ...]:
@@ -599,10 +598,14 @@ class SyncSearch(_Items, Generic[T]):
     """The results of `SyncCluster.find` or `runs`. Iterate with `for`, or call `page` or `count`."""
 
     def __iter__(self) -> Iterator[T]:
-        """Resume the search, or run it again if a loop has reached its end. The returned iterator never restarts."""
-        if self._is_exhausted:
-            self._is_exhausted = self._is_over = self._has_begun = False
-        return iter(self.__next__, None)
+        """Never restarts: a second loop looks like the next `islice(search, 100)`, which would then never end."""
+        if self._is_over and self._has_begun and self._error is None:
+            self._thread.cluster.system.summary.warning_once(
+                "a loop over a finished search finds nothing",
+                {},
+                help="call find(...) again, or keep list(search); this is harmless after the last of several batches",
+            )
+        return self
 
     def __next__(self) -> T:
         item: T = super().__next__()

@@ -45,8 +45,8 @@ class Page(Generic[G]):
 class Search(AsyncIterator[G]):
     """The grains that `cluster.find` matches. Iterate with `async for`, or call `page` or `count`.
 
-    After a loop has reached the end, the next loop runs the search again. Until then loops share one position, so a
-    loop resumes after a `break` or a timeout, and concurrent loops divide the results.
+    After a single loop has read all results, the next loop runs the search again. Otherwise loops share one position:
+    they resume after a `break` or a timeout, and concurrent loops divide the results. `aiter(search)` never restarts.
     """
 
     def __init__(
@@ -61,13 +61,17 @@ class Search(AsyncIterator[G]):
         self._run = run
         self._grain_at = partial(_grain_at, grain)
         self._reader = self._new_reader()
+        self._reads = 0
+        """The loops and `anext` calls that have used `_reader`."""
 
     def __aiter__(self) -> AsyncIterator[G]:
-        if self._reader._is_exhausted:
-            self._reader = self._new_reader()
+        if self._reader._is_exhausted and self._reads == 1:
+            self._reader, self._reads = self._new_reader(), 0
+        self._reads += 1
         return self._reader
 
     async def __anext__(self) -> G:
+        self._reads += 1
         return await anext(self._reader)
 
     async def aclose(self) -> None:

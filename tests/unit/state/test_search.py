@@ -6,9 +6,11 @@ import asyncio
 import random
 import re
 from base64 import urlsafe_b64encode
+from itertools import islice
 from typing import Any
 
 import pytest
+from structlog.testing import capture_logs
 
 from dbgrains import Cluster, ClusterStateError, ConfigError, DbIdentityLookup, Grain, State, SyncCluster
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
@@ -226,22 +228,40 @@ async def test_a_grain_that_cannot_be_upgraded_is_named_by_the_search():
             await cluster.find(Broken, Broken.active > 0).count()
 
 
-async def test_a_loop_resumes_an_unfinished_search_and_reruns_a_finished_one():
+async def test_each_full_loop_runs_the_search():
+    async with Cluster("chats", kinds=[Chat]) as cluster:
+        search = cluster.find(Chat, Chat.active > 0)
+
+        for count, name in enumerate("abc", 1):
+            await touch_all(cluster, {name: count})
+            assert names([chat async for chat in search]) == list("abc"[:count])
+
+
+async def test_a_search_that_is_read_in_parts_ends():
     async with Cluster("chats", kinds=[Chat]) as cluster:
         await touch_all(cluster, {"a": 1, "b": 2})
         search = cluster.find(Chat, Chat.active > 0)
 
-        assert names([await anext(search)]) == ["a"]
+        assert names([await anext(aiter(search))]) == ["a"]
         assert names([chat async for chat in search]) == ["b"]
-        await touch_all(cluster, {"c": 3})
-        assert names([chat async for chat in search]) == ["a", "b", "c"]
+        assert names([chat async for chat in search]) == []
 
 
-def test_a_synchronous_search_can_be_iterated_twice():
+@pytest.mark.parametrize(("size", "lengths"), [(2, [2, 1, 0]), (3, [3, 0, 0]), (100, [3, 0, 0])])
+def test_batches_of_a_synchronous_search_end(size, lengths):
     with SyncCluster("chats", kinds=[Chat]) as cluster:
+        for name in "abc":
+            cluster.grain(Chat, name).touch(1)
+        search = cluster.find(Chat, Chat.active > 0)
+
+        assert [len(list(islice(search, size))) for _ in lengths] == lengths
+
+
+def test_a_loop_over_a_finished_synchronous_search_warns_once():
+    with SyncCluster("chats", kinds=[Chat]) as cluster, capture_logs() as logs:
         cluster.grain(Chat, "a").touch(1)
         search = cluster.find(Chat, Chat.active > 0)
 
-        assert [len(list(search)), len(list(search))] == [1, 1]
-        iterator = iter(search)
-        assert [len(list(iterator)), len(list(iterator))] == [1, 0]
+        assert [len(list(search)) for _ in range(3)] == [1, 0, 0]
+
+    assert sum("finished search" in line["event"] for line in logs) == 1
