@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import uuid
 from contextlib import asynccontextmanager
 from datetime import timedelta
 
 import pytest
 
-from dbgrains import Cluster, ClusterConfig, GrainError, PostgresStateStore, RedisIdentityStorage, Reminders
+from dbgrains import Cluster, ClusterConfig, GrainError, PostgresStateStore, RedisIdentityStorage, Reminders, Topics
 from dbgrains.model.identity import key_form
 from dbgrains.testing.cluster_fixture import open_storage
 from dbgrains.testing.waiting import until
@@ -43,6 +44,18 @@ class KeysSuite:
         await reactivate(bank)
 
         assert [await ada(bank, key).deposit(5) for key in "ba"] == [10, 5]
+
+    async def test_each_commit_publishes_once(self, stores):
+        extensions = [*stores.pop("extensions", ()), Topics(keep={"deposits": timedelta(days=1)})]
+        async with bank_on(extensions=extensions, **stores) as bank, asyncio.timeout(40):
+            with pytest.raises(GrainError, match="overdrawn"):
+                await ada(bank).deposit_and_announce(-1)
+            for amount in (1, 1, 2, 1, 3):
+                await ada(bank, str(amount)).deposit_and_announce(amount)
+                await reactivate(bank)
+
+            messages = bank.messages("deposits", start="first")
+            assert [(await anext(messages)).value for _ in range(3)] == [1, 2, 3]
 
     async def test_forget_deletes_keys(self, bank):
         await ada(bank, "a").deposit(5)
@@ -96,6 +109,11 @@ class TestPostgresWithRemindersInRedis(KeysSuite):
     @pytest.fixture
     def stores(self, postgres, valkey):  # noqa: F811
         return {"redis": valkey.url, "extensions": [PostgresStateStore(postgres.dsn)]}
+
+    async def test_each_commit_publishes_once(self, bank):
+        """Two databases cannot commit together, so the call is rejected."""
+        with pytest.raises(GrainError, match="another database"):
+            await ada(bank, "a").deposit_and_announce(1)
 
 
 @pytest.mark.thorough

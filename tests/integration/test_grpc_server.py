@@ -6,6 +6,7 @@ import asyncio
 import importlib
 import sys
 from collections.abc import AsyncIterator, Iterator
+from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -340,13 +341,17 @@ async def test_the_key_of_a_transaction_outlives_its_activation(kitchen):
 
     server = GrpcServer([Oven], GrpcServerConfig(port=0))
     async with (
-        Cluster("k", kinds=[Oven], extensions=[server]),
+        Cluster("k", kinds=[Oven], extensions=[server]) as cluster,
         aio.insecure_channel(f"127.0.0.1:{server.port}") as channel,
     ):
         caller, keys = Caller(channel, kitchen), [("grain-idempotency-key", key) for key in "abac"]
-        counts = [(await caller.call("Bake", kitchen.Cake(), metadata=[key])).count for key in keys]
+        keep = ("dbgrains-keep-key", "604800")
+        counts = [(await caller.call("Bake", kitchen.Cake(), metadata=[key, keep])).count for key in keys]
+        await cluster.reminders.pass_time(timedelta(minutes=2))
+        late = await caller.call("Bake", kitchen.Cake(), metadata=[keys[0]])
 
     assert counts == [1, 2, 1, 3]
+    assert late.count == 4, "only members can extend the retention"
 
 
 async def test_a_key_belongs_to_one_caller(kitchen):
