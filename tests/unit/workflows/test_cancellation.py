@@ -2,7 +2,7 @@
 
 import asyncio
 import gc
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from datetime import timedelta
 from typing import Any
 
@@ -240,3 +240,15 @@ async def test_a_termination_leaves_children_running(cluster):
     await cluster.reminders.pass_time(DAY)
 
     assert (await code_of(run.result()), effects) == ("run_cancelled", [1])
+
+
+async def test_a_cancellation_does_not_skip_the_exit_of_a_context_manager(cluster):
+    async def script(_):
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(workflow.step, "unlock", note, "unlock")
+            await workflow.step("work", note, "work")
+        await workflow.step("more", note, "more")
+
+    run = await cancel_during(cluster, script, "work")
+
+    assert (await code_of(run.result()), effects) == ("run_cancelled", ["work", "unlock"])

@@ -235,3 +235,24 @@ async def test_a_retry_reruns_a_step_whose_result_was_unusable(cluster):
     deployed["charge"] = annotated
 
     assert (await run.retry(), await run.result(), await run.retry()) == (True, 5, False)
+
+
+async def test_a_step_that_changes_its_argument_logs_a_warning(cluster, caplog):
+    async def ask(messages):
+        messages.append("hello")
+
+    async def script(_):
+        await workflow.step("read", note, [])
+        await workflow.step("ask", ask, [])
+
+    await (await start(cluster, script)).result()
+
+    [warning] = [line for line in caplog.messages if "arguments changed" in line]
+    assert "step='ask'" in warning
+
+
+async def test_a_step_that_gets_a_result_instead_of_a_function_explains_the_mistake(cluster):
+    run = await start(cluster, lambda _: workflow.step("count", len("abc")))
+
+    with pytest.raises(WorkflowBlockedError, match="expected a function"):
+        await run.result()

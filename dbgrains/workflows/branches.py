@@ -1,0 +1,68 @@
+"""Makes a cancelled `asyncio.gather` behave as a cancelled step does: it waits, and it returns a success.
+
+In plain asyncio it raises as soon as one branch is cancelled. The method would then compensate while another branch
+is still charging a card. It also discards the results if every branch succeeds.
+
+asyncio has no hook for this, so `WorkflowLoop` intercepts the callback that reports each branch's end to its `gather`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from types import FunctionType
+from typing import NamedTuple
+from weakref import WeakKeyDictionary, WeakSet
+
+Future = asyncio.Future[object]
+
+
+class Gather(Future):
+    """For type checkers: the private class of the future that `asyncio.gather` returns."""
+
+    _children: list[Future]
+    _cancel_requested: bool
+
+
+def gather_of(callback: object) -> Gather | None:
+    """The `gather` to which this callback reports the end of a branch. None for any other callback."""
+    if not isinstance(callback, FunctionType) or callback.__qualname__ != "gather.<locals>._done_callback":
+        return None
+    cells = dict(zip(callback.__code__.co_freevars, callback.__closure__ or (), strict=True))
+    gather: Gather | None = cells["outer"].cell_contents
+    return gather
+
+
+class _Cancelled(NamedTuple):
+    running: set[Future]
+    unreported: list[Future]
+
+
+class Branches:
+    def __init__(self) -> None:
+        self.absorbing = WeakSet[Future]()
+        """The tasks and gathers in which a step has absorbed a cancellation that has not been repeated."""
+        self._cancelled = WeakKeyDictionary[Future, _Cancelled]()
+
+    def report_end(self, gather: Gather, report: Callable[[Future], object], branch: Future) -> None:
+        """Call `report(branch)`. If `gather` is cancelled, delay that until all of its branches have ended."""
+        branches, cancelled = gather._children, self._cancelled.get(gather)
+        if not gather._cancel_requested or (cancelled is not None and not cancelled.running):
+            report(branch)
+            return
+        if cancelled is None:
+            cancelled = self._cancelled[gather] = _Cancelled({one for one in branches if not one.done()}, [])
+        cancelled.running.discard(branch)
+        cancelled.unreported.append(branch)
+        if cancelled.running:
+            return
+        if any(one in self.absorbing for one in branches) and not any(map(_is_cancelled, branches)):
+            gather._cancel_requested = False
+            self.absorbing.add(gather)
+        for one in cancelled.unreported:
+            report(one)
+        cancelled.unreported.clear()
+
+
+def _is_cancelled(branch: Future) -> bool:
+    return branch.cancelled() or isinstance(branch.exception(), asyncio.CancelledError)  # as in a nested `gather`
