@@ -1,5 +1,5 @@
-"""Export and import of stored grains, for `dbgrains export` and `dbgrains import`.
+"""Export and import of stored grains and topics, for `dbgrains export` and `dbgrains import`.
 
 Start with `export`, which has both directions. `databases` adapts Redis and PostgreSQL, and `file_format` reads and
-writes the file.
+writes the file. `topics` and `topic_databases` are the counterparts for topics.
 """

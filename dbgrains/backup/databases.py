@@ -16,6 +16,7 @@ from typing import Any, Final, Protocol
 
 from dbgrains.backends.postgres.state import PostgresStateStore
 from dbgrains.backends.redis.identity import RedisIdentityStorage
+from dbgrains.backup.topic_databases import PostgresTopics, TopicDatabase
 from dbgrains.config import LeaseConfig
 from dbgrains.errors import ConfigError, DbgrainsError, StorageUnavailableError
 from dbgrains.interfaces.state_store import SaveCode, SaveReply, Write
@@ -47,6 +48,9 @@ class ExportBackend(Protocol):
     """A StateStore that is also a ReadableStore. Read it through a `StateReader`."""
 
     reminders: ListedReminders
+
+    topics: TopicDatabase | None
+    """None if the topics are in neither Redis nor PostgreSQL."""
 
     has_snapshots: bool
     """True if `snapshot` covers both state and reminders."""
@@ -94,8 +98,10 @@ class RedisExportBackend:
         reminders: ListedReminders | None = None,
         lease: LeaseConfig | None = None,
         *,
+        topics: TopicDatabase | None = None,
         on_wait: Callable[[float], None] = lambda _: None,
     ) -> None:
+        self.topics = topics
         self._on_wait = on_wait
         self._cluster = cluster
         self._storage = storage
@@ -222,7 +228,14 @@ class PostgresExportBackend:
     the imported state.
     """
 
-    def __init__(self, states: PostgresStateStore, reminders: ListedReminders | None = None) -> None:
+    def __init__(
+        self,
+        states: PostgresStateStore,
+        reminders: ListedReminders | None = None,
+        *,
+        topics: TopicDatabase | None = None,
+    ) -> None:
+        self.topics = topics
         self.states = states
         self.reminders = states.reminder_store() if reminders is None else reminders
         self.has_snapshots = states.keeps(self.reminders)
@@ -234,6 +247,10 @@ class PostgresExportBackend:
             return
         async for _ in self.grains(""):
             return
+        if isinstance(self.topics, PostgresTopics):
+            async with self.topics.reading():
+                if await self.topics.names():
+                    return
         raise ConfigError(f"PostgreSQL has no data for cluster {self.states.cluster!r}. Check the cluster name")
 
     async def close(self) -> None:

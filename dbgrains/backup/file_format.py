@@ -1,8 +1,9 @@
 """The file format of `dbgrains export`: JSON lines, which other tools can read too.
 
-    {"dbgrains_export": 1, "cluster": "shop", "kind": ""}
+    {"dbgrains_export": 2, "cluster": "shop", "kind": ""}
     {"kind": "cart", "identity": "ada", "version": 7, "values": {"total": "Kg=="}, "maps": {"lines": [["dGVh", "Aw"]]}}
-    {"grains": 1, "digest": "9f86d0..."}
+    {"topic": "orders", "epoch": 1798680000000, "subscribers": {"grain:cart/ada": "at_least_once"}}
+    {"grains": 1, "digest": "9f86d0...", "topics": 1}
 
 Values, map keys and map values are the stored bytes in base64. A grain with large maps spans several lines, and all but
 the last have `more` set. The last line of the file has the digest of the preceding lines, which detects truncation and
@@ -23,9 +24,13 @@ from typing import Any, BinaryIO, Final, Self, TypeVar
 import msgspec
 
 from dbgrains.errors import ConfigError
-from dbgrains.model.identity import key_form
+from dbgrains.model.identity import check_topic, key_form
+from dbgrains.pubsub.rules import Position
+from dbgrains.pubsub.subscription import TopicSubscription, subscription_of
 
-FORMAT: Final = 1
+FORMAT: Final = 2
+
+FORMAT_WITHOUT_TOPICS: Final = 1
 
 MB: Final = 1_000_000
 
@@ -33,6 +38,8 @@ LINE_MB_MAX: Final = 128
 """Default limit for a line. A line has all `State` values of a grain in base64, and each may have 32 MB."""
 
 _HEAD_BYTES_MAX: Final = 65_536
+
+_TOPIC_START: Final = b'{"topic":'
 
 T = TypeVar("T")
 
@@ -75,6 +82,39 @@ class ExportedGrain(msgspec.Struct, frozen=True, omit_defaults=True):
     """True if the next line has more of the same grain."""
 
 
+class ExportedBatch(msgspec.Struct, frozen=True):
+    """A `StoredBatch`. A `count` of 0 marks the end of a log that has expired."""
+
+    last: Position
+    count: int
+    at_ms: int
+    data: bytes
+
+
+class ExportedTopic(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A part of a topic. The first has the subscribers, and the following ones have the retained messages."""
+
+    topic: str
+    epoch: int
+    """The epoch under which an import writes."""
+    sequence: int = 0
+    """The last sequence number, if the topic was deactivated gracefully."""
+    active: bool = False
+    """True if the topic may have undelivered messages, so that a member must activate it."""
+    subscribers: dict[str, str] = {}
+    """The guarantee of each subscriber, by its key."""
+    positions: dict[str, Position] = {}
+    batches: list[ExportedBatch] = []
+
+    def __post_init__(self) -> None:
+        """Reject invalid names while the file is checked, before anything is imported."""
+        check_topic(self.topic)
+        self.subscriptions()
+
+    def subscriptions(self) -> list[TopicSubscription]:
+        return [subscription_of(key, guarantee) for key, guarantee in self.subscribers.items()]
+
+
 class End(msgspec.Struct, frozen=True, omit_defaults=True):
     """The last line."""
 
@@ -82,12 +122,13 @@ class End(msgspec.Struct, frozen=True, omit_defaults=True):
     digest: str
     left_out: list[str] = []
     """Grains that are not in the file, because they changed during every attempt to read them."""
+    topics: int = 0
 
 
 class ExportWriter:
     """Writes an export file. Raises ConfigError if it cannot be written.
 
-    An unfinished file is resumed, or rewritten from the start with `resumes=False`.
+    An unfinished file is resumed, or rewritten from the start with `resumes=False`. Topics are always rewritten.
     """
 
     def __init__(self, path: Path, head: Head, *, resumes: bool = True) -> None:
@@ -95,6 +136,7 @@ class ExportWriter:
         self._digest = hashlib.sha256()
         self._names: set[bytes] = set()
         """Digests of the exported grains' names. A million of them take at most 100 MB."""
+        self.topics: set[str] = set()
         with self._writing():
             self._file: BinaryIO = path.open("r+b") if path.exists() and path.stat().st_size else path.open("w+b")
         try:
@@ -118,6 +160,11 @@ class ExportWriter:
         if not grain.more:
             self._names.add(_name_digest(key_form(grain.kind, grain.identity)))
 
+    def write_topic(self, part: ExportedTopic) -> None:
+        """Write a part of a topic. Topics follow all grains."""
+        self._write(part)
+        self.topics.add(part.topic)
+
     def checkpoint(self) -> tuple[int, Any]:
         """The current end of the file, for `roll_back_to`."""
         return self._file.tell(), self._digest.copy()
@@ -130,7 +177,7 @@ class ExportWriter:
         self._digest = checkpoint[1].copy()
 
     def finish(self, left_out: Sequence[str] = ()) -> None:
-        self._write(End(self.count, self._digest.hexdigest(), list(left_out)))
+        self._write(End(self.count, self._digest.hexdigest(), list(left_out), len(self.topics)))
 
     def __enter__(self) -> Self:
         return self
@@ -161,11 +208,14 @@ class ExportWriter:
             self.roll_back_to((0, self._digest))
             self._write(head)
             return
-        if (found := _head(self._path, first)) != head:
+        found = _head(self._path, first)
+        if msgspec.structs.replace(found, dbgrains_export=head.dbgrains_export) != head:
             raise ConfigError(f"{self._path}: this is an export of {_described(found)}; expected another file name")
         self._digest.update(_normalized(first.removeprefix(codecs.BOM_UTF8)))
         whole = self.checkpoint()
         while (line := self._file.readline()).endswith(b"\n"):
+            if line.startswith(_TOPIC_START):
+                continue
             if (part := _decoded(line, ExportedGrain)) is None:
                 raise ConfigError(f"{self._path}: this export is complete; expected another file name")
             self._digest.update(_normalized(line))
@@ -173,6 +223,10 @@ class ExportWriter:
                 self._names.add(_name_digest(key_form(part.kind, part.identity)))
                 whole = self.checkpoint()
         self.roll_back_to(whole)
+        if found != head:  # an earlier release has started this file
+            self._names.clear()
+            self.roll_back_to((0, hashlib.sha256()))
+            self._write(head)
 
 
 def check_export(path: Path, line_mb_max: int = LINE_MB_MAX) -> tuple[Head, End]:
@@ -191,12 +245,12 @@ def check_export(path: Path, line_mb_max: int = LINE_MB_MAX) -> tuple[Head, End]
             if line.startswith(b'{"grains":'):
                 if (end := _decoded(line, End)) is None:
                     break
-            elif _decoded(line, ExportedGrain) is not None:
+            elif _decoded(line, ExportedTopic if line.startswith(_TOPIC_START) else ExportedGrain) is not None:
                 digest.update(_normalized(line))
             elif line.endswith(b"\n"):  # otherwise the file is truncated
                 raise ConfigError(
-                    f"{path}: line {number} is not an exported grain, so this file was changed after the export. "
-                    "Nothing was imported"
+                    f"{path}: line {number} is not an exported grain or topic, so this file was changed after the "
+                    "export. Nothing was imported"
                 )
     if end is None:
         raise ConfigError(
@@ -212,8 +266,14 @@ def read_export(path: Path) -> Iterator[ExportedGrain]:
     with path.open("rb") as file:
         file.readline()
         for line in file:
-            if not line.isspace() and not line.startswith(b'{"grains":'):
+            if not line.isspace() and not line.startswith((b'{"grains":', _TOPIC_START)):
                 yield msgspec.json.decode(line, type=ExportedGrain)
+
+
+def read_topics(path: Path) -> Iterator[ExportedTopic]:
+    """The topics of a file that `check_export` has accepted."""
+    with path.open("rb") as file:
+        yield from (msgspec.json.decode(line, type=ExportedTopic) for line in file if line.startswith(_TOPIC_START))
 
 
 def _lines(file: BinaryIO, path: Path, line_mb_max: int) -> Iterator[tuple[int, bytes]]:

@@ -9,7 +9,16 @@ from pathlib import Path
 import pytest
 
 from dbgrains import ConfigError
-from dbgrains.backup.file_format import FORMAT, ExportedGrain, ExportWriter, Head, check_export, read_export
+from dbgrains.backup.file_format import (
+    FORMAT,
+    ExportedGrain,
+    ExportedTopic,
+    ExportWriter,
+    Head,
+    check_export,
+    read_export,
+    read_topics,
+)
 
 
 @pytest.fixture
@@ -35,7 +44,7 @@ def test_a_whole_file_tells_what_it_has(path: Path):
         pytest.param(b'"bob"', b'"bob","readable":{"a":' + b"[" * 200_000, "line 3 is not an exported", id="nesting"),
         pytest.param(b'"shop"', b'"shop","a":' + b"[" * 60_000, "was not written by", id="nesting in the first line"),
         (b'{"grains"', b'{"kind":"cart"}\n{"grains"', "was changed after the export"),
-        (b'"dbgrains_export":1', b'"dbgrains_export":2', "written by a newer version of dbgrains"),
+        (b'"dbgrains_export":2', b'"dbgrains_export":3', "written by a newer version of dbgrains"),
         (b'{"dbgrains_export"', b'{"other"', "was not written by `dbgrains export`"),
     ],
 )
@@ -162,3 +171,38 @@ def test_an_interrupted_snapshot_export_restarts_and_a_complete_one_is_not_overw
 
     assert check_export(path)[1].grains == 1
     assert [grain.identity for grain in read_export(path)] == ["eve"]
+
+
+def test_a_resumed_export_keeps_its_grains_and_rewrites_its_topics(tmp_path: Path):
+    path = tmp_path / "shop.jsonl"
+    with ExportWriter(path, Head(FORMAT, "shop")) as writer:
+        writer.write(ExportedGrain("cart", "ada"))
+        writer.write_topic(ExportedTopic("orders", 1))
+
+    with ExportWriter(path, Head(FORMAT, "shop")) as writer:
+        writer.write_topic(ExportedTopic("orders", 2))
+        writer.finish()
+
+    _, end = check_export(path)
+    assert (end.grains, end.topics, list(read_topics(path))) == (1, 1, [ExportedTopic("orders", 2)])
+    with pytest.raises(ConfigError, match="this export is complete"):
+        ExportWriter(path, Head(FORMAT, "shop"))
+
+
+def test_an_unfinished_export_of_an_earlier_release_is_rewritten(tmp_path: Path):
+    path = tmp_path / "shop.jsonl"
+    path.write_bytes(b'{"dbgrains_export":1,"cluster":"shop"}\n{"kind":"cart","identity":"ada"}\n')
+
+    with ExportWriter(path, Head(FORMAT, "shop")) as writer:
+        writer.finish()
+
+    head, end = check_export(path)
+    assert (head.dbgrains_export, end.grains) == (FORMAT, 0)
+
+
+@pytest.mark.parametrize("fields", [b'""', b'"a","subscribers":{"ada":"at_most_once"}', b'"a","batches":[1]'])
+def test_an_invalid_topic_is_rejected(path: Path, fields: bytes):
+    path.write_bytes(path.read_bytes().replace(b'{"grains"', b'{"topic":%b,"epoch":1}\n{"grains"' % fields))
+
+    with pytest.raises(ConfigError, match="line 4 is not an exported grain or topic"):
+        check_export(path)

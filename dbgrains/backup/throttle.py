@@ -1,0 +1,18 @@
+"""Limits export and import to a 50% duty cycle, so that members can still use the database."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+async def throttled(work: Awaitable[T]) -> T:
+    """Await `work`, then sleep for as long as it took."""
+    loop = asyncio.get_running_loop()
+    began = loop.time()
+    result = await work
+    await asyncio.sleep(loop.time() - began)
+    return result
