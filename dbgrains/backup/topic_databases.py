@@ -1,6 +1,6 @@
 """Access to stored topics from outside the cluster, for export and import.
 
-A `SubscriberStore` cannot list its topics, and reads a subscriber list only by opening it, which would fence the topic's
+A `SubscriberStore` cannot list its topics, and reads a subscriber list only by opening it, which fences the topic's
 activation. The classes here add both as plain reads.
 """
 
@@ -14,7 +14,7 @@ from urllib.parse import unquote
 from dbgrains.backends.postgres.pool import PostgresPool
 from dbgrains.backends.postgres.topics import PostgresSubscriberStore
 from dbgrains.backends.redis.client.client import as_text
-from dbgrains.backends.redis.reminders import scan
+from dbgrains.backends.redis.client.scan import scan
 from dbgrains.backends.redis.subscribers import RedisSubscriberStore
 from dbgrains.pubsub.subscriber_store import SubscriberStore
 
@@ -58,7 +58,7 @@ class RedisTopics:
 class PostgresTopics:
     """The topics in a `PostgresSubscriberStore` that has not been started yet.
 
-    If `state_pool` connects to the same database, reads use it. They are then part of its snapshot, and create no tables.
+    If `state_pool` is for the same database, reads use it. They are then part of its snapshot, and create no tables.
     """
 
     def __init__(self, cluster: str, store: PostgresSubscriberStore, state_pool: PostgresPool | None) -> None:

@@ -4,7 +4,7 @@ Messages keep their positions, because subscribers' state refers to them for ded
 
 An import acts as one more activation of the topic, under an epoch that the export has chosen: the current time, and
 above all epochs of the source. The store's fencing does the rest. It rejects the import if a member or another file has
-opened the topic, and accepts a rerun, whose writes are idempotent. Later epochs are larger, whatever the target's clock.
+opened the topic, and accepts a rerun, whose writes are idempotent. Later epochs are larger, whatever the clocks.
 """
 
 from __future__ import annotations

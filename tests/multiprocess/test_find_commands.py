@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from dbgrains import Cluster, Grain, State
-from dbgrains.backup.file_format import FORMAT, ExportWriter, Head
+from dbgrains.backup.file_format import FORMAT, ExportWriter, Head, check_export
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess import stored_orders
@@ -166,6 +166,22 @@ async def test_import_and_export_use_postgres_if_redis_is_given_too(tmp_path):
     for code, output, errors in (imported, exported):
         assert (code, json.loads(output)["grains"]) == (0, len(stored_orders.IDENTITIES))
         assert "Only PostgreSQL was" in errors
+
+
+async def test_a_file_of_0_3_0_is_imported_into_redis_whatever_dbgrains_postgres_is(tmp_path):
+    file, released = str(tmp_path / "orders.jsonl"), unpack("0.3.0", tmp_path)
+    with EmbeddedRedis(skip_quarantine=True) as redis:
+        await store_all("open", redis.url, version=released)
+        source = ("--redis", redis.url, "--cluster", stored_orders.NAME)
+        await run("export", "--out", file, *source, **environment_of(released))
+        variables = {"DBGRAINS_REDIS": redis.url, "DBGRAINS_CLUSTER": "copy", "DBGRAINS_POSTGRES": "invalid://"}
+
+        imported = await run("import", file, "--json", **variables)
+        exported = await run("export", "--out", f"{file}.copy", "--json", **variables)
+
+    assert check_export(Path(file))[0].dbgrains_export == 1
+    for code, output, errors in (imported, exported):
+        assert (code, json.loads(output)["grains"]) == (0, len(stored_orders.IDENTITIES)), errors
 
 
 async def test_an_import_names_the_grains_that_the_export_has_left_out(tmp_path):
