@@ -3,6 +3,7 @@
 import uuid
 
 import pytest
+from redis.asyncio import Redis
 
 from dbgrains import PID, ClusterIdentity, PostgresSubscriberStore, RedisSubscriberStore
 from dbgrains.backup.file_format import FORMAT, ExportWriter, Head, check_export, read_topics
@@ -13,6 +14,7 @@ from dbgrains.pubsub.rules import Position
 from dbgrains.pubsub.subscription import TopicSubscription
 from tests.conformance.test_export import exported, postgres_place
 from tests.conformance.test_outbox import postgres  # noqa: F401  a fixture
+from tests.multiprocess.commands import run_well
 from tests.waiting import until
 
 pytestmark = pytest.mark.thorough
@@ -132,3 +134,23 @@ async def test_topics_are_in_the_snapshot_of_postgres(path, postgres, monkeypatc
     await exported(backend, path, "snapshot")
 
     assert [batch.last for part in read_topics(path) for batch in part.batches] == [BATCHES[0].last]
+
+
+@pytest.mark.timeout(200)
+async def test_a_program_supplies_the_stores_and_the_retention(path, valkey, postgres):  # noqa: F811
+    name, program = uuid.uuid4().hex, path.with_suffix(".py")
+    program.write_text(
+        "from datetime import timedelta\n"
+        "from dbgrains import Cluster, Topics\n"
+        f"old = Cluster({name!r}, postgres={postgres.dsn!r})\n"
+        f"new = Cluster({name!r}, redis={valkey.url!r}, extensions=[Topics(keep={{'orders*': timedelta(hours=1)}})])\n"
+    )
+    await fill(PostgresTopics(name, PostgresSubscriberStore(postgres.dsn), None))
+
+    await run_well("export", "--out", str(path), "--program", f"{program}:old")
+    assert "1 topic was imported" in await run_well("import", str(path), "--program", f"{program}:new")
+
+    async with Redis.from_url(valkey.url) as redis:
+        [log] = await redis.keys(f"{{dg:{name}:T:*}}:M")
+        assert await redis.xlen(log) == len(BATCHES)
+        assert 3000 < await redis.ttl(log) <= 3600
