@@ -304,7 +304,7 @@ class SyncCluster:
     The cluster starts on the first call, or earlier with `start` or a `with` block. It runs in a background thread
     until `close` or process exit.
 
-    Each forked process joins separately. If the cluster was already running at the fork and has no `redis=`, calls in
+    Each forked process joins separately. If the cluster was already running at the fork and has no provider, calls in
     the child raise `ClusterNotRunningError`, because the child would activate its own copy of each grain.
 
     A call after `close` starts a new `Cluster`. Publishers, PIDs, subscribed functions and in-memory reminders of the
@@ -324,13 +324,14 @@ class SyncCluster:
         *,
         kinds: Iterable[HasClusterKind] = (),
         redis: str | None = None,
+        postgres: str | None = None,
         client: bool = False,
         **options: Any,
     ) -> None:
         # Materialize iterators, because a restart after `close` reads the options again.
         options = {name: tuple(value) if isinstance(value, Iterator) else value for name, value in options.items()}
         self._make: Callable[[], Cluster] = partial(
-            Cluster, name, kinds=tuple(kinds), redis=redis, client=client, **options
+            Cluster, name, kinds=tuple(kinds), redis=redis, postgres=postgres, client=client, **options
         )
         self._is_client = client
         self._shares_backends = options.get("lookup") is not None or options.get("provider") is not None

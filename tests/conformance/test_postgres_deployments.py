@@ -172,6 +172,31 @@ async def test_members_work_behind_pgbouncer_with_the_defaults(database: Any, pg
     assert await database.fetchval("SELECT count(*) FROM outbox") == 20
 
 
+async def test_a_cluster_without_redis_works_behind_pgbouncer(database: Any, pgbouncer: str):
+    url = database.dsn + pgbouncer
+    first, second = (Cluster("shop", kinds=[Till], postgres=url, postgres_connections=3) for _ in range(2))
+
+    async with first, second, Cluster("shop", postgres=url, client=True) as client:
+        sold = await asyncio.gather(*(client.grain(Till, name, timeout=40).sell(name) for name in "abcdefgh"))
+
+    assert sold == [3] * 8
+
+
+async def test_a_member_and_a_client_stay_within_their_connection_limit(database: Any):
+    role = database.name
+    await database.execute(f"CREATE ROLE {role} LOGIN CONNECTION LIMIT 4; GRANT ALL ON SCHEMA public TO {role}")
+    url = database.dsn.replace("postgres@", f"{role}@")
+    member = Cluster("shop", kinds=[Till], postgres=url, postgres_connections=3)
+
+    async with member, Cluster("shop", postgres=url, client=True) as client:
+        tills = [client.grain(Till, str(number), timeout=40) for number in range(30)]
+        paid = await asyncio.gather(*(till.pay(1) for till in tills))
+        await asyncio.gather(*(client.publisher().publish(topic, "open") for topic in "abcdefgh"))
+
+        assert paid == [1] * 30
+        assert await database.fetchval("SELECT count(*) FROM pg_stat_activity WHERE usename = $1", role) == 4
+
+
 PAYING_PROCESS = """
 import asyncio, sys
 from tests.conformance.test_postgres_deployments import Till, cluster_on

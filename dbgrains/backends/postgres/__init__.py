@@ -1,4 +1,5 @@
-"""PostgreSQL: state, indexes, reminders and topics.
+"""PostgreSQL: state, indexes, reminders, topics and the member list.
 
 Start with `state`, where `PostgresTransaction.write` fences state writes. `pool` connects and `url` parses URLs.
+`stores` assembles what `Cluster(postgres=...)` uses.
 """

@@ -1,0 +1,282 @@
+"""`Cluster(postgres=...)`, with and without Redis, and members that disagree on their databases."""
+
+import asyncio
+import uuid
+from datetime import timedelta
+from functools import partial
+
+import asyncpg
+import pytest
+
+from dbgrains import (
+    Cluster,
+    ClusterConfig,
+    ConfigError,
+    Grain,
+    PartitionIdentityLookup,
+    PostgresProvider,
+    PostgresStateStore,
+    PostgresSubscriberStore,
+    Reminders,
+    SingleNodeIdentityLookup,
+    State,
+    StorageConfigError,
+    SyncCluster,
+    Topics,
+    transaction,
+)
+from dbgrains.testing.postgres_server import PostgresServer, binaries
+from dbgrains.testing.redis_server import EmbeddedRedis
+from dbgrains.testing.waiting import until
+
+pytestmark = pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
+
+
+class Account(Grain):
+    balance = State(int, default=0)
+
+    @transaction
+    async def add(self, cents: int) -> int:
+        self.balance.value += cents
+        return self.balance.value
+
+    async def host(self) -> str:
+        return self.context.system.id
+
+    async def on_receive(self, news: str) -> None: ...
+
+
+member = partial(Cluster, "bank", kinds=[Account])
+
+
+def ada(cluster):
+    return cluster.grain(Account, "ada", timeout=40)
+
+
+async def deposit(cluster):
+    return await ada(cluster).add(1)
+
+
+async def schedule(cluster):
+    return await cluster.outbox.options(attempts=5).call_later(timedelta(days=1), ada(cluster).add, 1)
+
+
+async def subscribe(cluster):
+    await cluster.subscribe("news", ada(cluster))
+
+
+async def rejection(**options):
+    with pytest.raises(StorageConfigError) as raised:
+        async with member(**options):
+            pass
+    return str(raised.value)
+
+
+async def execute(url, statement):
+    connection = await asyncpg.connect(url)
+    try:
+        await connection.execute(statement)
+    finally:
+        await connection.close()
+
+
+@pytest.fixture(scope="module")
+def server():
+    with PostgresServer() as server:
+        yield server
+
+
+@pytest.fixture
+async def postgres(server):
+    name = f"d{uuid.uuid4().hex}"
+    await execute(server.dsn, f"CREATE DATABASE {name}")
+    return server.dsn.replace("/postgres?", f"/{name}?")
+
+
+@pytest.fixture
+def redis_server():
+    with EmbeddedRedis(skip_quarantine=True) as server:
+        yield server
+
+
+@pytest.fixture
+def redis(redis_server):
+    return redis_server.url
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"postgres": " "}, "empty string"),
+        ({"postgres": "redis://localhost"}, "postgres"),
+        ({"postgres_connections": 2}, "postgres_connections"),
+        ({"extensions": [PostgresStateStore("postgresql:///bank")]}, "remove one"),
+    ],
+)
+def test_bad_arguments_are_rejected(options, message):
+    with pytest.raises(ConfigError, match=message):
+        member(**{"postgres": "postgresql:///bank", **options})
+
+
+@pytest.mark.parametrize(("store", "data"), [(deposit, "state"), (schedule, "reminders"), (subscribe, "subscriptions")])
+async def test_adding_postgres_hides_no_data(redis, postgres, store, data):
+    async with member(redis=redis) as cluster:
+        await store(cluster)
+
+    assert f"only Redis has its {data}" in await rejection(redis=redis, postgres=postgres)
+    async with member(redis=redis) as cluster:
+        assert await deposit(cluster)
+
+
+async def test_postgres_cannot_be_added_while_members_run(redis, postgres):
+    async with member(redis=redis):
+        assert "running members" in await rejection(redis=redis, postgres=postgres)
+
+    async with member(redis=redis, postgres=postgres) as cluster:
+        assert await deposit(cluster) == 1
+
+
+async def test_members_that_differ_are_rejected(redis, postgres, server):
+    async with member(redis=redis, postgres=postgres) as cluster:
+        await deposit(cluster)
+
+        assert "add postgres=" in await rejection(redis=redis)
+        assert "same redis=" in await rejection(postgres=postgres)
+        assert "another PostgreSQL" in await rejection(redis=redis, postgres=server.dsn)
+        assert await deposit(cluster) == 2
+
+
+async def test_the_error_says_how_to_return_to_redis(redis, redis_server, postgres):
+    async with member(redis=redis, postgres=postgres):
+        error = await rejection(redis=redis)
+
+    redis_server.command(*error.partition("run in Redis: ")[2].split())
+
+    async with member(redis=redis) as cluster:
+        assert await deposit(cluster) == 1
+
+
+@pytest.mark.thorough
+async def test_members_start_together(redis, postgres):
+    members = [member(redis=redis, postgres=postgres) for _ in range(4)]
+    try:
+        await asyncio.gather(*(one.start_member() for one in members))
+
+        assert [await deposit(one) for one in members] == [1, 2, 3, 4]
+    finally:
+        await asyncio.gather(*(one.shutdown() for one in members))
+
+
+@pytest.mark.thorough
+async def test_redis_can_be_replaced_only_after_its_members_stop(redis, postgres):
+    with EmbeddedRedis(skip_quarantine=True) as other:
+        async with member(redis=redis, postgres=postgres) as cluster:
+            await deposit(cluster)
+            job = await schedule(cluster)
+            assert "another Redis" in await rejection(redis=other.url, postgres=postgres)
+
+        async with member(redis=other.url, postgres=postgres) as cluster:
+            assert await deposit(cluster) == 2
+            assert await cluster.outbox.status(job) is not None
+
+
+@pytest.mark.thorough
+async def test_a_member_joins_after_redis_loses_its_data(redis, redis_server, postgres):
+    async with member(redis=redis, postgres=postgres) as first:
+        await deposit(first)
+        redis_server.command("FLUSHALL")
+
+        async with member(redis=redis, postgres=postgres) as second:
+            assert await deposit(second) == 2
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("setup", ["argument", "separate stores"])
+async def test_the_error_says_how_to_add_redis(redis, postgres, setup):
+    separate = {"provider": PostgresProvider(postgres), "extensions": [PostgresStateStore(postgres)]}
+    options = {"postgres": postgres} if setup == "argument" else separate
+    async with member(lookup=PartitionIdentityLookup(), **options) as cluster:
+        await deposit(cluster)
+
+    error = await rejection(redis=redis, postgres=postgres)
+    await execute(postgres, error.partition("and run: ")[2])
+
+    async with member(redis=redis, postgres=postgres) as cluster:
+        assert await deposit(cluster) == 2
+
+
+@pytest.mark.thorough
+async def test_separate_stores_roll_over_and_back(redis, postgres):
+    def separate():
+        states = PostgresStateStore(postgres)
+        stores = [states, Reminders(states.reminder_store()), Topics(PostgresSubscriberStore(postgres))]
+        return member(redis=redis, extensions=stores)
+
+    async with separate() as old:
+        await deposit(old)
+        job = await schedule(old)
+        async with member(redis=redis, postgres=postgres) as new:
+            await old.shutdown()
+
+            assert await deposit(new) == 2
+            assert await new.outbox.status(job) is not None
+            async with separate() as back:
+                assert await deposit(back) == 3
+
+
+@pytest.mark.thorough
+async def test_grains_are_rebalanced_without_redis(postgres):
+    async with member(postgres=postgres) as first:
+        accounts = [first.grain(Account, str(number), timeout=40) for number in range(80)]
+        await asyncio.gather(*(one.add(1) for one in accounts))
+
+        async with member(postgres=postgres) as second:
+            await until(lambda: second.activation_count >= 30, timeout=60)
+
+            assert [await one.host() for one in accounts].count(second.system.id) >= 10
+            assert await asyncio.gather(*(one.add(1) for one in accounts)) == [2] * 80
+
+
+@pytest.mark.thorough
+async def test_a_member_continues_after_a_database_crash(server, postgres):
+    async with member(postgres=postgres) as cluster:
+        await deposit(cluster)
+
+        await asyncio.to_thread(server.stop, crashes=True)
+        await asyncio.to_thread(server.start)
+
+        async with member(postgres=postgres) as second:
+            assert await deposit(second) == 2
+
+
+@pytest.mark.thorough
+def test_a_sync_cluster_restarts(server):
+    cluster = SyncCluster("sync", kinds=[Account], postgres=server.dsn, extensions=[Reminders(calls_max=5), Topics()])
+    with cluster:
+        ada(cluster).add(1)
+        job = cluster.run(schedule(cluster.cluster))
+
+    with cluster:
+        assert ada(cluster).add(1) == 2
+        assert cluster.run(cluster.cluster.outbox.status(job)) is not None
+
+
+@pytest.mark.parametrize("store", [schedule, subscribe])
+async def test_data_in_memory_beside_persistent_state_warns_once(postgres, store, caplog):
+    for options in ({}, {"postgres": postgres, "lookup": SingleNodeIdentityLookup()}):
+        async with member(**options) as cluster:
+            await store(cluster)
+
+    async with member(extensions=[PostgresStateStore(postgres)]) as cluster:
+        await deposit(cluster)
+        assert "are in memory" not in caplog.text
+        await store(cluster)
+        await store(cluster)
+
+    assert caplog.text.count("are in memory") == 1
+
+
+def test_an_unused_process_lock_folder_warns(tmp_path, caplog):
+    member(postgres="postgresql:///bank", config=ClusterConfig(process_lock_folder=str(tmp_path)))
+
+    assert "process_lock_folder has no effect" in caplog.text
