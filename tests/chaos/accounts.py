@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from dbgrains import Grain, State, StateList, atomic
+from dbgrains import Grain, State, StateList, transaction
 
 CHANGES_MAX = 10_000
 """Names that an account keeps: more than it gets in the time for which a cluster lives in these tests."""
@@ -32,19 +32,20 @@ class Account(Grain):
     balance = State(int, default=0)
     book = StateList(str, maxlen=CHANGES_MAX)
 
+    @transaction
     async def put(self, call: str, amount: int) -> Statement:
         """Add money."""
         await self._change(call, amount)
         return self._statement()
 
+    @transaction
     async def send(self, call: str, amount: int, to: str) -> Statement:
         """Take money out, and have another account receive it."""
-        async with atomic(self):
-            await self._change(call, -amount)
-            await self.outbox.call(self.context.cluster.grain(Account, to).receive, call, amount)
+        await self._change(call, -amount)
+        await self.outbox.call(self.context.cluster.grain(Account, to).receive, call, amount)
         return self._statement()
 
-    @atomic
+    @transaction
     async def receive(self, call: str, amount: int) -> None:
         """Called by the outbox of another account."""
         await self._change(call, amount)
@@ -54,9 +55,8 @@ class Account(Grain):
         return Book(list(self.book), self.balance.value)
 
     async def _change(self, call: str, amount: int) -> None:
-        async with atomic(self):
-            await self.balance.save(self.balance.value + amount)
-            await self.book.append(call)
+        self.balance.value += amount
+        await self.book.append(call)
 
     def _statement(self) -> Statement:
         return Statement(len(self.book), self.balance.value, self.context.token, self.context.system.id)

@@ -1,4 +1,4 @@
-"""Faults for a run that draws them: each hurts a member or Redis for a while, heals it, and tells what it did.
+"""Faults for a run that draws them: each hurts a member or a database for a while, heals it, and tells what it did.
 
 They are those of the table, without its figures.
 """
@@ -11,6 +11,7 @@ import random
 import signal
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from dbgrains.testing.redis_deployments import SentinelServers
@@ -29,7 +30,7 @@ class Fault:
 
     name: str
     hurt: Callable[[World, random.Random], Awaitable[str]]
-    is_of_redis: bool = False
+    is_of_database: bool = False
 
 
 # --- members ----------------------------------------------------------------------------------------------
@@ -63,7 +64,7 @@ async def _stood_still(world: World, draw: random.Random) -> str:
     return f"{node}, {seconds:.1f} s"
 
 
-async def _cut_off_from_redis(world: World, draw: random.Random) -> str:
+async def _cut_off_from_database(world: World, draw: random.Random) -> str:
     node, seconds = draw.choice(NODES), _seconds(world, draw)
     world.redis[node].set(Way.CUT)
     await world.quiet(seconds)
@@ -88,7 +89,7 @@ MEMBER_FAULTS = (
     Fault("a member is killed", _killed),
     Fault("a member leaves", _left),
     Fault("a member stands still", _stood_still),
-    Fault("a member is cut off from Redis", _cut_off_from_redis),
+    Fault("a member is cut off from the database", _cut_off_from_database),
     Fault("nobody reaches a member", _not_reached),
     Fault("a member with other settings wants to join", _other_settings),
 )
@@ -149,17 +150,17 @@ async def _clock_set(world: World, draw: random.Random) -> str:
 
 
 KEEPING = (
-    Fault("Redis is killed, and comes back with its file", _of_redis("restarted"), is_of_redis=True),
-    Fault("Redis stands still", _of_redis("frozen"), is_of_redis=True),
-    *([Fault("the clock of Redis is set", _clock_set, is_of_redis=True)] if CLOCK_LIBRARIES else []),
+    Fault("Redis is killed, and comes back with its file", _of_redis("restarted"), is_of_database=True),
+    Fault("Redis stands still", _of_redis("frozen"), is_of_database=True),
+    *([Fault("the clock of Redis is set", _clock_set, is_of_database=True)] if CLOCK_LIBRARIES else []),
 )
 """What leaves Redis with all that it has acknowledged."""
 
 FORGETTING = (
     *KEEPING[1:],
-    Fault("Redis is emptied", _of_redis("emptied"), is_of_redis=True),
-    Fault("Redis comes back empty", _of_redis("replaced"), is_of_redis=True),
-    Fault("Redis comes back with an older picture", _older_picture, is_of_redis=True),
+    Fault("Redis is emptied", _of_redis("emptied"), is_of_database=True),
+    Fault("Redis comes back empty", _of_redis("replaced"), is_of_database=True),
+    Fault("Redis comes back with an older picture", _older_picture, is_of_database=True),
 )
 
 
@@ -192,6 +193,24 @@ async def _two_primaries(world: World, draw: random.Random) -> str:
 
 
 FAILING_OVER = (
-    Fault("a replica is promoted without the newest writes", _promoted, is_of_redis=True),
-    Fault("a replica is promoted while the primary serves on", _two_primaries, is_of_redis=True),
+    Fault("a replica is promoted without the newest writes", _promoted, is_of_database=True),
+    Fault("a replica is promoted while the primary serves on", _two_primaries, is_of_database=True),
 )
+
+
+# --- PostgreSQL alone -------------------------------------------------------------------------------------
+
+
+async def _postgres_restarted(world: World, draw: random.Random, *, crashes: bool) -> str:
+    seconds = _seconds(world, draw)
+    await asyncio.to_thread(world.servers.stop, crashes=crashes)
+    await world.quiet(seconds)
+    await asyncio.to_thread(world.servers.start)
+    return f"{seconds:.1f} s"
+
+
+RESTARTING = (
+    Fault("PostgreSQL restarts", partial(_postgres_restarted, crashes=False), is_of_database=True),
+    Fault("PostgreSQL crashes and recovers", partial(_postgres_restarted, crashes=True), is_of_database=True),
+)
+"""A crash can lose the newest writes of the member list, which do not wait for the disk."""

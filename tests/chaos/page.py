@@ -138,7 +138,7 @@ def _timeline(run: Run) -> str:
     scale = (WIDTH - LABELS) / length
     shapes = []
     for hurt in run.faults:
-        row = int(hurt.fault.is_of_redis)
+        row = int(hurt.fault.is_of_database)
         begins, lasts = LABELS + (hurt.began - run.began) * scale, max((hurt.healed - hurt.began) * scale, 3)
         shapes.append(_box(begins, 4 + 18 * row, lasts, 14, COLOURS[row], str(hurt)))
     answered, failed = _per_second(run, ok=True), _per_second(run, ok=False)
@@ -150,7 +150,7 @@ def _timeline(run: Run) -> str:
             shapes.append(_box(LABELS + second * scale, foot - height, max(scale, 0.8), height, colour, title))
     for second in range(0, int(length) + 1, max(10, int(length / 100) * 10)):
         shapes.append(f'<text x="{LABELS + second * scale:.0f}" y="160">{second} s</text>')
-    return _svg(165, {15: "members", 33: "Redis", 85: "calls answered", 135: "calls failed"}, shapes)
+    return _svg(165, {15: "members", 33: "database", 85: "calls answered", 135: "calls failed"}, shapes)
 
 
 def _per_second(run: Run, *, ok: bool) -> Counter[int]:

@@ -1,4 +1,4 @@
-"""Linearizability check: python -m tests.chaos.proof [--minutes 10] [--seed 1] [--lookup database,partition]
+"""Linearizability check: python -m tests.chaos.proof [--minutes 10] [--seed 1] [--postgres-alone]
 
 Injects random faults into clusters of five members, while three clients increment counters and transfer money. Two
 checkers search the recorded calls for an order that explains the responses. The report is build/proof/index.html, next
@@ -30,6 +30,7 @@ import structlog
 from dbgrains import RequestError
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_deployments import SentinelServers
+from dbgrains.testing.redis_server import free_port
 from tests.chaos.accounts import Account, Book
 from tests.chaos.drawn_faults import (
     CLOCK_LIBRARIES,
@@ -37,12 +38,13 @@ from tests.chaos.drawn_faults import (
     FORGETTING,
     KEEPING,
     MEMBER_FAULTS,
+    RESTARTING,
     Fault,
     RedisWithAClock,
 )
 from tests.chaos.history import Judgement, build_porcupine, histories, judge
 from tests.chaos.judge import Call, double_activations
-from tests.chaos.member import DATABASE, LOOKUPS, WITH_THE_LOOKUP, now
+from tests.chaos.member import DATABASE, LOOKUPS, POSTGRES_ALONE, WITH_THE_LOOKUP, now
 from tests.chaos.page import write_page
 from tests.chaos.world import NODES, World
 from tests.progress import say
@@ -63,7 +65,7 @@ ENDED_BY_FAULTS = {0, -9, -14}
 
 @dataclass(frozen=True)
 class Setting:
-    """What a cluster is made of, and what may happen to its Redis."""
+    """What a cluster is made of, and what may happen to its database."""
 
     lookup: str
     store: str
@@ -74,6 +76,8 @@ class Setting:
         return f"{self.lookup} lookup, accounts in {self.store}, {self.redis}"
 
 
+WITHOUT_REDIS = Setting("partition", "PostgreSQL", "no Redis", RESTARTING)
+
 SETTINGS = [
     Setting(DATABASE, "Redis", "one Redis server with a file", KEEPING),
     *(
@@ -81,6 +85,7 @@ SETTINGS = [
         for lookup in LOOKUPS
         for redis, faults in (("one Redis server", FORGETTING), ("Redis with Sentinels", FAILING_OVER))
     ),
+    WITHOUT_REDIS,
 ]
 
 
@@ -124,17 +129,22 @@ async def a_world(
     """A cluster under load."""
     accounts = WITH_THE_LOOKUP if setting.store == "Redis" else postgres
     async with AsyncExitStack() as stack:
-        servers: SentinelServers | RedisWithAClock
-        if setting.redis == "Redis with Sentinels":
+        servers: SentinelServers | RedisWithAClock | PostgresServer
+        if setting is WITHOUT_REDIS:
+            port = free_port()  # the proxies need TCP
+            settings = ["listen_addresses=127.0.0.1", f"port={port}", "max_connections=100"]
+            servers = stack.enter_context(PostgresServer(settings=settings))
+            url, ports, accounts = f"postgresql://postgres@127.0.0.1:{port}/postgres", [port], POSTGRES_ALONE
+        elif setting.redis == "Redis with Sentinels":
             servers = await stack.enter_async_context(SentinelServers(down_after_s=0.5))
-            ports = [sentinel.port for sentinel in servers.sentinels]
+            url, ports = servers.url, [sentinel.port for sentinel in servers.sentinels]
         else:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dbgrains-proof-")))
             made = RedisWithAClock(folder, persistent=setting.store == "Redis")
             servers = await stack.enter_async_context(made)
-            ports = [servers.port]
+            url, ports = servers.url, [servers.port]
         world = World(
-            servers.url, redis_ports=ports, lease=lease, lookup=setting.lookup, identities=IDENTITIES,
+            url, redis_ports=ports, lease=lease, lookup=setting.lookup, identities=IDENTITIES,
             accounts=accounts, seed=seed, anywhere=True,
         )  # fmt: skip
         world.servers, world.pause_s = servers, pause_s
@@ -167,7 +177,7 @@ async def run(
 
 
 async def _one_round(world: World, draw: random.Random, done: Run) -> None:
-    """A fault, or two at once: one of a member and one of Redis."""
+    """A fault, or two at once: one of a member and one of the database."""
     chosen = [draw.choice(MEMBER_FAULTS), draw.choice(done.setting.faults)]
     if draw.random() < 0.5:
         chosen = [draw.choice(chosen)]
@@ -239,6 +249,8 @@ async def prove(options: argparse.Namespace) -> bool:
     """Run all clusters, and write the page anew after each; whether no promise was broken."""
     porcupine, about = build_porcupine(), _about(options)
     settings = [setting for setting in SETTINGS if setting.lookup in options.lookup.split(",")]
+    if options.postgres_alone:
+        settings = [WITHOUT_REDIS]
     times = math.ceil(options.minutes / len(settings) / CLUSTER_MINUTES_MAX)
     minutes, runs = options.minutes / len(settings) / times, list[Run]()
     options.folder.mkdir(parents=True, exist_ok=True)
@@ -263,6 +275,7 @@ def main() -> int:
     made.add_argument("--minutes", type=float, default=10.0, help="for all clusters together, without their starts")
     made.add_argument("--seed", type=int, default=1)
     made.add_argument("--lookup", default=",".join(LOOKUPS), help="some of these, comma separated")
+    made.add_argument("--postgres-alone", action="store_true", help="run only the cluster without Redis")
     made.add_argument("--lease", default="default", choices=["fast", "default"])
     made.add_argument("--pause", type=float, default=PAUSE_S, help="seconds between a client's calls to one grain")
     made.add_argument("--folder", type=Path, default=FOLDER)

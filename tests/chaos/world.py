@@ -63,6 +63,7 @@ class World:
 
     With a `network`, each member lives in its own. With `redis_ports`, each member reaches those servers by a proxy
     of its own (`world.redis["a"]`). The proxies live in this process, so nothing here may keep the event loop for long.
+    With `accounts=POSTGRES_ALONE`, the URL, the ports and the proxies are those of PostgreSQL.
     """
 
     def __init__(
@@ -121,7 +122,7 @@ class World:
         self._stack = AsyncExitStack()
         self.client: Cluster
         self.servers: Any = None
-        """What the stand runs on: a RedisServer, SentinelServers or ClusterServers."""
+        """What the stand runs on: a RedisServer, SentinelServers, ClusterServers or PostgresServer."""
 
     # --- processes ----------------------------------------------------------------------------------------
 
