@@ -340,7 +340,7 @@ function remindersPage(view) {
   return [
     heading("Failed reminders and jobs"),
     view.failed.length ? [
-      h("p", { class: "quiet" }, "They have no attempts left. This command retries those without on_failure. Add --redis URL if DBGRAINS_REDIS is not set:"),
+      h("p", { class: "quiet" }, "They have no attempts left. This command retries those without on_failure. Add your --redis or --postgres option:"),
       block("Command", view.retry_command),
       list("failed", view.failed, view.has_actions)] : h("p", { class: "quiet" }, "None."),
     Object.entries(JOB_PROBLEMS).filter(([problem]) => view.problems.counts[problem]).map(([problem, title]) => [
@@ -436,7 +436,9 @@ async function ask(path, options = {}) {
   const headers = { ...(token ? { Authorization: `Bearer ${token}` } : {}), ...options.headers };
   const answer = await fetch(`api/${path}`, { ...options, headers, signal: AbortSignal.timeout(30000) });
   if (!answer.ok) throw new Error(await answer.text());
-  return answer.json();
+  // Fencing tokens can exceed the 53 bits of a number, so read them as strings. Quotes within strings are escaped, so
+  // users' text does not match.
+  return JSON.parse((await answer.text()).replace(/([{,]"token":)(\d{16,})(?=[,}])/g, '$1"$2"'));
 }
 
 // `nextUrl` is for an action that removes the subject of the current page.
