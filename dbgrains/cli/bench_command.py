@@ -1,6 +1,6 @@
 """`dbgrains bench`: measure the throughput and latency of calls from a client to one member process.
 
-Use it to compare machines, networks and Redis servers. For the project's own benchmarks, with baselines and targets,
+Use it to compare machines, networks and databases. For the project's own benchmarks, with baselines and targets,
 run `make bench` in a checkout.
 """
 
@@ -18,17 +18,16 @@ import typer
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
 from dbgrains.api.cluster import Cluster
-from dbgrains.backends.redis.client.client import ScriptClient
 from dbgrains.backends.redis.client.opening import client_for
 from dbgrains.backends.redis.client.url import parse_deployment
 from dbgrains.cli.options import AsJson
 from dbgrains.cli.output import carry_out, console, show_json, table
 from dbgrains.demo.counter import Counter
+from dbgrains.demo.databases import Databases, borrowed, postgres_pool
 from dbgrains.demo.load import Latencies
-from dbgrains.demo.members import client_cluster, forget_cluster
+from dbgrains.demo.members import client_cluster
 from dbgrains.errors import ClusterStateError, RequestError
 from dbgrains.testing.member_process import MemberProcess
-from dbgrains.testing.redis_server import EmbeddedRedis
 
 MEMBER_MODULE: Final = "dbgrains.demo.member"
 GRAINS: Final = 1000
@@ -44,10 +43,11 @@ Call = Callable[[str], Awaitable[object]]
 def bench(
     seconds: Annotated[float, typer.Option(min=0.2, max=600, help="Duration of each measurement.")] = 2.0,
     redis: Annotated[str | None, typer.Option(help="Use this Redis URL instead of an embedded server.")] = None,
+    postgres: Annotated[str | None, typer.Option(help="Use this PostgreSQL URL, alone or with --redis.")] = None,
     as_json: AsJson = False,
 ) -> None:
     """Measure the throughput and latency of calls from a client to a member process on this machine."""
-    rows = carry_out(lambda: _measured(seconds, redis, quiet=as_json), as_json=as_json)
+    rows = carry_out(lambda: _measured(seconds, Databases(redis, postgres), quiet=as_json), as_json=as_json)
     if as_json:
         show_json(rows)
         return
@@ -57,36 +57,34 @@ def bench(
     console().print(shown)
 
 
-async def _measured(seconds: float, redis_url: str | None, *, quiet: bool) -> list[dict[str, Any]]:
+async def _measured(seconds: float, databases: Databases, *, quiet: bool) -> list[dict[str, Any]]:
     progress = Progress(
         TextColumn("{task.description}"), BarColumn(), TimeElapsedColumn(),
         console=console(stderr=True), disable=quiet, transient=True,
     )  # fmt: skip
     with progress:
         bar = progress.add_task("starting", total=STEPS)
-        return await measure(seconds, redis_url, lambda what: progress.update(bar, advance=1, description=what))
+        return await measure(seconds, databases, lambda what: progress.update(bar, advance=1, description=what))
 
 
-async def measure(seconds: float, redis_url: str | None, step: Callable[[str], None]) -> list[dict[str, Any]]:
-    """Benchmark Redis round trips, activations, calls and state writes, in that order."""
+async def measure(seconds: float, databases: Databases, step: Callable[[str], None]) -> list[dict[str, Any]]:
+    """Benchmark database round trips, activations, calls and state writes, in that order."""
     async with AsyncExitStack() as stack:
         name = f"bench-{uuid.uuid4().hex[:8]}"
-        if redis_url is None:
-            redis_url = (await stack.enter_async_context(EmbeddedRedis(skip_quarantine=True))).url
-        else:
-            stack.push_async_callback(forget_cluster, redis_url, name)
-        redis = client_for(parse_deployment(redis_url), timeout_s=REQUEST_TIMEOUT_S, needed="+get", connections=1)
-        redis.start()
-        stack.push_async_callback(redis.stop)
-        cluster = await stack.enter_async_context(client_cluster(redis_url, name))
+        used = await stack.enter_async_context(borrowed(databases, name))
+        cluster = await stack.enter_async_context(client_cluster(used.redis_url, name, postgres_url=used.postgres_url))
         # Disable the hard fence: it would kill the member if the machine stalls, and nothing would restart it.
-        arguments = ("--redis", redis_url, "--cluster", name, "--with-parent", "--hard-fence", "off")
+        arguments = (*used.arguments, "--cluster", name, "--with-parent", "--hard-fence", "off")
         await stack.enter_async_context(await MemberProcess.start(MEMBER_MODULE, *arguments))
         step("waiting for the quarantine of a new database")
         await _ready(cluster)
         grains = [f"grain-{number}" for number in range(GRAINS)]
-        step("Redis")
-        rows = [await timed("Redis, one command at a time", _asks_redis(redis, name), grains, 1, seconds)]
+        step("database")
+        rows = []
+        if used.redis_url is not None:
+            rows.append(await _time_redis(used.redis_url, name, seconds))
+        if used.postgres_url is not None:
+            rows.append(await _time_postgres(used.postgres_url, seconds))
         step("first calls")
         rows.append(await timed(f"first call to a grain, {CALLERS} callers", _reads(cluster), grains, CALLERS, None))
         step("calls, one at a time")
@@ -112,11 +110,23 @@ async def _ready(cluster: Cluster) -> None:
         await _retry(_reads(cluster), "first", error)
 
 
-def _asks_redis(redis: ScriptClient, name: str) -> Call:
-    async def ask(_: str) -> object:
-        return await redis.command("GET", f"{{dg:{name}:bench}}")
+async def _time_redis(url: str, name: str, seconds: float) -> dict[str, Any]:
+    redis = client_for(parse_deployment(url), timeout_s=REQUEST_TIMEOUT_S, needed="+get", connections=1)
+    redis.start()
+    try:
+        keys = [f"{{dg:{name}:bench}}"]
+        return await timed("Redis, one command at a time", lambda key: redis.command("GET", key), keys, 1, seconds)
+    finally:
+        await redis.stop()
 
-    return ask
+
+async def _time_postgres(url: str, seconds: float) -> dict[str, Any]:
+    pool = postgres_pool(url)
+    try:
+        async with pool.connection() as connection:
+            return await timed("PostgreSQL, one statement at a time", connection.execute, ["SELECT"], 1, seconds)
+    finally:
+        await pool.close()
 
 
 def _reads(cluster: Cluster) -> Call:

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
-from dbgrains.cli.observer import Address, Observer, clusters_beside, observing
+from dbgrains.cli.observer import REDIS_VARIABLE, Address, Observer, clusters_beside, observing
 from dbgrains.cli.options import AsJson, GrainName, grain_named, looks_at_cluster
 from dbgrains.cli.output import (
     EXIT_BAD_NEWS,
@@ -60,6 +60,8 @@ def members(address: Address, as_json: AsJson = False) -> None:
             others = carry_out(lambda: clusters_beside(address), as_json=False)
             if others:
                 say(f"Other clusters in this Redis: {', '.join(others)}", stderr=True)
+            if address.postgres_url:
+                say(f"Give --redis (or {REDIS_VARIABLE}) if the members use Redis, and omit it if not.", stderr=True)
         for line in _differences(found):
             say(line)
     sys.exit(EXIT_GOOD if found and all(one["error"] is None for one in found) else EXIT_BAD_NEWS)

@@ -20,6 +20,7 @@ def demo(
     counters: Annotated[int, typer.Option(help="Number of counter grains.")] = DemoSettings.counters,
     seconds: Annotated[float, typer.Option(help="Duration of the load.")] = DemoSettings.seconds,
     redis: Annotated[str | None, typer.Option(help="Use this Redis URL instead of an embedded server.")] = None,
+    postgres: Annotated[str | None, typer.Option(help="Use this PostgreSQL URL, alone or with --redis.")] = None,
     lookup: Annotated[
         str, typer.Option(help="Identity lookup: db, partition or consistent-hash.")
     ] = DemoSettings.lookup,
@@ -36,7 +37,9 @@ def demo(
     )
     try:
         use_transport(transport)
-        settings = DemoSettings(members=members, counters=counters, seconds=seconds, redis_url=redis, lookup=lookup)
+        settings = DemoSettings(
+            members=members, counters=counters, seconds=seconds, redis_url=redis, postgres_url=postgres, lookup=lookup
+        )
     except ConfigError as error:
         could_not_run(str(error), type(error).__name__, as_json=as_json)
 

@@ -29,7 +29,8 @@ READY_INTERVAL_S: Final = 1.0
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m dbgrains.demo.member", description="Host counters.")
-    parser.add_argument("--redis", required=True, metavar="URL")
+    parser.add_argument("--redis", metavar="URL")
+    parser.add_argument("--postgres", metavar="URL")
     parser.add_argument("--cluster", default=CLUSTER)
     parser.add_argument("--lookup", choices=LOOKUPS, default="db", help="identity lookup")
     parser.add_argument("--node", default=None, help="prefix of the member ID; default: the host name")
@@ -42,6 +43,8 @@ def main() -> int:
     parser.add_argument("--ready-file", type=Path, default=None, help="touched every second while this is a member")
     parser.add_argument("--with-parent", action="store_true", help="announce, and leave when standard input ends")
     options = parser.parse_args()
+    if options.redis is None and options.postgres is None:
+        parser.error("give --redis, --postgres or both")
     structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))  # all levels, human-readable
 
     async def until(cluster: Cluster) -> None:
@@ -65,7 +68,13 @@ def main() -> int:
         insecure=options.insecure,
     )
     cluster = member_cluster(
-        options.redis, options.cluster, options.node, remote, options.lookup, hard_fence=options.hard_fence
+        options.redis,
+        options.cluster,
+        options.node,
+        remote,
+        options.lookup,
+        postgres_url=options.postgres,
+        hard_fence=options.hard_fence,
     )
     try:
         with asyncio.Runner(loop_factory=loop_factory()) as runner:

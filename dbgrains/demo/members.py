@@ -11,16 +11,14 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Final, Literal
 
 from dbgrains.api.cluster import Cluster, Extension
-from dbgrains.backends.redis.client.client import RedisClient
-from dbgrains.backends.redis.client.url import RedisTarget
 from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.backends.redis.membership import RedisProvider
 from dbgrains.backends.redis.subscribers import RedisSubscriberStore
 from dbgrains.config import ClusterConfig, LeaseConfig, RemoteConfig
 from dbgrains.demo.counter import Counter, TokenCounter, TokenStates
-from dbgrains.errors import ConfigError, DbgrainsError, StorageError
+from dbgrains.demo.databases import Databases
+from dbgrains.errors import ConfigError, DbgrainsError
 from dbgrains.interfaces.plugins import IdentityLookup
-from dbgrains.logger import get_logger
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
 from dbgrains.lookups.db.lookup import DbIdentityLookup
 from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
@@ -45,26 +43,27 @@ AGREEMENT_TIMEOUT_S: Final = 30.0
 
 EXIT_COULD_NOT_RUN: Final = 2
 
-FORGET_TIMEOUT_S: Final = 5.0
 
 READERS: Final = 64
 
 READ_TIMEOUT_S: Final = 30.0
 """Long enough for a failover, and for the quarantine after a Redis restart."""
 
-log = get_logger(__name__)
-
 
 def member_cluster(
-    redis_url: str,
+    redis_url: str | None,
     name: str = CLUSTER,
     node_name: str | None = None,
     remote: RemoteConfig | None = None,
     lookup: str = "db",
     *,
+    postgres_url: str | None = None,
     hard_fence: Literal["kill", "off"] | None = None,
 ) -> Cluster:
-    """Create the `Cluster` of a process that hosts counters."""
+    """Create the `Cluster` of a process that hosts counters. `lookup` applies only to Redis alone."""
+    config = ClusterConfig(node_name=node_name, lease=LEASE, hard_fence=hard_fence)
+    if redis_url is None or postgres_url is not None:
+        return Cluster(name, kinds=[Counter], redis=redis_url, postgres=postgres_url, remote=remote, config=config)
     extensions: list[Extension] = [Topics(RedisSubscriberStore(redis_url))]
     counters = Counter.kind()
     if lookup != "db":
@@ -78,11 +77,15 @@ def member_cluster(
         kinds=[counters],
         extensions=extensions,
         remote=remote or RemoteConfig.bind_to_localhost(),
-        config=ClusterConfig(node_name=node_name, lease=LEASE, hard_fence=hard_fence),
+        config=config,
     )
 
 
-def client_cluster(redis_url: str, name: str = CLUSTER, lookup: str = "db") -> Cluster:
+def client_cluster(
+    redis_url: str | None, name: str = CLUSTER, lookup: str = "db", *, postgres_url: str | None = None
+) -> Cluster:
+    if redis_url is None or postgres_url is not None:
+        return Cluster(name, redis=redis_url, postgres=postgres_url, config=ClusterConfig(lease=LEASE), client=True)
     return Cluster(
         name=name,
         provider=RedisProvider(redis_url),
@@ -110,10 +113,10 @@ class DemoFailedError(DbgrainsError):
 
 
 class MemberProcesses:
-    def __init__(self, stack: AsyncExitStack, redis_url: str, cluster: str, lookup: str) -> None:
+    def __init__(self, stack: AsyncExitStack, databases: Databases, cluster: str, lookup: str) -> None:
         self.members: dict[str, MemberProcess] = {}
         self._stack = stack
-        self._arguments = ("--redis", redis_url, "--cluster", cluster, "--lookup", lookup, "--with-parent")
+        self._arguments = (*databases.arguments, "--cluster", cluster, "--lookup", lookup, "--with-parent")
 
     async def start(self, node: str, port: int = 0) -> MemberProcess:
         """Start a member process, replacing any earlier entry for `node`."""
@@ -130,10 +133,12 @@ class MemberProcesses:
 
 
 @asynccontextmanager
-async def member_processes(redis_url: str, cluster: str, lookup: str, count: int) -> AsyncIterator[MemberProcesses]:
+async def member_processes(
+    databases: Databases, cluster: str, lookup: str, count: int
+) -> AsyncIterator[MemberProcesses]:
     """Start `count` member processes named m1, m2 and so on, and terminate them on exit."""
     async with AsyncExitStack() as stack:
-        processes = MemberProcesses(stack, redis_url, cluster, lookup)
+        processes = MemberProcesses(stack, databases, cluster, lookup)
         names = [f"m{number + 1}" for number in range(count)]
         try:
             async with asyncio.TaskGroup() as group:
@@ -191,21 +196,3 @@ async def read_counters(cluster: Cluster, counters: Sequence[str]) -> dict[str, 
     except ExceptionGroup as errors:
         raise errors.exceptions[0] from errors
     return values
-
-
-async def forget_cluster(redis_url: str, name: str) -> None:
-    """Delete all keys of the cluster `name` from a user's Redis. Its members must have stopped."""
-    client = RedisClient(RedisTarget.parse(redis_url), timeout_s=FORGET_TIMEOUT_S, needed="+scan +unlink")
-    client.start()
-    try:
-        cursor = b"0"
-        while True:
-            cursor, keys = await client.command("SCAN", cursor, "MATCH", f"*dg:{name}:*", "COUNT", 1000)
-            if keys:
-                await client.command("UNLINK", *keys)
-            if int(cursor) == 0:
-                return
-    except StorageError as error:
-        log.error("the demo's keys stay on the server", cluster=name, error=str(error))
-    finally:
-        await client.stop()

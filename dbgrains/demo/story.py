@@ -15,6 +15,7 @@ from typing import Final
 
 from dbgrains.api.cluster import Cluster
 from dbgrains.demo.counter import Counter
+from dbgrains.demo.databases import Databases, borrowed
 from dbgrains.demo.load import DemoReport, Latencies, Ledger, Load
 from dbgrains.demo.members import (
     LEASE,
@@ -23,7 +24,6 @@ from dbgrains.demo.members import (
     MemberProcesses,
     all_agree,
     client_cluster,
-    forget_cluster,
     id_of,
     member_processes,
     port_of,
@@ -33,7 +33,6 @@ from dbgrains.demo.news import NewsFeed
 from dbgrains.demo.screen import MemberLine, Screen, ScreenView
 from dbgrains.errors import ConfigError
 from dbgrains.membership.member_list import TopologyChanged
-from dbgrains.testing.redis_server import EmbeddedRedis
 
 KILL_AFTER: Final = 0.4
 """Fraction of the run after which a member is killed. The remainder shows the recovery."""
@@ -53,10 +52,12 @@ class DemoSettings:
     counters: int = 1000
     seconds: float = 12.0
     redis_url: str | None = field(default=None, repr=False)
-    """The URL of a Redis server, or None to start an embedded one."""
+    """The URL of a Redis server, or None. Without any URL, an embedded server is started."""
 
     lookup: str = "db"
     """A name in `LOOKUPS`."""
+
+    postgres_url: str | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         if self.members < 2:
@@ -65,6 +66,8 @@ class DemoSettings:
             raise ConfigError(f"counters: got {self.counters}; expected at least 1")
         if self.lookup not in LOOKUPS:
             raise ConfigError(f"lookup: got {self.lookup!r}; expected one of {', '.join(LOOKUPS)}")
+        if self.postgres_url is not None and self.lookup != "db":
+            raise ConfigError("--lookup applies only to Redis alone; remove it, or --postgres")
         if not 1 <= self.seconds <= 3600:
             raise ConfigError(f"seconds: got {self.seconds:g}; expected 1 to 3600")
 
@@ -73,15 +76,13 @@ async def play(settings: DemoSettings, screen: Screen) -> DemoReport:
     """Run the demo and return its report. All subprocesses are stopped, even after an error."""
     async with AsyncExitStack() as stack:
         name = f"demo-{uuid.uuid4().hex[:8]}"
-        url = settings.redis_url
-        if url is None:
-            server = await stack.enter_async_context(EmbeddedRedis(skip_quarantine=True))
-            url = server.url
-            screen.tell(f"Started an embedded Valkey at {url}.")
-        else:
-            stack.push_async_callback(forget_cluster, url, name)
-        cluster = await stack.enter_async_context(client_cluster(url, name, settings.lookup))
-        processes = await stack.enter_async_context(member_processes(url, name, settings.lookup, settings.members))
+        given = Databases(settings.redis_url, settings.postgres_url)
+        used = await stack.enter_async_context(borrowed(given, name))
+        if used != given:
+            screen.tell(f"Started an embedded Valkey at {used.redis_url}.")
+        client = client_cluster(used.redis_url, name, settings.lookup, postgres_url=used.postgres_url)
+        cluster = await stack.enter_async_context(client)
+        processes = await stack.enter_async_context(member_processes(used, name, settings.lookup, settings.members))
         await all_agree(cluster, processes.ids)
         screen.tell(f"{settings.members} members joined the cluster {name}, each in its own process.")
         return await _Story(settings, screen, cluster, processes).play()
@@ -140,8 +141,8 @@ class _Story:
     async def _spread(self, report: DemoReport) -> None:
         """Step 1: activate each counter by calling it."""
         progress = self._load.progress
-        if self._settings.redis_url is not None:
-            self._screen.tell(f"On your Redis, the first call may wait for up to {LEASE.quarantine_s:g} s.")
+        if self._settings.redis_url or self._settings.postgres_url:
+            self._screen.tell(f"On your database, the first call may wait for up to {LEASE.quarantine_s:g} s.")
         deadline = self._loop.time() + RETURN_TIMEOUT_S
         while len(progress.places) < len(self._counters):
             if self._loop.time() > deadline:

@@ -1,0 +1,77 @@
+"""Check the server of `--postgres`: its version, latency, durability and free connections. Creates no tables."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from dbgrains.backends.postgres.pool import PostgresPool
+from dbgrains.backends.postgres.url import parse_url
+from dbgrains.cli.doctor.finding import Finding
+from dbgrains.cli.doctor.latency import examine_latency
+from dbgrains.config.checks import check_installed
+from dbgrains.errors import StateError, StorageError
+
+VERSION_MIN: Final = 12
+
+MEMBER_CONNECTIONS: Final = 10
+"""The default of `postgres_connections`. A rolling upgrade needs that many for its additional member."""
+
+_VERSION: Final = "SELECT current_setting('server_version_num')::int / 10000"
+
+_DISABLED: Final = """
+SELECT name FROM pg_settings WHERE name IN ('fsync', 'synchronous_commit') AND setting = 'off' ORDER BY name
+"""
+
+_TIGHTEST_LIMIT: Final = """
+WITH others AS (SELECT * FROM pg_stat_activity WHERE datid IS NOT NULL AND pid <> pg_backend_pid())
+SELECT * FROM (
+    SELECT 'max_connections', (SELECT count(*) FROM others),
+        current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
+    UNION ALL
+    SELECT 'the CONNECTION LIMIT of the role', (SELECT count(*) FROM others WHERE usename = rolname), rolconnlimit
+    FROM pg_roles WHERE rolname = session_user
+    UNION ALL
+    SELECT 'the CONNECTION LIMIT of the database', (SELECT count(*) FROM others WHERE datid = oid), datconnlimit
+    FROM pg_database WHERE datname = current_database()
+) AS limits (setting, used, allowed) WHERE allowed >= 0 ORDER BY allowed - used LIMIT 1
+"""
+
+
+async def examine_postgres(url: str, timeout_s: float) -> list[Finding]:
+    check_installed("--postgres", "asyncpg", extra="postgres")
+    parsed = parse_url(url, "--postgres")
+    pool = PostgresPool(parsed, {}, timeout_s=timeout_s, connections=1, options={}, name="database")
+    try:
+        async with pool.connection() as connection:
+            return [
+                _version(await connection.fetchval(_VERSION)),
+                await examine_latency("PostgreSQL latency", lambda: connection.execute("SELECT"), "PostgreSQL"),
+                _persistence([name for (name,) in await connection.fetch(_DISABLED)]),
+                _connections(*await connection.fetchrow(_TIGHTEST_LIMIT)),
+            ]
+    except (StorageError, StateError) as error:
+        return [Finding("PostgreSQL", "problem", str(error), "check the server, or correct --postgres")]
+    finally:
+        await pool.close()
+
+
+def _version(major: int) -> Finding:
+    if major < VERSION_MIN:
+        return Finding("PostgreSQL version", "problem", str(major), f"upgrade to {VERSION_MIN} or newer")
+    return Finding("PostgreSQL version", "ok", str(major))
+
+
+def _persistence(disabled: list[str]) -> Finding:
+    check = "PostgreSQL persistence"
+    if disabled:
+        advice = f"turn on {' and '.join(disabled)}"
+        return Finding(check, "warning", "a crash can lose acknowledged writes", advice)
+    return Finding(check, "ok", "commits wait for the disk")
+
+
+def _connections(setting: str, used: int, allowed: int) -> Finding:
+    check, found = "PostgreSQL connections", f"{used} used of {allowed}"
+    if allowed - used < MEMBER_CONNECTIONS:
+        advice = f"another member may not fit: raise {setting}, or lower postgres_connections"
+        return Finding(check, "warning", found, advice)
+    return Finding(check, "ok", found)
