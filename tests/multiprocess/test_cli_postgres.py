@@ -33,7 +33,7 @@ class Till(Grain):
     total = State(int, default=0, index=True)
 
     @transaction
-    async def pay(self, amount: int) -> int:
+    async def pay(self, amount: int = 1) -> int:
         self.total.value += amount
         return self.total.value
 
@@ -41,7 +41,7 @@ class Till(Grain):
         return self.context.token
 
     async def pay_tomorrow(self) -> None:
-        await self.reminders.set("rent", self.pay, 1, after=timedelta(days=1))
+        await self.reminders.set("rent", self.pay, after=timedelta(days=1))
 
 
 def shop(**options):
@@ -105,7 +105,7 @@ async def test_an_operator_inspects_and_changes_a_cluster(client):
     till = client.grain(Till, "front")
     await till.pay_tomorrow()
     run = await run_in(client, "waiting")
-    await client.publish("sales", "tea")
+    await client.publisher().publish("sales", "tea")
 
     assert await cli("call", "till/front", "pay", '{"amount": 5}') == 5
     assert len(await cli("members")) == len(await cli("members", "--program", PROGRAM)) == 2
@@ -140,6 +140,7 @@ async def test_the_dashboard_shows_the_exact_token_and_deactivates_with_it(datab
         process = await asyncio.to_thread(subprocess.Popen, command, stdout=subprocess.PIPE, text=True)
         try:
             await page.open((await asyncio.to_thread(process.stdout.readline)).strip())
+            await page.shows("shop", 60)
             till = cluster.grain(Till, "front")
             token = await till.token()
 
