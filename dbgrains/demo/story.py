@@ -197,9 +197,8 @@ class _Story:
         report.replaced_s, report.healed_s = joined - began, self._loop.time() - joined
         self._states[name] = "alive"
         newcomers = [f"newcomer-{number}" for number in range(NEWCOMERS_PER_MEMBER * self._settings.members)]
-        for counter in newcomers:
-            reply = await self._cluster.grain(Counter, counter, timeout=RETURN_TIMEOUT_S).read()
-            report.newcomers_of_healed += reply.member_id == id_of(process)
+        reads = (self._cluster.grain(Counter, counter, timeout=RETURN_TIMEOUT_S).read() for counter in newcomers)
+        report.newcomers_of_healed = sum(reply.member_id == id_of(process) for reply in await asyncio.gather(*reads))
         self._screen.tell(
             f"Restarted {name} on the same port. It joined in {report.replaced_s:.1f} s, "
             f"and received {report.newcomers_of_healed} of {len(newcomers)} new counters."
