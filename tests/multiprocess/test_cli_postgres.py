@@ -8,7 +8,6 @@ import sys
 from datetime import timedelta
 
 import asyncpg
-import psutil
 import pytest
 from typer.testing import CliRunner
 
@@ -86,8 +85,6 @@ async def client(databases):
         async with shop(client=True) as cluster:
             await until(lambda: len(cluster.members) == 2, 90)
             yield cluster
-            supervisor = psutil.Process(process.pid)
-            await until(lambda: len(supervisor.children()) == len(cluster.members), 60)  # drained workers have exited
     finally:
         process.terminate()
         assert await asyncio.to_thread(process.wait) == 0

@@ -146,6 +146,36 @@ async def test_a_terminated_worker_is_replaced_and_a_drained_one_is_not(tmp_path
             assert command.ended()[0] == 0
 
 
+SLOW_TO_EXIT = """
+import atexit, os, time
+from shop import make_cluster
+
+@atexit.register
+def flush():
+    print("flushing", flush=True)
+    while not os.path.exists("proceed"):
+        time.sleep(0.01)
+"""
+
+
+async def test_sigterm_does_not_kill_a_worker_that_has_left(tmp_path: Path):
+    (tmp_path / "slow.py").write_text(SLOW_TO_EXIT)
+    async with EmbeddedRedis() as redis:
+        with running(tmp_path, "slow:make_cluster", "--workers", "2", DBGRAINS_REDIS=redis.url) as command:
+            try:
+                command.wait_for("joined cluster='shop'", 2)
+                command.process.terminate()
+                command.wait_for("flushing", 2)
+
+                for worker in command.members():
+                    worker.terminate()
+            finally:
+                (tmp_path / "proceed").touch()
+
+            code, output = command.ended()
+    assert code == 0, output
+
+
 SLOW_TO_STOP = """
 import asyncio, os
 from dbgrains import Cluster, Grain
