@@ -45,7 +45,11 @@ REDIS: Final = "Redis"
 REDIS_TOKEN_MAX: Final = 2**53
 """Tokens from member lists are larger, and would fence every activation that Redis grants."""
 
-_MOVE: Final = "stop all members, and move the data with `dbgrains export` and `dbgrains import`"
+_MOVE: Final = (
+    "stop all members, run `dbgrains export --program` on the previous configuration, and `dbgrains import` into an "
+    "empty database"
+)
+"""The data may be in both databases, and an import skips the jobs of grains that already have state."""
 
 log = get_logger(__name__)
 

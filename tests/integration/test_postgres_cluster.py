@@ -21,9 +21,11 @@ from dbgrains import (
     SingleNodeIdentityLookup,
     State,
     StorageConfigError,
+    StorageUnavailableError,
     SyncCluster,
     Topics,
     transaction,
+    workflow,
 )
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
@@ -44,6 +46,13 @@ class Account(Grain):
         return self.context.system.id
 
     async def on_receive(self, news: str) -> None: ...
+
+
+class Loan(Grain):
+    @workflow
+    async def grant(self, account: Account) -> int:
+        await account.add(1)
+        return await account.add(await workflow.wait("amount", int))
 
 
 member = partial(Cluster, "bank", kinds=[Account])
@@ -126,6 +135,17 @@ async def test_adding_postgres_hides_no_data(redis, postgres, store, data):
     assert f"only Redis has its {data}" in await rejection(redis=redis, postgres=postgres)
     async with member(redis=redis) as cluster:
         assert await deposit(cluster)
+
+
+async def test_the_error_says_how_to_move_data_from_both_databases(redis, postgres):
+    async with member(redis=redis, extensions=[PostgresStateStore(postgres)]) as cluster:
+        await deposit(cluster)
+        await schedule(cluster)
+
+    error = await rejection(redis=redis, postgres=postgres)
+
+    assert "export --program" in error
+    assert "empty database" in error
 
 
 async def test_postgres_cannot_be_added_while_members_run(redis, postgres):
@@ -247,6 +267,26 @@ async def test_a_member_continues_after_a_database_crash(server, postgres):
 
         async with member(postgres=postgres) as second:
             assert await deposit(second) == 2
+
+
+@pytest.mark.thorough
+async def test_a_run_is_unavailable_only_during_a_database_outage(server, postgres, caplog):
+    alone = partial(member, kinds=[Account, Loan], postgres=postgres)
+    async with alone(lookup=SingleNodeIdentityLookup()) as cluster:
+        run = await cluster.grain(Loan, "1", timeout=40).grant.start(ada(cluster))
+
+        await asyncio.to_thread(server.stop, crashes=True)
+        try:
+            with pytest.raises(StorageUnavailableError):
+                await cluster.grain(Loan, "2").grant.options(key="inactive").run.cancel()
+        finally:
+            await asyncio.to_thread(server.start)
+
+    async with alone(lookup=SingleNodeIdentityLookup()) as cluster:
+        run = cluster.workflow(run.id, int)
+        await run.signal("amount", 10)
+        assert await run.result() == 11
+    assert "AttributeError" not in caplog.text
 
 
 @pytest.mark.thorough
