@@ -147,7 +147,10 @@ def read_extension(code: int, data: memoryview) -> Any:
     if code == SURROGATES:
         return str(data, "utf-8", "surrogatepass")
     if code == HIDDEN:
-        return unpacked(data)[FOR_WEB.get()]
+        forms = unpacked(data)
+        if not isinstance(forms, list) or len(forms) < 2:
+            raise ValueError(f"msgpack extension {HIDDEN} must hold the two forms of a value")
+        return forms[FOR_WEB.get()]
     return Ext(code, bytes(data))
 
 

@@ -98,7 +98,7 @@ class RedisTarget:
         port = _port(parts)
         options = read_options(parts.query)
         db = options.get("db") or options.get("virtual_host") or ("" if is_unix else parts.path.strip("/")) or "0"
-        if not db.isascii() or not db.isdigit():
+        if not re.fullmatch("[0-9]{1,20}", db):
             raise ConfigError("redis url: got a database that is not a number; expected redis://host:6379/0")
         return cls(
             scheme=scheme,
@@ -299,6 +299,8 @@ def _from_celery_sentinels(url: str) -> str:
     As in Celery, the first URL has the credentials and the database of the primary. Celery takes the primary's name
     from its transport options, so here it must be added to the query.
     """
+    if re.search("[\ud800-\udfff]", url):
+        raise ConfigError("redis url: got text that is not valid Unicode; expected UTF-8")
     urls = [split_url(each) for each in re.split(r";(?=sentinel://)", url.rstrip(";"), flags=re.IGNORECASE)]
     options = dict(pair for _, _, rest in urls for pair in parse_qsl(rest.partition("?")[2], keep_blank_values=True))
     if not (name := options.pop("master_name", "")):
