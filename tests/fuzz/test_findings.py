@@ -1,0 +1,35 @@
+"""Inputs on which a parser has raised an undocumented error."""
+
+from __future__ import annotations
+
+import pytest
+
+from dbgrains.backends.redis.client.url import parse_deployment
+from dbgrains.errors import ConfigError, StorageCorruptError
+from dbgrains.reminders.store import StoredReminder
+from tests.fuzz.targets import RUNS
+
+
+def test_a_redis_database_with_thousands_of_digits_is_rejected():
+    with pytest.raises(ConfigError, match="database"):
+        parse_deployment("redis://localhost/" + "9" * 5000)
+
+
+def test_a_sentinel_url_that_is_not_utf8_is_rejected():
+    with pytest.raises(ConfigError, match="not valid Unicode"):
+        parse_deployment("sentinel://localhost?master_name=shop&password=\udcff")
+
+
+def test_a_deeply_nested_job_is_unreadable():
+    stored = StoredReminder("cart/ada", "tick", version=1, due_us=0, plan='{"new":' + "[" * 100_000)
+
+    plan, progress = stored.read()
+
+    assert not plan.method
+    assert "can't read it" in progress.error
+
+
+@pytest.mark.parametrize("content", [b"\x90", b"\x80", b"\x00"], ids=["list", "dict", "int"])
+def test_a_stored_value_with_a_malformed_extension_is_corrupt(content):
+    with pytest.raises(StorageCorruptError, match="extension 3"):
+        RUNS.decode(b"\xd4\x03" + content)
