@@ -56,7 +56,7 @@ class Branches:
         cancelled.unreported.append(branch)
         if cancelled.running:
             return
-        if any(one in self.absorbing for one in branches) and not any(map(_is_cancelled, branches)):
+        if any(one in self.absorbing for one in branches) and not any(map(ended_by_cancellation, branches)):
             gather._cancel_requested = False
             self.absorbing.add(gather)
         for one in cancelled.unreported:
@@ -64,5 +64,5 @@ class Branches:
         cancelled.unreported.clear()
 
 
-def _is_cancelled(branch: Future) -> bool:
+def ended_by_cancellation(branch: Future) -> bool:
     return branch.cancelled() or isinstance(branch.exception(), asyncio.CancelledError)  # as in a nested `gather`

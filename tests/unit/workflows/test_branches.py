@@ -129,3 +129,29 @@ def test_a_gather_times_out_if_its_branch_catches_the_cancellation():
                 await book("poll", 10)
 
     assert outcome_of(lambda: within(asyncio.gather(poll()), 5)) == "TimeoutError"
+
+
+@pytest.mark.parametrize("seconds", [2, 5, 7, 20])
+def test_wait_for_returns_the_result_of_its_step_when_an_outer_timeout_expires(seconds):
+    async def script():
+        async with asyncio.timeout(5), AsyncExitStack() as undo:
+            receipt = await asyncio.wait_for(book("charge", 10), seconds)
+            undo.push_async_callback(book, f"refund {receipt}", 0)
+            await workflow.wait("never")
+
+    assert (outcome_of(script), effects) == ("TimeoutError", ["charge", "refund charge"])
+
+
+def test_an_abandoned_generator_runs_its_cleanup_before_the_run_ends():
+    async def pages():
+        try:
+            yield await book("open", 1)
+        finally:
+            await book("close", 1)
+
+    async def script():
+        async for _ in pages():
+            break
+        return await book("report", 1)
+
+    assert (outcome_of(script), effects) == ("report", ["open", "report", "close"])
