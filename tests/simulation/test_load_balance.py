@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from dbgrains import ClusterConfig, Grain, Props, Reminders, State, atomic
+from dbgrains import ClusterConfig, Grain, Props, Reminders, State, transaction
 from dbgrains.membership.flapping import PROBATION_S
 from dbgrains.rebalancing.rules import BUSY, JOINED_S, TRIED_FIRST, has_clearly_more
 from dbgrains.testing.simulation.simulation import Simulation, Stage, simulated_config
@@ -241,14 +241,14 @@ class Account(Plain):
 
     async def call(self) -> str:
         other = self.context.grain(Account, str((int(self.context.identity) + 1) % GRAINS))
-        async with atomic(self):
-            await self.balance.save(self.balance.value - 1)
+        async with transaction(self):
+            self.balance.value -= 1
             await self.outbox.call(other.receive_money)
         return await super().call()
 
-    @atomic
+    @transaction
     async def receive_money(self) -> None:
-        await self.balance.save(self.balance.value + 1)
+        self.balance.value += 1
 
 
 @pytest.mark.thorough

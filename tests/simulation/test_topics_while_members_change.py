@@ -24,7 +24,7 @@ from dbgrains import (
     TopicMessage,
     Topics,
     TopicsConfig,
-    atomic,
+    transaction,
 )
 from dbgrains.pubsub.messages import TOPIC_KIND
 from dbgrains.pubsub.subscription import Guarantee
@@ -84,7 +84,7 @@ class History:
         self.read: list[tuple[int, int]] = []
         """What `cluster.messages` has given."""
         self.counted: list[tuple[int, int]] = []
-        """What an atomic grain has saved."""
+        """What the transactions of a grain have committed."""
         self.subscribers: dict[str, tuple[str, Guarantee, Any]] = {}
         """The end of its key, its guarantee, and the member or client of a function."""
         self.is_over = False
@@ -117,9 +117,9 @@ class History:
         class Counter(Grain):
             notes = State(list[tuple[int, int]], default=[])
 
-            @atomic
+            @transaction
             async def on_receive(self, note: Note) -> None:
-                await self.notes.save([*self.notes.value, (note.publisher, note.number)])
+                self.notes.value.append((note.publisher, note.number))
 
             async def counted(self) -> list[tuple[int, int]]:
                 return self.notes.value
@@ -270,7 +270,7 @@ class History:
             if not _is_in_order(self.read) or not accepted.issubset(self.read):
                 found.append("the kept messages are not those that were accepted")
             if self.counted != self.read:
-                found.append("the atomic grain has not counted each message once")
+                found.append("the transactions have not counted each message once")
         return found
 
 
