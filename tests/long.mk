@@ -1,6 +1,6 @@
 # Long runs, included by the Makefile. `make long` lists them; `make long NAME=chaos` and `make chaos` start one.
 
-LONG_RUNS := bench-page chaos collector compose-test deposits matrix mutants orders packages peers proof registries \
+LONG_RUNS := bench-page chaos collector compose-test deposits fuzz matrix mutants orders packages peers proof registries \
     reminders rolling sim soak states twins workflows
 PEERS ?= remote_peers durable_http outbox
 PEERS_ENV ?= .matrix/peers
@@ -24,6 +24,10 @@ compose-test: $(VENV)/.dev  ## run compose.yaml in Docker under load, kill a mem
 
 deposits: $(VENV)/.dev  ## make 10,000 keyed deposits through repeated kill -9, and check the sum; ARGS="--store postgres"
 	$(BIN)/python -m tests.multiprocess.deposits $(ARGS)
+
+fuzz: $(VENV)/.dev  ## fuzz each parser and the gateway for 10 minutes; ARGS="--seconds 60 --only http2 gateway"
+	@$(PIP) install --quiet "atheris>=3.0" "schemathesis>=4.32"
+	nice -n 10 $(BIN)/python -m tests.fuzz $(ARGS)
 
 matrix:  ## test on every CPython found, and with the lowest dependency versions; ARGS=floor, 3.14 or smoke for one row
 	$(PYTHON) -m tests.matrix $(ARGS)
