@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -185,11 +186,11 @@ async def test_a_task_without_metadata_or_without_an_address_of_its_own_is_told(
         await EcsProvider().start(scene.services("a"))
 
 
-async def test_a_task_without_a_role_is_told(metadata: Metadata, monkeypatch: pytest.MonkeyPatch):
-    """`no_amazon` lets botocore look for credentials nowhere else."""
-    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
-    monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
-    monkeypatch.setenv(METADATA_VARIABLE, f"{metadata.url}/{TASK}own")
+async def test_a_task_without_a_role_is_told(metadata: Metadata):
+    """`no_amazon` lets botocore look for credentials nowhere else, and restores the environment."""
+    del os.environ["AWS_ACCESS_KEY_ID"]
+    del os.environ["AWS_SECRET_ACCESS_KEY"]
+    os.environ[METADATA_VARIABLE] = f"{metadata.url}/{TASK}own"
     scene = ProviderScene(factory=None)  # type: ignore[arg-type]
 
     with pytest.raises(StorageAuthError, match="taskRoleArn"):
