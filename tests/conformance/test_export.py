@@ -172,7 +172,8 @@ async def test_grains_move_from_redis_to_postgres_and_to_a_redis_cluster(
 ):
     counts = [*range(1, 120), MANY]
     async with in_redis(name, valkey.url) as cluster:
-        await asyncio.gather(*(cluster.grain(Cart, f"c {count}").fill(count) for count in counts))
+        for count in counts:
+            await cluster.grain(Cart, f"c {count}").fill(count)
         before = await seen_in(cluster, counts)
 
         from_redis = await exported(redis_place(name, valkey.url), tmp_path / "redis.jsonl", name)

@@ -129,9 +129,9 @@ async def test_servers_are_stopped_under_load_and_no_request_fails(tmp_path: Pat
         try:
             await until(lambda: balancer.statuses[200] > 300, 30)
             for leaving, stop in zip(balancer.servers, (by_signal, by_operator), strict=False):
+                began = time.monotonic()
                 stopping = asyncio.create_task(stop(leaving))
                 await until(lambda leaving=leaving: leaving not in balancer.ready, 60)
-                began = time.monotonic()
                 assert not leaving.ended, (
                     f"it ended with {leaving.process.returncode} at once:\n{leaving.output[-3000:]}"
                 )
@@ -141,7 +141,7 @@ async def test_servers_are_stopped_under_load_and_no_request_fails(tmp_path: Pat
                 answered = balancer.statuses[200]
                 await until(lambda answered=answered: balancer.statuses[200] > answered + 200, 30)
 
-                assert took_s >= LAME_DUCK_S - 1
+                assert took_s >= LAME_DUCK_S
                 assert "Application shutdown complete" in leaving.output
                 assert "Traceback" not in leaving.output
         finally:

@@ -9,6 +9,7 @@ import pytest
 from pydantic import BaseModel
 
 from dbgrains import (
+    ActivationFailedError,
     Cluster,
     GrainError,
     WorkflowBlockedError,
@@ -146,10 +147,15 @@ async def test_a_grain_that_cannot_start_uses_no_attempt():
     def account():
         return deployed["account"]()
 
+    async def can_start():
+        with suppress(ActivationFailedError):
+            return await cluster.grain(Account, "ada").get()
+
     async with Cluster("shop", kinds=[Order, Account.kind(account)]) as cluster:
         run = await start(cluster, lambda self: self.context.grain(Account, "ada").get())
         await reaches(run, "waiting")
         deployed["account"] = Account
+        await until(can_start)  # `pass_time` does not shorten the backoff of a failed activation
         await cluster.reminders.pass_time(DAY)
 
         assert await run.result() == 1000
