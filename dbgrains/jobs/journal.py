@@ -32,6 +32,7 @@ from dbgrains.errors import DbgrainsError
 from dbgrains.jobs.entries import find_job
 from dbgrains.model.identity import encoded
 from dbgrains.reminders.calls import CallId, job_of
+from dbgrains.serialization.stored import decode_stored
 from dbgrains.state.changes import Changes
 
 if TYPE_CHECKING:
@@ -116,6 +117,10 @@ class OpenWait(msgspec.Struct, frozen=True):
 
     def as_record(self) -> bytes:
         return _OPEN + msgspec.json.encode(self)
+
+    @classmethod
+    def from_record(cls, record: bytes, name: str) -> OpenWait:
+        return decode_stored(msgspec.json.Decoder(cls), record[1:], f"the journal record {name!r}")
 
 
 class Journal:
@@ -226,7 +231,7 @@ class Journal:
                 continue
             records[key] = value
             if _is_open_wait(key, value):
-                self.open_waits[job, key] = msgspec.json.decode(value[1:], type=OpenWait)
+                self.open_waits[job, key] = OpenWait.from_record(value, name)
         if self._records and not self._prunes_in_s:
             self._prune_later(PRUNE_S)
 

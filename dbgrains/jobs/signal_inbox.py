@@ -18,6 +18,7 @@ from dbgrains.jobs.entries import wakeup_for
 from dbgrains.model.identity import encoded, key_form
 from dbgrains.reminders.schedule import SECOND_US
 from dbgrains.serialization.codec import AnnotationCodec
+from dbgrains.serialization.stored import decode_stored
 from dbgrains.state.changes import Changes
 from dbgrains.state.encoding.codec import StateCodec
 
@@ -39,6 +40,10 @@ class Signal(msgspec.Struct, frozen=True, array_like=True):
     sent_us: int
     payload: bytes
     """The value as a tuple of one item, so that all types have one format."""
+
+    @classmethod
+    def from_record(cls, record: bytes, name: str) -> Signal:
+        return decode_stored(msgspec.msgpack.Decoder(cls), record, f"the signal record {name!r}")
 
 
 class SignalInbox:
@@ -126,7 +131,7 @@ class SignalInbox:
             if record is None:
                 self._signals.pop(key, None)
             else:
-                self._signals[key] = msgspec.msgpack.decode(record, type=Signal)
+                self._signals[key] = Signal.from_record(record, key)
 
 
 def signal_codec(what: str, value_type: Any, context: object) -> StateCodec:

@@ -14,6 +14,7 @@ import msgspec
 
 from dbgrains.errors import DbgrainsError, Outcome
 from dbgrains.remote.failure import cut_text
+from dbgrains.serialization.stored import decode_stored
 from dbgrains.util.failure_text import text_of
 
 VALUE_BYTES_MAX: Final = 16_000
@@ -42,7 +43,7 @@ def encode_failure(error: Exception) -> bytes:
 
 
 def decode_failure(record: bytes) -> Exception:
-    failure = msgspec.msgpack.decode(record, type=_Failure)
+    failure = decode_stored(msgspec.msgpack.Decoder(_Failure), record, "the record of an exception")
     known = {_name_of(cls): cls for cls in subclasses_of(Exception)}
     args = [failure.text] if failure.args is None else failure.args
     error = Exception(failure.text)

@@ -21,7 +21,10 @@ from dbgrains.actor.pid import PID
 from dbgrains.backends.postgres.url import parse_url
 from dbgrains.backends.redis.client.url import parse_deployment
 from dbgrains.backup.file_format import End, check_export, read_export, read_topics
-from dbgrains.errors import ConfigError, StorageConfigError, StorageCorruptError, StorageUnavailableError
+from dbgrains.errors import ConfigError, GrainError, StorageConfigError, StorageCorruptError, StorageUnavailableError
+from dbgrains.jobs.journal import OpenWait
+from dbgrains.jobs.signal_inbox import Signal
+from dbgrains.jobs.step_failure import decode_failure, encode_failure
 from dbgrains.json_api.method import ArgumentsError, json_method, to_json
 from dbgrains.reminders import rules
 from dbgrains.reminders.store import StoredReminder
@@ -29,6 +32,7 @@ from dbgrains.remote.frame import Delivery, FrameDecoder, FrameEncoder, Malforme
 from dbgrains.remote.transport.http2 import connection as h2
 from dbgrains.state.encoding.versioned import TypeHistory, VersionedCodec
 from dbgrains.workflows import records
+from dbgrains.workflows.store import decode_entry
 from tests.fuzz.shop import Cart, Customer, Line, Order
 from tests.unit.remote.http2_sides import GREETING, REQUEST, Side, headers, listen
 
@@ -164,6 +168,33 @@ RUN = records.Record(seed="1", timer_us=9, ending=records.Ending("done", b"1"), 
 def runs(data):
     record = RUNS.decode(data)
     assert RUNS.decode(RUNS.encode(record)) == record
+
+
+ATTEMPT = records.AttemptId("ship", count=1, attempt=2)
+DECISION = records.Decision(at_us=9, started=[records.Started(ATTEMPT, "call", b"1")], waits=[(1, "approval")])
+
+
+@target(
+    b"e" + msgspec.msgpack.encode(records.Entry(7, records.AttemptEnded(ATTEMPT, "retry", backoff_s=0.5), DECISION)),
+    b"w" + OpenWait("approval", since_us=1, until_us=2, job_version=3).as_record(),
+    b"s" + msgspec.msgpack.encode(Signal(sent_us=1, payload=b"yes")),
+    b"x" + encode_failure(GrainError("declined", code="declined")),
+    b"x" + encode_failure(BlockingIOError(11, "busy", 3)),
+    b"x" + encode_failure(UnicodeDecodeError("utf-8", b"\xff", 0, 1, "invalid")),
+    b"x" + encode_failure(ExceptionGroup("two", [KeyError(1)])),
+    errors=(StorageCorruptError,),
+)
+def journals(data):
+    """The first byte selects the kind of record."""
+    match data[:1]:
+        case b"e":
+            decode_entry(data[1:], "order.fulfil/17/1", 0)
+        case b"w":
+            OpenWait.from_record(data[1:], "wait")
+        case b"s":
+            Signal.from_record(data[1:], "signal")
+        case _:
+            assert isinstance(decode_failure(data[1:]), Exception)
 
 
 @target(
