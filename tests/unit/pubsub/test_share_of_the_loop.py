@@ -84,6 +84,7 @@ async def test_a_grain_that_was_found_is_served_before_all_others_are_searched_f
     assert seen.index("Number") < 1_000
 
 
+@pytest.mark.thorough  # it depends on real time
 async def test_a_subscriber_that_waits_for_its_turn_is_not_taken_for_a_stuck_one():
     def compute() -> None:
         sleep(0.001)  # all together need far longer than one may take
