@@ -2,39 +2,48 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
-import resource
 import shutil
 import signal
 import subprocess
-import sys
-import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from multiprocessing.connection import Connection
+from multiprocessing.process import BaseProcess
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal
 
-from tests.mutants.mutation import Mutation
+from tests.mutants import worker
+from tests.mutants.worker import Result
 
-MEMORY_MAX_BYTES: Final = 8 << 30
-"""Address space of a test run: a loop that never ends may fill the memory before its time is over."""
+LIBRARIES: Final = ("pytest", "pytest_asyncio", "hypothesis", "structlog", "redis", "fakeredis", "asyncpg", "pydantic")
+"""Imported once, by the process from which the workers are forked."""
+
+SLOWER: Final = 3
+"""With a mistake, a test may take so many times as long as without one, and some seconds to spare."""
+
+IMPORT_LIMIT_S: Final = 60.0
 
 
 @dataclass(frozen=True)
-class Run:
-    """How the tests ended."""
+class Verdict:
+    """How the tests ended with a mistake, and the test that ran last."""
 
-    passed: bool
-    is_late: bool
-    took_s: float
-    output: str
+    outcome: Literal["fails", "hangs", "passes", "undecided"]
+    test: str = ""
+
+    @property
+    def is_noticed(self) -> bool:
+        return self.outcome in ("fails", "hangs")
 
 
 class Bench:
     """The copy, in `folder`."""
 
-    def __init__(self, root: Path, folder: Path) -> None:
+    def __init__(self, root: Path, folder: Path, *, spare_s: float) -> None:
+        self._spare_s = spare_s
         self._folder = folder
         self._changes = 0
         listed = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
@@ -44,54 +53,65 @@ class Bench:
                 (folder / name).parent.mkdir(parents=True, exist_ok=True)
                 shutil.copy2(root / name, folder / name)
 
+    def survey(self, places: Sequence[str], sources: Mapping[str, bytes]) -> list[Result]:
+        """Run all tests in `places`, with `sources` in place of the files of those names."""
+        results = list[Result]()
+        with self._changed(sources), self._worker(worker.survey, places) as (_, pipe), suppress(EOFError):
+            while True:
+                results.append(pipe.recv())
+        return results
+
+    def judge(self, tests: Sequence[Result], sources: Mapping[str, bytes]) -> Verdict:
+        """Run tests with the mistaken `sources`, until one fails or is late.
+
+        A busy machine makes tests late too. So a late test hangs only if it is quick without the mistake right after.
+        """
+        limits_s = {result.test: self._spare_s + SLOWER * result.took_s for result in tests}
+        running, last = None, ""
+        with self._changed(sources), self._worker(worker.trial, tests) as (process, pipe):
+            try:
+                while pipe.poll(limits_s[running] if running else IMPORT_LIMIT_S):
+                    running = pipe.recv()
+                    last = running or last
+            except EOFError:
+                process.join()
+                if process.exitcode == 0:
+                    return Verdict("passes")
+                return Verdict("fails" if process.exitcode == 1 else "undecided", last)
+        control = self.survey([running], {}) if running else []
+        is_quick = any(result.passed and SLOWER * result.took_s < limits_s[last] for result in control)
+        return Verdict("hangs" if is_quick else "undecided", last)
+
     @contextmanager
-    def mistake(self, name: str, mutation: Mutation) -> Iterator[None]:
-        """Make a mistake in the file `name` of the copy, within the block."""
-        source = (self._folder / name).read_bytes()
-        self._write(name, mutation.apply(source))
+    def _worker(self, work: Callable[..., None], tests: Sequence[object]) -> Iterator[tuple[BaseProcess, Connection]]:
+        context = multiprocessing.get_context("forkserver")
+        context.set_forkserver_preload(list(LIBRARIES))
+        receiver, sender = context.Pipe(duplex=False)
+        process = context.Process(target=work, args=(self._folder, sender, tests))
+        with sender:
+            process.start()
+        assert process.pid is not None
+        try:
+            yield process, receiver
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)  # what the tests have started ends too
+            receiver.close()
+            process.join()
+
+    @contextmanager
+    def _changed(self, sources: Mapping[str, bytes]) -> Iterator[None]:
+        originals = {name: (self._folder / name).read_bytes() for name in sources}
+        for name, source in sources.items():
+            self._write(name, source)
         try:
             yield
         finally:
-            self._write(name, source)
-
-    def run(self, tests: Sequence[str], limit_s: float | None = None) -> Run:
-        """Run tests until one fails, or the time is over, which counts as a failure.
-
-        On a busy machine a test may fail for want of a processor. So it fails only if it does so again by itself;
-        otherwise all run once more.
-        """
-        run = self._pytest(tests, limit_s)
-        if run.passed or run.is_late or not self._pytest(["--last-failed", *tests], limit_s).passed:
-            return run
-        return self._pytest(tests, limit_s)
-
-    def _pytest(self, arguments: Sequence[str], limit_s: float | None) -> Run:
-        environment = {**os.environ, "PYTHONPATH": str(self._folder)}
-        environment.pop("PYTHONDONTWRITEBYTECODE", None)  # each run would compile everything
-        began = time.monotonic()
-        options = ["-q", "-x", "-m", "not thorough", "--hypothesis-profile", "quick"]
-        process = subprocess.Popen(
-            [sys.executable, "-m", "pytest", *options, *arguments],
-            cwd=self._folder, env=environment, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-            start_new_session=True, preexec_fn=_limit_memory,
-        )  # fmt: skip
-        try:
-            output, _ = process.communicate(timeout=limit_s)
-        except subprocess.TimeoutExpired:
-            return Run(passed=False, is_late=True, took_s=time.monotonic() - began, output="")
-        finally:
-            if process.poll() is None:
-                os.killpg(process.pid, signal.SIGKILL)  # what the tests have started ends too
-                process.wait()
-        return Run(process.returncode == 0, is_late=False, took_s=time.monotonic() - began, output=output)
+            for name, source in originals.items():
+                self._write(name, source)
 
     def _write(self, name: str, source: bytes) -> None:
         """Write a file with a time of its own: Python knows an outdated .pyc by the second and the size only."""
         self._changes += 1
         (self._folder / name).write_bytes(source)
         os.utime(self._folder / name, (self._changes, self._changes))
-
-
-def _limit_memory() -> None:
-    if sys.platform == "linux":
-        resource.setrlimit(resource.RLIMIT_AS, (MEMORY_MAX_BYTES, MEMORY_MAX_BYTES))

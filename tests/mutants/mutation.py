@@ -6,7 +6,7 @@ Only what functions do is changed. Annotations, defaults, log lines and the text
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 COMPARISONS: dict[type[ast.cmpop], tuple[type[ast.cmpop], ...]] = {
@@ -42,6 +42,8 @@ LOG_METHODS = {"debug", "info", "warning", "error", "critical", "exception"}
 PLAIN = ast.Name | ast.Attribute | ast.Call | ast.Await
 """Conditions without an operator that could be the wrong one."""
 
+PROBE_EVENT = "mutants.probe"
+
 UNCHANGED = {"__repr__", "__str__"}
 
 CONSTRUCTORS = {"__init__", "__post_init__", "__new__"}
@@ -74,6 +76,20 @@ def mutations(source: bytes) -> list[Mutation]:
     finder = _Finder(source)
     finder.visit(ast.parse(source))
     return sorted(finder.found, key=lambda mutation: (mutation.start, mutation.end, mutation.text))
+
+
+def with_probes(source: bytes, numbered: Mapping[int, Mutation]) -> bytes:
+    """The file without mistakes, but raising an audit event with a mutation's number whenever its code runs."""
+    insertions = list[tuple[int, int, str]]()
+    for number, mutation in numbered.items():
+        probe = f"__import__('sys').audit({PROBE_EVENT!r}, {number})"
+        if mutation.text == "pass":
+            insertions.append((mutation.start, -mutation.end, f"{probe}; "))
+        else:
+            insertions += [(mutation.start, -mutation.end, f"({probe} or ("), (mutation.end, 0, "))")]
+    for offset, _, text in sorted(insertions, reverse=True):  # from the end, and from the inside out
+        source = source[:offset] + text.encode() + source[offset:]
+    return source
 
 
 class _Finder(ast.NodeVisitor):

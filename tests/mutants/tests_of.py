@@ -5,6 +5,22 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+TESTED_ELSEWHERE = {
+    "state": (
+        "conformance/test_transactions.py",
+        "conformance/test_idempotency_keys.py",
+        "conformance/test_renames.py",
+        "conformance/test_forgetting.py",
+        "conformance/test_postgres_store.py",
+        "integration/test_grain_values.py",
+        "conformance/test_batched_writes.py",
+        "integration/test_keys_after_errors.py",
+    ),
+    "jobs": ("unit/reminders", "*/test_outbox*.py", "simulation/test_job_attempts.py", "simulation/test_steps_*.py"),
+    "workflows": ("simulation/test_*workflow*.py", "unit/*/test_*workflow*.py"),
+}
+"""Patterns below `tests` for the tests of a package that neither their folder nor their name gives away."""
+
 
 def unit_tests_of(root: Path, source: Path) -> list[str]:
     """The folder of `tests/unit` that mirrors the one of the source, or the file for a module at the top."""
@@ -21,4 +37,5 @@ def wider_tests_of(root: Path, source: Path) -> list[str]:
     named = [path for path in files if f"_{part.removesuffix('s')}" in path.stem]
     imports = re.compile(rf"^(from|import) dbgrains\.{part}\b", re.MULTILINE)
     found = named or [path for path in files if imports.search(path.read_text(encoding="utf-8"))]
+    found += [path for pattern in TESTED_ELSEWHERE.get(part, ()) for path in (root / "tests").glob(pattern)]
     return sorted(str(path.relative_to(root)) for path in found)
