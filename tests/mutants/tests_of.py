@@ -13,10 +13,18 @@ TESTED_ELSEWHERE = {
         "conformance/test_forgetting.py",
         "conformance/test_postgres_store.py",
         "integration/test_grain_values.py",
+        "simulation/test_atomic.py",
+        "simulation/test_saves_*.py",
+        "simulation/test_transactions_*.py",
         "conformance/test_batched_writes.py",
         "integration/test_keys_after_errors.py",
     ),
-    "jobs": ("unit/reminders", "*/test_outbox*.py", "simulation/test_job_attempts.py", "simulation/test_steps_*.py"),
+    "jobs": (
+        "unit/reminders",
+        "*/test_outbox*.py",
+        "simulation/test_job_attempts.py",
+        "simulation/test_transactions_*.py",
+    ),
     "workflows": ("simulation/test_*workflow*.py", "unit/*/test_*workflow*.py"),
 }
 """Patterns below `tests` for the tests of a package that neither their folder nor their name gives away."""

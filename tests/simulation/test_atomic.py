@@ -1,54 +1,27 @@
-"""An `@atomic` step that comes again after a failure counts once."""
+"""`atomic` has no isolation: a block that is retried after a failure counts once, or logs a warning."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
 from contextlib import nullcontext, suppress
 from datetime import timedelta
-from typing import Any
 
 import pytest
 
 from dbgrains import (
-    Cluster,
-    ClusterConfig,
-    Grain,
     GrainError,
     State,
-    StateList,
-    StateMap,
     StorageUnavailableError,
-    Topics,
     atomic,
     reentrant,
 )
-from dbgrains.errors import StateConflictError, StateError
-from dbgrains.reminders.calls import CallId
+from dbgrains.errors import StateConflictError
 from dbgrains.state.session import session_of
-from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.daily import daily
+from tests.simulation.ledger import Ledger, lose_a_write, play, publish_in_outage, refuse, store_is_back
 
 
-def play(work: Callable[[Cluster], Coroutine[Any, Any, Any]], kind: type[Ledger]) -> tuple[str, int]:
-    """Returns what the grain "x" has stored a minute after `work`."""
-
-    async def story(sim: Simulation) -> tuple[str, int]:
-        await sim.open_database()
-        member = await sim.add_member("a")
-        await member.process.run(work(member.cluster))
-        await sim.sleep(60)
-        return await member.process.run(member.cluster.grain(kind, "x").read())
-
-    keep = {"kept": timedelta(days=1)}
-    stage = Stage(kinds=lambda _: [kind], extensions=lambda _: [Topics(keep=keep)], config=ClusterConfig())
-    return Simulation(stage).run(story)
-
-
-class Ledger(Grain):
-    seen = State(list[str], default=[])
-    counts = StateMap(str, int)
-
+class AtomicLedger(Ledger):
     @atomic
     async def on_receive(self, text: str) -> None:
         await self.add(text)
@@ -59,53 +32,16 @@ class Ledger(Grain):
         self.seen.value.append(text)
         await self.seen.save()
 
-    async def read(self) -> tuple[str, int]:
-        return "".join(self.seen.value), await self.counts.get("all", 0)
-
-    async def close(self) -> None:
-        self.context.deactivate()
-
-    async def fail_writes(self, count: int, arrives: bool) -> None:
-        session = session_of(self)
-        assert session is not None
-        store: Any = session.store
-        write, left = store.write, [None] * count
-
-        async def failing(context: Any, *arguments: Any) -> Any:
-            if not left or context is not self.context:
-                return await write(context, *arguments)
-            left.pop()
-            if arrives:
-                await write(context, *arguments)
-            raise StorageUnavailableError("no answer")
-
-        store.write = failing
-
-
-async def refuse(*_):
-    error = StorageUnavailableError("no connection")
-    error.was_sent = False
-    raise error
-
-
-def publish_in_outage(kind: type[Ledger], text: str, count: int, arrives: bool) -> tuple[str, int]:
-    async def work(cluster: Cluster) -> None:
-        await cluster.subscribe("kept", cluster.grain(kind, "x"), guarantee="at_least_once")
-        await cluster.grain(kind, "x").fail_writes(count, arrives)
-        await cluster.publisher().publish("kept", text)
-
-    return play(work, kind)
-
 
 @pytest.mark.parametrize("count", [1, 30])
 @pytest.mark.parametrize("arrives", [False, True])
 def test_a_message_whose_writes_have_no_answer_counts_once(count: int, arrives: bool):
-    assert publish_in_outage(Ledger, "a", count, arrives) == ("a", 1)
+    assert publish_in_outage(AtomicLedger, "a", count, arrives) == ("a", 1)
 
 
 @pytest.mark.parametrize("arrives", [False, True])
 def test_parts_within_one_step_whose_write_has_no_answer_count_once(arrives: bool):
-    class Together(Ledger):
+    class Together(AtomicLedger):
         async def on_receive(self, text: str) -> None:
             async with atomic(self):
                 for part in text:
@@ -114,91 +50,11 @@ def test_parts_within_one_step_whose_write_has_no_answer_count_once(arrives: boo
     assert publish_in_outage(Together, "abc", 12, arrives) == ("abc", 3)
 
 
-@pytest.mark.parametrize("arrives", [False, True])
-@pytest.mark.parametrize("retries", [False, True])
-def test_a_part_that_failed_before_others_were_done_counts_once(arrives: bool, retries: bool):
-    errors = [ValueError("the message comes again")] * 2
-
-    class Parts(Ledger):
-        async def on_receive(self, text: str) -> None:
-            for part in text:
-                for _ in range(1 + retries):
-                    with suppress(StorageUnavailableError):
-                        await super().on_receive(part)
-                        break
-            self.context.deactivate()  # the note is read again
-            if errors:
-                raise errors.pop()
-
-    assert publish_in_outage(Parts, "abc", 1, arrives) == ("abc" if arrives or retries else "bca", 3)
-
-
-@pytest.mark.parametrize("arrives", [False, True])
-def test_the_note_of_a_call_whose_write_has_no_answer_says_what_is_stored(arrives: bool):
-    found = list[bool]()
-
-    class Called(Ledger):
-        async def note(self) -> None:
-            session, call = session_of(self), CallId("other/y", "1")
-            assert session is not None
-            await self.fail_writes(1, arrives)
-            with suppress(StorageUnavailableError):
-                await session.journal.record_done(call)
-            found.append(await session.journal.is_done(call))
-
-    play(lambda cluster: cluster.grain(Called, "x").note(), Called)
-
-    assert found == [arrives]
-
-
-@pytest.mark.parametrize(("topic", "count"), [("news", 2), ("kept", 2)])
-def test_a_message_that_two_subscribers_forward_is_not_skipped_in_silence(
-    topic: str, count: int, caplog: pytest.LogCaptureFixture
-):
-    async def work(cluster: Cluster) -> None:
-        pid = await cluster.get("x", "ledger")
-        for _ in range(2):
-
-            async def forward(context: Any) -> None:
-                context.forward(pid)
-
-            await cluster.subscribe(topic, forward)
-        await cluster.publisher().publish(topic, "a")
-
-    assert play(work, Ledger) == ("a" * count, count)
-    assert caplog.text.count("topic messages skipped") == 2 - count
-
-
-def test_parts_that_run_beside_each_other_count_once():
-    class Beside(Ledger):
-        async def on_receive(self, text: str) -> None:
-            await asyncio.gather(*map(super().on_receive, text), return_exceptions=True)
-            if len(self.seen.value) < len(text):
-                raise ValueError("the message comes again")
-
-    seen, count = publish_in_outage(Beside, "abc", 1, arrives=False)
-
-    assert (sorted(seen), count) == (["a", "b", "c"], 3)
-
-
-def test_a_step_around_all_parts_can_be_attempted_again():
-    class Again(Ledger):
-        async def on_receive(self, text: str) -> None:
-            for _ in range(2):
-                with suppress(StorageUnavailableError):
-                    async with atomic(self):
-                        for part in text:
-                            await super().on_receive(part)
-                    return
-
-    assert publish_in_outage(Again, "abc", 1, arrives=False) == ("abc", 3)
-
-
 @pytest.mark.parametrize("is_one_step", [False, True])
 def test_parts_that_are_done_in_another_order_count_once(is_one_step: bool):
     errors = {"a": ValueError("this part is attempted again"), "abc": ValueError("the message comes again")}
 
-    class Late(Ledger):
+    class Late(AtomicLedger):
         async def add(self, text: str) -> None:
             await asyncio.sleep(0)
             if text in errors:
@@ -220,90 +76,12 @@ def test_parts_that_are_done_in_another_order_count_once(is_one_step: bool):
     assert sorted(publish_in_outage(Late, "abc", 0, arrives=False)[0]) == ["a", "b", "c"]
 
 
-def test_a_method_that_began_before_a_lost_write_was_found_does_not_undo_it():
-    class TwoSaves(Ledger):
-        note = State(int, default=0)
-
-        async def add_after_note(self, text: str) -> None:
-            seen = [*self.seen.value, text]
-            vars(session_of(self).store).pop("write", None)  # the store is back
-            await self.note.save(1)
-            await self.seen.save(seen)
-
-    async def work(cluster: Cluster) -> None:
-        grain = cluster.grain(TwoSaves, "x")
-        await grain.fail_writes(1000, arrives=True)
-        for call in (grain.add("a"), grain.add_after_note("b")):
-            with pytest.raises(GrainError):
-                await call
-        await grain.add_after_note("b")
-
-    assert play(work, TwoSaves) == ("ab", 1)
-
-
-def store_is_back(grain):
-    vars(session_of(grain).store).pop("write", None)
-
-
-async def lose_a_write(grain):
-    await grain.fail_writes(1000, arrives=True)
-    with pytest.raises(GrainError):
-        await grain.add("a")
-
-
-@pytest.mark.parametrize("at_once", [False, True])
-def test_a_turn_with_outdated_values_does_not_undo_a_lost_write_by_saving_again(at_once):
-    errors = []
-
-    class Stubborn(Ledger):
-        async def save_twice(self) -> None:
-            seen = [*self.seen.value, "b"]
-            store_is_back(self)
-            for count in [2] if at_once else [1, 1]:
-                errors.extend(
-                    await asyncio.gather(*(self.seen.save(seen) for _ in range(count)), return_exceptions=True)
-                )
-
-    async def work(cluster):
-        grain = cluster.grain(Stubborn, "x")
-        await lose_a_write(grain)
-        await grain.save_twice()
-        await grain.add("c")
-
-    assert play(work, Stubborn) == ("ac", 2)
-    assert list(map(type, errors)) == [
-        StorageUnavailableError,
-        StorageUnavailableError if at_once else StateConflictError,
-    ]
-
-
-@pytest.mark.parametrize("order", [1, -1])
-def test_a_grain_that_stops_after_a_lost_write_saves_its_other_states_only(order):
-    class Stops(Ledger):
-        last = State(int, default=0)
-
-        async def on_stopping(self) -> None:
-            store_is_back(self)
-            for state, value in [(self.last, 7), (self.seen, ["b"])][::order]:
-                with suppress(StorageUnavailableError, StateConflictError):
-                    await state.save(value)
-
-        async def read(self) -> tuple[str, int]:
-            return "".join(self.seen.value), self.last.value
-
-    async def work(cluster):
-        await lose_a_write(cluster.grain(Stops, "x"))
-        await cluster.grain(Stops, "x").close()
-
-    assert play(work, Stops) == ("a", 7)
-
-
 @pytest.mark.parametrize("late_s", [0.001, 2])
 @pytest.mark.parametrize("has_own_step", [False, True])
 def test_a_task_that_outlasts_its_failed_step_saves_nothing(late_s, has_own_step, caplog):
     errors = [ValueError("the message comes again")]
 
-    class Gathers(Ledger):
+    class Gathers(AtomicLedger):
         async def _check(self):
             if errors:
                 raise errors.pop()
@@ -321,36 +99,9 @@ def test_a_task_that_outlasts_its_failed_step_saves_nothing(late_s, has_own_step
     assert "save of a failed atomic step refused" in caplog.text
 
 
-def test_a_task_that_outlasts_a_step_which_succeeded_saves_by_itself():
-    class Starts(Ledger):
-        async def add(self, text: str) -> None:
-            self.task = asyncio.create_task(super().add(text))
-
-    assert publish_in_outage(Starts, "a", 0, arrives=False) == ("a", 1)
-
-
-def test_a_task_of_a_cancelled_step_saves_nothing():
-    pauses = [0, 3]
-
-    class Impatient(Ledger):
-        async def on_receive(self, text: str) -> None:
-            async with asyncio.timeout(1):
-                await super().on_receive(text)
-
-        async def _add_later(self, text):
-            await asyncio.sleep(pauses.pop())
-            with suppress(StateError):
-                await super().add(text)
-
-        async def add(self, text: str) -> None:
-            await asyncio.shield(self._add_later(text))
-
-    assert publish_in_outage(Impatient, "a", 0, arrives=False) == ("a", 1)
-
-
 @pytest.mark.parametrize("are_parts", [False, True])
 def test_a_slow_step_does_not_undo_what_later_ones_have_counted(are_parts):
-    class Hits(Ledger):
+    class Hits(AtomicLedger):
         hits = State(int, default=0, index=True)
 
         @reentrant
@@ -380,7 +131,7 @@ def test_a_slow_step_does_not_undo_what_later_ones_have_counted(are_parts):
 
 
 def test_a_request_whose_change_stays_in_memory_is_not_retryable():
-    class Keeps(Ledger):
+    class Keeps(AtomicLedger):
         async def on_receive(self, text: str) -> None:
             session_of(self).store.write = refuse
             await self.add(text)
@@ -393,29 +144,8 @@ def test_a_request_whose_change_stays_in_memory_is_not_retryable():
     assert play(work, Keeps) == ("a", 0)
 
 
-def test_a_turn_that_has_missed_an_item_of_a_list_does_not_add_it_again():
-    class Journal(Ledger):
-        entries = StateList(tuple[str, float], maxlen=9)
-
-        async def add(self, text: str, ends_outage: bool = False) -> None:
-            if ends_outage:
-                store_is_back(self)
-            if text not in dict(self.entries):
-                await self.entries.append((text, asyncio.get_running_loop().time()))
-
-        async def read(self) -> tuple[str, int]:
-            return "", len(self.entries)
-
-    async def work(cluster):
-        await lose_a_write(cluster.grain(Journal, "x"))
-        with pytest.raises(GrainError, match="Retry the call"):
-            await cluster.grain(Journal, "x").add("a", ends_outage=True)
-
-    assert play(work, Journal) == ("", 1)
-
-
 def test_a_reentrant_step_does_not_undo_a_write_that_is_found_meanwhile():
-    class Slow(Ledger):
+    class Slow(AtomicLedger):
         @reentrant
         @atomic
         async def add_slowly(self) -> None:
@@ -432,7 +162,7 @@ def test_a_reentrant_step_does_not_undo_a_write_that_is_found_meanwhile():
     assert play(work, Slow) == ("a", 1)
 
 
-class Busy(Ledger):
+class Busy(AtomicLedger):
     @reentrant
     @atomic
     async def add_slowly(self, text: str, *, after_s: float = 0, takes_s: float = 0, fails: bool = False) -> None:
@@ -486,7 +216,7 @@ def test_a_failed_step_whose_change_another_has_stored_is_not_retryable():
 
 
 def test_a_slow_step_that_sets_a_state_to_its_present_value_is_stored_whole():
-    class Pair(Ledger):
+    class Pair(AtomicLedger):
         level = State(int, default=0)
 
         @reentrant
@@ -506,25 +236,9 @@ def test_a_slow_step_that_sets_a_state_to_its_present_value_is_stored_whole():
     assert play(work, Pair) == ("a", 0)
 
 
-def test_a_put_without_an_answer_does_not_cost_the_next_message():
-    class Puts(Ledger):
-        async def on_receive(self, text: str) -> None:
-            with suppress(StorageUnavailableError):
-                await self.counts.put(text, 1)
-
-    async def work(cluster):
-        await cluster.subscribe("news", cluster.grain(Puts, "x"))
-        await cluster.grain(Puts, "x").fail_writes(1, arrives=True)
-        for text in ("first", "all"):
-            await cluster.publisher().publish("news", text)
-            await asyncio.sleep(30)
-
-    assert play(work, Puts) == ("", 1)
-
-
 @pytest.mark.parametrize("flushes_again", [False, True])
 def test_a_flush_without_an_answer_does_not_cost_what_is_collected_later(flushes_again):
-    class Collects(Ledger):
+    class Collects(AtomicLedger):
         async def add(self, text: str) -> None:
             self.seen.value.append(text)
 
@@ -553,7 +267,7 @@ def test_a_flush_without_an_answer_does_not_cost_what_is_collected_later(flushes
 
 
 def test_a_slow_step_that_passes_its_changed_number_to_save_undoes_no_later_count():
-    class Counts(Ledger):
+    class Counts(AtomicLedger):
         total = State(int, default=0)
 
         @reentrant
@@ -596,29 +310,7 @@ def test_a_step_that_fails_leaves_the_order_of_the_open_ones():
     assert play(work, Copies) == ("ab", 1)
 
 
-def test_a_method_may_save_after_two_of_its_own_writes_had_no_answer():
-    class Persistent(Ledger):
-        async def add(self, text: str) -> None:
-            store = session_of(self).store
-            write = store.write
-
-            async def lose_answer(context, version, change):
-                reply = await write(context, version, change)
-                if change.values:
-                    raise StorageUnavailableError("no answer")
-                return reply
-
-            store.write = lose_answer
-            for earlier in "ab":
-                with suppress(StorageUnavailableError):
-                    await self.seen.save([earlier])
-            store_is_back(self)
-            await self.seen.save([text])
-
-    assert play(lambda cluster: cluster.grain(Persistent, "x").add("c"), Persistent) == ("c", 0)
-
-
-class FailsFirst(Ledger):
+class FailsFirst(AtomicLedger):
     has_failed = False
 
     @atomic
@@ -743,24 +435,10 @@ def test_an_override_may_call_its_atomic_method_in_several_blocks():
 def test_a_step_is_warned_of_if_one_beside_it_has_acknowledged_their_call(caplog):
     class Gathers(FailsFirst):
         async def add(self, text: str) -> None:
-            await asyncio.gather(*(Ledger.add(self, part) for part in text))
+            await asyncio.gather(*(AtomicLedger.add(self, part) for part in text))
 
     play(lambda cluster: cluster.grain(Gathers, "x").add_by("outbox", "abc"), Gathers)
     assert "another one has acknowledged its call" in caplog.text
-
-
-def test_a_message_counts_once_if_the_function_of_on_receive_has_another_name():
-    class Named(Ledger):
-        on_receive = Ledger.add
-
-    async def work(cluster: Cluster) -> None:
-        await cluster.publisher().publish("kept", "a")
-        for _ in range(2):
-            await cluster.subscribe("kept", cluster.grain(Named, "x"), guarantee="at_least_once", start="first")
-            await asyncio.sleep(1)
-            await cluster.unsubscribe("kept", cluster.grain(Named, "x"))
-
-    assert play(work, Named) == ("a", 1)
 
 
 def test_a_failed_inner_step_is_warned_of_if_another_call_has_stored_its_change(caplog):
@@ -782,23 +460,3 @@ def test_a_failed_inner_step_is_warned_of_if_another_call_has_stored_its_change(
 
     assert play(lambda cluster: cluster.grain(Inner, "x").work(), Inner) == ("aa", 0)
     assert "may be applied twice" in caplog.text
-
-
-def test_a_background_task_that_calls_on_receive_does_not_take_the_note_of_the_current_message():
-    class Both(Ledger):
-        async def on_started(self) -> None:
-            self.has_message = asyncio.Event()
-            self.task = asyncio.create_task(self.poll())
-
-        async def poll(self) -> None:
-            await self.has_message.wait()
-            await super().on_receive("p")
-
-        async def on_receive(self, text: str) -> None:
-            if not self.has_message.is_set():
-                self.has_message.set()
-                await self.task
-                raise GrainError("comes again")
-            await super().on_receive(text)
-
-    assert publish_in_outage(Both, "a", 0, False) == ("pa", 2)

@@ -1,0 +1,99 @@
+"""A grain that records texts and counts them, on a store whose writes can fail."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+from dbgrains import (
+    Cluster,
+    ClusterConfig,
+    Grain,
+    GrainError,
+    State,
+    StateMap,
+    StorageUnavailableError,
+    Topics,
+    transaction,
+)
+from dbgrains.state.session import session_of
+from dbgrains.testing.simulation.simulation import Simulation, Stage
+
+
+class Ledger(Grain):
+    seen = State(list[str], default=[])
+    counts = StateMap(str, int)
+
+    @transaction
+    async def on_receive(self, text: str) -> None:
+        await self.add(text)
+
+    @transaction
+    async def add(self, text: str) -> None:
+        await self.counts.put("all", await self.counts.get("all", 0) + 1)
+        self.seen.value.append(text)
+
+    async def read(self) -> tuple[str, int]:
+        return "".join(self.seen.value), await self.counts.get("all", 0)
+
+    async def close(self) -> None:
+        self.context.deactivate()
+
+    async def fail_writes(self, count: int, arrives: bool) -> None:
+        session = session_of(self)
+        assert session is not None
+        store: Any = session.store
+        write, left = store.write, [None] * count
+
+        async def failing(context: Any, *arguments: Any) -> Any:
+            if not left or context is not self.context:
+                return await write(context, *arguments)
+            left.pop()
+            if arrives:
+                await write(context, *arguments)
+            raise StorageUnavailableError("no answer")
+
+        store.write = failing
+
+
+def play(work: Callable[[Cluster], Coroutine[Any, Any, Any]], kind: type[Ledger]) -> tuple[str, int]:
+    """Returns what the grain "x" has stored a minute after `work`."""
+
+    async def story(sim: Simulation) -> tuple[str, int]:
+        await sim.open_database()
+        member = await sim.add_member("a")
+        await member.process.run(work(member.cluster))
+        await sim.sleep(60)
+        return await member.process.run(member.cluster.grain(kind, "x").read())
+
+    keep = {"kept": timedelta(days=1)}
+    stage = Stage(kinds=lambda _: [kind], extensions=lambda _: [Topics(keep=keep)], config=ClusterConfig())
+    return Simulation(stage).run(story)
+
+
+async def refuse(*_):
+    error = StorageUnavailableError("no connection")
+    error.was_sent = False
+    raise error
+
+
+def publish_in_outage(kind: type[Ledger], text: str, count: int, arrives: bool) -> tuple[str, int]:
+    async def work(cluster: Cluster) -> None:
+        await cluster.subscribe("kept", cluster.grain(kind, "x"), guarantee="at_least_once")
+        await cluster.grain(kind, "x").fail_writes(count, arrives)
+        await cluster.publisher().publish("kept", text)
+
+    return play(work, kind)
+
+
+def store_is_back(grain):
+    vars(session_of(grain).store).pop("write", None)
+
+
+async def lose_a_write(grain):
+    await grain.fail_writes(1000, arrives=True)
+    with pytest.raises(GrainError):
+        await grain.add("a")
