@@ -8,7 +8,7 @@ from collections.abc import Iterable
 import pytest
 
 from dbgrains.errors import OverloadedError
-from dbgrains.interfaces.state_store import UNNAMED, StoredValues
+from dbgrains.interfaces.state_store import StoredValues
 from dbgrains.testing.simulation.checkers import (
     Linearizable,
     Totals,
@@ -48,7 +48,7 @@ def interval(member: str, token: int, began: float, ended: float, identity: str 
 
 
 def saved(at: float, token: int, version: int, before: Saved | None, *, lost_at: float = 0.0) -> Saved:
-    return Saved(at, "kind/x", f"m{token}", token, version, b"%d" % version, lost_at, before)
+    return Saved(at, "kind/x", f"m{token}", token, version, {"count": b"%d" % version}, lost_at, before)
 
 
 # --- I1 to I3
@@ -247,7 +247,7 @@ def test_writes_on_top_of_each_other_by_rising_tokens_are_fine_and_so_are_their_
     history.states.saved += [first, second]
     history.states.loaded += [
         Loaded(0.5, "kind/x", StoredValues(0, {}), None),
-        Loaded(3, "kind/x", StoredValues(2, {UNNAMED: b"2"}), second),
+        Loaded(3, "kind/x", StoredValues(2, {"count": b"2"}), second),
     ]
 
     assert rules(states_are_lines(history)) == []
@@ -264,7 +264,7 @@ def test_a_write_by_an_older_token_than_wrote_or_acted_before_is_found(history: 
     newer = saved(1, 5, 1, None)
     history.states.saved += [newer, saved(2, 4, 2, newer)]
     history.turns += [Turn(2.5, "kind", "y", 7, "m7", 0)]
-    history.states.saved += [Saved(3, "kind/y", "m6", 6, 1, b"", 0.0, None)]
+    history.states.saved += [Saved(3, "kind/y", "m6", 6, 1, {}, 0.0, None)]
 
     assert rules(states_are_lines(history)) == ["I11 an older activation wrote after a newer one"] * 2
 
@@ -276,9 +276,10 @@ def test_what_acted_before_the_database_lost_something_or_on_another_one_does_no
     assert rules(states_are_lines(history)) == []
 
 
-def test_a_reader_that_does_not_find_what_was_accepted_is_found(history: History):
+@pytest.mark.parametrize("found", [StoredValues(0, {}), StoredValues(1, {"count": b"other"})])
+def test_a_reader_that_does_not_find_what_was_accepted_is_found(history: History, found: StoredValues):
     first = saved(1, 1, 1, None)
     history.states.saved += [first]
-    history.states.loaded += [Loaded(2, "kind/x", StoredValues(0, {}), first)]
+    history.states.loaded += [Loaded(2, "kind/x", found, first)]
 
     assert rules(states_are_lines(history)) == ["I11 a state that was accepted is not there"]

@@ -17,7 +17,6 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from typing import Any, Final, TypeAlias
 
-from dbgrains.interfaces.state_store import UNNAMED
 from dbgrains.model.identity import key_form
 from dbgrains.testing.simulation.history import Call, History, Interval, Model, Operation, Violation, is_linearizable
 
@@ -88,8 +87,8 @@ def states_are_lines(history: History) -> Iterable[Violation]:
                 "I11 an older activation wrote after a newer one", f"{name}, after one with {newest}", save.at
             )
     for load in history.states.loaded:
-        stored = (load.last.version, load.last.payload) if load.last is not None else (0, None)
-        if (load.found.version, load.found.values.get(UNNAMED)) != stored:
+        stored = (load.last.version, load.last.values) if load.last is not None else (0, dict[str, bytes]())
+        if (load.found.version, load.found.values) != stored:
             yield Violation(
                 "I11 a state that was accepted is not there", f"{load.key}: {load.found} is stored", load.at
             )

@@ -7,6 +7,7 @@ A grain that stores data outside dbgrains writes `context.token` with it, and th
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -73,7 +74,9 @@ class Saved:
     member: str
     token: int
     version: int
-    payload: bytes | None
+    values: Mapping[str, bytes]
+    """All values of the grain after the write, by name."""
+
     lost_at: float
     """Time of this database's last data loss. Infinite for a replaced primary, whose writes have no successors."""
 
