@@ -5,12 +5,15 @@ from __future__ import annotations
 import subprocess
 import textwrap
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from tests.mutants.__main__ import ROOT, main
-from tests.mutants.mutation import mutations
+from tests.mutants.bench import Bench
+from tests.mutants.mutation import mutations, with_probes
 from tests.mutants.tests_of import unit_tests_of, wider_tests_of
+from tests.mutants.worker import Result
 
 
 def mistakes_in(statement: str, returns: str = "object") -> list[str]:
@@ -120,3 +123,29 @@ def test_tests_that_fail_without_a_mistake_are_shown(checkout: Path, capsys: pyt
 
     assert status == 2
     assert "test_broken" in capsys.readouterr().out
+
+
+def test_probes_tell_which_mistakes_are_reached_and_change_no_result():
+    source = b"def f(a, out):\n    out.append(a + 1)\n    if not a:\n        return max(a, 0)\n    return out\n"
+    numbered = dict(enumerate(mutations(source)))
+    lines = set()
+    system = SimpleNamespace(audit=lambda _, number: lines.add(numbered[number].line))
+    module = {"__import__": lambda _: system}
+
+    exec(with_probes(source, numbered), module)
+
+    assert module["f"](1, []) == [2]
+    assert lines == {2, 3}
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("usual_s", "outcome"), [(0, "hangs"), (1, "undecided")])
+def test_a_late_test_counts_only_if_it_is_quick_without_the_mistake(checkout, tmp_path_factory, usual_s, outcome):
+    rules = "import time\ndef is_adult(age):\n    time.sleep({})\n    return age >= 18\n"
+    (checkout / "dbgrains/ages/rules.py").write_text(rules.format(usual_s))
+    bench = Bench(checkout, tmp_path_factory.mktemp("copy"), spare_s=5)
+    test = Result("tests/unit/ages/test_rules.py::test_children_are_no_adults")
+
+    verdict = bench.judge([test], {"dbgrains/ages/rules.py": rules.format(600).encode()})
+
+    assert verdict.outcome == outcome
