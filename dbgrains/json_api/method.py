@@ -95,7 +95,10 @@ class TypedJson:
             raise ArgumentsError(name, f"invalid JSON: {error}; expected {{{form}}}", is_json=False) from None
         while values and values[-1] is self.parameters[len(values) - 1]:
             values.pop()  # trailing omitted arguments get the grain's own defaults
-        return self.method.call(tuple(values))
+        try:
+            return self.method.call(tuple(values))
+        except SerializationError as error:  # JSON can express more than a call can carry, such as a huge int key
+            raise ArgumentsError(name, str(error).removeprefix(f"{name}: ")) from error
 
     def _decode(self, arguments: bytes) -> list[Any]:
         found, values = self._decoder.decode(arguments), []

@@ -6,8 +6,9 @@ import pytest
 
 from dbgrains.backends.redis.client.url import parse_deployment
 from dbgrains.errors import ConfigError, StorageCorruptError
+from dbgrains.json_api.method import ArgumentsError, to_json
 from dbgrains.reminders.store import StoredReminder
-from tests.fuzz.targets import RUNS
+from tests.fuzz.targets import METHODS, ORDER, RUNS
 
 
 def test_a_redis_database_with_thousands_of_digits_is_rejected():
@@ -33,3 +34,10 @@ def test_a_deeply_nested_job_is_unreadable():
 def test_a_stored_value_with_a_malformed_extension_is_corrupt(content):
     with pytest.raises(StorageCorruptError, match="extension 3"):
         RUNS.decode(b"\xd4\x03" + content)
+
+
+def test_a_dict_key_beyond_64_bits_is_the_callers_mistake():
+    body = to_json({"order": ORDER}).replace(b'{"1":0.5}', b'{"%d":0.5}' % 2**64)
+
+    with pytest.raises(ArgumentsError, match=r"weights.*64 bits"):
+        METHODS[b"place"].call(body, caller=None)
