@@ -10,29 +10,34 @@ import gc
 from collections import deque
 from collections.abc import Iterable
 from functools import lru_cache
-from typing import Any, Final
+from typing import Final
 
 _COLLECTIONS: Final = (list, dict, set, frozenset, tuple, deque, bytearray)
 _RECORD_MARKERS: Final = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__", "__pydantic_validator__")
-_SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
 
 
 def shares_objects(value: object, others: Iterable[object]) -> bool:
     """True if a mutable object is part of both `value` and one of `others`, at any depth."""
-    theirs = _mutable_parts(others)
-    return bool(theirs) and not theirs.isdisjoint(_mutable_parts([value]))
+    theirs = _parts(list(others))
+    shared = theirs.keys() & _parts([value]).keys() if theirs else ()
+    return any(not isinstance(theirs[key], tuple | frozenset) for key in shared)
 
 
-def _mutable_parts(values: Iterable[object]) -> set[int]:
-    """The ids of the collections and records in `values`. Other objects, such as grain references, are leaves."""
+def _parts(level: list[object]) -> dict[int, object]:
+    """The collections and records in these values, by id. Other objects, such as grain references, are leaves.
+
+    This runs at a commit, also for values that were only read. So it handles a whole level of nesting at a time, and
+    examines each class once.
+    """
     seen: dict[int, object] = {}
-    level: Iterable[Any] = values
-    while parts := {
-        id(one): one for one in level if type(one) not in _SCALARS and id(one) not in seen and _has_parts(one.__class__)
-    }:
+    while classes := set(filter(_has_parts, set(map(type, level)))):
+        found = [one for one in level if type(one) in classes]
+        parts = dict(zip(map(id, found), found, strict=True))
+        for key in parts.keys() & seen.keys():
+            del parts[key]
         seen |= parts
         level = gc.get_referents(*parts.values())
-    return {key for key, part in seen.items() if not isinstance(part, tuple | frozenset)}
+    return seen
 
 
 @lru_cache(maxsize=1024)
