@@ -10,7 +10,10 @@ another shard. So that write stores a *wake-up* with the receiver, and the recei
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Sequence
 from hashlib import sha256
+from itertools import chain, starmap
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -55,10 +58,27 @@ def parse_job_id(text: object) -> CallId:
 async def find_job(store: ReminderStore, job: CallId) -> StoredReminder | None:
     """The entry of a job. None if it is gone, even if a later job has reused its key."""
     stored = await store.get(job.grain, job.name)
+    return stored if _is_entry_of(job, stored) else None
+
+
+async def ended_jobs(store: ReminderStore, jobs: Sequence[CallId]) -> list[CallId]:
+    """The jobs that `find_job` would not find. The built-in databases read those of one sender together."""
+    if hasattr(store, "_get_many"):
+        names: dict[str, list[str]] = {}
+        for job in jobs:
+            names.setdefault(job.grain, []).append(job.name)
+        found = list(chain(*await asyncio.gather(*starmap(store._get_many, names.items()))))
+    else:
+        found = await asyncio.gather(*(store.get(job.grain, job.name) for job in jobs))
+    entries = {(stored.grain, stored.name): stored for stored in found if stored is not None}
+    return [job for job in jobs if not _is_entry_of(job, entries.get((job.grain, job.name)))]
+
+
+def _is_entry_of(job: CallId, stored: StoredReminder | None) -> bool:
     if stored is None or not job.has_key:
-        return stored
+        return stored is not None
     plan = stored.read()[0]
-    return stored if not plan.method or id_of(stored.grain, stored.name, plan.call) == job else None
+    return not plan.method or id_of(stored.grain, stored.name, plan.call) == job
 
 
 async def _find_shared(store: ReminderStore, job: CallId) -> StoredReminder | None:

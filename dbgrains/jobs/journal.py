@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from dbgrains.errors import DbgrainsError
-from dbgrains.jobs.entries import find_job
+from dbgrains.jobs.entries import ended_jobs, find_job
 from dbgrains.model.identity import encoded
 from dbgrains.reminders.calls import CallId, job_of
 from dbgrains.serialization.stored import decode_stored
@@ -199,7 +199,7 @@ class Journal:
     def warn_of_skipped_records(self, turn: Turn) -> None:
         """Warn if the job of `turn` has returned without reaching a wait or step that an earlier attempt reached."""
         job = job_of(turn.headers) if self._records else None
-        if job is None or turn.job is None:
+        if job is None or turn.job is None or self._records.get(job, {}).keys() <= {DONE}:
             return
         reached = () if turn.job.replay is None else turn.job.replay.reached
         if skipped := [key for key in (*self.waits_of(job), *self.steps_of(job)) if key not in reached]:
@@ -293,8 +293,7 @@ class Journal:
         """Check one page of jobs, and delete the records of those that are no longer stored. Returns their count."""
         jobs = list(islice(self._records, PAGE_MAX))
         with suppress(DbgrainsError):  # the timer retries
-            found = await asyncio.gather(*(find_job(self._store, job) for job in jobs))
-            gone = [job for job, stored in zip(jobs, found, strict=True) if stored is None]
+            gone = await ended_jobs(self._store, jobs)
             await self._delete(*gone)
             for job in jobs:
                 if job in self._records:

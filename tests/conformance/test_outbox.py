@@ -7,6 +7,7 @@ import uuid
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from datetime import timedelta
 
 import pytest
 
@@ -27,6 +28,8 @@ from dbgrains import (
     atomic,
 )
 from dbgrains.config import RemoteConfig
+from dbgrains.jobs.entries import ended_jobs
+from dbgrains.reminders.calls import CallId
 from dbgrains.testing.cluster_fixture import open_storage
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_deployments import ClusterServers
@@ -69,6 +72,9 @@ class Account(Grain):
     async def bought(self) -> str:
         return self.receipt.value
 
+    async def ended(self, jobs: list[CallId]) -> list[CallId]:
+        return await ended_jobs(self.context.system.cluster.reminders.store, jobs)
+
 
 class OutboxSuite:
     """The tests; the fixture `cluster` has a caller, which is no grain."""
@@ -99,6 +105,18 @@ class OutboxSuite:
             while not await ada.bought():
                 await asyncio.sleep(0.05)
         assert set(CHARGED.values()) == {1}
+
+    async def test_pruning_tells_ended_jobs_from_stored_ones(self, cluster: Cluster) -> None:
+        async def store(name, key=None):
+            job = await cluster.outbox.options(key=key).call_later(timedelta(hours=1), cluster.grain(Account, name).buy)
+            return CallId(*job.rsplit("/", 1))
+
+        ended = [await store("ada"), await store("bob", key="reused")]
+        for job in ended:
+            await cluster.outbox.cancel(str(job))
+        stored = [await store("ada"), await store("bob", key="reused")]
+
+        assert await cluster.grain(Account, "ada").ended([*stored, *ended]) == ended
 
 
 @asynccontextmanager
