@@ -6,6 +6,7 @@
     single_node        one process, without a cluster
     handover/          ownership transfer on membership changes, for `partition` and `consistent_hash`
     batching           combines concurrent requests into batches
+    process_lock       proves that a process on this host is dead
 
 To write a lookup, implement `IdentityLookup`, pass it as `Cluster(lookup=...)`, and check it with
 `dbgrains.testing.conformance.identity_lookup`. examples/extending has a complete example. A built-in lookup is

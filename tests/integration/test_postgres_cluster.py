@@ -1,6 +1,8 @@
 """`Cluster(postgres=...)`, with and without Redis, and members that disagree on their databases."""
 
 import asyncio
+import json
+import os
 import uuid
 from datetime import timedelta
 from functools import partial
@@ -27,8 +29,9 @@ from dbgrains import (
     transaction,
     workflow,
 )
+from dbgrains.lookups.process_lock import LockOwner, ProcessLock
 from dbgrains.testing.postgres_server import PostgresServer, binaries
-from dbgrains.testing.redis_server import EmbeddedRedis
+from dbgrains.testing.redis_server import EmbeddedRedis, free_port
 from dbgrains.testing.waiting import until
 
 pytestmark = pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
@@ -316,7 +319,32 @@ async def test_data_in_memory_beside_persistent_state_warns_once(postgres, store
     assert caplog.text.count("are in memory") == 1
 
 
+async def test_only_a_member_that_is_proved_dead_is_removed_before_its_registration_expires(postgres, tmp_path):
+    async with member(postgres=postgres, config=ClusterConfig(process_lock_folder=str(tmp_path))) as cluster:
+        registry = cluster.provider.registry
+        addresses = {id: f"127.0.0.1:{free_port()}" for id in ("alive.1", "dead.1")}
+        for id, address in addresses.items():
+            registration = {"address": address, "member": {"address": address}, "found": 0, "beats": 1, "ttl_s": 600}
+            await registry.write(id, json.dumps(registration).encode(), "")
+        alive, dead = (ProcessLock(tmp_path, "bank", LockOwner(*owner)) for owner in addresses.items())
+        copy_of_alive = ProcessLock(tmp_path, "bank", LockOwner("alive.1", "another address"))
+
+        async def is_removed():
+            return "dead.1" not in await registry.read()
+
+        for lock in (copy_of_alive, dead):
+            os.close(lock._descriptor)  # as the kernel does when a process exits
+
+        await until(is_removed, timeout=30)
+        assert "alive.1" in await registry.read()
+        alive.release()
+
+
 def test_an_unused_process_lock_folder_warns(tmp_path, caplog):
-    member(postgres="postgresql:///bank", config=ClusterConfig(process_lock_folder=str(tmp_path)))
+    config = ClusterConfig(process_lock_folder=str(tmp_path))
+    member(postgres="postgresql:///bank", config=config)
+    assert "process_lock_folder" not in caplog.text
+
+    member(redis="redis://localhost", lookup=PartitionIdentityLookup(), config=config)
 
     assert "process_lock_folder has no effect" in caplog.text

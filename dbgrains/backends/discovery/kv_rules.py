@@ -17,8 +17,9 @@ A recreated list has a new *generation*, which tells members without a registrat
 considering themselves evicted. For one TTL it is *unsettled* and reported without a number, so that all can do so.
 
 Safety: a numbered list never omits a member that may still run grains. A member suspends its grains before its
-registration is one TTL old, others delete the registration only after that, and the list changes only after the
-deletion. A delayed write cannot resurrect a deleted registration, because it names the version that it replaces.
+registration is one TTL old, others delete the registration only after that or with proof that its process has exited,
+and the list changes only after the deletion. A delayed write cannot resurrect a deleted registration, because it names
+the version that it replaces.
 
 Start with `decode` and `next_list`.
 """

@@ -18,7 +18,6 @@ I/O:
     shard         renews the lease of one shard and updates its gates
     claims        claims, releases and reads records in batches
     reconcile     compares activations with records after a lapse or data loss, and in a periodic audit
-    process_lock  proves that a process on this host is dead
     cleanup       deletes the records of dead members and revokes the leases of blocked members
     token_floor   gossips the highest fencing tokens, so that they keep increasing after data loss
     storage       the protocol that a database implements

@@ -13,13 +13,13 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final
 
-from dbgrains.errors import ConfigError, StorageError
+from dbgrains.errors import StorageError
 from dbgrains.interfaces.plugins import ClusterServices
 from dbgrains.logger import get_logger
 from dbgrains.lookups.db.lease import refusal
-from dbgrains.lookups.db.process_lock import DeadProcess, ProcessLock
 from dbgrains.lookups.db.shard import Shard
 from dbgrains.lookups.db.storage import IdentityStorage, SweepCode
+from dbgrains.lookups.process_lock import LockOwner, ProcessLock
 from dbgrains.util.periodic import StopSignal
 
 SWEPT_PER_S_MAX: Final = 2_000
@@ -131,46 +131,33 @@ class LeaseRevoker:
 class DeadProcessReaper:
     """Ends the leases of dead member processes on this host without waiting for them to expire.
 
-    A free `ProcessLock` proves that its owner is dead. The reaper checks at startup, when it usually takes over its
-    predecessor's lock, and then once per renewal interval. Requires `process_lock_folder`.
+    It checks at startup, when it usually finds its predecessor, and then once per renewal interval.
     """
 
-    def __init__(self, storage: IdentityStorage, services: ClusterServices, stop: StopSignal) -> None:
-        folder = services.config.process_lock_folder
-        assert folder is not None
+    def __init__(
+        self, lock: ProcessLock, storage: IdentityStorage, services: ClusterServices, stop: StopSignal
+    ) -> None:
+        self._lock = lock
         self._storage = storage
         self._services = services
         self._stop = stop
-        self._lock = ProcessLock(folder, services.cluster_name)
+        self._retired: set[LockOwner] = set()
         self._log = log.bind(cluster=services.cluster_name, member=services.member.id)
 
-    async def start(self, nonce: str) -> None:
-        """Take a lock for this incarnation, and retire its former owner. Raises ConfigError if no lock is free."""
-        for dead in self._lock.acquire(self._services.member.id, nonce):
-            await self._retire(dead)
-
     async def run(self) -> None:
+        await self._reap()
         while await self._stop.pause(self._services.config.lease.renew_interval_s):
+            await self._reap()
+
+    async def _reap(self) -> None:
+        dead, shards = self._lock.dead(), range(self._storage.shards)
+        self._retired &= dead
+        for owner in list(dead - self._retired)[:REAPED_PER_ROUND_MAX]:
             try:
-                for number, dead in enumerate(self._lock.dead(), 1):
-                    await self._retire(dead)
-                    if number == REAPED_PER_ROUND_MAX:
-                        break
-            except ConfigError as error:
-                self._log.warning("locks of dead processes cannot be read", error=str(error))
-
-    def stop(self) -> None:
-        """Release the lock. Call this after the incarnation has ended its leases."""
-        self._lock.release()
-
-    async def _retire(self, dead: DeadProcess) -> None:
-        done = False
-        try:
-            for shard in range(self._storage.shards):
-                await self._storage.retire(shard, dead.member_id, dead.nonce)
-            done = True
-            self._log.warning("retired a dead member of this host", retired=dead.member_id)
-        except StorageError as error:
-            self._log.info("a dead member is not retired yet", retired=dead.member_id, error=str(error))
-        finally:
-            self._lock.settled(dead, done=done)
+                had_leases = [await self._storage.retire(shard, owner.member_id, owner.nonce) for shard in shards]
+            except StorageError as error:
+                self._log.info("a dead member is not retired yet", retired=owner.member_id, error=str(error))
+                return
+            self._retired.add(owner)
+            if any(had_leases):
+                self._log.warning("retired a dead member of this host", retired=owner.member_id)

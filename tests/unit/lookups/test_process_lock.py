@@ -2,116 +2,114 @@
 
 from __future__ import annotations
 
+import json
 import os
+import shutil
+import signal
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
+from dbgrains import Cluster
 from dbgrains.errors import ConfigError
-from dbgrains.lookups.db import process_lock
-from dbgrains.lookups.db.process_lock import ProcessLock
+from dbgrains.lookups import process_lock
+from dbgrains.lookups.process_lock import LockOwner, ProcessLock, default_folder
+from dbgrains.testing.redis_server import EmbeddedRedis
 
-HOLD = """
-import sys
-from dbgrains.lookups.db.process_lock import ProcessLock
-lock = ProcessLock(sys.argv[1], "shop")
-lock.acquire("dead.1", "n1")
-print("held", flush=True)
-sys.stdin.read()
-"""
+HOLDER, OTHER = LockOwner("a.1", "n1"), LockOwner("b.1", "n2")
 
 
 @pytest.fixture
-def holder(tmp_path: Path) -> Iterator[subprocess.Popen[str]]:
-    """Another process that holds the first lock until it is killed."""
-    process = subprocess.Popen(
-        [sys.executable, "-c", HOLD, str(tmp_path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-    )
-    assert process.stdout is not None
-    assert process.stdout.readline() == "held\n"
-    yield process
-    process.kill()
-    process.communicate()
+def holder(tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
+    """A child that has inherited the first lock, and holds it alone."""
+    descriptor = ProcessLock(tmp_path, "shop", HOLDER)._descriptor
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=[descriptor]) as process:
+        os.close(descriptor)
+        yield process
+        process.kill()
 
 
-def test_a_killed_process_is_proven_dead_and_a_living_one_is_not(tmp_path: Path, holder: subprocess.Popen[str]):
-    lock = ProcessLock(tmp_path, "shop")
-    assert lock.acquire("b.1", "n2") == []
-    assert list(lock.dead()) == []
-
-    holder.kill()
-    holder.wait()
-    [dead] = lock.dead()
-
-    assert (dead.member_id, dead.nonce) == ("dead.1", "n1")
-    lock.settled(dead, done=True)
-    assert list(lock.dead()) == []
-    lock.release()
-
-
-def test_a_stopped_process_is_alive(tmp_path: Path, holder: subprocess.Popen[str]):
-    os.kill(holder.pid, 19)
-    lock = ProcessLock(tmp_path, "shop")
-
-    assert lock.acquire("b.1", "n2") == []
-    assert list(lock.dead()) == []
-    lock.release()
-
-
-def test_the_successor_on_the_same_slot_finds_who_had_it(tmp_path: Path, holder: subprocess.Popen[str]):
-    holder.kill()
-    holder.wait()
-    lock = ProcessLock(tmp_path, "shop")
-
-    [dead] = lock.acquire("b.1", "n2")
-    lock.settled(dead, done=False)
-
-    assert dead.member_id == "dead.1"
-    other = ProcessLock(tmp_path, "shop")
-    assert other.acquire("c.1", "n3") == []
-    assert list(other.dead()) == []
-    lock.release()
-    other.release()
-
-
-def test_who_was_not_retired_yet_is_found_again(tmp_path: Path, holder: subprocess.Popen[str]):
-    lock = ProcessLock(tmp_path, "shop")
-    lock.acquire("b.1", "n2")
-    holder.kill()
-    holder.wait()
-
-    [dead] = lock.dead()
-    lock.settled(dead, done=False)
-
-    assert [again.member_id for again in lock.dead()] == ["dead.1"]
-    lock.release()
-
-
-def test_who_left_in_order_is_not_dead(tmp_path: Path):
-    first, second = ProcessLock(tmp_path, "shop"), ProcessLock(tmp_path, "shop")
-    first.acquire("a.1", "n1")
-    second.acquire("b.1", "n2")
-
-    first.release()
-
-    assert list(second.dead()) == []
+@pytest.fixture
+def lock(tmp_path: Path, holder) -> Iterator[ProcessLock]:
+    second = ProcessLock(tmp_path, "shop", OTHER)
+    yield second
     second.release()
 
 
-def test_other_clusters_and_other_files_are_not_ours(tmp_path: Path):
-    (tmp_path / "shop.x.lock").write_text("{}")
-    (tmp_path / "shop.7.lock").write_text("half a {")
-    other = ProcessLock(tmp_path, "other")
-    other.acquire("a.1", "n1")
-    lock = ProcessLock(tmp_path, "shop")
+def kill(process: subprocess.Popen[bytes]) -> None:
+    process.kill()
+    process.wait()
 
-    assert lock.acquire("b.1", "n2") == []
-    assert list(lock.dead()) == []
-    lock.release()
-    other.release()
+
+def found_by_newcomer(folder: Path, cluster: str = "shop") -> set[LockOwner]:
+    newcomer = ProcessLock(folder, cluster, LockOwner("c.1", "n3"))
+    dead = newcomer.dead()
+    newcomer.release()
+    return dead
+
+
+def test_the_death_of_the_last_holder_is_proved_to_every_reader(tmp_path, holder, lock):
+    assert lock.dead() == set()
+
+    kill(holder)
+
+    assert lock.dead() == lock.dead() == found_by_newcomer(tmp_path) == {HOLDER}
+
+
+def test_a_frozen_process_is_alive(tmp_path, holder, lock):
+    holder.send_signal(signal.SIGSTOP)
+    os.waitpid(holder.pid, os.WUNTRACED)
+
+    assert lock.dead() == found_by_newcomer(tmp_path) == set()
+
+
+def test_a_released_lock_proves_nothing(tmp_path, lock):
+    ProcessLock(tmp_path, "shop", LockOwner("left.1", "n")).release()
+
+    assert lock.dead() == set()
+
+
+DAMAGE = {
+    "deleted": Path.unlink,
+    "directory deleted": lambda path: shutil.rmtree(path.parent),
+    "emptied": lambda path: path.write_text(""),
+    "renamed": lambda path: path.rename(path.with_name("shop.7.lock")),
+    "copied": lambda path: shutil.copy2(path, path.with_name("shop.7.lock")),
+    "restored": lambda path: Path(shutil.copy2(path, path.with_name("backup"))).replace(path),
+    "garbage": lambda path: path.with_name("shop.7.lock").write_bytes(b'{"member": "\xff'),
+    "pipe": lambda path: os.mkfifo(path.with_name("shop.7.lock")),
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGE)
+def test_a_damaged_file_of_a_live_process_proves_nothing(tmp_path, lock, damage):
+    DAMAGE[damage](tmp_path / "shop.0.lock")
+
+    assert lock.dead() == found_by_newcomer(tmp_path) == set()
+
+
+def test_a_file_of_version_0_3_is_reused_and_proves_nothing(tmp_path):
+    path = tmp_path / "shop.0.lock"
+    path.write_text(json.dumps({"member": "old.1", "nonce": "n", "boot": process_lock._boot_id()}))
+
+    assert found_by_newcomer(tmp_path) == set()
+    assert path.read_text() == ""
+
+
+@pytest.mark.parametrize(("module", "name", "value"), [(process_lock, "_boot_id", "other"), (os, "geteuid", -1)])
+def test_a_file_of_another_boot_or_user_proves_nothing(tmp_path, holder, monkeypatch, module, name, value):
+    kill(holder)
+    monkeypatch.setattr(module, name, lambda: value)
+
+    assert found_by_newcomer(tmp_path) == set()
+
+
+def test_other_clusters_are_ignored(tmp_path, holder):
+    kill(holder)
+
+    assert found_by_newcomer(tmp_path, "sh.p") == set()
 
 
 def test_a_link_in_the_place_of_a_lock_is_not_followed(tmp_path: Path):
@@ -119,25 +117,28 @@ def test_a_link_in_the_place_of_a_lock_is_not_followed(tmp_path: Path):
     (tmp_path / "shop.0.lock").symlink_to(tmp_path / "elsewhere")
 
     with pytest.raises(ConfigError, match="cannot open"):
-        ProcessLock(tmp_path, "shop").acquire("a.1", "n")
+        ProcessLock(tmp_path, "shop", OTHER)
 
     assert (tmp_path / "elsewhere").read_text() == "precious"
 
 
-def test_a_process_of_another_boot_is_not_proven_dead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    """Its lock file may be a copy, with a disk that was cloned, and the process may live beside the original."""
-    before = ProcessLock(tmp_path, "shop")
-    before.acquire("a.1", "n1")
-    content = (tmp_path / "shop.0.lock").read_text()
-    before.release()
-    (tmp_path / "shop.0.lock").write_text(content)
-    (tmp_path / "shop.1.lock").write_text(content)
-    monkeypatch.setattr(process_lock, "_boot_id", lambda: "another")
-    lock = ProcessLock(tmp_path, "shop")
+def test_the_default_folder_must_be_private(tmp_path, monkeypatch):
+    monkeypatch.setattr(process_lock, "_SHARED_MEMORY", tmp_path / "missing")
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    folder = tmp_path / f"dbgrains-locks-{os.geteuid()}"
+    assert default_folder() == str(folder)
 
-    assert lock.acquire("b.1", "n2") == []
-    assert list(lock.dead()) == []
-    lock.release()
+    folder.chmod(0o777)
+
+    assert default_folder() is None
+
+
+async def test_a_member_starts_although_the_folder_of_the_environment_is_unusable(tmp_path, monkeypatch, caplog):
+    (tmp_path / "file").touch()
+    monkeypatch.setenv("DBGRAINS_PROCESS_LOCK_FOLDER", str(tmp_path / "file"))
+
+    async with EmbeddedRedis(skip_quarantine=True) as redis, Cluster("shop", redis=redis.url):
+        assert "fast failover is off" in caplog.text
 
 
 @pytest.fixture
@@ -164,17 +165,14 @@ def test_a_folder_that_other_hosts_may_share_is_refused(tmp_path: Path, mounted:
     mounted((31, "locks", kind))
 
     with pytest.raises(ConfigError, match=rf"locks is on {kind} \(mounted at .*/locks\), which other hosts may share"):
-        ProcessLock(tmp_path / "locks", "shop").acquire("a.1", "n")
+        ProcessLock(tmp_path / "locks", "shop", OTHER)
 
 
 @pytest.mark.parametrize("kind", ["tmpfs", "ext4", "xfs", "btrfs", "zfs", "overlay"])
 def test_a_folder_of_one_host_is_accepted(tmp_path: Path, mounted: Callable[..., None], kind: str):
     mounted((30, "", "nfs4"), (31, "locks", kind))
 
-    lock = ProcessLock(tmp_path / "locks", "shop")
-
-    assert lock.acquire("a.1", "n") == []
-    lock.release()
+    assert found_by_newcomer(tmp_path / "locks") == set()
 
 
 @pytest.mark.parametrize(
@@ -215,14 +213,12 @@ def test_the_mount_that_a_folder_is_on_is_found(
 
 def test_where_no_proc_tells_any_folder_is_accepted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(process_lock, "_PROC", tmp_path / "none")
-    lock = ProcessLock(tmp_path, "shop")
 
-    assert lock.acquire("a.1", "n") == []
-    lock.release()
+    assert found_by_newcomer(tmp_path) == set()
 
 
 def test_a_folder_that_cannot_be_made_is_said(tmp_path: Path):
     (tmp_path / "file").write_text("")
 
     with pytest.raises(ConfigError, match="process_lock_folder: cannot make"):
-        ProcessLock(tmp_path / "file" / "folder", "shop").acquire("a.1", "n")
+        ProcessLock(tmp_path / "file" / "folder", "shop", OTHER)
