@@ -6,7 +6,8 @@ COPY pyproject.toml README.md LICENSE ./
 COPY protos ./protos
 COPY dbgrains ./dbgrains
 RUN python -m pip install --no-cache-dir --disable-pip-version-check --root-user-action=ignore ".[hiredis]" \
-    && useradd --system --no-create-home member
+    && useradd --system --no-create-home member \
+    && install -d -o member /run/dbgrains
 
 USER member
 ENV PYTHONUNBUFFERED=1

@@ -42,6 +42,11 @@ services:
     # --insecure: no TLS between members, because the Compose network is private.
     # On a shared network, set RemoteConfig.tls instead.
     command: dbgrains.demo.member --redis redis://redis:6379 --host 0.0.0.0 --insecure --ready-file /tmp/ready
+    # With shared process locks, the others take over from a killed member without waiting for its lease.
+    environment:
+      DBGRAINS_PROCESS_LOCK_FOLDER: /run/dbgrains
+    volumes:
+      - process-locks:/run/dbgrains
     deploy:
       replicas: 3
     # The member touches the file every second while it has joined and its event loop is responsive.
@@ -69,4 +74,5 @@ services:
     stop_grace_period: 60s
 
 volumes:
+  process-locks:
   redis-data:

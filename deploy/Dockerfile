@@ -19,6 +19,8 @@ COPY --from=packages /packages /packages
 COPY examples/booking /service
 WORKDIR /service
 ENV PATH=/packages/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
+# A volume for process locks that is mounted here inherits this owner.
+RUN install -d -o 10001 -g 10001 /run/dbgrains
 USER 10001:10001
 # The exec form makes the server PID 1, so that it receives SIGTERM. Open requests get 10 s to finish.
 ENTRYPOINT ["uvicorn", "booking:app", "--host", "0.0.0.0", "--port", "8000", "--timeout-graceful-shutdown", "10"]

@@ -34,6 +34,8 @@ services:
     environment:
       BOOKING_REDIS: redis://redis:6379
       DBGRAINS_PROGRAM: booking:new_cluster # for `dbgrains doctor` and the other commands
+      DBGRAINS_PROCESS_LOCK_FOLDER: /run/dbgrains
+    volumes: [process-locks:/run/dbgrains] # a restarted container takes over without waiting for the old leases
     ports: ["127.0.0.1:8000:8000"]
     depends_on: {redis: {condition: service_healthy}}
     healthcheck:
@@ -48,4 +50,5 @@ services:
     security_opt: ["no-new-privileges:true"]
 
 volumes:
+  process-locks:
   redis-data:

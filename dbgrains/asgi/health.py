@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any, Final
 
@@ -61,68 +62,84 @@ class HealthApp:
             from dbgrains.telemetry.worker_metrics import page_of_workers
 
             self._metrics = page_of_workers
-        self._probes: dict[str, Callable[[Cluster], dict[str, str]]] = {
-            "livez": self._live,
-            "readyz": self._ready,
-            "startupz": self._started,
-        }
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if not await is_http(scope, receive, send):
             return
         if self._metrics is not None and str(scope["path"]).endswith("/metrics"):
             _, port = scope.get("server") or (None, None)
-            content = await self._metrics(self._cluster or cluster_of(scope), port)
-            await _send(scope, send, HTTPStatus.OK, content, [(b"content-type", METRICS_TYPE)])
-            return
-        probe = self._probe_of(scope)
-        if probe is None:
-            await _respond(scope, send, HTTPStatus.NOT_FOUND, {"status": "unknown", "probes": sorted(self._probes)})
-        elif scope["method"] not in ("GET", "HEAD"):
-            await _respond(scope, send, HTTPStatus.METHOD_NOT_ALLOWED, {"status": "unknown", "allowed": "GET, HEAD"})
+            await send_metrics(scope, send, await self._metrics(self._cluster or cluster_of(scope), port))
         else:
-            cluster = self._cluster or cluster_of(scope)
-            checks = probe(cluster)
-            good = all(found == "ok" for found in checks.values())
-            status = HTTPStatus.OK if good else HTTPStatus.SERVICE_UNAVAILABLE
-            body: dict[str, Any] = {"status": "ok" if good else "unavailable", "checks": checks}
-            if probe == self._ready and cluster.state is ClusterState.RUNNING and (notes := await _outages(cluster)):
-                body["notes"] = notes
-            await _respond(scope, send, status, body)
+            await serve_probe(scope, send, lambda probe: run_probe(self._cluster or cluster_of(scope), probe))
 
-    def _probe_of(self, scope: Scope) -> Callable[[Cluster], dict[str, str]] | None:
-        """Select the probe by the last path segment. The root path selects readiness."""
-        name, is_root = str(scope["path"]).rstrip("/").rpartition("/")[2], not route_path(scope).strip("/")
-        return self._probes.get(name, self._ready if is_root else None)
 
-    def _live(self, cluster: Cluster) -> dict[str, str]:
-        if cluster.state is not ClusterState.STOPPED:
-            return {"loop": "ok", "cluster": "ok"}
-        # Fail even after an operator's drain: the process cannot serve requests without its cluster.
-        ordered = cluster.asked_to_leave
-        return {"loop": "ok", "cluster": f"it has left, {ordered}" if ordered else "it has stopped by itself"}
+@dataclass(frozen=True, slots=True)
+class ProbeResult:
+    """The verdict of a probe. Each check is "ok" or a problem, and `notes` are problems that do not fail it."""
 
-    def _ready(self, cluster: Cluster) -> dict[str, str]:
-        joined = cluster.state is ClusterState.RUNNING
-        checks = {
-            "joined": "ok" if joined else cluster.state.value,
-            "draining": "it is about to leave" if cluster.is_leaving else "ok",
-        }
-        if not joined:
-            return checks
-        if cluster.is_client:
-            members = cluster.member_list
-            checks["members"] = "ok" if any(member.kinds for member in members.members) else members.describe()
-        else:
-            checks["members"] = _reached_members(cluster)
-        if not cluster.is_client and isinstance(cluster.lookup, StoredLookup):
-            checks["storage"] = "ok" if cluster.lookup.has_opened else cluster.lookup.trouble or "ok"
-        elif isinstance(cluster.provider, StoredProvider):
-            checks["storage"] = "ok"  # joining required reading the membership list
+    passed: bool
+    checks: dict[str, str]
+    notes: dict[str, str]
+
+
+async def run_probe(cluster: Cluster, probe: str) -> ProbeResult:
+    checks = PROBES[probe](cluster)
+    notes = await _outages(cluster) if probe == "readyz" and cluster.state is ClusterState.RUNNING else {}
+    return ProbeResult(all(found == "ok" for found in checks.values()), checks, notes)
+
+
+async def serve_probe(scope: Scope, send: Send, run: Callable[[str], Awaitable[ProbeResult]]) -> None:
+    """Respond with the probe that the last path segment names. The root path selects readiness."""
+    name, is_root = str(scope["path"]).rstrip("/").rpartition("/")[2], not route_path(scope).strip("/")
+    if name not in PROBES and not is_root:
+        await _respond(scope, send, HTTPStatus.NOT_FOUND, {"status": "unknown", "probes": sorted(PROBES)})
+    elif scope["method"] not in ("GET", "HEAD"):
+        await _respond(scope, send, HTTPStatus.METHOD_NOT_ALLOWED, {"status": "unknown", "allowed": "GET, HEAD"})
+    else:
+        result = await run(name if name in PROBES else "readyz")
+        body: dict[str, Any] = {"status": "ok" if result.passed else "unavailable", "checks": result.checks}
+        if result.notes:
+            body["notes"] = result.notes
+        await _respond(scope, send, HTTPStatus.OK if result.passed else HTTPStatus.SERVICE_UNAVAILABLE, body)
+
+
+async def send_metrics(scope: Scope, send: Send, page: bytes) -> None:
+    await _send(scope, send, HTTPStatus.OK, page, [(b"content-type", METRICS_TYPE)])
+
+
+def _live(cluster: Cluster) -> dict[str, str]:
+    if cluster.state is not ClusterState.STOPPED:
+        return {"loop": "ok", "cluster": "ok"}
+    # Fail even after an operator's drain: the process cannot serve requests without its cluster.
+    ordered = cluster.asked_to_leave
+    return {"loop": "ok", "cluster": f"it has left, {ordered}" if ordered else "it has stopped by itself"}
+
+
+def _ready(cluster: Cluster) -> dict[str, str]:
+    joined = cluster.state is ClusterState.RUNNING
+    checks = {
+        "joined": "ok" if joined else cluster.state.value,
+        "draining": "it is about to leave" if cluster.is_leaving else "ok",
+    }
+    if not joined:
         return checks
+    if cluster.is_client:
+        members = cluster.member_list
+        checks["members"] = "ok" if any(member.kinds for member in members.members) else members.describe()
+    else:
+        checks["members"] = _reached_members(cluster)
+    if not cluster.is_client and isinstance(cluster.lookup, StoredLookup):
+        checks["storage"] = "ok" if cluster.lookup.has_opened else cluster.lookup.trouble or "ok"
+    elif isinstance(cluster.provider, StoredProvider):
+        checks["storage"] = "ok"  # joining required reading the membership list
+    return checks
 
-    def _started(self, cluster: Cluster) -> dict[str, str]:
-        return {"joined": "ok" if cluster.joined.is_reached else cluster.state.value}
+
+def _started(cluster: Cluster) -> dict[str, str]:
+    return {"joined": "ok" if cluster.joined.is_reached else cluster.state.value}
+
+
+PROBES: Final = {"livez": _live, "readyz": _ready, "startupz": _started}
 
 
 async def _outages(cluster: Cluster) -> dict[str, str]:

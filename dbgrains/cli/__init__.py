@@ -11,6 +11,7 @@ tested in `tests/unit/cli` and `tests/multiprocess`.
     options, output               shared options; exit codes and `--json`
     observer                      the cluster client that commands use
     program, worker_processes     load an application's cluster, and supervise its worker processes
+    cpu_limits, worker_health     choose the number of workers, and serve their probes and metrics
     doctor/                       the checks of `dbgrains doctor`
 """
 

@@ -11,10 +11,12 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import socket
 import sys
 from asyncio.subprocess import PIPE, Process
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -27,6 +29,11 @@ EXIT_NOT_LOADED: Final = 80
 EXIT_DRAINED: Final = 81
 """A worker's exit code if it left on an operator's request, and not because of a signal."""
 
+QUERY_SOCKET_VARIABLE: Final = "DBGRAINS_WORKER_SOCKET"
+"""The descriptor of the listening socket on which a worker serves the queries of `worker_health`."""
+
+LOOPBACK: Final = "127.0.0.1"
+
 BACKOFF_FIRST_S: Final = 0.5
 BACKOFF_MAX_S: Final = 10.0
 
@@ -35,9 +42,11 @@ BACKOFF_RESET_S: Final = 30.0
 
 
 class WorkerProcesses:
-    def __init__(self, command: Sequence[str], count: int) -> None:
+    def __init__(self, command: Sequence[str], count: int, *, reports_health: bool) -> None:
+        self.query_ports: dict[int, int | None] = dict.fromkeys(range(1, count + 1))
+        """By worker number, the port for health queries, or None while it has none. Omits drained workers."""
+        self._reports_health = reports_health
         self._command = list(command)
-        self._count = count
         self._running: set[Process] = set()
         self._replaced: set[Process] = set()
         """Workers that were stopped for a reload."""
@@ -55,7 +64,7 @@ class WorkerProcesses:
             loop.add_signal_handler(number, self._signalled)
         watching = None if reload_folder is None else asyncio.create_task(self._watch(reload_folder))
         try:
-            await asyncio.gather(*(self._keep_running(reloads=watching is not None) for _ in range(self._count)))
+            await asyncio.gather(*(self._keep_running(one, reloads=watching is not None) for one in self.query_ports))
         finally:
             if watching is not None:
                 watching.cancel()
@@ -77,18 +86,28 @@ class WorkerProcesses:
         for process in self._running:
             _send(process, number)
 
-    async def _keep_running(self, *, reloads: bool) -> None:
+    async def _spawn(self, number: int) -> Process:
+        # Use a new session, so that Ctrl-C reaches only the supervisor, which forwards it.
+        spawn = partial(asyncio.create_subprocess_exec, *self._command, stdin=PIPE, start_new_session=True)
+        if not self._reports_health:
+            return await spawn()
+        with socket.create_server((LOOPBACK, 0)) as listener:
+            self.query_ports[number] = listener.getsockname()[1]
+            descriptor = listener.fileno()
+            return await spawn(pass_fds=[descriptor], env=os.environ | {QUERY_SOCKET_VARIABLE: str(descriptor)})
+
+    async def _keep_running(self, number: int, *, reloads: bool) -> None:
         """Run one worker, and restart it as needed."""
         failures, is_replacement = 0, False
         while not self._stopping.is_set():
             began_at = asyncio.get_running_loop().time()
-            # Use a new session, so that Ctrl-C reaches only the supervisor, which forwards it.
-            process = await asyncio.create_subprocess_exec(*self._command, stdin=PIPE, start_new_session=True)
+            process = await self._spawn(number)
             self._running.add(process)
             if self._stopping.is_set():
                 _send(process, signal.SIGTERM)
             code = await process.wait()
             self._running.discard(process)
+            self.query_ports[number] = None
             if self._stopping.is_set():
                 self._code = self._code or _code_of_command(code)
             elif process in self._replaced:
@@ -102,6 +121,7 @@ class WorkerProcesses:
                 self._stop()
             elif code == EXIT_DRAINED:
                 sys.stderr.write("A member was drained. It is not replaced.\n")
+                del self.query_ports[number]
                 return
             else:
                 failures = 1 if asyncio.get_running_loop().time() - began_at > BACKOFF_RESET_S else failures + 1

@@ -67,7 +67,7 @@ class RemoteConfig:
     """The address to listen on. Any address other than loopback requires `tls` or `insecure=True`."""
 
     port: int = 0
-    """The port to listen on. 0 picks a free port."""
+    """The port to listen on. 0 picks a free port. The workers of `dbgrains run` use consecutive ports from it."""
 
     advertised_host: str | None = None
     """The address that other processes connect to. Defaults to `host`, and is required if `host` is a wildcard."""

@@ -99,7 +99,10 @@ class MetricsServer:
         try:
             self._serving = start_http_server(self.port, self._host, registry)
         except OSError as error:
-            raise ConfigError(f"MetricsServer: port {self.port} of {self._host!r}: {error}") from error
+            raise ConfigError(
+                f"MetricsServer: port {self.port} of {self._host!r}: {error}. Each process needs its own port; with "
+                "`dbgrains run --workers`, use --health-port instead"
+            ) from error
         self.port = self._serving[0].server_port
 
     async def stop(self) -> None:

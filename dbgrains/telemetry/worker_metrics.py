@@ -44,7 +44,7 @@ async def page_of_workers(cluster: Cluster, port: int | None) -> bytes:
             pages[member.address] = answer.page.encode()
         else:
             silent.append(f"# {member.address} is not in here: {' '.join(str(answer).split())}\n")
-    return _joined(found for _, found in sorted(pages.items())) + "".join(silent).encode()
+    return merge_pages(found for _, found in sorted(pages.items())) + "".join(silent).encode()
 
 
 def _report(asked: ReportMetrics, cluster: Cluster) -> MetricsReport:
@@ -69,7 +69,7 @@ def _serves(cluster: Cluster, asked: ReportMetrics) -> bool:
     return asked.server_id is not None and asked.server_id == server_id()
 
 
-def _joined(pages: Iterable[bytes]) -> bytes:
+def merge_pages(pages: Iterable[bytes]) -> bytes:
     """Merge pages, grouping the samples of each metric as the text format requires."""
     samples: dict[bytes, list[bytes]] = {}
     for text in pages:

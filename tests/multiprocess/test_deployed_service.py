@@ -108,7 +108,11 @@ async def test_a_seat_is_sold_once_by_the_service_as_it_is_deployed_and_it_ends_
 
         def variables(address: str) -> dict[str, str]:
             return environment(
-                POD_IP=address, BOOKING_MEMBER_PORT=port, BOOKING_REDIS=redis.url, BOOKING_CERTIFICATES=str(tmp_path)
+                POD_IP=address,
+                BOOKING_MEMBER_PORT=port,
+                BOOKING_REDIS=redis.url,
+                BOOKING_CERTIFICATES=str(tmp_path),
+                DBGRAINS_PROCESS_LOCK_FOLDER=str(tmp_path / address),
             )
 
         first = Container(variables(ADDRESSES[0]), tmp_path / "first.log")

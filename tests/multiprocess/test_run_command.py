@@ -88,6 +88,7 @@ def test_it_runs_the_cluster_until_it_is_told_to_end(tmp_path: Path):
         (["shop.py:alon"], 78, "shop.py has no 'alon'; did you mean shop.py:alone?"),
         (["shop:Counter"], 78, "shop:Counter is .*; expected a Cluster"),
         (["shop:alone", "--workers", "2"], 78, "each would have grains of its own; add redis='redis://localhost:6379'"),
+        (["shop", "--workers", "0"], 2, "--workers: got '0'"),
         (["broken"], 1, 'File ".*broken.py", line 1, in <module>\n    1 / 0'),
         (["broken", "--workers", "2"], 1, "ZeroDivisionError"),
         (["exiting", "--workers", "2"], 1, "REDIS_URL is not set"),

@@ -25,6 +25,8 @@ spec:
         topologyKey: kubernetes.io/hostname
         whenUnsatisfiable: ScheduleAnyway
         labelSelector: {matchLabels: {app: booking}}
+      volumes: # a restarted container takes over without waiting for the old lease
+      - {name: process-locks, emptyDir: {medium: Memory, sizeLimit: 2Mi}}
       containers:
       - name: booking
         image: booking
@@ -37,6 +39,8 @@ spec:
         - {name: BOOKING_REDIS, value: "redis://booking-redis:6379"} # use a Secret if it has a password
         - {name: BOOKING_LAME_DUCK_S, value: "5"} # longer than the load balancer needs to stop routing here
         - {name: DBGRAINS_PROGRAM, value: "booking:new_cluster"} # for `dbgrains doctor` and the other commands
+        - {name: DBGRAINS_PROCESS_LOCK_FOLDER, value: /run/dbgrains}
+        volumeMounts: [{name: process-locks, mountPath: /run/dbgrains}]
         startupProbe: {httpGet: {path: /health/startupz, port: http}, periodSeconds: 1, failureThreshold: 60}
         readinessProbe: {httpGet: {path: /health/readyz, port: http}, periodSeconds: 1, failureThreshold: 2}
         livenessProbe: {httpGet: {path: /health/livez, port: http}, periodSeconds: 5, timeoutSeconds: 3}
