@@ -133,6 +133,16 @@ def test_the_default_folder_must_be_private(tmp_path, monkeypatch):
     assert default_folder() is None
 
 
+@pytest.mark.parametrize(("variables", "locks"), [({}, 1), ({"DBGRAINS_PROCESS_LOCK_FOLDER": ""}, 0)])
+async def test_a_web_worker_takes_a_lock_unless_that_is_turned_off(tmp_path, monkeypatch, variables, locks):
+    monkeypatch.setattr(process_lock, "_SHARED_MEMORY", tmp_path)
+    for name, value in {"SERVER_SOFTWARE": "gunicorn/23", **variables}.items():
+        monkeypatch.setenv(name, value)
+
+    async with EmbeddedRedis(skip_quarantine=True) as redis, Cluster("shop", redis=redis.url):
+        assert len(list(tmp_path.glob("*/shop.0.lock"))) == locks
+
+
 async def test_a_member_starts_although_the_folder_of_the_environment_is_unusable(tmp_path, monkeypatch, caplog):
     (tmp_path / "file").touch()
     monkeypatch.setenv("DBGRAINS_PROCESS_LOCK_FOLDER", str(tmp_path / "file"))
