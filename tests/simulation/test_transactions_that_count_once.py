@@ -20,7 +20,7 @@ from dbgrains import (
 from dbgrains.errors import StateError
 from dbgrains.reminders.calls import CallId
 from dbgrains.state.session import session_of
-from tests.simulation.ledger import Ledger, play, publish_in_outage, refuse
+from tests.simulation.ledger import Ledger, lose_a_write, play, publish_in_outage, refuse, store_is_back
 
 
 @pytest.mark.parametrize("count", [1, 30])
@@ -329,3 +329,34 @@ def test_a_request_whose_commit_was_not_sent_changes_nothing_and_is_retryable():
         assert raised.value.retryable
 
     assert play(work, Disconnected) == ("", 0)
+
+
+def test_a_transaction_that_times_out_while_it_waits_for_another_does_not_run():
+    class Impatient(Ledger):
+        @reentrant
+        async def add_within(self, text: str, timeout_s: float, takes_s: float) -> None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s), transaction(self):
+                    await self.add(text)
+                    await asyncio.sleep(takes_s)
+
+    async def work(cluster):
+        add = cluster.grain(Impatient, "x").add_within
+        await asyncio.gather(add("a", timeout_s=3, takes_s=2), add("b", timeout_s=1, takes_s=0))
+
+    assert play(work, Impatient) == ("a", 1)
+
+
+def test_a_check_that_missed_a_commit_without_a_reply_does_not_repeat_it():
+    class Checks(Ledger):
+        async def add_if_new(self, text: str) -> None:
+            if text not in self.seen.value:
+                store_is_back(self)
+                await self.add(text)
+
+    async def work(cluster):
+        await lose_a_write(cluster.grain(Checks, "x"))
+        with pytest.raises(GrainError, match="Retry the call"):
+            await cluster.grain(Checks, "x").add_if_new("a")
+
+    assert play(work, Checks) == ("a", 1)

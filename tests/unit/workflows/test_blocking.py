@@ -9,6 +9,7 @@ import pytest
 
 from dbgrains import (
     Cluster,
+    Grain,
     Reminders,
     WorkflowBlockedError,
     workflow,
@@ -269,3 +270,36 @@ async def test_a_retry_does_not_repeat_a_step_that_was_running(cluster, ends_whi
     gates["charge"].set()
 
     assert (await run.result(), effects) == ("one charge", ["charge"])
+
+
+def test_swapped_parameters_block_a_run_instead_of_swapping_its_arguments():
+    class Old(Grain, kind="bank"):
+        @workflow
+        async def transfer(self, payer: str, payee: str) -> None:
+            await workflow.wait("go")
+
+    class New(Grain, kind="bank"):
+        @workflow
+        async def transfer(self, payee: str, payer: str) -> None:
+            await workflow.wait("go")
+            await workflow.step("debit", note, payer)
+
+    versions = [Old]
+
+    async def story(sim):
+        await sim.open_database()
+        old = await sim.add_member("old")
+        started = await old.process.run(old.cluster.grain(Old, "1").transfer.start("ada", "bob"))
+        old.crash()
+        versions.append(New)
+        new = await sim.add_member("new")
+        await sim.sleep(10)
+        run = new.cluster.workflow(started.id)
+
+        await new.process.run(run.signal("go"))
+
+        with pytest.raises(WorkflowBlockedError, match="Restore their order"):
+            await new.process.run(run.result())
+
+    Simulation(Stage(kinds=lambda _: versions[-1:], extensions=lambda _: [Reminders()])).run(story)
+    assert effects == []
