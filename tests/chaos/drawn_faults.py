@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import random
 import signal
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -17,9 +17,9 @@ from pathlib import Path
 from dbgrains.testing.redis_deployments import SentinelServers
 from dbgrains.testing.redis_server import RedisServer, embedded_binary
 from tests.chaos.faults_of_redis import BEHIND, start_with_other_settings
-from tests.chaos.proxy import Way
+from tests.chaos.proxy import Proxy, Way
 from tests.chaos.soaks import FAULTS as REDIS_FAULTS
-from tests.chaos.world import NODES, World
+from tests.chaos.world import World
 
 CLOCK_LIBRARIES = sorted(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"))
 
@@ -42,13 +42,13 @@ def _seconds(world: World, draw: random.Random) -> float:
 
 
 async def _killed(world: World, draw: random.Random) -> str:
-    node = draw.choice(NODES)
+    node = draw.choice(world.nodes)
     world.members[node].kill()
     return node
 
 
 async def _left(world: World, draw: random.Random) -> str:
-    node = draw.choice(NODES)
+    node = draw.choice(world.nodes)
     world.members[node].send_signal(signal.SIGTERM)
     with contextlib.suppress(TimeoutError):
         await world.members[node].wait(30)
@@ -56,7 +56,7 @@ async def _left(world: World, draw: random.Random) -> str:
 
 
 async def _stood_still(world: World, draw: random.Random) -> str:
-    node, seconds = draw.choice(NODES), _seconds(world, draw)
+    node, seconds = draw.choice(world.nodes), _seconds(world, draw)
     member = world.members[node]
     member.pause()
     await world.quiet(seconds)
@@ -65,7 +65,7 @@ async def _stood_still(world: World, draw: random.Random) -> str:
 
 
 async def _cut_off_from_database(world: World, draw: random.Random) -> str:
-    node, seconds = draw.choice(NODES), _seconds(world, draw)
+    node, seconds = draw.choice(world.nodes), _seconds(world, draw)
     world.redis[node].set(Way.CUT)
     await world.quiet(seconds)
     world.redis[node].set(Way.OPEN)
@@ -73,7 +73,7 @@ async def _cut_off_from_database(world: World, draw: random.Random) -> str:
 
 
 async def _not_reached(world: World, draw: random.Random) -> str:
-    node, way, seconds = draw.choice(NODES), draw.choice([Way.CUT, Way.REFUSED]), _seconds(world, draw)
+    node, way, seconds = draw.choice(world.nodes), draw.choice([Way.CUT, Way.REFUSED]), _seconds(world, draw)
     world.doors[node].set(way)
     await world.quiet(seconds)
     world.doors[node].set(Way.OPEN)
@@ -85,14 +85,14 @@ async def _other_settings(world: World, draw: random.Random) -> str:
     return "refused" if said else "it joined"
 
 
-MEMBER_FAULTS = (
+_OF_ANY_MEMBER = (
     Fault("a member is killed", _killed),
     Fault("a member leaves", _left),
     Fault("a member stands still", _stood_still),
     Fault("a member is cut off from the database", _cut_off_from_database),
     Fault("nobody reaches a member", _not_reached),
-    Fault("a member with other settings wants to join", _other_settings),
 )
+MEMBER_FAULTS = (*_OF_ANY_MEMBER, Fault("a member with other settings wants to join", _other_settings))
 
 
 # --- one Redis server -------------------------------------------------------------------------------------
@@ -132,7 +132,7 @@ def _of_redis(name: str) -> Callable[[World, random.Random], Awaitable[str]]:
 
 async def _older_picture(world: World, draw: random.Random) -> str:
     """A member joins after the picture was taken."""
-    server, node = world.servers, draw.choice(NODES)
+    server, node = world.servers, draw.choice(world.nodes)
     await asyncio.to_thread(server.reply_to, "SAVE")
     world.members[node].kill()
     await world.restart(node)
@@ -214,3 +214,67 @@ RESTARTING = (
     Fault("PostgreSQL crashes and recovers", partial(_postgres_restarted, crashes=True), is_of_database=True),
 )
 """A crash can lose the newest writes of the member list, which do not wait for the disk."""
+
+
+# --- the bank ---------------------------------------------------------------------------------------------
+
+RESETS = 8
+
+Proxies = Callable[[World], Iterable[Proxy]]
+
+
+def _to_members(world: World) -> Iterable[Proxy]:
+    return world.doors.values()
+
+
+def _to_database(world: World) -> Iterable[Proxy]:
+    return world.redis.values()
+
+
+async def _set_for(world: World, proxies: Proxies, way: Way, seconds: float) -> None:
+    for proxy in proxies(world):
+        proxy.set(way)
+    await world.quiet(seconds)
+    for proxy in proxies(world):
+        proxy.set(Way.OPEN)
+
+
+async def _replies_lost(proxies: Proxies, world: World, draw: random.Random) -> str:
+    seconds = _seconds(world, draw)
+    await _set_for(world, proxies, Way.LOSING_REPLIES, seconds)
+    return f"{seconds:.1f} s"
+
+
+async def _connections_reset(proxies: Proxies, world: World, draw: random.Random) -> str:
+    for _ in range(RESETS):
+        await _set_for(world, proxies, Way.LOSING_REPLIES, 0.2)  # so that the reset finds requests in flight
+        await _set_for(world, proxies, Way.REFUSED, 0)
+        await world.quiet(draw.uniform(0.1, 0.8))
+    return f"{RESETS} times"
+
+
+async def _deployed(world: World, draw: random.Random) -> str:
+    codes = []
+    for node in world.nodes:
+        codes.append(await world.members[node].terminate())
+        await world.restart(node)
+    return f"exit codes {codes}"
+
+
+async def _postgres_failed_over(world: World, draw: random.Random) -> str:
+    await asyncio.to_thread(world.servers.fail_over)
+    return ""
+
+
+BANK_MEMBER_FAULTS = (
+    *_OF_ANY_MEMBER,
+    Fault("a rolling deploy replaces all members", _deployed),
+    Fault("connections to members are reset", partial(_connections_reset, _to_members)),
+    Fault("replies of members are lost", partial(_replies_lost, _to_members)),
+)
+_OF_CONNECTIONS = (
+    Fault("database connections are reset", partial(_connections_reset, _to_database), is_of_database=True),
+    Fault("replies of the database are lost", partial(_replies_lost, _to_database), is_of_database=True),
+)
+BANK_REDIS_FAULTS = (*_OF_CONNECTIONS, FAILING_OVER[0])
+BANK_POSTGRES_FAULTS = (*_OF_CONNECTIONS, Fault("PostgreSQL fails over", _postgres_failed_over, is_of_database=True))

@@ -15,11 +15,12 @@ from dbgrains.model.identity import key_form, shard_of
 from dbgrains.testing.member_process import MemberProcess, ProcessFailedError
 from dbgrains.testing.redis_deployments import ClusterServers, SentinelServers
 from dbgrains.testing.redis_server import RedisServer
-from tests.chaos.judge import failures, longest_s, owners, recovery_s
+from tests.chaos.judge import failures, longest_s, lost_updates, owners, recovery_s
 from tests.chaos.member import DATABASE, PULSE, SERVANT, Count, Increment, cluster_of, now, parser
 from tests.chaos.proxy import Way
 from tests.chaos.removal import Removal, remove
 from tests.chaos.row import Outcome, Row
+from tests.chaos.soaks import Outage, counted_twice, not_told
 from tests.chaos.world import NODES, World
 from tests.waiting import until
 
@@ -132,8 +133,13 @@ async def restarted_empty(world: World, outcome: Outcome) -> None:
 async def flushed(world: World, outcome: Outcome) -> None:
     before, at = _records(world), now()
     server_of(world).reply_to("FLUSHALL")
+    emptied = now()
     outcome.at_most("new grains are granted", await world.fresh(), world.lease.quarantine_s + 1.5)
     await world.answers(now())
+    calls, loss = world.calls(), Outage("emptied", began=at, back=emptied, settled=now())
+    outcome.none_of("grains that were not told of the loss", not_told(calls, [loss], world.losses()))
+    later = [call for call in calls if call.begun > emptied]
+    outcome.none_of("later increments that were lost or counted twice", lost_updates(later) + counted_twice(later))
     undisturbed(world, outcome, at)
     saving(world, outcome, at)
     outcome.none_of("records that were not restored", sorted(before - _records(world)))
@@ -491,7 +497,7 @@ ROWS = [
         keeps_state=False,
     ),
     Row("37", "Redis is restarted empty", "redis", restarted_empty, keeps_state=False),
-    Row("38", "FLUSHALL", "redis", flushed),
+    Row("38", "FLUSHALL", "redis", flushed, keeps_state=False),
     Row("39", "FLUSHALL while a member is cut off", "redis", flushed_while_one_is_cut, keeps_state=False),
     Row("40", "a replica is promoted while the primary serves on", "sentinel", two_primaries, keeps_state=False),
     Row(

@@ -61,8 +61,7 @@ def write_page(path: Path, runs: Sequence[Run], about: Mapping[str, str]) -> Non
     parts = [
         "<h1>dbgrains: what was done to clusters, and what their clients saw</h1>",
         verdict,
-        f"<p>Clusters of five members and three clients, as processes, one after another: {len(runs)}. "
-        f"Faults: {faults}. Calls: {calls:,}.</p>",
+        f"<p>Clusters of member processes, one after another: {len(runs)}. Faults: {faults}. Calls: {calls:,}.</p>",
         *(_violations(run) for run in wrong),
         EXPLANATION,
         "<h2>How to repeat it</h2>",
@@ -88,7 +87,9 @@ account to another. Each answer says how many changes there were, and what is in
 account is read: calls that got no answer are in it once or not at all, and money that was sent has arrived once.</p>
 <p>The answers of each grain are right if there is an order of its calls that explains them all, in which no call stands
 before one that had ended when it began. Two programs look for such an order:
-<a href="https://github.com/anishathalye/porcupine">porcupine</a>, and one of dbgrains.</p>"""
+<a href="https://github.com/anishathalye/porcupine">porcupine</a>, and one of dbgrains.</p>
+<p><b>The bank is audited instead.</b> Money is conserved, each acknowledged deposit and transfer is applied once, each
+saga completes or compensates, and the ledger has exactly the entries of the accounts.</p>"""
 
 
 # --- one cluster ------------------------------------------------------------------------------------------
@@ -119,6 +120,8 @@ def _chapter(run: Run) -> str:
 
 
 def _verdicts(run: Run) -> str:
+    if run.audited:
+        return f"{run.audited} were audited: {len(run.broken)} violations."
     operations = sum(len(judgement.history.operations) for judgement in run.judgements)
     said = [f"{len(run.judgements)} histories with {operations:,} operations."]
     for name, verdicts in (

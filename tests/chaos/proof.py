@@ -1,8 +1,8 @@
-"""Linearizability check: python -m tests.chaos.proof [--minutes 10] [--seed 1] [--postgres-alone]
+"""Checks under random faults: python -m tests.chaos.proof [--minutes 10] [--seed 1] [--postgres-alone | --bank redis]
 
 Injects random faults into clusters of five members, while three clients increment counters and transfer money. Two
-checkers search the recorded calls for an order that explains the responses. The report is build/proof/index.html, next
-to the call histories. Exits with status 1 on a violation.
+checkers search the recorded calls for an order that explains the responses. Then a bank runs on each database, and is
+audited. The report is build/proof/index.html, next to the call histories. Exits with status 1 on a violation.
 """
 
 from __future__ import annotations
@@ -32,7 +32,11 @@ from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_deployments import SentinelServers
 from dbgrains.testing.redis_server import free_port
 from tests.chaos.accounts import Account, Book
+from tests.chaos.bank_world import a_bank
 from tests.chaos.drawn_faults import (
+    BANK_MEMBER_FAULTS,
+    BANK_POSTGRES_FAULTS,
+    BANK_REDIS_FAULTS,
     CLOCK_LIBRARIES,
     FAILING_OVER,
     FORGETTING,
@@ -46,7 +50,8 @@ from tests.chaos.history import Judgement, build_porcupine, histories, judge
 from tests.chaos.judge import Call, double_activations
 from tests.chaos.member import DATABASE, LOOKUPS, POSTGRES_ALONE, WITH_THE_LOOKUP, now
 from tests.chaos.page import write_page
-from tests.chaos.world import NODES, World
+from tests.chaos.soaks import rounds
+from tests.chaos.world import World
 from tests.progress import say
 
 IDENTITIES = 24
@@ -76,6 +81,16 @@ class Setting:
         return f"{self.lookup} lookup, accounts in {self.store}, {self.redis}"
 
 
+class BankSetting(Setting):
+    def __str__(self) -> str:
+        return f"the bank in {self.store}, {self.redis}"
+
+
+BANKS = {
+    "redis": BankSetting(DATABASE, "Redis", "with Sentinels and replicated writes", BANK_REDIS_FAULTS),
+    "postgres": BankSetting("partition", "PostgreSQL", "no Redis", BANK_POSTGRES_FAULTS),
+}
+
 WITHOUT_REDIS = Setting("partition", "PostgreSQL", "no Redis", RESTARTING)
 
 SETTINGS = [
@@ -86,6 +101,7 @@ SETTINGS = [
         for redis, faults in (("one Redis server", FORGETTING), ("Redis with Sentinels", FAILING_OVER))
     ),
     WITHOUT_REDIS,
+    *BANKS.values(),
 ]
 
 
@@ -116,6 +132,8 @@ class Run:
     judgements: list[Judgement] = field(default_factory=list)
     broken: list[str] = field(default_factory=list)
     """What else was promised, and did not hold."""
+    audited: str = ""
+    """The numbers of a bank's requests."""
 
     @property
     def is_right(self) -> bool:
@@ -166,7 +184,8 @@ async def run(
     async with a_world(setting, postgres, lease, seed, pause_s) as world:
         done = Run(setting, now())
         while now() < done.began + 60 * minutes:
-            await _one_round(world, draw, done)
+            pair = [draw.choice(MEMBER_FAULTS), draw.choice(setting.faults)]
+            await _one_round(world, [draw.choice(pair)] if draw.random() < 0.5 else pair, draw, done)
         await world.stop_calling()
         done.calls = world.calls()
         books = await _settled(world, done)
@@ -176,11 +195,22 @@ async def run(
     return done
 
 
-async def _one_round(world: World, draw: random.Random, done: Run) -> None:
+async def run_bank(setting: BankSetting, *, lease: str, seed: int, minutes: float) -> Run:
+    """Inject each fault at least once, and audit the bank."""
+    draw = random.Random(f"{seed} {setting}")
+    async with a_bank(setting.store, lease=lease, seed=seed) as world:
+        done, world.minutes = Run(setting, now()), minutes
+        for fault in rounds(world, [*BANK_MEMBER_FAULTS, *setting.faults], draw):
+            other = draw.choice(BANK_MEMBER_FAULTS if fault.is_of_database else setting.faults)
+            await _one_round(world, [fault] if draw.random() < 0.5 else [fault, other], draw, done)
+        await world.stop_calling()
+        done.broken += await world.customers.check(SETTLED_S)
+        done.calls, done.audited, done.ended = world.calls(), str(world.customers), now()
+    return done
+
+
+async def _one_round(world: World, chosen: Sequence[Fault], draw: random.Random, done: Run) -> None:
     """A fault, or two at once: one of a member and one of the database."""
-    chosen = [draw.choice(MEMBER_FAULTS), draw.choice(done.setting.faults)]
-    if draw.random() < 0.5:
-        chosen = [draw.choice(chosen)]
     hurt = await asyncio.gather(*(_hurt(world, fault, draw) for fault in chosen))
     done.faults += hurt
     healed = now()
@@ -191,7 +221,7 @@ async def _one_round(world: World, draw: random.Random, done: Run) -> None:
         answered_s = math.inf
     for one in hurt:
         one.answered_s = answered_s
-    for node in NODES:  # only now: a process needs a moment to end
+    for node in world.nodes:  # only now: a process needs a moment to end
         code = world.members[node].exit_code
         if code is not None:
             if code not in ENDED_BY_FAULTS:
@@ -247,19 +277,23 @@ def _about(options: argparse.Namespace) -> dict[str, str]:
 
 async def prove(options: argparse.Namespace) -> bool:
     """Run all clusters, and write the page anew after each; whether no promise was broken."""
-    porcupine, about = build_porcupine(), _about(options)
+    porcupine, about = None if options.bank else build_porcupine(), _about(options)
     settings = [setting for setting in SETTINGS if setting.lookup in options.lookup.split(",")]
     if options.postgres_alone:
         settings = [WITHOUT_REDIS]
     times = math.ceil(options.minutes / len(settings) / CLUSTER_MINUTES_MAX)
+    if options.bank:
+        settings, times = [BANKS[options.bank]], 1
     minutes, runs = options.minutes / len(settings) / times, list[Run]()
     options.folder.mkdir(parents=True, exist_ok=True)
     with PostgresServer() as postgres:
         for number, setting in enumerate(settings * times):
             say(f"{setting}: {60 * minutes:.0f} s")
-            done = await run(
-                setting, postgres.dsn, options.lease, options.seed + number, minutes, porcupine, options.pause
-            )
+            seed = options.seed + number
+            if isinstance(setting, BankSetting):
+                done = await run_bank(setting, lease=options.lease, seed=seed, minutes=minutes)
+            else:
+                done = await run(setting, postgres.dsn, options.lease, seed, minutes, porcupine, options.pause)
             say(f"  {len(done.faults)} faults, {len(done.calls):,} calls, {'right' if done.is_right else 'WRONG'}")
             runs.append(done)
             encoder = msgspec.json.Encoder()
@@ -275,7 +309,9 @@ def main() -> int:
     made.add_argument("--minutes", type=float, default=10.0, help="for all clusters together, without their starts")
     made.add_argument("--seed", type=int, default=1)
     made.add_argument("--lookup", default=",".join(LOOKUPS), help="some of these, comma separated")
-    made.add_argument("--postgres-alone", action="store_true", help="run only the cluster without Redis")
+    only = made.add_mutually_exclusive_group()
+    only.add_argument("--bank", choices=BANKS, help="run only the bank, on this database")
+    only.add_argument("--postgres-alone", action="store_true", help="run only the cluster without Redis")
     made.add_argument("--lease", default="default", choices=["fast", "default"])
     made.add_argument("--pause", type=float, default=PAUSE_S, help="seconds between a client's calls to one grain")
     made.add_argument("--folder", type=Path, default=FOLDER)

@@ -10,6 +10,9 @@ from functools import partial
 from types import TracebackType
 from typing import Self
 
+_SENTINEL_PORT = re.compile(rb"(?:(?<=\nport\r\n)|(?<=\n127\.0\.0\.1\r\n))\$\d\r\n(\d+)")
+"""A server's port in a Sentinel's reply, where it follows the word `port` or the address."""
+
 
 class Way(Enum):
     """What happens to bytes."""
@@ -114,7 +117,12 @@ class Proxy:
             if self.way is Way.LOSING_REPLIES and is_reply and self._random.random() < self.loss:
                 deaf = True  # the rest of a stream cannot arrive when a part of it did not
             if not deaf:
-                target.write(data)
+                target.write(_SENTINEL_PORT.sub(self._proxied_port, data) if is_reply else data)
                 await target.drain()
         if target.can_write_eof():
             target.write_eof()  # the other direction may still have something to say
+
+    def _proxied_port(self, found: re.Match[bytes]) -> bytes:
+        """Keeps a client from bypassing the proxy when a Sentinel names one of its servers."""
+        port = b"%d" % self._ports.get(int(found[1]), int(found[1]))
+        return b"$%d\r\n%s" % (len(port), port)

@@ -8,6 +8,8 @@ import signal
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
+from itertools import takewhile
+from typing import TypeVar
 
 from dbgrains.testing.member_process import MemberProcess
 from tests.certificates import write
@@ -17,14 +19,15 @@ from tests.chaos.proxy import Way
 from tests.chaos.row import Outcome, Row
 from tests.chaos.world import NODES, World
 
+T = TypeVar("T")
 
-def rounds(world: World, faults: list[str], draw: random.Random) -> Iterator[str]:
+
+def rounds(world: World, faults: list[T], draw: random.Random) -> Iterator[T]:
     """Faults until the time is up, each at least once, in an order that is drawn."""
     end = now() + 60 * world.minutes
-    while True:
-        yield from draw.sample(faults, len(faults))
-        if now() > end:
-            return
+    yield from draw.sample(faults, len(faults))
+    while now() < end:
+        yield from takewhile(lambda _: now() < end, draw.sample(faults, len(faults)))
 
 
 # --- members with TLS -------------------------------------------------------------------------------------
@@ -140,7 +143,7 @@ async def redis_under_load(world: World, outcome: Outcome) -> None:
     calls = [call for call in world.calls() if call.begun >= begun]
     outcome.none_of("tokens that fell", double_activations([one for one in world.effects() if one.at >= begun]))
     outcome.none_of("increments that were lost or counted twice", _miscounted(calls, outages, begun))
-    outcome.none_of("grains that were not told of a loss", _not_told(calls, outages, world.losses()))
+    outcome.none_of("grains that were not told of a loss", not_told(calls, outages, world.losses()))
 
 
 def _miscounted(calls: list[Call], outages: list[Outage], begun: float) -> list[str]:
@@ -178,7 +181,7 @@ CALLERS = 2
 """Clients that call one grain, each of them once at a time."""
 
 
-def _not_told(calls: list[Call], outages: list[Outage], told: list[Effect]) -> list[str]:
+def not_told(calls: list[Call], outages: list[Outage], told: list[Effect]) -> list[str]:
     """Activations that had saved before a loss and saved after it, and got no StateLostError in between."""
     found = []
     for loss in outages:

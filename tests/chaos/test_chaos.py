@@ -10,7 +10,7 @@ from tests.chaos.row import Finding
 pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(480)]
 
 SHORT = ("1", "11", "18", "48", "38")
-"""Killed, stood still, cut off, replies lost, flushed."""
+"""Killed, stood still, cut off, replies lost, flushed. A row after the flush would need new processes."""
 
 
 def is_promised(finding: Finding) -> bool:
@@ -24,7 +24,7 @@ async def test_the_short_part_of_the_chaos_table_holds():
     Method: five members and three clients as processes under load on a real Redis, hurt one way after another; each
     process leaves a trace. How long a recovery takes is measured by make chaos: here the machine may be busy.
     """
-    chosen = [row for row in ROWS if row.number in SHORT]
+    chosen = [row for number in SHORT for row in ROWS if row.number == number]
 
     outcomes = {row.name: outcome async for row, outcome in experiments(chosen, "default")}
 

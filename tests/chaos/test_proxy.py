@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from redis.asyncio import Redis
 
+from dbgrains.testing.redis_deployments import SentinelServers
 from tests.chaos.proxy import Proxy, Way
 
 
@@ -27,3 +29,12 @@ async def test_a_connection_that_outlasts_a_cut_misses_no_byte():
 
         assert await reader.read() == b"during after"
         other_writer.close()
+
+
+async def test_a_client_of_sentinels_reaches_the_primary_through_the_proxy():
+    async with SentinelServers(sentinels=1) as servers:
+        sentinel, primary = servers.sentinels[0], servers.primary()
+        async with Proxy(sentinel.port, primary.port) as proxy, Redis.from_url(proxy.url(sentinel.url)) as client:
+            _, port = await client.execute_command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", servers.name)
+
+            assert proxy.url(f":{primary.port}") == f":{int(port)}"

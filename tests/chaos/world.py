@@ -66,6 +66,8 @@ class World:
     With `accounts=POSTGRES_ALONE`, the URL, the ports and the proxies are those of PostgreSQL.
     """
 
+    member_module = "tests.chaos.member"
+
     def __init__(
         self,
         redis_url: str,
@@ -137,10 +139,7 @@ class World:
                 if self._redis_ports:
                     self.redis[node] = await self._stack.enter_async_context(Proxy(*self._redis_ports))
             await asyncio.gather(*(self.start(node) for node in self.nodes))
-            self.client = cluster_of(parser().parse_args(self.arguments("client")), client=True)
-            await self.client.start_client()
-            self._stack.push_async_callback(self.client.shutdown)
-            await asyncio.gather(*(self._drive(number) for number in range(CLIENTS)))
+            await self._start_load()
             await self.answers()
         except BaseException:
             await self._stack.aclose()
@@ -169,13 +168,19 @@ class World:
 
     async def _start_once(self, node: str) -> MemberProcess:
         return await MemberProcess.start(
-            "tests.chaos.member",
+            self.member_module,
             *self.arguments(node),
             "--port", str(self._ports[node]),
             "--advertised", str(self.doors[node].port if node in self.doors else 0),
             launcher=self._network.launcher(node) if self._network else (),
             ready_timeout_s=STARTING_S,
         )  # fmt: skip
+
+    async def _start_load(self) -> None:
+        self.client = cluster_of(parser().parse_args(self.arguments("client")), client=True)
+        await self.client.start_client()
+        self._stack.push_async_callback(self.client.shutdown)
+        await asyncio.gather(*(self._drive(number) for number in range(CLIENTS)))
 
     async def _drive(self, number: int) -> None:
         mine = [i for n, i in enumerate(self.identities) if number in (n % CLIENTS, (n + 1) % CLIENTS)]

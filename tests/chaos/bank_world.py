@@ -1,0 +1,85 @@
+"""The bank on three member processes, with a replicated database. The members run this module.
+
+The databases are set up as the manual requires for a failover that loses nothing, so no fault excuses a violation.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import random
+import shutil
+import sys
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+
+from dbgrains import Cluster, ClusterConfig, RemoteConfig
+from dbgrains.testing.redis_deployments import SentinelServers
+from tests.chaos import bank
+from tests.chaos.judge import Call
+from tests.chaos.member import POSTGRES_ALONE, WITH_THE_LOOKUP, parser, serve
+from tests.chaos.postgres_pair import PostgresPair
+from tests.chaos.world import NODES, World, lease_named
+
+PAUSE_S = 1.0
+"""The mean time between the requests of one customer."""
+
+
+class BankWorld(World):
+    """The customers are in this process."""
+
+    member_module = __spec__.name
+
+    async def _start_load(self) -> None:
+        self.identities = [bank.account_of(number) for number in range(bank.ACCOUNTS)]
+        client = cluster_of(parser().parse_args(self.arguments("client")), client=True)
+        self.client = await self._stack.enter_async_context(client)
+        self.customers = bank.Customers(client, random.Random(self._seed), pause_s=PAUSE_S)
+        self._load = asyncio.create_task(self.customers.run())
+        self._stack.callback(self._load.cancel)
+
+    async def stop_calling(self) -> None:
+        self.customers.close()
+        await self._load
+
+    def calls(self) -> list[Call]:
+        if self._load.done():
+            self._load.result()  # raises if a customer has failed
+        return self.customers.calls
+
+
+@asynccontextmanager
+async def a_bank(store: str, *, lease: str, seed: int) -> AsyncIterator[BankWorld]:
+    async with AsyncExitStack() as stack:
+        if store == "Redis":
+            servers = await stack.enter_async_context(SentinelServers(down_after_s=2))
+            ports, accounts = [one.port for one in (*servers.sentinels, *servers.servers)], WITH_THE_LOOKUP
+        else:
+            servers = stack.enter_context(PostgresPair())
+            ports, accounts = servers.ports, POSTGRES_ALONE
+        world = BankWorld(servers.url, redis_ports=ports, lease=lease, accounts=accounts, seed=seed, nodes=NODES[:3])
+        world.servers = servers
+        stack.callback(shutil.rmtree, world.folder, ignore_errors=True)
+        yield await stack.enter_async_context(world)
+
+
+def cluster_of(options: argparse.Namespace, *, client: bool = False) -> Cluster:
+    replicated = {"redis": options.redis, "durability": "replicated"}
+    return Cluster(
+        options.cluster,
+        **({"postgres": options.provider} if options.accounts == POSTGRES_ALONE else replicated),
+        kinds=bank.kinds(),
+        extensions=[bank.topics()],
+        remote=RemoteConfig(host=options.host, port=options.port, advertised_port=options.advertised or None),
+        config=ClusterConfig(
+            node_name=options.node,
+            lease=lease_named(options.lease),
+            rejoin_window_s=10.0,  # by default, a member that is evicted this often would exit
+            idempotency_ttl_s=90.0,  # so that a cached error outlasts the time allowed for a recovery
+        ),
+        client=client,
+    )
+
+
+if __name__ == "__main__":
+    sys.exit(serve(cluster_of(parser().parse_args())))
