@@ -51,6 +51,7 @@ from tests.chaos.judge import Call, double_activations
 from tests.chaos.member import DATABASE, LOOKUPS, POSTGRES_ALONE, WITH_THE_LOOKUP, now
 from tests.chaos.page import write_page
 from tests.chaos.soaks import rounds
+from tests.chaos.supervised import WORKER_FAULTS, SupervisedWorld
 from tests.chaos.world import World
 from tests.progress import say
 
@@ -86,6 +87,16 @@ class BankSetting(Setting):
         return f"the bank in {self.store}, {self.redis}"
 
 
+class WorkersSetting(Setting):
+    def __str__(self) -> str:
+        return f"four workers of two supervisors, {super().__str__()}"
+
+
+WORKERS = [
+    WorkersSetting(DATABASE, "Redis", "one Redis server with a file", KEEPING),
+    WorkersSetting("partition", "PostgreSQL", "no Redis", RESTARTING),
+]
+
 BANKS = {
     "redis": BankSetting(DATABASE, "Redis", "with Sentinels and replicated writes", BANK_REDIS_FAULTS),
     "postgres": BankSetting("partition", "PostgreSQL", "no Redis", BANK_POSTGRES_FAULTS),
@@ -101,6 +112,7 @@ SETTINGS = [
         for redis, faults in (("one Redis server", FORGETTING), ("Redis with Sentinels", FAILING_OVER))
     ),
     WITHOUT_REDIS,
+    *WORKERS,
     *BANKS.values(),
 ]
 
@@ -148,7 +160,7 @@ async def a_world(
     accounts = WITH_THE_LOOKUP if setting.store == "Redis" else postgres
     async with AsyncExitStack() as stack:
         servers: SentinelServers | RedisWithAClock | PostgresServer
-        if setting is WITHOUT_REDIS:
+        if setting.redis == WITHOUT_REDIS.redis:
             port = free_port()  # the proxies need TCP
             settings = ["listen_addresses=127.0.0.1", f"port={port}", "max_connections=100"]
             servers = stack.enter_context(PostgresServer(settings=settings))
@@ -161,7 +173,7 @@ async def a_world(
             made = RedisWithAClock(folder, persistent=setting.store == "Redis")
             servers = await stack.enter_async_context(made)
             url, ports = servers.url, [servers.port]
-        world = World(
+        world = (SupervisedWorld if setting in WORKERS else World)(
             url, redis_ports=ports, lease=lease, lookup=setting.lookup, identities=IDENTITIES,
             accounts=accounts, seed=seed, anywhere=True,
         )  # fmt: skip
@@ -183,8 +195,12 @@ async def run(
     draw = random.Random(f"{seed} {setting}")
     async with a_world(setting, postgres, lease, seed, pause_s) as world:
         done = Run(setting, now())
+        member_faults = WORKER_FAULTS if setting in WORKERS else MEMBER_FAULTS
+        if setting in WORKERS:  # each alone first, because a database outage would hide a wrong proof of death
+            for fault in WORKER_FAULTS:
+                await _one_round(world, [fault], draw, done)
         while now() < done.began + 60 * minutes:
-            pair = [draw.choice(MEMBER_FAULTS), draw.choice(setting.faults)]
+            pair = [draw.choice(member_faults), draw.choice(setting.faults)]
             await _one_round(world, [draw.choice(pair)] if draw.random() < 0.5 else pair, draw, done)
         await world.stop_calling()
         done.calls = world.calls()
@@ -281,6 +297,8 @@ async def prove(options: argparse.Namespace) -> bool:
     settings = [setting for setting in SETTINGS if setting.lookup in options.lookup.split(",")]
     if options.postgres_alone:
         settings = [WITHOUT_REDIS]
+    if options.workers:
+        settings = [*WORKERS]
     times = math.ceil(options.minutes / len(settings) / CLUSTER_MINUTES_MAX)
     if options.bank:
         settings, times = [BANKS[options.bank]], 1
@@ -312,6 +330,7 @@ def main() -> int:
     only = made.add_mutually_exclusive_group()
     only.add_argument("--bank", choices=BANKS, help="run only the bank, on this database")
     only.add_argument("--postgres-alone", action="store_true", help="run only the cluster without Redis")
+    only.add_argument("--workers", action="store_true", help="run only `dbgrains run --workers`, with fast failover")
     made.add_argument("--lease", default="default", choices=["fast", "default"])
     made.add_argument("--pause", type=float, default=PAUSE_S, help="seconds between a client's calls to one grain")
     made.add_argument("--folder", type=Path, default=FOLDER)
