@@ -56,11 +56,16 @@ def main(arguments: Sequence[str]) -> int:
 
     results: dict[str, list[Row] | None] = {}
     qualified: list[Row] = []  # row names are unique only within a benchmark
-    for name in options.names or (page.SELECTION if options.page else NAMES):
+    is_selection = options.page and not options.names
+    deadline = time.monotonic() + page.TOTAL_S
+    for name in page.SELECTION if is_selection else options.names or NAMES:
         print(f"{name} ...", file=sys.stderr, flush=True)
         started = time.monotonic()
-        timeout_s = page.TIMEOUT_S if options.page and not options.names else None
-        rows = results[name] = run_isolated(name, effort, timeout_s)
+        rows = run_isolated(name, effort, min(page.TIMEOUT_S, deadline - started) if is_selection else None)
+        if rows is None and is_selection and time.monotonic() >= deadline:
+            print(f"the limit of {page.TOTAL_S:g} s is reached, so the page ends before {name}", file=sys.stderr)
+            break
+        results[name] = rows
         if rows:
             named = [replace(row, name=f"{name}: {row.name}") for row in rows]
             print_table(console, f"{describe(name).title} ({time.monotonic() - started:.0f} s)", named, previous)

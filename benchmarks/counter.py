@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from benchmarks.loop_probe import LoopLag, LoopProbe
-from dbgrains import State
+from dbgrains import State, transaction, workflow
 from dbgrains.actor.props import Props
 from dbgrains.api.cluster import Cluster
 from dbgrains.api.grain import Grain
@@ -117,12 +117,29 @@ class SavingCounter(Grain, kind="saving"):
 
     count = State(int, default=0)
 
+    @transaction
     async def increment(self) -> int:
-        await self.count.save(self.count.value + 1)
+        self.count.value += 1
         return self.count.value
 
     async def get(self) -> int:
         return self.count.value
+
+
+class Chain(Grain):
+    """Counts in a workflow, with one step per increment."""
+
+    @workflow
+    async def count_to(self, steps: int) -> int:
+        value = 0
+        for _ in range(steps):
+            value = await workflow.step("add", add_one, value)
+        return value
+
+
+async def add_one(value: int) -> int:
+    """The step of every measured workflow."""
+    return value + 1
 
 
 async def done() -> None:

@@ -1,14 +1,16 @@
 """Failover: how long grains are unavailable after their member fails.
 
 One of three members is killed (SIGKILL) or frozen (SIGSTOP), and each of its grains is called until it responds. The
-baseline is the default lease duration. The last two rows show how long Redis is blocked while the grains of a large
-member are taken over.
+baseline is the default lease duration. With process locks, which `dbgrains run` uses by default, another member on the
+same host detects the kill. The last two rows show how long Redis is blocked while the grains of a large member are
+taken over.
 """
 
 from __future__ import annotations
 
 import asyncio
 import statistics
+import tempfile
 from collections.abc import Callable, Iterator
 from time import perf_counter
 from typing import Final
@@ -36,12 +38,15 @@ SLOWLOG_FROM_US: Final = 200
 
 async def rows(effort: Effort) -> list[Row]:
     """Failover times, and the longest Redis command."""
-    runs = 3 if effort.scale >= 1 else 1
+    runs = 2 if effort.scale >= 1 else 1
     killed, stopped = list[float](), list[float]()
     async with a_site(["a", "b", "c"], lease="default") as site:
         for _ in range(runs):
             killed += await absence(site, MemberProcess.kill)
             stopped += await absence(site, MemberProcess.pause)
+    with tempfile.TemporaryDirectory(prefix="dbgrains-locks-") as folder:
+        async with a_site(["a", "b", "c"], lease="default", lock_folder=folder) as site:
+            detected = [seconds for _ in range(runs) for seconds in await absence(site, MemberProcess.kill)]
     commands, many, seconds = await commands_of_a_loss(effort)
     costs = await costs_of_a_loss(many)
     longest_ms = max(commands)
@@ -49,7 +54,15 @@ async def rows(effort: Effort) -> list[Row]:
     ttl_s = LeaseConfig().ttl_s
     return [
         Row.of(
-            "after SIGKILL, p99",
+            "after SIGKILL with process locks, p99",
+            _p99(detected),
+            "s",
+            Target(at_most=1.5),
+            floor=ttl_s,
+            note=_spread(detected),
+        ),
+        Row.of(
+            "after SIGKILL without them, p99",
             _p99(killed),
             "s",
             Target(at_most=5),

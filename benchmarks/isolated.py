@@ -7,12 +7,16 @@ import logging
 import multiprocessing
 import sys
 from multiprocessing.connection import Connection
+from typing import Final
 
 import structlog
 import uvloop
 
 from benchmarks.questions import Effort, question
 from benchmarks.report import Row
+
+CLEANUP_S: Final = 20.0
+"""Time that a benchmark has to stop after its timeout, before it is killed."""
 
 
 def run_isolated(name: str, effort: Effort, timeout_s: float | None = None) -> list[Row] | None:
@@ -23,6 +27,8 @@ def run_isolated(name: str, effort: Effort, timeout_s: float | None = None) -> l
     process.start()
     sender.close()
     with receiver:
+        if timeout_s is not None and not receiver.poll(timeout_s + CLEANUP_S):
+            process.kill()
         try:
             rows: list[Row] = receiver.recv()
         except EOFError:

@@ -39,7 +39,7 @@ LEASES: dict[str, Callable[[], LeaseConfig]] = {
     "failover": LeaseConfig.failover,
     "benchmark": lambda: LeaseConfig(quarantine_s=5.0, sweep_grace_s=1.0),
 }
-"""`benchmark`: what a dead member left is collected soon, and a new server opens sooner."""
+"""`benchmark`: what a dead member left is collected soon."""
 
 CROWD_ENDS_WITHIN_S = 120.0
 """All of a crowd is to end gracefully, on any machine."""
@@ -62,6 +62,7 @@ def cluster_of(
     crowd: bool = False,
     remote: RemoteConfig | None = None,
     traces: float | None = None,
+    lock_folder: str | None = None,
 ) -> Cluster:
     """How members and clients build their cluster object. `crowd`: with callers, and a watch on its loop. `traces`: the
     share of traces that are recorded; None without tracing."""
@@ -73,7 +74,10 @@ def cluster_of(
         messages=(Increment, ProcessorTime, ToldBytes, AskLoopLag, LoopLag, CallAll),
         remote=remote or RemoteConfig.bind_to_localhost(),
         config=ClusterConfig(
-            node_name=node, lease=LEASES[lease](), shutdown_timeout_s=CROWD_ENDS_WITHIN_S if crowd else 15.0
+            node_name=node,
+            lease=LEASES[lease](),
+            shutdown_timeout_s=CROWD_ENDS_WITHIN_S if crowd else 15.0,
+            process_lock_folder=lock_folder,
         ),
         client=client,
         extensions=[*([LoopProbe()] if crowd else []), *([] if traces is None else [tracing(traces)])],
@@ -99,6 +103,7 @@ class Site:
     certificates: str = ""
     traces: float | None = None
     transport: Literal["native", "grpcio"] | None = None
+    lock_folder: str | None = None
 
     async def start(self, node: str) -> MemberProcess:
         """Start another member, or one again that has ended."""
@@ -108,6 +113,7 @@ class Site:
             "--lookup", self.lookup, *(["--crowd"] if self.crowd else []),
             "--certificates", self.certificates,
             *([] if self.traces is None else ["--traces", str(self.traces)]),
+            *([] if self.lock_folder is None else ["--lock-folder", self.lock_folder]),
             environment={TRANSPORT_VARIABLE: self.transport} if self.transport else None,
         )  # fmt: skip
         self.members[node] = process
@@ -137,16 +143,17 @@ async def a_site(
     certificates: str = "",
     traces: float | None = None,
     transport: Literal["native", "grpcio"] | None = None,
+    lock_folder: str | None = None,
 ) -> AsyncIterator[Site]:
     """A site with members of these names, each with a crowd if asked for; everything is gone afterwards."""
     async with AsyncExitStack() as stack:
-        redis = await stack.enter_async_context(EmbeddedRedis())
+        redis = await stack.enter_async_context(EmbeddedRedis(skip_quarantine=True))
         name = f"bench-{uuid.uuid4().hex[:8]}"
         remote = replace(loopback(certificates), transport=transport)
         client = await stack.enter_async_context(
             cluster_of(redis.url, name, lease, client=True, lookup=lookup, remote=remote, traces=traces)
         )
-        site = Site(redis, name, lease, client, {}, lookup, crowd, certificates, traces, transport)
+        site = Site(redis, name, lease, client, {}, lookup, crowd, certificates, traces, transport, lock_folder)
         stack.push_async_callback(_end, site)
         for node in nodes:
             await site.start(node)
@@ -169,6 +176,7 @@ def main() -> int:
     parser.add_argument("--crowd", action="store_true")
     parser.add_argument("--certificates", default="")
     parser.add_argument("--traces", type=float)
+    parser.add_argument("--lock-folder")
     options = parser.parse_args()
 
     async def until(cluster: Cluster) -> None:
@@ -184,6 +192,7 @@ def main() -> int:
         crowd=options.crowd,
         remote=loopback(options.certificates),
         traces=options.traces,
+        lock_folder=options.lock_folder,
     )
     return run(cluster, until=until)
 

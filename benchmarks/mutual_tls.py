@@ -78,7 +78,7 @@ async def compare(sites: Mapping[str, Site], effort: Effort) -> dict[str, Result
         await asyncio.gather(*(site.client.request(identity, QUICK, Increment(), TIMEOUT_S) for identity in identities))
     return await interleave(
         [
-            Case(f"{name} {count}", partial(calls, site.client, count, effort.operations(min(60_000, 3_000 * count))))
+            Case(f"{name} {count}", partial(calls, site.client, count, effort.operations(min(30_000, 2_000 * count))))
             for count in IN_FLIGHT
             for name, site in sites.items()
         ],

@@ -1,8 +1,8 @@
 """Jobs and outbox: throughput of background jobs and of transfers between grains.
 
 200 callers enqueue empty jobs for 1,000 grains on one member, in a single round. A transfer is two transactions, linked
-by an outbox call. The baseline sends the minimal Redis commands and runs nothing. Celery uses its defaults, Redis as
-the broker and one synchronous producer.
+by an outbox call. The baseline sends the minimal Redis commands and runs nothing. Celery has Redis as the broker, no
+result backend, one synchronous producer and one `solo` worker that prefetches 128 jobs.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from dbgrains import Cluster, ClusterConfig, Grain, State, transaction
 from dbgrains.reminders.rules import Plan
 from dbgrains.testing.redis_server import EmbeddedRedis
 
-CALLS: Final = 20_000
+CALLS: Final = 10_000
 GRAINS: Final = 1_000
 CALLERS: Final = 200
 TIMEOUT_S: Final = 300.0
@@ -56,7 +56,10 @@ async def rows(effort: Effort) -> list[Row]:
     """Calls stored and made per second."""
     count = effort.operations(CALLS)
     config = ClusterConfig(request_timeout_s=TIMEOUT_S)
-    async with EmbeddedRedis() as server, Cluster("outbox", kinds=[Worker], redis=server.url, config=config) as cluster:
+    async with (
+        EmbeddedRedis(skip_quarantine=True) as server,
+        Cluster("outbox", kinds=[Worker], redis=server.url, config=config) as cluster,
+    ):
         bare = BareReminders(server.url)
         began = time.perf_counter()
         await bare.set([str(number) for number in range(count)], 1, Plan("work").as_text())

@@ -6,6 +6,8 @@ import os
 import platform
 import re
 import subprocess
+import sys
+import sysconfig
 import textwrap
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -29,24 +31,29 @@ SELECTION: Final = (
     "remote_request",
     "remote_peers",
     "durable_http",
+    "workflows",
+    "long_workflows",
+    "outbox",
+    "failover",
     "gateway",
     "activation",
     "memory",
     "scaling",
     "states",
-    "outbox",
     "pubsub",
-    "failover",
-    "transports",
     "mutual_tls",
+    "transports",
 )
-"""The benchmarks on the page. With peers and three rounds, they should fit into 15 minutes on two idle cores."""
+"""The benchmarks on the page, most important first. With peers and three rounds, they should fit into `TOTAL_S`."""
 
-TIMEOUT_S: Final = 360.0
+TIMEOUT_S: Final = 300.0
 """The time limit for each benchmark of the selection."""
 
-LIBRARIES: Final = ("uvloop", "hiredis", "grpcio")
-PEERS: Final = ("casty", "celery", "dbos", "lapinbeam", "restate-sdk", "thespian", "xoscar")
+TOTAL_S: Final = 810.0
+"""The time limit for the whole selection. A benchmark that it cuts off is listed without results."""
+
+LIBRARIES: Final = ("uvloop", "hiredis", "grpcio", "asyncpg", "fastapi", "uvicorn")
+PEERS: Final = ("casty", "celery", "dbos", "granian", "lapinbeam", "restate-sdk", "thespian", "xoscar")
 
 _INTRODUCTION: Final = """\
 # Benchmarks
@@ -72,7 +79,7 @@ def environment(command: str, effort: Effort) -> dict[str, str]:
         "Command": f"`{command}`",
         "CPU": f"{_cpu_model()}, {os.cpu_count()} logical cores, load average {os.getloadavg()[0]:.1f} at the start",
         "Memory": f"{psutil.virtual_memory().total / 2**30:.1f} GiB",
-        "Python": f"{platform.python_implementation()} {platform.python_version()} on {platform.system()}",
+        "Python": _python(),
         "Libraries": _installed(LIBRARIES),
         "Redis server": _server("Valkey", embedded_binary()),
         "PostgreSQL server": _server("PostgreSQL", postgres / "postgres") if postgres else "",
@@ -88,7 +95,7 @@ def render(results: Mapping[str, Sequence[Row] | None], facts: Mapping[str, str]
     parts += ["## Environment", _table(["Item", "Value"], list(facts.items()))]
     for name, rows in results.items():
         about = describe(name)
-        parts += [f"## {about.title}", textwrap.fill(f"{about.summary} {about.method} Benchmark: `{name}`.", 120)]
+        parts += [f"## {about.title}", _wrapped(f"{about.summary} {about.method} Benchmark: `{name}`.")]
         if rows:
             parts.append(_results(rows))
         else:
@@ -97,6 +104,13 @@ def render(results: Mapping[str, Sequence[Row] | None], facts: Mapping[str, str]
         parts += ["## Other benchmarks", "Run any benchmark by name, as in `make bench ARGS=reminders`."]
         parts.append(_table(["Name", "Measures"], [(f"`{name}`", describe(name).summary) for name in others]))
     return "\n\n".join(parts) + "\n"
+
+
+def _wrapped(text: str) -> str:
+    """Wrap each paragraph that is not a list."""
+    paragraphs = text.split("\n\n")
+    wrapper = textwrap.TextWrapper(120, break_on_hyphens=False)
+    return "\n\n".join(one if one.startswith("- ") else wrapper.fill(one) for one in paragraphs)
 
 
 def _results(rows: Sequence[Row]) -> str:
@@ -116,6 +130,16 @@ def _table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     rule = "|".join("--:" if heading in ("Result", "Baseline", "Ratio") else "---" for heading in headings)
     head, *body = (f"| {' | '.join(cells)} |" for cells in (headings, *rows))
     return "\n".join([head, f"|{rule}|", *body])
+
+
+def _python() -> str:
+    """The interpreter of every measured system, and how it was built."""
+    options = sysconfig.get_config_var("CONFIG_ARGS") or ""
+    used = [name for name, option in (("PGO", "--enable-optimizations"), ("LTO", "--with-lto")) if option in options]
+    build = f"with {' and '.join(used)}" if used else "without PGO or LTO"
+    packager = " by conda-forge" if "conda-forge" in sys.version else ""
+    version = f"{platform.python_implementation()} {platform.python_version()}"
+    return f"{version} on {platform.system()}, built{packager} {build}"
 
 
 def _cpu_model() -> str:

@@ -186,7 +186,7 @@ async def _local() -> AsyncIterator[Cluster]:
 async def _keeping() -> AsyncIterator[Cluster]:
     """One member whose topics keep their messages in Redis."""
     async with (
-        EmbeddedRedis() as redis,
+        EmbeddedRedis(skip_quarantine=True) as redis,
         Cluster(
             name="bench",
             lookup=SingleNodeIdentityLookup(),
@@ -201,7 +201,7 @@ async def _keeping() -> AsyncIterator[Cluster]:
 async def _three_members() -> AsyncIterator[Cluster]:
     """A client of three member processes with subscribers."""
     async with AsyncExitStack() as stack:
-        redis = await stack.enter_async_context(EmbeddedRedis())
+        redis = await stack.enter_async_context(EmbeddedRedis(skip_quarantine=True))
         name = f"bench-{uuid.uuid4().hex[:8]}"
 
         async def start(node: str) -> MemberProcess:

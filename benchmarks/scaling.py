@@ -1,7 +1,7 @@
-"""State size and grain count: throughput of calls that save state.
+"""State size and grain count: throughput of transactions.
 
-64 callers share one member. Each call changes one record in a list and saves the whole list to Redis, without fsync.
-The baseline is the first row; 25 records are about 1 KB.
+64 callers share one member. Each `@transaction` call changes one record in a list, which writes the whole list to
+Redis, without fsync. The baseline is the first row; 25 records are about 1 KB.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Final
 from benchmarks.questions import Effort
 from benchmarks.report import Row, Target
 from benchmarks.runner import Case, Sample, callers, interleave, measured
-from dbgrains import Cluster, ClusterConfig, Grain, State
+from dbgrains import Cluster, ClusterConfig, Grain, State, transaction
 from dbgrains.testing.redis_server import EmbeddedRedis
 
 CALLERS: Final = 64
@@ -38,14 +38,14 @@ class Basket(Grain):
     async def fill(self, count: int) -> None:
         await self.lines.save([Line(f"article-{number:012}", 0) for number in range(count)])
 
+    @transaction
     async def add(self) -> None:
         self.lines.value[0].count += 1
-        await self.lines.save()
 
 
 async def rows(effort: Effort) -> list[Row]:
-    """Saving calls per second at each size, and the ratio to the base case."""
-    grains, operations = effort.operations(GRAINS), effort.operations(5_000)
+    """Transactions per second at each size, and the ratio to the base case."""
+    grains, operations = effort.operations(GRAINS), effort.operations(3_000)
     sizes = [(grains, LINES), (10 * grains, LINES), (grains, 10 * LINES)]
     config = ClusterConfig(request_timeout_s=60.0)
     async with AsyncExitStack() as stack:

@@ -45,7 +45,7 @@ class Hall(Grain):
 async def rows(effort: Effort) -> list[Row]:
     """Changes and reads per second, one after the other."""
     async with (
-        EmbeddedRedis() as server,
+        EmbeddedRedis(skip_quarantine=True) as server,
         Cluster(
             name="states",
             lookup=DbIdentityLookup(RedisIdentityStorage(server.url)),

@@ -2,14 +2,15 @@
 
 LONG_RUNS := bench-page chaos collector compose-test deposits fuzz matrix mutants orders packages peers proof registries \
     reminders rolling sim soak states twins workflows
-PEERS ?= remote_peers durable_http outbox
+PEERS ?= remote_peers durable_http workflows outbox
 PEERS_ENV ?= .matrix/peers
-PEERS_PYTHON ?= python3.12
+OPTIMIZED := .matrix/optimized
+PEERS_PYTHON ?= $(if $(shell command -v micromamba),$(OPTIMIZED)/bin/python,python3.12)
 BENCH_WITH_PEERS = PATH="$(abspath $(PEERS_ENV))/bin:$$PATH" $(PEERS_ENV)/bin/python -m benchmarks
 
 .PHONY: $(LONG_RUNS) peers-env
 
-bench-page: peers-env  ## write docs/reference/benchmarks.md from one run with peers, in about 15 minutes on an idle machine
+bench-page: peers-env  ## write docs/reference/benchmarks.md from one run with peers, in at most 14 minutes; needs an idle machine
 	$(BENCH_WITH_PEERS) --page --peers --rounds 3 $(ARGS)
 
 chaos: $(VENV)/.dev  ## inject faults into real processes and servers, and print a table; ARGS="--rows 1,11 --lease default"
@@ -44,10 +45,14 @@ packages: $(VENV)/.dev  ## install wheel, sdist and git URL on every CPython fou
 peers: peers-env  ## benchmark against other actor libraries, Celery, Restate and DBOS; PEERS=durable_http PEERS_PYTHON=python3.13
 	$(BENCH_WITH_PEERS) $(PEERS) --peers $(ARGS)
 
-peers-env:
+# conda-forge builds CPython with PGO and LTO. pyenv does not, which costs about a fifth of the speed.
+$(OPTIMIZED)/bin/python:
+	micromamba create --yes --quiet --prefix $(abspath $(OPTIMIZED)) --override-channels --channel conda-forge python=3.12
+
+peers-env: $(filter $(OPTIMIZED)/%,$(PEERS_PYTHON))
 	@test -x $(PEERS_ENV)/bin/python || $(PEERS_PYTHON) -m venv $(PEERS_ENV)
 	@$(PEERS_ENV)/bin/python -m pip install --quiet --upgrade --editable ".[cli,embedded,hiredis,postgres,web]" \
-	    rich psutil grpcio opentelemetry-sdk trustme casty celery lapinbeam thespian xoscar dbos restate-sdk hypercorn
+	    rich psutil grpcio opentelemetry-sdk trustme casty celery lapinbeam thespian xoscar dbos restate-sdk granian
 	-@npm install --silent --ignore-scripts --prefix $(PEERS_ENV) @restatedev/restate-server && \
 	    ln -sf $(abspath $(PEERS_ENV))/node_modules/@restatedev/restate-server-*/bin/restate-server $(PEERS_ENV)/bin/
 	-@command -v wrk >/dev/null || apt-get install --yes --quiet wrk

@@ -1,19 +1,19 @@
-"""The counters in DBOS: a FastAPI route starts a workflow, whose one transaction runs the upsert."""
+"""The counters and the workflow in DBOS. An increment is a workflow whose one transaction runs the upsert."""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from typing import Final
 
 import uvloop
-from dbos import DBOS, SQLAlchemyDatasource
-from fastapi import FastAPI
+from dbos import DBOS, SetWorkflowID, SQLAlchemyDatasource
+from fastapi import FastAPI, Request
 from sqlalchemy import text
 
-from benchmarks.durable_http.service import READY_S, Databases, Service, serve
+from benchmarks.durable_http.service import READY_S, STEPS, WORKFLOW_PATH, Databases, Service, serve
 from benchmarks.durable_http.upsert import query
 from dbgrains.testing.member_process import MemberProcess
 
@@ -38,10 +38,27 @@ def main() -> None:
     def upsert(number: int) -> int:
         return int(database.sql_session().execute(UPSERT, {"id": number}).scalar_one())
 
-    @app.post("/workflows/{number}/increment")
     @DBOS.workflow()
     def increment(number: int) -> int:
         return int(upsert(number))
+
+    @app.post("/workflows/{number}/increment")
+    def increment_once(number: int, request: Request) -> int:
+        key = request.headers.get("idempotency-key")
+        with nullcontext() if key is None else SetWorkflowID(key):
+            return int(increment(number))
+
+    @DBOS.step()
+    def add_one(value: int) -> int:
+        return value + 1
+
+    @app.post(WORKFLOW_PATH)
+    @DBOS.workflow()
+    def run() -> int:
+        value = 0
+        for _ in range(STEPS):
+            value = add_one(value)
+        return value
 
     DBOS.launch()
     try:

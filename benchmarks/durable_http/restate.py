@@ -1,4 +1,4 @@
-"""The counters as Restate virtual objects: a Restate server in front of a Python service on Hypercorn."""
+"""The counters and the workflow in Restate: its server in front of a Python service on granian."""
 
 from __future__ import annotations
 
@@ -19,14 +19,17 @@ from typing import Any, Final
 
 import restate
 import uvloop
-from hypercorn.asyncio import serve
-from hypercorn.config import Config
+from granian.constants import Interfaces
+from granian.server.embed import Server
 
-from benchmarks.durable_http.service import COUNTERS, READY_S, Databases, Service
+from benchmarks.counter import add_one
+from benchmarks.durable_http.service import COUNTERS, READY_S, STEPS, Databases, Service
 from dbgrains.testing.member_process import MemberProcess, announce, parent_gone
 from dbgrains.testing.redis_server import DIES_WITH_US, free_port
 
 SETTINGS: Final = """\
+default-num-partitions = 1
+default-journal-retention = "0s"
 disable-telemetry = true
 listen-mode = "tcp"
 bind-ip = "127.0.0.1"
@@ -37,10 +40,12 @@ bind-address = "127.0.0.1:{admin}"
 [ingress]
 bind-address = "127.0.0.1:{ingress}"
 """
+"""The first two settings about halve the CPU time per request at 64 connections."""
 
 _NO_PROXY: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 counter = restate.VirtualObject("Counter")
+chain = restate.Service("Chain")
 
 
 @counter.handler()
@@ -53,6 +58,14 @@ async def increment(context: restate.ObjectContext) -> int:
 @counter.handler(kind="shared")
 async def get(context: restate.ObjectSharedContext) -> int:
     value: int = await context.get("value") or 0
+    return value
+
+
+@chain.handler()
+async def run(context: restate.Context) -> int:
+    value = 0
+    for _ in range(STEPS):
+        value = await context.run_typed("add", add_one, value=value)
     return value
 
 
@@ -115,12 +128,12 @@ def _post(port: int, path: str, body: object = None) -> Any:
 
 
 async def main() -> None:
-    config = Config()
-    config.bind = [f"127.0.0.1:{sys.argv[1]}"]
-    config.keep_alive_max_requests = sys.maxsize  # by default Hypercorn closes a connection after 1,000 requests
-    config.keep_alive_timeout = 600
+    server = Server(restate.app([counter, chain]), port=int(sys.argv[1]), interface=Interfaces.ASGINL)
+    serving = asyncio.create_task(server.serve())
     announce()
-    await serve(restate.app([counter]), config, shutdown_trigger=parent_gone)
+    await parent_gone()
+    server.stop()
+    await serving
 
 
 if __name__ == "__main__":

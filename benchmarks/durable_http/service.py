@@ -18,6 +18,10 @@ from dbgrains.testing.member_process import announce, parent_gone
 COUNTERS: Final = 1000
 READY_S: Final = 90.0
 
+STEPS: Final = 3
+WORKFLOW_PATH: Final = "/Chain/run"
+"""A POST to this path runs a new workflow of `STEPS` steps, in every system that has workflows."""
+
 
 @dataclass(frozen=True)
 class Databases:
@@ -33,7 +37,7 @@ class Service:
 
     port: int
     path: str
-    """A POST to this path increments a counter. `%d` stands for the counter's number."""
+    """A POST to this path increments a counter, once per `Idempotency-Key`. `%d` stands for the counter's number."""
 
     stored_total: Callable[[], Awaitable[int]]
     """Reads the sum of all counters from storage. It may stop the service."""

@@ -6,23 +6,29 @@ import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Final
+from typing import Final, Literal
 
 import asyncpg
 import uvloop
-from fastapi import FastAPI
+from fastapi import FastAPI, Request
 
 from benchmarks.durable_http.service import READY_S, Databases, Service, serve
 from dbgrains.testing.member_process import MemberProcess
 
 UPSERT: Final = "INSERT INTO counters VALUES ($1, 1) ON CONFLICT (id) DO UPDATE SET n = counters.n + 1 RETURNING n"
 
+KEYED_UPSERT: Final = f"WITH counter AS ({UPSERT}) INSERT INTO keys SELECT $2, n FROM counter RETURNING n"
+"""A duplicate key fails the whole statement, which rolls back the increment."""
+
 
 @asynccontextmanager
-async def start(databases: Databases) -> AsyncIterator[Service]:
-    await query(databases.postgres, "CREATE TABLE counters (id int PRIMARY KEY, n bigint NOT NULL)")
-    async with await MemberProcess.start(__name__, databases.postgres, ready_timeout_s=READY_S) as process:
-        stored_total = partial(query, databases.postgres, "SELECT sum(n) FROM counters")
+async def start(pool: Literal["default", "tuned"], databases: Databases) -> AsyncIterator[Service]:
+    url = f"{databases.postgres}&search_path={pool}_pool"
+    await query(url, f"CREATE SCHEMA {pool}_pool")
+    await query(url, "CREATE TABLE counters (id int PRIMARY KEY, n bigint NOT NULL)")
+    await query(url, "CREATE TABLE keys (key text PRIMARY KEY, n bigint NOT NULL)")
+    async with await MemberProcess.start(__name__, url, pool, ready_timeout_s=READY_S) as process:
+        stored_total = partial(query, url, "SELECT sum(n) FROM counters")
         yield Service(process.announcement["port"], "/counters/%d/increment", stored_total)
 
 
@@ -35,14 +41,22 @@ async def query(url: str, statement: str) -> int:
         await connection.close()
 
 
+async def _skip_reset(_: object) -> None:
+    """Save the round trip with which a pool resets each released connection."""
+
+
 async def main() -> None:
     app = FastAPI()
-    async with asyncpg.create_pool(sys.argv[1]) as pool:
+    async with asyncpg.create_pool(sys.argv[1], reset=_skip_reset if sys.argv[2] == "tuned" else None) as pool:
 
         @app.post("/counters/{number}/increment")
-        async def increment(number: int) -> int:
-            value: int = await pool.fetchval(UPSERT, number)
-            return value
+        async def increment(number: int, request: Request) -> int:
+            if (key := request.headers.get("idempotency-key")) is None:
+                return int(await pool.fetchval(UPSERT, number))
+            try:
+                return int(await pool.fetchval(KEYED_UPSERT, number, key))
+            except asyncpg.UniqueViolationError:
+                return int(await pool.fetchval("SELECT n FROM keys WHERE key = $1", key))
 
         await serve(app)
 

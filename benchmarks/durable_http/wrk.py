@@ -8,32 +8,40 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
-from benchmarks.durable_http.service import COUNTERS, Service
+from benchmarks.durable_http.service import COUNTERS
 from benchmarks.runner import Sample
 
-SCRIPT: Final = Path(__file__).with_name("increment.lua")
+SCRIPT: Final = Path(__file__).with_name("load.lua")
 
 DRAIN_S: Final = 30
 """Timeout for the responses that are outstanding at the end of a round."""
 
 
 class Load:
-    """Increments the counters of one service in round-robin order."""
+    """Sends POST requests to one path on loopback. A `%d` in it cycles through the numbers of the counters."""
 
-    def __init__(self, service: Service) -> None:
-        self._service = service
+    def __init__(self, port: int, path: str, *, expected_body: str = "") -> None:
+        self._port = port
+        self._path = path
+        self._expected_body = expected_body
         self.acknowledged = 0
-        """Successful responses in all rounds so far."""
+        """Successful responses in all rounds so far, without retries. It also numbers the idempotency keys."""
 
-    async def run(self, connections: int, *, seconds: float, requests_max: int = 10**9) -> Sample:
+    async def run(self, connections: int, *, seconds: float, requests_max: int = 10**9, keyed: bool = False) -> Sample:
         """Send requests for `seconds`, then wait for all responses. Raises RuntimeError if a request fails."""
-        url, timeout_s = f"http://127.0.0.1:{self._service.port}", int(seconds) + DRAIN_S
+        url, timeout_s = f"http://127.0.0.1:{self._port}", int(seconds) + DRAIN_S
         options = ["-t1", f"-c{connections}", f"-d{timeout_s}s", f"-s{SCRIPT}"]
-        arguments = [self._service.path, COUNTERS, self.acknowledged, seconds, requests_max]
+        arguments = [self._path, COUNTERS, self.acknowledged, seconds, requests_max, keyed, self._expected_body]
         command = ["wrk", *options, url, "--", *map(str, arguments)]
         done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, check=False)
         report = next((json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")), None)
         if report is None:
-            raise RuntimeError(f"POST {self._service.path}: a request failed or timed out\n{done.stdout}{done.stderr}")
+            raise RuntimeError(f"POST {self._path}: a request failed or timed out\n{done.stdout}{done.stderr}")
         self.acknowledged += report["acknowledged"]
         return Sample(report["acknowledged"], report["seconds"])
+
+    async def send_one_key_twice(self) -> None:
+        """Send a keyed request and retry it. If the service ignores keys, its total now exceeds `acknowledged`."""
+        await self.run(1, seconds=DRAIN_S, requests_max=1, keyed=True)
+        self.acknowledged -= 1
+        await self.run(1, seconds=DRAIN_S, requests_max=1, keyed=True)

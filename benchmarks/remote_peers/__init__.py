@@ -2,7 +2,7 @@
 
 Each library increments 1,000 counters in another process. The handlers await `asyncio.sleep(0)`, except that casty
 awaits a write to its in-memory state, and thespian is synchronous and has one counter. Only the rows that save to Redis
-persist anything, and they do not wait for fsync. The baseline is the fastest other library.
+persist anything, in a `@transaction` and without fsync. The baseline is the fastest other library.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ async def rows(effort: Effort) -> list[Row]:
             await measure(increment, 1, COUNTERS)  # warm up
             cases.append(Case(f"{name}, {ONE}", partial(measure, increment, 1, effort.operations(2_000))))
             if name not in BLOCKING:
-                cases.append(Case(f"{name}, {MANY}", partial(call, increment, CALLERS, effort.operations(20_000))))
+                cases.append(Case(f"{name}, {MANY}", partial(call, increment, CALLERS, effort.operations(10_000))))
             if name in VIRTUAL:
                 first = partial(call_first, increment, itertools.count(COUNTERS), effort.operations(3_000))
                 cases.append(Case(f"{name}, {FIRST}", first))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -12,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.durable_http.service import Service
 from benchmarks.durable_http.wrk import Load
 from benchmarks.isolated import run_isolated
 from benchmarks.questions import Effort
@@ -29,6 +29,7 @@ ROWS = {
     "typed_calls": 8,
     "gateway": 4,
     "scaling": 3,
+    "long_workflows": 2,
 }
 FLOORS = {"identity": 3}
 """How many rows have one, where that isn't all."""
@@ -73,24 +74,32 @@ def test_a_benchmark_that_times_out_is_reported_as_failed(capfd):
 @pytest.mark.skipif(shutil.which("wrk") is None, reason="wrk is not installed")
 async def test_the_http_load_counts_every_response_and_fails_on_an_error():
     paths: list[bytes] = []
+    keys: list[bytes] = []
     status = b"200 OK"
 
     async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(asyncio.IncompleteReadError, ConnectionError):
             while True:
-                paths.append((await reader.readuntil(b"\r\n\r\n")).split()[1])
+                request = await reader.readuntil(b"\r\n\r\n")
+                paths.append(request.split()[1])
+                keys.extend(re.findall(rb"Idempotency-Key: (\S+)", request))
                 writer.write(b"HTTP/1.1 %s\r\nContent-Length: 1\r\n\r\n1" % status)
 
-    async def stored_total() -> int:
-        return len(paths)
-
     async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
-        load = Load(Service(server.sockets[0].getsockname()[1], "/%d", stored_total))
+        port = server.sockets[0].getsockname()[1]
+        load = Load(port, "/%d")
         await load.run(8, seconds=60, requests_max=1000)
         assert sorted(paths) == sorted(b"/%d" % number for number in range(1000))
 
         await load.run(8, seconds=0.1)
         assert load.acknowledged == len(paths) > 1000
+
+        await load.send_one_key_twice()
+        await load.run(8, seconds=60, requests_max=1500, keyed=True)
+        assert (len(keys), len(set(keys)), load.acknowledged) == (1502, 1501, len(paths) - 1)
+
+        with pytest.raises(RuntimeError, match="status 200: 1"):
+            await Load(port, "/", expected_body="3").run(1, seconds=0.1)
 
         status = b"503 Service Unavailable"
         with pytest.raises(RuntimeError, match="status 503"):

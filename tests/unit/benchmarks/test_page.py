@@ -27,6 +27,7 @@ def test_the_page_has_the_results_and_lists_the_other_benchmarks():
     assert "| CPU | Z80 |" in text
     assert "| Scenario | Result |\n|---|--:|\n| a grain | 5 B |\n" in text
     assert "This benchmark was skipped" in text
+    assert "\n- **Restate:** " in text
     assert "| `gossip` |" in text
     assert "| `memory` |" not in text
 
@@ -46,3 +47,16 @@ def test_the_results_before_and_after_a_failure_are_saved(tmp_path, monkeypatch)
     text = page.PAGE.read_text(encoding="utf-8")
     assert text.count("| calls | 5 /s |") == 2
     assert text.count("This benchmark failed") == 1
+
+
+def test_the_page_ends_when_its_time_is_up(tmp_path, monkeypatch):
+    results = iter([[Row.of("calls", 5, "/s", Target())], None])
+    monkeypatch.setattr(command, "run_isolated", lambda *_: next(results))
+    monkeypatch.setattr(page, "PAGE", tmp_path / "page.md")
+    monkeypatch.setattr(page, "TOTAL_S", 0.0)
+
+    command.main(["--page"])
+
+    text = page.PAGE.read_text(encoding="utf-8")
+    assert "| calls | 5 /s |" in text
+    assert f"| `{page.SELECTION[1]}` |" in text

@@ -1,4 +1,4 @@
--- wrk script for one thread: increment counters for some seconds, wait for every response, and print the count.
+-- wrk script for one thread: send requests for some seconds, wait for every response, and print the count.
 --
 -- wrk itself abandons the requests that are in flight when its time is up. They would make the stored total
 -- unpredictable, and take CPU from the next round. So this script stops sending first, and exits when all are done.
@@ -14,14 +14,17 @@ local function now()
   return tonumber(instant.s) + tonumber(instant.ns) / 1e9
 end
 
-local requests, first, seconds, requests_max, started = {}, nil, nil, nil, nil
+local requests = {}
+local first, seconds, requests_max, expected_body, started
 local sent, acknowledged = -1, 0 -- wrk calls request() once to validate it, and does not send the result
 
 function init(args)
+  local headers = { ["Content-Length"] = "0", ["Idempotency-Key"] = args[6] == "True" and "key-%d" or nil }
   for number = 0, tonumber(args[2]) - 1 do
-    requests[number + 1] = wrk.format("POST", args[1]:format(number), { ["Content-Length"] = "0" })
+    requests[number + 1] = wrk.format("POST", args[1]:format(number), headers)
   end
   first, seconds, requests_max = tonumber(args[3]), tonumber(args[4]), tonumber(args[5])
+  expected_body = args[7]
 end
 
 local function is_finished()
@@ -42,11 +45,11 @@ function request()
   end
   if sent == 0 then started = now() end
   sent = sent + 1
-  return requests[(first + sent) % #requests + 1]
+  return requests[(first + sent) % #requests + 1]:format(first + sent) -- fills in the key
 end
 
 function response(status, headers, body)
-  if status ~= 200 then
+  if status ~= 200 or (expected_body ~= "" and body ~= expected_body) then
     print("status " .. status .. ": " .. body)
     os.exit(1)
   end
