@@ -89,7 +89,8 @@ def _width(text: str) -> int:
 
 
 def request_to_wire(request: GossipRequest) -> wire.GossipRequest:
-    out = wire.GossipRequest(cluster=request.cluster, sender=request.sender, news=_deltas_to_wire(request.deltas))
+    out = wire.GossipRequest(cluster=request.cluster, sender=request.sender)
+    _add_deltas(out, request.deltas)
     digest = request.digest
     if digest is not None:
         out.digest.low = digest.low
@@ -120,13 +121,14 @@ def request_from_wire(
 
 
 def reply_to_wire(reply: GossipReply) -> wire.GossipReply:
-    return wire.GossipReply(
-        news=_deltas_to_wire(reply.deltas),
+    out = wire.GossipReply(
         wanted_hashes=[wanted.owner_hash for wanted in reply.wanted],
         wanted_versions=[wanted.version for wanted in reply.wanted],
         refused=reply.refused,
         blocked=reply.blocked,
     )
+    _add_deltas(out, reply.deltas)
+    return out
 
 
 def reply_from_wire(data: wire.GossipReply, known: State = NO_STATE, states_max: int | None = None) -> GossipReply:
@@ -155,18 +157,20 @@ def probe_reply_from_wire(data: wire.ProbeReply) -> Contact | None:
         return None
 
 
-def _deltas_to_wire(deltas: Iterable[Delta]) -> list[wire.News]:
-    return [
-        wire.News(owner=item.owner, since=item.since, entries=[_entry_to_wire(*entry) for entry in item.entries])
-        for item in deltas
-    ]
+def _add_deltas(message: wire.GossipRequest | wire.GossipReply, deltas: Iterable[Delta]) -> None:
+    """Build the deltas inside `message`, because protobuf would copy every part that was built separately."""
+    for item in deltas:
+        news = message.news.add(owner=item.owner, since=item.since)
+        for key, entry in item.entries:
+            _fill_entry(news.entries.add(), key, entry)
 
 
-def _entry_to_wire(key: str, entry: StateEntry) -> wire.Entry:
+def _fill_entry(out: wire.Entry, key: str, entry: StateEntry) -> None:
     value = entry.value
     if isinstance(value, UnknownEntry):
-        return wire.Entry.FromString(value.entry)
-    out = wire.Entry(key=key, sequence=entry.sequence)
+        out.MergeFromString(value.entry)
+        return
+    out.key, out.sequence = key, entry.sequence
     if isinstance(value, MemberHeartbeat):
         out.heartbeat = value.encoded or _heartbeat_to_bytes(value)
     elif isinstance(value, Value):
@@ -190,7 +194,6 @@ def _entry_to_wire(key: str, entry: StateEntry) -> wire.Entry:
                 member_id=member_id, version=block.version, blocked=block.blocked, since=block.since,
                 reason=block.reason, by=block.by,
             )  # fmt: skip
-    return out
 
 
 def _heartbeat_to_bytes(heartbeat: MemberHeartbeat) -> bytes:

@@ -382,9 +382,9 @@ class Membership:
         urgent = [
             id_
             for id_, peer in self.peers.items()
-            if self._monitored(id_) is not None
+            if failure_detector.needs_probe(peer.contact, now, self._config.failure_detection)
             and not peer.awaits_reply
-            and failure_detector.needs_probe(peer.contact, now, self._config.failure_detection)
+            and self._monitored(id_) is not None
         ]
         chosen = self._order.shuffled(urgent)[:fanout]
         regular = self._order.take(fanout, lambda: [m.id for m in self.view.members if m.id != self.my_id])
@@ -410,7 +410,7 @@ class Membership:
         if now - self._last_in_minority_at < self._config.failure_detection.unreachable_s:
             return
         for id_, peer in list(self.peers.items()):
-            member = self._monitored(id_)
+            member = None if peer.contact.is_reachable else self._monitored(id_)
             if member is not None and (reason := self._reason_to_block(member, peer.contact, now)):
                 self._apply_blocks(self.block_list.block(id_, reason, self.my_id, now, wall), now)
 
@@ -591,7 +591,9 @@ class Membership:
             self._mark_reachable(target.id, now)
         return self._take_steps()
 
-    def _merge(self, deltas: Iterable[Delta], now: float) -> None:
+    def _merge(self, deltas: Sequence[Delta], now: float) -> None:
+        if not deltas:
+            return
         is_full = len(self.state) >= len(self.view) + UNLISTED_MAX
         accepted = [
             delta
@@ -619,7 +621,7 @@ class Membership:
         # The owner is not in the state if an earlier entry of the same message has blocked it.
         if not isinstance(heartbeat, MemberHeartbeat) or heartbeat.member.id != id_ or id_ not in self.state:
             return False
-        peer = self.peers.setdefault(id_, Peer(ContactHistory(now)))
+        peer = self._peer(id_, now)
         is_first, peer.heartbeat = peer.heartbeat is None, heartbeat
         self._set_relief(id_, heartbeat.relief)
         if not heartbeat.state.hosts:
@@ -639,11 +641,17 @@ class Membership:
 
     # --- peers --------------------------------------------------------------------------------------------
 
+    def _peer(self, id_: str, now: float) -> Peer:
+        """The record of a member, which is created on first contact."""
+        if id_ not in self.peers:
+            self.peers[id_] = Peer(ContactHistory(now))
+        return self.peers[id_]
+
     def _mark_alive(self, id_: str, now: float, incarnation: int = 0, *, confirms: bool = True) -> None:
         """Record a sign of life, which ends a suspicion."""
         if id_ not in self.peers and id_ not in self.state and id_ not in self._listed:
             return  # a client
-        peer = self.peers.setdefault(id_, Peer(ContactHistory(now)))
+        peer = self._peer(id_, now)
         was_suspected = peer.contact.is_suspected
         peer.contact = failure_detector.after_sign_of_life(peer.contact, now, incarnation)
         peer.is_confirmed |= confirms

@@ -28,6 +28,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Sequence
+from functools import lru_cache
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final
@@ -321,6 +322,7 @@ class RedisProvider:
         return f"RedisProvider({self._redis.deployment}, {seen})"
 
 
+@lru_cache(maxsize=1024)  # every renewal reads all rows, and they rarely change
 def _member(id: str, data: bytes) -> Member:
     row = msgspec.json.decode(data, type=MemberData)
     host, _, port = row.address.rpartition(":")

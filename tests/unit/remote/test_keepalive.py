@@ -29,6 +29,11 @@ def test_a_silent_peer_is_asked_once_and_then_given_up(signs: str, expected: str
     assert steps(Keepalive(1.5, 1.5, 4.5), signs) == expected
 
 
+@pytest.mark.parametrize("now", [2.9, 2.999, 3.0, 3.1])
+def test_early_and_late_timers_share_the_next_tick(now: float):
+    assert Keepalive(1.5, 1.5, 4.5).next_tick_at(now) == 3.375
+
+
 @pytest.mark.parametrize(
     ("standstill_s", "expected"),
     [(4.5, "...p...p...x"), (3.0, "...p...x"), (3.2, "...p...px"), (0.1, "...p...x")],

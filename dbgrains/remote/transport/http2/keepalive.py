@@ -50,6 +50,13 @@ class Keepalive:
         self._disconnect_at = self._ping_at + max(1, math.ceil(timeout_s / self.tick_s))
         self._standstill_at = max(self._disconnect_at, math.ceil(standstill_s / self.tick_s))
 
+    def next_tick_at(self, now: float) -> float:
+        """The multiple of `tick_s` that is closest to one tick from `now`.
+
+        A member has four connections per peer. With common tick times, the process wakes up once for all of them.
+        """
+        return (round(now / self.tick_s) + 1) * self.tick_s
+
     def tick(self, is_alive: bool, is_host_there: Callable[[float], bool]) -> KeepaliveStep:
         """Call this every `tick_s`. `is_alive`: the peer has sent and read since the last call. `is_host_there` is
         called with the seconds of silence once the timeout has passed.

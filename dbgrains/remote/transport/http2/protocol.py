@@ -31,7 +31,7 @@ class Http2Protocol(asyncio.Protocol):
         is_client: bool,
     ) -> None:
         """`on_headers` gets the headers of each stream, and whether these are its first."""
-        loop = asyncio.get_running_loop()
+        loop = self._loop = asyncio.get_running_loop()
         self.connection = Http2Connection(self, _not_connected, largest_frame(config), is_client=is_client)
         # Bound directly, which saves one call per message.
         self.data_received = self.connection.receive  # type: ignore[method-assign]
@@ -84,7 +84,7 @@ class Http2Protocol(asyncio.Protocol):
         connection.peer = join(address[0].removeprefix(_IPV4_IN_IPV6), address[1]) if address else "unknown"
         self.peer_names = names_in(transport.get_extra_info("peercert"))
         connection.greet()
-        self._timer = asyncio.get_running_loop().call_later(self._keepalive.tick_s, self._tick)
+        self._schedule_tick()
 
     def pause_writing(self) -> None:
         self.connection.set_full(True)
@@ -125,6 +125,9 @@ class Http2Protocol(asyncio.Protocol):
 
     # --- keepalive ----------------------------------------------------------------------------------------
 
+    def _schedule_tick(self) -> None:
+        self._timer = self._loop.call_at(self._keepalive.next_tick_at(self._loop.time()), self._tick)
+
     def _tick(self) -> None:
         # A peer that sends but does not read counts as dead. While the streams are paused, the buffer barely grows.
         unwritten = self._transport.get_write_buffer_size()
@@ -142,7 +145,7 @@ class Http2Protocol(asyncio.Protocol):
             self.connection.go_away()
             self._end("no stream was open for long")
             return
-        self._timer = asyncio.get_running_loop().call_later(self._keepalive.tick_s, self._tick)
+        self._schedule_tick()
 
     def _is_host_there(self, silent_s: float) -> bool:
         return acknowledges(self._transport.get_extra_info("socket"), silent_s)
