@@ -8,7 +8,7 @@ import platform
 import shlex
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -58,12 +58,12 @@ def main(arguments: Sequence[str]) -> int:
     qualified: list[Row] = []  # row names are unique only within a benchmark
     is_selection = options.page and not options.names
     deadline = time.monotonic() + page.TOTAL_S
-    for name in page.SELECTION if is_selection else options.names or NAMES:
+    for name in _selection(results) if is_selection else options.names or NAMES:
         print(f"{name} ...", file=sys.stderr, flush=True)
         started = time.monotonic()
         rows = run_isolated(name, effort, min(page.TIMEOUT_S, deadline - started) if is_selection else None)
         if rows is None and is_selection and time.monotonic() >= deadline:
-            print(f"the limit of {page.TOTAL_S:g} s is reached, so the page ends before {name}", file=sys.stderr)
+            print(f"the limit of {page.TOTAL_S:g} s is reached, so the run ends in {name}", file=sys.stderr)
             break
         results[name] = rows
         if rows:
@@ -77,6 +77,12 @@ def main(arguments: Sequence[str]) -> int:
     if failed := [name for name, rows in results.items() if rows is None]:
         print(f"failed: {', '.join(failed)}", file=sys.stderr)
     return 1 if failed else 0
+
+
+def _selection(results: Mapping[str, list[Row] | None]) -> Iterator[str]:
+    """The page's benchmarks, then once more those that have failed by then. One slow fsync can fail a benchmark."""
+    yield from page.SELECTION
+    yield from [name for name, rows in results.items() if rows is None]
 
 
 if __name__ == "__main__":

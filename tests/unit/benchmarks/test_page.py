@@ -49,6 +49,15 @@ def test_the_results_before_and_after_a_failure_are_saved(tmp_path, monkeypatch)
     assert text.count("This benchmark failed") == 1
 
 
+def test_the_page_retries_a_failed_benchmark(tmp_path, monkeypatch):
+    first = iter([None])
+    monkeypatch.setattr(command, "run_isolated", lambda *_: next(first, [Row.of("calls", 5, "/s", Target())]))
+    monkeypatch.setattr(page, "PAGE", tmp_path / "page.md")
+
+    assert command.main(["--page"]) == 0
+    assert page.PAGE.read_text(encoding="utf-8").count("| calls | 5 /s |") == len(page.SELECTION)
+
+
 def test_the_page_ends_when_its_time_is_up(tmp_path, monkeypatch):
     results = iter([[Row.of("calls", 5, "/s", Target())], None])
     monkeypatch.setattr(command, "run_isolated", lambda *_: next(results))
