@@ -155,7 +155,10 @@ async def commands_of_a_loss(effort: Effort) -> tuple[list[float], int, float]:
 async def _sweep_begun(site: Site, redis: Redis) -> None:
     """Wait until the sweep has taken some thousand entries: its batches are all alike, and it takes its time."""
     dead = site.members["doomed"].announcement["member_id"]
-    (index,) = [key async for key in redis.scan_iter(match=f"*:I:{dead}", count=10_000)]
+    indexes = [key async for key in redis.scan_iter(match=f"*:I:{dead}", count=10_000)]
+    if not indexes:  # the sweep has finished already
+        return
+    (index,) = indexes
     entries = await redis.scard(index)
     deadline = perf_counter() + LONGEST_S
     while await redis.scard(index) > entries - min(SWEPT, entries):
