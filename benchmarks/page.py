@@ -6,7 +6,6 @@ import os
 import platform
 import re
 import subprocess
-import sys
 import sysconfig
 import textwrap
 from collections.abc import Iterable, Mapping, Sequence
@@ -49,7 +48,7 @@ SELECTION: Final = (
 TIMEOUT_S: Final = 300.0
 """The time limit for each benchmark of the selection."""
 
-TOTAL_S: Final = 810.0
+TOTAL_S: Final = 790.0
 """The time limit for the whole selection. A benchmark that it cuts off is listed without results."""
 
 LIBRARIES: Final = ("uvloop", "hiredis", "grpcio", "asyncpg", "fastapi", "uvicorn")
@@ -137,9 +136,8 @@ def _python() -> str:
     options = sysconfig.get_config_var("CONFIG_ARGS") or ""
     used = [name for name, option in (("PGO", "--enable-optimizations"), ("LTO", "--with-lto")) if option in options]
     build = f"with {' and '.join(used)}" if used else "without PGO or LTO"
-    packager = " by conda-forge" if "conda-forge" in sys.version else ""
     version = f"{platform.python_implementation()} {platform.python_version()}"
-    return f"{version} on {platform.system()}, built{packager} {build}"
+    return f"{version} on {platform.system()}, built {build}"
 
 
 def _cpu_model() -> str:
