@@ -383,3 +383,9 @@ def test_a_time_that_a_person_wrote_in_another_way_is_refused_with_an_example_th
         codec.typed("monday")
 
     assert codec.encode(codec.typed(str(refused.value).rpartition(" ")[2]))
+
+
+@pytest.mark.parametrize(("number", "stored"), [(0, "80"), (5, "8105"), (258, "820102"), (-5, "7efa")])
+def test_numbers_keep_the_encoding_of_stored_indexes(number, stored):
+    """With another one, searches would miss the grains that an earlier release has indexed."""
+    assert IndexCodec("Order.total", int).encode(number) == bytes.fromhex(stored)

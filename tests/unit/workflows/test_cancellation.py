@@ -254,21 +254,22 @@ async def test_a_cancellation_does_not_skip_the_exit_of_a_context_manager(cluste
     assert (await code_of(run.result()), effects) == ("run_cancelled", ["work", "unlock"])
 
 
-async def test_a_cancellation_between_the_attempts_of_a_cleanup_step_is_not_lost(cluster):
+async def test_a_timeout_between_the_attempts_of_a_cleanup_step_is_not_lost(cluster):
     async def refund() -> None:
         await (note if "back" in effects else broken)("refund")
 
     async def script(_):
-        try:
-            raise GrainError("declined")
-        except GrainError:
-            await workflow.options(attempts=100).step("refund", refund)
-        await workflow.step("charge", note, "charge")
+        with suppress(TimeoutError):
+            async with asyncio.timeout(60):
+                try:
+                    raise GrainError("declined")
+                except GrainError:
+                    await workflow.options(attempts=100).step("refund", refund)
+                await workflow.step("charge", note, "charge")
 
     run = await start(cluster, script)
-    await reaches(run, "waiting")
-    await run.cancel()
+    await cluster.reminders.pass_time(timedelta(minutes=2))
     effects.append("back")
     await cluster.reminders.pass_time(DAY)
 
-    assert ((await run.status()).state, effects[-2:]) == ("cancelled", ["back", "refund"])
+    assert ((await run.status()).state, effects[-2:]) == ("done", ["back", "refund"])
