@@ -13,6 +13,7 @@ from dbgrains import (
     State,
     StateList,
     StorageUnavailableError,
+    transaction,
 )
 from dbgrains.errors import StateConflictError
 from dbgrains.state.session import session_of
@@ -144,3 +145,28 @@ def test_a_method_may_save_after_two_of_its_own_writes_had_no_answer():
             await self.seen.save([text])
 
     assert play(lambda cluster: cluster.grain(Persistent, "x").add("c"), Persistent) == ("c", 0)
+
+
+def test_a_save_from_a_stale_read_does_not_undo_a_transaction():
+    class Counts(Ledger):
+        total = State(int, default=0)
+
+        @transaction
+        async def add(self, text: str) -> None:
+            self.total.value += 1
+
+        async def add_ten(self) -> None:
+            store_is_back(self)
+            await self.total.save(self.total.value + 10)
+
+        async def read(self) -> tuple[str, int]:
+            return "", self.total.value
+
+    async def work(cluster):
+        grain = cluster.grain(Counts, "x")
+        await lose_a_write(grain)
+        with pytest.raises(GrainError, match="Retry the call"):
+            await grain.add_ten()
+        await grain.add_ten()
+
+    assert play(work, Counts) == ("", 11)

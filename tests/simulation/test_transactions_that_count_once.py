@@ -360,3 +360,26 @@ def test_a_check_that_missed_a_commit_without_a_reply_does_not_repeat_it():
             await cluster.grain(Checks, "x").add_if_new("a")
 
     assert play(work, Checks) == ("a", 1)
+
+
+def test_a_mutation_of_an_object_that_was_rolled_back_meanwhile_is_not_lost_in_silence():
+    class Holds(Ledger):
+        @reentrant
+        async def add_later(self) -> None:
+            seen = self.seen.value
+            await asyncio.sleep(2)
+            seen.append("a")
+            await self.seen.save()
+
+        @transaction
+        async def decline(self) -> None:
+            await asyncio.sleep(1)
+            await self.add("b")
+            raise GrainError("declined")
+
+    async def work(cluster):
+        grain = cluster.grain(Holds, "x")
+        error, _ = await asyncio.gather(grain.add_later(), grain.decline(), return_exceptions=True)
+        assert "was rolled back" in str(error)
+
+    assert play(work, Holds) == ("", 0)
