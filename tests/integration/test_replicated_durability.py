@@ -32,6 +32,7 @@ from dbgrains import (
 )
 from dbgrains.interfaces.state_store import Write
 from dbgrains.lookups.db.storage import SaveCode
+from dbgrains.reminders.store import Place
 from dbgrains.testing.cluster_fixture import open_storage
 from dbgrains.testing.redis_deployments import ClusterServers, SentinelServers
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
@@ -268,3 +269,27 @@ URL = "redis://never-contacted.invalid"
 def test_a_durability_that_would_not_apply_is_rejected(options, message):
     with pytest.raises(ConfigError, match=message):
         Cluster("bank", **{"redis": URL, "durability": "replicated"} | options)
+
+
+async def test_a_job_is_not_due_until_a_replica_has_it():
+    """A failover can still undo its transaction, whose retry stores another job."""
+    async with SentinelServers(sentinels=1, down_after_s=30) as servers:
+        reminders = Reminders(store := RedisReminderStore(servers.url, durability="replicated"))
+        async with Cluster("bank", kinds=[Sleeper], extensions=[reminders]) as cluster:
+            await asyncio.to_thread(servers.cut_replication)
+            with pytest.raises(GrainError):
+                await cluster.grain(Sleeper, "ada", timeout=30).store_job()
+
+            pages = [store.due(queue, Place(0, None), 10) for queue in range(store.queues)]
+            found = await asyncio.gather(*pages, return_exceptions=True)
+
+    assert any(isinstance(one, StorageUnavailableError) for one in found)
+    assert not any(one.due for one in found if not isinstance(one, StorageUnavailableError))
+
+
+class Sleeper(Grain):
+    async def store_job(self) -> None:
+        await self.outbox.call(self.wake)
+
+    async def wake(self) -> None:
+        pass
