@@ -13,7 +13,7 @@ from typing import TypeVar
 
 from dbgrains.testing.member_process import MemberProcess
 from tests.certificates import write
-from tests.chaos.judge import Call, Effect, double_activations, lost_updates, recovery_s
+from tests.chaos.judge import Call, Effect, double_activations, failures, lost_updates, recovery_s
 from tests.chaos.member import now
 from tests.chaos.proxy import Way
 from tests.chaos.row import Outcome, Row
@@ -182,13 +182,19 @@ CALLERS = 2
 
 
 def not_told(calls: list[Call], outages: list[Outage], told: list[Effect]) -> list[str]:
-    """Activations that had saved before a loss and saved after it, and got no StateLostError in between."""
+    """Activations that had saved before a loss and saved after it, and got no StateLostError in between.
+
+    A counter that another error restarts around the loss is exempt, because it loads whatever is stored.
+    """
     found = []
     for loss in outages:
         if loss.fault not in LOSES_ALL:
             continue
         heard = {(one.identity, one.token) for one in told if loss.began < one.at < loss.settled}
-        counters = [call for call in calls if call.ok and call.identity.startswith("n")]
+        last = {call.identity: call for call in calls if call.ended < loss.began}
+        around = [*last.values(), *failures(calls, loss.began, loss.settled)]
+        failed = {call.identity for call in around if not call.ok and "StateLostError" not in call.outcome}
+        counters = [call for call in calls if call.ok and call.identity.startswith("n") and call.identity not in failed]
         before = {(call.identity, call.token) for call in counters if call.ended < loss.began}
         after = {(call.identity, call.token) for call in counters if loss.back < call.begun < loss.settled}
         found += [
