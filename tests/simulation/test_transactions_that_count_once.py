@@ -383,3 +383,24 @@ def test_a_mutation_of_an_object_that_was_rolled_back_meanwhile_is_not_lost_in_s
         assert "was rolled back" in str(error)
 
     assert play(work, Holds) == ("", 0)
+
+
+def test_an_assignment_that_a_transaction_replaced_before_its_save_is_not_lost_in_silence():
+    class Assigns(Ledger):
+        @reentrant
+        async def set_slowly(self) -> None:
+            self.seen.value = ["a"]
+            await asyncio.sleep(2)
+            await self.seen.save()
+
+        @transaction
+        async def reset(self) -> None:
+            await asyncio.sleep(1)
+            self.seen.value = ["b"]
+
+    async def work(cluster):
+        grain = cluster.grain(Assigns, "x")
+        with pytest.raises(GrainError, match="replaced by a transaction"):
+            await asyncio.gather(grain.set_slowly(), grain.reset())
+
+    assert play(work, Assigns) == ("b", 0)
