@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from dbgrains import Cluster, Grain, PostgresStateStore, RemoteConfig, State, atomic, run
+from dbgrains import Cluster, Grain, PostgresStateStore, RemoteConfig, State, run, transaction
 from dbgrains.testing.member_process import announce, parent_gone
 
 
@@ -13,9 +13,8 @@ class Order(Grain, listed=True):
     number = State(int, default=0, index=True)
 
     async def be(self, status: str, number: int) -> None:
-        async with atomic(self):
-            await self.status.save(status)
-            await self.number.save(number)
+        async with transaction(self):
+            self.status.value, self.number.value = status, number
 
     async def count(self) -> None:
         await self.number.save(self.number.value + 1)

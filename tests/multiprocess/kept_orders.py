@@ -33,8 +33,8 @@ from dbgrains import (
     StateMap,
     TopicMessage,
     Topics,
-    atomic,
     run,
+    transaction,
 )
 from dbgrains.pubsub.messages import TOPIC_KIND
 from dbgrains.testing.member_process import MemberProcess, announce, parent_gone
@@ -62,11 +62,11 @@ class Ledger(Grain, kind="ledger"):
     async def begin(self) -> None:
         await self.context.cluster.subscribe("orders", self, guarantee="at_least_once", start="first")
 
-    @atomic
+    @transaction
     async def on_receive(self, order: Order) -> None:
         origin = TopicMessage.of(self.context)
         assert origin is not None
-        await self.count.save(self.count.value + 1)
+        self.count.value += 1
         await self.book.put(origin.position, order.number)
 
     async def orders(self) -> tuple[int, list[int]]:

@@ -34,8 +34,8 @@ from dbgrains import (
     RemoteConfig,
     State,
     StateMap,
-    atomic,
     run,
+    transaction,
 )
 from dbgrains.testing.member_process import MemberProcess, announce, parent_gone
 from dbgrains.testing.postgres_server import PostgresServer
@@ -70,11 +70,11 @@ class Account(Grain):
     async def give(self, payment: str, taker: str, cents: int) -> None:
         if payment in await self.book.get_many([payment]):
             return  # the client has asked again
-        async with atomic(self):
+        async with transaction(self):
             await self._write(payment, -cents)
             await self.outbox.call(self.context.grain(Account, taker).take, payment, cents)
 
-    @atomic
+    @transaction
     async def take(self, payment: str, cents: int) -> None:
         await self._write(payment, cents)
 
@@ -84,7 +84,7 @@ class Account(Grain):
     async def _write(self, payment: str, cents: int) -> None:
         last = self.last.value
         line = Line(last.number + 1, cents, last.balance + cents)
-        await self.last.save(line)
+        self.last.value = line
         await self.book.put(payment, line)
 
 

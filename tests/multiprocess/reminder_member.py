@@ -12,7 +12,7 @@ from functools import cache
 
 import structlog
 
-from dbgrains import Cluster, ClusterConfig, Grain, LeaseConfig, State, atomic, run
+from dbgrains import Cluster, ClusterConfig, Grain, LeaseConfig, State, run, transaction
 from dbgrains.testing.member_process import announce, parent_gone
 
 LOG = "DBGRAINS_TEST_REMINDER_LOG"
@@ -38,8 +38,8 @@ class Alarm(Grain):
 
     async def ring_and_count(self, due: datetime) -> None:
         _note(self.context.identity, due, time.time())  # first: what was acknowledged does not come again
-        async with atomic(self):
-            await self.counted.save(self.counted.value + 1)
+        async with transaction(self):
+            self.counted.value += 1
             await self.reminders.acknowledge()
 
     async def count(self) -> int:
