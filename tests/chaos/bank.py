@@ -137,6 +137,7 @@ class Customers(Sales):
             await request(number)
         except RequestError as error:
             self.calls.append(Call(begun, now(), account_of(number), f"{type(error).__name__}:{error.outcome.value}"))
+            self._audit.failed(error)
             raise
         self.calls.append(Call(begun, now(), account_of(number), "ok"))
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from dbgrains import Outcome, RequestError
 from tests.multiprocess.workflow_orders import ENDINGS
 
 
@@ -45,6 +46,12 @@ class Audit:
         self.transfers: dict[int, list[Entry]] = {}
         """The debit and the credit, or nothing for a transfer that was declined."""
         self.sales: dict[int, Saga] = {}
+        self._final_errors: list[str] = []
+
+    def failed(self, error: RequestError) -> None:
+        """Every request is valid and has a key, so no error may tell its customer to give up."""
+        if not error.retryable and error.outcome is not Outcome.MAY_HAVE_RUN:
+            self._final_errors.append(repr(error))
 
     def deposited(self, credit: Entry, *, result: int) -> None:
         self.deposits.setdefault(credit.cents, Deposit(credit, set())).results.add(result)
@@ -64,6 +71,7 @@ class Audit:
         found += [f"saga not finished: {self.sales[cents]}" for cents in self.unfinished_sales()]
         found += [f"missing in the ledger: {entry}" for entry in Counter(entries) - Counter(ledger)]
         found += [f"surplus in the ledger: {entry}" for entry in Counter(ledger) - Counter(entries)]
+        found += [f"fault reported as final: {error}" for error in self._final_errors]
         return found
 
     def _wrong_requests(self, entries: list[Entry]) -> Iterator[str]:

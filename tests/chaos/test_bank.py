@@ -7,9 +7,10 @@ from unittest.mock import patch
 
 import pytest
 
-from dbgrains import Reminders, WorkflowRun
+from dbgrains import Reminders, StorageUnavailableError, WorkflowRun
 from dbgrains.pubsub.message_log import MemoryMessageLog
 from dbgrains.pubsub.stored_publish import publish_stored
+from dbgrains.state.keyed_call import KeyedCall
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
 from tests.chaos import bank
@@ -77,3 +78,17 @@ def test_the_audit_fails_without_a_mechanism(mechanism, monkeypatch):
     monkeypatch.setattr(f"dbgrains.{target}", replacement)
 
     assert failed_checks() >= expected
+
+
+def test_the_audit_fails_if_an_outage_is_not_retryable(monkeypatch):
+    find, outages = KeyedCall.find, [StorageUnavailableError("the database is down")] * 5
+
+    async def find_after_an_outage(call):
+        if outages:
+            raise outages.pop()
+        return await find(call)
+
+    monkeypatch.setattr(KeyedCall, "find", find_after_an_outage)
+    monkeypatch.setattr("dbgrains.activation.failures.has_effects", lambda _: True)
+
+    assert "fault reported as final" in failed_checks()
