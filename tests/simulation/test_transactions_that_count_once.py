@@ -404,3 +404,22 @@ def test_an_assignment_that_a_transaction_replaced_before_its_save_is_not_lost_i
             await asyncio.gather(grain.set_slowly(), grain.reset())
 
     assert play(work, Assigns) == ("b", 0)
+
+
+def test_a_rejected_save_says_that_a_transaction_may_have_stored_its_mutation():
+    class Mutates(Ledger):
+        @reentrant
+        async def add_and_wait(self) -> None:
+            self.seen.value.append("a")
+            await asyncio.sleep(2)
+            await self.seen.save()
+
+    async def work(cluster):
+        grain = cluster.grain(Mutates, "x")
+        waiting = asyncio.ensure_future(grain.add_and_wait())
+        await asyncio.sleep(1)
+        await grain.add("b")
+        with pytest.raises(GrainError, match="may have stored its mutations"):
+            await waiting
+
+    assert play(work, Mutates) == ("ab", 1)
