@@ -3,6 +3,8 @@
     cluster, lifecycle      the base of the public `Cluster`, and its states: start, rejoin, shutdown
     extensions              the extension points for capabilities and for users' extensions
     node                    one incarnation, with its `join` and `leave` procedures and its `topology` listener
+    compatibility           whether the other members accept the version and settings of a node
+    reachability            whether they can connect to it
     health                  heartbeats, the event loop watchdog and the hard fence
     access                  enforcement of the `AccessPolicy`
 

@@ -24,11 +24,13 @@ from dbgrains.activation.lifecycle.drain import fence
 from dbgrains.actor.cell import Cell
 from dbgrains.actor.future import Future
 from dbgrains.actor.gate import Gate
+from dbgrains.cluster.compatibility import CompatibilityCheck
 from dbgrains.cluster.health import HardFence, Heartbeat, MemberNotice
 from dbgrains.cluster.join import JoinProcedure
 from dbgrains.cluster.lapsed_registration import LapsedRegistration
 from dbgrains.cluster.leave import LeaveProcedure
 from dbgrains.cluster.phase import MEMBER_PHASES, JoinPolicy, Phase
+from dbgrains.cluster.reachability import ReachabilityCheck
 from dbgrains.cluster.service import Service
 from dbgrains.cluster.topology import TopologyListener
 from dbgrains.errors import ClusterNotRunningError, UnreachableError
@@ -64,7 +66,9 @@ log = get_logger(__name__)
 
 
 class Node:
-    """One incarnation. `former_ids` are the IDs of this process's evicted incarnations."""
+    """One incarnation, and its components. Only `start`, `stop` and `lost` change `phase`. An eviction calls `lost`
+    during any await, so code that has waited reads `phase` again. A lost node runs no grains, but still needs `stop`.
+    """
 
     def __init__(self, cluster: CoreCluster, former_ids: frozenset[str]) -> None:
         self.cluster = cluster
@@ -75,10 +79,13 @@ class Node:
         self.remote = cluster.remote
         self.kinds = {} if cluster.is_client else cluster.kinds
         self.member = Member(id=new_member_id(config.node_name, system.draw_ulid()), address="")
+        self.former_ids = former_ids
+        """The IDs of this process's evicted incarnations."""
         self.phase = Phase.JOINING
         self.lost_reason: str | None = None
         self.plugins: list[NodePlugin] = []
-        self.joining = JoinProcedure(self, former_ids)
+        self.compatibility = CompatibilityCheck(self)
+        self.reachability = ReachabilityCheck(self)
         self.leaving = LeaveProcedure(self)
         self.listener = TopologyListener(self)
         self.members = MemberList(system.clock.now, self.listener.topology_changed, self.listener.unreachable)
@@ -110,15 +117,17 @@ class Node:
     async def start(self) -> Dispatcher:
         """Join the cluster. If a step fails, the earlier steps are undone and its error is raised."""
         try:
-            dispatcher = await self.joining.run()
+            dispatcher = await JoinProcedure(self).run()
         except BaseException:
             await self.stop(graceful=True)
             raise
         if self.phase is Phase.LOST:
             await self.stop(graceful=False)
-            raise self.joining.eviction_error()
+            if self.reachability.has_failed:  # members evict an unreachable process before its own check gives up
+                raise self.reachability.error()
+            raise ClusterNotRunningError(f"{self.member.id} was blocked while it joined {self.cluster_name!r}")
         self.phase = Phase.JOINED
-        self.joining.announce_joined()
+        self.compatibility.announce_joined()
         for plugin in self.plugins:
             plugin.joined()
         log.info("joined", **self.log_fields, address=self.member.address, kinds=sorted(self.kinds))
@@ -131,17 +140,19 @@ class Node:
         await self.leaving.run()
 
     def lost(self, reason: str) -> None:
+        """Handle an eviction or the loss of the lease: fence the grains, and let the `Lifecycle` rejoin or stop."""
         if self.phase in MEMBER_PHASES:
             self.phase, self.lost_reason = Phase.LOST, reason
             self.gossiper.machine.retire()
             if self.dispatcher is not None:  # before the fence, so that the calls it rejects are held for the rejoin
                 self.dispatcher.lose(ClusterNotRunningError(f"{self.member.id} is no longer a member: {reason}"))
-            log.error("lost", reason=reason, activations=fence(self.activator, reason), **self.log_fields)
+            fenced_count = fence(self.activator, reason)
+            log.error("lost", reason=reason, activations=fenced_count, **self.log_fields)
             self.notify("lost its membership", reason)
             if self._hard_fence is not None:
                 self._hard_fence.ended()
             self.cluster._lifecycle.lost(reason)
-        elif self.phase is not Phase.LOST and self.policy is JoinPolicy.UNORDERED_VIEWS:
+        elif self.phase is not Phase.LOST and not self.policy.has_leases:
             # Evicted while leaving. The others will not wait for this member, and no lease fences its grains.
             fence(self.activator, reason)
             for cell in self.activator.cells():
@@ -171,6 +182,10 @@ class Node:
         if not self.uses_views:
             return JoinPolicy.DATABASE
         return JoinPolicy.ORDERED_VIEWS if self.orders_views else JoinPolicy.UNORDERED_VIEWS
+
+    @property
+    def peer_ids(self) -> frozenset[str]:
+        return frozenset(member.id for member in self.topology.members) - {self.member.id}
 
     @property
     def log_fields(self) -> dict[str, str]:
@@ -226,11 +241,10 @@ class Node:
         return self.gossiper.machine.block_list.ids
 
     def members_seen(self, members: Sequence[Member], view: int = 0) -> None:
-        if self.ordered_provider is None:
-            view = 0
-        if 0 < view < self.view.number:
-            return
-        if view > self.view.number:
+        is_numbered = self.ordered_provider is not None and view > 0
+        if is_numbered and view < self.view.number:
+            return  # a newer list has overtaken this one
+        if is_numbered and view > self.view.number:
             self.install_view(View(view, Topology(members)))
         self.gossiper.listed(members)
 
@@ -250,10 +264,11 @@ class Node:
         self.block_callbacks.append(blocked)
 
     async def is_reached_by(self, members: Sequence[Member]) -> bool:
-        return await self.joining.is_reached_by(members)
+        return await self.reachability.is_reached_by(members)
 
     def expect_members(self, within_s: float) -> None:
-        self.joining.expect_members(within_s)
+        if not self.former_ids:  # a process that rejoins has not changed its settings
+            self.compatibility.begin_discovery(within_s)
 
     def refresh_view(self) -> None:
         if self.ordered_provider is not None and self.phase is not Phase.LOST:
@@ -266,12 +281,16 @@ class Node:
     async def ask(self, member: Member, name: str, message: object, timeout_s: float) -> Any:
         if member.id:
             return await self._member_requests.ask(member, name, message, timeout_s, self.topology.members)
+        return await self._ask_by_address(member, name, message, timeout_s)
+
+    async def _ask_by_address(self, member: Member, name: str, message: object, timeout_s: float) -> Any:
+        """Ask a process whose ID is unknown, such as a seed. Raises HandshakeRefusedError if the handshake fails."""
         refusals: list[EndpointRefused] = []
         at_address = self.system.event_stream.subscribe(
             EndpointRefused, refusals.append, where=lambda refusal: refusal.address == member.address
         )
         try:
-            return await self._ask(member, None, name, message, timeout_s)
+            return await self._ask(member, relay=None, name=name, message=message, timeout_s=timeout_s)
         except UnreachableError as error:
             if refusals:
                 raise HandshakeRefusedError(refusals[0].reason, refusals[0].code, refusals[0].peer) from error

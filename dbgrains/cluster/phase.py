@@ -23,7 +23,10 @@ MEMBER_PHASES: Final = (Phase.JOINING, Phase.JOINED)
 
 
 class JoinPolicy(Enum):
-    """The authority that decides which member owns an identity. It follows from the lookup and the provider."""
+    """The authority that decides which member owns an identity. It follows from the lookup and the provider.
+
+    A *view* is a list of the members. Lookups without a database compute the owners from it.
+    """
 
     DATABASE = auto()
     """Records in the lookup's database. A member that joins takes nothing over, so it may join first and verify
@@ -36,3 +39,8 @@ class JoinPolicy(Enum):
     UNORDERED_VIEWS = auto()
     """Each member's own list. Grains move to a member as soon as it gossips that it is active, so it must verify
     reachability before that. After a partition, the members themselves decide which side survives."""
+
+    @property
+    def has_leases(self) -> bool:
+        """True if a database or the provider fences an evicted member, and so decides who survives a partition."""
+        return self is not JoinPolicy.UNORDERED_VIEWS

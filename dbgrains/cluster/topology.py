@@ -10,7 +10,6 @@ import math
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from dbgrains.cluster.phase import JoinPolicy
 from dbgrains.logger import get_logger
 from dbgrains.membership.block_list import MemberBlocked, MemberCleared
 from dbgrains.membership.heartbeat import GossipKeys
@@ -92,7 +91,8 @@ class TopologyListener:
         node.activator.members_changed()
         for plugin in node.plugins:
             plugin.topology_changed(change)
-        if node.ordered_provider is None:
+        if node.ordered_provider is None:  # otherwise the provider installs the views, in `Node.members_seen`
+            # A cluster without a provider has one member and one view. The number 0 marks a view as unordered.
             node.install_view(View(1 if node.orders_views else 0, change.topology))
         for member in change.left:
             self._member_left(member, now)
@@ -129,7 +129,8 @@ class TopologyListener:
                 "member is lost again and again", **node.log_fields, peer=member.id, address=member.address,
                 no_grains_for_s=pause_s, help="check its log: grains that are activated there fail with it",
             )  # fmt: skip
-            if node.member.id == min((one.id for one in node.topology.members), key=by_age, default=""):  # only once
+            oldest_id = min((one.id for one in node.topology.members), key=by_age, default=None)
+            if node.member.id == oldest_id:  # every member sees the change, and one notice is enough
                 node.notify("a member flaps", f"{member.id} gets no grains for {pause_s:g} s: it failed repeatedly")
 
     def _warn_of_loopback(self, joined: Iterable[Member]) -> None:
@@ -185,11 +186,7 @@ class TopologyListener:
 
     def partition_side(self) -> frozenset[str]:
         """The members on this side of a partition. Empty if a database or the provider decides which side survives."""
-        return (
-            self._node.gossiper.machine.partition_side
-            if self._node.policy is JoinPolicy.UNORDERED_VIEWS
-            else frozenset()
-        )
+        return frozenset() if self._node.policy.has_leases else self._node.gossiper.machine.partition_side
 
 
 def _is_loopback(member: Member) -> bool:

@@ -456,7 +456,7 @@ class TestMembers:
     async def test_a_process_that_no_member_can_connect_to_does_not_join_and_is_told_its_address(
         self, diary, lookup, monkeypatch
     ):
-        monkeypatch.setattr("dbgrains.cluster.join.REACHED_WITHIN_S", 0.5)
+        monkeypatch.setattr("dbgrains.cluster.reachability.REACHED_WITHIN_S", 0.5)
         site = MemorySite(lookup=lookup)
         async with cluster_of(1, kinds=kinds(diary), messages=MESSAGES, site=site) as fixture:
             parts = site.parts()

@@ -8,7 +8,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from structlog.testing import capture_logs
 
 from dbgrains import Grain, oneway, readonly, reentrant
-from dbgrains.cluster.join import JoinProcedure
+from dbgrains.cluster.compatibility import CompatibilityCheck
 from dbgrains.config import ClusterConfig
 from dbgrains.errors import ActivationFailedError, CallCycleError, QueueTimeoutError, StorageUnavailableError
 from dbgrains.telemetry.request_context import RequestContext, request_values
@@ -642,9 +642,9 @@ def test_the_log_warns_of_what_an_ending_grain_sends_itself_also_if_it_never_wai
 
 
 def test_a_grain_may_call_others_while_its_member_is_still_joining(monkeypatch):
-    await_acceptance = JoinProcedure._await_acceptance
+    await_acceptance = CompatibilityCheck.wait_until_accepted
 
-    async def slowly(joining: JoinProcedure) -> None:
+    async def slowly(joining: CompatibilityCheck) -> None:
         await asyncio.sleep(0 if joining._node.is_client else 2)
         await await_acceptance(joining)
 
@@ -659,7 +659,7 @@ def test_a_grain_may_call_others_while_its_member_is_still_joining(monkeypatch):
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         client = await sim.add_client("client")
-        monkeypatch.setattr(JoinProcedure, "_await_acceptance", slowly)
+        monkeypatch.setattr(CompatibilityCheck, "wait_until_accepted", slowly)
         placed = client.spawn(client.cluster.grain(Order, "a").place())
         await sim.add_member("a")
 
