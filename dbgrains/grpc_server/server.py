@@ -98,7 +98,7 @@ class GrpcServer:
     def attach(self, cluster: Cluster) -> tuple[()]:
         """Register the services with the cluster. Called when the cluster is created."""
         for service in self._services:
-            if cluster.use_contract(service.contract):
+            if cluster._use_contract(service.contract):
                 raise ConfigError(
                     f"GrpcServer: kind {service.contract.kind!r} of service {service.name} is that of another class in "
                     "this process as well; give one of them another kind"

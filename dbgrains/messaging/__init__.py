@@ -1,6 +1,6 @@
 """The caller's side of a grain call: locates the grain, sends the request, and retries it.
 
-client, grain_client   where a call starts, outside and inside a grain. Start with `MessagingClient.send_request`
+client, grain_client   where a call starts, outside and inside a grain. Start with `MessagingClient._send_request`
 call                   the future that the caller awaits, and its timeout errors
 dispatcher             sends each attempt. `Dispatcher.failed` decides whether a failed call is retried
 route, retry           the retry loop for one grain, and its rules for backoff and redirects

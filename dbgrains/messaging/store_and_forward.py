@@ -205,7 +205,7 @@ class StoreAndForward:
         for waiting, oneway in list(self._waiting.items()):
             name, waited_s = oneway.receiver, now - oneway.made_at
             is_known = waited_s >= UNRESPONSIVE_AFTER_S or self._is_responsive(name)
-            may_continue = (is_known and not self._has_backpressure(oneway)) or self._requests.is_away(*name)
+            may_continue = (is_known and not self._has_backpressure(oneway)) or self._requests._is_away(*name)
             has_time = waited_s < max(oneway.timeout_s - TIME_LEFT_MIN_S, oneway.timeout_s / 2)
             if may_continue and has_time and self._can_buffer(oneway):
                 _release(waiting)
@@ -233,7 +233,7 @@ class StoreAndForward:
             return True
         is_small = receiver.size_bytes < UNRESPONSIVE_BYTES_MAX
         return receiver.count < self._count_max and (
-            is_small or self._is_responsive(name) or self._requests.is_away(*name)
+            is_small or self._is_responsive(name) or self._requests._is_away(*name)
         )
 
     # --- probes -------------------------------------------------------------------------------------------
@@ -256,7 +256,7 @@ class StoreAndForward:
             while name in self._late or receiver.callers:
                 headers = {GONE_ON_HEADER: " ".join(islice(receiver.callers, PROBE_CALLERS_MAX))}
                 with suppress(DbgrainsError):
-                    probe = self._requests.begin_request(identity, kind, Activate(), None, headers)
+                    probe = self._requests._begin_request(identity, kind, Activate(), None, headers)
                     await probe.answer()
                     in_line = (probe.headers or {}).get(IN_LINE_HEADER, "")
                     receiver.queue_length = float(in_line) if in_line.isdecimal() else inf

@@ -314,7 +314,7 @@ class SubscriptionClient:
         headers: Headers | None = None,
     ) -> SubscriptionChanged:
         key = f"subscription.{self._runtime.system.draw_ulid()}"  # a change is idempotent, so it may be retried
-        request = requests.send_request
+        request = requests._send_request
         if change.remove:  # a method may clean up after the deadline of its caller
             request = getattr(requests, "request_apart", request)
         changed: SubscriptionChanged = await request(topic, TOPIC_KIND, change, timeout_s, with_key(headers, key))

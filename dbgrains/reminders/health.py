@@ -129,5 +129,5 @@ class JobHealth:
         return limit is None or running[kind] <= limit * len(cluster.member_list.select(kind))
 
     def _actor_of(self, queue: int) -> QueueActor | None:
-        cell = self._reminders.cluster.hosted_kinds[QUEUE_KIND].active.get(str(queue))
+        cell = self._reminders.cluster._hosted_kinds[QUEUE_KIND].active.get(str(queue))
         return cell.actor if cell is not None and isinstance(cell.actor, QueueActor) else None

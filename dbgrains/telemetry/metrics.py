@@ -155,7 +155,7 @@ def _databases(cluster: Cluster) -> Iterable[Sample]:
 
 
 def _hosted(cluster: Cluster) -> Iterable[HostedKind]:
-    return [] if cluster.is_client or cluster.state is ClusterState.NEW else cluster.hosted_kinds.values()
+    return [] if cluster.is_client or cluster.state is ClusterState.NEW else cluster._hosted_kinds.values()
 
 
 def _turns(cluster: Cluster) -> Iterable[Sample]:
@@ -223,7 +223,7 @@ def _storage(cluster: Cluster) -> Iterable[Sample]:
 def _location_cache(cluster: Cluster) -> Iterable[Sample]:
     if cluster.state is not ClusterState.RUNNING:
         return []
-    counts = cluster.pid_cache_statistics
+    counts = cluster._pid_cache_statistics
     return [({"result": "found"}, counts.hits), ({"result": "missing"}, counts.misses)]
 
 

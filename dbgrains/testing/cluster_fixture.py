@@ -161,7 +161,7 @@ class ClusterFixture:
         member_id = member.member_id
         self.members.remove(member)
         parts.cut_off()
-        await member.abandon()
+        await member._abandon()
         await _shut_down(member)
         if noticed:
             parts.buried(self.name, member_id)

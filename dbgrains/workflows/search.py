@@ -85,5 +85,5 @@ def find_runs(
     assert runs.__dbgrains_states__ is not None
     query = runs.__dbgrains_states__.search_for(runs, workflow, [condition])
     return Search(
-        query, None, cluster.find_entries, lambda found: WorkflowRun(cluster, RunName(workflow, found), decode)
+        query, None, cluster._find_entries, lambda found: WorkflowRun(cluster, RunName(workflow, found), decode)
     )

@@ -35,7 +35,7 @@ def member_on(server: RedisServer, **remote: Any) -> Cluster:
 async def test_a_member_that_died_is_called_dead_and_its_address_is_not_blamed(server: RedisServer):
     member = member_on(server)
     await member.start_member()
-    await member.abandon()
+    await member._abandon()
 
     [found] = await examine_members(Address(cluster="shop", redis_url=server.url))
 

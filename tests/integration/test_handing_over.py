@@ -56,10 +56,10 @@ async def test_a_message_without_a_sender_is_not_lost_when_its_grain_is_handed_o
     async with cluster_of(2, kinds=[Slow]) as cluster:
         await cluster.members[0].grain(Slow, "a").place()
         before = cluster.owner_of("a", "slow")
-        cell = before.hosted_kinds["slow"].active["a"]
+        cell = before._hosted_kinds["slow"].active["a"]
 
         hand_over(cluster, "a")
         cell.post_user("a message")
 
-        await until(lambda: "a" in before.hosted_kinds["slow"].active)
+        await until(lambda: "a" in before._hosted_kinds["slow"].active)
         assert not before.system.dead_letters.count

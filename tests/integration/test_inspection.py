@@ -14,7 +14,7 @@ from dbgrains import ClusterConfig, ClusterStateError, DbgrainsError, Grain, Gra
 from dbgrains.management.client.explanation import explain
 from dbgrains.management.client.inspector import Inspector
 from dbgrains.management.client.survey import Survey
-from dbgrains.management.member.operator import DeactivateGrain, DeactivationBegun
+from dbgrains.management.member.operator import OPERATOR, DeactivateGrain, DeactivationBegun
 from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
 from tests.integration.worlds import LEASE
 from tests.waiting import until
@@ -115,7 +115,7 @@ async def test_calls_are_measured_from_the_first_question_on_and_no_longer_when_
     assert [placed.row.identity for placed in view.busiest] == ["1"]
     assert all(handler.invoke is not handler.own_invoke for handler in handlers)
     for member in fixture.members:
-        member.operator_service._meter.stop()
+        OPERATOR.require(member)._meter.stop()
     assert all(handler.invoke is handler.own_invoke for handler in handlers)
 
 

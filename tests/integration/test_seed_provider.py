@@ -104,7 +104,7 @@ async def test_members_that_leave_or_end_are_gone_and_may_come_back_at_their_add
 
     await three.shutdown()
     await until(lambda: agree(one, two, members=2))
-    await two.abandon()
+    await two._abandon()
     await until(lambda: agree(one, members=1))
     again = await machines.start(1, 0, 1, 2)
 

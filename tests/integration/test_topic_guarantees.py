@@ -255,7 +255,7 @@ async def test_what_waited_for_a_client_that_vanished_is_reported_or_buried_when
 
         cluster.clients.remove(client)
         cluster._parts[client].cut_off()
-        await client.abandon()
+        await client._abandon()
         result = await publisher.publish("news", Chat("missed"), wait_for="delivered", timeout=30.0)
 
         assert result.failed == 1

@@ -239,7 +239,7 @@ def test_with_a_database_the_only_seed_starts_at_once_and_stops_if_the_members_h
         assert sim.now - began < 1
         await sim.until(lambda: misfit.cluster.state is ClusterState.STOPPED, 10)
 
-        assert "quarantine" in misfit.cluster.misfit
+        assert "quarantine" in misfit.cluster._lifecycle.stop_description
         assert [one.id for one in others if one.is_running] == ids
 
     with quiet():

@@ -214,7 +214,7 @@ class IdentityLookupConformance(LookupChanges):
     ) -> None:
         await cluster.client.request("1", "user", Add(), PATIENCE_S)
         await cluster.client.request("1", "user", Add(), PATIENCE_S)
-        assert cluster.client.pid_cache_statistics.size == 1
+        assert cluster.client._pid_cache_statistics.size == 1
         owner = cluster.owner_of("1", "user")
 
         await cluster.client.request("1", "user", Goodbye(), PATIENCE_S)
@@ -222,7 +222,7 @@ class IdentityLookupConformance(LookupChanges):
 
         assert await cluster.client.request("1", "user", Add(), PATIENCE_S) == 1
         assert cluster.owner_of("1", "user") is owner
-        assert cluster.client.pid_cache_statistics.forgotten == 0
+        assert cluster.client._pid_cache_statistics.forgotten == 0
         assert witness.starts_of("user", "1") == 2
 
     async def test_each_activation_has_a_larger_token(self, cluster: ClusterFixture) -> None:

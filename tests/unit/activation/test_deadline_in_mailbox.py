@@ -192,7 +192,7 @@ async def test_a_call_that_ends_before_the_next_activation_has_started_does_not_
     def call_and_stop(context: Context) -> None:
         if context.message == "begin":
             calls.append(
-                cluster.begin_request("x", "box", "work", 0.1, None)
+                cluster._begin_request("x", "box", "work", 0.1, None)
                 if target == "identity"
                 else context.request_future(pid, "work", 0.1)
             )

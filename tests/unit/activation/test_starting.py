@@ -52,7 +52,7 @@ class Scene:
         self.lookup = BulkLookup()
         self.log: list[object] = []
         kind = ClusterKind("user", Props.from_function(self._receive))
-        requests: Any = SimpleNamespace(is_away=lambda kind, identity: False)
+        requests: Any = SimpleNamespace(_is_away=lambda kind, identity: False)
         self.activator = Activator(
             self.system, ClusterConfig(), [kind], self.lookup, GrainMessaging(self.system, ClusterConfig(), requests)
         )

@@ -10,6 +10,7 @@ import pytest
 
 from dbgrains import Cluster, ClusterConfig, SingleNodeIdentityLookup
 from dbgrains.asgi import health_app
+from dbgrains.cluster.lifecycle import LeaveHandler
 
 OK = {"loop": "ok", "cluster": "ok"}
 READY = {"joined": "ok", "draining": "ok", "members": "ok", "storage": "ok"}
@@ -89,7 +90,7 @@ async def test_a_cluster_that_has_stopped_by_itself_is_not_alive(world: World):
 
 async def test_a_member_that_an_operator_made_leave_is_not_alive(world: World):
     await world.cluster.start_member()
-    world.cluster.on_leave_command(lambda: None, 60.0)
+    world.cluster._lifecycle.leave_handler = LeaveHandler(begin=lambda: None, within_s=60.0)
     world.cluster._lifecycle.leave_by_command("an operator asked for it")
     await world.cluster.shutdown()
 

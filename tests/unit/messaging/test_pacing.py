@@ -47,7 +47,7 @@ class Scene:
         self.answered_at: dict[object, float] = {}
         self.on_call: Callable[[str], object] = lambda _: None
         kinds = [ClusterKind(name, Props.from_function(self._receive)) for name in ("user", "order")]
-        requests: Any = SimpleNamespace(is_away=lambda kind, identity: False)
+        requests: Any = SimpleNamespace(_is_away=lambda kind, identity: False)
         config = ClusterConfig(activation_budget=budget)
         self.activator = Activator(self.system, config, kinds, Lookup(), GrainMessaging(self.system, config, requests))
 

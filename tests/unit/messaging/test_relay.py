@@ -65,9 +65,9 @@ async def test_a_grain_behind_a_cut_is_called_by_way_of_a_third_member(lookup: t
         site.cut(caller, home)
 
         assert await caller.request("1", "near", Add(1), 5.0, idempotency_key="first") == 2
-        hits = caller.pid_cache_statistics.hits
+        hits = caller._pid_cache_statistics.hits
         assert await caller.request("1", "near", Add(1), 5.0) == 3
-        assert caller.pid_cache_statistics.hits == hits + 1  # the way is remembered
+        assert caller._pid_cache_statistics.hits == hits + 1  # the way is remembered
 
         site.heal(caller, home)
         relay = next(member for member in cluster.members if member not in (caller, home))

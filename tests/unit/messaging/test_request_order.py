@@ -93,7 +93,7 @@ async def test_however_many_calls_wait_for_room_all_run_in_order_when_there_is_s
     async with Cluster(name="test", lookup=SingleNodeIdentityLookup(), kinds=[kind], config=config) as cluster:
         await cluster.request("a", "kind", "work")
         calls = [asyncio.create_task(cluster.request("b", "kind", number)) for number in range(RETRY_BATCH_MAX + 10)]
-        await until(lambda: cluster.is_away("kind", "b"))
+        await until(lambda: cluster._is_away("kind", "b"))
 
         await cluster.request("a", "kind", "leave")
         await asyncio.gather(*calls)

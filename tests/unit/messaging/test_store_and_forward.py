@@ -33,10 +33,10 @@ class Calls:
         requests: Any = self
         self.stored = StoreAndForward(system, requests, COUNT_MAX)
 
-    def is_away(self, kind: str, identity: str) -> bool:
+    def _is_away(self, kind: str, identity: str) -> bool:
         return identity in self.away
 
-    def begin_request(self, identity: str, *_: object) -> Any:
+    def _begin_request(self, identity: str, *_: object) -> Any:
         return SimpleNamespace(answer=lambda: self._reach(identity), headers=None)
 
     async def _reach(self, identity: str) -> None:

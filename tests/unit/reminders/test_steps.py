@@ -25,7 +25,7 @@ driver = test_workflows.driver
 @pytest.fixture
 def before_write(driver, monkeypatch):
     """Maps a journal key to a coroutine function that runs before its first write."""
-    hooks, store = {}, type(driver.cluster.own_states)
+    hooks, store = {}, type(driver.cluster._own_states)
     write = store.write
 
     async def hooked(self, activation, version, changes):

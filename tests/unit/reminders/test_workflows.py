@@ -273,7 +273,7 @@ async def test_a_replayed_step_with_another_function_is_reported(driver, caplog)
 
 
 async def test_a_transaction_as_a_step_commits_with_its_result_or_not_at_all(driver, monkeypatch):
-    states, writes = driver.cluster.own_states, []
+    states, writes = driver.cluster._own_states, []
     write = type(states).write
 
     async def recording(self, activation, version, changes):

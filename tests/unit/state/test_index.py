@@ -347,10 +347,10 @@ async def test_an_index_is_not_called_complete_after_an_error_that_nobody_expect
 
     async with Cluster("orders", lookup=SingleNodeIdentityLookup(), kinds=[EarlierOrder]) as cluster:
         await cluster.grain(EarlierOrder, "a").fill("paid", None)
-        store = cluster.own_states
+        store = cluster._own_states
     monkeypatch.setattr(MemoryStateStore, "add_to_indexes", fail)
     later = Cluster("orders", lookup=SingleNodeIdentityLookup(), kinds=[Order])
-    later.own_states = store
+    later._own_states = store
     async with later:
         progress = await add_to_indexes(later, AddToIndexes("order"))
         await until(lambda: not progress.is_running)

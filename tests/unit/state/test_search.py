@@ -142,7 +142,7 @@ class ChatInMillis(Grain, kind="chat", listed=True):
 
 def member_on(store: MemoryStateStore, cls: type[Grain]) -> Cluster:
     cluster = Cluster("chats", kinds=[cls])
-    cluster.own_states = store
+    cluster._own_states = store
     return cluster
 
 

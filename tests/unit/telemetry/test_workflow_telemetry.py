@@ -30,7 +30,7 @@ async def test_a_run_stays_in_one_trace_after_a_replay(monkeypatch):
     cluster, spans = traced()
     async with cluster:
         run = await run_in(cluster, "waiting")
-        await until(lambda: not cluster.hosted_kinds["order.fulfil"].active, 60)
+        await until(lambda: not cluster._hosted_kinds["order.fulfil"].active, 60)
         await run.signal("approval", "ada")
         await run.result()
 
