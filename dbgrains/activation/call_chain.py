@@ -117,7 +117,7 @@ def begin_call(
         if left_s <= 0:
             left_s = grace_deadline(turn) - system.now()
             is_late = left_s <= 0
-        own_s = system.cluster.config.request_timeout_s if timeout is None else timeout
+        own_s: object = turn.cell.hosted.activator.config.request_timeout_s if timeout is None else timeout
         if isinstance(own_s, _NUMBERS) and left_s < own_s:  # the request itself rejects other types
             is_shortened = True
             timeout = left_s
@@ -140,7 +140,7 @@ def grace_deadline(turn: Turn) -> float:
     """
     if turn.grace_until is None:
         system = turn.cell._system
-        turn.grace_until = system.now() + system.cluster.config.request_timeout_s
+        turn.grace_until = system.now() + turn.cell.hosted.activator.config.request_timeout_s
     return turn.grace_until
 
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Request(Protocol):
-    """`Cluster._send_request`, or a wrapper around it. The message must not be mutated."""
+    """Sends a request: the cluster's own function, or a wrapper around it. The message must not be mutated."""
 
     def __call__(
         self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None

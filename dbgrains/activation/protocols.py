@@ -6,7 +6,7 @@ their methods. `messaging.grain_client` implements the interfaces for sending ca
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 if TYPE_CHECKING:
@@ -14,19 +14,26 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from dbgrains.activation.activation import GrainCell
+    from dbgrains.activation.turn import Turn
     from dbgrains.actor.mailbox import Queued
     from dbgrains.actor.process import Headers, Sender
     from dbgrains.actor.system import ActorSystem
     from dbgrains.config import ClusterConfig
-    from dbgrains.grains.context import TypedGrain
+    from dbgrains.grains.context import GrainBase, TypedGrain
 
 G = TypeVar("G", bound="TypedGrain")
+
+
+class AroundJob(Protocol):
+    def __call__(self, grain: GrainBase, turn: Turn, attempt: Callable[[], Awaitable[object]], /) -> Awaitable[object]:
+        """Run one attempt of a job, in the job's turn."""
 
 
 class ActivationHost(Protocol):
     system: ActorSystem
     config: ClusterConfig
     outbound: Outbound
+    around_job: AroundJob | None
     may_be_last: Callable[[str], bool]
 
     @property

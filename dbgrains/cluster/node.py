@@ -93,6 +93,7 @@ class Node:
         self.cache = LocationCache(config.pid_cache_max, config.pid_cache_ttl_s, system.now)
         outbound = GrainMessaging(system, config, cluster, cluster._grain_client)
         self.activator = Activator(system, config, self.kinds.values(), cluster.lookup, outbound)
+        self.activator.around_job = cluster._hooks.around_job
         self.dispatcher: Dispatcher | None = None
         self.heartbeat = Heartbeat(lambda: self.member, self.activator.kinds.values(), system.coarse)
         self.gossiper = Gossiper(

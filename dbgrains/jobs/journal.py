@@ -32,6 +32,7 @@ from dbgrains.errors import DbgrainsError
 from dbgrains.jobs.entries import ended_jobs, find_job
 from dbgrains.model.identity import encoded
 from dbgrains.reminders.calls import CallId, job_of
+from dbgrains.reminders.slot import REMINDERS
 from dbgrains.serialization.stored import decode_stored
 from dbgrains.state.changes import Changes
 
@@ -303,8 +304,7 @@ class Journal:
 
     @property
     def _store(self) -> ReminderStore:
-        store: ReminderStore = self.session.context.system.cluster.reminders.store
-        return store
+        return REMINDERS.for_system(self.session.context.system).store
 
     def __repr__(self) -> str:
         return f"Journal({len(self._records)} jobs)"

@@ -24,11 +24,11 @@ from dbgrains.jobs.signal_inbox import signal_codec
 from dbgrains.model.identity import encoded, key_form
 from dbgrains.reminders.calls import is_acknowledged
 from dbgrains.reminders.rules import Waiting
+from dbgrains.reminders.slot import REMINDERS
 
 if TYPE_CHECKING:
     from dbgrains.activation.turn import Turn
     from dbgrains.reminders.calls import CallId
-    from dbgrains.reminders.extension import Reminders
     from dbgrains.reminders.store import StoredReminder
 
 MANY_WAITS: Final = 1_000
@@ -46,7 +46,7 @@ class Replay:
         self.finished: list[StepKey] = []
         self.failures = CaughtFailures()
         self.attempt, self._session, self._context = attempt, journal.session, journal.session.context
-        self._reminders: Reminders = self._context.system.cluster.reminders
+        self._reminders = REMINDERS.for_system(self._context.system)
         self._store = self._reminders.store
         self._started_at = asyncio.get_running_loop().time()
         self._step_counts, self._wait_counts = Counter[str](), Counter[str]()

@@ -50,6 +50,12 @@ def test_nothing_forbidden_is_used():
     assert not used, listed("use something else:", used)
 
 
+def test_the_cluster_of_a_system_is_used_with_a_type():
+    untyped = [one.name for one in sources(PACKAGE) if "system.cluster." in one.path.read_text(encoding="utf-8")]
+
+    assert not untyped, listed("use `HostCluster`, `core_cluster` or `Slot.for_system`:", untyped)
+
+
 def test_annotations_are_never_evaluated_at_import():
     evaluated = [
         source.name
