@@ -18,8 +18,7 @@ from dbgrains.interfaces.state_store import StateTransaction
 from dbgrains.reminders.calls import is_queue_call
 from dbgrains.state.block import Block, BlockState, in_block
 from dbgrains.state.changes import Changes
-from dbgrains.state.saved_value import SavedValue, values_used
-from dbgrains.state.value_in_memory import ValueInMemory, ValueSave
+from dbgrains.state.value_in_memory import ValueInMemory, ValueSave, values_used
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -52,7 +51,7 @@ class AtomicBlock(Block):
             if not save.is_in_place:
                 block._replaced.add(save.of)
 
-    def draft_of(self, value: SavedValue[Any]) -> None:
+    def draft_of(self, value: ValueInMemory[Any]) -> None:
         blocks = self._open_blocks()
         if any(value in block._replaced for block in blocks):
             blocks[0]._read_stale.add(value)

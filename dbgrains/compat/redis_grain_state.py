@@ -25,6 +25,7 @@ from dbgrains.state.encoding.versioned import TypeHistory, VersionedCodec
 from dbgrains.state.saved_value import SavedValue
 from dbgrains.state.session import StateSession, session_of
 from dbgrains.state.store_selection import Durability, store_with_records
+from dbgrains.state.value_in_memory import ValueInMemory
 from dbgrains.state.writer import StateWriter
 
 T = TypeVar("T")
@@ -98,24 +99,24 @@ class RedisGrainState(SavedValue[T]):
             store = store_with_records(context, storage, durability)
             session = _LoadingSession(_LenientWriter(cast("Any", context), store))  # a test may pass a fake context
         codec = VersionedCodec("RedisGrainState", type, TypeHistory(None, None), context, is_bound=True)
-        super().__init__(session, UNNAMED, codec, lambda: deepcopy(default), {})
-        self._bytes_max = _BYTES_MAX
-        self._value = deepcopy(default)
-        session.values += (self,)
+        super().__init__(ValueInMemory(session, storage_key=UNNAMED, codec=codec, default=lambda: deepcopy(default)))
+        self._memory.bytes_max = _BYTES_MAX
+        self._memory.current = deepcopy(default)
+        session.values += (self._memory,)
 
     @property
     def version(self) -> int:
         """The latest known version, or 0 before the first write."""
-        return self._session.writer.version
+        return self._memory.session.writer.version
 
     async def load(self) -> T:
         """Read the stored value into `value`, and return it."""
-        stored = await self._session.reload()
-        self.show(stored.values.get(UNNAMED))
+        stored = await self._memory.session.reload()
+        self._memory.load(stored.values.get(UNNAMED))
         return self.value
 
     def __repr__(self) -> str:
-        return f"RedisGrainState({self._session.what}, version={self.version})"
+        return f"RedisGrainState({self._memory.session.what}, version={self.version})"
 
 
 class _LenientWriter(StateWriter):
@@ -146,5 +147,5 @@ class _LoadingSession(StateSession):
                 return False
             self.writer.is_behind = False
             for value in self.values:
-                value.show(stored.values.get(UNNAMED))
+                value.load(stored.values.get(UNNAMED))
         return True

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Container
 from typing import Final, NamedTuple
 
-from dbgrains.state.draft import is_mutable
 from dbgrains.state.encoding.versioned import VersionedCodec
+from dbgrains.state.value_in_memory import is_mutable
 from dbgrains.util.log_summary import LogSummary
 
 READS_MAX: Final = 100

@@ -59,8 +59,8 @@ def search_for(cls: type, indexes: ClassIndexes, kind: str, conditions: Sequence
                 f'{cls.__qualname__}.status == "open"'
             )
         known = indexes.states.get(condition.state.name)
-        if known is None or known.what != condition.state.what:
-            raise TypeError(f"{what}: {condition.state.what} is not a state of this class")
+        if known is None or known._what != condition.state._what:
+            raise TypeError(f"{what}: {condition.state._what} is not a state of this class")
     if not conditions and LISTED not in indexes.versions:
         raise TypeError(
             f"find({cls.__qualname__}): its grains are not listed. Write class {cls.__qualname__}(Grain, listed=True)"

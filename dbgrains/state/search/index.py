@@ -229,10 +229,10 @@ class Condition:
 
 def compared(state: State[Any], operator: str, value: Any) -> Condition:
     """The condition `state operator value`. Raises TypeError if no index supports it."""
-    text = f"{state.what} {operator} {value!r:.80}"
-    if state.index is None:
+    text = f"{state._what} {operator} {value!r:.80}"
+    if state._index is None:
         raise TypeError(f"{text}: this state has no index. Declare it with State(..., index=True)")
-    codec = state.index.codec
+    codec = state._index.codec
     if operator == "startswith":
         if not codec.is_text or not isinstance(value, str):
             raise TypeError(f"{text}: startswith needs a string state and a string prefix")
@@ -261,19 +261,19 @@ def _after_all(beginning: bytes) -> bytes | None:
 class ClassIndexes:
     """The indexes of one grain class."""
 
-    def __init__(self, states: Iterable[State[Any]], *, is_listed: bool, is_only: bool) -> None:
-        """`states` are those with an index. `is_only`: the class has exactly one State."""
+    def __init__(self, states: Iterable[State[Any]], *, is_listed: bool, has_single_state: bool) -> None:
+        """`states` are those with an index. `has_single_state`: the class has exactly one State."""
         self.states = {state.name: state for state in states}
-        self.is_only = is_only
+        self.has_single_state = has_single_state
         self.base_versions = {
-            name: _version_of(name, state.index.codec.form, state.index.default)
+            name: _version_of(name, state._index.codec.form, state._index.default)
             for name, state in self.states.items()
-            if state.index is not None
+            if state._index is not None
         }
         """The version of each index without its upgrade functions, as in 0.2.0. Searches need only this one."""
         if is_listed:
             self.base_versions[LISTED] = _version_of(LISTED)
-        upgraded = {name: sorted(state.history.steps) for name, state in self.states.items() if state.history.steps}
+        upgraded = {name: sorted(state._history.steps) for name, state in self.states.items() if state._history.steps}
         self.versions = self.base_versions | {
             name: _version_of(self.base_versions[name], steps) for name, steps in upgraded.items()
         }
@@ -297,7 +297,7 @@ class ClassIndexes:
         for name, state in self.states.items():
             value = value_of(state)
             try:
-                values[name] = state.index and state.index.codec.encode(value)
+                values[name] = state._index and state._index.codec.encode(value)
             except ValueError:  # such as a long string from before the index existed
                 values[name] = None
         return IndexWrite(self.all_versions, values)
@@ -307,7 +307,7 @@ class ClassIndexes:
         return [self._condition(cls, text) for text in texts]
 
     def _condition(self, cls: type, text: str) -> Condition:
-        known = {state.attribute: state for state in self.states.values()}
+        known = {state._attribute: state for state in self.states.values()}
         parts = _TYPED.fullmatch(text)
         if parts is None or parts[1] not in known:
             names = ", ".join(known) or "none"
@@ -319,10 +319,10 @@ class ClassIndexes:
             raise TypeError(f"{text!r:.80} {wrong}. States of {cls.__qualname__} with an index: {names}")
         attribute, operator, value = parts.groups()
         state = known[attribute]
-        assert state.index is not None
+        assert state._index is not None
         if operator == "=" and value.endswith("*"):
             return compared(state, "startswith", value[:-1])
-        return compared(state, "==" if operator == "=" else operator, state.index.codec.typed(value))
+        return compared(state, "==" if operator == "=" else operator, state._index.codec.typed(value))
 
 
 def _version_of(*parts: object) -> str:
