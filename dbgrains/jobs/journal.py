@@ -304,7 +304,8 @@ class Journal:
 
     @property
     def _store(self) -> ReminderStore:
-        return REMINDERS.for_system(self.session.context.system).store
+        store = REMINDERS.require(self.session.context.system.cluster).store
+        return store
 
     def __repr__(self) -> str:
         return f"Journal({len(self._records)} jobs)"

@@ -25,7 +25,7 @@ from dbgrains.reminders.schedule import SECOND_US
 from dbgrains.util.tasks import TaskSet
 
 if TYPE_CHECKING:
-    from dbgrains.reminders.extension import Reminders
+    from dbgrains.reminders.runtime import ReminderRuntime
     from dbgrains.reminders.store import StoredReminder
 
 OVERDUE_S: Final = 60
@@ -46,7 +46,9 @@ _NO_METHOD: Final = re.compile(r"kind '.*' has no method|no member hosts kind")
 
 
 class JobHealth:
-    def __init__(self, reminders: Reminders, tasks: TaskSet, row_of: Callable[[StoredReminder], ReminderRow]) -> None:
+    def __init__(
+        self, reminders: ReminderRuntime, tasks: TaskSet, row_of: Callable[[StoredReminder], ReminderRow]
+    ) -> None:
         self._reminders, self._tasks, self._row_of = reminders, tasks, row_of
         self._report: JobProblems | None = None
         self._expires_at = -inf

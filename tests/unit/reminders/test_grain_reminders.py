@@ -14,9 +14,10 @@ from dbgrains.api.grain import Grain
 from dbgrains.errors import ConfigError, GrainError
 from dbgrains.grains.grain import oneway, reentrant
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
-from dbgrains.reminders.extension import Reminders, ReminderService
+from dbgrains.reminders.extension import Reminders
 from dbgrains.reminders.memory import MemoryReminderStore
 from dbgrains.reminders.messages import GiveUpReminder, ListReminders, RetryReminder
+from dbgrains.reminders.service import ReminderService
 
 DAY = timedelta(days=1)
 
@@ -85,7 +86,7 @@ async def reminders() -> AsyncIterator[Reminders]:
 
 
 def booking(reminders: Reminders, identity: str = "7") -> Booking:
-    return reminders.cluster.grain(Booking, identity)
+    return reminders._runtime.cluster.grain(Booking, identity)
 
 
 async def test_a_reminder_in_thirty_days_comes_when_they_have_passed(reminders: Reminders):
@@ -203,9 +204,9 @@ async def test_an_operator_lists_failed_reminders_and_has_them_called_again(remi
     options = {"method": "self.fail", "attempts": "1"}
     await booking(reminders).remind("r", every_s=3600, options=options)
     await booking(reminders).remind("well", every_s=3600)
-    service, ask = ReminderService(reminders), reminders.cluster.system.root.request_async
-    reminders.cluster.system.registry.add("asked", service)
-    pid = reminders.cluster.system.pid_of("asked")
+    service, ask = ReminderService(reminders._runtime), reminders._runtime.cluster.system.root.request_async
+    reminders._runtime.cluster.system.registry.add("asked", service)
+    pid = reminders._runtime.cluster.system.pid_of("asked")
     await reminders.pass_time(timedelta(hours=1))
     CALLS.clear()
 
@@ -222,8 +223,8 @@ async def test_an_operator_lists_failed_reminders_and_has_them_called_again(remi
 async def test_an_operator_gives_up_a_reminder_or_leaves_it_unless_it_has_failed(reminders: Reminders):
     for name in ("one", "two"):
         await booking(reminders).remind(name, every_s=3600)
-    reminders.cluster.system.registry.add("asked", ReminderService(reminders))
-    pid, ask = reminders.cluster.system.pid_of("asked"), reminders.cluster.system.root.request_async
+    reminders._runtime.cluster.system.registry.add("asked", ReminderService(reminders._runtime))
+    pid, ask = reminders._runtime.cluster.system.pid_of("asked"), reminders._runtime.cluster.system.root.request_async
 
     asked = [("one", True), ("one", False), ("one", False)]
     answers = [await ask(pid, GiveUpReminder("booking", "7", name, if_failed)) for name, if_failed in asked]

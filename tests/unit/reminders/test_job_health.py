@@ -126,7 +126,9 @@ def test_the_reports_of_members_add_up():
             await client.process.run(client.cluster.outbox.options(attempts=1).call(order.fail))
         await sim.sleep(20)
 
-        counts = [(await one.process.run(one.cluster.reminders.health.report())).counts["failed"] for one in members]
+        counts = [
+            (await one.process.run(one.cluster.reminders._runtime.health.report())).counts["failed"] for one in members
+        ]
         [finding] = await client.process.run(examine_jobs(client.cluster))
         assert sum(counts) == 40 > max(counts)
         assert finding.found.startswith("40 failed permanently: order/")

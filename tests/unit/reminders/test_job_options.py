@@ -203,7 +203,7 @@ async def test_a_job_that_waits_for_a_slot_leaves_its_grain_free_and_can_be_canc
     async with Cluster("test", kinds=[Render.kind(jobs_max=2)]) as cluster:
         grains = [cluster.grain(Render, str(number)) for number in range(4)]
         jobs = [await cluster.outbox.options().call(grain.render) for grain in grains]
-        await until(lambda: len(cluster.reminders.job_slots._jobs) == 4 and len(SEEN) >= 2)
+        await until(lambda: len(cluster.reminders._runtime.job_slots._jobs) == 4 and len(SEEN) >= 2)
 
         assert (await grains[2].ping(), await cluster.outbox.cancel(jobs[2]), SEEN) == (True, True, ["0", "1"])
         may_end.set()
