@@ -55,7 +55,7 @@ class _MemberStateStore(PostgresStateStore):
 
 def _needs_store(reminders: Reminders) -> bool:
     """True also if the store has closed with an earlier cluster, as when a `SyncCluster` restarts."""
-    store, earlier = reminders._store, reminders._cluster
+    store, earlier = reminders._store, reminders._runtime
     if isinstance(store, PostgresReminderStore) and isinstance(store.states, _MemberStateStore):
-        return earlier is None or earlier.stopped.is_reached
+        return earlier is None or earlier.cluster.stopped.is_reached
     return store is None
