@@ -87,7 +87,7 @@ class AtomicBlock(Block):
     def _failed(self, error: BaseException, saves: list[ValueSave[Any]]) -> None:
         super()._failed(error, saves)
         is_message = any(block._message_calls for block in (self, *self._open_blocks()))
-        self._session.roll_back_after(error, saves, always=is_message and bool(saves))
+        self._session.roll_back_after(error, saves, even_outside_methods=is_message and bool(saves))
         if self._outer is not None:
             *_, outermost = self._blocks()
             outermost._failed_saves += saves

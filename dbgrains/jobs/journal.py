@@ -304,8 +304,7 @@ class Journal:
 
     @property
     def _store(self) -> ReminderStore:
-        store = REMINDERS.require(self.session.context.system.cluster).store
-        return store
+        return REMINDERS.require(self.session.context.system.cluster).store
 
     def __repr__(self) -> str:
         return f"Journal({len(self._records)} jobs)"

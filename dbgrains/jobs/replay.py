@@ -2,6 +2,10 @@
 
 Every attempt runs the job's method from the top. What the `Journal` has a record of returns or raises as it did before.
 Everything else runs, and is recorded. `step` does that for a single step.
+
+A wait that has not ended *suspends* the job. It records the wait, *parks* the job's entry until the deadline, and
+raises `JobSuspended`, a BaseException that passes the method's `except Exception`. The queue may be on another member,
+so `activation/job_attempt` reports that as a GrainError with its own code. `is_suspension` recognizes both forms.
 """
 
 from __future__ import annotations
@@ -39,6 +43,8 @@ STEPS_SHOWN: Final = 5
 
 
 class Replay:
+    """Matches the steps and waits of one attempt with the job's journal records, by name and number of repetition."""
+
     def __init__(self, journal: Journal, job: CallId, turn: Turn, attempt: JobAttempt) -> None:
         self.journal, self.job, self.turn = journal, job, turn
         self.reached: set[str] = set()
@@ -53,6 +59,7 @@ class Replay:
         self._step_tasks: dict[str, asyncio.Task[object] | None] = {}
         """The task that may repeat each name. None if the name was used inside a step."""
         self._waits_ahead = set(journal.waits_of(job))
+        """The keys of recorded waits that this attempt has not reached yet."""
         self._failed_step: StepKey | None = None
         self._has_cleanup, self._cleanup_lock = False, asyncio.Lock()
 

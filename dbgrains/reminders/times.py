@@ -1,6 +1,6 @@
 """Validates the time arguments of reminders and the outbox, and converts them to microseconds.
 
-Each function raises a ConfigError that starts with `text` and names the argument.
+Each function raises a ConfigError that starts with `what` and names the argument.
 """
 
 from __future__ import annotations
@@ -15,39 +15,39 @@ PERIOD_MIN: Final = timedelta(seconds=1)
 """The shortest interval. For more frequent work, use `context.timers`, which needs no database."""
 
 
-def checked_period(every: Any, text: str) -> int:
+def checked_period(every: Any, what: str) -> int:
     if not isinstance(every, timedelta):
-        raise ConfigError(f"{text}: every is {every!r:.80}; expected a timedelta, such as timedelta(days=30)")
+        raise ConfigError(f"{what}: every is {every!r:.80}; expected a timedelta, such as timedelta(days=30)")
     if every < PERIOD_MIN:
         raise ConfigError(
-            f"{text}: every is {every}; expected at least {PERIOD_MIN}. For shorter intervals, use self.context.timers"
+            f"{what}: every is {every}; expected at least {PERIOD_MIN}. For shorter intervals, use self.context.timers"
         )
-    return checked_delay(every, text, "every")
+    return checked_delay(every, what, "every")
 
 
-def checked_delay(after: Any, text: str, name: str = "after") -> int:
+def checked_delay(after: Any, what: str, name: str = "after") -> int:
     if not isinstance(after, timedelta):
-        raise ConfigError(f"{text}: {name} is {after!r:.80}; expected a timedelta, such as timedelta(minutes=15)")
+        raise ConfigError(f"{what}: {name} is {after!r:.80}; expected a timedelta, such as timedelta(minutes=15)")
     if after < timedelta(0) or after > LATEST - datetime.now(UTC):
-        raise ConfigError(f"{text}: {name} is {after}; expected a time from now until {LATEST.year}")
+        raise ConfigError(f"{what}: {name} is {after}; expected a time from now until {LATEST.year}")
     return round(after.total_seconds() * SECOND_US)
 
 
-def checked_timestamp(name: str, moment: Any, zone: str | None, text: str) -> int:
+def checked_timestamp(name: str, moment: Any, zone: str | None, what: str) -> int:
     """Microseconds since 1970. A naive datetime is interpreted in `zone`."""
     if not isinstance(moment, datetime):
-        raise ConfigError(f"{text}: {name} is {moment!r:.80}; expected a datetime with a time zone")
+        raise ConfigError(f"{what}: {name} is {moment!r:.80}; expected a datetime with a time zone")
     if moment.tzinfo is None:
         if zone is None:
             raise ConfigError(
-                f"{text}: {name} is {moment}, which has no time zone; add one, or pass zone= to a reminder"
+                f"{what}: {name} is {moment}, which has no time zone; add one, or pass zone= to a reminder"
             )
         try:
             moment = first_instant(zone_of(zone), moment)
         except ConfigError as error:
-            raise ConfigError(f"{text}: {error}") from error
+            raise ConfigError(f"{what}: {error}") from error
         except OverflowError as error:
-            raise ConfigError(f"{text}: {name} is {moment}: {error}") from error
+            raise ConfigError(f"{what}: {name} is {moment}: {error}") from error
     if moment > LATEST:
-        raise ConfigError(f"{text}: {name} is {moment}; expected a time before {LATEST.year}")
+        raise ConfigError(f"{what}: {name} is {moment}; expected a time before {LATEST.year}")
     return max(0, to_us(moment))
