@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 
 from msgspec.structs import replace
 
+from dbgrains.activation.hosted_grain import grain_in
 from dbgrains.activation.job_attempt import IN_STEP, JobAttempt, JobSuspended, ending_attempt
 from dbgrains.errors import DbgrainsError, NonRetryableError
 from dbgrains.jobs.caught_failures import CaughtFailures
@@ -242,7 +243,7 @@ class Replay:
 
     @property
     def grain(self) -> object:
-        return getattr(self._context.actor, "grain", None)
+        return grain_in(self._context)
 
     @property
     def is_forgotten(self) -> bool:

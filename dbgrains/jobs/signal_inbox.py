@@ -48,6 +48,8 @@ class Signal(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SignalInbox:
+    """A grain's unconsumed signals. Memory changes only when the write of their `Changes` is known to be applied."""
+
     def __init__(self, session: StateSession, stored: Mapping[str, bytes]) -> None:
         """`stored` has all values that were loaded."""
         self._session = session
@@ -95,6 +97,7 @@ class SignalInbox:
                 await self._session.save(changes)
 
     def _adding(self, name: str, payload: bytes, uncommitted: Mapping[str, bytes | None]) -> Changes:
+        """The changes that store a signal and wake its jobs. `uncommitted` has the values of the open transaction."""
         context = self._session.context
         reminders, expired = REMINDERS.require(context.system.cluster), self._expired()
         sizes = [len(signal.payload) for key, signal in self._signals.items() if key not in expired]

@@ -52,16 +52,20 @@ class JobSlots:
     async def _run(
         self, grain_lock: asyncio.Lock, slots: asyncio.Semaphore, job: CallId, call: Callable[[], Awaitable[object]]
     ) -> None:
+        """Call the job, and repeat the call while it may still be running, so that the slot stays taken.
+
+        Its status is checked after each wait, during which it may have been cancelled.
+        """
         try:
-            is_stale = grain_lock.locked() or slots.locked()
+            has_waited = grain_lock.locked() or slots.locked()
             async with grain_lock, slots:
-                while not is_stale or await status_of(self._store, job) == "pending":  # it may have been cancelled
+                while not has_waited or await status_of(self._store, job) == "pending":
                     try:
                         await call()
                     except Exception as error:
                         if not may_still_run(error):
                             raise
-                        is_stale = True
+                        has_waited = True
                     else:
                         return
                 raise RequestCancelledError(f"job {job} is no longer pending")

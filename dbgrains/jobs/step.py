@@ -38,6 +38,8 @@ SCALARS: Final = {cls.__name__.encode(): cls for cls in (UUID, Decimal, date, da
 
 
 class Step:
+    """One step in one attempt of a job. `Journal.running_steps` keeps two attempts from running it concurrently."""
+
     def __init__(self, replay: Replay, name: str, call: partial[Any]) -> None:
         self._replay, self._journal, self._job = replay, replay.journal, replay.job
         self._what = f"outbox.step({name!r:.80}) of {replay.journal.session.what}"
@@ -66,6 +68,7 @@ class Step:
         return result
 
     async def _run_exclusively(self) -> object:
+        """Wait for an earlier attempt's run of this step, then claim it. `_replay_or_run` releases the claim."""
         if (record := await self._journal.read(self._job, self._key.cancelled)) is not None:
             await self._replay_cancellation(float(record))
         while (earlier_run := self._journal.running_steps.get((self._job, self._key))) is not None:
@@ -88,6 +91,7 @@ class Step:
         )
 
     async def _replay_or_run(self) -> object:
+        """Replay the recorded result or error. Otherwise run the function, and record its result."""
         try:
             if (record := await self._journal.read(self._job, self._key.result)) is not None:
                 return self._decode(record)

@@ -23,6 +23,8 @@ class Lane(NamedTuple):
 
 
 class QueueCursor:
+    """The read position in a queue. It skips the entries of full lanes, and rewinds to them when calls have ended."""
+
     def __init__(self) -> None:
         self.place = Place()
         """The next page starts here."""

@@ -39,6 +39,8 @@ class _Cancelled(NamedTuple):
 
 
 class Branches:
+    """Delays the end of a cancelled `gather` until all its branches have ended, so that none outlives it."""
+
     def __init__(self) -> None:
         self.absorbing = WeakSet[Future]()
         """The tasks and gathers in which a step has absorbed a cancellation that has not been repeated."""
