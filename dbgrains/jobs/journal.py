@@ -304,7 +304,7 @@ class Journal:
 
     @property
     def _store(self) -> ReminderStore:
-        return REMINDERS.require(self.session.context.system.cluster).store
+        return REMINDERS.for_system(self.session.context.system).store
 
     def __repr__(self) -> str:
         return f"Journal({len(self._records)} jobs)"

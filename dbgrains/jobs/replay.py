@@ -53,7 +53,7 @@ class Replay:
         self.finished: list[StepKey] = []
         self.failures = CaughtFailures()
         self.attempt, self._session, self._context = attempt, journal.session, journal.session.context
-        self._reminders = REMINDERS.require(self._context.system.cluster)
+        self._reminders = REMINDERS.for_system(self._context.system)
         self._store = self._reminders.store
         self._started_at = asyncio.get_running_loop().time()
         self._step_counts, self._wait_counts = Counter[str](), Counter[str]()

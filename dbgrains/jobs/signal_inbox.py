@@ -99,7 +99,7 @@ class SignalInbox:
     def _adding(self, name: str, payload: bytes, uncommitted: Mapping[str, bytes | None]) -> Changes:
         """The changes that store a signal and wake its jobs. `uncommitted` has the values of the open transaction."""
         context = self._session.context
-        reminders, expired = REMINDERS.require(context.system.cluster), self._expired()
+        reminders, expired = REMINDERS.for_system(context.system), self._expired()
         sizes = [len(signal.payload) for key, signal in self._signals.items() if key not in expired]
         sizes += [len(value) for key, value in uncommitted.items() if value and key.startswith(PREFIX)]
         if len(sizes) >= SIGNALS_MAX or sum(sizes) + len(payload) > BYTES_MAX:
@@ -123,7 +123,7 @@ class SignalInbox:
 
     def _expired(self) -> set[str]:
         """The signals that are too old. Ended waits retain them too, since their job may be on its way to the next."""
-        oldest_us = REMINDERS.require(self._session.context.system.cluster).store.now_us - RETENTION_US
+        oldest_us = REMINDERS.for_system(self._session.context.system).store.now_us - RETENTION_US
         old = {key for key, signal in self._signals.items() if signal.sent_us < oldest_us}
         return set() if old and self._session.journal.has_waits else old
 
