@@ -74,7 +74,8 @@ log = get_logger(__name__)
 
 
 class Dispatcher:
-    """Sends the calls of one incarnation of this process."""
+    """Sends the calls of one incarnation of this process. While a grain's location is unconfirmed, all calls to it go
+    through its `Route`, which keeps them in order."""
 
     def __init__(
         self,
@@ -209,13 +210,11 @@ class Dispatcher:
         route = self.routes[call.kind, call.identity] = Route(self, ClusterIdentity(call.kind, call.identity))
         return route
 
-    def remove(self, route: Route) -> bool:
-        """Remove a route that is confirmed or empty. Returns False if it was removed before."""
+    def remove(self, route: Route) -> None:
+        """Remove a route that is confirmed or empty, but not a newer route of the same grain."""
         grain = route.grain.kind, route.grain.identity
-        if self.routes.get(grain) is not route:
-            return False
-        del self.routes[grain]
-        return True
+        if self.routes.get(grain) is route:
+            del self.routes[grain]
 
     def is_backing_off(self, kind: str, identity: str) -> bool:
         route = self.routes.get((kind, identity))
@@ -233,45 +232,58 @@ class Dispatcher:
         if route is not None and call in route.in_flight:
             route.confirm(call)
 
-    def failed(self, call: ClusterCall, error: DbgrainsError) -> bool:
-        """Retry a failed call if that is safe and may help. Returns False if the caller must get `error`."""
+    def failed(self, call: ClusterCall, error: DbgrainsError) -> None:
+        """Retry a failed call if that is safe and may help. Otherwise pass `error` to its caller."""
         if error.outcome is Outcome.RAN or isinstance(error, ActorFailedError):
             self.answered(call)
-            return False
+            call.give_up(error)
+            return
         route = self.routes.get((call.kind, call.identity))
-        in_flight = route is not None and call in route.in_flight
-        if call.host_id and self.reroute(call, error, (*call.refused_by, call.host_id)):
-            if route is not None and in_flight:
-                route.returned(call, None)
-            return True
-        if not in_flight and call.location is not None and isinstance(error, WRONG_LOCATION):
-            member_id = call.location.member_id
-            if isinstance(call.location, Target):  # its route has ended, and later calls used the cached location
-                call.location = self.cache.peek(call.kind, call.identity, member_id) or call.location
-            self.cache.forget(call.kind, call.identity, member_id)
-        retry = (
+        sent_by = route if route is not None and call in route.in_flight else None
+        if call.host_id and self.try_reroute(call, error, (*call.refused_by, call.host_id)):
+            if sent_by is not None:
+                sent_by.returned(call, None)
+            return
+        if sent_by is None and isinstance(error, WRONG_LOCATION):
+            self._forget_location(call)
+        should_retry = (
             not isinstance(error, RequestTimeoutError)
             and may_retry(error, repeatable=call.repeatable, has_no_caller=self.has_no_caller(call))
             and not (is_temporary_overload(error) and self.config.waiting_line is None)
         )
-        if self._held is not None and (retry or isinstance(error, ClusterNotRunningError)):
+        if self._held is not None and (should_retry or isinstance(error, ClusterNotRunningError)):
             call.last_error = error
-            self._held.add(call)
-            return True
-        if retry and self._closed is not None:
-            call.settle(self._closed.again())
-            return True
-        if retry:
-            call.last_error = call.reason_after(error)
-        if route is not None and in_flight:
-            route.returned(call, error if retry else None)
-        elif retry and route is not None:
-            route.add(call)
-        elif retry and (route := self._open_route(call)) is not None:
-            route.start(call, error=error)
-        return retry
+            self._held.add(call)  # until this process has rejoined
+        elif should_retry:
+            self._retry(call, error, route)
+        else:
+            if sent_by is not None:
+                sent_by.returned(call, None)
+            call.give_up(error)
 
-    def reroute(self, call: ClusterCall, error: DbgrainsError, refused_by: tuple[str, ...]) -> bool:
+    def _forget_location(self, call: ClusterCall) -> None:
+        """Remove the location at which `call` did not find its grain from the cache."""
+        if call.location is not None:
+            member_id = call.location.member_id
+            if isinstance(call.location, Target):  # its route has ended, and later calls used the cached location
+                call.location = self.cache.peek(call.kind, call.identity, member_id) or call.location
+            self.cache.forget(call.kind, call.identity, member_id)
+
+    def _retry(self, call: ClusterCall, error: DbgrainsError, route: Route | None) -> None:
+        """Give `call` to the route of its grain, which decides when and where to resend it."""
+        if self._closed is not None:
+            call.settle(self._closed.again())
+            return
+        call.last_error = call.reason_after(error)
+        if route is None:
+            if (opened := self._open_route(call)) is not None:
+                opened.start(call, error=error)
+        elif call in route.in_flight:
+            route.returned(call, error)
+        else:
+            route.add(call)
+
+    def try_reroute(self, call: ClusterCall, error: DbgrainsError, refused_by: tuple[str, ...]) -> bool:
         """Offer a rejected call to `on_refused`. Returns whether the hook has taken it."""
         if self.on_refused is None or self._closed is not None or error.outcome is not Outcome.NOT_STARTED:
             return False
@@ -312,21 +324,23 @@ class Dispatcher:
         if call.request_id and call.location is not None and self.remote is not None:
             self.remote.expire_request(call.location.address, call.location.member_id, call.request_id)
 
-    def discard(self, call: ClusterCall) -> bool:
-        """Remove a cancelled or timed-out call from every queue. Returns True if it is certain not to run."""
+    def discard(self, call: ClusterCall) -> Outcome:
+        """Remove a cancelled or timed-out call from every queue. `NOT_STARTED` means that it will never run."""
         if (self._held is not None and self._held.queue.remove(call)) or self.rerouting.remove(call):
-            return True
+            return Outcome.NOT_STARTED
         route = self.routes.get((call.kind, call.identity))
-        if route is not None and route.discard(call):
-            return True
+        if route is not None and route.discard(call) is Outcome.NOT_STARTED:
+            return Outcome.NOT_STARTED
         # A call in a local mailbox stays there, and is skipped when it is dequeued.
         reason = self.activator.withdraw(call.kind, call.identity, call)
         call.last_error = call.last_error or reason
-        return reason is not None or call.has_begun is False
+        return Outcome.NOT_STARTED if reason is not None or call.has_begun is False else Outcome.MAY_HAVE_RUN
 
     def cancel(self, call: ClusterCall) -> None:
         """Discard a cancelled call. If another member has it, ask that member not to start it."""
-        if not self.discard(call) and call.request_id and call.location is not None and self.remote is not None:
+        if self.discard(call) is Outcome.NOT_STARTED:
+            return
+        if call.request_id and call.location is not None and self.remote is not None:
             self.remote.cancel_request(call.location.address, call.location.member_id, call.request_id)
 
     # --- other members leave ------------------------------------------------------------------------------

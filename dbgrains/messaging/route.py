@@ -1,15 +1,8 @@
 """Locates one grain and retries the calls to it, without reordering them.
 
 A route exists while this process has calls to a grain whose location is unconfirmed. It has at most one target, from
-the lookup or from a redirect. It sends all calls there in order, without waiting for the first response:
-
-                 every call in flight has returned,
-                 and some must be retried                    `retry.next_step` says Wait
-    SENDING  ----------------------------------->  RESOLVING  --------------------------->  BACKOFF
-       |     <-----------------------------------             <---------------------------
-       |         a target was found                          the delay is over, or the membership changed
-       v
-    removed: a call has run, so the location is cached; or no call is left
+the lookup or from a redirect. It sends all calls there in order, without waiting for the first response. It is
+removed when no call is queued, and either a call has run, so that the location is cached, or none is in flight.
 
 Three rules keep a call from overtaking an earlier one:
 
@@ -30,8 +23,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from dataclasses import replace
-from enum import Enum, auto
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dbgrains.activation.delivery import Activate
 from dbgrains.activation.request_queue import RequestQueue
@@ -53,6 +45,7 @@ from dbgrains.messaging.location_cache import Target, place_name
 from dbgrains.messaging.retry import (
     FIRST_ATTEMPT,
     WRONG_LOCATION,
+    Attempt,
     Follow,
     Raise,
     Relay,
@@ -70,8 +63,6 @@ if TYPE_CHECKING:
 RETRY_BATCH_MAX: Final = 1_000
 """Number of calls that are retried together at an overloaded member: the default capacity of a mailbox."""
 
-_NO_CALLS: Final[Iterator[ClusterCall]] = iter(())
-
 _OVER_BUDGET: Final = RequestError(
     "this process is starting so many calls that they are queued", outcome=Outcome.NOT_STARTED
 )
@@ -79,34 +70,44 @@ _OVER_BUDGET: Final = RequestError(
 log = get_logger(__name__)
 
 
-class RouteState(Enum):
-    SENDING = auto()
-    """Calls go to the target. Without a target, the route is draining: new calls are queued."""
+class _Followed(NamedTuple):
+    """The last call in flight to a leaving member. It stands for all of them, because they arrive in order."""
 
-    RESOLVING = auto()
-    """A task is finding the next target, or the route is waiting for the time budget."""
-
-    BACKOFF = auto()
-    """That task is sleeping before the next attempt."""
+    call: ClusterCall
+    earlier: Iterator[ClusterCall]
+    """The calls in flight before it, latest first."""
 
 
 class Route:
-    """This process's calls to one grain, while its location is unconfirmed."""
+    """This process's calls to one grain, while its location is unconfirmed. Each is `waiting` or `in_flight`, and none
+    may overtake an earlier one. A *trial* is a call whose response the later calls await. A *followed* call is the last
+    one that was sent to a leaving member before the route existed.
+
+    What happens to a new call:
+
+        target   in flight    the call
+        set      no trial     is sent, unless other calls are waiting
+        set      the trial    waits for the trial's response (rule 2)
+        None     some calls   waits until they have returned: the route is draining (rules 1 and 3)
+        None     nothing      waits until `_resolve` has found a target
+
+    Waiting calls are sent by one task at a time, `_resolve_and_send`. `_advance` starts it, so every method that takes
+    the last call out of `in_flight` must end with `_advance`. A send can fail inline, and so reenter `returned`.
+    """
 
     __slots__ = (
         "_attempt",
         "_dispatcher",
-        "_earlier",
-        "_error",
         "_followed",
         "_is_confirmed",
-        "_reason",
+        "_is_resolving",
+        "_last_error",
+        "_pending_error",
+        "_rejected_by",
         "_trial",
-        "_tried",
         "_wake_up",
         "grain",
         "in_flight",
-        "state",
         "target",
         "waiting",
     )
@@ -114,52 +115,52 @@ class Route:
     def __init__(self, dispatcher: Dispatcher, grain: ClusterIdentity) -> None:
         self._dispatcher = dispatcher
         self.grain = grain
-        self.state = RouteState.SENDING
         self.target: Target | None = None
         self.in_flight: dict[ClusterCall, Target] = {}
         self.waiting: RequestQueue[ClusterCall] = RequestQueue(dispatcher.parked)
+        self._is_resolving = False
+        """True while `_resolve_and_send` runs, or the route waits for the time budget."""
         self._is_confirmed = False
         """True if a call has run at the target."""
-        self._error: DbgrainsError | None = None
+        self._pending_error: DbgrainsError | None = None
         """The first error since the last retry decision. It determines the next one."""
-        self._reason: DbgrainsError | None = None
+        self._last_error: DbgrainsError | None = None
         """The error behind the last retry decision, for callers that time out."""
-        self._tried = ""
+        self._rejected_by = ""
         """The member that last rejected a call."""
         self._attempt = FIRST_ATTEMPT
         self._wake_up: asyncio.Future[None] | None = None
-        """In BACKOFF: cancelling it ends the delay."""
+        """Set during a backoff. Cancelling it ends the delay."""
         self._trial: ClusterCall | None = None
-        self._followed: ClusterCall | None = None
-        self._earlier: Iterator[ClusterCall] = _NO_CALLS
-        """The calls in flight before `_followed`, latest first."""
+        """Holds back other calls only while it is in `in_flight`."""
+        self._followed: _Followed | None = None
 
     @property
     def is_backing_off(self) -> bool:
-        return self.state is RouteState.BACKOFF
+        return self._wake_up is not None
 
     def _advance(self) -> None:
-        """Take the next transition after a call has returned, run or been discarded."""
-        if self.state is RouteState.SENDING:
-            if not self.waiting:
-                self._dispatcher.remove(self)
-                return
-            self.state = RouteState.RESOLVING
+        """Arrange for the waiting calls to be sent. If there are none, end the route."""
+        if self._is_resolving:
+            if self._wake_up is not None and not self.waiting:
+                self._wake_up.cancel()  # the task then ends the route
+        elif not self.waiting:
+            self._dispatcher.remove(self)
+        else:
+            self._is_resolving = True
             if self._dispatcher.slices.has_room():
                 self._start_resolving()
             else:
                 self._dispatcher.slices.let_in(self._start_resolving)
-        elif self._wake_up is not None and not self.waiting:
-            self._wake_up.cancel()
 
     # --- the three ways to start --------------------------------------------------------------------------
 
     def start(self, call: ClusterCall, *, target: Target | None = None, error: DbgrainsError | None = None) -> None:
         """Start with a new call, whose `target` may be known, or with a call that has failed with `error`."""
-        self._error = error
+        self._pending_error = error
         self.target = target
         if call.location is not None:
-            self._tried = call.location.member_id
+            self._rejected_by = call.location.member_id
             # Later calls to the same stale location will return too, in order. Drain up to the last one.
             if isinstance(error, WRONG_LOCATION) and (last := self._dispatcher.last_sent_after(call)) is not None:
                 self.in_flight[last] = Target.of(call.location)
@@ -169,22 +170,22 @@ class Route:
 
     def defer(self, call: ClusterCall) -> None:
         """Start with a call that must wait for the time budget. Its calls are then dispatched as if they were new."""
-        self._reason = _OVER_BUDGET
+        self._last_error = _OVER_BUDGET
         self.waiting.add(call, call.message)
-        self.state = RouteState.RESOLVING
+        self._is_resolving = True
         self._dispatcher.slices.let_in(self._dispatch_deferred)
 
     def _dispatch_deferred(self) -> None:
-        if self._dispatcher.remove(self):
-            for call in self.waiting.take_all():
-                self._dispatcher.dispatch(call, has_budget=True)
+        self._dispatcher.remove(self)  # first, or the calls would join this route again
+        for call in self.waiting.take_all():
+            self._dispatcher.dispatch(call, has_budget=True)
 
     def follow(self, call: ClusterCall, earlier: Iterator[ClusterCall], target: Target, *, takes_calls: bool) -> None:
         """Start with the last call in flight to a leaving member (rule 3).
 
         If that member still `takes_calls`, new calls are sent to it. Otherwise they wait until `call` has ended.
         """
-        self._followed, self._earlier = call, earlier
+        self._followed = _Followed(call, earlier)
         self.in_flight[call] = target
         self.target = target if takes_calls else None
 
@@ -196,7 +197,7 @@ class Route:
 
     def _unfollow(self) -> None:
         if self._followed is not None:
-            self.in_flight.pop(self._followed, None)
+            self.in_flight.pop(self._followed.call, None)
             self._followed = None
 
     # --- calls come and go --------------------------------------------------------------------------------
@@ -207,6 +208,7 @@ class Route:
         has_queue = bool(self.waiting)
         may_start_trial = not has_queue and self._trial not in self.in_flight and self._may_be_handed_over
         if may_start_trial and dispatcher.has_no_caller(call):
+            # A leaving member could reject an earlier buffered one-way call and run this one. So await its response.
             self._trial = next(filter(dispatcher.has_no_caller, self.in_flight), None)
         must_wait = self._awaits_trial(call) if self._trial in self.in_flight else has_queue
         if self.target is not None and not must_wait:
@@ -228,11 +230,12 @@ class Route:
         self._trial, self._is_confirmed = None, True
         if self._attempt.waits:
             self._attempt = replace(self._attempt, waits=0)
-        if self._error is None or not (self.waiting and is_temporary_overload(self._error)):
-            self._error = None
+        if self._pending_error is not None and self.waiting and is_temporary_overload(self._pending_error):
+            if not self.in_flight:  # the overloaded member has run the calls that it accepted, so retry the others
+                self._advance()
+        else:
+            self._pending_error = None
             self._advance()  # the route may end with calls in flight: they were sent before any new call
-        elif not self.in_flight:  # the overloaded member has run all the calls that it accepted
-            self._advance()
 
     def returned(self, call: ClusterCall, error: DbgrainsError | None) -> None:
         """`call` has come back without running. With an `error`, it is queued for a retry."""
@@ -245,31 +248,33 @@ class Route:
         if call is self._trial:
             self._trial = None
         if error is not None:
-            self._error = self._error or error
-            self._tried = call.location.member_id if call.location is not None else ""
+            self._pending_error = self._pending_error or error
+            self._rejected_by = call.location.member_id if call.location is not None else ""
             self.target, self._is_confirmed = None, False
             self.add(call)
         if not self.in_flight:
             self._advance()
 
-    def discard(self, call: ClusterCall) -> bool:
-        """Remove a cancelled or timed-out call. Returns whether it was still queued."""
-        was_queued = self.waiting.remove(call)
-        if was_queued:
-            call.last_error = call.last_error or self._reason
+    def discard(self, call: ClusterCall) -> Outcome:
+        """Remove a cancelled or timed-out call. Its outcome is `NOT_STARTED` if it was still waiting here."""
+        was_waiting = self.waiting.remove(call)
+        if was_waiting:
+            call.last_error = call.last_error or self._last_error
         else:
             self._stop_tracking(call)
         if not self.in_flight:
             self._advance()
-        return was_queued
+        return Outcome.NOT_STARTED if was_waiting else Outcome.MAY_HAVE_RUN
 
     def _stop_tracking(self, call: ClusterCall) -> None:
         """`call` will get no response. If it was followed, follow the call before it."""
         target = self.in_flight.pop(call, None)
-        if call is self._followed and target is not None:
-            self._followed = next(self._earlier, None)
-            if self._followed is not None:
-                self.in_flight[self._followed] = target
+        followed = self._followed
+        if followed is not None and followed.call is call and target is not None:
+            self._followed = None
+            if (previous := next(followed.earlier, None)) is not None:
+                self._followed = _Followed(previous, followed.earlier)
+                self.in_flight[previous] = target
 
     # --- the retry loop -----------------------------------------------------------------------------------
 
@@ -277,35 +282,37 @@ class Route:
         if self.waiting:
             self._dispatcher.searches.spawn(self._resolve_and_send(), f"dbgrains route {self.grain.kind}")
         else:  # the callers timed out, or the dispatcher took the calls, while this waited for the time budget
-            self.state = RouteState.SENDING
+            self._is_resolving = False
             self._advance()
 
     async def _resolve_and_send(self) -> None:
+        """Find a target, and send the waiting calls there. If this task is cancelled, they fail."""
         if self.target is None and self.in_flight:  # draining again: the last call to return restarts this task
-            self.state = RouteState.SENDING
+            self._is_resolving = False
             return
         try:
-            is_resolved = await self._resolve()
+            target = await self._resolve()
         except BaseException:
-            self.state = RouteState.SENDING
+            self._is_resolving = False
             for call in self.waiting.take_all():
                 call.settle(RequestCancelledError(f"{self._name}: the cluster stopped before the grain was located"))
             self._dispatcher.remove(self)
             raise
-        if is_resolved:
-            self._send_waiting()
-        self.state = RouteState.SENDING  # only now, or a call that fails inline could remove the route mid-batch
-        if not is_resolved or not self.in_flight:
+        if target is not None:
+            self._send_waiting(target)
+        self._is_resolving = False  # only now, or a call that fails inline could remove the route mid-batch
+        if target is None or not self.in_flight:
             self._advance()
 
-    async def _resolve(self) -> bool:
-        """Find the next target, with backoff. Returns False when no call is waiting any more."""
+    async def _resolve(self) -> Target | None:
+        """Find the next target, with backoff. Returns None when no call is waiting any more."""
         slices = self._dispatcher.slices
         while self.waiting:
-            error, self._error = self._error, None
+            error, self._pending_error = self._pending_error, None
             if error is not None:
-                if await self._take_step(error):
-                    return True
+                if (redirect := await self._take_step(error)) is not None:
+                    self.target = redirect
+                    return redirect
                 if not slices.has_room():  # thousands of routes may have waited for the same event
                     await slices.room()
                 if not self.waiting:
@@ -313,53 +320,56 @@ class Route:
             if self.target is None:
                 await self._ask_lookup()
             if self.target is not None:
-                return True
-        return False
+                return self.target
+        return None
 
-    async def _take_step(self, error: DbgrainsError) -> bool:
-        """Carry out the retry decision for `error`. Returns True if the decision names the next target."""
-        dispatcher, attempt = self._dispatcher, self._attempt
-        self._reason = error
-        now, lease_ends, relay = dispatcher.system.clock.now(), attempt.lease_ends, None
-        if isinstance(error, MovedError):
-            lease_ends = now + error.lease_left_s if error.lease_left_s > 0 else lease_ends
-            relay = self._relay_to(error.member_id)
-        attempt = replace(
-            attempt,
-            now=now,
-            deadline=max(call.due for call in self.waiting),
-            jitter=dispatcher.system.random.random(),
-            lease_ends=lease_ends,
-            relays=relay is not None,
-            has_no_caller=any(map(dispatcher.has_no_caller, self.waiting)),
-        )
-        config = dispatcher.config
+    async def _take_step(self, error: DbgrainsError) -> Target | None:
+        """Carry out the retry decision for `error`. Returns the next target if the decision is to follow a redirect."""
+        dispatcher, config = self._dispatcher, self._dispatcher.config
+        self._last_error = error
+        relay = self._relay_to(error.member_id) if isinstance(error, MovedError) else None
+        attempt = self._attempt_after(error, can_relay=relay is not None)
         step = next_step(error, attempt, retry_min_s=config.retry_min_s, retry_max_s=config.retry_max_s)
-        self._attempt = after_step(attempt, step, self._tried)
+        self._attempt = after_step(attempt, step, self._rejected_by)
         match step:
             case Follow(member_id, address):
-                self.target = Target(member_id, address)
+                return Target(member_id, address)
             case Relay():
-                self.target = relay
+                return relay
             case Wait(until, fails_callers):
                 for call in list(self.waiting) if fails_callers else ():
                     if not dispatcher.has_no_caller(call) and self.waiting.remove(call):
                         call.settle(error.again())
-                await self._back_off(until - now)
+                await self._back_off(until - attempt.now)
             case Raise(out_of_time):
                 for call in self.waiting.take_all():
                     call.settle(call.out_of_time(error) if out_of_time else error.again())
-        return isinstance(step, Follow | Relay)
+        return None
+
+    def _attempt_after(self, error: DbgrainsError, *, can_relay: bool) -> Attempt:
+        """The facts for one retry decision, which covers all waiting calls."""
+        dispatcher = self._dispatcher
+        now, lease_ends = dispatcher.system.clock.now(), self._attempt.lease_ends
+        if isinstance(error, MovedError) and error.lease_left_s > 0:
+            lease_ends = now + error.lease_left_s
+        return replace(
+            self._attempt,
+            now=now,
+            deadline=max(call.due for call in self.waiting),
+            jitter=dispatcher.system.random.random(),
+            lease_ends=lease_ends,
+            relays=can_relay,
+            has_no_caller=any(map(dispatcher.has_no_caller, self.waiting)),
+        )
 
     async def _back_off(self, delay_s: float) -> None:
         """Sleep for `delay_s`, until the membership changes, or until no call is waiting."""
-        self.state = RouteState.BACKOFF
         wake_up = self._wake_up = self._dispatcher.members.on_next_change()
         try:
             await asyncio.wait((wake_up,), timeout=delay_s)
         finally:
             wake_up.cancel()
-            self.state, self._wake_up = RouteState.RESOLVING, None
+            self._wake_up = None
 
     async def _ask_lookup(self) -> None:
         """Set the target, or else the error for the next retry decision."""
@@ -367,15 +377,15 @@ class Route:
         try:
             member = await dispatcher.lookup.locate(grain, self._attempt.unreachable)
         except DbgrainsError as error:
-            self._error = error
+            self._pending_error = error
         except Exception as error:  # noqa: BLE001  a bug in a custom lookup must reach the callers
             fields = failure_fields(error)
             log.error("lookup failed", member=dispatcher.me.id, kind=grain.kind, identity=grain.identity, **fields)
-            self._error = RequestError(f"the identity lookup failed for {self._name}: {summary_of(error)}")
-            self._error.__cause__ = error
+            self._pending_error = RequestError(f"the identity lookup failed for {self._name}: {summary_of(error)}")
+            self._pending_error.__cause__ = error
         else:
             if member is None:
-                self._error = self._no_member_error()
+                self._pending_error = self._no_member_error()
             else:  # the lookup returns an unreachable member again if no other member can host the grain
                 self.target = self._relay_to(member.id) or Target(member.id, member.address)
 
@@ -405,14 +415,14 @@ class Route:
 
     # --- sending ------------------------------------------------------------------------------------------
 
-    def _send_waiting(self) -> None:
-        target = self.target
-        count_max = RETRY_BATCH_MAX if is_temporary_overload(self._reason) else len(self.waiting)
+    def _send_waiting(self, target: Target) -> None:
+        """Send the waiting calls in the order in which they were made, as far as they may go together."""
+        count_max = RETRY_BATCH_MAX if is_temporary_overload(self._last_error) else len(self.waiting)
         needs_trial = self._needs_trial()
         for index, call in enumerate(sorted(self.waiting.take_all(), key=lambda call: call.number)):
             if call.abandoned:
                 continue
-            if self.target is target and target is not None and index < count_max and not self._awaits_trial(call):
+            if self.target is target and index < count_max and not self._awaits_trial(call):
                 if needs_trial and self._dispatcher.has_no_caller(call):
                     self._trial = call
                 self._send(call, target)
@@ -420,6 +430,7 @@ class Route:
                 self.waiting.add(call, call.message)
 
     def _send(self, call: ClusterCall, target: Target) -> None:
+        """Record `call` as in flight, then post it. Its response may arrive before this returns."""
         dispatcher = self._dispatcher
         self.in_flight[call] = call.location = target
         call.request_id = 0
@@ -451,13 +462,14 @@ class Route:
         """
         if self._may_be_handed_over and not any(CHAIN_HEADER in (call.call_headers or ()) for call in self.waiting):
             return True
-        if isinstance(self._reason, MovedError) and self.target and self.target.member_id == self._reason.member_id:
+        error = self._last_error
+        if isinstance(error, MovedError) and self.target and self.target.member_id == error.member_id:
             return False  # the lease is the target's own: another caller may have started the activation there
-        was_unavailable = self._attempt.waits > 0 and isinstance(self._reason, WRONG_LOCATION)
+        was_unavailable = self._attempt.waits > 0 and isinstance(error, WRONG_LOCATION)
         return was_unavailable and not self.in_flight and self._dispatcher.system.clock.now() < self._attempt.lease_ends
 
     def _awaits_trial(self, call: ClusterCall) -> bool:
-        """A probe does not wait for the trial, because a full receiver accepts the trial only after a probe."""
+        """An `Activate` probe never waits, because a full receiver accepts the trial only after a probe."""
         return self._trial in self.in_flight and type(call.message) is not Activate
 
     @property
