@@ -64,14 +64,16 @@ def blocked(blocks: Blocks, member_id: str, *, reason: str, by: str, wall: float
     if before is not None and before.blocked:
         return blocks
     version = 1 + (after if before is None else before.version)
-    return _bounded({**blocks, member_id: BlockEntry(version, True, wall, reason[:REASON_MAX], by)})
+    return _bounded(
+        {**blocks, member_id: BlockEntry(version=version, blocked=True, since=wall, reason=reason[:REASON_MAX], by=by)}
+    )
 
 
 def cleared(blocks: Blocks, member_id: str, *, by: str, wall: float) -> Blocks:
     before = blocks.get(member_id)
     if before is None or not before.blocked:
         return blocks
-    return {**blocks, member_id: BlockEntry(before.version + 1, False, wall, "", by)}
+    return {**blocks, member_id: BlockEntry(version=before.version + 1, blocked=False, since=wall, reason="", by=by)}
 
 
 def merged(blocks: Blocks, others: Iterable[tuple[str, BlockEntry]], expired: Mapping[str, int]) -> Blocks:

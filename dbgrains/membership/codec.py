@@ -263,17 +263,17 @@ def _value_from_wire(entry: wire.Entry) -> object:
 def _heartbeat_from_bytes(encoded: bytes) -> MemberHeartbeat:
     data = wire.Heartbeat.FromString(encoded)
     return MemberHeartbeat(
-        _member_from_wire(data.member),
+        member=_member_from_wire(data.member),
         # An unknown state comes from a newer release. Its sender is evidently running.
-        _STATES.get(data.state, MemberState.ACTIVE),
-        data.incarnation,
-        ActorStatistics(dict(data.actor_count)),
-        data.loop_lag_s,
-        data.version,
-        data.stalled,
-        data.busy,
-        min(data.relief, RELIEF_MAX),
-        encoded,
+        state=_STATES.get(data.state, MemberState.ACTIVE),
+        incarnation=data.incarnation,
+        actor_statistics=ActorStatistics(dict(data.actor_count)),
+        loop_lag_s=data.loop_lag_s,
+        version=data.version,
+        stalled=data.stalled,
+        busy=data.busy,
+        relief=min(data.relief, RELIEF_MAX),
+        encoded=encoded,
     )
 
 

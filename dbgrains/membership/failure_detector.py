@@ -136,6 +136,7 @@ def after_reply(history: ContactHistory, now: float) -> ContactHistory:
 
 
 def after_failed_probe(history: ContactHistory, now: float, contact: Contact) -> ContactHistory:
+    """Record a failed probe. Each timestamp is the start of an unbroken series of its kind of failure."""
     refused_at = history.refused_at
     if contact is not Contact.REFUSED:
         refused_at = None
@@ -170,12 +171,12 @@ def after_local_pause(history: ContactHistory, gap_s: float, now: float) -> Cont
         return min(at + gap_s, now)
 
     return ContactHistory(
-        moved(history.last_seen_at),
-        history.incarnation,
-        None if history.missed_at is None else moved(history.missed_at),
-        None if history.refused_at is None else moved(history.refused_at),
-        None if history.suspected_at is None else moved(history.suspected_at),
-        None if history.unreachable_at is None else moved(history.unreachable_at),
+        last_seen_at=moved(history.last_seen_at),
+        incarnation=history.incarnation,
+        missed_at=None if history.missed_at is None else moved(history.missed_at),
+        refused_at=None if history.refused_at is None else moved(history.refused_at),
+        suspected_at=None if history.suspected_at is None else moved(history.suspected_at),
+        unreachable_at=None if history.unreachable_at is None else moved(history.unreachable_at),
     )
 
 

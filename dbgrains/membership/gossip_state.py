@@ -111,6 +111,10 @@ def write(state: State, owner: str, values: Mapping[str, object], now: float) ->
 
 
 def merge(state: State, deltas: Iterable[Delta], now: float) -> tuple[State, tuple[Update, ...]]:
+    """Return `state` with the newer entries of `deltas`, and those entries. `state` itself is not changed.
+
+    A delta that starts after the version held here is skipped, because applying it would hide the entries in between.
+    """
     merged: dict[str, OwnerEntries] | None = None
     updates: list[Update] = []
     for item in deltas:

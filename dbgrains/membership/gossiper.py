@@ -343,6 +343,7 @@ class Gossiper(Process):
         )
 
     def _probe_indirectly(self, step: ProbeIndirectly) -> None:
+        """Ask other members to probe the target, and pass on all their results together. None stands for no result."""
         contacts: list[Contact | None] = []
         probe = gossip_codec.probe_to_wire(ProbeRequest(self.machine.cluster, self.machine.my_id, step.target))
 

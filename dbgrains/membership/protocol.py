@@ -415,6 +415,7 @@ class Membership:
                 self._apply_blocks(self.block_list.block(id_, reason, self.my_id, now, wall), now)
 
     def _reason_to_block(self, member: Member, contact: ContactHistory, now: float) -> str:
+        """The reason to declare `member` dead: it is silent, or cannot be connected to. Empty if there is none yet."""
         health, spread_s, detection = self.health, self._spread_s(), self._config.failure_detection
         heartbeat_s = self._config.gossip.heartbeat_interval_s
         if contact.suspected_at is not None:
@@ -592,6 +593,8 @@ class Membership:
         return self._take_steps()
 
     def _merge(self, deltas: Sequence[Delta], now: float) -> None:
+        """Apply gossip about other members. Blocked members are ignored, and so are unknown ones if the state is
+        full."""
         if not deltas:
             return
         is_full = len(self.state) >= len(self.view) + UNLISTED_MAX
@@ -695,6 +698,8 @@ class Membership:
     # --- the view -----------------------------------------------------------------------------------------
 
     def _update_view(self, now: float) -> None:
+        """Recompute the members from the provider's list, the heartbeats and the blocks. If they have changed,
+        announce the new view, and note which hosts are `missing` from it without an explanation."""
         blocked = self.block_list.ids
         for id_ in self._listed:
             if id_ not in self.peers and id_ not in blocked:

@@ -182,6 +182,7 @@ class Dispatcher:
         self.activator.post_request(call.kind, call.identity, call.local_message(), call, call.call_headers, call.due)
 
     def _send(self, call: ClusterCall, location: CachedLocation) -> None:
+        """Send `call` to a cached location, and record it as the latest there, for `last_sent_after`."""
         remote = self.remote
         assert remote is not None, "only remote locations are cached"
         call.location = location

@@ -35,6 +35,8 @@ class ChangeOrder:
 
 
 class Ticket:
+    """A place in the queue of changes to one subscription. Leaving its `with` block lets the next change start."""
+
     def __init__(self, order: ChangeOrder, name: tuple[str, Hashable], timeout_s: float) -> None:
         self.is_first = asyncio.Event()
         self._order, self._name, self._timeout_s = order, name, timeout_s

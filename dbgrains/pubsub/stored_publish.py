@@ -44,4 +44,4 @@ async def publish_stored(
         content = Content(None, [(wire, data)])
     if search_s is not None and runtime.keep_s(topic) is not None:
         headers = {**headers, UNSURE_HEADER: str(timeout_s + search_s)}  # the topic counts back from the deadline
-    await cluster._send_request(topic, TOPIC_KIND, Publish(content, False), timeout_s, headers)
+    await cluster._send_request(topic, TOPIC_KIND, Publish(content, wait_delivered=False), timeout_s, headers)

@@ -87,6 +87,11 @@ class SubscriptionClient:
         on_gap: Callable[[TopicGap], object] | None,
         timeout_s: float,
     ) -> PID | ClusterIdentity:
+        """Subscribe a function, an actor or a grain, after this process's earlier changes of that subscription.
+
+        A function runs in an actor of this process. This process tracks and renews the subscriptions of its own actors.
+        For any other subscriber, it only sends the request.
+        """
         who = None if is_handler(subscriber) else subscriber_of(subscriber, self._cluster)
         if who is None or is_own(who, self._cluster):
             with self._ticket(topic, subscriber, timeout_s) as ticket:
@@ -268,6 +273,10 @@ class SubscriptionClient:
         return is_complete
 
     async def _renew(self, topic: str, subscriptions: Iterable[TopicSubscription]) -> None:
+        """Unsubscribe the actors that have stopped, and resubscribe the live ones that the store lacks.
+
+        The application may change a subscription meanwhile, so each change here waits its turn, and checks again.
+        """
         runtime = self._runtime
         alive: list[TopicSubscription] = []
         for one in subscriptions:

@@ -296,6 +296,10 @@ class SendQueue:
     # --- the wait queue -----------------------------------------------------------------------------------
 
     def _overflow(self, delivery: Delivery, message: object) -> None:
+        """Make a request wait for space in the queue, or fail it if waiting is disabled.
+
+        A large immutable message waits without its bytes, to save memory, and is encoded again later.
+        """
         request_id = delivery.request_id
         if self._line is None:
             self.calls.pop(request_id).fail(self._full_error())

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
 
 class Liveness:
+    """Tracks the subscribed actors that are unreachable (`suspects`), and unsubscribes those that stay so."""
+
     def __init__(self, log: Log, runtime: TopicRuntime, unsubscribe: Callable[[Cursor], None]) -> None:
         self.suspects: dict[Cursor, Location] = {}
         """Actors that were unreachable at their last delivery, or whose member has left."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from dbgrains.errors import DbgrainsError
 from dbgrains.pubsub.messages import LOCAL
@@ -19,7 +19,11 @@ SENDING_BYTES_PER_S: Final = 100_000_000
 
 
 class Locator:
-    """`on_not_found` also gets the last message at the start of the search: later ones get a new search."""
+    """Finds the process of each subscribed grain, which also activates the grain, and then releases its cursor for
+    delivery.
+
+    `on_not_found` also gets the last message at the start of the search: later ones get a new search.
+    """
 
     def __init__(
         self,
@@ -44,8 +48,10 @@ class Locator:
         queue.add(partial(self._search, cursor, queue))
 
     async def _search(self, cursor: Cursor, queue: Searches) -> None:
+        """Locate one grain. A kind that has reached `max_active` has its own queue, in which a located grain holds a
+        slot until it has its messages. Otherwise the next activation could evict it first."""
         runtime, log = self._runtime, self._log
-        grain: Any = cursor.subscription.subscriber
+        grain = cursor.grain
         if queue is not (own_queue := runtime.searches_of_full_kinds.get(grain.kind, queue)):
             self._enqueue(cursor, own_queue)
             return

@@ -43,6 +43,9 @@ class _Entry:
 
 
 class PayloadCache:
+    """One contiguous range of received messages per topic, which later deliveries can refer to instead of repeating
+    them."""
+
     def __init__(self, bytes_max: int, serializers: Serializers | None, now: Callable[[], float]) -> None:
         self.size_bytes = 0
         self._bytes_max, self._serializers, self._now = bytes_max, serializers, now

@@ -530,13 +530,15 @@ class Http2Connection:
                 return
             data, self._rest = bytes(self._rest), bytearray()
         try:
-            self._frames(data)
+            self._read_frames(data)
         except Http2Error as error:
             self.error = str(error)
             self.go_away(error.code, self.error)
             self._owner.connection_failed(self.error)
 
-    def _frames(self, data: bytes) -> None:
+    def _read_frames(self, data: bytes) -> None:
+        """Handle the complete frames in `data`, after the connection preface if that is still expected. An
+        incomplete frame stays in `_rest` until `_need` bytes have arrived."""
         at, end = 0, len(data)
         if self._preface:
             if not self._preface.startswith(data[: len(self._preface)]):
@@ -562,13 +564,14 @@ class Http2Connection:
             if self._block is not None and (kind != CONTINUATION or stream_id != self._block[0]):
                 raise Http2Error(PROTOCOL_ERROR, "a header block was interrupted by another frame")
             if kind == DATA:
-                self._data(stream_id, flags, data, start, at)
+                self._on_data(stream_id, flags, data, start, at)
             else:
-                self._control_frame(kind, flags, stream_id, data[start:at])
+                self._on_control_frame(kind, flags, stream_id, data[start:at])
         if at < end and not self.is_over:
             self._rest += memoryview(data)[at:]
 
-    def _data(self, stream_id: int, flags: int, data: bytes, at: int, end: int) -> None:
+    def _on_data(self, stream_id: int, flags: int, data: bytes, at: int, end: int) -> None:
+        """Pass the DATA frame in `data[at:end]` to its stream. Flow control counts its padding too."""
         size = end - at
         stream = self.streams.get(stream_id)
         if stream is None or stream.is_peer_finished:
@@ -614,7 +617,7 @@ class Http2Connection:
                 f"{what} came for stream {stream_id}, which {'was never opened' if is_idle else 'has ended'}",
             )
 
-    def _control_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
+    def _on_control_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
         self._count_control_frame()
         if len(payload) != _SIZES.get(kind, len(payload)):
             raise Http2Error(FRAME_SIZE_ERROR, f"a frame of type {kind} has {len(payload)} bytes")
@@ -626,7 +629,7 @@ class Http2Connection:
             if not flags & ACK:
                 self.output(frame(PING, ACK, 0, payload))
         elif kind == SETTINGS:
-            self._settings(flags, payload)
+            self._on_settings(flags, payload)
         elif kind == HEADERS:
             start, end = _without_padding(payload, 0, len(payload)) if flags & PADDED else (0, len(payload))
             self._header_block(stream_id, flags, payload[start + 5 * bool(flags & HAS_PRIORITY) : end])
@@ -661,7 +664,7 @@ class Http2Connection:
         elif stream_id > max(self._last_id, self.last_peer_id):
             raise Http2Error(PROTOCOL_ERROR, f"a window of stream {stream_id}, which was never opened")
 
-    def _settings(self, flags: int, payload: bytes) -> None:
+    def _on_settings(self, flags: int, payload: bytes) -> None:
         if flags & ACK:
             if payload:
                 raise Http2Error(FRAME_SIZE_ERROR, "an acknowledgement has no settings")
@@ -709,9 +712,10 @@ class Http2Connection:
             raise Http2Error(ENHANCE_YOUR_CALM, f"headers are larger than {HEADER_BYTES_MAX} bytes") from None
         except (hpack.HPACKError, ValueError, IndexError) as error:
             raise Http2Error(COMPRESSION_ERROR, f"a header block can't be read: {error}") from None
-        self._headers(stream_id, headers, is_last=bool(flags & END_STREAM))
+        self._on_headers(stream_id, headers, is_last=bool(flags & END_STREAM))
 
-    def _headers(self, stream_id: int, headers: HeaderList, *, is_last: bool) -> None:
+    def _on_headers(self, stream_id: int, headers: HeaderList, *, is_last: bool) -> None:
+        """Handle a complete header block: a request, which opens a stream, a response, or trailers."""
         stream = self.streams.get(stream_id)
         if stream is not None and stream.is_peer_finished:
             raise Http2Error(STREAM_CLOSED, f"headers came for stream {stream_id}, which has ended")
