@@ -238,7 +238,7 @@ class ClusterThread:
         finally:
             timeout_s = self.cluster.config.shutdown_timeout_s
             for extension in self.cluster.extensions:
-                if isinstance(extension, Topics) and (count := await extension.publish_waiting(timeout_s)):
+                if isinstance(extension, Topics) and (count := await extension._publish_waiting(timeout_s)):
                     log.warning(
                         "unpublished messages are lost if the process exits now: close the producers, or use `with`",
                         cluster=self.cluster.name,
@@ -249,7 +249,7 @@ class ClusterThread:
         """Log the lost subscriptions. Calls continue on a new cluster, so the loss would otherwise go unnoticed."""
         with suppress(ConfigError):  # topics are not configured
             pubsub = self.cluster.pubsub
-            if isinstance(pubsub, Topics) and (topics := pubsub.topics_of_functions()):
+            if isinstance(pubsub, Topics) and (topics := pubsub._topics_of_functions()):
                 log.warning(
                     "cluster has stopped, and its functions are unsubscribed: subscribe them again",
                     cluster=self.cluster.name,

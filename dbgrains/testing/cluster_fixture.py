@@ -90,8 +90,8 @@ async def cluster_of(
 def with_store(extensions: Sequence[Extension], store: MemorySubscriberStore) -> Sequence[Extension]:
     """Attach `store` to each `Topics` extension that has no store, and return `extensions`."""
     for extension in extensions:
-        if isinstance(extension, Topics) and extension.lacks_store:
-            extension.use(store)
+        if isinstance(extension, Topics) and extension._store is None:
+            extension._store = store
     return extensions
 
 

@@ -51,6 +51,6 @@ async def test_a_function_follows_the_topics_that_move_to_a_new_member_until_it_
             if unsubscribes:
                 for topic, pid in pids.items():
                     assert await second.unsubscribe(topic, pid)
-                await until(lambda: not first.pubsub.topics_of_functions())
+                await until(lambda: not first.pubsub._topics_of_functions())
 
             assert await reached() == (set() if unsubscribes else TOPICS)

@@ -39,8 +39,8 @@ class PostgresStores:
         """Give a store to `extension` if it needs one."""
         if isinstance(extension, PostgresStateStore):
             raise ConfigError("got postgres= and a PostgresStateStore, which postgres= creates; remove one of them")
-        if isinstance(extension, Topics) and extension.lacks_store:
-            extension.use(self._subscribers)
+        if isinstance(extension, Topics) and extension._store is None:
+            extension._store = self._subscribers
         if isinstance(extension, Reminders) and _needs_store(extension):
             extension._store = self.states.reminder_store()
 
