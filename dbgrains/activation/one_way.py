@@ -3,6 +3,13 @@
 Normally a call is accepted when it enters the mailbox, so a full mailbox applies backpressure to the caller. If the
 sender has buffered the call and moved on (`messaging/store_and_forward.py`), the call is accepted while it is still in
 the wait queue, and loses its deadline.
+
+No caller retries an accepted call, so the receiver is responsible for it from then on:
+
+    arrival         `TypedCell._post_oneway` replaces the caller with a `OnewaySender`
+    full mailbox    `OnewayLine` withholds the acknowledgement
+    its turn        the result is discarded, and an error is only logged (`failures.py`)
+    deactivation    a call that has not started goes to the next activation, or to `Activator.resend_oneway`
 """
 
 from __future__ import annotations
@@ -15,7 +22,7 @@ from typing import Any, Final, NamedTuple
 
 from dbgrains.actor.mailbox import Mailbox
 from dbgrains.actor.mailbox.backpressure import WaitEntry
-from dbgrains.actor.process import ABANDONED, Headers, ReplyTo
+from dbgrains.actor.process import ABANDONED, Headers, ReplyTo, Sender
 from dbgrains.errors import DbgrainsError, Outcome
 
 SENT_ON_HEADER: Final = "dbgrains-sent-on"
@@ -28,16 +35,16 @@ TOLD_BY_HEADER: Final = "dbgrains-told-by"
 class OnewaySender(ReplyTo):
     """The sender of a one-way call. It acknowledges the call on acceptance, and ignores the result.
 
-    `send_on` resends the call if the activation stops before running it, and cannot hand it to a local successor.
+    `resend` resends the call if the activation stops before running it, and cannot hand it to a local successor.
     """
 
-    __slots__ = ("_reply", "_send_on", "_sender", "is_accepted", "is_in_line")
+    __slots__ = ("_acknowledgement", "_resend", "_sender", "is_accepted", "is_in_line")
 
-    def __init__(self, sender: ReplyTo, reply: object, send_on: Callable[[], None]) -> None:
+    def __init__(self, sender: ReplyTo, reply: object, resend: Callable[[], None]) -> None:
         sender.begins()  # the call may be accepted at any moment from now on
         self._sender: ReplyTo | None = sender
-        self._reply = reply
-        self._send_on = send_on
+        self._acknowledgement = reply
+        self._resend = resend
         self.is_accepted = False
         """True once the caller has its acknowledgement. From then on the call must not be lost."""
         self.is_in_line = False
@@ -50,7 +57,11 @@ class OnewaySender(ReplyTo):
         sender, self._sender = self._sender, None
         if sender is not None:
             self.is_accepted = True
-            sender.reply(self._reply)
+            sender.reply(self._acknowledgement)
+
+    def enter_line(self, headers: Headers | None) -> None:
+        """Withhold the acknowledgement, unless this or an earlier activation has already accepted the call."""
+        self.is_in_line = not self.is_accepted and SENT_ON_HEADER not in (headers or ())
 
     def leave_line(self) -> None:
         """Acknowledge the call even if it is still in the wait queue."""
@@ -72,34 +83,40 @@ class OnewaySender(ReplyTo):
         self.accept()
 
     def fail(self, error: DbgrainsError) -> None:
+        """Pass the error to a caller that still waits. Resend an accepted call if it is certain not to have run."""
         sender, self._sender = self._sender, None
         if sender is not None:
             sender.fail(error)
         elif self.is_accepted and error.outcome in (Outcome.NOT_STARTED, Outcome.REJECTED):
             self.is_accepted = False
-            self._send_on()
+            self._resend()
 
     def pid(self) -> Any:
         raise TypeError("a one-way call has no sender that could be addressed")
 
 
+def is_accepted_oneway(sender: Sender) -> bool:
+    return type(sender) is OnewaySender and sender.is_accepted
+
+
 class OnewayLine:
-    """The unacknowledged one-way calls in the wait queue of one mailbox."""
+    """The unacknowledged one-way calls in the wait queue of one full mailbox. Their callers are blocked."""
 
     __slots__ = ("_box", "_passed", "_waiting")
 
     def __init__(self, box: Mailbox) -> None:
         self._box = box
         self._waiting: OrderedDict[OnewaySender, tuple[str | None, WaitEntry[Any]]] = OrderedDict()
-        """Oldest first, each with the mark of its calling grain."""
+        """Oldest first, each with the *mark* of its calling grain: the value of `TOLD_BY_HEADER`."""
         self._passed = 0
         """How many accepted calls have entered the mailbox since a blocked caller was last released early."""
 
     def add(self, sender: OnewaySender, headers: Headers, entry: WaitEntry[Any]) -> None:
         """Track a call that has entered the wait queue, or was rejected by it."""
         assert entry.admitted is not None
-        entry.admitted.add_done_callback(partial(self._left, sender))
-        if sender.is_in_line or entry.line is None:
+        entry.admitted.add_done_callback(partial(self._left_queue, sender))
+        was_rejected = entry.line is None
+        if sender.is_in_line or was_rejected:
             sender.is_in_line = True
             self._waiting[sender] = headers.get(TOLD_BY_HEADER), entry
 
@@ -111,31 +128,36 @@ class OnewayLine:
 
     def _accept(self, sender: OnewaySender) -> None:
         _, entry = self._waiting[sender]
-        if entry.line is not None:  # otherwise `_left` is about to be called
+        if entry.line is not None:  # otherwise `_left_queue` is about to be called
             del self._waiting[sender]
             entry.end_deadline()
             sender.leave_line()
 
-    def _left(self, sender: OnewaySender, admitted: asyncio.Future[None]) -> None:
-        """Acknowledge a call that has entered the mailbox, or fail it if it was rejected.
-
-        A caller that is blocked behind very many accepted calls would time out. So one blocked caller is released for
-        every two accepted calls that move on. In a cycle of grains, each released call may cause more than two new
-        ones. If the wait queue would fill n mailboxes, the ratio is therefore one in n, which stops the queue from
-        growing.
-        """
-        if self._waiting.pop(sender, None) is None:
-            self._passed += 1
-            mailboxes = len(self._box.line or ()) // max(1, len(self._box))
-            if self._waiting and self._passed >= max(2, mailboxes):
-                self._passed = 0
-                self._accept(next(iter(self._waiting)))
+    def _left_queue(self, sender: OnewaySender, admitted: asyncio.Future[None]) -> None:
+        """Acknowledge a call that has entered the mailbox, or fail it if it was rejected."""
+        was_accepted = self._waiting.pop(sender, None) is None
+        if was_accepted:
+            self._release_blocked_caller_if_due()
         sender.is_in_line = False
         error = None if admitted.cancelled() else admitted.exception()
         if isinstance(error, DbgrainsError):
             sender.fail(error)
         else:
             sender.accept()
+
+    def _release_blocked_caller_if_due(self) -> None:
+        """Count an accepted call that has left the wait queue, and periodically accept the oldest blocked call.
+
+        A caller that is blocked behind very many accepted calls would time out. So one blocked caller is released for
+        every two accepted calls that move on. In a cycle of grains, each released call may cause more than two new
+        ones. If the wait queue would fill n mailboxes, the ratio is therefore one in n, which stops the queue from
+        growing.
+        """
+        self._passed += 1
+        mailboxes = len(self._box.line or ()) // max(1, len(self._box))
+        if self._waiting and self._passed >= max(2, mailboxes):
+            self._passed = 0
+            self._accept(next(iter(self._waiting)))
 
 
 class OwnLine(NamedTuple):
