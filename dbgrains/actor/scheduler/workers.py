@@ -100,7 +100,9 @@ class Worker:
 
 
 class WorkerPool:
-    """Runs scheduled cells in first-in, first-out order."""
+    """Runs the turns of scheduled actors (*cells*) in first-in, first-out order, on reusable tasks. Each such worker is
+    *awake* and serves the ready queue, awaits one turn, or is *parked* until it is needed.
+    """
 
     def __init__(
         self,
@@ -171,7 +173,8 @@ class WorkerPool:
     def begin(self, cell: Runnable, handler: Callable[[Any], Any], argument: Any) -> Any:
         """Start a turn inline: run `handler(argument)` until it returns or waits.
 
-        Returns the result, or `WAITS`. In that case a worker takes over, and calls `cell.resume` at the end.
+        Returns the result, or `WAITS`. In that case a worker takes over, and calls `cell.resume` at the end. The handler runs
+        as that worker's task, so that an `asyncio.timeout` in it cannot cancel the caller.
         """
         worker = self._next_worker()
         task, runner, loop = worker.task, worker.runner, worker.loop
@@ -191,13 +194,13 @@ class WorkerPool:
             _leave_task(loop, task)
             if caller is not None:
                 _enter_task(loop, caller)
-        if runner.turns.gi_yieldfrom is None:
+        if runner.turns.gi_yieldfrom is None:  # the turn has finished without waiting
             if runner.context:
                 runner.renew()
             self._parked.append(worker)
             return result
         if result is not None and isfuture(result):
-            result._asyncio_future_blocking = False
+            result._asyncio_future_blocking = False  # other tasks may await it before the worker does
         worker.begun, worker.yielded = cell, result
         self._begun += 1
         self._waiting[cell] = task
@@ -309,6 +312,7 @@ class WorkerPool:
                 self._wake(shares_slice=number > 0)
 
     def _ended(self, worker: Worker, task: asyncio.Task[None]) -> None:
+        """Unregister a worker whose task has finished, and let another take over the ready queue."""
         is_cancelled_from_outside = task.cancelled() and not self.cancels(task)
         self._workers.pop(task, None)
         self._cancelled.discard(task)
@@ -323,6 +327,7 @@ class WorkerPool:
             )
 
     async def _work(self, worker: Worker) -> None:
+        """A worker's loop: wait to be woken, run and await turns until none is ready, and park again."""
         runner = worker.runner
         cell: Runnable | None
         waiting: Waiting | None
