@@ -126,9 +126,17 @@ def begin_call(
         turn.calls = {number: receiver}
     else:
         turn.calls[number] = receiver
-    turn.effects += not is_repeatable
+    if not is_repeatable:
+        turn.effects += 1
     return AwaitedCall(
-        turn, number, with_chain(headers, turn, number), timeout, is_shortened, is_late, until, is_repeatable
+        turn,
+        number,
+        headers=with_chain(headers, turn, number),
+        timeout=timeout,
+        is_shortened=is_shortened,
+        is_late=is_late,
+        until=until,
+        is_repeatable=is_repeatable,
     )
 
 

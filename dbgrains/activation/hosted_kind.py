@@ -378,11 +378,10 @@ class PendingActivation:
                 sender.fail(turn_not_reached(type(message).__name__, f"{self.hosted.name}/{self.identity:.80}"))
         return unexpired
 
-    def purge_expired(self, now: float) -> bool:
-        """Fail the requests that timed out or were cancelled. Returns whether any requests remain."""
+    def purge_expired(self, now: float) -> None:
+        """Fail the requests that timed out or were cancelled."""
         if any(is_abandoned(sender, deadline, now) for _, sender, _, deadline in self.parked):
             self.park_first(self.take_unexpired(now))
-        return bool(self.parked)
 
     @property
     def waits_until(self) -> float | None:

@@ -77,7 +77,9 @@ class MigrationHooks(Protocol):
 
 
 class ActivationStarter:
-    """Activates the grains of one activator."""
+    """Activates grains on this member: *claims* the identity from the lookup, and starts the grain if that is granted.
+    Until then, the grain's `PendingActivation` *parks* (queues) its requests, which all share the outcome.
+    """
 
     def __init__(self, activator: Activator, lookup: IdentityLookup) -> None:
         self._activator = activator
@@ -114,6 +116,7 @@ class ActivationStarter:
             self._claim(pending)
 
     def _claim(self, pending: PendingActivation) -> None:
+        """Call the lookup in the cheapest way that it supports: in a batch, inline, or else in a task."""
         name = ClusterIdentity(pending.hosted.name, pending.identity)
         if pending.hosted.kind.can_spawn is not None or not (self._ask is not None or self.claims_inline):
             self._spawn_claim(pending)
@@ -130,7 +133,7 @@ class ActivationStarter:
     def claim_inline(self, pending: PendingActivation, name: ClusterIdentity) -> None:
         try:
             admission = step_to_end(self._lookup.admit(name))
-        except Exception as error:  # noqa: BLE001  as above
+        except Exception as error:  # noqa: BLE001  the callers get it
             self.claim_failed(pending, error)
         else:
             self.proceed(pending, admission)
@@ -159,6 +162,7 @@ class ActivationStarter:
         self._activator.tasks.spawn(self._claim_in_task(pending, admission), name)
 
     async def _claim_in_task(self, pending: PendingActivation, admission: Admission | None) -> None:
+        """Claim the identity and start the grain. `admission` is the lookup's response, if it was already called."""
         try:
             if admission is None:
                 await self._check_spawn(pending.hosted, pending.identity)
@@ -166,7 +170,7 @@ class ActivationStarter:
         except asyncio.CancelledError:
             self._abandon(pending)
             raise
-        except Exception as error:  # noqa: BLE001  as above
+        except Exception as error:  # noqa: BLE001  the callers get it
             self.claim_failed(pending, error)
         else:
             if granted is not None:
@@ -203,6 +207,7 @@ class ActivationStarter:
             admission = None
 
     async def _check_spawn(self, hosted: HostedKind, identity: str) -> None:
+        """Raise the error for the parked requests unless the kind's `can_spawn` allows this identity."""
         can_spawn = hosted.kind.can_spawn
         if can_spawn is None:
             return
@@ -428,7 +433,7 @@ class Pacing:
         self.is_open = True
 
     def holds(self, pending: PendingActivation) -> bool:
-        """Return whether the activation is delayed. If so, this object starts it later."""
+        """Delay the activation if its kind has exceeded the rate. A timer then starts it later."""
         now = self._system.clock.now()
         config = self._config
         if config is None or now >= self._open_until:
@@ -475,7 +480,8 @@ class Pacing:
                 pending = waiting.get(identity)
                 if pending is None:
                     break  # a starting grain has closed this member
-                if not pending.purge_expired(now):
+                pending.purge_expired(now)
+                if not pending.parked:
                     del waiting[identity], pending.hosted.pending[identity]
                 elif budget.take(now):
                     del waiting[identity]
