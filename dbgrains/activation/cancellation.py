@@ -23,7 +23,7 @@ CHECK_INTERVAL_S: Final = 0.05
 CHECK_INTERVAL_MAX_S: Final = 0.5
 
 
-def end_early(handlers: Mapping[type, MethodHandler], turn_timeout_s: float | None) -> None:
+def add_cancellation(handlers: Mapping[type, MethodHandler], turn_timeout_s: float | None) -> None:
     """Wrap the handlers that need cancellation: `@cancellable` methods, and all methods if there is a turn timeout."""
     for handler in handlers.values():
         is_one_turn = not (handler.answers_later or handler.method.is_stream)

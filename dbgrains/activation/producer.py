@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from copy import copy
 from typing import TYPE_CHECKING
 
-from dbgrains.activation.cancellation import end_early
+from dbgrains.activation.cancellation import add_cancellation
 from dbgrains.activation.interceptor import Interceptor, intercepted
 from dbgrains.activation.invoker import GrainActor, InlineGrainActor, MethodHandler, WaitingGrainActor, handlers_of
 from dbgrains.actor.propagation import Propagation, Propagator
@@ -85,7 +85,7 @@ class GrainProducer:
                     handling_of(inspect.unwrap(getattr(cls, hook))) is not Handling.ASYNC_CANNOT_WAIT for hook in HOOKS
                 )
             )
-            end_early(handlers, self.kind.turn_timeout_s)
+            add_cancellation(handlers, self.kind.turn_timeout_s)
             found = self._handlers[cls] = intercepted(handlers, self._interceptors), waits
             if cls not in self.kind.classes:
                 self.kind.classes.append(cls)

@@ -35,7 +35,7 @@ class GatedCell(Protocol):
     def may_act(self) -> bool:
         """True if the actor may send messages and replies now."""
 
-    def _fenced(self) -> DbgrainsError: ...
+    def _fenced_error(self) -> DbgrainsError: ...
 
 
 class _WrappedReply(ReplyTo):
@@ -92,10 +92,10 @@ class GatedReply(_WrappedReply):
         if self._cell.may_act:
             self.sender.reply(message, headers)
         else:
-            self.sender.fail(self._cell._fenced())
+            self.sender.fail(self._cell._fenced_error())
 
     def fail(self, error: DbgrainsError) -> None:
-        self.sender.fail(error if self._cell.may_act else self._cell._fenced())
+        self.sender.fail(error if self._cell.may_act else self._cell._fenced_error())
 
     def for_next_receiver(self) -> ReplyTo:
         following = self.sender.for_next_receiver()

@@ -38,7 +38,7 @@ Make: TypeAlias = Callable[[ActivationContext], GrainBase | MakeLater]
 
 _EMPTY: Final = inspect.Parameter.empty
 
-_DEFAULT: Final = object()
+_USE_PARAMETER_DEFAULT: Final = object()
 """The provider has no value, so the parameter's default applies."""
 
 
@@ -90,7 +90,7 @@ def _maker_by_class(kind: str, cls: type[GrainBase], provider: Any) -> Make:
 
     def make(context: ActivationContext) -> GrainBase | MakeLater:
         values = {name: source(context, get) for name, source in parameters.items()}
-        ready = {name: value for name, value in values.items() if value is not _DEFAULT}
+        ready = {name: value for name, value in values.items() if value is not _USE_PARAMETER_DEFAULT}
         if all(parameters[name].is_ready(value) for name, value in ready.items()):
             return cls(**ready)
 
@@ -133,11 +133,11 @@ class _ConstructorParameter:
             value = get(self.annotation)
         except LookupError:
             if self.has_default:
-                return _DEFAULT
+                return _USE_PARAMETER_DEFAULT
             raise
         if value is None and not self.has_default and self.expected is not type(None):
             raise LookupError(f"the provider has no {self.annotation!r} for {self.cls.__qualname__}({self.name}=)")
-        return _DEFAULT if value is None else value
+        return _USE_PARAMETER_DEFAULT if value is None else value
 
     def is_ready(self, value: Any) -> bool:
         """True if `value` can be passed without awaiting or entering it."""

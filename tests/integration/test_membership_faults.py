@@ -275,7 +275,7 @@ class TestSilence:
         await cluster.kill(victim, noticed=False)
         await cluster.agreed()
 
-        assert stays._node.activator.starting.pacing.is_open
+        assert stays._node.activator.starting.pacing.is_limiting
 
 
 class TestLists:

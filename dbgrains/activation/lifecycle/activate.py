@@ -105,14 +105,14 @@ class ActivationStarter:
     def cancel_claims(self) -> None:
         """Abandon the open requests to a `BulkLookup`. The lookup itself releases what it grants afterwards."""
         for claim in list(self.open_claims):
-            self.close_claim(claim)
+            self.try_close_claim(claim)
             self._abandon(claim.pending)
 
     # --- CLAIMING -----------------------------------------------------------------------------------------
 
     def claim(self, pending: PendingActivation) -> None:
         """Request a grant from the lookup as soon as the rate limit allows, then start the activation."""
-        if not (self.pacing.is_open and self.pacing.holds(pending)):
+        if not (self.pacing.is_limiting and self.pacing.try_delay(pending)):
             self._claim(pending)
 
     def _claim(self, pending: PendingActivation) -> None:
@@ -138,7 +138,7 @@ class ActivationStarter:
         else:
             self.proceed(pending, admission)
 
-    def close_claim(self, claim: _Claim) -> bool:
+    def try_close_claim(self, claim: _Claim) -> bool:
         """Returns False if the claim was already closed, so that its result must be ignored."""
         if claim not in self.open_claims:
             return False
@@ -315,7 +315,7 @@ class ActivationStarter:
             cell.stop_cell()
             return
         if cell.will_stop:
-            self.cell_ends_itself(cell)
+            self.cell_deactivates_itself(cell)
             return
         del hosted.pending[identity]
         if hosted.failures:
@@ -357,7 +357,7 @@ class ActivationStarter:
         else:
             pending.error = _activation_failed(cell.hosted, cell.identity, reason)
 
-    def cell_ends_itself(self, cell: GrainCell) -> None:
+    def cell_deactivates_itself(self, cell: GrainCell) -> None:
         """Called when a grain deactivates itself. If it is still starting, the start has failed."""
         text = f"{cell.describe()} deactivated itself while starting, so it ran none of the calls"
         self.cell_failed(cell, ActivationFailedError(text))
@@ -384,13 +384,13 @@ class _Claim:
         self.pending = pending
 
     def admitted(self, admission: Admission) -> bool:
-        if not self._starter.close_claim(self):
+        if not self._starter.try_close_claim(self):
             return False
         self._starter.proceed(self.pending, admission)
         return True
 
     def refused(self, error: Exception) -> None:
-        if self._starter.close_claim(self):
+        if self._starter.try_close_claim(self):
             self._starter.claim_failed(self.pending, error)
 
     @property
@@ -413,14 +413,14 @@ class Pacing:
         claim: Callable[[PendingActivation], None],
     ) -> None:
         """`claim` starts an activation. A `config` of None disables the limit."""
-        self.is_open = False
-        """True while the limit is on, so that each claim must call `holds`."""
+        self.is_limiting = False
+        """True while the limit is on, so that each claim must call `try_delay`."""
         self.held_count = 0
         """Activations delayed since the limit was turned on."""
         self._system = system
         self._config = config
         self._claim = claim
-        self._open_until = 0.0
+        self._limit_until = 0.0
         self._budgets: dict[str, TokenBucket] = {}
         self._waiting: dict[str, dict[str, PendingActivation]] = {}
         self._timer: asyncio.TimerHandle | None = None
@@ -429,14 +429,14 @@ class Pacing:
         """Turn the limit on for `window_s`."""
         if self._config is None:
             return
-        self._open_until = self._system.clock.now() + self._config.window_s
-        self.is_open = True
+        self._limit_until = self._system.clock.now() + self._config.window_s
+        self.is_limiting = True
 
-    def holds(self, pending: PendingActivation) -> bool:
+    def try_delay(self, pending: PendingActivation) -> bool:
         """Delay the activation if its kind has exceeded the rate. A timer then starts it later."""
         now = self._system.clock.now()
         config = self._config
-        if config is None or now >= self._open_until:
+        if config is None or now >= self._limit_until:
             self._lift()
             return False
         kind = pending.hosted.name
@@ -450,16 +450,16 @@ class Pacing:
         self.held_count += 1
         if self._timer is None:
             log.info("activations are paced", member=self._system.id, kind=kind, rate_per_s=config.rate_per_s)
-            self._timer = self._system.loop.call_later(INTERVAL_S, self._continue)
+            self._timer = self._system.loop.call_later(INTERVAL_S, self._start_delayed)
         return True
 
     def close(self) -> list[PendingActivation]:
         """Turn the limit off, and return the delayed activations. The caller must fail their requests."""
-        self._open_until = 0.0
+        self._limit_until = 0.0
         self._lift()
         held = [pending for waiting in self._waiting.values() for pending in waiting.values()]
         for waiting in self._waiting.values():
-            waiting.clear()  # in place, because `_continue` may be iterating
+            waiting.clear()  # in place, because `_start_delayed` may be iterating
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -467,11 +467,11 @@ class Pacing:
 
     def _lift(self) -> None:
         """Stop limiting new activations. Delayed ones keep their order and rate, to avoid a burst."""
-        self.is_open = False
+        self.is_limiting = False
         if self._timer is None:
             self._reset()
 
-    def _continue(self) -> None:
+    def _start_delayed(self) -> None:
         """Start as many delayed activations as the budgets allow."""
         now = self._system.clock.now()
         for kind, waiting in list(self._waiting.items()):  # a copy: a starting grain may call others
@@ -488,10 +488,10 @@ class Pacing:
                     self._claim(pending)
                 else:
                     break
-        self._timer = None  # only now: a starting grain may call `holds`, which must not reset the queues
+        self._timer = None  # only now: a starting grain may call `try_delay`, which must not reset the queues
         if any(self._waiting.values()):
-            self._timer = self._system.loop.call_later(INTERVAL_S, self._continue)
-        elif not self.is_open:
+            self._timer = self._system.loop.call_later(INTERVAL_S, self._start_delayed)
+        elif not self.is_limiting:
             self._reset()
 
     def _reset(self) -> None:

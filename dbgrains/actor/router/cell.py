@@ -141,7 +141,7 @@ class RouterCell(ActorCell):
             return False
         finally:
             self._catching_up -= 1
-        return not self._is_shut()
+        return not self._is_fenced()
 
     def _run_message(self, item: Queued) -> Waiting | None:
         if isinstance(item[0], Terminated):
@@ -154,7 +154,7 @@ class RouterCell(ActorCell):
             bool(self._status & _NOT_READY)
             or bool(self.box)
             or isinstance(message, _FOR_ROUTERS)
-            or self._is_shut()  # routing needs a valid lease
+            or self._is_fenced()  # routing needs a valid lease
         )
 
     def _refuse(self, item: Queued) -> None:

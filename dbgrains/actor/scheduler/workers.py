@@ -278,7 +278,7 @@ class WorkerPool:
         return self.stepping is not None and is_cancelled(self.stepping.task)
 
     @property
-    def is_over(self) -> bool:
+    def must_yield(self) -> bool:
         """True if the current worker must stop draining: its time slice is used up, or its task was cancelled."""
         return self.stopwatch() > self._step_ends_at or self.is_turn_cancelled()
 
