@@ -173,8 +173,8 @@ class WorkerPool:
     def begin(self, cell: Runnable, handler: Callable[[Any], Any], argument: Any) -> Any:
         """Start a turn inline: run `handler(argument)` until it returns or waits.
 
-        Returns the result, or `WAITS`. In that case a worker takes over, and calls `cell.resume` at the end. The handler runs
-        as that worker's task, so that an `asyncio.timeout` in it cannot cancel the caller.
+        Returns the result, or `WAITS`. In that case a worker takes over, and calls `cell.resume` at the end. The
+        handler runs as that worker's task, so that an `asyncio.timeout` in it cannot cancel the caller.
         """
         worker = self._next_worker()
         task, runner, loop = worker.task, worker.runner, worker.loop

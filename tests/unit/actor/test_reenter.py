@@ -116,7 +116,7 @@ async def test_a_turn_that_would_come_after_the_end_of_its_incarnation_never_com
         with pytest.raises(ActorFailedError):
             await system.root.request_async(pid, "fail")
         await system.root.request_async(pid, "hello")
-    with pytest.raises(RequestCancelledError, match="stopped before it responded str"):
+    with pytest.raises(RequestCancelledError, match="stopped before it responded to str"):
         await request
     actor.future.set_result(1)
     await asyncio.sleep(0)
