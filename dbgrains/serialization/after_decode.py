@@ -61,6 +61,7 @@ class _Pass:
         return _chain(self._visit_parts(node), self.step_for(node) if self.applies_to(node) else None)
 
     def _visit_parts(self, node: Node) -> Step | None:
+        """Combine the steps of the node's children into a step for its value. None if no child has a step."""
         steps = [self.compile(child) for child in node.children]
         if isinstance(node, Wrapper) or not any(steps):
             return steps[0] if steps else None
@@ -80,6 +81,7 @@ def _chain(first: Step | None, second: Step | None) -> Step | None:
 
 
 def _visit_items(value: Any, steps: list[Step | None], path: str = "[{}]", create: Any = None) -> Any:
+    """Apply each step to its item. The collection is rebuilt only if a step has replaced an item."""
     items: list[Any] = []
     try:
         for step, item in zip(steps, value, strict=True):
@@ -89,10 +91,13 @@ def _visit_items(value: Any, steps: list[Step | None], path: str = "[{}]", creat
     return value if all(map(operator.is_, items, value)) else (create or type(value))(items)
 
 
-def _visit_entries(value: Any, *steps: Step | None) -> Any:
-    given = value.keys(), value.values()
-    found = [_visit_items(one, [step] * len(value), "[...]", list) for one, step in zip(given, steps, strict=True)]
-    return value if all(map(operator.is_, found, given)) else type(value)(dict(zip(*found, strict=True)))
+def _visit_entries(value: Any, key_step: Step | None, item_step: Step | None) -> Any:
+    keys, items = value.keys(), value.values()
+    new_keys = _visit_items(keys, [key_step] * len(value), path="[...]", create=list)
+    new_items = _visit_items(items, [item_step] * len(value), path="[...]", create=list)
+    if new_keys is keys and new_items is items:
+        return value
+    return type(value)(dict(zip(new_keys, new_items, strict=True)))
 
 
 def _visit_fields(node: Record, steps: list[tuple[str, Step]]) -> Step:

@@ -52,7 +52,7 @@ async def decode_in_parts(annotation: Any, payload: memoryview, decoder_of: Deco
     """Decode a value. It may fail for a valid value, so after an error the caller must decode the value whole."""
     if len(payload) > PART_BYTES and levels:
         if annotation is Any and (header := header_of(payload)) is not None:
-            annotation = dict if header[2] else list
+            annotation = dict if header.is_map else list
         if (collection := _collection(annotation)) is not None:
             return await _decode_collection(annotation, collection, payload, decoder_of, levels - 1)
         if isinstance(annotation, type) and _collections_of(annotation):
@@ -65,9 +65,10 @@ async def decode_in_parts(annotation: Any, payload: memoryview, decoder_of: Deco
 async def _decode_collection(
     annotation: Any, collection: Collection, payload: memoryview, decoder_of: DecoderOf, levels: int
 ) -> Any:
+    """Decode runs of small entries together, and each large entry in parts of its own."""
     cls, entry, key = collection
     header = header_of(payload)
-    if header is None or header[2] != (cls is dict):
+    if header is None or header.is_map != (cls is dict):
         raise ValueError(f"no {cls.__name__}")
     start, count, is_map = header
     decode = decoder_of(annotation)
@@ -76,9 +77,11 @@ async def _decode_collection(
         if len(part) <= PART_BYTES or part_count > 1:
             decoded = decode(with_header(part, part_count, is_map=is_map))
         elif is_map:
-            name = first_item(with_header(part, 2, is_map=False))
-            [known] = decoder_of(dict[key, None])(with_header(name, 1, is_map=True) + _NONE)  # type: ignore[valid-type]
-            decoded = {known: await decode_in_parts(entry, part[len(name) :], decoder_of, levels)}
+            packed_key = first_item(with_header(part, 2, is_map=False))
+            # Decode the key in a map with the value None: only there does an untyped array become a hashable tuple.
+            key_only = with_header(packed_key, 1, is_map=True) + _NONE
+            [decoded_key] = decoder_of(dict[key, None])(key_only)  # type: ignore[valid-type]
+            decoded = {decoded_key: await decode_in_parts(entry, part[len(packed_key) :], decoder_of, levels)}
         else:
             decoded = [await decode_in_parts(entry, part, decoder_of, levels)]
         if is_map:
@@ -90,12 +93,13 @@ async def _decode_collection(
 
 
 async def _decode_object(cls: Any, payload: memoryview, decoder_of: DecoderOf, levels: int) -> Any:
+    """Decode a dataclass or Struct with its large collections emptied, then decode and assign each of them."""
     collections = _collections_of(cls)
     values = msgspec.msgpack.decode(payload, type=dict[str, msgspec.Raw])
     large = {name: values[name] for name in collections if name in values and _size(values[name]) > PART_BYTES}
     for name, value in large.items():
         header = header_of(memoryview(value))
-        values[name] = _EMPTY_MAP if header is not None and header[2] else _EMPTY_ARRAY
+        values[name] = _EMPTY_MAP if header is not None and header.is_map else _EMPTY_ARRAY
     decoded = decoder_of(cls)(msgspec.msgpack.encode(values))
     await asyncio.sleep(0)
     for name, value in large.items():

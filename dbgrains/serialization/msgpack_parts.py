@@ -7,7 +7,7 @@ container when it gets a header. msgspec can find the end of a container without
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -31,16 +31,24 @@ class _First(msgspec.Struct, array_like=True):
 _first = msgspec.msgpack.Decoder(_First).decode
 
 
-def header_of(value: memoryview) -> tuple[int, int, bool] | None:
-    """Return a container's offset of the first entry, its entry count, and whether it is a map. None for a scalar."""
+class Header(NamedTuple):
+    """The start of an array or map."""
+
+    size_bytes: int
+    entries: int
+    is_map: bool
+
+
+def header_of(value: memoryview) -> Header | None:
+    """Parse a container's header. None for a scalar."""
     first = value[0]
     match first:
-        case 0xDC | 0xDE:
-            return 3, int.from_bytes(value[1:3], "big"), first == 0xDE
-        case 0xDD | 0xDF:
-            return 5, int.from_bytes(value[1:5], "big"), first == 0xDF
-        case _ if 0x80 <= first < 0xA0:
-            return 1, first & 0x0F, first < 0x90
+        case 0xDC | 0xDE:  # array 16, map 16
+            return Header(size_bytes=3, entries=int.from_bytes(value[1:3], "big"), is_map=first == 0xDE)
+        case 0xDD | 0xDF:  # array 32, map 32
+            return Header(size_bytes=5, entries=int.from_bytes(value[1:5], "big"), is_map=first == 0xDF)
+        case _ if 0x80 <= first < 0xA0:  # fixmap, fixarray
+            return Header(size_bytes=1, entries=first & 0x0F, is_map=first < 0x90)
     return None
 
 
