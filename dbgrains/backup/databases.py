@@ -15,8 +15,9 @@ from functools import partial
 from typing import Any, Final, Protocol
 
 from dbgrains.backends.postgres.state import PostgresStateStore
+from dbgrains.backends.postgres.topics import PostgresTopics
 from dbgrains.backends.redis.identity import RedisIdentityStorage
-from dbgrains.backup.topic_databases import PostgresTopics, TopicDatabase
+from dbgrains.backends.topic_database import TopicDatabase
 from dbgrains.config import LeaseConfig
 from dbgrains.errors import ConfigError, DbgrainsError, StorageUnavailableError
 from dbgrains.interfaces.state_store import SaveCode, SaveReply, Write

@@ -16,9 +16,9 @@ from itertools import chain, groupby
 from pathlib import Path
 from typing import Final, TypeVar
 
+from dbgrains.backends.topic_database import TopicDatabase, started
 from dbgrains.backup.file_format import MB, ExportedBatch, ExportedTopic, ExportWriter, read_topics
 from dbgrains.backup.throttle import throttled
-from dbgrains.backup.topic_databases import TopicDatabase, started
 from dbgrains.pubsub.engine.cursors import FAILED_PREFIX, NEW_PREFIX
 from dbgrains.pubsub.message_log import Changed, LogSummary, MessageLog, StoredBatch
 from dbgrains.pubsub.rules import Position

@@ -6,8 +6,10 @@ import pytest
 from redis.asyncio import Redis
 
 from dbgrains import PID, ClusterIdentity, PostgresSubscriberStore, RedisSubscriberStore
+from dbgrains.backends.postgres.topics import PostgresTopics
+from dbgrains.backends.redis.subscribers import RedisTopics
+from dbgrains.backends.topic_database import started
 from dbgrains.backup.file_format import FORMAT, ExportWriter, Head, check_export, read_topics
-from dbgrains.backup.topic_databases import PostgresTopics, RedisTopics, started
 from dbgrains.backup.topics import export_topics, import_topics
 from dbgrains.pubsub.message_log import Changed, StoredBatch
 from dbgrains.pubsub.rules import Position

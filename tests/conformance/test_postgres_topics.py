@@ -141,7 +141,7 @@ async def leave_unused(store, topic, *, ages_h):
 
 def chat_on(server, store):
     topics = Topics(PostgresSubscriberStore(server.dsn, timeout_s=20), keep={"room/*": timedelta(hours=1)})
-    name, _ = store.place("any")
+    name, _ = store.row_key("any")
     return Cluster(name, kinds=[user_kind({})], remote=RemoteConfig.bind_to_localhost(), extensions=[topics])
 
 
@@ -159,7 +159,7 @@ async def until_empty(store, topic):
 async def test_expired_messages_of_unused_topics_are_deleted(server, store):
     async with store.pool.connection() as connection:
         first_page = "INSERT INTO dbgrains_topics SELECT $1, $2::text || n, 1 FROM generate_series(1, $3) AS n"
-        await connection.execute(first_page, *store.place("empty"), READ_BATCH)
+        await connection.execute(first_page, *store.row_key("empty"), READ_BATCH)
     await leave_unused(store, "not in keep", ages_h=[3, 2])
     await leave_unused(store, "room/mixed", ages_h=[3, 2, 0.5, 0])
     await leave_unused(store, "room/old", ages_h=[2] * (TRIM_BATCH + 5))

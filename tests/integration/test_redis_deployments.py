@@ -82,7 +82,7 @@ class TestSentinel:
             joined = await storage.join(0, "b", "n", "b:1", 0)
             assert isinstance((await claim(storage, ("k/a", 1)))[0], Claimed)
             await replicated(servers)
-            storage._quarantine = 600_000_000  # from here on a break closes the shard
+            storage._quarantine_us = 600_000_000  # from here on a break closes the shard
 
             with capture_logs() as logs:
                 before.kill()
@@ -108,7 +108,7 @@ class TestSentinel:
             await asyncio.to_thread(servers.cut_replication)
             [granted] = await once_available(lambda: claim(storage, ("k/a", 1)))
             assert isinstance(granted, Claimed)
-            storage._quarantine = 600_000_000
+            storage._quarantine_us = 600_000_000
             before.kill()
             await asyncio.to_thread(servers.wait_for_promotion, before)
 

@@ -359,10 +359,10 @@ def next_list(
     smallest = last if old is not None and old.generation == own_generation else last + 1
     if old is None or old.number < smallest or old.generation == outdated:
         largest = max(last, 0 if old is None else old.number)
-        return SharedList(new_generation, max(largest + 1, now_ms), False, members)
+        return SharedList(new_generation, max(largest + 1, now_ms), settled=False, members=members)
     members |= {id: old.members[id] for id in kept}
     if members != old.members:
         return SharedList(old.generation, max(old.number + 1, now_ms), old.settled or has_settled, members)
     if has_settled and not old.settled:
-        return SharedList(old.generation, old.number, True, members)
+        return SharedList(old.generation, old.number, settled=True, members=members)
     return None

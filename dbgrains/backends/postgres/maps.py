@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from dbgrains.interfaces.state_store import PAGE_BYTES, SCAN_MAX, KeyRange, MapWrite
 
@@ -46,12 +46,19 @@ DELETE FROM dbgrains_entries WHERE {_MAP} AND key >= '' AND key < coalesce(
 """Deletes at most $5 entries before the key $4. Without the lower bound, the planner expects a third of the map."""
 
 
-class StoredMap:
-    """One map of the grain at `place`, which is (cluster, grain), accessed through an `asyncpg.Connection`."""
+class GrainKey(NamedTuple):
+    """The columns that identify a grain's rows. Statements take them as $1 and $2."""
 
-    def __init__(self, connection: Any, place: tuple[str, str], name: str) -> None:
+    cluster: str
+    grain: str
+
+
+class StoredMap:
+    """One map of a grain, accessed through an `asyncpg.Connection`."""
+
+    def __init__(self, connection: Any, grain_key: GrainKey, name: str) -> None:
         self._connection = connection
-        self._map = (*place, name)
+        self._map = (*grain_key, name)
 
     async def read(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
         if len(keys) == 1:
@@ -108,10 +115,10 @@ class StoredMap:
             key_range = replace(key_range, first=until)
 
 
-async def map_names(connection: Any, place: tuple[str, str]) -> Sequence[str]:
+async def map_names(connection: Any, grain_key: GrainKey) -> Sequence[str]:
     """Names of the maps and lists in which a grain has entries."""
     found: list[str] = []
-    while (name := await connection.fetchval(_NEXT_MAP, *place, found[-1] if found else "")) is not None:
+    while (name := await connection.fetchval(_NEXT_MAP, *grain_key, found[-1] if found else "")) is not None:
         found.append(name)
     return found
 

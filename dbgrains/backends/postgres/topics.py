@@ -9,10 +9,12 @@ shared lock, and `open` needs an exclusive lock to raise it. So no write commits
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any, Final, NamedTuple
 
 from dbgrains.backends.postgres.pool import PostgresPool, may_be_committed
 from dbgrains.backends.postgres.url import parse_url
+from dbgrains.backends.topic_database import SubscriberList, started
 from dbgrains.config import check_count, check_positive
 from dbgrains.config.checks import check_installed
 from dbgrains.errors import ConfigError, StorageCorruptError, StorageUnavailableError
@@ -56,6 +58,8 @@ MEASURE_BATCH: Final = 20_000
 
 MEASURED_LOGS_MAX: Final = 10_000
 """Capacity of the cache of log sizes."""
+
+_HAS_TOPICS: Final = "SELECT to_regclass('dbgrains_topics') IS NOT NULL"
 
 _OF_TOPIC: Final = "cluster = $1 AND topic = $2"
 
@@ -230,17 +234,17 @@ class PostgresSubscriberStore:
             raise ConfigError("postgres: the subscriber store is not running")
         return self._pool
 
-    def place(self, topic: str) -> tuple[str, str]:
+    def row_key(self, topic: str) -> tuple[str, str]:
         """Return the key of a topic's rows: (cluster, topic)."""
         return self._cluster, check_topic(topic)
 
     async def open(self, topic: str) -> OpenedTopic:
-        place = self.place(topic)
+        row_key = self.row_key(topic)
         async with self.pool.transaction() as connection:
-            epoch, sequence = await connection.fetchrow(_OPEN, *place)
-            await connection.execute(f"UPDATE dbgrains_topics SET sequence = 0 WHERE {_OF_TOPIC}", *place)
+            epoch, sequence = await connection.fetchrow(_OPEN, *row_key)
+            await connection.execute(f"UPDATE dbgrains_topics SET sequence = 0 WHERE {_OF_TOPIC}", *row_key)
             rows = await connection.fetch(
-                f"SELECT subscriber, guarantee FROM dbgrains_subscribers WHERE {_OF_TOPIC}", *place
+                f"SELECT subscriber, guarantee FROM dbgrains_subscribers WHERE {_OF_TOPIC}", *row_key
             )
         try:
             return OpenedTopic(epoch, tuple(subscription_of(key, guarantee) for key, guarantee in rows), sequence)
@@ -250,50 +254,50 @@ class PostgresSubscriberStore:
     async def change(
         self, topic: str, epoch: int, added: Sequence[TopicSubscription], removed: Sequence[TopicSubscription]
     ) -> Changed:
-        place = self.place(topic)
+        row_key = self.row_key(topic)
         async with self.pool.transaction() as connection:
-            found = await connection.fetchval(f"WITH {_LOCKED} SELECT epoch FROM known", *place)
+            found = await connection.fetchval(f"WITH {_LOCKED} SELECT epoch FROM known", *row_key)
             if found == epoch:
                 if removed:
-                    await connection.execute(_REMOVE, *place, [one.key for one in removed])
-                await self._add(connection, place, added)
+                    await connection.execute(_REMOVE, *row_key, [one.key for one in removed])
+                await self._add(connection, row_key, added)
         return changed(found, epoch)
 
     @staticmethod
-    async def _add(connection: Any, place: tuple[str, str], added: Sequence[TopicSubscription]) -> None:
+    async def _add(connection: Any, row_key: tuple[str, str], added: Sequence[TopicSubscription]) -> None:
         last = {one.key: one.guarantee for one in added}
         if last:
-            await connection.execute(_ADD, *place, list(last), list(last.values()))
+            await connection.execute(_ADD, *row_key, list(last), list(last.values()))
 
     async def find_missing(self, topic: str, subscriptions: Sequence[TopicSubscription]) -> Sequence[int]:
         async with self.pool.connection() as connection:
             rows = await connection.fetch(
                 f"SELECT subscriber, guarantee FROM dbgrains_subscribers WHERE {_OF_TOPIC} AND subscriber = ANY($3)",
-                *self.place(topic),
+                *self.row_key(topic),
                 [one.key for one in subscriptions],
             )
         known = dict(rows)
-        return [place for place, one in enumerate(subscriptions) if known.get(one.key) != one.guarantee]
+        return [index for index, one in enumerate(subscriptions) if known.get(one.key) != one.guarantee]
 
     async def restore(self, topic: str, epoch: int, subscriptions: Sequence[TopicSubscription]) -> Changed:
-        place = self.place(topic)
+        row_key = self.row_key(topic)
         async with self.pool.transaction() as connection:
             await connection.execute(
                 "INSERT INTO dbgrains_topics (cluster, topic, epoch) VALUES ($1, $2, $3) ON CONFLICT DO NOTHING",
-                *place,
+                *row_key,
                 epoch,
             )
-            found = await connection.fetchval(f"WITH {_LOCKED} SELECT epoch FROM known", *place)
+            found = await connection.fetchval(f"WITH {_LOCKED} SELECT epoch FROM known", *row_key)
             if found == epoch:
-                await connection.execute(f"DELETE FROM dbgrains_subscribers WHERE {_OF_TOPIC}", *place)
-                await self._add(connection, place, subscriptions)
+                await connection.execute(f"DELETE FROM dbgrains_subscribers WHERE {_OF_TOPIC}", *row_key)
+                await self._add(connection, row_key, subscriptions)
         return changed(found, epoch)
 
     async def close(self, topic: str, epoch: int, sequence: int) -> None:
         async with self.pool.connection() as connection:
             await connection.execute(
                 f"UPDATE dbgrains_topics SET sequence = $4 WHERE {_OF_TOPIC} AND epoch = $3",
-                *self.place(topic),
+                *self.row_key(topic),
                 epoch,
                 sequence,
             )
@@ -344,7 +348,7 @@ class PostgresMessageLog:
         return bool(count == TRIM_BATCH or measured.last < summary.last)
 
     async def unused(self) -> AsyncIterator[UnusedLog]:
-        cluster, _ = self._store.place("any")
+        cluster = self._store._cluster
         after = ""
         while True:
             async with self._store.pool.connection() as connection:
@@ -376,7 +380,10 @@ class PostgresMessageLog:
         return summary
 
     async def _measure(self, topic: str) -> tuple[LogSummary | None, _Measured]:
-        """Measure some more rows. Until all are measured, the size in the summary is an estimate."""
+        """Summarize a log, and add up to `MEASURE_BATCH` more rows to its cached size. None if it is empty.
+
+        Until all rows are measured, the size in the summary is extrapolated from the measured ones.
+        """
         measured = self._measured.get(topic, _NOTHING)
         ends = await self._rows(_ENDS, topic, measured.last.epoch, measured.last.sequence)
         if not ends:
@@ -384,7 +391,7 @@ class PostgresMessageLog:
         first_epoch, first_sequence, count, last_epoch, last_sequence, at_ms, has_measured_last = ends[0]
         first, last = Position(first_epoch, first_sequence), Position(last_epoch, last_sequence)
         if measured.first != first or not has_measured_last or count == 0:
-            measured = _NOTHING
+            measured = _NOTHING  # measured rows may have been deleted or emptied
         if measured.last < last:
             [(until, size_bytes)] = await self._rows(_MEASURE, topic, measured.last.epoch, measured.last.sequence)
             if until is not None:
@@ -407,7 +414,7 @@ class PostgresMessageLog:
 
     async def active(self) -> Sequence[str]:
         async with self._store.pool.connection() as connection:
-            cluster, _ = self._store.place("any")
+            cluster = self._store._cluster
             rows = await connection.fetch("SELECT topic FROM dbgrains_topics WHERE cluster = $1 AND is_active", cluster)
         return [topic for (topic,) in rows]
 
@@ -430,11 +437,50 @@ class PostgresMessageLog:
 
     async def _rows(self, query: str, topic: str, *arguments: Any) -> Any:
         async with self._store.pool.connection() as connection:
-            return await connection.fetch(query, *self._store.place(topic), *arguments)
+            return await connection.fetch(query, *self._store.row_key(topic), *arguments)
 
     async def _value(self, query: str, topic: str, *arguments: Any) -> Any:
         rows = await self._rows(query, topic, *arguments)
         return rows[0][0] if rows else None
+
+
+class PostgresTopics:
+    """The TopicDatabase of a PostgresSubscriberStore.
+
+    If `state_pool` is for the same database, reads use it. They are then part of its snapshot, and create no tables.
+    """
+
+    def __init__(self, cluster: str, store: PostgresSubscriberStore, state_pool: PostgresPool | None) -> None:
+        self.cluster = cluster
+        self.store = store
+        self._state_pool = state_pool
+
+    def reading(self) -> AbstractAsyncContextManager[None]:
+        if self._state_pool is not None and self._state_pool.connects_like(self.store._new_pool()):
+            return self._borrowing(self._state_pool)
+        return started(self.store, self.cluster)
+
+    @asynccontextmanager
+    async def _borrowing(self, pool: PostgresPool) -> AsyncIterator[None]:
+        self.store._cluster, self.store._pool = self.cluster, pool
+        try:
+            yield
+        finally:
+            self.store._pool = None
+
+    async def names(self) -> Sequence[str]:
+        async with self.store.pool.connection() as connection:
+            if not await connection.fetchval(_HAS_TOPICS):
+                return []
+            rows = await connection.fetch("SELECT topic FROM dbgrains_topics WHERE cluster = $1", self.cluster)
+        return sorted(topic for (topic,) in rows)
+
+    async def subscribers(self, topic: str) -> SubscriberList:
+        where, key = f"WHERE {_OF_TOPIC}", self.store.row_key(topic)
+        async with self.store.pool.connection() as connection:
+            epoch, sequence = await connection.fetchrow(f"SELECT epoch, sequence FROM dbgrains_topics {where}", *key)
+            rows = await connection.fetch(f"SELECT subscriber, guarantee FROM dbgrains_subscribers {where}", *key)
+        return SubscriberList(epoch, sequence, dict(rows))
 
 
 def changed(found: int | None, epoch: int) -> Changed:

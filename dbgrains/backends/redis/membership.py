@@ -173,19 +173,17 @@ class RedisProvider:
     async def _wait_until_reached(self, services: ClusterServices, client: ScriptClient) -> None:
         """Wait until the majority can reach this process. If listed earlier, it would own unreachable grains."""
         lease = services.config.lease
-        ttl_us, gap_us = _microseconds(lease.ttl_s), _microseconds(lease.gap_s)
-        waits = False
+        has_warned = False
         while True:
-            # Strict mode (1) skips expired rows even if no member is left to renew.
-            match await self._run(client, "list", (ttl_us, gap_us, 1)):
+            match await self._read_list(services, client, strict=True):
                 case [b"OK", bytes(), bytes(), *rows]:
                     members = tuple(self._readable(services, rows).values())
                 case other:
                     raise _invalid_reply(other)
             if await services.is_reached_by(members):
                 return
-            if not waits:
-                waits = True
+            if not has_warned:
+                has_warned = True
                 log.warning(
                     "joins again when the majority of the members reaches it",
                     **log_fields(services),
@@ -200,26 +198,35 @@ class RedisProvider:
         except StorageCorruptError as error:  # the server does not name the key
             raise StorageCorruptError(f"{error}. {' and '.join(self._keys)}: expected hashes, or no keys") from error
 
+    async def _read_list(self, services: ClusterServices, client: ScriptClient, *, strict: bool) -> Any:
+        """Read the list without renewing. `strict` skips expired rows even if no member is left to renew."""
+        lease = services.config.lease
+        return await self._run(client, "list", (_microseconds(lease.ttl_s), _microseconds(lease.gap_s), int(strict)))
+
+    async def _send_heartbeat(self, services: ClusterServices, client: ScriptClient) -> Any:
+        """Write this member's row and its votes to block others. `beat.lua` describes the arguments and the reply."""
+        lease, member = services.config.lease, services.member
+        ttl_us, gap_us = _microseconds(lease.ttl_s), _microseconds(lease.gap_s)
+        data = bytes(describe(member, withdrawn=self._has_withdrawn)).decode()
+        strict = int(services.uses_views)
+        unwanted = "\n".join(sorted(services.blocked & (self._reported or {}).keys())) if strict else ""
+        arguments = (
+            member.id, ttl_us, self._generation, member.address, data, self._yields_to, strict, unwanted,
+            gap_us, _microseconds(lease.quarantine_s), self._view, int(is_loopback(self.deployment)),
+        )  # fmt: skip
+        return await self._run(client, "beat", arguments)
+
     async def _renew(self, services: ClusterServices, client: ScriptClient) -> bool:
         """Renew the row and read the list. Returns whether this member is still registered."""
         lease = services.config.lease
-        ttl_us, gap_us = _microseconds(lease.ttl_s), _microseconds(lease.gap_s)
-        is_unread = services.clock.boottime() >= self._registered_until + UNREAD_TTLS * lease.ttl_s
-        if services.uses_views and self.trouble and is_unread:
-            await self._run(client, "list", (ttl_us, gap_us, 0))
+        is_list_stale = services.clock.boottime() >= self._registered_until + UNREAD_TTLS * lease.ttl_s
+        if services.uses_views and self.trouble and is_list_stale:
+            await self._read_list(services, client, strict=False)  # a member that cannot read must not stay listed
         began = services.clock.boottime()
         if services.is_client:
-            reply = await self._run(client, "list", (ttl_us, gap_us, 0))
+            reply = await self._read_list(services, client, strict=False)
         else:
-            member = services.member
-            data = bytes(describe(member, withdrawn=self._has_withdrawn)).decode()
-            strict = int(services.uses_views)
-            unwanted = "\n".join(sorted(services.blocked & (self._reported or {}).keys())) if strict else ""
-            arguments = (
-                member.id, ttl_us, self._generation, member.address, data, self._yields_to, strict, unwanted,
-                gap_us, _microseconds(lease.quarantine_s), self._view, int(is_loopback(self.deployment)),
-            )  # fmt: skip
-            reply = await self._run(client, "beat", arguments)
+            reply = await self._send_heartbeat(services, client)
         match reply:
             case [b"OK", bytes(generation), bytes(number), *rows] if number.isdigit():
                 if not services.is_client:
@@ -233,7 +240,7 @@ class RedisProvider:
                             self._waits = False
                             self._registered_until = began + lease.ttl_s - lease.margin_s
                             services.registered_until(self._registered_until)
-                self._take_list(services, generation.decode(), int(number), rows)
+                self._report_list(services, generation.decode(), int(number), rows)
                 return True
             case [b"TAKEN", bytes(), bytes(holder)] if holder == services.member.id.encode():
                 if self._reported is None:
@@ -281,7 +288,12 @@ class RedisProvider:
         else:
             services.lost("its registration was removed by others")
 
-    def _take_list(self, services: ClusterServices, generation: str, view: int, rows: list[Any]) -> None:
+    def _report_list(self, services: ClusterServices, generation: str, view: int, rows: list[Any]) -> None:
+        """Pass a changed list to the cluster. `view` is its number, or 0 if members may not agree on it.
+
+        A new `generation` means that Redis may have lost rows. Missing members are then still reported while the list
+        has no number, for at most one quarantine, so that they have time to register again.
+        """
         now = services.clock.now()
         if self._generation and generation != self._generation:  # empty before the first registration
             log.warning("the member list may have lost members; they register again", **log_fields(services))
