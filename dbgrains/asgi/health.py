@@ -116,6 +116,7 @@ def _live(cluster: Cluster) -> dict[str, str]:
 
 
 def _ready(cluster: Cluster) -> dict[str, str]:
+    """The readiness checks by name, each with "ok" or the reason that it fails."""
     joined = cluster.state is ClusterState.RUNNING
     checks = {
         "joined": "ok" if joined else cluster.state.value,

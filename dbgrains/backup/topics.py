@@ -91,14 +91,14 @@ async def import_topics(
     imported = ImportedTopics()
     async with started(database.store, database.cluster):
         for name, parts in groupby(read_topics(path), key=lambda part: part.topic):
-            if await _write(database, parts, retention_s(name) or UNKNOWN_RETENTION_S):
+            if await _try_import(database, parts, retention_s(name) or UNKNOWN_RETENTION_S):
                 imported.count += 1
             else:
                 imported.skipped.append(name)
     return imported
 
 
-async def _write(database: TopicDatabase, parts: Iterator[ExportedTopic], keep_s: float) -> bool:
+async def _try_import(database: TopicDatabase, parts: Iterator[ExportedTopic], keep_s: float) -> bool:
     """Write one topic. False if the store has fenced the import."""
     store, first = database.store, next(parts)
     name, epoch = first.topic, first.epoch
@@ -107,7 +107,7 @@ async def _write(database: TopicDatabase, parts: Iterator[ExportedTopic], keep_s
     if await store.log.move(name, epoch, first.positions, keep_s) is not Changed.DONE:
         return False
     for part in chain([first], parts):
-        if not await throttled(_append(store.log, part, keep_s)):
+        if not await throttled(_try_append(store.log, part, keep_s)):
             return False
     if first.active:
         await store.log.note_active(name, is_active=True)
@@ -115,7 +115,7 @@ async def _write(database: TopicDatabase, parts: Iterator[ExportedTopic], keep_s
     return True
 
 
-async def _append(log: MessageLog, part: ExportedTopic, keep_s: float) -> bool:
+async def _try_append(log: MessageLog, part: ExportedTopic, keep_s: float) -> bool:
     for one in part.batches:
         batch = StoredBatch(one.last, one.count, one.at_ms, one.data)
         # The end of an expired log expires immediately, and leaves only its position.

@@ -48,7 +48,7 @@ def find(
         last = base64.urlsafe_b64decode(after)
     except ValueError:
         raise typer.BadParameter(f"--after: got {after!r:.80}; expected the cursor of an earlier page") from None
-    search = FindTyped(kind, conditions or [], 0, last, descending, count)
+    search = FindTyped(kind, conditions or [], count=0, after=last, descending=descending, counts=count)
     if count:
         total = carry_out(lambda: _count(address, search), as_json=as_json)
         if as_json:

@@ -146,6 +146,7 @@ class Claims:
         return False
 
     async def _perform(self, batch: list[_Claim]) -> Sequence[ClaimReply]:
+        """Send a batch of claims. Within one era, a retry keeps its request number, so the database recognizes it."""
         shard = self._shard
         gate = shard.gate
         for claim in batch:
@@ -162,6 +163,7 @@ class Claims:
         return replies
 
     def _continue(self, claim: _Claim, outcome: ClaimReply | StorageError) -> None:
+        """Carry out what `next_step` decides about the outcome of one attempt."""
         if type(outcome) is Claimed:  # fast path: `next_step` would return Grant
             self._granted(claim, outcome.token)
             return
@@ -175,18 +177,18 @@ class Claims:
                 self._settle(claim, Later(retry_after_s, reason, at_most_s=at_most_s))
             case RenewFirst():
                 claim.pausing = True
-                self._shard.next_renewal().add_done_callback(lambda _: self._again(claim))
+                self._shard.next_renewal().add_done_callback(lambda _: self._retry(claim))
                 self._shard.wake.set()
             case ClaimAgain(after_s):
                 claim.pausing = True
-                asyncio.get_running_loop().call_later(after_s, self._again, claim)
+                asyncio.get_running_loop().call_later(after_s, self._retry, claim)
             case ClaimAnew():
                 claim.request = next(self._requests)
-                self._again(claim)
+                self._retry(claim)
             case FailCallers(error):
                 self._fail(claim, error)
 
-    def _again(self, claim: _Claim) -> None:
+    def _retry(self, claim: _Claim) -> None:
         if self._claims.get(claim.key) is not claim:
             return  # `close` failed the claim during its backoff
         claim.pausing = False

@@ -102,7 +102,7 @@ class LeaseRevoker:
         """Revoke leases until stopped. Failed revocations are retried in the next round."""
         while await self._stop.pause(self._interval_s):
             members = list(islice(self._blocked, self._storage.batch_max))
-            if members and all([await self._revoke(shard, members) for shard in self._shards]):
+            if members and all([await self._try_revoke(shard, members) for shard in self._shards]):
                 for member in members:
                     self._blocked.pop(member, None)
 
@@ -111,7 +111,7 @@ class LeaseRevoker:
         if len(self._blocked) > BLOCKED_MAX:
             del self._blocked[next(iter(self._blocked))]
 
-    async def _revoke(self, shard: Shard, members: list[str]) -> bool:
+    async def _try_revoke(self, shard: Shard, members: list[str]) -> bool:
         """Revoke leases on one shard. Return False if the call failed or this member has no valid lease."""
         if refusal(shard.lease, shard.boottime()) is not None:
             return False

@@ -299,7 +299,7 @@ def refreshed(
         case Busy(confirm_by=until, since=since) if now >= until:
             return replace(era, standing=Unverified(since))
         case Unconfirmed(until, stretch_until) | Busy(until, stretch_until):
-            moved = _moved(until - stepped_s, stretch_until - stepped_s, sent_at, reply, now, config, more)
+            moved = _next_confirm_by(until - stepped_s, stretch_until - stepped_s, sent_at, reply, now, config, more)
             return replace(
                 era, standing=replace(era.standing, confirm_by=moved, stretch_until=stretch_until - stepped_s)
             )
@@ -307,7 +307,7 @@ def refreshed(
             return era
 
 
-def _moved(
+def _next_confirm_by(
     until: float, stretch_until: float, sent_at: float, reply: LeaseReply, now: float, config: LeaseConfig, more: bool
 ) -> float:
     """Return `confirm_by` after a renewal. The caller has subtracted any forward jump of the database's clock."""

@@ -52,7 +52,7 @@ def find_lost_members(events: Iterable[SharedEvent], present: Collection[str], n
         elif event.what == "blocked" or (event.text == LEFT_SILENTLY and event.about not in announced):
             before = found.get(event.about)
             if before is None or before.reason == LEFT_SILENTLY:  # an eviction has a better reason
-                found[event.about] = LostMember(event.about, event.at, event.text, False)
+                found[event.about] = LostMember(id=event.about, at=event.at, reason=event.text, is_replaced=False)
         known.add(event.about)
     lately = [one for one in found.values() if one.at > now - SHOWN_S]
     return [msgspec.structs.replace(one, is_replaced=one.id in replaced) for one in reversed(lately)]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
@@ -166,6 +166,10 @@ class Survey:
         return await self._view.get()
 
     async def _ask(self) -> ClusterView:
+        """Request a report from each member, and merge those that arrive within `LOOK_S`.
+
+        A slow member gets no second request. A later survey uses its reply, unless that is too old by then.
+        """
         members = self._inspector.members
         listed = {member.id for member in members}
         now = time.monotonic()
@@ -181,6 +185,12 @@ class Survey:
         if asked:
             await asyncio.wait([task for _, task in asked.values()], timeout=LOOK_S)
         answers = {member: self._answer_of(member) for member in members}
+        self._record_events(answers)
+        return merged(self._inspector.cluster.name, time.time(), answers, self._shared_events)
+
+    def _record_events(self, answers: Mapping[Member, object]) -> None:
+        """Add the reported events to each member's history. That of departed members is retained, up to a limit."""
+        listed = {member.id for member in answers}
         has_new_events = False
         for member, answer in answers.items():
             if isinstance(answer, ActivityReport) and answer.events:
@@ -192,7 +202,6 @@ class Survey:
             has_new_events = True
         if has_new_events:
             self._shared_events = shared_events(self._events)
-        return merged(self._inspector.cluster.name, time.time(), answers, self._shared_events)
 
     def _answer_of(self, member: Member) -> Answer:
         began, task = self._asked[member.id]
@@ -328,7 +337,17 @@ def _kinds(reports: list[ActivityReport], methods: list[MethodRow]) -> list[Kind
     for row in methods:
         calls[row.kind] += row.calls_per_s
         errors[row.kind] += row.errors_per_s
-    found = [KindView(name, active[name], changing[name], members[name], calls[name], errors[name]) for name in members]
+    found = [
+        KindView(
+            name,
+            active=active[name],
+            changing=changing[name],
+            members=members[name],
+            calls_per_s=calls[name],
+            errors_per_s=errors[name],
+        )
+        for name in members
+    ]
     return sorted(found, key=lambda kind: (-kind.active, kind.name))
 
 

@@ -223,7 +223,9 @@ class Watcher:
             self._end(known, cell, now)
         if until <= now:
             return False
-        interval = known[cell] = Interval(cell.kind, cell.identity, cell.token, cell.system.id, now, until)
+        interval = known[cell] = Interval(
+            cell.kind, cell.identity, cell.token, member=cell.system.id, began=now, ended=until
+        )
         self._history.intervals.append(interval)
         return True
 
