@@ -97,6 +97,11 @@ class ReportSender:
             self._sessions[member.id] = self._tasks.spawn(self._session(member, tenure), f"handover to {member.id}")
 
     async def _session(self, member: Member, tenure: Tenure) -> None:
+        """Report our activations to the member that owns their identities, in chunks, until it has all of them.
+
+        A member that acknowledged our report in the previous view gets only the difference `since` then, unless it
+        requests everything.
+        """
         tag, previous, size = tenure.now.view.tag, tenure.previous, rows_max(self._services)
         if member.id in previous and self._acknowledged_in.pop(member.id, None) == previous.tag:
             since, held = previous.tag, self._holdings.held_for(member.id, everything=False)
@@ -105,7 +110,7 @@ class ReportSender:
         session, number, backoff_s = next(self._session_numbers), 0, BACKOFF_MIN_S
         while True:
             end = (number + 1) * size
-            header = ChunkHeader(tag, tenure.me, session, number, end >= len(held), since)
+            header = ChunkHeader(tag, tenure.me, session, number, last=end >= len(held), since=since)
             match await self._send_chunk(member, header, held[end - size : end]):
                 case Finished():
                     self._acknowledged_in[member.id] = tag
@@ -135,6 +140,7 @@ class ReportSender:
         return held
 
     async def _send_chunk(self, member: Member, header: ChunkHeader, activations: Sequence[Activation]) -> NextStep:
+        """Report the activations that still exist, and deactivate those that the owner finds to be duplicates."""
         live = [a for a in activations if self._services.find_activation(a.cluster_identity) is a]
         rows = [HeldIdentity(a.cluster_identity.kind, a.cluster_identity.identity, a.token) for a in live]
         chunk = chunk_to_wire(header, rows)

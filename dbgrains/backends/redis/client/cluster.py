@@ -307,6 +307,7 @@ class ClusterClient:
             await self._clients.pop(address).stop()
 
     async def _inspect(self, address: Address) -> None:
+        """Check a newly found node, and log the result. If that is not possible yet, mark it as unchecked again."""
         check, client = self._check, self._client(address)
         if check is None:
             self._checked.discard(address)
@@ -367,6 +368,7 @@ class SlotMap:
         return self._owners.count(None)
 
     def _take_over(self, primaries: Iterable[Primary]) -> bool:
+        """Assign each slot to its reported primary, unless the map has a newer epoch. True if it never had."""
         is_current, changes = True, 0
         for primary in primaries:
             for first, last in primary.ranges:

@@ -147,6 +147,7 @@ class SentinelClient(RedisClient):
         return named
 
     def _follow(self, choice: PrimaryChoice) -> None:
+        """If the chosen primary has another address, reconnect to it, and check it in the background."""
         before, self._choice = self._choice.followed, choice
         named = choice.followed
         if named is None or (before is not None and (before.host, before.port) == (named.host, named.port)):
