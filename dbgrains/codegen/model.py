@@ -115,7 +115,9 @@ class _FileReader:
         proto = self._proto
         services = [self._service(service, (_SERVICES, n)) for n, service in enumerate(proto.service)]
         self._check_services(services)
-        usable = [one for one, said in zip(services, proto.service, strict=True) if one.methods or not said.method]
+        usable = [
+            one for one, declared in zip(services, proto.service, strict=True) if one.methods or not declared.method
+        ]
         if self._has_unreadable_comments:
             self._left_out.append(f"{proto.name}: its comments are left out, because they are not UTF-8")
         return File(proto.name, tuple(usable), tuple(self._left_out))
@@ -136,12 +138,14 @@ class _FileReader:
                     )
 
     def _service(self, service: ServiceDescriptorProto, path: tuple[int, ...]) -> ProtoService:
-        said: options.GrainOptions = cast(Any, service.options.Extensions)[options.grain]
-        self._check_known(said, path, f"service {service.name}", "(dbgrains.grain)")
-        if said.HasField("idle_timeout_ms") and not said.idle_timeout_ms:
+        declared: options.GrainOptions = cast(Any, service.options.Extensions)[options.grain]
+        self._check_known(declared, path, f"service {service.name}", "(dbgrains.grain)")
+        if declared.HasField("idle_timeout_ms") and not declared.idle_timeout_ms:
             self._reject(path, f"service {service.name}: idle_timeout_ms is 0; leave it out, or say how long")
-        if _CONTROL.search(said.kind):
-            self._reject(path, f"service {service.name}: kind {said.kind!r} has a control character; leave that out")
+        if _CONTROL.search(declared.kind):
+            self._reject(
+                path, f"service {service.name}: kind {declared.kind!r} has a control character; leave that out"
+            )
         package = f"{self._proto.package}." if self._proto.package else ""
         methods = {
             (*path, _METHODS, n): self._method(service, method, (*path, _METHODS, n))
@@ -151,11 +155,11 @@ class _FileReader:
         self._check_methods(service, methods)
         return ProtoService(
             name=service.name,
-            kind=said.kind or f"{package}{service.name}",
+            kind=declared.kind or f"{package}{service.name}",
             comment=self._comment(path),
             methods=tuple(methods.values()),
-            idle_timeout_ms=said.idle_timeout_ms if said.HasField("idle_timeout_ms") else None,
-            call_chain_reentrancy=said.call_chain_reentrancy,
+            idle_timeout_ms=declared.idle_timeout_ms if declared.HasField("idle_timeout_ms") else None,
+            call_chain_reentrancy=declared.call_chain_reentrancy,
         )
 
     def _takes_stream(self, service: ServiceDescriptorProto, method: MethodProto, path: tuple[int, ...]) -> bool:
@@ -186,16 +190,16 @@ class _FileReader:
 
     def _method(self, service: ServiceDescriptorProto, method: MethodProto, path: tuple[int, ...]) -> ProtoMethod:
         where = f"{service.name}.{method.name}"
-        said: options.MethodOptions = cast(Any, method.options.Extensions)[options.method]
-        self._check_known(said, path, where, "(dbgrains.method)")
-        if said.HasField("timeout_ms") and not said.timeout_ms:
+        declared: options.MethodOptions = cast(Any, method.options.Extensions)[options.method]
+        self._check_known(declared, path, where, "(dbgrains.method)")
+        if declared.HasField("timeout_ms") and not declared.timeout_ms:
             self._reject(path, f"{where}: timeout_ms is 0; leave it out, or say how long")
-        if said.timeout_ms > TIMEOUT_MS_MAX:
-            self._reject(path, f"{where}: timeout_ms is {said.timeout_ms}; no call may take longer than an hour")
+        if declared.timeout_ms > TIMEOUT_MS_MAX:
+            self._reject(path, f"{where}: timeout_ms is {declared.timeout_ms}; no call may take longer than an hour")
         response = self._type(method.output_type)
-        if said.oneway and (response is not None or method.server_streaming):
+        if declared.oneway and (response is not None or method.server_streaming):
             self._reject(path, f"{where} is oneway, so it answers nothing: let it return {EMPTY}")
-        if said.readonly and said.reentrant:
+        if declared.readonly and declared.reentrant:
             self._reject(path, f"{where} is readonly and reentrant; reentrant allows more, so leave out readonly")
         if method.server_streaming and response is None:
             self._reject(
@@ -208,26 +212,26 @@ class _FileReader:
             response=response,
             comment=self._comment(path),
             stream=method.server_streaming,
-            oneway=said.oneway,
-            readonly=said.readonly,
-            reentrant=said.reentrant,
+            oneway=declared.oneway,
+            readonly=declared.readonly,
+            reentrant=declared.reentrant,
             idempotent=method.options.idempotency_level != MethodOptions.IDEMPOTENCY_UNKNOWN
             and not method.server_streaming,
-            internal=said.internal,
-            timeout_ms=said.timeout_ms if said.HasField("timeout_ms") else None,
+            internal=declared.internal,
+            timeout_ms=declared.timeout_ms if declared.HasField("timeout_ms") else None,
         )
 
     def _type(self, name: str) -> MessageType | None:
         full_name = name.lstrip(".")
         return None if full_name == EMPTY else self._types[full_name]
 
-    def _check_known(self, said: Message, path: tuple[int, ...], where: str, option: str) -> None:
+    def _check_known(self, declared: Message, path: tuple[int, ...], where: str, option: str) -> None:
         """Reject options from a newer generator, which this version would otherwise silently ignore."""
-        known = type(said)()
-        known.CopyFrom(said)
+        known = type(declared)()
+        known.CopyFrom(declared)
         known.DiscardUnknownFields()
-        if known.ByteSize() != said.ByteSize():
-            fields = ", ".join(field.name for field in said.DESCRIPTOR.fields)
+        if known.ByteSize() != declared.ByteSize():
+            fields = ", ".join(field.name for field in declared.DESCRIPTOR.fields)
             self._reject(path, f"{where}: {option} says something that this generator does not know; it knows {fields}")
 
     def _comment(self, path: tuple[int, ...]) -> str:

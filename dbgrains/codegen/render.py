@@ -41,6 +41,7 @@ def render(file: File, imports: Imports) -> str:
 
 
 def _head(file: File, types: set[MessageType], imports: Imports) -> Iterator[str]:
+    """The lines of the generated module's docstring, and of the imports that it uses."""
     methods = [method for service in file.services for method in service.methods]
     abc = ["AsyncIterator"] if any(method.stream for method in methods) else []
     abc += ["Callable"] if any(not method.stream for method in methods) else []
@@ -108,6 +109,7 @@ def _constant(service: ProtoService, method: ProtoMethod) -> Iterator[str]:
 
 
 def _base(service: ProtoService) -> Iterator[str]:
+    """The lines of the abstract class that the application implements."""
     yield f"class {service.name}Base(_grains.ServiceBase):"
     yield from _docstring(service.comment or f"Implement this class, and host it with {service.name}Actor.", 1)
     for method in service.methods:
@@ -150,6 +152,7 @@ def _actor(service: ProtoService) -> Iterator[str]:
 
 
 def _client(service: ProtoService) -> Iterator[str]:
+    """The lines of the typed reference class, with one method per rpc."""
     yield f"class {service.name}Client(_grains.ServiceClient):"
     yield from _docstring(f"Calls one {service.name} grain; made by `{service.getter}`.", 1)
     yield ""

@@ -90,6 +90,7 @@ def status_of(error: DbgrainsError, service: str) -> tuple[grpc.StatusCode, str,
 
 
 def _details(error: DbgrainsError, service: str) -> list[Any]:
+    """The details of a gRPC status: an ErrorInfo, and a RetryInfo if the caller should retry after a delay."""
     if isinstance(error, GrainError):
         details = _as_text(error.details) if is_for_callers(error) else {}
         info = ErrorInfo(reason=encodable(error.code), domain=service, metadata=details)

@@ -160,7 +160,8 @@ class MemberProcess:
         with contextlib.suppress(RuntimeError):  # the loop closed before the process exited
             loop.call_soon_threadsafe(self._exited.set_result, code)
 
-    async def _read(self, pipe: IO[bytes] | None, first: Callable[[str], bool] | None) -> None:
+    async def _read(self, pipe: IO[bytes] | None, take_announcement: Callable[[str], bool] | None) -> None:
+        """Collect a pipe's lines. The reader with `take_announcement` also reports an exit before readiness."""
         assert pipe is not None
         loop = asyncio.get_running_loop()
         stream = asyncio.StreamReader(limit=LINE_BYTES_MAX)
@@ -174,12 +175,12 @@ class MemberProcess:
                 if not raw:
                     break
                 line = raw.decode(errors="replace").rstrip()
-                if first is not None and not self._ready.done() and first(line):
+                if take_announcement is not None and not self._ready.done() and take_announcement(line):
                     continue
                 self._output.append(line)
         finally:
             transport.close()
-        if first is not None and not self._ready.done():
+        if take_announcement is not None and not self._ready.done():
             code = await asyncio.shield(self._exited)
             await asyncio.wait(self._readers[1:], timeout=1)  # let the stderr reader catch up
             self._ready.set_exception(ProcessFailedError(self._text(f"ended with {code} before it was ready")))
