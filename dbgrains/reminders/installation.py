@@ -1,0 +1,28 @@
+"""Registers reminders with a cluster. The public API imports this module without loading the extension."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, cast
+
+from dbgrains.cluster.extensions import Slot
+from dbgrains.reminders.slot import REMINDERS
+
+if TYPE_CHECKING:
+    from dbgrains.cluster.cluster import CoreCluster
+    from dbgrains.reminders.extension import Reminders
+    from dbgrains.reminders.runtime import ReminderRuntime
+
+REMINDERS_EXTENSION: Final[Slot[Reminders]] = Slot(REMINDERS.name, REMINDERS.missing)
+"""The object that applications see as `cluster.reminders`."""
+
+REMINDERS_RUNTIME: Final[Slot[ReminderRuntime]] = Slot(REMINDERS.name, REMINDERS.missing)
+"""The object in `REMINDERS` with its full type, which includes the outboxes."""
+
+
+def install_reminders(cluster: CoreCluster, extension: Reminders, runtime: ReminderRuntime | None = None) -> None:
+    """Fill the slots. A custom extension that sets `cluster.reminders` serves as its own runtime."""
+    runtime = runtime or cast("ReminderRuntime", extension)
+    REMINDERS_EXTENSION.fill(cluster, extension)
+    REMINDERS_RUNTIME.fill(cluster, runtime)
+    REMINDERS.fill(cluster, runtime)
+    cluster._hooks.on_open.append(runtime.open)
