@@ -325,7 +325,7 @@ class SubscriptionClient:
         key = f"subscription.{self._runtime.system.draw_ulid()}"  # a change is idempotent, so it may be retried
         request = requests._send_request
         if change.remove:  # a method may clean up after the deadline of its caller
-            request = getattr(requests, "request_apart", request)
+            request = getattr(requests, "_request_detached", request)
         changed: SubscriptionChanged = await request(topic, TOPIC_KIND, change, timeout_s, with_key(headers, key))
         return changed
 

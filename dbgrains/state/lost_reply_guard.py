@@ -27,7 +27,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from dbgrains.activation.turn import Turn, mailbox_turn, method_turn, running_turn
+from dbgrains.activation.turn import Turn, mailbox_turn, method_turn, own_or_mailbox_turn
 from dbgrains.actor.messages import Stopping
 from dbgrains.errors import (
     Outcome,
@@ -83,7 +83,7 @@ class LostReplyGuard:
 
     def check_no_stale_read(self, changes: Changes | None) -> None:
         """Reject the save of a turn that has a stale read. `changes` is None if they are not known yet."""
-        record = self._record_of(running_turn(self._context))
+        record = self._record_of(own_or_mailbox_turn(self._context))
         if record is not None and record.has_stale_read and not self.is_safe_while_stopping(changes):
             raise StateConflictError(
                 f"Cannot save {self._grain}: this turn read the state before an earlier write with an unknown outcome "
@@ -92,13 +92,13 @@ class LostReplyGuard:
 
     def mark_stale_reads(self) -> None:
         """Reject all further saves of the running turn, and of the turn that holds the mailbox."""
-        for turn in (running_turn(self._context), mailbox_turn(self._context)):
+        for turn in (own_or_mailbox_turn(self._context), mailbox_turn(self._context)):
             if turn is not None:
                 self._ensure_record(turn).has_stale_read = True
 
     def clear_stale_read(self) -> None:
         """Let the running turn save again: it has reloaded the state."""
-        if (record := self._record_of(running_turn(self._context))) is not None:
+        if (record := self._record_of(own_or_mailbox_turn(self._context))) is not None:
             record.has_stale_read = False
 
     def reject_stale_read(self) -> StorageUnavailableError:
