@@ -32,9 +32,20 @@ async def test_the_service_works_in_two_members_on_redis(redis_url, monkeypatch)
 
     async with tickets.make_cluster() as first, tickets.make_cluster() as second:
         for number in range(4):
-            await first.grain(tickets.Concert, "mahler").book(tickets.Booking(str(number), f"{number}@example.com", 2))
+            for member in (first, second):
+                concert = member.grain(tickets.Concert, "mahler", idempotency_key=str(number))
+                assert await concert.book(tickets.Booking("visa", 2)) == 98 - 2 * number
 
         async def all_counted():
             return await second.grain(tickets.Sales, "all").total() == 8
 
         await until(all_counted)
+
+        concert = first.grain(tickets.Concert, "mahler")
+        assert await concert.book(tickets.Booking("expired", 92)) == 0
+
+        async def failed_runs():
+            return [run async for run in first.runs(tickets.Concert.check_out, state="failed")]
+
+        await until(failed_runs)
+        assert await concert.book(tickets.Booking("visa", 2)) == 90
