@@ -4,6 +4,8 @@ import re
 import subprocess
 import sys
 
+import pytest
+
 from dbgrains.testing.waiting import until
 from tests.architecture.pages import empty_module, examples
 from tests.architecture.source import ROOT
@@ -24,10 +26,15 @@ def test_the_service_passes_its_tests(tmp_path):
     assert "3 passed" in done.stdout, done.stdout + done.stderr
 
 
-async def test_the_service_works_in_two_members_on_redis(redis_url, monkeypatch):
+@pytest.fixture(params=["REDIS_URL", pytest.param("TICKETS_DB", marks=pytest.mark.thorough)])
+def database(request, monkeypatch):
+    fixture = {"REDIS_URL": "redis_url", "TICKETS_DB": "postgres_url"}[request.param]
+    monkeypatch.setenv(request.param, request.getfixturevalue(fixture))
+
+
+async def test_the_service_works_in_two_members(database, monkeypatch):
     tickets = empty_module("tickets")
     monkeypatch.setitem(sys.modules, "tickets", tickets)
-    monkeypatch.setenv("REDIS_URL", redis_url)
     exec("\n".join(block.text for block in examples(PAGE)[:-1]), vars(tickets))
 
     async with tickets.make_cluster() as first, tickets.make_cluster() as second:
