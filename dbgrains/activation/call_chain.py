@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 import msgspec
 
 from dbgrains.activation.effects import record_failure
-from dbgrains.actor.gate import GatedHeaders
+from dbgrains.actor.fence import FencedHeaders
 from dbgrains.actor.process import CHAIN_HEADER, Headers
 from dbgrains.errors import Outcome, RequestTimeoutError
 
@@ -52,7 +52,7 @@ class AwaitedCall(msgspec.Struct, eq=False):
 
     turn: Turn
     number: int
-    headers: GatedHeaders
+    headers: FencedHeaders
     timeout: float | None
     is_shortened: bool
     """True if the caller's deadline has shortened the timeout."""
@@ -159,13 +159,13 @@ def end_reading(turn: Turn, stream: object) -> None:
         del calls[number]
 
 
-def with_chain(headers: Headers | None, turn: Turn, number: int) -> GatedHeaders:
+def with_chain(headers: Headers | None, turn: Turn, number: int) -> FencedHeaders:
     """Return `headers` with the call chain for call `number` of `turn`."""
     chain = turn.entry(number)
     caused_by = turn.cause
     if caused_by is not None:
         chain = "\n".join([*caused_by.split("\n")[1 - CALLS_MAX :], chain])
-    made = GatedHeaders(headers) if headers else GatedHeaders()
+    made = FencedHeaders(headers) if headers else FencedHeaders()
     made.cell = turn.cell
     made[CHAIN_HEADER] = chain
     return made

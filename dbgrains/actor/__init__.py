@@ -14,6 +14,6 @@ The other files, by subject:
     one actor       cell, turns, lifecycle, actor_cell (one class in four layers); status, watching, supervision
     addressing      process, process_registry, reply, dead_letter
     queues          mailbox/, callback
-    leases          gate
+    leases          fence
     tracing         propagation
 """

@@ -221,7 +221,7 @@ def passed_on(headers: Headers | None) -> Headers | None:
     Users may pass on `context.headers`. Internal headers, such as a topic position or an idempotency key, identify one
     message, so the receiver would treat the new message as a duplicate. Only the call chain is kept.
 
-    The result is a copy, because the user may mutate the original. `GatedHeaders` are internal, and need no copy.
+    The result is a copy, because the user may mutate the original. `FencedHeaders` are internal, and need no copy.
     """
     if headers is None or (hasattr(type(headers), "cell") and all(map(goes_on, headers))):
         return headers

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, Final, Protocol, runtime_checkable
 
-from dbgrains.actor.gate import with_header
+from dbgrains.actor.fence import with_header
 from dbgrains.actor.messages import STARTED, Lifecycle
 from dbgrains.actor.process import Headers
 from dbgrains.util.awaitables import is_awaitable

@@ -28,8 +28,8 @@ class SharedRequest:
         """The number of `reenter_after` callbacks that have not started."""
 
 
-class GatedCell(Protocol):
-    """The part of a cell that `GatedReply` needs."""
+class FencedCell(Protocol):
+    """The part of a cell that `FencedReply` needs."""
 
     @property
     def may_act(self) -> bool:
@@ -79,12 +79,12 @@ class _WrappedReply(ReplyTo):
         return self.sender.waits_until
 
 
-class GatedReply(_WrappedReply):
+class FencedReply(_WrappedReply):
     """A sender that an activation has kept to reply later. The lease is checked again when it replies."""
 
     __slots__ = ("_cell",)
 
-    def __init__(self, cell: GatedCell, sender: ReplyTo) -> None:
+    def __init__(self, cell: FencedCell, sender: ReplyTo) -> None:
         self._cell = cell
         self.sender = sender
 
@@ -99,7 +99,7 @@ class GatedReply(_WrappedReply):
 
     def for_next_receiver(self) -> ReplyTo:
         following = self.sender.for_next_receiver()
-        return self if following is self.sender else GatedReply(self._cell, following)
+        return self if following is self.sender else FencedReply(self._cell, following)
 
 
 class PassedOnReply(_WrappedReply):

@@ -44,7 +44,7 @@ BUSY: Final = SCHEDULED | RUNNING
 
 SUSPENDED: Final = 1 << 6
 PARKED: Final = 1 << 7
-"""The cell has work, but no valid lease. `gate_opened` resumes it."""
+"""The cell has work, but no valid lease. `fence_opened` resumes it."""
 UNSTARTED: Final = 1 << 8
 STOPPING: Final = 1 << 9
 STOPPED: Final = 1 << 10

@@ -16,14 +16,14 @@ from dbgrains.interfaces.plugins import StoredProvider
 from dbgrains.util.clock import SHORTEST_TIMER_S
 
 if TYPE_CHECKING:
-    from dbgrains.actor.gate import Gate
+    from dbgrains.actor.fence import Fence
     from dbgrains.interfaces.plugins import ClusterProvider, ClusterServices
 
 
 class LapsedRegistration:
     """Checks one incarnation's registration whenever its renewal is overdue."""
 
-    def __init__(self, services: ClusterServices, provider: ClusterProvider, registration: Gate) -> None:
+    def __init__(self, services: ClusterServices, provider: ClusterProvider, registration: Fence) -> None:
         self._services = services
         self._provider = provider
         self._registration = registration

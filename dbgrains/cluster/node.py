@@ -20,10 +20,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from dbgrains.activation.activation import GrainCell
 from dbgrains.activation.activator import Activator
-from dbgrains.activation.lifecycle.drain import fence
+from dbgrains.activation.lifecycle.drain import fence_all
 from dbgrains.actor.cell import Cell
+from dbgrains.actor.fence import Fence
 from dbgrains.actor.future import Future
-from dbgrains.actor.gate import Gate
 from dbgrains.cluster.compatibility import CompatibilityCheck
 from dbgrains.cluster.health import HardFence, Heartbeat, MemberNotice
 from dbgrains.cluster.join import JoinProcedure
@@ -108,7 +108,7 @@ class Node:
         )  # fmt: skip
         self._member_requests = MemberRequests(self.member.id, self._ask, system.clock.now, system.random)
         self.view = NO_VIEW
-        self.registration: Gate | None = None
+        self.registration: Fence | None = None
         self._view_callbacks: list[Callable[[View], None]] = []
         self.block_callbacks: list[Callable[[str], None]] = []
         self._lapsed_registration: LapsedRegistration | None = None
@@ -147,7 +147,7 @@ class Node:
             self.gossiper.machine.retire()
             if self.dispatcher is not None:  # before the fence, so that the calls it rejects are held for the rejoin
                 self.dispatcher.lose(ClusterNotRunningError(f"{self.member.id} is no longer a member: {reason}"))
-            fenced_count = fence(self.activator, reason)
+            fenced_count = fence_all(self.activator, reason)
             log.error("lost", reason=reason, activations=fenced_count, **self.log_fields)
             self.notify("lost its membership", reason)
             if self._hard_fence is not None:
@@ -155,7 +155,7 @@ class Node:
             self.cluster._lifecycle.lost(reason)
         elif self.phase is not Phase.LOST and not self.policy.has_leases:
             # Evicted while leaving. The others will not wait for this member, and no lease fences its grains.
-            fence(self.activator, reason)
+            fence_all(self.activator, reason)
             for cell in self.activator.cells():
                 self.activator.drop(cell, reason)
 
@@ -251,7 +251,7 @@ class Node:
 
     def registered_until(self, boottime: float) -> None:
         if self.registration is None:
-            self.registration = Gate(self.clock.boottime)
+            self.registration = Fence(self.clock.boottime)
         self.registration.extend(boottime)
         if self._lapsed_registration is None and self.cluster.provider is not None and self.phase in MEMBER_PHASES:
             self._lapsed_registration = LapsedRegistration(self, self.cluster.provider, self.registration)
@@ -341,10 +341,10 @@ class Node:
     def drop(self, activation: Activation, reason: str) -> None:
         self.activator.drop(activation, reason)
 
-    def refuse_requests(self, gate: Gate, refusal: Callable[[], DbgrainsError]) -> None:
-        gate.refuse_requests(refusal)
-        for cell in self.system.workers.waiting_cells():  # the gate tracks only the cells without a running turn
-            if isinstance(cell, Cell) and cell.gate is gate:
+    def refuse_requests(self, fence: Fence, refusal: Callable[[], DbgrainsError]) -> None:
+        fence.refuse_requests(refusal)
+        for cell in self.system.workers.waiting_cells():  # the fence tracks only the cells without a running turn
+            if isinstance(cell, Cell) and cell.fence is fence:
                 cell.refuse_requests()
 
     def notify(self, what: str, text: str) -> None:

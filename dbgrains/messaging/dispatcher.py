@@ -28,7 +28,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 from dbgrains.activation.request_queue import QueueLimit, RequestQueue
-from dbgrains.actor.gate import refusal
+from dbgrains.actor.fence import refusal
 from dbgrains.actor.scheduler.budget import Slices
 from dbgrains.errors import (
     ActorFailedError,

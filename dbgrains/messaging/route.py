@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dbgrains.activation.delivery import Activate
 from dbgrains.activation.request_queue import RequestQueue
-from dbgrains.actor.gate import refusal
+from dbgrains.actor.fence import refusal
 from dbgrains.actor.process import CHAIN_HEADER
 from dbgrains.errors import (
     DbgrainsError,

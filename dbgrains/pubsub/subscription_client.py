@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from dbgrains.actor.callback import Callback
-from dbgrains.actor.gate import with_header
+from dbgrains.actor.fence import with_header
 from dbgrains.actor.pid import PID
 from dbgrains.errors import ConfigError, DbgrainsError, RequestCancelledError
 from dbgrains.grains.idempotency_key import with_key

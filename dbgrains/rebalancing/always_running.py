@@ -76,7 +76,7 @@ class AlwaysRunning(NodePlugin):
                     continue
                 if (error := _task_failure(cell)) is not None:
                     event = "background task of an always-running grain failed, restarting the grain"
-                elif cell.gate is not None and cell.gate.opened_at > started_at:
+                elif cell.fence is not None and cell.fence.opened_at > started_at:
                     event = "lease of an always-running grain had lapsed, restarting the grain"
                 else:
                     continue

@@ -21,7 +21,7 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any, Final, NamedTuple, TypeVar
 
-from dbgrains.actor.gate import refusal
+from dbgrains.actor.fence import refusal
 from dbgrains.actor.mailbox.backpressure import FullQueue, WaitingLine, WaitingLines
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, ReplyTo

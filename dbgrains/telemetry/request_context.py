@@ -20,7 +20,7 @@ from contextvars import ContextVar, Token
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
-from dbgrains.actor.gate import with_headers
+from dbgrains.actor.fence import with_headers
 from dbgrains.actor.propagation import PREFIX, W3C_NAMES, carried_headers
 from dbgrains.config import check_text
 from dbgrains.errors import ConfigError

@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any, Final
 
-from dbgrains.actor.gate import with_header
+from dbgrains.actor.fence import with_header
 from dbgrains.errors import DbgrainsError, SerializationError, StorageUnavailableError, UnknownMessageTypeError
 from dbgrains.grains.method import CallMessage
 from dbgrains.model.identity import ClusterIdentity

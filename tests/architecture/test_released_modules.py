@@ -67,3 +67,17 @@ def test_a_grain_class_that_moved_to_the_facade_is_still_in_its_released_module(
         found = getattr(importlib.import_module(f"dbgrains.{module}"), name)
 
     assert found is getattr(dbgrains, name)
+
+
+async def test_a_custom_lookup_or_store_can_still_call_a_fence_a_gate():
+    with pytest.warns(DeprecationWarning, match="fence"):
+        gate = importlib.import_module("dbgrains.actor.gate").Gate(lambda: 0.0, 1.0)
+
+    class Leased(dbgrains.Grain):
+        async def move(self) -> bool:
+            self.context.change_gate(gate)
+            return self.context.gate is gate
+
+    async with dbgrains.Cluster("shop", kinds=[Leased]) as cluster:
+        with pytest.warns(DeprecationWarning, match="fence` now"):
+            assert await cluster.grain(Leased, "a").move()

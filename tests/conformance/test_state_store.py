@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from dbgrains.actor.gate import Gate
+from dbgrains.actor.fence import Fence
 from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.interfaces.state_index import Index, IndexWrite
 from dbgrains.interfaces.state_store import UNNAMED, FencedContext, KeyRange, Write
@@ -36,7 +36,7 @@ class Activation:
     token: int
     member: str = "m"
     cluster_identity: ClusterIdentity = IDENTITY
-    gate: Gate | None = None
+    fence: Fence | None = None
     system: Any = field(init=False)
 
     def __post_init__(self) -> None:

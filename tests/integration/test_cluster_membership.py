@@ -359,7 +359,7 @@ class TestMembers:
 
             with structlog.testing.capture_logs() as logged:
                 site.agent.evict("test", victim.member_id)
-                assert not any(grain.gate.is_open for grain in grains)
+                assert not any(grain.fence.is_open for grain in grains)
                 steps = 0
                 while activator.count:
                     steps += 1

@@ -27,7 +27,7 @@ from dbgrains import (
 )
 from dbgrains.activation.activation import GrainCell
 from dbgrains.activation.lifecycle import deactivate as stopping
-from dbgrains.actor.gate import Gate
+from dbgrains.actor.fence import Fence
 from dbgrains.actor.status import PARKED
 from dbgrains.api.cluster import Extension
 from dbgrains.interfaces.plugins import Admission, Granted
@@ -43,17 +43,17 @@ CONFIG = ClusterConfig.for_tests()
 
 
 class Leased(SingleNodeIdentityLookup):
-    """Grants everything for as long as `gate` is open. It can be lost, too."""
+    """Grants everything for as long as `fence` is open. It can be lost, too."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.gate = Gate(lambda: 0.0, 1.0)
-        self.gate.lenient = Gate(lambda: 0.0, 1.0, origin=self.gate)
+        self.fence = Fence(lambda: 0.0, 1.0)
+        self.fence.lenient = Fence(lambda: 0.0, 1.0, origin=self.fence)
 
     async def admit(self, identity: ClusterIdentity) -> Admission:
         granted = await super().admit(identity)
         assert isinstance(granted, Granted)
-        return Granted(token=granted.token, gate=self.gate)
+        return Granted(token=granted.token, gate=self.fence)
 
     def lose(self) -> None:
         """Drop what is active, as lookups do when somebody else has it."""
@@ -142,7 +142,7 @@ async def test_no_answer_leaves_a_method_that_ran_beside_another_when_the_lease_
         calls += [asyncio.create_task(reader.read()) for _ in range(2)]
         await until(lambda: Reader.running == 3)
 
-        lookup.gate.shut()
+        lookup.fence.shut()
         go.set()
 
         answers = await asyncio.gather(*calls, return_exceptions=True)
@@ -170,11 +170,11 @@ async def test_a_one_way_call_with_a_key_runs_once_though_its_lease_was_in_doubt
         cell: Any = next(iter(lookup._running().activations()))
         await until(lambda: cell.running_turns.waiting_count == 1)
 
-        lookup.gate.shut()
+        lookup.fence.shut()
         go.set()
         await until(lambda: not cell.running_turns.interleaved and cell._status & PARKED)
         assert "noted" not in Basket.log
-        lookup.gate.extend(1.0)
+        lookup.fence.extend(1.0)
         await until(lambda: "noted" in Basket.log)
         await diary.note()
         await reading
@@ -215,7 +215,7 @@ async def test_no_one_way_call_leaves_a_grain_that_loses_its_lease_while_the_rec
             writing = asyncio.create_task(cluster.grain(Friend, "ada").write_to("bob"))
         await searching.wait()
 
-        lookup.gate.shut()
+        lookup.fence.shut()
         go.set()
 
         with pytest.raises(FencedError):
@@ -269,13 +269,13 @@ async def test_a_grain_that_ends_while_its_lease_is_in_doubt_saves_when_it_is_co
         basket = cluster.grain(Basket, "ada")
         await basket.put("tea")
         activation = next(iter(lookup._running().activations()))
-        lookup.gate.shut()
+        lookup.fence.shut()
         lookup._running().passivate(activation)
         await asyncio.sleep(0.02)
         assert Basket.log == ["started", "tea"]
 
-        confirmed = Gate(lambda: 0.0, 1.0)
-        activation.change_gate(confirmed)
+        confirmed = Fence(lambda: 0.0, 1.0)
+        activation.change_fence(confirmed)
 
         await until(lambda: cluster.activation_count == 0)
         assert Basket.log[2:] == ["saved, may_act=True", "closed, may_act=True"]
@@ -285,7 +285,7 @@ async def test_a_grain_that_ends_while_its_lease_is_in_doubt_saves_when_it_is_co
 async def test_a_member_that_leaves_does_not_wait_long_for_leases_that_are_in_doubt(lookup: Leased):
     async with member(lookup) as cluster:
         await asyncio.gather(*(cluster.grain(Basket, str(number)).put("tea") for number in range(300)))
-        lookup.gate.shut()
+        lookup.fence.shut()
         began = asyncio.get_running_loop().time()
 
         await cluster.shutdown()
@@ -336,11 +336,11 @@ async def test_thousands_of_grains_that_are_lost_together_leave_time_for_the_res
 async def test_an_idle_grain_whose_lease_is_in_doubt_stays_until_it_may_save(lookup: Leased):
     async with member(lookup, kinds=[Basket.kind(idle_timeout_s=0.05)]) as cluster:
         await cluster.grain(Basket, "ada").put("tea")
-        lookup.gate.shut()
+        lookup.fence.shut()
         await asyncio.sleep(0.2)
         assert Basket.log == ["started", "tea"]
 
-        lookup.gate.extend(1.0)
+        lookup.fence.extend(1.0)
 
         await until(lambda: Basket.log[2:] == ["saved, may_act=True", "closed, may_act=True"])
 
@@ -351,10 +351,10 @@ async def test_the_children_of_an_available_grain_go_on_for_as_long_as_it_does(l
         activation: Any = next(iter(lookup._running().activations()))
         (helper,) = activation.children
 
-        lookup.gate.shut()
+        lookup.fence.shut()
         cluster.system.root.send(helper, "one")
-        assert lookup.gate.lenient is not None
-        lookup.gate.lenient.shut()
+        assert lookup.fence.lenient is not None
+        lookup.fence.lenient.shut()
         cluster.system.root.send(helper, "two")
         await asyncio.sleep(0.01)
 

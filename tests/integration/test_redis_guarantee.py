@@ -95,7 +95,7 @@ async def test_an_available_grain_that_lost_its_record_meanwhile_ends_when_redis
         redis.pause()
         while await answers(cluster, "strict"):
             await asyncio.sleep(0.02)
-        await until(lambda: not cluster.lookup._incarnation.shards[0].gate.is_open)  # type: ignore[attr-defined]
+        await until(lambda: not cluster.lookup._incarnation.shards[0].fence.is_open)  # type: ignore[attr-defined]
         assert await cluster.request("a", "available", "who") == token
         redis.resume()
         redis.reply_to("DEL", "{dg:shop:0}:A:available/a")

@@ -60,7 +60,7 @@ def no_soft_fence(patch: pytest.MonkeyPatch) -> None:
 
 def no_effect_gate(patch: pytest.MonkeyPatch) -> None:
     """A turn that has begun may let out whatever it likes."""
-    patch.setattr(Cell, "check_gate", lambda self: None)
+    patch.setattr(Cell, "check_fence", lambda self: None)
 
 
 def no_second_look(patch: pytest.MonkeyPatch) -> None:

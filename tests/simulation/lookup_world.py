@@ -19,7 +19,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from typing import Any
 
-from dbgrains.actor.gate import Gate
+from dbgrains.actor.fence import Fence
 from dbgrains.config import ClusterConfig, LeaseConfig
 from dbgrains.errors import NotHereError, RequestError, RequestTimeoutError, UnreachableError
 from dbgrains.interfaces.plugins import Admission, Answer, BulkLookup, Elsewhere, Granted, IdentityLookup, Later
@@ -47,21 +47,21 @@ LOOKUPS: dict[str, Callable[[], IdentityLookup]] = {
 
 
 class Grain:
-    """An activation: a token behind a gate. It may act until it has ended, also while it ends."""
+    """An activation: a token behind a fence. It may act until it has ended, also while it ends."""
 
     def __init__(self, member: SimulatedMember, name: str, granted: Granted) -> None:
         self.member = member
         self.cluster_identity = ClusterIdentity(KIND, name)
         self.token = granted.token
-        self.gate = granted.gate
+        self.fence = granted.gate
         self.alive = True
         self.ending = False
 
     @property
     def may_act(self) -> bool:
-        return self.alive and not self.member.crashed and (self.gate is None or self.gate.is_open)
+        return self.alive and not self.member.crashed and (self.fence is None or self.fence.is_open)
 
-    def change_gate(self, gate: Gate) -> None:
+    def change_fence(self, fence: Fence) -> None:
         raise NotImplementedError
 
     def __repr__(self) -> str:
@@ -155,7 +155,7 @@ class SimulatedMember:
         self.incarnation += 1
         self.member = Member(f"{self.name}.{self.incarnation}", f"{self.name}:1", frozenset({KIND}))
         self.view = NO_VIEW
-        self.registration: Gate | None = Gate(self.clock.boottime) if self.world.leases else None
+        self.registration: Fence | None = Fence(self.clock.boottime) if self.world.leases else None
         self.lookup: IdentityLookup = self.world.make_lookup()
         self._installed: list[Callable[[View], None]] = []
         self._handlers: dict[str, Answer] = {}

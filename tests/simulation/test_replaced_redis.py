@@ -71,7 +71,7 @@ def test_no_grain_runs_twice_when_a_lease_runs_out_on_the_old_primary_only(left_
         a = await sim.add_member("a")
         await a.request("x", KIND, ACT)
         b = await sim.add_member("b")
-        gate = a.active(KIND)["x"].gate
+        gate = a.active(KIND)["x"].fence
         a.link.is_cut = True
         await sim.until(lambda: gate.valid_until - a.process.clock.boottime() <= left_s + 1)
         await sim.sleep(max(0.0, gate.valid_until - a.process.clock.boottime() - left_s - LEASE.storage_timeout_s))

@@ -19,7 +19,7 @@ from enum import Enum
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
-from dbgrains.actor.gate import with_header
+from dbgrains.actor.fence import with_header
 from dbgrains.actor.messages import PoisonPill
 from dbgrains.actor.process import Headers, Sender
 from dbgrains.config import check_count

@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from dbgrains.actor.fence import FencedHeaders
 from dbgrains.actor.future import Future
-from dbgrains.actor.gate import GatedHeaders
 from dbgrains.actor.mailbox import Envelope, Mailbox, MailboxFactory, Queued, SeesAll
 from dbgrains.actor.mailbox.wrapper import MailboxWrapper
 from dbgrains.actor.messages import Lifecycle, PoisonPill
@@ -158,9 +158,9 @@ def _common_headers(envelopes: Sequence[Envelope]) -> Headers | None:
     """Identify the sender if one actor has sent the whole batch, so that an actor's own timers do not reset its idle
     time.
     """
-    cells = {one.headers.cell if type(one.headers) is GatedHeaders else None for one in envelopes}
+    cells = {one.headers.cell if type(one.headers) is FencedHeaders else None for one in envelopes}
     cell = cells.pop()
-    return None if cells or cell is None else GatedHeaders.of(cell, None)
+    return None if cells or cell is None else FencedHeaders.of(cell, None)
 
 
 def batching(batch_max: int, inner: MailboxFactory = Mailbox, clock: Clock | None = None) -> SeesAll:

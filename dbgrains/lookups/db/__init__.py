@@ -6,7 +6,7 @@ Where fencing happens:
 
     state writes  in the database, atomically with the write: `check_writer` in backends/redis/lua/identity/_writer.lua,
                   backends/postgres/state.py, backends/memory/database.py
-    turns, sends  in the process: actor/gate.py compares the clock with the lease expiry, which `shard` sets
+    turns, sends  in the process: actor/fence.py compares the clock with the lease expiry, which `shard` sets
 
 Decisions, without I/O:
 
@@ -15,7 +15,7 @@ Decisions, without I/O:
 
 I/O:
 
-    shard         renews the lease of one shard and updates its gates
+    shard         renews the lease of one shard and updates its fences
     claims        claims, releases and reads records in batches
     reconcile     compares activations with records after a lapse or data loss, and in a periodic audit
     cleanup       deletes the records of dead members and revokes the leases of blocked members

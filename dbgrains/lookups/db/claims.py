@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from dbgrains.actor.gate import Gate
+from dbgrains.actor.fence import Fence
 from dbgrains.config import ClusterConfig, LeaseConfig
 from dbgrains.errors import DbgrainsError, OverloadedError, StorageCorruptError, StorageError, StorageUnavailableError
 from dbgrains.interfaces.plugins import Admission, Asker, Elsewhere, Granted, Later
@@ -56,7 +56,7 @@ class Claims:
     an identity half claimed: the claim completes, and a grant that no caller waits for is released.
 
     A grant belongs to the era (see `lease`) in which its claim was *sent*. If the lease lapses while the reply is in
-    flight, another member may own the record by the time it arrives. That era's gate is then shut, so the grant is
+    flight, another member may own the record by the time it arrives. That era's fence is then shut, so the grant is
     released unused. Request numbers are also valid for one era only. The database deduplicates claims by them, and
     after a rollback it could match a claim whose record has since belonged to another member (R2).
     """
@@ -131,16 +131,16 @@ class Claims:
     def may_have_made(self, key: str, token: int) -> bool:
         """Return True if an in-flight claim may have created the record of `key` with this token."""
         claim = self._claims.get(key)
-        if claim is None or claim.gate is None:
+        if claim is None or claim.fence is None:
             return False  # there is no claim, or it has yet to be sent
-        return claim.gate is not self._shard.gate or may_be_new(self._shard.lease, token)
+        return claim.fence is not self._shard.fence or may_be_new(self._shard.lease, token)
 
     def __len__(self) -> int:
         return len(self._claims)
 
     def _is_wanted(self, claim: _Claim) -> bool:
         """Fail the claim and return False if it has never been sent and no caller is still waiting."""
-        if claim.gate is not None or any(asker.is_waiting for asker in claim.askers):
+        if claim.fence is not None or any(asker.is_waiting for asker in claim.askers):
             return True
         self._fail(claim, self._unavailable("no caller waits any more"))
         return False
@@ -148,10 +148,10 @@ class Claims:
     async def _perform(self, batch: list[_Claim]) -> Sequence[ClaimReply]:
         """Send a batch of claims. Within one era, a retry keeps its request number, so the database recognizes it."""
         shard = self._shard
-        gate = shard.gate
+        fence = shard.fence
         for claim in batch:
-            if claim.gate is not gate:
-                claim.gate, claim.request = gate, next(self._requests)
+            if claim.fence is not fence:
+                claim.fence, claim.request = fence, next(self._requests)
         replies = await self._storage.claim(
             shard.number,
             shard.member_id,
@@ -202,8 +202,8 @@ class Claims:
             self._fail(claim, error)
 
     def _granted(self, claim: _Claim, token: int) -> None:
-        granted = Granted(token, claim.gate)
-        if self._closed or claim.gate is None or not claim.gate.is_open:
+        granted = Granted(token, claim.fence)
+        if self._closed or claim.fence is None or not claim.fence.is_open:
             self._give_back(claim.key, granted)
             reason = self._refusal(self._shard.boottime()) or "its lease lapsed while it claimed the identity"
             self._fail(claim, self._unavailable(reason))
@@ -252,14 +252,14 @@ def queued_requests_max(config: ClusterConfig) -> int:
 class _Claim:
     """An in-flight claim and the callers waiting for it."""
 
-    __slots__ = ("askers", "attempt", "gate", "key", "pausing", "request", "started_at")
+    __slots__ = ("askers", "attempt", "fence", "key", "pausing", "request", "started_at")
 
-    gate: Gate | None
-    """The gate of the era in which the claim was last sent."""
+    fence: Fence | None
+    """The fence of the era in which the claim was last sent."""
 
     def __init__(self, key: str, started_at: float, asker: Asker) -> None:
         self.key = key
-        self.gate = None
+        self.fence = None
         self.request = 0
         self.started_at = started_at
         self.attempt = 1

@@ -1,7 +1,7 @@
 """The lease state machine: decides which activations of this member may run. Pure functions, no I/O.
 
-A member holds and renews one lease per database shard. The expiry time is stored in a gate (`actor/gate.py`). When the
-lease expires:
+A member holds and renews one lease per database shard. The expiry time is stored in a fence (`actor/fence.py`). When
+the lease expires:
 
     * No new turn starts. Messages wait, and requests are rejected if the database stays unavailable (`refuses_at`).
       A running turn continues, but its reply and messages fail with FencedError, and its writes with StateFencedError.
@@ -20,7 +20,7 @@ Two events put the ownership of existing activations in doubt:
 
 An *era* is the set of activations granted or confirmed between two such events. An event ends the current era and sets
 its *standing*, which applies until the database has confirmed each activation and so moved it to a newer era. `Shard`
-has one gate per era, so an event costs the same for any number of activations, and covers those still starting.
+has one fence per era, so an event costs the same for any number of activations, and covers those still starting.
 
     Confirmed     run while the lease is valid
     Unconfirmed   data loss under a valid lease: run until `confirm_by`, while their records are restored
@@ -410,7 +410,7 @@ Action: TypeAlias = Rejoin | Restore | Verify | DropHeld | Lost
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """The lease after an event, and the actions to take in addition to updating the gates."""
+    """The lease after an event, and the actions to take in addition to updating the fences."""
 
     lease: ShardLease
     actions: tuple[Action, ...] = ()
@@ -476,7 +476,7 @@ def renewed(
 
 
 def failed(lease: ShardLease) -> ShardLease:
-    """Record a failed renewal. The gates shut automatically at `valid_until`."""
+    """Record a failed renewal. The fences shut automatically at `valid_until`."""
     return replace(lease, failures=lease.failures + 1)
 
 

@@ -75,13 +75,13 @@ def report_activation(hosted: HostedKind | None, identity: str, now: float, stor
             failure="" if failure is None else text_of(failure),
             storage=storage,
         )
-    gate, box = cell.gate, cell.box
+    fence, box = cell.fence, cell.box
     waiting = list(islice(chain(box or (), parked), ROWS_MAX))
     in_line = 0 if box is None or box.line is None else len(box.line)
     return ActivationReport(
         state=_state_of(cell, pending),
         token=cell.token,
-        may_act_s=None if gate is None else max(0.0, gate.valid_until - gate.boottime()),
+        may_act_s=None if fence is None else max(0.0, fence.valid_until - fence.boottime()),
         age_s=max(0.0, now - cell.created_at),
         idle_s=max(0.0, now - cell.idle_since) if cell.is_idle else 0.0,
         turns=_turns_of(cell, now),

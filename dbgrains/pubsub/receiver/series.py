@@ -94,10 +94,10 @@ class Series(Generic[SenderT]):
 
     async def _turns(self, cell: TurnCell) -> Any:
         """Returns the result of the last turn, or `_NEEDS_NEW_CONTEXT`."""
-        running, sender, gate, actor = cell._status, self.sender, cell.gate, cell._actor
+        running, sender, fence, actor = cell._status, self.sender, cell.fence, cell._actor
         context, task = self._context, asyncio.current_task() if running & MAY_WAIT else None
         for message, headers in self._messages:
-            if gate is not None and gate.boottime() >= gate.valid_until:
+            if fence is not None and fence.boottime() >= fence.valid_until:
                 break
             if cell._rare is not None:
                 cell._track_activity(message, headers)

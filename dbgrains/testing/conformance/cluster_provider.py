@@ -20,7 +20,7 @@ from typing import Any, Protocol, runtime_checkable
 import pytest
 import pytest_asyncio
 
-from dbgrains.actor.gate import Gate
+from dbgrains.actor.fence import Fence
 from dbgrains.config import ClusterConfig, LeaseConfig
 from dbgrains.errors import DbgrainsError
 from dbgrains.interfaces.plugins import Activation, Answer, ClusterProvider
@@ -73,7 +73,7 @@ class RecordingServices:
         self.view = NO_VIEW
         self.orders_views = True
         self.uses_views = False
-        self.registration: Gate | None = None
+        self.registration: Fence | None = None
         self.blocked: frozenset[str] = frozenset()
         self.is_reached = True
         """True if the other members can reach this one."""
@@ -90,7 +90,7 @@ class RecordingServices:
 
     def registered_until(self, boottime: float) -> None:
         if self.registration is None:
-            self.registration = Gate(self.clock.boottime)
+            self.registration = Fence(self.clock.boottime)
         self.registration.extend(boottime)
 
     def on_view(self, installed: Callable[[View], None]) -> None:
@@ -155,7 +155,7 @@ class RecordingServices:
     def drop(self, activation: Activation, reason: str) -> None:
         raise NotImplementedError
 
-    def refuse_requests(self, gate: Gate, refusal: Callable[[], DbgrainsError]) -> None:
+    def refuse_requests(self, fence: Fence, refusal: Callable[[], DbgrainsError]) -> None:
         raise NotImplementedError
 
 

@@ -1,7 +1,7 @@
 """The history of a simulated run: when each activation could act, which calls were made, and their results.
 
 A `Watcher` inspects each member after each iteration of its event loop. Only time changes between iterations, so the
-recorded intervals are exact. An interval starts when an activation's gate is first seen open. It ends when the gate
+recorded intervals are exact. An interval starts when an activation's fence is first seen open. It ends when the fence
 closes or expires, or when the process stops.
 
 `checkers` evaluates the history after the run.
@@ -232,8 +232,8 @@ class Watcher:
     def _until(self, process: SimulatedProcess, cell: GrainCell) -> float:
         if cell.is_stopped:
             return 0.0
-        gate = cell.gate
-        return FOREVER if gate is None else process.true_time(gate.valid_until)
+        fence = cell.fence
+        return FOREVER if fence is None else process.true_time(fence.valid_until)
 
     def _end(self, known: dict[GrainCell, Interval], cell: GrainCell, now: float) -> None:
         interval = known.pop(cell)

@@ -1,6 +1,6 @@
 """
 Goal: the promises of `lifecycle`, `cell`, `turns` and `workers` hold in situations that no test was written for.
-Method: trees of actors of every shape (plain, async, waiting; bounded, gated, supervised in different ways) do random
+Method: trees of actors of every shape (plain, async, waiting; bounded, fenced, supervised in different ways) do random
 things to each other: send, ask, answer late, fail, stop, restart, spawn, watch. Each actor checks from inside what it
 can see. The whole tree is checked when all actors are idle, and after they have stopped. One seed repeats a run.
 """
@@ -18,13 +18,13 @@ import pytest
 
 from dbgrains.actor.actor_cell import ActorCell, start_cell
 from dbgrains.actor.context import Context
-from dbgrains.actor.gate import Gate
+from dbgrains.actor.fence import Fence
 from dbgrains.actor.mailbox import Overflow, bounded
 from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping, Terminated
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, ReplyTo
 from dbgrains.actor.props import Props
-from dbgrains.actor.reply import GatedReply
+from dbgrains.actor.reply import FencedReply
 from dbgrains.actor.supervision import AllForOne, AlwaysRestart, Directive, ExponentialBackoff, OneForOne
 from dbgrains.actor.system import ActorSystem
 from dbgrains.config import ActorSystemConfig
@@ -35,7 +35,7 @@ from tests.waiting import until
 ACTORS_MAX = 60
 LETTERS = {Started: "S", Stopping: "g", Stopped: "p", Restarting: "R"}
 LIFE = re.compile(r"(S[mT]*(RS[mT]*)*(g?p|R))?")
-"""Started first; nothing between Restarting and the next Started; Stopping, unless the gate is shut; Stopped, once;
+"""Started first; nothing between Restarting and the next Started; Stopping, unless the fence is shut; Stopped, once;
 nothing more.
 
 An actor that is stopped before its Started turn hears of nothing, neither the first time nor after a restart.
@@ -90,7 +90,7 @@ class World:
         """Notes that may arrive in another order than they were sent in."""
         self.is_calm = False
         """Whether actors must start nothing new."""
-        self.gates = [Gate(SystemClock().boottime, float("inf")) for _ in range(2)]
+        self.fences = [Fence(SystemClock().boottime, float("inf")) for _ in range(2)]
 
     def check(self, holds: bool, text: str) -> None:
         if not holds:
@@ -99,7 +99,7 @@ class World:
     def props(self) -> Props:
         random = self.random
         shape = random.choice([PlainNode, QuickNode, WaitingNode, WaitingNode])
-        gate = random.choice([*self.gates, None, None, None, None])
+        fence = random.choice([*self.fences, None, None, None, None])
         if random.random() < 0.05:
             attempts = iter([True, random.random() < 0.5])
 
@@ -125,9 +125,9 @@ class World:
         )
         if random.random() < 0.3:
             props = props.with_mailbox(bounded(3, random.choice([Overflow.ERROR, Overflow.DROP_OLDEST])))
-        if gate is not None:
+        if fence is not None:
             props = props.with_spawner(
-                lambda call: start_cell(ActorCell(call.system, call.props, call.id, call.parent, gate), call.parent)
+                lambda call: start_cell(ActorCell(call.system, call.props, call.id, call.parent, fence), call.parent)
             )
         return props
 
@@ -154,7 +154,7 @@ class Node:
         self.world = world
         self.id = cell.self.id
         self.cell = cell
-        """Cell of the actor, with a gate of its own, with the gate of its parent, or without one."""
+        """Cell of the actor, with a fence of its own, with the fence of its parent, or without one."""
         self.busy = False
         self.watched: set[PID] = set()
         self.former_children: set[PID] = set()
@@ -171,9 +171,9 @@ class Node:
         self.busy = True
         world.check(world.nodes[self.id] is self, f"{self.id}: a replaced instance got {message!r}")
         world.lives[self.id].append(LETTERS.get(type(message), "T" if isinstance(message, Terminated) else "m"))
-        gate = self.cell.gate
-        if gate is not None and not isinstance(message, Stopped):
-            world.check(gate.is_open, f"{self.id}: {message!r} began although the gate was shut")
+        fence = self.cell.fence
+        if fence is not None and not isinstance(message, Stopped):
+            world.check(fence.is_open, f"{self.id}: {message!r} began although the gate was shut")
         match message:
             case Note(sender, _, number) if message not in world.forwarded:
                 key = (sender, self.id)
@@ -244,7 +244,7 @@ class Node:
 
         context.reenter_after(_pause(self.world.random.randrange(4)), callback)
         sender = context.sender
-        spy = sender.sender if isinstance(sender, GatedReply) else sender
+        spy = sender.sender if isinstance(sender, FencedReply) else sender
         if isinstance(spy, Spy) and not spy.answers and context.message not in self.world.forwarded:
             spy.is_promised = True
         return _KEPT
@@ -305,7 +305,7 @@ def _lives(system: ActorSystem, pid: PID) -> bool:
 
 
 async def _outsider(world: World, name: str, steps: int) -> None:
-    """A task outside: sends, asks, stops, restarts; moves the gates."""
+    """A task outside: sends, asks, stops, restarts; moves the fences."""
     system, random = world.system, world.random
     for _ in range(steps):
         target = world.some_pid()
@@ -325,11 +325,11 @@ async def _outsider(world: World, name: str, steps: int) -> None:
                 if isinstance(cell, ActorCell) and random.random() < 0.3:
                     cell.cancel_turn(RequestError("drawn"))
             case 9:
-                gate = random.choice(world.gates)
-                if gate.is_open:
-                    gate.shut()
+                fence = random.choice(world.fences)
+                if fence.is_open:
+                    fence.shut()
                 else:
-                    gate.extend(float("inf"))
+                    fence.extend(float("inf"))
             case 10 if len(world.pids) < ACTORS_MAX:
                 world.spawned(system.root.spawn(world.props()), None)
         await _pause(random.choice([0, 1, 1, 2]))
@@ -351,8 +351,8 @@ async def test_whatever_happens_turns_lives_orders_and_answers_are_as_promised(s
         world.spawned(system.root.spawn(world.props()), None)
 
     await asyncio.gather(*(_outsider(world, f"outsider-{n}", 150) for n in range(4)))
-    for gate in world.gates:
-        gate.extend(float("inf"))
+    for fence in world.fences:
+        fence.extend(float("inf"))
     world.is_calm = True
     await until(lambda: _at_rest(world), 10.0)
     await _pause(5)  # an answer that is there still has to wake the task that asked

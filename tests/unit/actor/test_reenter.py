@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from dbgrains.actor.context import Context
-from dbgrains.actor.gate import Gate
+from dbgrains.actor.fence import Fence
 from dbgrains.actor.messages import Lifecycle
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props
@@ -169,18 +169,18 @@ async def test_a_request_can_be_waited_for_without_keeping_others_out(system: Ac
 
 
 async def test_a_later_turn_waits_behind_a_shut_gate(system: ActorSystem) -> None:
-    gate = Gate(lambda: 0.0, 1.0)
+    fence = Fence(lambda: 0.0, 1.0)
     actor = Reenters(lambda context, done: done.result())
     pid = spawn(system, actor)
     cell = cell_of(system, pid)
-    cell.change_gate(gate)
+    cell.change_fence(fence)
     request = system.root.request_future(pid, "one")
     await system.root.request_async(pid, "settle")
-    gate.shut()
+    fence.shut()
     actor.future.set_result("late")
-    await until(lambda: "parked=1" in repr(gate))
+    await until(lambda: "parked=1" in repr(fence))
     assert not request.done
-    gate.extend(1.0)
+    fence.extend(1.0)
 
     assert await request == "late"
 

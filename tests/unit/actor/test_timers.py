@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from dbgrains.actor.context import Context
-from dbgrains.actor.gate import Gate
+from dbgrains.actor.fence import Fence
 from dbgrains.actor.mailbox import bounded
 from dbgrains.actor.messages import Lifecycle, NotInfluenceReceiveTimeout, ReceiveTimeout
 from dbgrains.actor.pid import PID
@@ -133,12 +133,12 @@ def test_a_timer_leaves_out_its_beats_while_its_owner_may_not_act() -> None:
         target, target_pid = spawn(system)
         _, pid = spawn(system, lambda context: context.timers.send_repeatedly(0.005, target_pid, "tick"))
         await until(lambda: target.seen)
-        gate = Gate(lambda: 0.0)
-        cell_of(system, pid).change_gate(gate)
+        fence = Fence(lambda: 0.0)
+        cell_of(system, pid).change_fence(fence)
         target.seen.clear()
         await asyncio.sleep(1.0)
         assert target.seen == []
-        gate.extend(1.0)
+        fence.extend(1.0)
 
         await until(lambda: target.seen)
 

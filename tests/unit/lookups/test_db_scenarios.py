@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 from structlog.testing import capture_logs
 
-from dbgrains.actor.gate import Gate
+from dbgrains.actor.fence import Fence
 from dbgrains.errors import StorageUnavailableError
 from dbgrains.interfaces.plugins import Later
 from dbgrains.lookups.db.lease import Era
@@ -294,15 +294,15 @@ def test_a_flush_interrupts_no_running_grain_and_its_owner_restores_the_record()
 def test_a_record_that_the_storage_denied_is_restored_at_once_after_a_flush_and_not_when_it_was_deleted():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         grain = one.active["x"]
-        assert grain.gate is not None
+        assert grain.fence is not None
         world.database.flush()
 
-        assert await one.lookup.confirm(identity("x"), grain.token, grain.gate)
+        assert await one.lookup.confirm(identity("x"), grain.token, grain.fence)
         assert (world.record("x").owner, world.record("x").token) == (one.id, grain.token)
 
         await asyncio.sleep(LEASE.quarantine_s + 1)
         del world.database.shard(CLUSTER, 0).records["counter/x"]
-        assert not await one.lookup.confirm(identity("x"), grain.token, grain.gate)
+        assert not await one.lookup.confirm(identity("x"), grain.token, grain.fence)
 
     play(story)
 
@@ -310,12 +310,12 @@ def test_a_record_that_the_storage_denied_is_restored_at_once_after_a_flush_and_
 def test_a_record_that_cannot_be_confirmed_soon_is_the_storages_fault():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         grain = one.active["x"]
-        assert grain.gate is not None
+        assert grain.fence is not None
         one.wire.losing.add("renew")
         world.database.flush()
 
         with pytest.raises(StorageUnavailableError, match=r"counter/x: the storage lost .* within 1\.5 s"):
-            await one.lookup.confirm(identity("x"), grain.token, grain.gate)
+            await one.lookup.confirm(identity("x"), grain.token, grain.fence)
 
     play(story)
 
@@ -470,7 +470,7 @@ def test_r4_a_grain_that_cannot_be_confirmed_stops_before_the_shard_opens():
         # Its renewals keep the shard closed (R8), but not for ever, and it stops a margin before that ends.
         assert world.now <= flushed_at + 3 * LEASE.quarantine_s - LEASE.margin_s
         assert world.database.shard(CLUSTER, 0).history.opens >= world.database.now_us
-        assert one.lookup._incarnation.shards[0].gate.is_open  # the lease itself is fine
+        assert one.lookup._incarnation.shards[0].fence.is_open  # the lease itself is fine
         await call_until_ok(world, two, "x", LEASE.quarantine_s)
 
     play(story)
@@ -711,11 +711,11 @@ def test_an_audit_looks_at_a_few_of_many_activations_in_one_iteration_of_the_eve
     looked = [0]
     era_of = Shard.era_of
 
-    def counted(shard: Shard, gate: Gate | None) -> Era | None:
+    def counted(shard: Shard, fence: Fence | None) -> Era | None:
         if not looked[-1]:
             asyncio.get_running_loop().call_soon(looked.append, 0)
         looked[-1] += 1
-        return era_of(shard, gate)
+        return era_of(shard, fence)
 
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         await asyncio.gather(*(one.call(f"y{n}") for n in range(600)))

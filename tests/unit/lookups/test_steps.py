@@ -124,7 +124,7 @@ async def test_a_member_that_is_left_out_while_it_leaves_lets_nothing_act():
 
         site.agent.deregister("test", leaving.member_id)
 
-        assert not grain.gate.is_open
+        assert not grain.fence.is_open
         with pytest.raises(RequestError):
             await nap
         await left

@@ -1,7 +1,7 @@
 """Members with real lookups over one database in memory, in virtual time, and a judge that watches them.
 
 Each member plays what the cluster does around its lookup: it keeps the activations, admits one at a time per
-identity, lets grains take turns behind their gates, and joins again when it is lost. What is judged:
+identity, lets grains take turns behind their fences, and joins again when it is lost. What is judged:
 
     I1  at no time may two activations of one identity act
     I2  a token of an identity belongs to one incarnation
@@ -15,7 +15,7 @@ import random
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any, TypeVar
 
-from dbgrains.actor.gate import Gate
+from dbgrains.actor.fence import Fence
 from dbgrains.backends.memory.database import MemoryDatabase
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.config import ClusterConfig, LeaseConfig
@@ -128,28 +128,28 @@ class Wire:
 
 
 class Grain:
-    """An activation: a token behind a gate."""
+    """An activation: a token behind a fence."""
 
     def __init__(self, member: TestMember, name: str, granted: Granted) -> None:
         self.member = member
         self.name = name
         self.token = granted.token
-        self.gate: Gate | None = granted.gate
+        self.fence: Fence | None = granted.gate
         self.alive = True
 
     @property
     def cluster_identity(self) -> ClusterIdentity:
         return identity(self.name)
 
-    def change_gate(self, gate: Gate) -> None:
-        self.gate = gate
+    def change_fence(self, fence: Fence) -> None:
+        self.fence = fence
 
     @property
     def may_act(self) -> bool:
-        """The gate is open in a process that runs. (A process that stands still does nothing, whatever its gate.)"""
+        """The fence is open in a process that runs. (A process that stands still does nothing, whatever its fence.)"""
         wire = self.member.wire
         runs = not wire.crashed and wire.paused_until <= asyncio.get_running_loop().time()
-        return self.alive and runs and self.gate is not None and self.gate.is_open
+        return self.alive and runs and self.fence is not None and self.fence.is_open
 
     def __repr__(self) -> str:
         return f"{self.name}@{self.member.id}#{self.token}"
@@ -219,8 +219,8 @@ class TestMember:
         if self.active.get(grain.name) is grain:
             del self.active[grain.name]
 
-    def refuse_requests(self, gate: Gate, refusal: Callable[[], DbgrainsError]) -> None:
-        gate.refuse_requests(refusal)
+    def refuse_requests(self, fence: Fence, refusal: Callable[[], DbgrainsError]) -> None:
+        fence.refuse_requests(refusal)
 
     def notify(self, what: str, text: str) -> None:
         """No operator looks."""

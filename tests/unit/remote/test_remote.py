@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 
 from dbgrains.actor.actor_cell import ActorCell
 from dbgrains.actor.dead_letter import DeadLetter, DeadLetterResponse
-from dbgrains.actor.gate import Gate
+from dbgrains.actor.fence import Fence
 from dbgrains.actor.messages import Terminated
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
@@ -535,9 +535,9 @@ async def test_what_waits_for_a_connection_leaves_only_if_its_sender_may_still_a
     assert peers.network is not None
     peers.network.hold("a", "b")
     recorder, messages = b.recorder()
-    gates = [Gate(a.system.clock.boottime, math.inf) for _ in range(2)]
+    gates = [Fence(a.system.clock.boottime, math.inf) for _ in range(2)]
     cells = [
-        ActorCell(a.system, Props.from_function(lambda _: None), str(n), gate=gate) for n, gate in enumerate(gates)
+        ActorCell(a.system, Props.from_function(lambda _: None), str(n), fence=gate) for n, gate in enumerate(gates)
     ]
     for cell in cells:
         a.system.registry.add(cell.id, cell)

@@ -9,7 +9,7 @@ import pytest
 
 from dbgrains.actor.actor_cell import ActorCell
 from dbgrains.actor.context import Context
-from dbgrains.actor.gate import Gate
+from dbgrains.actor.fence import Fence
 from dbgrains.actor.messages import Lifecycle, Started, Stopped
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import ReplyTo
@@ -19,7 +19,7 @@ from dbgrains.actor.supervision import AlwaysRestart
 from dbgrains.actor.system import ActorSystem
 from dbgrains.errors import FencedError, Outcome
 from tests.unit.actor.conftest import name_of
-from tests.unit.actor.test_gates import Lease, gated
+from tests.unit.actor.test_fences import Lease, fenced
 from tests.waiting import until
 
 
@@ -45,9 +45,9 @@ def child_of(cell: ActorCell) -> PID:
     return cell.children[0]
 
 
-def spawned(system: ActorSystem, props: Props, gate: Gate) -> ActorCell:
-    """A started actor behind `gate` with one child."""
-    return gated(system, Parent(props).receive, gate)
+def spawned(system: ActorSystem, props: Props, fence: Fence) -> ActorCell:
+    """A started actor behind `fence` with one child."""
+    return fenced(system, Parent(props).receive, fence)
 
 
 def recording(seen: list[object]) -> Props:
@@ -71,7 +71,7 @@ async def test_children_stand_still_with_their_parent_and_go_on_with_it(
         "pool": lambda: pool(worker, 3, RoundRobin()),
         "group": lambda: group([system.root.spawn(worker)], RoundRobin()),
     }[shape]()
-    parent = spawned(system, props, lease.gate)
+    parent = spawned(system, props, lease.fence)
     target = child_of(parent)
     if shape == "grandchild":
         cell = system.registry.get(target.id)
@@ -92,7 +92,7 @@ async def test_children_stand_still_with_their_parent_and_go_on_with_it(
 
 async def test_a_parent_that_moves_to_another_gate_takes_its_children_along(system: ActorSystem, lease: Lease) -> None:
     seen: list[object] = []
-    parent = spawned(system, Props.from_function(Parent(recording(seen)).receive), lease.gate)
+    parent = spawned(system, Props.from_function(Parent(recording(seen)).receive), lease.fence)
     middle = system.registry.get(child_of(parent).id)
     assert isinstance(middle, ActorCell)
     await until(lambda: middle.children)
@@ -100,7 +100,7 @@ async def test_a_parent_that_moves_to_another_gate_takes_its_children_along(syst
     request = system.root.request_future(child_of(middle), "hello")
 
     other = Lease()
-    parent.change_gate(other.gate)
+    parent.change_fence(other.fence)
 
     assert await request == "answered"
     lease.renew()
@@ -121,7 +121,7 @@ async def test_what_a_child_does_outside_of_its_turns_does_not_leave_either(syst
             kept.append(context.sender)
 
     kept: list[Any] = []
-    parent = spawned(system, Props.from_function(receive), lease.gate)
+    parent = spawned(system, Props.from_function(receive), lease.fence)
     first, second = (system.root.request_future(child_of(parent), n) for n in range(2))
     await until(lambda: len(kept) == 2)
     assert contexts[0].may_act
@@ -152,7 +152,7 @@ async def test_an_actor_that_may_not_act_any_more_only_cleans_up(system: ActorSy
 
         return receive
 
-    cell = gated(system, diary("parent"), lease.gate)
+    cell = fenced(system, diary("parent"), lease.fence)
     await until(lambda: told["child"])
     lease.run_out()
     await system.root.stop_and_wait(cell.self)
@@ -171,7 +171,7 @@ async def test_a_restart_waits_until_the_old_instance_may_act(system: ActorSyste
         return "fine"
 
     props = Props.from_function(receive).with_guardian_supervisor(AlwaysRestart())
-    cell = ActorCell(system, props, "failing", gate=lease.gate)
+    cell = ActorCell(system, props, "failing", fence=lease.fence)
     system.registry.add(cell.id, cell)
     cell.start()
     system.root.send(cell.self, "fail")
@@ -196,7 +196,7 @@ async def test_an_actor_that_waits_for_its_restart_cleans_up_when_it_is_stopped(
             lease.run_out()
             raise ValueError("broken")
 
-    cell = gated(system, receive, lease.gate)
+    cell = fenced(system, receive, lease.fence)
     system.root.send(cell.self, "fail")
     await asyncio.sleep(0.01)
 
@@ -265,12 +265,12 @@ async def test_aborting_ends_the_turns_of_children_but_leaves_who_cleans_up_alon
             await go.wait()
             log.append("clean")
 
-    cell = gated(system, parent, lease.gate)
+    cell = fenced(system, parent, lease.fence)
     await until(lambda: cell.children)
     request = system.root.request_future(child_of(cell), "work")
     await until(lambda: system.workers.waiting_turns == 1)
 
-    cell.change_gate(Gate(lambda: 0.0))
+    cell.change_fence(Fence(lambda: 0.0))
     cell.stop_cell()
     cell.abort(FencedError("the lease is lost"))
     with pytest.raises(FencedError) as lost:
@@ -299,7 +299,7 @@ async def test_a_timer_that_is_due_while_its_owner_may_not_act_is_not_lost(
         elif not isinstance(context.message, Lifecycle):
             ticks.append(context.message)
 
-    cell = gated(system, receive, lease.gate)
+    cell = fenced(system, receive, lease.fence)
     lease.run_out()
     await asyncio.sleep(0.05)
     assert ticks == []
@@ -317,6 +317,6 @@ async def test_an_answer_through_a_turn_of_a_router_is_a_copy(system: ActorSyste
             context.send(context.sender, rows)
             rows.clear()
 
-    router = child_of(spawned(system, pool(Props.from_function(flush), 1, RoundRobin()), lease.gate))
+    router = child_of(spawned(system, pool(Props.from_function(flush), 1, RoundRobin()), lease.fence))
 
     assert await system.root.request_async(router, BroadcastMessage("flush")) == [1]

@@ -1,4 +1,4 @@
-"""Gates: an actor whose lease is gone starts no turn, and sends nothing."""
+"""Fences: an actor whose lease is gone starts no turn, and sends nothing."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from dbgrains.actor.actor_cell import ActorCell
 from dbgrains.actor.context import Context
-from dbgrains.actor.gate import NEVER, Gate
+from dbgrains.actor.fence import NEVER, Fence
 from dbgrains.actor.mailbox import bounded
 from dbgrains.actor.mailbox.batching import batching
 from dbgrains.actor.messages import Lifecycle
@@ -24,18 +24,18 @@ from tests.waiting import until
 
 
 class Lease:
-    """A gate with a clock that only moves when told to."""
+    """A fence with a clock that only moves when told to."""
 
     def __init__(self, until: float = 10.0) -> None:
         self.time = 0.0
-        self.gate = Gate(lambda: self.time, until)
+        self.fence = Fence(lambda: self.time, until)
 
     def run_out(self) -> None:
         """End the permission as after a pause of the process: the time has passed, and `shut` was not called."""
-        self.time = self.gate.valid_until
+        self.time = self.fence.valid_until
 
     def renew(self) -> None:
-        self.gate.extend(self.time + 10.0)
+        self.fence.extend(self.time + 10.0)
 
 
 @pytest.fixture
@@ -43,9 +43,9 @@ def lease() -> Lease:
     return Lease()
 
 
-def gated(system: ActorSystem, receive: Callable[[Context], Any], gate: Gate) -> ActorCell:
-    """A started cell behind `gate`, hosted as another layer would."""
-    cell = ActorCell(system, Props.from_function(receive), system.registry.next_id(), gate=gate)
+def fenced(system: ActorSystem, receive: Callable[[Context], Any], fence: Fence) -> ActorCell:
+    """A started cell behind `fence`, hosted as another layer would."""
+    cell = ActorCell(system, Props.from_function(receive), system.registry.next_id(), fence=fence)
     system.registry.add(cell.id, cell)
     cell.start()
     return cell
@@ -65,14 +65,14 @@ async def test_a_shut_gate_keeps_messages_and_an_open_one_runs_them_in_order(
         seen.append(context.message)
         return receive(context) if receive is plain else context.message
 
-    cell = gated(system, recording, lease.gate)
+    cell = fenced(system, recording, lease.fence)
     assert await system.root.request_async(cell.self, "open") == "open"
     seen.clear()
     lease.run_out()
 
     assert call_inline(cell, "no", None, 30.0) is NOT_INLINE
     requests = [system.root.request_future(cell.self, n) for n in range(5)]
-    await until(lambda: "parked=1" in repr(lease.gate))
+    await until(lambda: "parked=1" in repr(lease.fence))
     assert seen == []
     lease.renew()
 
@@ -85,10 +85,10 @@ async def test_an_answer_does_not_leave_after_the_gate_was_shut_during_its_turn(
 ) -> None:
     def loses_its_lease(context: Context) -> object:
         if not isinstance(context.message, Lifecycle):
-            lease.gate.shut()
+            lease.fence.shut()
         return "secret"
 
-    cell = gated(system, loses_its_lease, lease.gate)
+    cell = fenced(system, loses_its_lease, lease.fence)
     with pytest.raises(FencedError) as caught:
         call_inline(cell, "hello", None, 30.0)
     assert caught.value.outcome is Outcome.MAY_HAVE_RUN
@@ -113,7 +113,7 @@ async def test_an_answer_does_not_leave_after_the_gate_was_shut_while_its_turn_w
             return None
         return "secret"
 
-    cell = gated(system, waits, lease.gate)
+    cell = fenced(system, waits, lease.fence)
     request = system.root.request_future(cell.self, "hello")
     await until(lambda: system.workers.waiting_turns == 1)
     lease.run_out()
@@ -131,7 +131,7 @@ async def test_an_answer_that_is_given_later_passes_the_gate_as_well(system: Act
             assert isinstance(context.sender, ReplyTo)
             kept.append(context.sender)
 
-    cell = gated(system, keeps, lease.gate)
+    cell = fenced(system, keeps, lease.fence)
     first, second, third = (system.root.request_future(cell.self, n) for n in range(3))
     await until(lambda: len(kept) == 3)
 
@@ -174,7 +174,7 @@ async def test_nothing_leaves_an_actor_whose_gate_is_shut(system: ActorSystem, l
         lease.renew()
         return 1
 
-    cell = gated(system, acts, lease.gate)
+    cell = fenced(system, acts, lease.fence)
     call_inline(cell, "go", None, 30.0)
 
     assert len(raised) == 1
@@ -182,14 +182,14 @@ async def test_nothing_leaves_an_actor_whose_gate_is_shut(system: ActorSystem, l
 
 
 async def test_an_actor_behind_a_shut_gate_is_made_only_when_it_opens(system: ActorSystem, lease: Lease) -> None:
-    lease.gate.shut()
+    lease.fence.shut()
     made: list[str] = []
 
     def producer() -> Any:
         made.append("made")
         return type("Actor", (), {"receive": lambda self, context: "alive"})()
 
-    cell = ActorCell(system, Props.from_producer(producer), "a", gate=lease.gate)
+    cell = ActorCell(system, Props.from_producer(producer), "a", fence=lease.fence)
     system.registry.add("a", cell)
     cell.start()
     request = system.root.request_future(cell.self, "hello")
@@ -204,18 +204,18 @@ async def test_moving_to_an_open_gate_wakes_what_waited_and_the_old_gate_forgets
     system: ActorSystem, lease: Lease
 ) -> None:
     other = Lease()
-    cell = gated(system, plain, lease.gate)
+    cell = fenced(system, plain, lease.fence)
     lease.run_out()
     request = system.root.request_future(cell.self, "hello")
-    await until(lambda: "parked=1" in repr(lease.gate))
+    await until(lambda: "parked=1" in repr(lease.fence))
     shut = Lease(NEVER)
-    cell.change_gate(shut.gate)
-    assert ("parked=0" in repr(lease.gate), "parked=1" in repr(shut.gate)) == (True, True)
-    cell.change_gate(other.gate)
+    cell.change_fence(shut.fence)
+    assert ("parked=0" in repr(lease.fence), "parked=1" in repr(shut.fence)) == (True, True)
+    cell.change_fence(other.fence)
 
     assert await request == "hello"
-    assert cell.gate is other.gate
-    cell.change_gate(None)
+    assert cell.fence is other.fence
+    cell.change_fence(None)
     assert call_inline(cell, "free", None, 30.0) == "free"
 
 
@@ -227,14 +227,14 @@ async def test_opening_a_gate_twice_or_while_the_actor_runs_disturbs_nothing(sys
             await go.wait()
         return context.message
 
-    cell = gated(system, waits, lease.gate)
+    cell = fenced(system, waits, lease.fence)
     first = system.root.request_future(cell.self, "wait")
     await until(lambda: system.workers.waiting_turns == 1)
     lease.run_out()
     second = system.root.request_future(cell.self, "second")
     lease.renew()
     lease.renew()
-    cell.gate_opened()
+    cell.fence_opened()
     go.set()
 
     assert (await first, await second) == ("wait", "second")
@@ -251,16 +251,16 @@ async def test_a_gate_that_turns_away_refuses_the_requests_that_wait_and_keeps_t
 ) -> None:
     seen: list[object] = []
     props = Props.from_function(lambda context: seen.append(context.message))
-    cell = ActorCell(system, props if mailbox is None else props.with_mailbox(mailbox), "waiting", gate=lease.gate)
+    cell = ActorCell(system, props if mailbox is None else props.with_mailbox(mailbox), "waiting", fence=lease.fence)
     system.registry.add(cell.id, cell)
     cell.start()
     lease.run_out()
     before = [system.root.request_future(cell.self, n) for n in range(2)]
     system.root.send(cell.self, "told")
     before.append(system.root.request_future(cell.self, 2))
-    await until(lambda: "parked=1" in repr(lease.gate))
+    await until(lambda: "parked=1" in repr(lease.fence))
 
-    lease.gate.refuse_requests(storage_away)
+    lease.fence.refuse_requests(storage_away)
     after = system.root.request_future(cell.self, 3)
 
     for request in (*before, after):
@@ -273,9 +273,9 @@ async def test_a_gate_that_turns_away_refuses_the_requests_that_wait_and_keeps_t
 
 
 async def test_requests_wait_again_after_the_gate_was_open(system: ActorSystem, lease: Lease) -> None:
-    cell = gated(system, plain, lease.gate)
+    cell = fenced(system, plain, lease.fence)
     lease.run_out()
-    lease.gate.refuse_requests(storage_away)
+    lease.fence.refuse_requests(storage_away)
     with pytest.raises(StorageUnavailableError):
         await system.root.request_async(cell.self, "no")
     lease.renew()
@@ -283,7 +283,7 @@ async def test_requests_wait_again_after_the_gate_was_open(system: ActorSystem, 
 
     lease.run_out()
     waits = system.root.request_future(cell.self, "later")
-    await until(lambda: "parked=1" in repr(lease.gate))
+    await until(lambda: "parked=1" in repr(lease.fence))
     assert not waits.done
     lease.renew()
 
@@ -293,16 +293,16 @@ async def test_requests_wait_again_after_the_gate_was_open(system: ActorSystem, 
 async def test_an_actor_can_be_stopped_behind_a_shut_gate_and_its_callers_hear_of_it(
     system: ActorSystem, lease: Lease
 ) -> None:
-    cell = gated(system, plain, lease.gate)
+    cell = fenced(system, plain, lease.fence)
     lease.run_out()
     request = system.root.request_future(cell.self, "hello")
-    await until(lambda: "parked=1" in repr(lease.gate))
+    await until(lambda: "parked=1" in repr(lease.fence))
     cell.stop_cell()
 
     with pytest.raises(NotHereError, match="nothing was run"):
         await request
     await until(lambda: cell.is_stopped)
-    assert "parked=0" in repr(lease.gate)
+    assert "parked=0" in repr(lease.fence)
 
 
 async def test_a_turn_that_waits_can_be_cancelled_with_the_error_its_caller_gets(system: ActorSystem) -> None:
