@@ -46,7 +46,7 @@ _NO_CALLS: Final[frozenset[int]] = frozenset()
 class AwaitedCall(msgspec.Struct, eq=False):
     """An outgoing call that a turn awaits: `with begin_call(...) as call`.
 
-    Send it with this object's `headers` and `timeout`. If `is_late`, the grace period has expired: raise `refusal`
+    Send it with this object's `headers` and `timeout`. If `is_late`, the grace period has expired: raise `rejection`
     instead.
     """
 
@@ -63,7 +63,7 @@ class AwaitedCall(msgspec.Struct, eq=False):
     stream: object = None
     """The stream that the call has opened. The turn counts as waiting for it until `end_reading`."""
 
-    async def refusal(self, target: str) -> RequestTimeoutError:
+    async def rejection(self, target: str) -> RequestTimeoutError:
         """Return the error for a call that is too late. Yields first, in case the turn retries in a loop."""
         await asyncio.sleep(0)
         self.is_shortened = False

@@ -169,9 +169,9 @@ class HostedKind:
         retries, max_s = (STORAGE_RETRIES, STORAGE_BACKOFF_MAX_S) if is_storage else (0, BACKOFF_MAX_S)
         if count > retries:
             now += backoff_s(count - retries - 1, first_s=BACKOFF_MIN_S, max_s=max_s, jitter=0.0, random=0.0)
-        self.refuse_until(now, identity, error, count)
+        self.reject_until(now, identity, error, count)
 
-    def refuse_until(self, until: float, identity: str, error: DbgrainsError, count: int = 0) -> None:
+    def reject_until(self, until: float, identity: str, error: DbgrainsError, count: int = 0) -> None:
         """Reject requests that would activate the identity with `error`, until the given time."""
         self.failures[identity] = RecentFailure(error, count, until)
         if len(self.failures) > FAILURES_MAX:

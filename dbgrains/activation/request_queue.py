@@ -43,7 +43,7 @@ class QueueLimit:
         self.count -= 1
         self._lines.leave(size)
 
-    def refusal(self, kind: str, identity: str) -> OverloadedError | None:
+    def rejection(self, kind: str, identity: str) -> OverloadedError | None:
         """The error for a new request to this grain if the limit is reached, otherwise None."""
         if self._lines.have_room() if self._count_max is None else self.count < self._count_max:
             return None
@@ -57,7 +57,7 @@ class RequestQueue(Generic[T]):
     """A FIFO queue with constant-time removal. Requests are compared by identity, so they need not be hashable.
 
     `add` does not enforce the limit, because a request that was accepted once must not be rejected when it is queued
-    again. Check `QueueLimit.refusal` before adding a new request.
+    again. Check `QueueLimit.rejection` before adding a new request.
     """
 
     __slots__ = ("_entries", "limit")

@@ -130,7 +130,7 @@ class ReplyTo:
         """True if the request should fail rather than run after later requests from the same caller."""
         return False
 
-    def refuse_cycle(self, error: Callable[[], DbgrainsError]) -> bool:
+    def reject_cycle(self, error: Callable[[], DbgrainsError]) -> bool:
         """Called when the receiver's current turn is waiting for this request. Returns True if the request is rejected.
 
         Fails with `error()`, unless the request can stay queued until that turn stops waiting.

@@ -130,8 +130,8 @@ class PassedOnReply(_WrappedReply):
     def no_reply(self, error: Callable[[], DbgrainsError]) -> None:
         self.sender.no_reply(error)
 
-    def refuse_cycle(self, error: Callable[[], DbgrainsError]) -> bool:
-        return self.sender.refuse_cycle(lambda: self._after_turn(error()))
+    def reject_cycle(self, error: Callable[[], DbgrainsError]) -> bool:
+        return self.sender.reject_cycle(lambda: self._after_turn(error()))
 
     def _after_turn(self, error: DbgrainsError) -> DbgrainsError:
         if has_changed_nothing(error):

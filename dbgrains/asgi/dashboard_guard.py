@@ -22,37 +22,37 @@ OWN_PAGE: Final = ("same-origin", "none", "")
 """`Sec-Fetch-Site` values of same-origin and user-initiated requests. Old browsers omit the header."""
 
 
-class Refusal(NamedTuple):
+class Rejection(NamedTuple):
     """Status and message of a rejected request."""
 
     status: HTTPStatus
     text: str
 
 
-def page_refusal(headers: Mapping[str, str], hosts: Collection[str]) -> Refusal | None:
+def page_rejection(headers: Mapping[str, str], hosts: Collection[str]) -> Rejection | None:
     """Check `Host` and `Origin`. Return None if the request is allowed. `hosts` are allowed besides loopback."""
     host = headers.get("host", "")
     if hostname_of(f"//{host}") not in (*LOOPBACK_HOSTS, *hosts):
-        return Refusal(
+        return Rejection(
             HTTPStatus.FORBIDDEN,
             f"The dashboard is not expected at the host {host!r:.100}. Name it: dashboard(cluster, hosts=[...])",
         )
     origin = headers.get("origin")
     if origin is not None and address_of(origin) != host.lower() and hostname_of(origin) not in hosts:
-        return Refusal(HTTPStatus.FORBIDDEN, f"The dashboard rejects cross-origin requests from {origin!r:.100}.")
+        return Rejection(HTTPStatus.FORBIDDEN, f"The dashboard rejects cross-origin requests from {origin!r:.100}.")
     return None
 
 
-def api_refusal(headers: Mapping[str, str], token: str | None) -> Refusal | None:
+def api_rejection(headers: Mapping[str, str], token: str | None) -> Rejection | None:
     """Check an API request. Return None if it is allowed. `token` is None if the dashboard uses a login."""
     if headers.get("sec-fetch-site", "") not in OWN_PAGE:
-        return Refusal(HTTPStatus.FORBIDDEN, "The dashboard accepts only same-origin requests.")
+        return Rejection(HTTPStatus.FORBIDDEN, "The dashboard accepts only same-origin requests.")
     if token is None:
         return None
     given = headers.get("authorization", "").removeprefix("Bearer ")
     if compare_digest(given.encode(), token.encode()):
         return None
-    return Refusal(
+    return Rejection(
         HTTPStatus.UNAUTHORIZED,
         "The dashboard token is missing, or is from an earlier run. Open the full URL that "
         "`dbgrains dashboard` printed.",

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Final
 from dbgrains.cluster.phase import MEMBER_PHASES, Phase
 from dbgrains.errors import HandshakeError
 from dbgrains.membership.join_check import JoinCheck
-from dbgrains.remote.handshake import CLIENT_PREFIX, RefusalCode
+from dbgrains.remote.handshake import CLIENT_PREFIX, RejectionCode
 
 if TYPE_CHECKING:
     from dbgrains.cluster.node import Node
-    from dbgrains.remote.events import EndpointConnected, EndpointRefused
+    from dbgrains.remote.events import EndpointConnected, EndpointRejected
 
 JOIN_CHECK_S: Final = 1.0
 """The maximum wait for the first member to accept or reject this process. It usually takes one round trip, and the
@@ -65,19 +65,19 @@ class CompatibilityCheck:
             self.handshakes.accepted(event.member_id, joining=event.joining)
             self._handshake_done.set()
 
-    def endpoint_refused(self, event: EndpointRefused) -> None:
+    def endpoint_rejected(self, event: EndpointRejected) -> None:
         """Handle a failed handshake. `event.about` names the process that is at fault, whichever side connected."""
         node, peer = self._node, event.peer
         if peer is None:
             return
-        if event.code is RefusalCode.SETTINGS and peer.is_member:
+        if event.code is RejectionCode.SETTINGS and peer.is_member:
             self.handshakes.met_misfit(peer.address, event.reason)
         if event.about != node.member.id:
             return
-        if event.code is RefusalCode.BLOCKED and not peer.is_client:
+        if event.code is RejectionCode.BLOCKED and not peer.is_client:
             node.listener.blocked_by(peer, event.reason)
         if event.code.is_misfit:
-            self.handshakes.refused(peer.member_id, event.reason)
+            self.handshakes.rejected(peer.member_id, event.reason)
             self._handshake_done.set()
             if node.phase is Phase.JOINED:
                 reason = self.handshakes.reason_to_stop(self.existing_members, node.peer_ids)

@@ -39,11 +39,11 @@ class LapsedRegistration:
         registration = self._registration
         left_s = registration.valid_until + LAPSED_WAIT_S - registration.boottime()
         if left_s <= 0 and isinstance(self._provider, StoredProvider) and self._provider.trouble:
-            self._services.refuse_requests(registration, self._refusal)
+            self._services.reject_requests(registration, self._rejection)
         # Expiry alone rejects nothing: a process that was paused is about to renew its registration.
         self._timer = self._check_in(max(left_s, SHORTEST_TIMER_S) if left_s > 0 else LAPSED_WAIT_S / 4)
 
-    def _refusal(self) -> StorageUnavailableError:
+    def _rejection(self) -> StorageUnavailableError:
         trouble = self._provider.trouble if isinstance(self._provider, StoredProvider) else ""
         return StorageUnavailableError(
             f"nothing was run: grains are suspended on member {self._services.member.id}, which could not renew its "

@@ -46,8 +46,9 @@ from dbgrains.messaging.placement import MemberChooser
 from dbgrains.messaging.relay import MemberRequests, relay_name
 from dbgrains.model.contract import Fingerprints
 from dbgrains.model.topology import NO_VIEW, Member, Topology, View
-from dbgrains.remote.events import EndpointRefused
+from dbgrains.remote.events import EndpointRejected
 from dbgrains.remote.handshake import HandshakeRefusedError, Lane
+from dbgrains.renamed import renamed_attribute
 
 if TYPE_CHECKING:
     import random
@@ -286,15 +287,15 @@ class Node:
 
     async def _ask_by_address(self, member: Member, name: str, message: object, timeout_s: float) -> Any:
         """Ask a process whose ID is unknown, such as a seed. Raises HandshakeRefusedError if the handshake fails."""
-        refusals: list[EndpointRefused] = []
+        rejections: list[EndpointRejected] = []
         at_address = self.system.event_stream.subscribe(
-            EndpointRefused, refusals.append, where=lambda refusal: refusal.address == member.address
+            EndpointRejected, rejections.append, where=lambda rejection: rejection.address == member.address
         )
         try:
             return await self._ask(member, relay=None, name=name, message=message, timeout_s=timeout_s)
         except UnreachableError as error:
-            if refusals:
-                raise HandshakeRefusedError(refusals[0].reason, refusals[0].code, refusals[0].peer) from error
+            if rejections:
+                raise HandshakeRefusedError(rejections[0].reason, rejections[0].code, rejections[0].peer) from error
             raise
         finally:
             at_address.unsubscribe()
@@ -341,11 +342,13 @@ class Node:
     def drop(self, activation: Activation, reason: str) -> None:
         self.activator.drop(activation, reason)
 
-    def refuse_requests(self, fence: Fence, refusal: Callable[[], DbgrainsError]) -> None:
-        fence.refuse_requests(refusal)
+    refuse_requests = renamed_attribute("refuse_requests", "reject_requests")
+
+    def reject_requests(self, fence: Fence, rejection: Callable[[], DbgrainsError]) -> None:
+        fence.reject_requests(rejection)
         for cell in self.system.workers.waiting_cells():  # the fence tracks only the cells without a running turn
             if isinstance(cell, Cell) and cell.fence is fence:
-                cell.refuse_requests()
+                cell.reject_requests()
 
     def notify(self, what: str, text: str) -> None:
         self.system.event_stream.publish(MemberNotice(what, text))

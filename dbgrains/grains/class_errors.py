@@ -11,7 +11,7 @@ from typing import Any, NoReturn
 from dbgrains.errors import ConfigError
 
 
-def refuse(cls: type, name: str, defined: Any, why: str) -> NoReturn:
+def reject(cls: type, name: str, defined: Any, why: str) -> NoReturn:
     """Raise a ConfigError about the attribute `name` of `cls`, whose value is `defined`."""
     raise ConfigError(f"{place_of(defined) or place_of(cls)}: {cls.__qualname__}.{name}: {why}")
 

@@ -36,7 +36,7 @@ from dbgrains.grpc_server.status import status_of
 from dbgrains.json_api.method import ArgumentsError
 from dbgrains.json_api.public_text import is_only_for_the_log
 from dbgrains.logger import get_logger
-from dbgrains.remote.authorization import Refusals
+from dbgrains.remote.authorization import RejectionLog
 from dbgrains.remote.transport.grpcio.listening import names_of_peer
 from dbgrains.serialization.protobuf_errors import PARSE_ERRORS
 from dbgrains.telemetry.incoming import incoming_trace
@@ -66,7 +66,7 @@ class Calls:
         self._authenticate = authenticate
         self._running: set[asyncio.Task[Any] | None] = set()
         self._is_aborting = False
-        self._failures = Refusals(log)
+        self._failures = RejectionLog(log)
 
     @property
     def running(self) -> int:

@@ -54,7 +54,7 @@ class JoinCheck:
         else:
             self._is_accepted_by_member = True
 
-    def refused(self, member_id: str, reason: str) -> None:
+    def rejected(self, member_id: str, reason: str) -> None:
         """Record that a peer of this cluster rejected this process as incompatible."""
         self._rejections[member_id] = reason
 

@@ -28,7 +28,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 from dbgrains.activation.request_queue import QueueLimit, RequestQueue
-from dbgrains.actor.fence import refusal
+from dbgrains.actor.fence import rejection
 from dbgrains.actor.scheduler.budget import Slices
 from dbgrains.errors import (
     ActorFailedError,
@@ -66,7 +66,7 @@ STALL_S: Final = 3.0
 """Longest wait of new calls for earlier calls to a member that has left. By default, a link that stalls for longer is
 closed, so the earlier calls have arrived or failed by then."""
 
-RefusalHook: TypeAlias = Callable[[ClusterCall, DbgrainsError, tuple[str, ...]], Coroutine[Any, Any, "Member"] | None]
+RejectionHook: TypeAlias = Callable[[ClusterCall, DbgrainsError, tuple[str, ...]], Coroutine[Any, Any, "Member"] | None]
 """Gets a call that did not start, its error, and the members that have rejected it (the latest last). Returns a
 coroutine that finds another member for the call, or None to leave the call to the retry rules."""
 
@@ -109,9 +109,9 @@ class Dispatcher:
         self.slices = Slices(system)
         """The time budget for first calls and lookups, so that thousands of them do not block the event loop."""
         self.searches = TaskSet(log.bind(member=me.id), "search failed")
-        self.on_refused: RefusalHook | None = None
+        self.on_rejected: RejectionHook | None = None
         self.rerouting = RequestQueue[ClusterCall](self.parked)
-        """Calls for which `on_refused` is finding a member. Later calls to the same grains do not wait for them."""
+        """Calls for which `on_rejected` is finding a member. Later calls to the same grains do not wait for them."""
         self._closed: DbgrainsError | None = None
         self._leaves_until = float("-inf")
         self._held: _HeldCalls | None = None
@@ -128,7 +128,7 @@ class Dispatcher:
             return
         grain = kind, identity = call.kind, call.identity
         if grain in self.routes:  # it must not overtake the calls that wait there
-            if self.routes[grain].target is None and (overloaded := self.parked.refusal(kind, identity)) is not None:
+            if self.routes[grain].target is None and (overloaded := self.parked.rejection(kind, identity)) is not None:
                 call.settle(overloaded)
             else:
                 self.routes[grain].add(call)
@@ -204,7 +204,7 @@ class Dispatcher:
 
     def _open_route(self, call: ClusterCall) -> Route | None:
         """Create the route of the call's grain. If the call cannot be queued, fail it and return None."""
-        error = self._closed or self.parked.refusal(call.kind, call.identity)
+        error = self._closed or self.parked.rejection(call.kind, call.identity)
         if error is not None:
             call.settle(error.again())
             return None
@@ -241,7 +241,7 @@ class Dispatcher:
             return
         route = self.routes.get((call.kind, call.identity))
         sent_by = route if route is not None and call in route.in_flight else None
-        if call.host_id and self.try_reroute(call, error, (*call.refused_by, call.host_id)):
+        if call.host_id and self.try_reroute(call, error, (*call.rejected_by, call.host_id)):
             if sent_by is not None:
                 sent_by.returned(call, None)
             return
@@ -284,18 +284,18 @@ class Dispatcher:
         else:
             route.add(call)
 
-    def try_reroute(self, call: ClusterCall, error: DbgrainsError, refused_by: tuple[str, ...]) -> bool:
-        """Offer a rejected call to `on_refused`. Returns whether the hook has taken it."""
-        if self.on_refused is None or self._closed is not None or error.outcome is not Outcome.NOT_STARTED:
+    def try_reroute(self, call: ClusterCall, error: DbgrainsError, rejected_by: tuple[str, ...]) -> bool:
+        """Offer a rejected call to `on_rejected`. Returns whether the hook has taken it."""
+        if self.on_rejected is None or self._closed is not None or error.outcome is not Outcome.NOT_STARTED:
             return False
-        search = self.on_refused(call, error, refused_by)
+        search = self.on_rejected(call, error, rejected_by)
         if search is None:
             return False
-        if (overloaded := self.parked.refusal(call.kind, call.identity)) is not None:
+        if (overloaded := self.parked.rejection(call.kind, call.identity)) is not None:
             search.close()
             call.settle(overloaded)
             return True
-        call.refused_by = refused_by
+        call.rejected_by = rejected_by
         self.rerouting.add(call, call.message)
         task = self.searches.spawn(search, f"dbgrains reroute {call.kind}")
         task.add_done_callback(partial(self._rerouted, call))
@@ -395,7 +395,7 @@ class Dispatcher:
         """Send the held calls, and any that return later, through the dispatcher of the next incarnation."""
 
         def resend(call: ClusterCall) -> None:
-            if (fenced := refusal(call.call_headers)) is not None:  # sent by an activation of the evicted incarnation
+            if (fenced := rejection(call.call_headers)) is not None:  # sent by an activation of the evicted incarnation
                 call.settle(fenced)
             elif not call.abandoned:
                 call.resend_through(successor)
@@ -437,7 +437,7 @@ class _HeldCalls:
     def add(self, call: ClusterCall) -> None:
         if self._handle is not None:
             self._handle(call)
-        elif (overloaded := self.queue.limit.refusal(call.kind, call.identity)) is not None:
+        elif (overloaded := self.queue.limit.rejection(call.kind, call.identity)) is not None:
             call.settle(overloaded)
         else:
             self.queue.add(call, call.message)

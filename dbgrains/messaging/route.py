@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dbgrains.activation.delivery import Activate
 from dbgrains.activation.request_queue import RequestQueue
-from dbgrains.actor.fence import refusal
+from dbgrains.actor.fence import rejection
 from dbgrains.actor.process import CHAIN_HEADER
 from dbgrains.errors import (
     DbgrainsError,
@@ -434,7 +434,7 @@ class Route:
         dispatcher = self._dispatcher
         self.in_flight[call] = call.location = target
         call.request_id = 0
-        if (fenced := refusal(call.call_headers)) is not None:  # its sender's lease may have expired while it waited
+        if (fenced := rejection(call.call_headers)) is not None:  # its sender's lease may have expired while it waited
             call.settle(fenced)
             self.discard(call)
         elif target.member_id == dispatcher.me.id:

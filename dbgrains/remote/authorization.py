@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from dbgrains.remote.inbound import Inbound, Target
     from dbgrains.remote.serializer import Decode, WireType
 
-REFUSALS_LOGGED_MAX: Final = 10
+REJECTIONS_LOGGED_MAX: Final = 10
 """Log lines per second about rejected peers. The next line reports how many were suppressed."""
 
 
@@ -35,7 +35,7 @@ class Guard(Protocol):
 class Admission(Protocol):
     """Authorizes the peers of one process."""
 
-    def refusal(self, names: Sequence[str], peer: Hello) -> str | None:
+    def rejection(self, names: Sequence[str], peer: Hello) -> str | None:
         """The reason why a certificate with these names does not permit the role in `peer`. None if it does."""
         ...
 
@@ -44,7 +44,7 @@ class Admission(Protocol):
         ...
 
 
-class Refusals:
+class RejectionLog:
     """Logs rejected peers with a rate limit, because a broken client may connect a thousand times a second."""
 
     def __init__(self, log: Logger) -> None:
@@ -59,7 +59,7 @@ class Refusals:
             self._second = second
             self._lines = 0
         self._lines += 1
-        if self._lines > REFUSALS_LOGGED_MAX:
+        if self._lines > REJECTIONS_LOGGED_MAX:
             self._suppressed += 1
             return
         more = {"left_out": self._suppressed} if self._suppressed else {}

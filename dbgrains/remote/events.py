@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from dbgrains.remote.handshake import Hello, RefusalCode
+from dbgrains.remote.handshake import Hello, RejectionCode
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,7 +18,7 @@ class EndpointConnected:
 
 
 @dataclass(frozen=True, slots=True)
-class EndpointRefused:
+class EndpointRejected:
     """The peer or this process rejected a handshake.
 
     For an outbound stream, `EndpointTerminated` follows. An inbound rejection is published only if one of the processes
@@ -28,7 +28,7 @@ class EndpointRefused:
 
     address: str
     member_id: str
-    code: RefusalCode
+    code: RejectionCode
     reason: str
     peer: Hello | None = None
     """The peer's hello. None if it sent none."""

@@ -6,8 +6,8 @@ import asyncio
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.errors import ConnectionLostError, UnreachableError
-from dbgrains.remote.events import EndpointRefused
-from dbgrains.remote.handshake import HandshakeRefusedError, Lane, RefusalCode, greet
+from dbgrains.remote.events import EndpointRejected
+from dbgrains.remote.handshake import HandshakeRefusedError, Lane, RejectionCode, greet
 from dbgrains.util.backoff import backoff_s
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ async def successor_of(parts: RemoteParts, key: PeerKey) -> str | None:
             error, _ = await probe(parts, key)
         except NO_RESPONSE:
             return None
-        if error is not None and error.code is RefusalCode.WRONG_INCARNATION:
+        if error is not None and error.code is RejectionCode.WRONG_INCARNATION:
             return error.peer.member_id if error.peer is not None and error.peer.was(key[1]) else None
         first_s, max_s = config.reconnect_min_s, config.reconnect_max_s
         await asyncio.sleep(backoff_s(attempt, first_s=first_s, max_s=max_s, jitter=0.5, random=system.random.random()))
@@ -69,7 +69,7 @@ async def greet_blocked(parts: RemoteParts, key: PeerKey) -> None:
         error, names = await probe(parts, key)
     except NO_RESPONSE:
         return  # most blocked members are dead
-    if error is None or error.code is not RefusalCode.BLOCKED or error.peer is None:
+    if error is None or error.code is not RejectionCode.BLOCKED or error.peer is None:
         return
-    if parts.admission is None or parts.admission.refusal(names, error.peer) is None:
-        parts.system.event_stream.publish(EndpointRefused(*key, error.code, str(error), error.peer, error.about))
+    if parts.admission is None or parts.admission.rejection(names, error.peer) is None:
+        parts.system.event_stream.publish(EndpointRejected(*key, error.code, str(error), error.peer, error.about))

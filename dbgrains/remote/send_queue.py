@@ -21,7 +21,7 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any, Final, NamedTuple, TypeVar
 
-from dbgrains.actor.fence import refusal
+from dbgrains.actor.fence import rejection
 from dbgrains.actor.mailbox.backpressure import FullQueue, WaitingLine, WaitingLines
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, ReplyTo
@@ -101,7 +101,7 @@ class SendQueue:
         self._encode: Encoder = serializers.encode
         self._count_max = count_max
         self._bytes_max = bytes_max
-        self._line = None if lines is None else WaitingLine[_Overflow](lines, self._refuse, self._describe)
+        self._line = None if lines is None else WaitingLine[_Overflow](lines, self._reject, self._describe)
         self._is_overflowing = False
         """True while requests are in the wait queue. New messages must not overtake them."""
         self._has_ended_rows = False
@@ -259,7 +259,7 @@ class SendQueue:
     def _invalid(self, delivery: Delivery) -> DbgrainsError | None:
         if len(delivery.payload) > self._message_bytes_max:
             return too_large(split_wire_type(delivery.wire)[1], len(delivery.payload), self._message_bytes_max)
-        return None if delivery.extras is None else refusal(delivery.extras[0])
+        return None if delivery.extras is None else rejection(delivery.extras[0])
 
     def take(self, count_max: int, bytes_max: int) -> list[Delivery]:
         """Remove and return the messages for the next frame. From now on, its requests may have run."""
@@ -341,7 +341,7 @@ class SendQueue:
             self._line.next()
         self._is_overflowing = False
 
-    def _refuse(self, entry: _Overflow, error: OverloadedError) -> None:
+    def _reject(self, entry: _Overflow, error: OverloadedError) -> None:
         if (delivery := self.calls.pop(entry.request_id, None)) is not None:
             delivery.fail(error)
 

@@ -41,7 +41,7 @@ class FakeConsul(FakeServer):
     def evict(self, cluster: str, member_id: str) -> None:
         del self.entries[f"dbgrains/{cluster}/members/{member_id}"]
 
-    def _refusal(self, request: web.Request) -> web.Response | None:
+    def _rejection(self, request: web.Request) -> web.Response | None:
         """Return the error that an agent sends before it evaluates the operation, if any."""
         if request.query.get("dc", DATACENTER) != DATACENTER:
             return web.Response(status=500, text="No path to datacenter")
@@ -53,8 +53,8 @@ class FakeConsul(FakeServer):
         return "write" if self.tokens is None else self.tokens.get(request.headers.get(TOKEN_HEADER, ""), "")
 
     async def _read(self, request: web.Request) -> web.Response:
-        if (refusal := self._refusal(request)) is not None:
-            return refusal
+        if (rejection := self._rejection(request)) is not None:
+            return rejection
         key, is_recursive = request.match_info["key"], "recurse" in request.query
         if not self._permission(request):
             # Consul silently filters a listing by the token's permissions.
@@ -65,8 +65,8 @@ class FakeConsul(FakeServer):
         return web.json_response(found) if found else web.Response(status=404)
 
     async def _change(self, request: web.Request) -> web.Response:
-        if (refusal := self._refusal(request)) is not None:
-            return refusal
+        if (rejection := self._rejection(request)) is not None:
+            return rejection
         [operation] = await request.json()
         change = operation["KV"]
         key, row = change["Key"], self.entries.get(change["Key"])

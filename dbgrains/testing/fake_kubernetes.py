@@ -59,7 +59,7 @@ class FakeKubernetes(FakeServer):
         ]
         del self.entries[name]
 
-    def _refusal(self, request: web.Request, verb: str) -> web.Response | None:
+    def _rejection(self, request: web.Request, verb: str) -> web.Response | None:
         if request.headers.get("Authorization") != f"Bearer {TOKEN}":
             return _status(401, "Unauthorized")
         if request.match_info["namespace"] != self.namespace and verb != "create":
@@ -73,24 +73,24 @@ class FakeKubernetes(FakeServer):
         return None
 
     async def _list(self, request: web.Request) -> web.Response:
-        if (refusal := self._refusal(request, "list")) is not None:
-            return refusal
+        if (rejection := self._rejection(request, "list")) is not None:
+            return rejection
         label, _, value = request.query["labelSelector"].partition("=")
         is_here = request.match_info["namespace"] == self.namespace
         items = [lease for lease in self.entries.values() if lease["metadata"]["labels"].get(label) == value]
         return web.json_response({"kind": "LeaseList", "items": items if is_here else []})
 
     async def _create(self, request: web.Request) -> web.Response:
-        if (refusal := self._refusal(request, "create")) is not None:
-            return refusal
+        if (rejection := self._rejection(request, "create")) is not None:
+            return rejection
         lease = await request.json()
         if lease["metadata"]["name"] in self.entries:
             return _status(409, "AlreadyExists")
         return self._store(lease)
 
     async def _replace(self, request: web.Request) -> web.Response:
-        if (refusal := self._refusal(request, "update")) is not None:
-            return refusal
+        if (rejection := self._rejection(request, "update")) is not None:
+            return rejection
         lease, old = await request.json(), self.entries.get(request.match_info["name"])
         about = lease["metadata"]
         if old is None:  # recreate it, unless the request names a deleted UID
@@ -100,8 +100,8 @@ class FakeKubernetes(FakeServer):
         return self._store(lease)
 
     async def _delete(self, request: web.Request) -> web.Response:
-        if (refusal := self._refusal(request, "delete")) is not None:
-            return refusal
+        if (rejection := self._rejection(request, "delete")) is not None:
+            return rejection
         options, old = await request.json(), self.entries.get(request.match_info["name"])
         if old is None:
             return _status(404, "NotFound")

@@ -2,7 +2,7 @@
 
 During a rolling upgrade, a caller may use a method, an argument or a message type that the receiving member does not
 have yet. That member rejects the call before it runs. The call is then placed as if its grain were inactive, and
-carries the rejecting members in the `REFUSED_BY` header. If the grain is still active on one of them, the new member
+carries the rejecting members in the `REJECTED_BY` header. If the grain is still active on one of them, the new member
 takes it over (`version_moves`). If no member can decode the call, it waits for one until its deadline. Other calls to
 the same grain do not wait for it.
 
@@ -30,22 +30,22 @@ if TYPE_CHECKING:
     from dbgrains.model.topology import Member
     from dbgrains.versioning.contract_check import ContractCheck
 
-REFUSED_BY: Final = "dbgrains-refused-by"
+REJECTED_BY: Final = "dbgrains-refused-by"
 """Header with the IDs of the members that could not decode the call, separated by spaces."""
 
 
-def refused_by(headers: Headers | None) -> list[str]:
-    return [] if headers is None else headers.get(REFUSED_BY, "").split()
+def rejected_by(headers: Headers | None) -> list[str]:
+    return [] if headers is None else headers.get(REJECTED_BY, "").split()
 
 
 class Rerouting:
-    """Provides `Dispatcher.on_refused`."""
+    """Provides `Dispatcher.on_rejected`."""
 
     def __init__(self, dispatcher: Dispatcher, contracts: ContractCheck) -> None:
         self._dispatcher = dispatcher
         self._contracts = contracts
 
-    def on_refused(
+    def on_rejected(
         self, call: ClusterCall, error: DbgrainsError, members: tuple[str, ...]
     ) -> Coroutine[Any, Any, Member] | None:
         match error:
@@ -59,7 +59,7 @@ class Rerouting:
             return None
         older = ", ".join(sorted(set(members)))
         call.last_error = type(error)(f"{error}\nNo newer member could take the call. Too old for it: {older}")
-        call.call_headers = with_header(call.call_headers, REFUSED_BY, " ".join(dict.fromkeys(members)))
+        call.call_headers = with_header(call.call_headers, REJECTED_BY, " ".join(dict.fromkeys(members)))
         return self._wait_for_member(call, members)
 
     def _is_version_mismatch(self, call: ClusterCall, error: DbgrainsError, member_id: str) -> bool:

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.activation.call_chain import call_name, calls_in
-from dbgrains.activation.delivery import refuse
+from dbgrains.activation.delivery import reject
 from dbgrains.activation.hosted_kind import RecentFailure
 from dbgrains.activation.lifecycle.activate import moved
 from dbgrains.errors import ActivationFailedError, MessageError, MovedError, RequestError
@@ -23,7 +23,7 @@ from dbgrains.interfaces.plugins import Admission, Elsewhere, Later
 from dbgrains.logger import get_logger
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.topology import is_older
-from dbgrains.versioning.rerouting import Rerouting, refused_by
+from dbgrains.versioning.rerouting import Rerouting, rejected_by
 
 if TYPE_CHECKING:
     from dbgrains.activation.hosted_kind import PendingActivation
@@ -60,14 +60,14 @@ class VersionMoves:
 
     def start(self, dispatcher: Dispatcher, contracts: ContractCheck) -> None:
         """Install the hooks, and let newer members take over grains from this member."""
-        dispatcher.on_refused = Rerouting(dispatcher, contracts).on_refused
+        dispatcher.on_rejected = Rerouting(dispatcher, contracts).on_rejected
         if not self._node.is_client:
             self._node.activator.migration = self
             self._node.serve(SERVICE, self._hand_over)
 
     def wants(self, pending: PendingActivation, owner: Elsewhere) -> bool:
         return is_older(owner.member_id, self._node.member.id) and any(
-            owner.member_id in refused_by(headers) for _, _, headers, _ in pending.parked
+            owner.member_id in rejected_by(headers) for _, _, headers, _ in pending.parked
         )
 
     async def on_owned_elsewhere(
@@ -128,8 +128,8 @@ class VersionMoves:
         """Redirect the selected parked calls, except those that the destination has already rejected."""
         for request in pending.take_parked():
             _, _, headers, _ = request
-            if selects(headers) and to.member_id not in refused_by(headers):
-                refuse(request, to.again(), self._node.system)
+            if selects(headers) and to.member_id not in rejected_by(headers):
+                reject(request, to.again(), self._node.system)
             else:
                 pending.park(request)
 

@@ -24,7 +24,7 @@ from dbgrains.backends.discovery import seeds
 from dbgrains.backends.memory.database import MemoryDatabase
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.cluster.lifecycle import ClusterState
-from dbgrains.remote.events import EndpointRefused
+from dbgrains.remote.events import EndpointRejected
 from dbgrains.remote.transport.dialing import Address
 from dbgrains.testing.waiting import until
 
@@ -214,7 +214,7 @@ async def test_a_seed_starts_and_stays_although_another_cluster_has_the_address_
 
     async with other:
         refusals = []
-        other.system.event_stream.subscribe(EndpointRefused, refusals.append)
+        other.system.event_stream.subscribe(EndpointRejected, refusals.append)
         await until(lambda: refusals)
 
         assert [member.id for member in other.members] == [other.member_id]

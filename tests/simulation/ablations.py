@@ -66,7 +66,7 @@ def no_effect_gate(patch: pytest.MonkeyPatch) -> None:
 def no_second_look(patch: pytest.MonkeyPatch) -> None:
     """What was sent while its sender might act leaves, however long it has waited."""
     for module in (dispatcher, route, outbox):
-        patch.setattr(module, "refusal", lambda headers: None)
+        patch.setattr(module, "rejection", lambda headers: None)
 
 
 def no_history_id(patch: pytest.MonkeyPatch) -> None:

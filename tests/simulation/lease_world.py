@@ -287,7 +287,7 @@ def _asking(world: World, member: Member) -> Events:
         event = f"the question of {name} about {GRAIN} arrives, and {name} reads the answer"
         yield event, world.with_member(_with_answer(member, world.now), shard)
     elif active is None:
-        if decide.refusal(lease, world.now) is None:
+        if decide.rejection(lease, world.now) is None:
             yield from _claiming(world, member)
         if lease.reconciling and not lease.past:
             yield _without_orphans(world, member)

@@ -24,7 +24,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Protocol
 
 from dbgrains.activation.activation import GrainCell, TypedCell
-from dbgrains.activation.delivery import deliver, refuse
+from dbgrains.activation.delivery import deliver, reject
 from dbgrains.activation.hosted_kind import ACTIVE_WARNED, Phase
 from dbgrains.actor.process import ReplyTo, is_abandoned
 from dbgrains.errors import (
@@ -222,9 +222,9 @@ class ActivationStarter:
                 raise
             # That outcome describes a call that `can_spawn` made. The parked calls have not run.
             if isinstance(error, GrainError):
-                refusal = error.again()
-                refusal.outcome = Outcome.NOT_STARTED if error.retryable else Outcome.REJECTED
-                raise refusal from error
+                rejection = error.again()
+                rejection.outcome = Outcome.NOT_STARTED if error.retryable else Outcome.REJECTED
+                raise rejection from error
             raise _activation_failed(hosted, identity, error) from error
         except Exception as error:
             what = (
@@ -278,7 +278,7 @@ class ActivationStarter:
         if isinstance(error, ActivationFailedError) and migration is not None:
             migration.on_activation_failed(pending, error)
         for item in pending.take_parked():
-            refuse(item, error.again(), self._system)
+            reject(item, error.again(), self._system)
 
     # --- STARTING -----------------------------------------------------------------------------------------
 

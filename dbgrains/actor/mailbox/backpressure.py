@@ -55,21 +55,21 @@ class FullQueue(NamedTuple):
 class WaitingLine(Generic[Item]):
     """The wait queue in front of one bounded queue."""
 
-    __slots__ = ("_count", "_describe", "_entries", "_lines", "_refuse", "_waits_until")
+    __slots__ = ("_count", "_describe", "_entries", "_lines", "_on_rejected", "_waits_until")
 
     def __init__(
         self,
         lines: WaitingLines,
-        refuse: Callable[[Item, OverloadedError], None],
+        on_rejected: Callable[[Item, OverloadedError], None],
         describe: Callable[[], FullQueue],
         waits_until: Callable[[Item], float | None] = lambda _: None,
     ) -> None:
-        """`refuse` reports an error to an item's caller, and must not raise.
+        """`on_rejected` reports an error to an item's caller, and must not raise.
 
         `waits_until` returns an item's current deadline, if that can be extended while the item waits.
         """
         self._lines = lines
-        self._refuse = refuse
+        self._on_rejected = on_rejected
         self._describe = describe
         self._waits_until = waits_until
         self._entries: deque[WaitEntry[Item]] = deque()
@@ -87,9 +87,9 @@ class WaitingLine(Generic[Item]):
         """Append a call, or reject it immediately if the process-wide limit is reached.
 
         `until` is the caller's deadline in `system.now()` time, and `size` the number of bytes that the wait keeps in
-        memory. `admitted` completes when the call moves into the bounded queue, and gets the error instead of `refuse`
-        if the call is rejected. Cancelling it withdraws the call. `always_waits` ignores the limit, so the sender must
-        limit such calls itself.
+        memory. `admitted` completes when the call moves into the bounded queue, and gets the error instead of
+        `on_rejected` if the call is rejected. Cancelling it withdraws the call. `always_waits` ignores the limit, so
+        the sender must limit such calls itself.
         """
         lines = self._lines
         entry = WaitEntry(self, item, size, lines.now(), admitted)
@@ -149,7 +149,7 @@ class WaitingLine(Generic[Item]):
 
     def _reject(self, entry: WaitEntry[Item], error: OverloadedError) -> None:
         if entry.admitted is None:
-            self._refuse(entry.item, error)
+            self._on_rejected(entry.item, error)
         elif not entry.admitted.done():
             entry.admitted.set_exception(error)
 
@@ -206,7 +206,7 @@ class WaitingLines:
     def watch(self, entry: WaitEntry[Item], until: float) -> None:
         """Put an entry on the timer wheel, so that it is rejected shortly before `until`."""
         entry.until = until
-        at = refusal_time(entry.since, until) - 2 * SWEEP_S  # the timer wheel can be two ticks late
+        at = rejection_time(entry.since, until) - 2 * SWEEP_S  # the timer wheel can be two ticks late
         entry.due = self._system.pending.add(entry, max(at, entry.since))
 
     def left(self, entry: WaitEntry[Item]) -> None:
@@ -247,7 +247,7 @@ class WaitEntry(Generic[Item]):
         """Do nothing: at shutdown, the callers' own futures fail."""
 
 
-def refusal_time(since: float, deadline: float) -> float:
+def rejection_time(since: float, deadline: float) -> float:
     """When to reject a call that started to wait at `since`, so that the error reaches its caller in time."""
     return deadline - min(EARLY_MAX_S, EARLY_SHARE * (deadline - since))
 

@@ -157,13 +157,13 @@ class RouterCell(ActorCell):
             or self._is_fenced()  # routing needs a valid lease
         )
 
-    def _refuse(self, item: Queued) -> None:
+    def _reject_stopping(self, item: Queued) -> None:
         """Keep internal messages out of the dead letters."""
         message, sender, _, _ = item
         if not isinstance(message, CatchUp | RetirePool):
-            super()._refuse(item)
+            super()._reject_stopping(item)
         elif isinstance(sender, ReplyTo):
-            sender.fail(self.refusal())
+            sender.fail(self.rejection())
 
     # --- choosing -----------------------------------------------------------------------------------------
 

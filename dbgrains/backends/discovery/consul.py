@@ -154,7 +154,7 @@ class ConsulRegistry:
         """
         answer = await self._call("PUT", "/v1/txn", [{"KV": operation}])
         if answer.status == 409:
-            errors = answer.read(_Refused).Errors
+            errors = answer.read(_Rejected).Errors
             reason = errors[0].What if errors else ""
             if "ermission denied" in reason:
                 raise self._lacks_permission(reason)
@@ -219,7 +219,7 @@ class _Error(msgspec.Struct, frozen=True):
     What: str
 
 
-class _Refused(msgspec.Struct, frozen=True):
+class _Rejected(msgspec.Struct, frozen=True):
     Errors: list[_Error] | None
 
 

@@ -40,7 +40,7 @@ from dbgrains.logger import get_logger
 from dbgrains.membership.failure_detector import Contact
 from dbgrains.membership.gossiper import contact_of
 from dbgrains.model.topology import Member
-from dbgrains.remote.handshake import HandshakeRefusedError, RefusalCode
+from dbgrains.remote.handshake import HandshakeRefusedError, RejectionCode
 from dbgrains.remote.transport.addresses import join, split
 from dbgrains.remote.transport.dialing import addresses_of
 
@@ -236,7 +236,7 @@ class SeedProvider:
         try:
             response = msgspec.convert(await services.ask(member, SERVICE, request, TIMEOUT_S), _Introduction)
         except (DbgrainsError, msgspec.ValidationError) as error:
-            is_other_cluster = isinstance(error, HandshakeRefusedError) and error.code is RefusalCode.CLUSTER
+            is_other_cluster = isinstance(error, HandshakeRefusedError) and error.code is RejectionCode.CLUSTER
             if is_other_cluster and member.address in self._seed_addresses:
                 self._other_clusters[member.address] = str(error)
             if isinstance(error, DbgrainsError) and contact_of(error) is Contact.REFUSED:

@@ -27,7 +27,7 @@ from dbgrains.lookups.db.claim_rules import (
     SendElsewhere,
     next_step,
 )
-from dbgrains.lookups.db.lease import Claimed, ClaimReply, Held, StaleRequest, may_be_new, refusal
+from dbgrains.lookups.db.lease import Claimed, ClaimReply, Held, StaleRequest, may_be_new, rejection
 from dbgrains.lookups.db.shard import Shard
 from dbgrains.lookups.db.storage import Corrupt, IdentityStorage, Record
 from dbgrains.util.failure_text import failure_fields
@@ -98,7 +98,7 @@ class Claims:
             claim.askers.append(asker)
             return
         now = self._shard.boottime()
-        if (reason := self._refusal(now)) is not None:
+        if (reason := self._rejection(now)) is not None:
             asker.refused(self._unavailable(reason))
             return
         claim = _Claim(key, now, asker)
@@ -193,7 +193,7 @@ class Claims:
             return  # `close` failed the claim during its backoff
         claim.pausing = False
         claim.attempt += 1
-        if (reason := self._refusal(self._shard.boottime())) is not None:
+        if (reason := self._rejection(self._shard.boottime())) is not None:
             self._fail(claim, self._unavailable(reason))
             return
         try:
@@ -205,7 +205,7 @@ class Claims:
         granted = Granted(token, claim.fence)
         if self._closed or claim.fence is None or not claim.fence.is_open:
             self._give_back(claim.key, granted)
-            reason = self._refusal(self._shard.boottime()) or "its lease lapsed while it claimed the identity"
+            reason = self._rejection(self._shard.boottime()) or "its lease lapsed while it claimed the identity"
             self._fail(claim, self._unavailable(reason))
         elif not self._settle(claim, granted):
             self._give_back(claim.key, granted)
@@ -234,8 +234,8 @@ class Claims:
         if isinstance(admission, Granted):
             self._releases.add(key, admission.token)
 
-    def _refusal(self, now: float) -> str | None:
-        return _LEAVING if self._closed else refusal(self._shard.lease, now)
+    def _rejection(self, now: float) -> str | None:
+        return _LEAVING if self._closed else rejection(self._shard.lease, now)
 
     def _unavailable(self, reason: str) -> StorageUnavailableError:
         return StorageUnavailableError(

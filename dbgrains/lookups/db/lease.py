@@ -3,7 +3,7 @@
 A member holds and renews one lease per database shard. The expiry time is stored in a fence (`actor/fence.py`). When
 the lease expires:
 
-    * No new turn starts. Messages wait, and requests are rejected if the database stays unavailable (`refuses_at`).
+    * No new turn starts. Messages wait, and requests are rejected if the database stays unavailable (`rejects_at`).
       A running turn continues, but its reply and messages fail with FencedError, and its writes with StateFencedError.
       With `hard_fence="kill"`, a turn that blocks the event loop kills the process (docs/explanation/leases.md).
     * When the database responds again, each activation either resumes or is dropped. Dropping cancels a running turn,
@@ -524,7 +524,7 @@ def lenient_permission(lease: ShardLease, era: Era, available_s: float) -> float
             return NEVER
 
 
-def refusal(lease: ShardLease, now: float) -> str | None:
+def rejection(lease: ShardLease, now: float) -> str | None:
     """Return the reason why this member must not claim now, or None if it may."""
     if lease.phase is Phase.NEW:
         return "the member has no lease yet"
@@ -537,7 +537,7 @@ def refusal(lease: ShardLease, now: float) -> str | None:
     return None
 
 
-def refuses_at(lease: ShardLease) -> float:
+def rejects_at(lease: ShardLease) -> float:
     """Return the time from which requests for suspended activations are rejected instead of queued.
 
     It is infinite while the database responds, because the activations are then resumed or dropped soon.

@@ -48,7 +48,7 @@ class MeasuredCall(NamedTuple):
     method: str
     duration_s: float
     has_failed: bool
-    was_refused: bool = False
+    was_rejected: bool = False
     """True if the method raised a GrainError with a custom code, which is not counted as a failure."""
 
 
@@ -151,9 +151,9 @@ class CallMeter:
             return
         if isinstance(error, asyncio.CancelledError | GeneratorExit | JobSuspended):
             error = None
-        was_refused = isinstance(error, GrainError) and error.code != GrainError.code
-        has_failed = error is not None and not was_refused
-        second.calls.append(MeasuredCall(kind, identity, method, duration_s, has_failed, was_refused))
+        was_rejected = isinstance(error, GrainError) and error.code != GrainError.code
+        has_failed = error is not None and not was_rejected
+        second.calls.append(MeasuredCall(kind, identity, method, duration_s, has_failed, was_rejected))
         if len(second.calls) >= CALLS_MAX:
             second.measured_s = max(self._system.stopwatch() - second.began_at, 1e-6)
             self._end_measuring()
@@ -215,5 +215,5 @@ def _method_row(kind: str, method: str, calls: Sequence[tuple[float, MeasuredCal
         errors_per_s=sum(weight for weight, call in calls if call.has_failed) / lasted_s,
         p50_s=durations[len(durations) // 2],
         p99_s=durations[int(0.99 * len(durations))],
-        refusals_per_s=sum(weight for weight, call in calls if call.was_refused) / lasted_s,
+        refusals_per_s=sum(weight for weight, call in calls if call.was_rejected) / lasted_s,
     )

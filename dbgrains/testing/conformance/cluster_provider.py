@@ -155,7 +155,7 @@ class RecordingServices:
     def drop(self, activation: Activation, reason: str) -> None:
         raise NotImplementedError
 
-    def refuse_requests(self, fence: Fence, refusal: Callable[[], DbgrainsError]) -> None:
+    def reject_requests(self, fence: Fence, rejection: Callable[[], DbgrainsError]) -> None:
         raise NotImplementedError
 
 

@@ -260,7 +260,7 @@ async def test_a_gate_that_turns_away_refuses_the_requests_that_wait_and_keeps_t
     before.append(system.root.request_future(cell.self, 2))
     await until(lambda: "parked=1" in repr(lease.fence))
 
-    lease.fence.refuse_requests(storage_away)
+    lease.fence.reject_requests(storage_away)
     after = system.root.request_future(cell.self, 3)
 
     for request in (*before, after):
@@ -275,7 +275,7 @@ async def test_a_gate_that_turns_away_refuses_the_requests_that_wait_and_keeps_t
 async def test_requests_wait_again_after_the_gate_was_open(system: ActorSystem, lease: Lease) -> None:
     cell = fenced(system, plain, lease.fence)
     lease.run_out()
-    lease.fence.refuse_requests(storage_away)
+    lease.fence.reject_requests(storage_away)
     with pytest.raises(StorageUnavailableError):
         await system.root.request_async(cell.self, "no")
     lease.renew()
@@ -348,7 +348,7 @@ async def test_a_subclass_decides_what_it_is_called_and_how_it_goes(system: Acto
         def _on_cell_stopped(self) -> None:
             gone.append(self.key)
 
-        def refusal(self) -> NotHereError:
+        def rejection(self) -> NotHereError:
             return NotHereError(f"{self.key} has moved")
 
     live: dict[str, Hosted] = {}

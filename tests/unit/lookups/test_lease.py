@@ -63,7 +63,7 @@ def test_a_member_without_a_lease_may_neither_act_nor_claim():
     lease = ShardLease()
 
     assert permission(lease, lease.current) == NEVER
-    assert decide.refusal(lease, 0.0) is not None
+    assert decide.rejection(lease, 0.0) is not None
 
 
 def test_a_lease_counts_from_before_the_request_left():
@@ -93,16 +93,16 @@ def test_a_renewal_in_time_changes_nothing_but_the_end():
 
 def test_missing_renewals_change_nothing_by_themselves_but_stop_claims():
     lease = decide.failed(joined(100.0))
-    assert decide.refusal(lease, 101.0) is None
+    assert decide.rejection(lease, 101.0) is None
 
     lease = decide.failed(lease)
 
-    assert "did not answer" in str(decide.refusal(lease, 101.0))
+    assert "did not answer" in str(decide.rejection(lease, 101.0))
     assert permission(lease, lease.current) == 103.75
 
 
 def test_a_member_whose_lease_has_lapsed_does_not_claim():
-    assert "in time" in str(decide.refusal(joined(100.0), 103.75))
+    assert "in time" in str(decide.rejection(joined(100.0), 103.75))
 
 
 def test_renewals_keep_their_rhythm_from_send_to_send_and_hurry_after_a_failure():
@@ -134,7 +134,7 @@ def test_an_incarnation_that_others_ended_never_acts_again(code: LeaseCode):
     assert isinstance(step.actions[0], Lost)
     assert step.lease.phase is Phase.ENDED
     assert all(permission(step.lease, era) == NEVER for era in (*step.lease.past, step.lease.current))
-    assert decide.refusal(step.lease, 100.8) is not None
+    assert decide.rejection(step.lease, 100.8) is not None
     assert renewed(step.lease, 101.0, reply(101.0), 101.0, CONFIG).lease == step.lease
 
 
@@ -370,13 +370,13 @@ def test_r8_only_records_that_are_younger_than_the_present_history_may_come_from
 
 def test_requests_are_refused_a_second_after_the_lapse_and_only_while_the_storage_is_away():
     lease = decide.failed(joined())
-    assert decide.refuses_at(lease) == float("inf")  # one failure may be a bad connection
+    assert decide.rejects_at(lease) == float("inf")  # one failure may be a bad connection
 
     away = decide.failed(lease)
 
-    assert decide.refuses_at(away) == away.valid_until + LAPSED_WAIT_S
+    assert decide.rejects_at(away) == away.valid_until + LAPSED_WAIT_S
     back = renewed(away, 110.0, reply(110.0), 110.0, CONFIG).lease
-    assert decide.refuses_at(back) == float("inf")
+    assert decide.rejects_at(back) == float("inf")
 
 
 def test_reconciled_counts_only_for_the_generation_that_was_looked_through():

@@ -219,8 +219,8 @@ class TestMember:
         if self.active.get(grain.name) is grain:
             del self.active[grain.name]
 
-    def refuse_requests(self, fence: Fence, refusal: Callable[[], DbgrainsError]) -> None:
-        fence.refuse_requests(refusal)
+    def reject_requests(self, fence: Fence, refusal: Callable[[], DbgrainsError]) -> None:
+        fence.reject_requests(refusal)
 
     def notify(self, what: str, text: str) -> None:
         """No operator looks."""

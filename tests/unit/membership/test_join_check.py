@@ -10,7 +10,7 @@ from dbgrains.membership.join_check import JoinCheck
 def check(refused: str = "", accepted: str = "", joining: str = "") -> JoinCheck:
     made = JoinCheck()
     for member_id in refused:
-        made.refused(member_id, f"refused by {member_id}")
+        made.rejected(member_id, f"refused by {member_id}")
     for member_id in accepted:
         made.accepted(member_id)
     for member_id in joining:

@@ -125,7 +125,7 @@ async def test_names_are_checked_before_anything_is_sent(caller, identity: str, 
 
 
 async def test_a_move_to_a_newer_member_that_is_cancelled_does_not_wait_on(caller):
-    caller.dispatcher.on_refused = lambda *_: asyncio.Event().wait()  # no newer member ever comes
+    caller.dispatcher.on_rejected = lambda *_: asyncio.Event().wait()  # no newer member ever comes
     moving = asyncio.create_task(caller._move_to_newer("1", "user", ("a.0",), 5.0))
     await until(lambda: caller.dispatcher.parked.count)
 

@@ -9,7 +9,7 @@ import structlog
 
 from dbgrains.config import LeaseConfig, RemoteConfig
 from dbgrains.logger import get_logger
-from dbgrains.remote.authorization import REFUSALS_LOGGED_MAX, Refusals
+from dbgrains.remote.authorization import REJECTIONS_LOGGED_MAX, RejectionLog
 from dbgrains.remote.transport.http2.keepalive import Keepalive, KeepaliveStep, acknowledges
 from tests.waiting import until
 
@@ -84,11 +84,11 @@ def test_a_vanished_peer_is_given_up_after_both_times_and_no_earlier_than_the_ti
 
 
 async def test_a_thousand_refusals_make_ten_lines():
-    refusals = Refusals(get_logger("test"))
+    refusals = RejectionLog(get_logger("test"))
 
     with structlog.testing.capture_logs() as logs:
         for number in range(1_000):
             refusals.add("peer not accepted", f"peer {number}", "why")
 
-    assert REFUSALS_LOGGED_MAX <= len(logs) <= 2 * REFUSALS_LOGGED_MAX  # a new second may have begun
+    assert REJECTIONS_LOGGED_MAX <= len(logs) <= 2 * REJECTIONS_LOGGED_MAX  # a new second may have begun
     assert logs[0] == {"event": "peer not accepted", "log_level": "warning", "peer": "peer 0", "reason": "why"}

@@ -14,7 +14,7 @@ from dbgrains.actor.props import Props
 from dbgrains.actor.router import AddRoutee, GetRoutees, RemoveRoutee, RoundRobin, group, pool
 from dbgrains.backends.memory.transport import MemoryTransport
 from dbgrains.errors import UnreachableError
-from dbgrains.remote.events import EndpointRefused, EndpointTerminated
+from dbgrains.remote.events import EndpointRejected, EndpointTerminated
 from dbgrains.remote.handshake import Hello, Lane, joined_again
 from tests.peers import Peer, Peers
 from tests.waiting import until
@@ -408,7 +408,7 @@ async def test_a_client_keeps_the_idle_stream_over_which_it_will_hear_of_an_end(
 async def test_a_first_watch_on_a_peer_that_is_leaving_lets_it_answer_what_it_has_begun(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b", drain_timeout_s=10)
     senders, refusals = [], []
-    a.system.event_stream.subscribe(EndpointRefused, refusals.append)
+    a.system.event_stream.subscribe(EndpointRejected, refusals.append)
     target = b.spawn("slow", lambda context: senders.append(context.sender) if context.message == "work" else None)
     call = a.ask(target, "work")
     await until(lambda: senders)

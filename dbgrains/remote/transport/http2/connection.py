@@ -290,10 +290,10 @@ class Http2Stream(Arrivals):
         while end - at >= 5:
             is_compressed, size = _unpack_prefix(data, at)
             if is_compressed:
-                self.refuse(13, "a message is compressed, and its stream said nothing of that")
+                self.reject(13, "a message is compressed, and its stream said nothing of that")
                 return
             if size > self.message_bytes_max:
-                self.refuse(8, f"Received message larger than max ({size} vs. {self.message_bytes_max})")
+                self.reject(8, f"Received message larger than max ({size} vs. {self.message_bytes_max})")
                 return
             stop = at + 5 + size
             if stop > end:
@@ -326,7 +326,7 @@ class Http2Stream(Arrivals):
 
     # --- errors -------------------------------------------------------------------------------------------
 
-    def refuse(self, status: int, text: str) -> None:
+    def reject(self, status: int, text: str) -> None:
         """Abort the stream because of invalid input. A server reports the reason as a gRPC status."""
         if self.connection.is_client or self.is_finished:
             self.reset(CANCEL, text)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from http import HTTPStatus
 
 
-class Refused(Exception):
+class Rejected(Exception):
     """Raised before a call has started. The message is sent to the client."""
 
     def __init__(self, status: HTTPStatus, text: str, *, headers: Mapping[str, str] | None = None) -> None:
