@@ -26,7 +26,7 @@ CHECK_INTERVAL_MAX_S: Final = 0.5
 def add_cancellation(handlers: Mapping[type, MethodHandler], turn_timeout_s: float | None) -> None:
     """Wrap the handlers that need cancellation: `@cancellable` methods, and all methods if there is a turn timeout."""
     for handler in handlers.values():
-        is_one_turn = not (handler.answers_later or handler.method.is_stream)
+        is_one_turn = not (handler.responds_later or handler.method.is_stream)
         if handler.waits and is_one_turn and (handler.is_cancellable or turn_timeout_s is not None):
             handler.invoke = handler.own_invoke = _cancellable(handler, turn_timeout_s)
 

@@ -50,7 +50,7 @@ class DeferredReply:
                 failed.forbid_retry()  # effects outside the turn cannot be tracked
             self._send_error(failed)
         elif isinstance(error, Exception):  # already replied, so just log it
-            method_error(self._context, self._method, error, is_answered=True)
+            method_error(self._context, self._method, error, has_response=True)
 
     def fail(self, error: DbgrainsError) -> None:
         """Fail the call, because the activation is stopping before the method has replied."""

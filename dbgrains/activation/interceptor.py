@@ -85,7 +85,7 @@ def end_around(handler: MethodHandler, around: Around) -> None:
 
 def _wrapped(handler: MethodHandler, around: Around, *, is_for_all: bool) -> MethodHandler:
     invoke = _wrap(handler, handler.invoke, around, is_for_all=is_for_all)
-    return MethodHandler(handler.method, invoke, later=handler.answers_later, waits=handler.waits)
+    return MethodHandler(handler.method, invoke, later=handler.responds_later, waits=handler.waits)
 
 
 def _wrap(
@@ -93,7 +93,7 @@ def _wrap(
 ) -> Callable[[Any, Any], Any]:
     if handler.method.is_stream:
         return _around_stream(invoke, around)
-    if handler.answers_later:
+    if handler.responds_later:
         return _around_later(invoke, around)
     return _around_method(invoke, around, is_for_all)
 
@@ -134,10 +134,10 @@ def _around_later(invoke: Callable[[Any, Any], Any], around: Around) -> Callable
     def bind(grain: Any, call: Any) -> Callable[..., Any]:
         begin = invoke(grain, call)
 
-        async def run(**answers: Any) -> None:
+        async def run(**responses: Any) -> None:
             context = grain.context
             with around(context, context.headers) or nullcontext():
-                result = begin(**answers)
+                result = begin(**responses)
                 if inspect.isawaitable(result):
                     await result
 

@@ -113,7 +113,7 @@ class ReplyTo:
         return False
 
     @property
-    def is_answered(self) -> bool:
+    def has_response(self) -> bool:
         """True if an actor has run the request, and the caller has its result or error.
 
         Other actors that received the same request still run it.
@@ -123,7 +123,7 @@ class ReplyTo:
     @property
     def hides_errors(self) -> bool:
         """True if a `fail` may never reach the caller, because another receiver's response wins."""
-        return self.is_answered
+        return self.has_response
 
     @property
     def keeps_order(self) -> bool:
@@ -158,7 +158,7 @@ def is_abandoned(sender: Sender, deadline: float | None, now: float) -> bool:
     return (
         isinstance(sender, ReplyTo)
         and (sender.abandoned or (deadline is not None and deadline <= now))
-        and not sender.is_answered
+        and not sender.has_response
     )
 
 

@@ -18,10 +18,10 @@ if TYPE_CHECKING:
 class SharedRequest:
     """A request that several turns handle, through `reenter_after` or `capture`. They give one response in total."""
 
-    __slots__ = ("continuations", "is_answered", "is_kept")
+    __slots__ = ("continuations", "has_response", "is_kept")
 
-    def __init__(self, *, is_answered: bool) -> None:
-        self.is_answered = is_answered
+    def __init__(self, *, has_response: bool) -> None:
+        self.has_response = has_response
         self.is_kept = False
         """True if one of the turns has taken the sender, so the response may come after the last turn."""
         self.continuations = 0
@@ -67,8 +67,8 @@ class _WrappedReply(ReplyTo):
         return self.sender.abandoned
 
     @property
-    def is_answered(self) -> bool:
-        return self.sender.is_answered
+    def has_response(self) -> bool:
+        return self.sender.has_response
 
     @property
     def hides_errors(self) -> bool:

@@ -9,7 +9,7 @@ from urllib.parse import unquote
 import msgspec
 
 from dbgrains.errors import ClusterStateError, ConfigError
-from dbgrains.management.client.shared_answer import SharedAnswer
+from dbgrains.management.client.shared_response import SharedResponse
 from dbgrains.workflows.names import RunName
 from dbgrains.workflows.operations.client import PROBLEM_STATES, RunInspector
 from dbgrains.workflows.operations.messages import Command, ListRuns
@@ -29,8 +29,8 @@ class RunAction(msgspec.Struct):
 class WorkflowViews:
     def __init__(self, cluster: Cluster, timeout_s: float) -> None:
         self._runs = RunInspector(cluster, timeout_s)
-        self._counts = SharedAnswer(self._runs.counts, COUNTS_FRESH_S)
-        self.problems = SharedAnswer(partial(self._runs.counts, PROBLEM_STATES), COUNTS_FRESH_S)
+        self._counts = SharedResponse(self._runs.counts, COUNTS_FRESH_S)
+        self.problems = SharedResponse(partial(self._runs.counts, PROBLEM_STATES), COUNTS_FRESH_S)
 
     async def overview(self, selection: str) -> dict[str, object]:
         """The counts, and the runs that `WORKFLOW/STATE/CURSOR` selects. Each part may be empty."""

@@ -9,7 +9,7 @@ from urllib.parse import quote, unquote
 from dbgrains.asgi.event_stream import EventStream
 from dbgrains.asgi.grains import http_body
 from dbgrains.errors import SerializationError
-from dbgrains.json_api.large_values import write_answer
+from dbgrains.json_api.large_values import write_response
 from dbgrains.json_api.method import JsonMethod, to_json
 from dbgrains.logger import get_logger
 from dbgrains.pubsub.messages import Unreadable
@@ -26,7 +26,7 @@ log = get_logger(__name__)
 
 async def stream_event(method: JsonMethod, item: Any) -> bytes:
     """Encode an item of a grain's stream. The method's annotation determines which fields are hidden."""
-    return _data_line(await write_answer(method, item))
+    return _data_line(await write_response(method, item))
 
 
 async def value_event(value: Any) -> bytes:

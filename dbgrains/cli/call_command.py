@@ -35,19 +35,24 @@ def call(
     kind, identity = grain_named(grain)
     given = sys.stdin.buffer.read() if arguments == "-" else arguments.encode(errors="surrogateescape")
     asked = CallWithJson(kind, identity, method, given, address.timeout_s)
-    answer = carry_out(lambda: _call(address, asked), as_json=as_json)
-    if isinstance(answer, GrainError):
+    response = carry_out(lambda: _call(address, asked), as_json=as_json)
+    if isinstance(response, GrainError):
         if as_json:
-            error = {"type": answer.type_name, "text": str(answer), "code": answer.code, "details": answer.details}
+            error = {
+                "type": response.type_name,
+                "text": str(response),
+                "code": response.code,
+                "details": response.details,
+            }
             show_json({"error": error})
         else:
-            details = f" {json.dumps(answer.details, ensure_ascii=False, default=str)}" if answer.details else ""
+            details = f" {json.dumps(response.details, ensure_ascii=False, default=str)}" if response.details else ""
             # The message of any other exception already includes the method and the type.
-            kind_of_error = f"{answer.type_name}: " if answer.code != GrainError.code else ""
-            say(f"{kind_of_error}{answer}{details}", stderr=True)
+            kind_of_error = f"{response.type_name}: " if response.code != GrainError.code else ""
+            say(f"{kind_of_error}{response}{details}", stderr=True)
         sys.exit(EXIT_BAD_NEWS)
-    show_json(json.loads(answer.result))
-    if answer.is_cut:
+    show_json(json.loads(response.result))
+    if response.is_cut:
         say(f"These are the first {ITEMS_MAX:,} items of the stream.", stderr=True)
     sys.exit(EXIT_GOOD)
 

@@ -136,15 +136,15 @@ async def _ask_about_failed(
 
 async def _retry(address: Address, asked: RetryReminder) -> bool:
     async with observing(address) as observer:
-        answer: ReminderRetried = await ask_about_reminders(observer.cluster, asked)
-        return answer.found
+        response: ReminderRetried = await ask_about_reminders(observer.cluster, asked)
+        return response.found
 
 
 async def _give_up(address: Address, asked: RetryReminder) -> bool:
     async with observing(address) as observer:
         question = GiveUpReminder(asked.kind, asked.identity, asked.name)
-        answer: ReminderGivenUp = await ask_about_reminders(observer.cluster, question)
-        return answer.found
+        response: ReminderGivenUp = await ask_about_reminders(observer.cluster, question)
+        return response.found
 
 
 def _repeats(row: ReminderRow) -> str:

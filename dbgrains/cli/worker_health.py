@@ -62,9 +62,9 @@ class WorkersHealthApp:
         return ProbeResult("ok" in outcomes if probe == "livez" else outcomes == {"ok"}, checks, notes)
 
     async def _metrics(self) -> bytes:
-        from dbgrains.telemetry.worker_metrics import ANSWER_S, merge_pages
+        from dbgrains.telemetry.worker_metrics import RESPONSE_S, merge_pages
 
-        pages = await self._query_all("metrics", ANSWER_S)
+        pages = await self._query_all("metrics", RESPONSE_S)
         silent = "".join(f"# {worker} did not respond\n" for worker, page in pages.items() if page is None)
         return merge_pages(page for page in pages.values() if page is not None) + silent.encode()
 

@@ -121,11 +121,11 @@ def _base(service: ProtoService) -> Iterator[str]:
         yield from _docstring(method.comment or f"rpc {method.name}", 2)
         if method.stream:
             continue
-        answer = "" if method.response is None else _annotation(method.response)
+        response_type = "" if method.response is None else _annotation(method.response)
         yield ""
         yield "    @_grains.not_overridden"
         yield f"    def {method.attribute}_reenter("
-        for parameter in ["self", *request, f"respond: Callable[[{answer}], None]", "on_error: _grains.OnError"]:
+        for parameter in ["self", *request, f"respond: Callable[[{response_type}], None]", "on_error: _grains.OnError"]:
             yield f"        {parameter},"
         yield "    ) -> None:"
         yield from _docstring(

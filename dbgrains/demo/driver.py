@@ -31,7 +31,7 @@ async def drive(redis_url: str, cluster_name: str, counters: int, seconds: float
         async with client_cluster(redis_url, cluster_name) as cluster:
             ledger = Ledger(await read_counters(cluster, names))
             meter = _Meter(cluster)
-            load = Load(cluster, names, ledger, on_answer=meter.answered)
+            load = Load(cluster, names, ledger, on_response=meter.on_response)
             meter.load = load
             load.start()
             reporting = asyncio.create_task(meter.report())
@@ -59,10 +59,10 @@ class _Meter:
         self.load: Load | None = None
         self._cluster = cluster
         self._errors = Counter[str]()
-        self._answers = 0
+        self._responses = 0
 
-    def answered(self, counter: str, member_id: str) -> None:
-        self._answers += 1
+    def on_response(self, counter: str, member_id: str) -> None:
+        self._responses += 1
 
     async def report(self) -> None:
         last = time.monotonic()
@@ -72,7 +72,7 @@ class _Meter:
             now, latencies = time.monotonic(), self.load.take_latencies()
             errors = self.load.progress.errors - self._errors
             line = [
-                f"{self._answers / (now - last):,.0f} calls/s",
+                f"{self._responses / (now - last):,.0f} calls/s",
                 f"p50 {1000 * latencies.quantile_s(0.5):.1f} ms",
                 f"p99 {1000 * latencies.quantile_s(0.99):.1f} ms",
                 f"members {len(self._cluster.member_list.members)}",
@@ -80,7 +80,7 @@ class _Meter:
                 *(f"{name} {count}" for name, count in sorted(errors.items())),
             ]
             print("  ".join(line), flush=True)
-            last, self._answers = now, 0
+            last, self._responses = now, 0
             self._errors = self.load.progress.errors.copy()
 
 

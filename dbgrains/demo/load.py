@@ -57,9 +57,9 @@ class Load:
         ledger: Ledger,
         *,
         uses_keys: bool = True,
-        on_answer: Callable[[str, str], None] | None = None,
+        on_response: Callable[[str, str], None] | None = None,
     ) -> None:
-        """`on_answer` is called with the counter and the member ID for each acknowledged increment.
+        """`on_response` is called with the counter and the member ID for each acknowledged increment.
 
         `uses_keys` has calls retried after a crash. That is safe only for counters that store their idempotency keys.
         """
@@ -68,7 +68,7 @@ class Load:
         self._counters = counters
         self._ledger = ledger
         self._uses_keys = uses_keys
-        self._on_answer = on_answer
+        self._on_response = on_response
         self.window = asyncio.Semaphore(WINDOW)
         self.waiting = 0
         """Number of calls in flight that have exceeded `SLOW_S`."""
@@ -107,11 +107,11 @@ class Load:
             slow = loop.call_later(SLOW_S, slot.wait_outside)
             started = loop.time()
             try:
-                answered = await self._increment(counter)
+                responded = await self._increment(counter)
             finally:
                 slow.cancel()
                 slot.leave()
-            if answered:
+            if responded:
                 self.progress.latencies.add(loop.time() - started)
                 self._interval.add(loop.time() - started)
             elif not self._stopping:
@@ -129,8 +129,8 @@ class Load:
             raise
         self._ledger.acknowledge(counter)
         self.progress.places[counter] = reply.member_id
-        if self._on_answer is not None:
-            self._on_answer(counter, reply.member_id)
+        if self._on_response is not None:
+            self._on_response(counter, reply.member_id)
         return True
 
     async def _call(self, counter: str) -> CounterValue:

@@ -98,11 +98,11 @@ class _Story:
         self._counters = [f"click-counter-{number}" for number in range(settings.counters)]
         self._ledger = Ledger()
         self._load = Load(
-            cluster, self._counters, self._ledger, uses_keys=settings.lookup == "db", on_answer=self._answered
+            cluster, self._counters, self._ledger, uses_keys=settings.lookup == "db", on_response=self._on_response
         )
         self._news = NewsFeed(cluster)
         self._loop = asyncio.get_running_loop()
-        self._answers = dict.fromkeys(processes.members, 0)
+        self._responses = dict.fromkeys(processes.members, 0)
         self._states = dict.fromkeys(processes.members, "alive")
         self._killed = ""
         self._dead_id = ""
@@ -235,10 +235,10 @@ class _Story:
         report.exit_codes = dict(zip(living, codes, strict=True))
         self._screen.tell("All members shut down.")
 
-    def _answered(self, counter: str, member_id: str) -> None:
+    def _on_response(self, counter: str, member_id: str) -> None:
         name = self._names.get(member_id)
         if name is not None:
-            self._answers[name] += 1
+            self._responses[name] += 1
         if counter in self._orphaned and member_id != self._dead_id:
             self._orphaned.discard(counter)
             self._back_s.append(self._loop.time() - self._killed_at)
@@ -259,12 +259,12 @@ class _Story:
         await asyncio.sleep(max(0.0, when - self._loop.time()))
 
     async def _watch(self) -> None:
-        before, last = dict(self._answers), self._loop.time()
+        before, last = dict(self._responses), self._loop.time()
         while True:
             await asyncio.sleep(VIEW_INTERVAL_S)
             now = self._loop.time()
-            paces = {name: (count - before[name]) / (now - last) for name, count in self._answers.items()}
-            before, last = dict(self._answers), now
+            paces = {name: (count - before[name]) / (now - last) for name, count in self._responses.items()}
+            before, last = dict(self._responses), now
             self._screen.show(self._view(paces))
 
     def _view(self, paces: Mapping[str, float]) -> ScreenView:

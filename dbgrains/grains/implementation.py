@@ -30,7 +30,7 @@ def check_factory(contract: GrainContract, factory: Any, base: type[GrainBase]) 
         for method in contract.methods.values():
             later = later_form(method, cls)
             function = later or getattr(cls, method.attribute)
-            if wrong := _wrong_form(method, function, answers_later=later is not None):
+            if wrong := _wrong_form(method, function, responds_later=later is not None):
                 where = f"{place_of(function)}: {cls.__qualname__}.{function.__name__}"
                 raise ConfigError(f"kind {contract.kind!r}: {where} {wrong}")
 
@@ -56,10 +56,10 @@ def _check_names(contract: GrainContract, cls: type[GrainBase]) -> None:
     raise ConfigError(f"kind {contract.kind!r}: {cls.__qualname__} does not implement {', '.join(missing)}{hints}")
 
 
-def _wrong_form(method: GrainMethod, function: Callable[..., Any], *, answers_later: bool) -> str:
+def _wrong_form(method: GrainMethod, function: Callable[..., Any], *, responds_later: bool) -> str:
     """The reason why `function` cannot be called as `method`; empty if it can."""
     arguments = ["self", *["request"] * method.arguments.required_count]
-    callbacks = ["respond", "on_error"] if answers_later else []
+    callbacks = ["respond", "on_error"] if responds_later else []
     try:
         declared = signature(function)
     except ValueError:  # compiled code

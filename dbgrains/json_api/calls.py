@@ -58,20 +58,20 @@ class JsonCalls:
         self._methods: dict[tuple[str, str], JsonMethod] = {}
 
     async def call(self, request: CallWithJson) -> JsonAnswer:
-        from dbgrains.json_api.large_values import read_call, write_answer  # lazily: few applications need it
+        from dbgrains.json_api.large_values import read_call, write_response  # lazily: few applications need it
 
         cluster, method = self._cluster, self._method(request.kind, request.method)
         message = await read_call(method, request.arguments, cluster)
         if not method.method.is_stream:
             reply = await cluster.request(request.identity, request.kind, message, request.timeout_s)
-            return JsonAnswer(await write_answer(method, as_shown(in_name_of, cluster, method.method.value, reply)))
+            return JsonAnswer(await write_response(method, as_shown(in_name_of, cluster, method.method.value, reply)))
         items: list[bytes] = []
         stream = StreamReader(cluster, method.method, request.identity, message, request.timeout_s).for_web()
         async with aclosing(stream):
             async for item in stream:
                 if len(items) == ITEMS_MAX:
                     return JsonAnswer(_listed(items), is_cut=True)
-                items.append(await write_answer(method, item))
+                items.append(await write_response(method, item))
         return JsonAnswer(_listed(items))
 
     def _method(self, kind: str, name: str) -> JsonMethod:

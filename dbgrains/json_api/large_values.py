@@ -48,11 +48,11 @@ async def read_call(method: JsonMethod, arguments: bytes, caller: Any, turn: asy
         return await _in_thread(lambda: method.call(arguments, caller))
 
 
-async def write_answer(method: JsonMethod, value: Any) -> bytes:
-    """Run `method.answer` without blocking the event loop for long."""
+async def write_response(method: JsonMethod, value: Any) -> bytes:
+    """Run `method.encode_response` without blocking the event loop for long."""
     if not isinstance(value, Message) or value.ByteSize() <= QUICK_BYTES_MAX:
-        return method.answer(value)
-    return await _in_thread(lambda: method.answer(value))
+        return method.encode_response(value)
+    return await _in_thread(lambda: method.encode_response(value))
 
 
 async def _in_thread(work: Callable[[], T]) -> T:

@@ -52,7 +52,7 @@ class JsonMethod(Protocol):
         """
         ...
 
-    def answer(self, value: Any) -> bytes:
+    def encode_response(self, value: Any) -> bytes:
         """Encode a result or a stream item. Raises SerializationError if it is not JSON serializable."""
         ...
 
@@ -109,7 +109,7 @@ class TypedJson:
                 raise MismatchError(error, f".{one.name}") from None
         return values
 
-    def answer(self, value: Any) -> bytes:
+    def encode_response(self, value: Any) -> bytes:
         return _result_as_json(self.method, value, self._result)
 
 
@@ -138,7 +138,7 @@ class ProtoJson:
             raise ArgumentsError(name, str(error), is_json=_is_json(arguments)) from None
         return self.method.call((request,))
 
-    def answer(self, value: Any) -> bytes:
+    def encode_response(self, value: Any) -> bytes:
         return _result_as_json(self.method, value)
 
 

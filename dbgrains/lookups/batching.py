@@ -18,26 +18,26 @@ if TYPE_CHECKING:
 CALLS_MAX: Final = 3
 """Concurrent calls per `Batcher`: enough to hide latency, few enough to keep batches large."""
 
-ANSWERS_PER_STEP: Final = 64
+RESPONSES_PER_STEP: Final = 64
 """Results delivered per event-loop iteration. Each may activate a grain."""
 
 
 Item = TypeVar("Item")
 
-Answer = TypeVar("Answer")
+Response = TypeVar("Response")
 
 log = get_logger(__name__)
 
 
-class Batcher(Generic[Item, Answer]):
+class Batcher(Generic[Item, Response]):
     """Collects items, passes them to `perform` in batches, and delivers a result for each item.
 
     Items added during one event-loop iteration are sent together, in at most `CALLS_MAX` concurrent calls of up to
     `batch_max` items. Further items queue while those calls are in flight. A slow database therefore gets fewer, larger
     calls, and a fast one sees no added delay.
 
-    `perform` returns one result per item, in order, or raises a StorageError for the whole batch. Either `answered` or
-    `failed` is called once per item, and must not raise. An item that had to queue behind earlier calls is dropped
+    `perform` returns one result per item, in order, or raises a StorageError for the whole batch. Either `on_response`
+    or `failed` is called once per item, and must not raise. An item that had to queue behind earlier calls is dropped
     without a callback if `is_wanted` returns False. `name` appears in logs and errors.
     """
 
@@ -45,8 +45,8 @@ class Batcher(Generic[Item, Answer]):
         self,
         name: str,
         tasks: TaskSet,
-        perform: Callable[[list[Item]], Coroutine[object, object, Sequence[Answer]]],
-        answered: Callable[[Item, Answer], None],
+        perform: Callable[[list[Item]], Coroutine[object, object, Sequence[Response]]],
+        on_response: Callable[[Item, Response], None],
         failed: Callable[[Item, StorageError], None],
         *,
         batch_max: int,
@@ -56,7 +56,7 @@ class Batcher(Generic[Item, Answer]):
         self._name = name
         self._tasks = tasks
         self._perform = perform
-        self._answered = answered
+        self._on_response = on_response
         self._failed = failed
         self._batch_max = batch_max
         self._waiting_max = waiting_max
@@ -96,9 +96,9 @@ class Batcher(Generic[Item, Answer]):
 
     async def _call(self, batch: list[Item]) -> None:
         try:
-            answers = await self._perform(batch)
-            if len(answers) != len(batch):
-                raise RuntimeError(f"{self._name}: {len(answers)} answers to {len(batch)} items")
+            responses = await self._perform(batch)
+            if len(responses) != len(batch):
+                raise RuntimeError(f"{self._name}: {len(responses)} answers to {len(batch)} items")
         except StorageError as error:
             self._fail(batch, error)
         except Exception as error:  # noqa: BLE001 - a bug must not leave callers waiting forever
@@ -106,9 +106,9 @@ class Batcher(Generic[Item, Answer]):
             self._fail(batch, StorageUnavailableError(f"{self._name}: {summary_of(error)}"))
         else:
             self._call_ended()
-            for number, (item, answer) in enumerate(zip(batch, answers, strict=True), start=1):
-                self._answered(item, answer)
-                if number % ANSWERS_PER_STEP == 0:
+            for number, (item, response) in enumerate(zip(batch, responses, strict=True), start=1):
+                self._on_response(item, response)
+                if number % RESPONSES_PER_STEP == 0:
                     await asyncio.sleep(0)
 
     def _fail(self, batch: list[Item], error: StorageError) -> None:
@@ -126,22 +126,22 @@ class Batcher(Generic[Item, Answer]):
 class AwaitedAdmission:
     """Adapts the callbacks of a `BulkLookup` to a future."""
 
-    __slots__ = ("answer",)
+    __slots__ = ("response",)
 
     def __init__(self) -> None:
-        self.answer: asyncio.Future[Admission] = asyncio.get_running_loop().create_future()
+        self.response: asyncio.Future[Admission] = asyncio.get_running_loop().create_future()
 
     def admitted(self, admission: Admission) -> bool:
         """Deliver the result. Returns False if the caller was cancelled."""
-        if self.answer.done():
+        if self.response.done():
             return False
-        self.answer.set_result(admission)
+        self.response.set_result(admission)
         return True
 
     def refused(self, error: DbgrainsError) -> None:
-        if not self.answer.done():
-            self.answer.set_exception(error)
+        if not self.response.done():
+            self.response.set_exception(error)
 
     @property
     def is_waiting(self) -> bool:
-        return not self.answer.done()
+        return not self.response.done()

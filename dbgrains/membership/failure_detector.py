@@ -41,7 +41,7 @@ SCORE_MAX: Final = 8
 class Contact(Enum):
     """The result of a probe."""
 
-    ANSWERED = "answered"
+    RESPONDED = "answered"
     SILENT = "silent"
     """The connection attempt or the request timed out."""
 

@@ -207,7 +207,7 @@ class Gossiper(Process):
             waiting.discard(member_id)
             contact = gossip_codec.probe_reply_from_wire(reply) if isinstance(reply, wire.ProbeReply) else None
             if contact is not None:
-                results[member_id] = contact is Contact.ANSWERED
+                results[member_id] = contact is Contact.RESPONDED
             if not done.done() and (not waiting or is_enough(results)):
                 done.set_result(None)
 
@@ -279,7 +279,7 @@ class Gossiper(Process):
             probe.target,
             gossip_codec.request_to_wire(ping),
             self._timeout_s,
-            lambda _: done(Contact.ANSWERED),
+            lambda _: done(Contact.RESPONDED),
             done,
         )
 

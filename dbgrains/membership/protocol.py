@@ -578,9 +578,9 @@ class Membership:
         """Handle the results of a `ProbeIndirectly`. None stands for a helper that did not respond in time."""
         if (peer := self.peers.get(target.id)) is not None:
             peer.awaits_indirect_probes = False
-        if Contact.ANSWERED in results or None in results:
+        if Contact.RESPONDED in results or None in results:
             self.health = self.health.worse()  # others reach the target, or we miss a helper too: the fault may be ours
-        if Contact.ANSWERED in results:
+        if Contact.RESPONDED in results:
             self._mark_reachable(target.id, now)
         else:
             self._suspect(target.id, now)
@@ -588,7 +588,7 @@ class Membership:
 
     def on_probe_for_peer(self, target: Member, result: Contact, now: float) -> list[Step]:
         """Handle the result of a probe that this member sent as a helper."""
-        if result is Contact.ANSWERED:
+        if result is Contact.RESPONDED:
             self._mark_reachable(target.id, now)
         return self._take_steps()
 

@@ -227,7 +227,7 @@ class Dispatcher:
 
     # --- results and retries ------------------------------------------------------------------------------
 
-    def answered(self, call: ClusterCall) -> None:
+    def on_response(self, call: ClusterCall) -> None:
         """A call has run, which confirms the location of its grain."""
         route = self.routes.get((call.kind, call.identity))
         if route is not None and call in route.in_flight:
@@ -236,7 +236,7 @@ class Dispatcher:
     def failed(self, call: ClusterCall, error: DbgrainsError) -> None:
         """Retry a failed call if that is safe and may help. Otherwise pass `error` to its caller."""
         if error.outcome is Outcome.RAN or isinstance(error, ActorFailedError):
-            self.answered(call)
+            self.on_response(call)
             call.give_up(error)
             return
         route = self.routes.get((call.kind, call.identity))

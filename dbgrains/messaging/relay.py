@@ -156,7 +156,7 @@ class MemberRequests:
             if relay is None and paths and member.id in self._relayed:
                 limit_s *= DIRECT_TIMEOUT_FRACTION
             try:
-                answer = await self._send(member, relay, name, message, limit_s)
+                response = await self._send(member, relay, name, message, limit_s)
             except RequestError as error:
                 if not _is_path_failure(error, relay):
                     self._record_success(member.id, relay)
@@ -168,7 +168,7 @@ class MemberRequests:
                     raise direct_error or RequestTimeoutError(str(error)) from None
             else:
                 self._record_success(member.id, relay)
-                return answer
+                return response
 
     def _paths(self, member_id: str, relays: Sequence[Member]) -> list[Member | None]:
         """The two paths to try, the more promising first: direct (None), and through one relay."""

@@ -167,10 +167,10 @@ class StoreAndForward:
             self._buffered_by.setdefault(caller, Counter())[name] += 1
             task.add_done_callback(partial(self._untrack, caller, name))
             return None
-        answer, error = task.result()
+        response, error = task.result()
         if error is not None:
             raise error
-        return answer
+        return response
 
     def store(self, name: _Grain, message: object, call: Coroutine[Any, Any, Any]) -> None:
         """Buffer a call without a caller: its receiver accepted it, and was deactivated before running it."""
@@ -257,7 +257,7 @@ class StoreAndForward:
                 headers = {GONE_ON_HEADER: " ".join(islice(receiver.callers, PROBE_CALLERS_MAX))}
                 with suppress(DbgrainsError):
                     probe = self._requests._begin_request(identity, kind, Activate(), None, headers)
-                    await probe.answer()
+                    await probe.response()
                     in_line = (probe.headers or {}).get(IN_LINE_HEADER, "")
                     receiver.queue_length = float(in_line) if in_line.isdecimal() else inf
                     receiver.responded_at = self._system.loop.time()

@@ -45,7 +45,7 @@ class FramePacing:
         if count > 1 and self.watched is None:
             self.watched = (after_id, last_id, now)
 
-    def answered(self, request_ids: Sequence[int], now: float) -> None:
+    def on_response(self, request_ids: Sequence[int], now: float) -> None:
         """Record responses: at least one, in any order."""
         if max(request_ids) > self._after_id:
             self.wanted = 0

@@ -16,11 +16,11 @@ from dbgrains.api.cluster import Cluster
 from dbgrains.cluster.lifecycle import ClusterState
 from dbgrains.management.client.inspector import Inspector
 from dbgrains.management.member.messages import MetricsReport, ReportMetrics
-from dbgrains.management.member.operator import FURTHER_ANSWERS
+from dbgrains.management.member.operator import EXTRA_HANDLERS
 from dbgrains.telemetry.prometheus import page
 from dbgrains.util.web_worker import server_id
 
-ANSWER_S: Final = 2.0
+RESPONSE_S: Final = 2.0
 """Timeout for the other workers, well below Prometheus's default scrape timeout of 10 s."""
 
 _scraped_ports: Final[WeakKeyDictionary[Cluster, set[int]]] = WeakKeyDictionary()
@@ -39,11 +39,11 @@ async def page_of_workers(cluster: Cluster, port: int | None) -> bytes:
     address = cluster.member.address
     others = [one for one in cluster.members if _host(one.address) == _host(address) and one.address != address]
     pages, silent = {address: own}, []
-    for member, answer in await Inspector(cluster, ANSWER_S).ask_all(others, query, MetricsReport):
-        if isinstance(answer, MetricsReport):
-            pages[member.address] = answer.page.encode()
+    for member, response in await Inspector(cluster, RESPONSE_S).ask_all(others, query, MetricsReport):
+        if isinstance(response, MetricsReport):
+            pages[member.address] = response.page.encode()
         else:
-            silent.append(f"# {member.address} is not in here: {' '.join(str(answer).split())}\n")
+            silent.append(f"# {member.address} is not in here: {' '.join(str(response).split())}\n")
     return merge_pages(found for _, found in sorted(pages.items())) + "".join(silent).encode()
 
 
@@ -51,7 +51,7 @@ def _report(asked: ReportMetrics, cluster: Cluster) -> MetricsReport:
     return MetricsReport(page(cluster).decode() if _serves(cluster, asked) else "")
 
 
-FURTHER_ANSWERS[ReportMetrics] = _report
+EXTRA_HANDLERS[ReportMetrics] = _report
 
 
 def _host(address: str) -> str:

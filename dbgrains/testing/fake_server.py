@@ -65,8 +65,8 @@ class FakeServer:
             return web.Response(text=PROXY_PAGE, content_type="text/html")
         if self.trouble == "failing" or (self.trouble == "read-only" and request.method != "GET"):
             return web.Response(status=500, text="No cluster leader")
-        answer: web.StreamResponse = await handler(request)
-        return answer
+        response: web.StreamResponse = await handler(request)
+        return response
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.url or 'not started'})"

@@ -159,7 +159,7 @@ async def test_a_late_answer_that_nobody_has_waited_for_is_not_shown_later(
     await survey.look()
     may_answer.set()
     await until(lambda: all(task.done() for _, task in survey._asked.values()))
-    monkeypatch.setattr("dbgrains.management.client.survey.LATE_ANSWER_S", 0.0)
+    monkeypatch.setattr("dbgrains.management.client.survey.LATE_RESPONSE_S", 0.0)
     monkeypatch.setattr(survey._view, "_fresh_s", 0.0)
 
     await survey.look()

@@ -185,7 +185,7 @@ async def test_a_killed_server_fails_what_it_had_at_once_and_the_rest_as_not_sta
     kept: list[object] = []
     running = b.spawn("slow", lambda context: kept.append(context.sender))
     call = a.ask(running, "q", timeout=30.0)
-    await until(lambda: any(link.unanswered for link in b.remote._parts.links))
+    await until(lambda: any(link.in_flight for link in b.remote._parts.links))
 
     await _kill(b)
 

@@ -536,7 +536,7 @@ def _of_member(member: Member, now: int, ahead_us: int, token: Any, generation: 
         member.is_behind,
         now - lease.sent_at if runs else lease.sent_at == now,
         lease.valid_until - now if runs else 0,
-        ahead_us / SECOND - lease.answered_at + lease.sent_at if lease.past else 0,
+        ahead_us / SECOND - lease.responded_at + lease.sent_at if lease.past else 0,
         generation[lease.generation],
         token[lease.token_seen],
         lease.reconciling,

@@ -343,7 +343,7 @@ class SimulatedMembers:
 
             def reached(target: GossipingMember) -> None:
                 if not self._take(helper, target, ping).refused:
-                    self.network.back(target, helper, lambda: end(Contact.ANSWERED))
+                    self.network.back(target, helper, lambda: end(Contact.RESPONDED))
 
             self.network.send(helper, step.target, ping, reached, lambda: end(Contact.REFUSED))
             self.later(step.timeout_s, lambda: end(Contact.SILENT))

@@ -50,7 +50,7 @@ class BatchReply(ReplyTo):
     It is never `abandoned`, because a batch can also hold plain messages, and those must run.
     """
 
-    __slots__ = ("_actor_senders", "_has_sends", "_is_answered", "_waiting", "answer")
+    __slots__ = ("_actor_senders", "_has_response", "_has_sends", "_waiting", "respond")
 
     def __init__(self, waiting: Sequence[ReplyTo], askers: Sequence[PID], *, has_sends: bool = False) -> None:
         self._has_sends = has_sends
@@ -58,17 +58,17 @@ class BatchReply(ReplyTo):
         self._waiting = waiting
         self._actor_senders = askers
         """The actors that get the response as a message."""
-        self._is_answered = False
-        self.answer: Callable[[PID, object, Headers | None], None]
+        self._has_response = False
+        self.respond: Callable[[PID, object, Headers | None], None]
         """Sends a response to an actor. The cell sets it when the turn starts."""
 
     def reply(self, message: object, headers: Headers | None = None) -> None:
         for sender in self._waiting:
             sender.reply(message, headers)
-        if not self._is_answered:
-            self._is_answered = True
+        if not self._has_response:
+            self._has_response = True
             for asker in self._actor_senders:
-                self.answer(asker, message, headers)
+                self.respond(asker, message, headers)
 
     def fail(self, error: DbgrainsError) -> None:
         for sender in self._waiting:
@@ -83,8 +83,8 @@ class BatchReply(ReplyTo):
             sender.kept(by)
 
     @property
-    def is_answered(self) -> bool:
-        return all(sender.is_answered for sender in self._waiting)
+    def has_response(self) -> bool:
+        return all(sender.has_response for sender in self._waiting)
 
     @property
     def hides_errors(self) -> bool:

@@ -130,11 +130,11 @@ class RouterCell(ActorCell):
 
     async def _catch_up(self, deadline: float) -> bool:
         """Wait until the router has handled its queued messages. Returns True if it can route directly again."""
-        answer = Future(self._system, self, CatchUp, deadline - self._system.now())
-        super().post_user(CatchUp(), answer, None, deadline)
+        response = Future(self._system, self, CatchUp, deadline - self._system.now())
+        super().post_user(CatchUp(), response, None, deadline)
         self._catching_up += 1
         try:
-            await answer
+            await response
         except RequestTimeoutError as error:
             raise QueueTimeoutError(f"{self.describe()} was not ready in time; nothing was sent") from error
         except DbgrainsError:
@@ -250,13 +250,13 @@ class RouterCell(ActorCell):
 class _SharedRequest:
     """A request that was broadcast to several routees."""
 
-    __slots__ = ("error", "is_answered", "pending", "router", "sender")
+    __slots__ = ("error", "has_response", "pending", "router", "sender")
 
     def __init__(self, router: RouterCell, sender: ReplyTo, pending: int) -> None:
         self.router = router
         self.sender = sender
         self.pending = pending
-        self.is_answered = False
+        self.has_response = False
         self.error: DbgrainsError | None = None
         """The error of the routee that got furthest. The outcome is "not started" only if that is true of all routees.
         """
@@ -270,22 +270,22 @@ def _progress_of(error: DbgrainsError) -> tuple[bool, ...]:
 class _Share(ReplyTo):
     """The sender that one routee sees for a broadcast request."""
 
-    __slots__ = ("_answered", "_request", "deadline")
+    __slots__ = ("_has_responded", "_request", "deadline")
 
     def __init__(self, request: _SharedRequest, deadline: float | None) -> None:
         self.deadline = deadline
         self._request = request
-        self._answered = False
+        self._has_responded = False
 
     def reply(self, message: object, headers: Headers | None = None) -> None:
-        if not self._answered:
-            self._answered = self._request.is_answered = True
+        if not self._has_responded:
+            self._has_responded = self._request.has_response = True
             self._request.sender.reply(copied(message), headers)  # the handler may mutate it later
 
     def fail(self, error: DbgrainsError) -> None:
-        if self._answered:
+        if self._has_responded:
             return
-        self._answered = True
+        self._has_responded = True
         request = self._request
         request.pending -= 1
         if error.outcome in (Outcome.NOT_STARTED, Outcome.REJECTED):  # another routee's response may hide it
@@ -309,8 +309,8 @@ class _Share(ReplyTo):
         return self._request.sender.abandoned
 
     @property
-    def is_answered(self) -> bool:
-        return self._request.is_answered or self._request.sender.is_answered
+    def has_response(self) -> bool:
+        return self._request.has_response or self._request.sender.has_response
 
     @property
     def hides_errors(self) -> bool:

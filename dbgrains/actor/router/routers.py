@@ -176,14 +176,14 @@ class PoolActor(GroupActor):
         if isinstance(context.message, RetirePool):
             self._retire(context)
             return None
-        answer = super().receive(context)
+        response = super().receive(context)
         match context.message:
             case RemoveRoutee(pid) if context.system.registry.is_local(pid):
                 if any(child.id == pid.id for child in context.children):
                     context.poison(pid)
             case Started() | Terminated() if self.cell.is_retiring:
                 self._stop_when_alone(context)
-        return answer
+        return response
 
     def first_routees(self, context: Context) -> Iterable[PID]:
         self.cell.routees = Routees()  # a restart has stopped the earlier ones

@@ -26,7 +26,7 @@ from dbgrains.remote.transport.certificates import trusting
 from dbgrains.util.failure_text import summary_of
 
 if TYPE_CHECKING:
-    from dbgrains.backends.discovery.http import Answer, HttpApi
+    from dbgrains.backends.discovery.http import HttpApi, HttpResponse
 
 DEFAULT_ADDRESS: Final = "127.0.0.1:8500"
 
@@ -123,16 +123,16 @@ class ConsulRegistry:
 
     async def read(self) -> Mapping[str, Entry]:
         path = f"/v1/kv/{quote(self._prefix)}"
-        answer = await self._call("GET", path, recurse="true", consistent="true")
-        if answer.status == 404:
+        response = await self._call("GET", path, recurse="true", consistent="true")
+        if response.status == 404:
             # Either no keys exist or the token cannot read them. Consul distinguishes these only for a single key.
             if (await self._call("GET", f"{path}{LIST}", consistent="true")).status == 404:
                 return {}
-            raise StorageUnavailableError(f"{answer.call}: the list appeared while it was read")
+            raise StorageUnavailableError(f"{response.call}: the list appeared while it was read")
         start = len(self._prefix)
         return {
             row.Key[start:]: Entry(str(row.ModifyIndex), row.Value or b"")
-            for row in answer.read(list[_KeyValue])
+            for row in response.read(list[_KeyValue])
             if len(row.Key) > start
         }
 
@@ -152,32 +152,32 @@ class ConsulRegistry:
 
         It uses the transaction API, because only that returns the key's new version.
         """
-        answer = await self._call("PUT", "/v1/txn", [{"KV": operation}])
-        if answer.status == 409:
-            errors = answer.read(_Rejected).Errors
+        response = await self._call("PUT", "/v1/txn", [{"KV": operation}])
+        if response.status == 409:
+            errors = response.read(_Rejected).Errors
             reason = errors[0].What if errors else ""
             if "ermission denied" in reason:
                 raise self._lacks_permission(reason)
             return None
-        return answer.read(_Done).Results or []
+        return response.read(_Done).Results or []
 
-    async def _call(self, method: str, path: str, body: object = None, **query: str) -> Answer:
+    async def _call(self, method: str, path: str, body: object = None, **query: str) -> HttpResponse:
         if self._api is None:
             raise StorageUnavailableError(f"consul {self._url}: the connection is closed")
         try:
-            answer = await self._api.call(method, path, body, **self._query, **query)
+            response = await self._api.call(method, path, body, **self._query, **query)
         except StorageUnavailableError as error:
             if "No path to datacenter" in str(error):
                 raise StorageConfigError(f"consul {self._url}: it knows no datacenter {self._datacenter!r}") from error
             raise
-        if answer.status in (401, 403):
-            if "ACL not found" in answer.text:
-                raise StorageAuthError(f"consul {self._url}: it does not know the token: {answer.text}")
-            raise self._lacks_permission(answer.text)
-        is_missing = answer.status == 404 and method == "GET" and not answer.body  # a proxy's 404 has a body
-        if not answer.is_success and not is_missing and answer.status != 409:
-            raise answer.unexpected()
-        return answer
+        if response.status in (401, 403):
+            if "ACL not found" in response.text:
+                raise StorageAuthError(f"consul {self._url}: it does not know the token: {response.text}")
+            raise self._lacks_permission(response.text)
+        is_missing = response.status == 404 and method == "GET" and not response.body  # a proxy's 404 has a body
+        if not response.is_success and not is_missing and response.status != 409:
+            raise response.unexpected()
+        return response
 
     def _lacks_permission(self, reason: str) -> StorageError:
         return StorageConfigError(

@@ -20,7 +20,7 @@ from dbgrains.errors import StorageConfigError, StorageError, StorageUnavailable
 from dbgrains.remote.transport.dialing import addresses_of
 from dbgrains.util.reading_timeout import ReadingTimeout
 
-ANSWER_BYTES_MAX: Final = 64 * 1024 * 1024
+RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
 """Limit on the size of a response. Thousands of members need only a few megabytes."""
 
 SHOWN_CHARACTERS: Final = 200
@@ -30,7 +30,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class HttpResponse:
     """An HTTP response. `call` describes the request, for error messages."""
 
     call: str
@@ -89,7 +89,7 @@ class HttpApi:
     async def close(self) -> None:
         await self._session.close()
 
-    async def call(self, method: str, path: str, body: object = None, **query: str) -> Answer:
+    async def call(self, method: str, path: str, body: object = None, **query: str) -> HttpResponse:
         """Send a request. Raises StorageUnavailableError for connection errors, timeouts, and statuses 429 and 5xx."""
         call = f"{method} {self._url}{path}"
         data = None if body is None else msgspec.json.encode(body)
@@ -107,7 +107,7 @@ class HttpApi:
                     server_hostname=self._server_name,
                 ) as response,
             ):
-                answer = Answer(call, response.status, await _read_body(response, call))
+                reply = HttpResponse(call, response.status, await _read_body(response, call))
         except StorageError:  # from `_read_body`; some are ValueErrors
             raise
         except aiohttp.ClientConnectorCertificateError as error:
@@ -122,17 +122,17 @@ class HttpApi:
             raise StorageUnavailableError(f"{call}: {str(error) or type(error).__name__}") from error
         except ValueError as error:  # the token has a line break, for instance
             raise StorageConfigError(f"{call}: the request can't be made: {type(error).__name__}") from error
-        if answer.status == 429 or answer.status >= 500:
-            raise StorageUnavailableError(f"{call}: status {answer.status}: {answer.text}")
-        return answer
+        if reply.status == 429 or reply.status >= 500:
+            raise StorageUnavailableError(f"{call}: status {reply.status}: {reply.text}")
+        return reply
 
 
 async def _read_body(response: aiohttp.ClientResponse, call: str) -> bytes:
     body = bytearray()
     async for chunk in response.content.iter_any():
         body += chunk
-        if len(body) > ANSWER_BYTES_MAX:
-            raise StorageConfigError(f"{call}: the answer has more than {ANSWER_BYTES_MAX} bytes")
+        if len(body) > RESPONSE_BYTES_MAX:
+            raise StorageConfigError(f"{call}: the answer has more than {RESPONSE_BYTES_MAX} bytes")
     return bytes(body)
 
 

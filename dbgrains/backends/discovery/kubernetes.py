@@ -24,7 +24,7 @@ from dbgrains.errors import ConfigError, StorageAuthError, StorageConfigError, S
 from dbgrains.remote.transport.certificates import trusting
 
 if TYPE_CHECKING:
-    from dbgrains.backends.discovery.http import Answer, HttpApi
+    from dbgrains.backends.discovery.http import HttpApi, HttpResponse
 
 SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 
@@ -106,10 +106,10 @@ class LeaseRegistry:
             await api.close()
 
     async def read(self) -> Mapping[str, Entry]:
-        answer = await self._call("GET", self._leases, labelSelector=f"{LABEL}={self._cluster}")
-        if not answer.is_success:
-            raise answer.unexpected()
-        found = [lease.metadata for lease in answer.read(_LeaseList).items]
+        response = await self._call("GET", self._leases, labelSelector=f"{LABEL}={self._cluster}")
+        if not response.is_success:
+            raise response.unexpected()
+        found = [lease.metadata for lease in response.read(_LeaseList).items]
         return {
             about.annotations[NAME]: Entry(about.version, about.annotations.get(DATA, "").encode())
             for about in found
@@ -131,13 +131,13 @@ class LeaseRegistry:
         if version:
             # PUT recreates a deleted Lease even with a resourceVersion. Passing the uid makes that a conflict.
             metadata["uid"], metadata["resourceVersion"] = version.split("/")
-            answer = await self._call("PUT", f"{self._leases}/{metadata['name']}", lease)
+            response = await self._call("PUT", f"{self._leases}/{metadata['name']}", lease)
         else:
-            answer = await self._call("POST", self._leases, lease)
-            if answer.status == 404:
-                reason = answer.read(_Status).message
+            response = await self._call("POST", self._leases, lease)
+            if response.status == 404:
+                reason = response.read(_Status).message
                 raise StorageConfigError(f"kubernetes {self._url}: {reason}. Is namespace={self._namespace!r} right?")
-        return answer.read(_Lease).metadata.version if answer.is_success else ""
+        return response.read(_Lease).metadata.version if response.is_success else ""
 
     async def delete(self, name: str, version: str) -> bool:
         uid, number = version.split("/")
@@ -157,25 +157,25 @@ class LeaseRegistry:
                 "kind": "SelfSubjectAccessReview",
                 "spec": {"resourceAttributes": {**about, "verb": verb}},
             }
-            answer = await self._call("POST", "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", review)
-            if answer.is_success and not answer.read(_Review).status.allowed:
+            response = await self._call("POST", "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", review)
+            if response.is_success and not response.read(_Review).status.allowed:
                 raise self._lacks_right(f"the service account may not {verb} leases")
 
     def _object_name(self, name: str) -> str:
         """The Lease name for an entry. The ULID in a member id is unique without the node name."""
         return f"dbgrains-{self._cluster}" + ("" if name == LIST else f"-{name.rpartition('.')[2].lower()}")
 
-    async def _call(self, method: str, path: str, body: object = None, **query: str) -> Answer:
+    async def _call(self, method: str, path: str, body: object = None, **query: str) -> HttpResponse:
         if self._api is None:
             raise StorageUnavailableError(f"kubernetes {self._url}: the connection is closed")
-        answer = await self._api.call(method, path, body, **query)
-        if answer.status == 401:
+        response = await self._api.call(method, path, body, **query)
+        if response.status == 401:
             raise StorageAuthError(f"kubernetes {self._url}: it does not accept the token of {self._token_path}")
-        if answer.status == 403:
-            raise self._lacks_right(answer.read(_Status).message)
-        if not answer.is_success and answer.status not in (404, 409):
-            raise answer.unexpected()
-        return answer
+        if response.status == 403:
+            raise self._lacks_right(response.read(_Status).message)
+        if not response.is_success and response.status not in (404, 409):
+            raise response.unexpected()
+        return response
 
     def _lacks_right(self, reason: str) -> StorageError:
         return StorageConfigError(

@@ -168,8 +168,8 @@ class EntryAges:
         """Each entry's version, and the time at which that version was first read."""
         self._read_started = self._read_ended = -1.0
 
-    def observe(self, versions: Mapping[str, str], *, asked: float, answered: float) -> None:
-        """Record the versions from a read that started at `asked` and finished at `answered`.
+    def observe(self, versions: Mapping[str, str], *, asked: float, responded_at: float) -> None:
+        """Record the versions from a read that started at `asked` and finished at `responded_at`.
 
         A long gap between reads does not age any entry: if the registry was down for us, it probably was for the others
         too.
@@ -177,10 +177,10 @@ class EntryAges:
         gap_s = asked - self._read_ended if self._read_ended >= 0 else 0.0
         if gap_s > self._ttl_s / 2:
             self._seen = {name: (version, since + gap_s) for name, (version, since) in self._seen.items()}
-        self._read_started, self._read_ended = asked, answered
+        self._read_started, self._read_ended = asked, responded_at
         seen = self._seen
         self._seen = {
-            name: seen[name] if name in seen and seen[name][0] == version else (version, answered)
+            name: seen[name] if name in seen and seen[name][0] == version else (version, responded_at)
             for name, version in versions.items()
         }
 

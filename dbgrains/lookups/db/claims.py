@@ -112,13 +112,13 @@ class Claims:
     async def claim(self, key: str) -> Admission:
         waiter = AwaitedAdmission()
         self.ask(key, waiter)
-        answer = waiter.answer
+        response = waiter.response
         try:
-            return await answer
+            return await response
         except asyncio.CancelledError:
-            if answer.done() and not answer.cancelled() and answer.exception() is None:
+            if response.done() and not response.cancelled() and response.exception() is None:
                 # Cancelled after the grant arrived but before it was returned, so only this code can release it.
-                self._give_back(key, answer.result())
+                self._give_back(key, response.result())
             raise
 
     def close(self) -> None:
@@ -362,7 +362,7 @@ class RecordReads:
             "lookups",
             tasks,
             self._perform,
-            self._answered,
+            self._on_response,
             self._failed,
             batch_max=storage.batch_max,
             waiting_max=waiting_max,
@@ -371,27 +371,27 @@ class RecordReads:
     async def find(self, key: str) -> Record | None:
         read = _Read(key, asyncio.get_running_loop().create_future())
         self._batcher.add(read)
-        return await read.answer
+        return await read.response
 
     async def _perform(self, batch: list[_Read]) -> Sequence[Record | Corrupt | None]:
         keys = list({read.key: None for read in batch})
         records = dict(zip(keys, await self._storage.lookup(self._shard, keys), strict=True))
         return [records[read.key] for read in batch]
 
-    def _answered(self, read: _Read, record: Record | Corrupt | None) -> None:
+    def _on_response(self, read: _Read, record: Record | Corrupt | None) -> None:
         if isinstance(record, Corrupt):
             self._failed(read, StorageCorruptError(record.detail))
-        elif not read.answer.done():
-            read.answer.set_result(record)
+        elif not read.response.done():
+            read.response.set_result(record)
 
     def _failed(self, read: _Read, error: StorageError) -> None:
-        if not read.answer.done():
-            read.answer.set_exception(error)
+        if not read.response.done():
+            read.response.set_exception(error)
 
 
 class _Read:
-    __slots__ = ("answer", "key")
+    __slots__ = ("key", "response")
 
-    def __init__(self, key: str, answer: asyncio.Future[Record | None]) -> None:
+    def __init__(self, key: str, response: asyncio.Future[Record | None]) -> None:
         self.key = key
-        self.answer = answer
+        self.response = response

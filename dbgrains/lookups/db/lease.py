@@ -342,7 +342,7 @@ class ShardLease:
     sent_at: float = NEVER
     """Send time of the last successful renewal. The lease is measured from the request, not the reply."""
 
-    answered_at: float = NEVER
+    responded_at: float = NEVER
     """The database's clock at the last successful renewal."""
 
     valid_until: float = NEVER
@@ -442,7 +442,7 @@ def renewed(
         lease,
         phase=Phase.LEASED,
         sent_at=sent_at,
-        answered_at=reply.now,
+        responded_at=reply.now,
         valid_until=_valid_until(sent_at, reply, config),
         opens_at=now + reply.open_at - reply.now,
         waits_for=reply.waits_for,
@@ -470,7 +470,7 @@ def renewed(
     if has_lapsed:
         past = tuple(lapsed(era, now) for era in _all(lease, now))
         return Step(_next_era(renewal, past, reconciling=lease.reconciling), (Verify(),))
-    stepped_s = max(0.0, (reply.now - lease.answered_at) - (now - lease.sent_at))
+    stepped_s = max(0.0, (reply.now - lease.responded_at) - (now - lease.sent_at))
     past = tuple(refreshed(era, sent_at, reply, now, config, more, stepped_s) for era in lease.past)
     return Step(replace(renewal, past=past))
 

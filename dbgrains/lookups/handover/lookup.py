@@ -112,12 +112,12 @@ class OwnerLookup:
             return None
         if owner.id == self._services.member.id:
             return self._active_here(identity)
-        answer = await self._services.ask(
+        response = await self._services.ask(
             owner, SERVICE, Find(kind=identity.kind, identity=identity.identity), RPC_TIMEOUT_S
         )
-        if not isinstance(answer, Found) or not answer.member_id:
+        if not isinstance(response, Found) or not response.member_id:
             return None
-        return Placement(answer.member_id, answer.address, answer.token, live=True)
+        return Placement(response.member_id, response.address, response.token, live=True)
 
     def serve(self, handover: Handover) -> None:
         """Respond to such queries from other processes."""

@@ -9,7 +9,7 @@
     reminders       failed and upcoming reminders
     topics          subscribers, retained messages and dead letters
     any_member      sends a request to any member that hosts a kind
-    shared_answer   caches a result for concurrent viewers
+    shared_response   caches a result for concurrent viewers
 
 The dashboard and the commands `top`, `why` and `events` display the results. `dbgrains.management.member` builds the
 replies. Any process in the cluster can send these requests, including a client.

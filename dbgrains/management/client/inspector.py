@@ -59,9 +59,9 @@ class Inspector:
         asked = [asyncio.ensure_future(self.ask(member, message, reply)) for member in members[:HEDGED_REQUESTS]]
         try:
             error: DbgrainsError | None = None
-            for answer in asyncio.as_completed(asked):
+            for response in asyncio.as_completed(asked):
                 try:
-                    return await answer
+                    return await response
                 except DbgrainsError as failed:
                     error = failed
             assert error is not None

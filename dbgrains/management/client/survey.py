@@ -17,7 +17,7 @@ import msgspec
 from dbgrains.errors import DbgrainsError, RequestTimeoutError
 from dbgrains.management.client.bottlenecks import LONG_S, Bottleneck, by_age, find_bottlenecks
 from dbgrains.management.client.lost_members import LostMember, find_lost_members
-from dbgrains.management.client.shared_answer import SharedAnswer
+from dbgrains.management.client.shared_response import SharedResponse
 from dbgrains.management.member.messages import (
     ActivityReport,
     EventRow,
@@ -38,7 +38,7 @@ FRESH_S: Final = 1.0
 LOOK_S: Final = 0.7
 """The time that a survey waits for replies. A later reply goes into the next survey."""
 
-LATE_ANSWER_S: Final = 15.0
+LATE_RESPONSE_S: Final = 15.0
 """A reply to a request older than this is discarded, and the member is queried again."""
 
 GRAINS_MAX: Final = 10
@@ -54,7 +54,7 @@ TELLERS_MAX: Final = 3
 """The number of reporting members listed for an event. With 100 members, full lists were most of the page's data."""
 
 
-Answer: TypeAlias = ActivityReport | DbgrainsError
+Response: TypeAlias = ActivityReport | DbgrainsError
 
 
 class MemberView(msgspec.Struct, frozen=True, kw_only=True):
@@ -157,9 +157,9 @@ class Survey:
         self._events: dict[str, list[EventRow]] = {}
         self._shared_events: list[SharedEvent] = []
         """The merged events of all members. Rebuilt only when new events arrive."""
-        self._asked: dict[str, tuple[float, asyncio.Task[Answer]]] = {}
+        self._asked: dict[str, tuple[float, asyncio.Task[Response]]] = {}
         """The in-flight request to each member, with its start time."""
-        self._view = SharedAnswer(self._ask, FRESH_S)
+        self._view = SharedResponse(self._ask, FRESH_S)
 
     async def look(self) -> ClusterView:
         """Return the current view. Each member sends only the events that this survey does not have yet."""
@@ -176,7 +176,7 @@ class Survey:
         self._asked = {
             member_id: (began, task)
             for member_id, (began, task) in self._asked.items()
-            if member_id in listed and not (task.done() and now - began > LATE_ANSWER_S)
+            if member_id in listed and not (task.done() and now - began > LATE_RESPONSE_S)
         }
         asked = {
             member.id: (now, new_task(self._report_of(member))) for member in members if member.id not in self._asked
@@ -184,18 +184,18 @@ class Survey:
         self._asked |= asked
         if asked:
             await asyncio.wait([task for _, task in asked.values()], timeout=LOOK_S)
-        answers = {member: self._answer_of(member) for member in members}
-        self._record_events(answers)
-        return merged(self._inspector.cluster.name, time.time(), answers, self._shared_events)
+        responses = {member: self._response_of(member) for member in members}
+        self._record_events(responses)
+        return merged(self._inspector.cluster.name, time.time(), responses, self._shared_events)
 
-    def _record_events(self, answers: Mapping[Member, object]) -> None:
+    def _record_events(self, responses: Mapping[Member, object]) -> None:
         """Add the reported events to each member's history. That of departed members is retained, up to a limit."""
-        listed = {member.id for member in answers}
+        listed = {member.id for member in responses}
         has_new_events = False
-        for member, answer in answers.items():
-            if isinstance(answer, ActivityReport) and answer.events:
+        for member, response in responses.items():
+            if isinstance(response, ActivityReport) and response.events:
                 known = self._events.get(member.id, [])
-                self._events[member.id] = [*known, *answer.events][-EVENTS_MAX:]
+                self._events[member.id] = [*known, *response.events][-EVENTS_MAX:]
                 has_new_events = True
         for gone in [member_id for member_id in self._events if member_id not in listed][:-EVENTS_MAX]:
             del self._events[gone]
@@ -203,7 +203,7 @@ class Survey:
         if has_new_events:
             self._shared_events = shared_events(self._events)
 
-    def _answer_of(self, member: Member) -> Answer:
+    def _response_of(self, member: Member) -> Response:
         began, task = self._asked[member.id]
         if task.done():
             del self._asked[member.id]
@@ -211,7 +211,7 @@ class Survey:
         silent_s = time.monotonic() - began
         return RequestTimeoutError(f"no answer for {silent_s:.1f} s")
 
-    async def _report_of(self, member: Member) -> Answer:
+    async def _report_of(self, member: Member) -> Response:
         known = self._events.get(member.id)
         asked = ReportActivity(events_after=known[-1].number if known else 0)
         try:
@@ -223,11 +223,11 @@ class Survey:
 def merged(
     cluster: str,
     at: float,
-    answers: dict[Member, Answer],
+    responses: dict[Member, Response],
     events: list[SharedEvent],
 ) -> ClusterView:
     """Combine the members' replies into one view."""
-    reports = [answer for answer in answers.values() if isinstance(answer, ActivityReport)]
+    reports = [response for response in responses.values() if isinstance(response, ActivityReport)]
     figures: dict[str, Counter[str]] = defaultdict(Counter)
     for report in reports:
         for name, numbers in report.figures.items():
@@ -240,7 +240,7 @@ def merged(
     return ClusterView(
         cluster=cluster,
         at=at,
-        members=[_member_view(member, answer) for member, answer in answers.items()],
+        members=[_member_view(member, response) for member, response in responses.items()],
         measured_s=max((report.measured_s for report in reports), default=0.0),
         kinds=_kinds(reports, methods),
         methods=sorted(methods, key=lambda row: row.calls_per_s, reverse=True)[:METHODS_MAX],
@@ -251,7 +251,7 @@ def merged(
         events=events,
         figures={name: dict(numbers) for name, numbers in figures.items()},
         topics=_placed((r.member_id, row, (row.unfinished, row.subscribers)) for r in reports for row in r.topics),
-        lost=find_lost_members(events, {member.id for member in answers}, at),
+        lost=find_lost_members(events, {member.id for member in responses}, at),
         bottlenecks=[one for one in bottlenecks if one.longest_s > LONG_S][:GRAINS_MAX],
     )
 
@@ -277,26 +277,26 @@ def shared_events(events: dict[str, list[EventRow]]) -> list[SharedEvent]:
     ]
 
 
-def _member_view(member: Member, answer: Answer) -> MemberView:
-    match answer:
+def _member_view(member: Member, response: Response) -> MemberView:
+    match response:
         case ActivityReport():
             return MemberView(
                 id=member.id,
                 address=member.address,
                 labels=dict(member.labels),
-                state=answer.state,
-                version=answer.version,
-                up_s=answer.up_s,
-                activations=answer.activations,
-                calls_per_s=answer.calls_per_s,
-                errors_per_s=answer.errors_per_s,
-                loop_lag_s=answer.loop_lag_s,
-                memory_bytes=answer.memory_bytes,
-                members=answer.members,
-                unreachable=answer.unreachable,
-                storage=answer.storage,
-                storage_latency_s=answer.storage_latency_s,
-                outdated_kinds=answer.outdated_kinds,
+                state=response.state,
+                version=response.version,
+                up_s=response.up_s,
+                activations=response.activations,
+                calls_per_s=response.calls_per_s,
+                errors_per_s=response.errors_per_s,
+                loop_lag_s=response.loop_lag_s,
+                memory_bytes=response.memory_bytes,
+                members=response.members,
+                unreachable=response.unreachable,
+                storage=response.storage,
+                storage_latency_s=response.storage_latency_s,
+                outdated_kinds=response.outdated_kinds,
             )
         case error:
             return MemberView(

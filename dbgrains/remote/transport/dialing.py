@@ -38,14 +38,14 @@ Address: TypeAlias = tuple[socket.AddressFamily, Any]
 @dataclass(slots=True)
 class _Lookup:
     started_at: float
-    answer: Future[list[Address]] = field(default_factory=Future)
+    result: Future[list[Address]] = field(default_factory=Future)
     ended_at: float | None = None
 
     def is_usable(self, now: float) -> bool:
         """True if a caller may share this lookup instead of starting another."""
         if self.ended_at is None:
             return now < self.started_at + _ABANDONED_AFTER_S
-        return now < self.ended_at + _CACHE_S and self.answer.exception() is None
+        return now < self.ended_at + _CACHE_S and self.result.exception() is None
 
 
 class NameLookups:
@@ -67,7 +67,7 @@ class NameLookups:
         if (number := _numeric(host, port)) is not None:
             return [number]
         async with asyncio.timeout(timeout_s):
-            return await asyncio.wrap_future(self._lookup(host, port).answer)
+            return await asyncio.wrap_future(self._lookup(host, port).result)
 
     def _lookup(self, host: str, port: int) -> _Lookup:
         now = time.monotonic()
@@ -79,7 +79,7 @@ class NameLookups:
             if self._threads >= LOOKUPS_MAX:
                 raise OSError(errno.EAGAIN, f"{host} is not looked up: {self._threads} DNS lookups are in progress")
             lookup = self._lookups[host, port] = _Lookup(now)
-            lookup.answer.set_running_or_notify_cancel()  # from here on, a cancelled caller doesn't cancel the lookup
+            lookup.result.set_running_or_notify_cancel()  # from here on, a cancelled caller doesn't cancel the lookup
             self._threads += 1
         # A daemon thread, so that process exit does not wait for a DNS server.
         thread = threading.Thread(target=self._run, args=(lookup, host, port), name=f"name of {host}", daemon=True)
@@ -91,11 +91,11 @@ class NameLookups:
 
     def _run(self, lookup: _Lookup, host: str, port: int) -> None:
         try:
-            answer = self._resolve(host, port)
+            result = self._resolve(host, port)
         except Exception as error:  # noqa: BLE001  the waiting callers raise it
-            lookup.answer.set_exception(error)
+            lookup.result.set_exception(error)
         else:
-            lookup.answer.set_result(answer)
+            lookup.result.set_result(result)
         with self._lock:
             lookup.ended_at = time.monotonic()
             self._threads -= 1

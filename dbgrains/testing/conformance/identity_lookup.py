@@ -143,11 +143,11 @@ class IdentityLookupConformance(LookupChanges):
     # --- requests
 
     async def test_a_slow_handler_still_answers(self, cluster: ClusterFixture) -> None:
-        answers = await asyncio.gather(
+        responses = await asyncio.gather(
             *(caller.request("1", "user", Nap(0.2), PATIENCE_S) for caller in [*cluster.members, cluster.client])
         )
 
-        assert answers == ["rested"] * 4
+        assert responses == ["rested"] * 4
 
     async def test_a_kind_that_nobody_hosts_is_named_with_what_there_is(self, cluster: ClusterFixture) -> None:
         for caller in (cluster.members[0], cluster.client):
@@ -247,18 +247,18 @@ class IdentityLookupConformance(LookupChanges):
 
     async def test_members_that_leave_under_load_lose_no_call(self, cluster: ClusterFixture) -> None:
         stop = asyncio.Event()
-        answered = 0
+        responded = 0
 
         async def load(number: int) -> None:
-            nonlocal answered
+            nonlocal responded
             while not stop.is_set():
                 await cluster.client.request(str(number), "user", Nap(0.002), PATIENCE_S)
-                answered += 1
+                responded += 1
 
         callers = [asyncio.create_task(load(number)) for number in range(20)]
         for _ in range(2):
-            before = answered
-            await until(lambda: answered > before + 100)  # noqa: B023
+            before = responded
+            await until(lambda: responded > before + 100)  # noqa: B023
             await cluster.leave(cluster.members[0])
             await cluster.add_member()
         stop.set()
@@ -293,28 +293,30 @@ class IdentityLookupConformance(LookupChanges):
         self, cluster: ClusterFixture, witness: Witness
     ) -> None:
         stop = asyncio.Event()
-        answers: dict[str, list[int]] = {str(number): [] for number in range(10)}
+        responses: dict[str, list[int]] = {str(number): [] for number in range(10)}
 
-        def answered() -> int:
-            return sum(map(len, answers.values()))
+        def responded() -> int:
+            return sum(map(len, responses.values()))
 
         async def load(caller: Cluster, identity: str) -> None:
             while not stop.is_set():
                 with contextlib.suppress(ConnectionLostError, FencedError):
-                    answers[identity].append(await caller.request(identity, "user", Add(), PATIENCE_S))
+                    responses[identity].append(await caller.request(identity, "user", Add(), PATIENCE_S))
                 await asyncio.sleep(0.005)  # this runs until the killed member's lease expires
 
         victim, *others = cluster.members
-        callers = [asyncio.create_task(load(other, identity)) for other in others for identity in answers]
-        await until(lambda: answered() > 200 and all(answers.values()))
+        callers = [asyncio.create_task(load(other, identity)) for other in others for identity in responses]
+        await until(lambda: responded() > 200 and all(responses.values()))
         moved = {name.identity for name in victim.activations()}
         await cluster.kill(victim)
-        at_kill = answered()
-        await until(lambda: answered() > at_kill + 200 and all(cluster.owners_of(i, "user") for i in moved), PATIENCE_S)
+        at_kill = responded()
+        await until(
+            lambda: responded() > at_kill + 200 and all(cluster.owners_of(i, "user") for i in moved), PATIENCE_S
+        )
         stop.set()
         await asyncio.gather(*callers)
 
-        assert {i for i in answers if witness.starts_of("user", i) > 1} == moved
-        for identity, sums in answers.items():
+        assert {i for i in responses if witness.starts_of("user", i) > 1} == moved
+        for identity, sums in responses.items():
             if identity not in moved:
                 assert sorted(sums) == list(range(1, len(sums) + 1)), "each call to a grain that stayed ran once"

@@ -19,7 +19,7 @@ from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
 from dbgrains.testing.virtual_clock import EPOCH_S
 from dbgrains.util.periodic import PeriodicTask
 
-ANSWER_TIMEOUT_S: Final = 0.2
+RESPONSE_TIMEOUT_S: Final = 0.2
 
 
 class OrderedRegistry:
@@ -158,5 +158,5 @@ class LeasedProvider:
 
         if not registry.is_cut_off(process):
             registry.timeline.after(registry.news_s, arrive)
-        await asyncio.wait((done,), timeout=ANSWER_TIMEOUT_S)
+        await asyncio.wait((done,), timeout=RESPONSE_TIMEOUT_S)
         return done.done()

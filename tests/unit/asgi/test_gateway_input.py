@@ -14,7 +14,7 @@ from dbgrains.asgi.gateway_app import CLIENT_GONE
 
 REQUESTS = 1_500
 
-ANSWER_BYTES_MAX = 2_000
+RESPONSE_BYTES_MAX = 2_000
 
 
 @dataclass
@@ -123,7 +123,7 @@ async def test_whatever_comes_gets_a_short_answer_that_says_what_is_wrong(seed: 
             told = json.loads(body)
             assert 400 <= status < 500, (scope, told)
             assert told["error"] and told["outcome"] in ("NOT_STARTED", "REJECTED"), (scope, told)
-            assert len(body) < ANSWER_BYTES_MAX, scope
+            assert len(body) < RESPONSE_BYTES_MAX, scope
 
     assert succeeded > 0
     assert Cart.calls <= succeeded, "what was refused has not run"

@@ -110,7 +110,7 @@ def test_classes_that_name_themselves_and_enums_are_json_too():
     (visits,) = planned(visits=[{"name": "a", "next": inner}])
 
     assert visits == [Visit("a", next=Visit("b", tax=Tax.REDUCED))]
-    assert json.loads(PLAN.answer(visits))[0]["next"]["tax"] == [0.07, "food"]
+    assert json.loads(PLAN.encode_response(visits))[0]["next"]["tax"] == [0.07, "food"]
     with pytest.raises(ArgumentsError, match="Invalid enum value") as caught:
         planned(visits=[{"name": "a", "tax": 0.5}])
     assert caught.value.path == "visits[0].tax"
@@ -120,6 +120,6 @@ def test_a_protobuf_result_without_json_is_an_error_that_a_stream_can_send():
     method = ProtoJson(rpc("feed", "Run", "run", None, any_pb2.Any, stream=True))
 
     with pytest.raises(SerializationError, match=r"feed\.Run: its result is not JSON") as raised:
-        method.answer(any_pb2.Any(type_url="type.googleapis.com/not.Known"))
+        method.encode_response(any_pb2.Any(type_url="type.googleapis.com/not.Known"))
 
     assert raised.value.outcome is Outcome.RAN

@@ -8,7 +8,7 @@ from typing import Any
 
 from google.protobuf.struct_pb2 import ListValue
 
-from dbgrains.json_api.large_values import QUICK_BYTES_MAX, read_call, write_answer
+from dbgrains.json_api.large_values import QUICK_BYTES_MAX, read_call, write_response
 
 LARGE = b"x" * (QUICK_BYTES_MAX + 1)
 
@@ -29,7 +29,7 @@ class Method:
         self.running -= 1
         return len(arguments)
 
-    def answer(self, value: Any) -> bytes:
+    def encode_response(self, value: Any) -> bytes:
         self.threads.append(threading.current_thread().name)
         return b"{}"
 
@@ -55,7 +55,7 @@ async def test_large_answers_of_a_proto_are_written_there_too():
     large = ListValue()
     large.extend(["x" * 100] * 100)
 
-    await write_answer(method, ListValue())
-    await write_answer(method, large)
+    await write_response(method, ListValue())
+    await write_response(method, large)
 
     assert method.threads == ["MainThread", "dbgrains json_0"]

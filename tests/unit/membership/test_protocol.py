@@ -296,7 +296,7 @@ class TestSlowness:
 
         assert blocked_in(scene.tick(600.0)) == []
 
-    @pytest.mark.parametrize("contacts", [[Contact.ANSWERED, Contact.SILENT], [None, Contact.SILENT]])
+    @pytest.mark.parametrize("contacts", [[Contact.RESPONDED, Contact.SILENT], [None, Contact.SILENT]])
     def test_who_misses_somebody_whom_others_reach_or_hears_no_helper_doubts_itself(self, contacts):
         scene = Scene(B, C, D, E)
         scene.miss(B)
@@ -312,7 +312,7 @@ class TestSlowness:
 
         assert {helper.id for helper in asked.helpers} == {C.id, D.id, E.id}
         assert scene.suspects is None
-        assert SuspicionChanged(B.id, True) not in scene.machine.on_indirect_probes(B, [Contact.ANSWERED], scene.now)
+        assert SuspicionChanged(B.id, True) not in scene.machine.on_indirect_probes(B, [Contact.RESPONDED], scene.now)
 
 
 class TestAnswers:
@@ -416,7 +416,7 @@ class TestUnreachable:
 
         for _ in range(2):
             scene.miss(B)
-            scene.machine.on_indirect_probes(B, [Contact.ANSWERED], scene.now)
+            scene.machine.on_indirect_probes(B, [Contact.RESPONDED], scene.now)
             seen.append(scene.machine.unreachable)
         scene.machine.on_reply(Exchange(B, GossipRequest("shop", ME.id), PROBE_S), GossipReply(), scene.now)
 

@@ -46,7 +46,7 @@ def test_an_answer_to_the_last_frame_lets_the_next_one_go(request_ids: list[int]
     pacing = FramePacing(WAIT_S)
     pacing.sent(10, after_id=7, last_id=17, now=100.0)
 
-    pacing.answered(request_ids, now=100.0)
+    pacing.on_response(request_ids, now=100.0)
 
     assert (pacing.wait_s(1, now=100.0) > 0) is waits
 
@@ -56,7 +56,7 @@ def test_whoever_wants_no_waiting_has_none():
 
     pacing.sent(10, after_id=7, last_id=17, now=100.0)
     assert pacing.wait_s(1, now=100.0) == 0
-    pacing.answered([8], now=200.0)
+    pacing.on_response([8], now=200.0)
     pacing.sent(10, after_id=17, last_id=27, now=200.0)
 
     assert pacing.wait_s(1, now=200.0) == 0
@@ -74,7 +74,7 @@ def test_a_frame_waits_a_few_times_as_long_as_the_peer_takes_to_answer(took_s: f
 
     for after_id in range(0, 1000, 10):
         pacing.sent(10, after_id=after_id, last_id=after_id + 10, now=100.0)
-        pacing.answered([after_id + 5], now=100.0 + took_s)
+        pacing.on_response([after_id + 5], now=100.0 + took_s)
 
     assert limit_s(pacing, 1000) == pytest.approx(limit, rel=0.01)
 
@@ -85,7 +85,7 @@ def test_nobody_waits_for_grains_that_take_long_while_others_answer():
     for after_id in range(0, 100, 10):
         pacing.sent(2, after_id=after_id, last_id=after_id + 2, now=100.0)  # two that take long
         pacing.sent(1, after_id=after_id + 2, last_id=after_id + 3, now=100.0)
-        pacing.answered([after_id + 3], now=100.001)
+        pacing.on_response([after_id + 3], now=100.001)
 
     assert limit_s(pacing, 100) < WAIT_S / 1000
 
@@ -96,6 +96,6 @@ def test_a_peer_that_is_busy_is_waited_for_although_its_answers_come_after_later
     for after_id in range(0, 1000, 10):
         pacing.sent(5, after_id=after_id, last_id=after_id + 5, now=100.0)
         pacing.sent(5, after_id=after_id + 5, last_id=after_id + 10, now=100.005)
-        pacing.answered([after_id + 6, after_id + 1], now=100.05)
+        pacing.on_response([after_id + 6, after_id + 1], now=100.05)
 
     assert limit_s(pacing, 1000) == pytest.approx(WAIT_S)

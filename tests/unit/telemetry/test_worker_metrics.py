@@ -12,7 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from dbgrains import Cluster, Grain
 from dbgrains.asgi import health_app
 from dbgrains.management.member.messages import ReportMetrics
-from dbgrains.management.member.operator import FURTHER_ANSWERS
+from dbgrains.management.member.operator import EXTRA_HANDLERS
 from dbgrains.telemetry import worker_metrics
 from dbgrains.telemetry.call_metrics import CallMetrics
 from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
@@ -87,7 +87,7 @@ async def test_scrapes_leave_no_files_open(shop: ClusterFixture, port: int):
 async def test_a_worker_that_does_not_answer_in_time_is_left_out(
     shop: ClusterFixture, port: int, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(worker_metrics, "ANSWER_S", 0.05)
+    monkeypatch.setattr(worker_metrics, "RESPONSE_S", 0.05)
     asked, other = shop.members
     address = other.member.address
     await shop.kill(other, noticed=False)
@@ -102,7 +102,7 @@ async def test_the_page_names_a_worker_of_a_version_without_this_question(
     shop: ClusterFixture, port: int, monkeypatch: pytest.MonkeyPatch
 ):
     asked, other = shop.members
-    monkeypatch.delitem(FURTHER_ANSWERS, ReportMetrics)
+    monkeypatch.delitem(EXTRA_HANDLERS, ReportMetrics)
 
     page = await page_of(asked, port)
 

@@ -48,7 +48,7 @@ _QUERY_GROUP_SIZE: Final = 8
 _ACL_RETRY_S: Final = 60.0
 """Delay before retrying a command that the ACL denied. Each attempt adds a line to the server's ACL log."""
 
-_KNOWN_ANSWERS_MAX: Final = 64
+_KNOWN_RESPONSES_MAX: Final = 64
 
 Address: TypeAlias = tuple[str, int]
 
@@ -229,25 +229,25 @@ class ClusterClient:
         others: list[list[Primary]] = []
         cut_off: list[list[Primary]] = []
         for group in self._query_order():
-            for answer in await asyncio.gather(*map(self._ask_node, group)):
-                if isinstance(answer, StorageError):
-                    problem = answer
+            for response in await asyncio.gather(*map(self._ask_node, group)):
+                if isinstance(response, StorageError):
+                    problem = response
                     continue
-                if not reaches_majority(answer):
-                    cut_off.append(answer)
-                elif self._slots.learn(answer):
+                if not reaches_majority(response):
+                    cut_off.append(response)
+                elif self._slots.learn(response):
                     self._outdated_since = None
                     return None
                 else:
-                    others.append(answer)
+                    others.append(response)
         if others:
             self._replace_map(others)
         elif self._slots.unserved:
-            for answer in cut_off:
-                self._slots.learn(answer)
+            for response in cut_off:
+                self._slots.learn(response)
         return None if others or cut_off else problem
 
-    def _replace_map(self, answers: list[list[Primary]]) -> None:
+    def _replace_map(self, responses: list[list[Primary]]) -> None:
         """Replace the map once no node has confirmed it for a while."""
         now = asyncio.get_running_loop().time()
         if self._outdated_since is None:
@@ -256,8 +256,8 @@ class ClusterClient:
             return
         self._outdated_since = None
         self._slots = SlotMap()
-        for answer in answers:
-            self._slots.learn(answer)
+        for response in responses:
+            self._slots.learn(response)
         log.warning("the redis cluster was recreated: its epochs were reset", servers=str(self._deployment))
 
     async def _ask_node(self, address: Address) -> list[Primary] | StorageError:
@@ -335,7 +335,7 @@ class SlotMap:
     def __init__(self) -> None:
         self._owners: list[Address | None] = [None] * SLOTS
         self._epochs = [-1] * SLOTS
-        self._known_answers: dict[frozenset[Primary], bool] = {}
+        self._known_responses: dict[frozenset[Primary], bool] = {}
         """Cached results of `learn` since the last change. A merge takes milliseconds, and outages trigger many."""
         self._all_owners: frozenset[Address] | None = None
 
@@ -344,13 +344,13 @@ class SlotMap:
 
     def learn(self, primaries: Sequence[Primary]) -> bool:
         """Merge the entries that are not older than the map. Return True if none was older."""
-        answer = frozenset(primaries)
-        if answer not in self._known_answers:
-            is_current = self._take_over(answer)
-            if len(self._known_answers) >= _KNOWN_ANSWERS_MAX:
-                self._known_answers.clear()
-            self._known_answers[answer] = is_current
-        return self._known_answers[answer]
+        response = frozenset(primaries)
+        if response not in self._known_responses:
+            is_current = self._take_over(response)
+            if len(self._known_responses) >= _KNOWN_RESPONSES_MAX:
+                self._known_responses.clear()
+            self._known_responses[response] = is_current
+        return self._known_responses[response]
 
     def redirected(self, slot: int, address: Address) -> None:
         """Apply a MOVED redirection."""
@@ -384,7 +384,7 @@ class SlotMap:
         return is_current
 
     def _changed(self) -> None:
-        self._known_answers.clear()
+        self._known_responses.clear()
         self._all_owners = None
 
 

@@ -61,7 +61,7 @@ _TRANSIENT_HINTS: Final = (
 
 NO_CONNECTION: Final = (redis_errors.ConnectionError, redis_errors.TimeoutError)
 
-NOTHING_ANSWERS: Final = "nothing answers at"
+NOTHING_RESPONDS: Final = "nothing answers at"
 """Marks the message of a failed connection attempt."""
 
 _CONNECTING: Final = re.compile(r"^Error -?\d+ connecting to .+?\. (?=.)(.+)$")
@@ -104,7 +104,7 @@ def translated(
     if isinstance(error, NO_CONNECTION) and " connecting to " in text:
         reason = _CONNECTING.sub(r"\1", text).rstrip(".")
         unavailable = StorageUnavailableError(
-            f"redis: {NOTHING_ANSWERS} {where}: {reason}", retry_after_s=retry_after_s
+            f"redis: {NOTHING_RESPONDS} {where}: {reason}", retry_after_s=retry_after_s
         )
         unavailable.was_sent = False
         return unavailable

@@ -23,7 +23,7 @@ class OperationCount:
 
 
 class OperationCounts(dict[str, OperationCount]):
-    async def counted(self, operation: str, answer: Awaitable[T]) -> T:
+    async def counted(self, operation: str, response: Awaitable[T]) -> T:
         """Await an operation and record its outcome. Cancelled operations are not counted."""
         count = self.get(operation)
         if count is None:
@@ -31,7 +31,7 @@ class OperationCounts(dict[str, OperationCount]):
         now = asyncio.get_running_loop().time
         began_at = now()
         try:
-            result = await answer
+            result = await response
         except StorageError:
             count.failed += 1
             count.seconds += now() - began_at

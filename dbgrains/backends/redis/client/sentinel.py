@@ -88,12 +88,14 @@ class SentinelClient(RedisClient):
 
     async def _ask_all(self) -> str:
         """Query the Sentinels and follow their primary. Return an error message if none responded, else ""."""
-        answers = await asyncio.gather(*(self._ask(target, queue) for target, queue in self._sentinels))
+        responses = await asyncio.gather(*(self._ask(target, queue) for target, queue in self._sentinels))
         now = asyncio.get_running_loop().time()
-        choice = choose_primary(self._choice, [answer for answer in answers if answer is not None], now)
+        choice = choose_primary(self._choice, [response for response in responses if response is not None], now)
         candidate = choice.agreed(now)
         if candidate is not None:
-            naming = [queue for (_, queue), answer in zip(self._sentinels, answers, strict=True) if answer == candidate]
+            naming = [
+                queue for (_, queue), response in zip(self._sentinels, responses, strict=True) if response == candidate
+            ]
             if not (problem := await self._problem_with(candidate, naming)):
                 choice = PrimaryChoice(candidate)
             elif self._rejected != candidate:
@@ -104,9 +106,11 @@ class SentinelClient(RedisClient):
                     server=str(self._watched.at(candidate.host, candidate.port)),
                     reason=problem,
                 )
-        self.known_replicas = max((answer.replicas for answer in answers if answer), default=self.known_replicas)
+        self.known_replicas = max(
+            (response.replicas for response in responses if response), default=self.known_replicas
+        )
         self._follow(choice)
-        return "" if any(answers) else f"no Sentinel answers: {self._describe_errors()}"
+        return "" if any(responses) else f"no Sentinel answers: {self._describe_errors()}"
 
     async def _problem_with(self, candidate: NamedPrimary, queues: list[CommandQueue]) -> str:
         """Return the reason not to follow a primary that lacks a newer epoch, or "" if it can be followed.
@@ -243,7 +247,7 @@ class PrimaryChoice:
         return self.candidate if self.candidate is not None and now >= self.since + AGREED_FOR_S else None
 
 
-def choose_primary(choice: PrimaryChoice, answers: Sequence[NamedPrimary], now: float) -> PrimaryChoice:
+def choose_primary(choice: PrimaryChoice, responses: Sequence[NamedPrimary], now: float) -> PrimaryChoice:
     """Choose the primary, given the reply of each Sentinel that responded.
 
     Each failover has a higher epoch than the last, so the highest epoch is followed immediately. A Sentinel that was
@@ -254,13 +258,13 @@ def choose_primary(choice: PrimaryChoice, answers: Sequence[NamedPrimary], now: 
     newer epoch becomes a candidate if a majority of the responding Sentinels report it. After `AGREED_FOR_S`,
     `SentinelClient` follows it if those Sentinels have a quorum and the server is a primary.
     """
-    if not answers:
+    if not responses:
         return PrimaryChoice(choice.followed)
-    latest = max(answers, key=lambda answer: answer.epoch)
+    latest = max(responses, key=lambda response: response.epoch)
     if choice.followed is None or latest.epoch > choice.followed.epoch:
         return PrimaryChoice(latest)
-    [(named, votes)] = Counter(answers).most_common(1)
-    if named == choice.followed or 2 * votes <= len(answers):
+    [(named, votes)] = Counter(responses).most_common(1)
+    if named == choice.followed or 2 * votes <= len(responses):
         return PrimaryChoice(choice.followed)
     return choice if named == choice.candidate else PrimaryChoice(choice.followed, named, now)
 

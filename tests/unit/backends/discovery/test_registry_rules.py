@@ -190,24 +190,24 @@ def test_the_first_members_in_a_list_that_is_made_anew_block_nobody(shared: Shar
 def test_an_entry_is_as_old_as_it_certainly_has_not_changed():
     ages = EntryAges(TTL_S)
 
-    ages.observe({"a": "1"}, asked=0.0, answered=0.5)
-    ages.observe({"a": "1"}, asked=1.0, answered=1.5)
+    ages.observe({"a": "1"}, asked=0.0, responded_at=0.5)
+    ages.observe({"a": "1"}, asked=1.0, responded_at=1.5)
     first = ages.of("a")
-    ages.observe({"a": "2"}, asked=2.0, answered=2.5)
+    ages.observe({"a": "2"}, asked=2.0, responded_at=2.5)
 
     assert (first, ages.of("a"), ages.of("unknown")) == (0.5, 0.0, 0.0)
 
 
 def test_time_in_which_the_registry_was_away_makes_no_entry_older():
     ages = EntryAges(TTL_S)
-    ages.observe({"a": "1"}, asked=0.0, answered=0.0)
-    ages.observe({"a": "1"}, asked=2.0, answered=2.0)
+    ages.observe({"a": "1"}, asked=0.0, responded_at=0.0)
+    ages.observe({"a": "1"}, asked=2.0, responded_at=2.0)
 
-    ages.observe({"a": "1"}, asked=102.0, answered=102.0)
+    ages.observe({"a": "1"}, asked=102.0, responded_at=102.0)
 
     assert ages.of("a") == 2.0
     for now in (104.0, 105.0):
-        ages.observe({"a": "1"}, asked=now, answered=now)
+        ages.observe({"a": "1"}, asked=now, responded_at=now)
     assert ages.has_expired("a")
 
 

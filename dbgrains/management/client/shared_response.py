@@ -1,4 +1,4 @@
-"""SharedAnswer: caches the result of a query that many viewers poll."""
+"""SharedResponse: caches the result of a query that many viewers poll."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from dbgrains.util.tasks import new_task
 T = TypeVar("T")
 
 
-class SharedAnswer(Generic[T]):
+class SharedResponse(Generic[T]):
     """Runs the query at most once in `fresh_s`. Errors are not cached, and go only to the viewer that ran it."""
 
     def __init__(self, ask: Callable[[], Awaitable[T]], fresh_s: float) -> None:
@@ -46,6 +46,6 @@ class SharedAnswer(Generic[T]):
         """Return the cached result if it is fresh, or else run the query."""
         async with self._lock:
             if self._known is None or time.monotonic() - self._known[1] > self._fresh_s:
-                answer = await self._ask()
-                self._known = answer, time.monotonic()
+                response = await self._ask()
+                self._known = response, time.monotonic()
             return self._known[0]
