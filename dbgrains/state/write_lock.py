@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final, Literal
 
-from dbgrains.activation.atomic_step import step_of
 from dbgrains.activation.call_chain import calls_in
+from dbgrains.activation.open_transaction import transaction_of
 from dbgrains.activation.turn import Turn
 from dbgrains.errors import StateError
 
@@ -68,7 +68,7 @@ class WriteLock(asyncio.Lock):
 
     def _check_no_deadlock(self, turn: Turn | None) -> None:
         holder, grain = self._holder, self._context.cluster_identity
-        if self.is_in_transaction and (block := step_of(self._context)) is not None and block.is_isolated:
+        if self.is_in_transaction and (block := transaction_of(self._context)) is not None and block.is_isolated:
             raise StateError(f"Cannot reload the state of {grain} inside a transaction. Call `load()` before it")
         if holder is None or turn is None:
             return

@@ -339,7 +339,7 @@ class ActivationStarter:
         while limit is not None and len(hosted.active) > limit:
             if (victim := hosted.eviction_candidate(cell)) is None:
                 break
-            self._activator.stopping.evict(victim)
+            self._activator.stopping.deactivate_for_capacity(victim)
 
     def cell_failed(self, cell: GrainCell, reason: BaseException) -> None:
         """Called by a cell that could not start, before it stops."""

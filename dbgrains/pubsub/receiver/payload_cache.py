@@ -71,12 +71,12 @@ class PayloadCache:
             entry.batches.append(KeptBatch(Position(deliver.epoch, carried_from + len(content) - 1), 0, content))
             self.size_bytes += _size_of(entry.batches[-1])
         self._drop(entry, entry.index_of(deliver.cache_from))
-        self.evict()
+        self.trim()
         if omitted is None:
             return deliver
         return replace(deliver, content=Content.joined([omitted, content]) if content else omitted)
 
-    def evict(self) -> None:
+    def trim(self) -> None:
         """Evict idle topics, and the oldest messages of the least recently used topics while the cache is too large."""
         while self._entries:
             topic, entry = next(iter(self._entries.items()))

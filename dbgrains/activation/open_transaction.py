@@ -13,7 +13,7 @@ from typing import Any, ClassVar, Final, Protocol
 from dbgrains.interfaces.state_store import ReminderWrite, StateTransaction
 
 
-class AtomicStep(Protocol):
+class OpenTransaction(Protocol):
     """A block whose writes are committed together when it ends."""
 
     is_isolated: ClassVar[bool]
@@ -44,10 +44,10 @@ class AtomicStep(Protocol):
         """Add a reminder change to the block. `saved` is called after the commit."""
 
 
-ATOMIC_STEP: Final[ContextVar[AtomicStep | None]] = ContextVar("dbgrains_atomic", default=None)
+OPEN_TRANSACTION: Final[ContextVar[OpenTransaction | None]] = ContextVar("dbgrains_atomic", default=None)
 
 
-def step_of(context: Any) -> AtomicStep | None:
+def transaction_of(context: Any) -> OpenTransaction | None:
     """The block of this activation that the running code is in, if any."""
-    step = ATOMIC_STEP.get()
-    return step if step is not None and step.belongs_to(context) else None
+    block = OPEN_TRANSACTION.get()
+    return block if block is not None and block.belongs_to(context) else None
