@@ -103,7 +103,7 @@ class _PostgresGuard:
 
     def __init__(self, cluster: CoreCluster, pool: PostgresPool) -> None:
         self._cluster = cluster
-        self._place = pool.place
+        self._location = pool.location
         self._records = ClusterRecords(pool, cluster.name)
 
     async def check(self, mark: DataMark | None) -> None:
@@ -180,4 +180,6 @@ class _PostgresGuard:
         )
 
     def _error(self, reason: str) -> StorageConfigError:
-        return StorageConfigError(f"cannot join cluster {self._cluster.name!r} with PostgreSQL {self._place}: {reason}")
+        return StorageConfigError(
+            f"cannot join cluster {self._cluster.name!r} with PostgreSQL {self._location}: {reason}"
+        )

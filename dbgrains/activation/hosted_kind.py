@@ -273,7 +273,7 @@ class PendingActivation:
     """An identity that is being activated or deactivated, and the requests that wait for it."""
 
     __slots__ = (
-        "_room", "cell", "drain_until", "during_drain", "error", "has_leftovers", "hosted", "identity",
+        "_capacity", "cell", "drain_until", "during_drain", "error", "has_leftovers", "hosted", "identity",
         "missed_deadline", "only_forgets", "parked", "phase", "timer", "was_active",
     )  # fmt: skip
 
@@ -298,7 +298,7 @@ class PendingActivation:
         """The callers' deadline, if it made a call from `on_started` time out."""
         self.only_forgets = False
         """True if the activation only deletes its grain and stops. Other requests then get a new activation."""
-        self._room: asyncio.Future[None] | None = None
+        self._capacity: asyncio.Future[None] | None = None
 
     def advance(self, phase: Phase) -> None:
         """Enter the next phase, and cancel the timeout of the current one."""
@@ -326,7 +326,7 @@ class PendingActivation:
             self.parked.add(item, item[0])
 
     def take_parked(self) -> list[Queued]:
-        self._notify_room()
+        self._notify_capacity()
         return self.parked.take_all()
 
     def unpark(self, sender: ReplyTo) -> bool:
@@ -334,7 +334,7 @@ class PendingActivation:
         item = next((item for item in self.parked if item[1] is sender), None)
         if item is None:
             return False
-        self._notify_room()
+        self._notify_capacity()
         return self.parked.remove(item)
 
     @property
@@ -353,16 +353,16 @@ class PendingActivation:
         sender.begins()
         return message, sender, headers
 
-    def on_room(self) -> asyncio.Future[None]:
+    def wait_for_capacity(self) -> asyncio.Future[None]:
         """A future that completes when requests leave the queue. All waiters share it, so they resume in order."""
-        if self._room is None:
-            self._room = asyncio.get_running_loop().create_future()
-        return self._room
+        if self._capacity is None:
+            self._capacity = asyncio.get_running_loop().create_future()
+        return self._capacity
 
-    def _notify_room(self) -> None:
-        if self._room is not None:
-            self._room.set_result(None)
-            self._room = None
+    def _notify_capacity(self) -> None:
+        if self._capacity is not None:
+            self._capacity.set_result(None)
+            self._capacity = None
 
     def has_callers(self, now: float) -> bool:
         return any(not is_abandoned(sender, deadline, now) for _, sender, _, deadline in self.parked)

@@ -45,7 +45,7 @@ class QueueLimit:
 
     def rejection(self, kind: str, identity: str) -> OverloadedError | None:
         """The error for a new request to this grain if the limit is reached, otherwise None."""
-        if self._lines.have_room() if self._count_max is None else self.count < self._count_max:
+        if self._lines.have_capacity() if self._count_max is None else self.count < self._count_max:
             return None
         limit = self._lines.describe() if self._count_max is None else " (parked_requests_max)"
         return OverloadedError(

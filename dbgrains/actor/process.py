@@ -223,11 +223,11 @@ def passed_on(headers: Headers | None) -> Headers | None:
 
     The result is a copy, because the user may mutate the original. `FencedHeaders` are internal, and need no copy.
     """
-    if headers is None or (hasattr(type(headers), "cell") and all(map(goes_on, headers))):
+    if headers is None or (hasattr(type(headers), "cell") and all(map(is_propagated, headers))):
         return headers
-    return {name: text for name, text in headers.items() if goes_on(name)}
+    return {name: text for name, text in headers.items() if is_propagated(name)}
 
 
-def goes_on(name: str) -> bool:
+def is_propagated(name: str) -> bool:
     """True if this header may be copied from a received message to a new one."""
     return name == CHAIN_HEADER or not name.startswith("dbgrains-")

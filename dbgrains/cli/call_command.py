@@ -9,13 +9,13 @@ from typing import Annotated
 import typer
 
 from dbgrains.cli.observer import Address, observing
-from dbgrains.cli.options import AsJson, GrainName, grain_named, looks_at_cluster, typed_name
-from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_GOOD, carry_out, say, show_json
+from dbgrains.cli.options import AsJson, GrainName, grain_named, inspects_cluster, typed_name
+from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, say, show_json
 from dbgrains.errors import GrainError, Outcome, RequestTimeoutError
 from dbgrains.json_api.calls import ITEMS_MAX, CallWithJson, JsonAnswer, call_with_json
 
 
-@looks_at_cluster()
+@inspects_cluster()
 def call(
     grain: GrainName,
     method: Annotated[str, typer.Argument(metavar="METHOD", help="The name of the method.")],
@@ -50,7 +50,7 @@ def call(
             # The message of any other exception already includes the method and the type.
             kind_of_error = f"{response.type_name}: " if response.code != GrainError.code else ""
             say(f"{kind_of_error}{response}{details}", stderr=True)
-        sys.exit(EXIT_BAD_NEWS)
+        sys.exit(EXIT_PROBLEM_FOUND)
     show_json(json.loads(response.result))
     if response.is_cut:
         say(f"These are the first {ITEMS_MAX:,} items of the stream.", stderr=True)

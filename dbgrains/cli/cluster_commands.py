@@ -9,11 +9,11 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
-from dbgrains.cli.observer import REDIS_VARIABLE, Address, Observer, clusters_beside, observing
-from dbgrains.cli.options import AsJson, GrainName, grain_named, looks_at_cluster
+from dbgrains.cli.observer import REDIS_VARIABLE, Address, Observer, observing, other_clusters
+from dbgrains.cli.options import AsJson, GrainName, grain_named, inspects_cluster
 from dbgrains.cli.output import (
-    EXIT_BAD_NEWS,
     EXIT_GOOD,
+    EXIT_PROBLEM_FOUND,
     FittingTable,
     carry_out,
     console,
@@ -42,7 +42,7 @@ from dbgrains.model.topology import Member
 SHOWN: int = 100
 
 
-@looks_at_cluster()
+@inspects_cluster()
 def members(address: Address, as_json: AsJson = False) -> None:
     """List the members with their state, uptime and active grains.
 
@@ -57,14 +57,14 @@ def members(address: Address, as_json: AsJson = False) -> None:
             console().print(_member_table(address.cluster, found))
         else:
             say(f"Cluster {address.cluster!r} has no members: start one, or correct --cluster.", stderr=True)
-            others = carry_out(lambda: clusters_beside(address), as_json=False)
+            others = carry_out(lambda: other_clusters(address), as_json=False)
             if others:
                 say(f"Other clusters in this Redis: {', '.join(others)}", stderr=True)
             if address.postgres_url:
                 say(f"Give --redis (or {REDIS_VARIABLE}) if the members use Redis, and omit it if not.", stderr=True)
         for line in _differences(found):
             say(line)
-    sys.exit(EXIT_GOOD if found and all(one["error"] is None for one in found) else EXIT_BAD_NEWS)
+    sys.exit(EXIT_GOOD if found and all(one["error"] is None for one in found) else EXIT_PROBLEM_FOUND)
 
 
 def _member_table(cluster: str, found: list[dict[str, Any]]) -> FittingTable:
@@ -92,7 +92,7 @@ def _differences(members: list[dict[str, Any]]) -> list[str]:
     return [told[0] if len(told) == 1 else f"{told[0]} ({len(told)} pairs of members)" for told in pairs.values()]
 
 
-@looks_at_cluster()
+@inspects_cluster()
 def where(
     identity: GrainName,
     address: Address,
@@ -113,10 +113,10 @@ def where(
         if found["lease_age_s"] is not None:
             say(f"Its member's lease was renewed {found['lease_age_s']:.1f} s ago.")
         say(_state_of(found))
-    sys.exit(EXIT_GOOD if found["active"] else EXIT_BAD_NEWS)
+    sys.exit(EXIT_GOOD if found["active"] else EXIT_PROBLEM_FOUND)
 
 
-@looks_at_cluster()
+@inspects_cluster()
 def activations(
     address: Address,
     kind: Annotated[str, typer.Option("--kind", help="List only grains of this kind.")] = "",
@@ -145,7 +145,7 @@ def activations(
         console().print(shown)
         for name, text in found["errors"].items():
             say(f"{name} does not respond: {text}", stderr=True)
-    sys.exit(EXIT_BAD_NEWS if found["errors"] else EXIT_GOOD)
+    sys.exit(EXIT_PROBLEM_FOUND if found["errors"] else EXIT_GOOD)
 
 
 async def _members(address: Address) -> list[dict[str, Any]]:

@@ -8,7 +8,7 @@ from typing import Annotated, Final
 import typer
 
 from dbgrains.cli.observer import Address, observing
-from dbgrains.cli.options import looks_at_cluster
+from dbgrains.cli.options import inspects_cluster
 from dbgrains.cli.output import carry_out, say
 from dbgrains.config.checks import check_installed
 from dbgrains.errors import ConfigError
@@ -18,7 +18,7 @@ LOOPBACK: Final = "127.0.0.1"
 DEFAULT_PORT: Final = 8642
 
 
-@looks_at_cluster()
+@inspects_cluster()
 def dashboard(
     address: Address,
     port: Annotated[int, typer.Option(min=0, max=65535, help="Local port; 0 picks a free port.")] = DEFAULT_PORT,

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from dbgrains.cli.options import AsJson, TransportName, use_transport
-from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_GOOD, carry_out, console, could_not_run, show_json
+from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, console, could_not_run, show_json
 from dbgrains.demo.load import DemoReport
 from dbgrains.demo.screen import LiveScreen, PlainScreen, Screen, SilentScreen
 from dbgrains.demo.story import DemoSettings, play
@@ -52,4 +52,4 @@ def demo(
     report = carry_out(run, as_json=as_json)
     if as_json:
         show_json(report.as_json())
-    sys.exit(EXIT_GOOD if report.ok else EXIT_BAD_NEWS)
+    sys.exit(EXIT_GOOD if report.ok else EXIT_PROBLEM_FOUND)

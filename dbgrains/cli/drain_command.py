@@ -10,8 +10,8 @@ import typer
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
 from dbgrains.cli.observer import Address, Observer, observing
-from dbgrains.cli.options import AsJson, looks_at_cluster, who_asks
-from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_GOOD, carry_out, console, counted, say, show_json
+from dbgrains.cli.options import AsJson, inspects_cluster, who_asks
+from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, console, counted, say, show_json
 from dbgrains.errors import DbgrainsError, RequestTimeoutError
 from dbgrains.management.member.operator import DescribeMember, DrainBegun, DrainMember, MemberDescription
 from dbgrains.model.topology import Member
@@ -21,7 +21,7 @@ BEYOND_BUDGET_S: Final = 5.0
 """Extra time to wait beyond the member's drain timeout, for the rest of its shutdown."""
 
 
-@looks_at_cluster()
+@inspects_cluster()
 def drain(
     member: Annotated[str, typer.Argument(metavar="MEMBER", help="A member ID, or a unique prefix or suffix.")],
     address: Address,
@@ -41,7 +41,7 @@ def drain(
         say(f"{found['member']} has left after {found['seconds']:.1f} s; it hosted {hosted}.")
     else:
         say(f"{found['member']} is still running after {found['seconds']:.1f} s.")
-    sys.exit(EXIT_GOOD if found["left"] else EXIT_BAD_NEWS)
+    sys.exit(EXIT_GOOD if found["left"] else EXIT_PROBLEM_FOUND)
 
 
 async def _drain(address: Address, name: str, force: bool, *, quiet: bool) -> dict[str, Any]:

@@ -6,12 +6,12 @@ import sys
 from typing import Any
 
 from dbgrains.cli.observer import Address, observing
-from dbgrains.cli.options import AsJson, GrainName, grain_named, looks_at_cluster, who_asks
-from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_GOOD, carry_out, say, show_json
+from dbgrains.cli.options import AsJson, GrainName, grain_named, inspects_cluster, who_asks
+from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, say, show_json
 from dbgrains.management.member.operator import DeactivateGrain, DeactivationBegun, FindIdentity, IdentityFound
 
 
-@looks_at_cluster()
+@inspects_cluster()
 def end(identity: GrainName, address: Address, as_json: AsJson = False) -> None:
     """Deactivate a grain, even if it is stuck. Its running method is cancelled, and the caller gets an error.
 
@@ -27,7 +27,7 @@ def end(identity: GrainName, address: Address, as_json: AsJson = False) -> None:
         say(f"{kind}/{name} is being deactivated on {found['member']}; its method {found['cancelled']} was cancelled.")
     else:
         say(f"{kind}/{name} is being deactivated on {found['member']}.")
-    sys.exit(EXIT_BAD_NEWS if found["member"] is None else EXIT_GOOD)
+    sys.exit(EXIT_PROBLEM_FOUND if found["member"] is None else EXIT_GOOD)
 
 
 async def _end(address: Address, kind: str, identity: str) -> dict[str, Any]:

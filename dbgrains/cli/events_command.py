@@ -11,14 +11,14 @@ import msgspec
 import typer
 
 from dbgrains.cli.observer import Address, observing
-from dbgrains.cli.options import AsJson, looks_at_cluster
+from dbgrains.cli.options import AsJson, inspects_cluster
 from dbgrains.cli.output import carry_out, say, show_json
 from dbgrains.management.client.survey import SharedEvent, Survey
 
 POLL_INTERVAL_S: Final = 1.5
 
 
-@looks_at_cluster()
+@inspects_cluster()
 def events(
     address: Address,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream new events until Ctrl-C.")] = False,

@@ -10,8 +10,8 @@ from typing import Annotated
 import typer
 
 from dbgrains.cli.observer import Address, observing
-from dbgrains.cli.options import AsJson, looks_at_cluster
-from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_GOOD, carry_out, say, show_json
+from dbgrains.cli.options import AsJson, inspects_cluster
+from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, say, show_json
 from dbgrains.interfaces.state_index import IndexProgress
 from dbgrains.json_api.host_service import ask_host
 from dbgrains.state.search.find import AddToIndexes, FindTyped, find_entries, find_identities
@@ -25,7 +25,7 @@ POLL_INTERVAL_S: float = 0.5
 Kind = Annotated[str, typer.Argument(metavar="KIND", help="A grain kind, such as order.")]
 
 
-@looks_at_cluster()
+@inspects_cluster()
 def find(
     kind: Kind,
     address: Address,
@@ -87,7 +87,7 @@ async def _find(address: Address, asked: FindTyped, limit: int) -> tuple[list[st
     return found, base64.urlsafe_b64encode(after).decode()
 
 
-@looks_at_cluster()
+@inspects_cluster()
 def index(kind: Kind, address: Address, as_json: AsJson = False) -> None:
     """Build the indexes of a kind now, and wait until they are complete. Otherwise the first search starts the build.
 
@@ -101,7 +101,7 @@ def index(kind: Kind, address: Address, as_json: AsJson = False) -> None:
         say(f"The indexes are not complete: {done.problem}", stderr=True)
     else:
         say(f"The indexes of {kind} are complete: {done.added:,} of {done.looked_at:,} grains were added.")
-    sys.exit(EXIT_BAD_NEWS if done.problem else EXIT_GOOD)
+    sys.exit(EXIT_PROBLEM_FOUND if done.problem else EXIT_GOOD)
 
 
 async def _index(address: Address, kind: str, *, shows: bool) -> IndexProgress:

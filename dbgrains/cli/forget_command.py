@@ -8,13 +8,13 @@ from typing import Annotated, Any
 import typer
 
 from dbgrains.cli.observer import Address, observing
-from dbgrains.cli.options import AsJson, GrainName, grain_named, looks_at_cluster, who_asks
+from dbgrains.cli.options import AsJson, GrainName, grain_named, inspects_cluster, who_asks
 from dbgrains.cli.output import EXIT_COULD_NOT_RUN, EXIT_GOOD, carry_out, counted, say, show_json
 from dbgrains.grains.context import ForgetGrain, GrainForgotten
 from dbgrains.workflows.operations.client import RunInspector
 
 
-@looks_at_cluster()
+@inspects_cluster()
 def forget(
     identity: GrainName,
     address: Address,

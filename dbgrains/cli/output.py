@@ -27,7 +27,7 @@ from dbgrains.testing.redis_server import RedisServerError
 from dbgrains.util.visible_text import one_line, one_line_of_json
 
 EXIT_GOOD: Final = 0
-EXIT_BAD_NEWS: Final = 1
+EXIT_PROBLEM_FOUND: Final = 1
 """The command ran and found a problem, such as no members, lost data or a failed check."""
 EXIT_COULD_NOT_RUN: Final = 2
 """The command could not run: an argument is invalid, or Redis, a member or a permission is missing."""

@@ -12,8 +12,8 @@ from urllib.parse import unquote
 import typer
 
 from dbgrains.cli.observer import Address, observing
-from dbgrains.cli.options import AsJson, looks_at_cluster
-from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_GOOD, carry_out, console, counted, say, show_json, table
+from dbgrains.cli.options import AsJson, inspects_cluster
+from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, console, counted, say, show_json, table
 from dbgrains.management.client.reminders import ask_about_failed, ask_about_reminders, read_reminders, waiting_text
 from dbgrains.reminders.messages import GiveUpReminder, ReminderGivenUp, ReminderRetried, ReminderRow, RetryReminder
 from dbgrains.reminders.schedule import from_us
@@ -21,7 +21,7 @@ from dbgrains.reminders.schedule import from_us
 SHOWN: int = 100
 
 
-@looks_at_cluster()
+@inspects_cluster()
 def reminders(
     address: Address,
     failed: Annotated[bool, typer.Option("--failed", help="Show only entries with no attempts left.")] = False,
@@ -68,7 +68,7 @@ def reminders(
         else:
             grain = f"{asked.kind}/{asked.identity}"
             say(f"Retrying {asked.name!r} of {grain}." if found else f"{grain} has no failed reminder {asked.name!r}.")
-        sys.exit(EXIT_GOOD if found else EXIT_BAD_NEWS)
+        sys.exit(EXIT_GOOD if found else EXIT_PROBLEM_FOUND)
     if give_up:
         asked = _asked("--give-up", give_up)
         found = carry_out(lambda: _give_up(address, asked), as_json=as_json)
@@ -77,10 +77,10 @@ def reminders(
         else:
             grain = f"{asked.kind}/{asked.identity}"
             say(f"Removed {asked.name!r} of {grain}." if found else f"{grain} has no reminder {asked.name!r}.")
-        sys.exit(EXIT_GOOD if found else EXIT_BAD_NEWS)
+        sys.exit(EXIT_GOOD if found else EXIT_PROBLEM_FOUND)
     if retry_all or give_up_all:
-        question = RetryReminder if retry_all else partial(GiveUpReminder, if_failed=True)
-        done, handled = carry_out(lambda: _ask_about_failed(address, kind, question), as_json=as_json)
+        request = RetryReminder if retry_all else partial(GiveUpReminder, if_failed=True)
+        done, handled = carry_out(lambda: _ask_about_failed(address, kind, request), as_json=as_json)
         if as_json:
             show_json([_as_json(row) for row in done])
         else:
@@ -105,7 +105,7 @@ def reminders(
         if any(row.failed for row in rows):
             say("To retry the failed entries, use --retry-failed, or --retry for one.")
             say("To remove them, use --give-up-failed, or --give-up for one.")
-    sys.exit(EXIT_BAD_NEWS if any(row.failed for row in rows) else EXIT_GOOD)
+    sys.exit(EXIT_PROBLEM_FOUND if any(row.failed for row in rows) else EXIT_GOOD)
 
 
 def _asked(option: str, text: str) -> RetryReminder:
@@ -125,12 +125,12 @@ async def _reminders(address: Address, kind: str, limit: int, *, failed: bool) -
 
 
 async def _ask_about_failed(
-    address: Address, kind: str, question: Callable[[str, str, str], RetryReminder | GiveUpReminder]
+    address: Address, kind: str, request: Callable[[str, str, str], RetryReminder | GiveUpReminder]
 ) -> tuple[list[ReminderRow], set[ReminderRow]]:
     """Returns the entries to which the question applied, and those that were skipped for their `on_failure`."""
     async with observing(address) as observer:
         failed = await read_reminders(observer.cluster, kind, 0, failed=True)
-        done = await ask_about_failed(observer.cluster, failed, question)
+        done = await ask_about_failed(observer.cluster, failed, request)
     return done, {row for row in failed if row.is_handled}.difference(done)
 
 
@@ -142,8 +142,8 @@ async def _retry(address: Address, asked: RetryReminder) -> bool:
 
 async def _give_up(address: Address, asked: RetryReminder) -> bool:
     async with observing(address) as observer:
-        question = GiveUpReminder(asked.kind, asked.identity, asked.name)
-        response: ReminderGivenUp = await ask_about_reminders(observer.cluster, question)
+        request = GiveUpReminder(asked.kind, asked.identity, asked.name)
+        response: ReminderGivenUp = await ask_about_reminders(observer.cluster, request)
         return response.found
 
 

@@ -13,10 +13,10 @@ from rich.console import Group
 from rich.live import Live
 
 from dbgrains.cli.observer import Address, observing
-from dbgrains.cli.options import AsJson, looks_at_cluster
+from dbgrains.cli.options import AsJson, inspects_cluster
 from dbgrains.cli.output import (
-    EXIT_BAD_NEWS,
     EXIT_GOOD,
+    EXIT_PROBLEM_FOUND,
     FittingTable,
     carry_out,
     console,
@@ -37,7 +37,7 @@ FIRST_RATES_S: Final = 2.2
 ROWS: Final = 10
 
 
-@looks_at_cluster()
+@inspects_cluster()
 def top(
     address: Address,
     interval: Annotated[float, typer.Option(metavar="S", min=1.0, max=60.0, help="Refresh interval in seconds.")] = 2.0,
@@ -55,7 +55,9 @@ def top(
     elif not is_live:
         console().print(tables(view, None))
     sys.exit(
-        EXIT_GOOD if view.members and all(member.state != "no answer" for member in view.members) else EXIT_BAD_NEWS
+        EXIT_GOOD
+        if view.members and all(member.state != "no answer" for member in view.members)
+        else EXIT_PROBLEM_FOUND
     )
 
 

@@ -10,13 +10,23 @@ import msgspec
 import typer
 
 from dbgrains.cli.observer import Address, observing
-from dbgrains.cli.options import AsJson, looks_at_cluster
-from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_GOOD, carry_out, console, counted, say, short_id, show_json, table
+from dbgrains.cli.options import AsJson, inspects_cluster
+from dbgrains.cli.output import (
+    EXIT_GOOD,
+    EXIT_PROBLEM_FOUND,
+    carry_out,
+    console,
+    counted,
+    say,
+    short_id,
+    show_json,
+    table,
+)
 from dbgrains.errors import ConfigError
 from dbgrains.management.client.survey import Placed, Survey
 from dbgrains.management.client.topics import (
     DeadLetterRow,
-    look_at_topic,
+    inspect_topic,
     read_dead_letters,
     read_topic,
     redeliver_dead_letter,
@@ -25,7 +35,7 @@ from dbgrains.pubsub.messages import FIRST, TopicView
 from dbgrains.pubsub.replay import start_text
 
 
-@looks_at_cluster()
+@inspects_cluster()
 def topics(
     address: Address,
     topic: Annotated[str, typer.Argument(metavar="[TOPIC]", help="Show this topic's subscribers and their lag.")] = "",
@@ -59,18 +69,18 @@ def topics(
     topics, or if a redelivery fails.
     """
     if dead_letters or redeliver:
-        after = _place(start or FIRST)
+        after = _position(start or FIRST)
         if not redeliver:
             letters = carry_out(lambda: _dead_letters(address, topic, after, limit), as_json=as_json)
             _show_dead_letters(letters, as_json=as_json)
             return
         succeeded = carry_out(lambda: _redeliver(address, topic, after, limit, redeliver, as_json), as_json=as_json)
-        sys.exit(EXIT_GOOD if succeeded else EXIT_BAD_NEWS)
+        sys.exit(EXIT_GOOD if succeeded else EXIT_PROBLEM_FOUND)
     if start and not topic:
         raise typer.BadParameter("--from: expected the name of a topic as well")
     if start:
-        place = _place(start)
-        carry_out(lambda: _read(address, topic, place, limit, as_json=as_json), as_json=as_json)
+        position = _position(start)
+        carry_out(lambda: _read(address, topic, position, limit, as_json=as_json), as_json=as_json)
     elif topic:
         view = carry_out(lambda: _look(address, topic), as_json=as_json)
         if as_json:
@@ -91,10 +101,10 @@ def topics(
                 numbers = (f"{row[name]:,}" for name in ("subscribers", "unfinished", "kept"))
                 shown.add_row(row["name"], *numbers, short_id(one.member_id))
             console().print(shown)
-        sys.exit(EXIT_GOOD if rows else EXIT_BAD_NEWS)
+        sys.exit(EXIT_GOOD if rows else EXIT_PROBLEM_FOUND)
 
 
-def _place(start: str) -> str:
+def _position(start: str) -> str:
     if start == "now":
         return ""
     try:
@@ -169,7 +179,7 @@ async def _topics(address: Address) -> list[Placed]:
 
 async def _look(address: Address, topic: str) -> TopicView:
     async with observing(address) as observer:
-        return await look_at_topic(observer.cluster, topic)
+        return await inspect_topic(observer.cluster, topic)
 
 
 async def _read(address: Address, topic: str, start: str, limit: int, *, as_json: bool) -> None:

@@ -9,13 +9,13 @@ import msgspec
 import typer
 
 from dbgrains.cli.observer import Address, observing
-from dbgrains.cli.options import AsJson, GrainName, grain_named, looks_at_cluster
-from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_GOOD, carry_out, json_lines, say, show_json
+from dbgrains.cli.options import AsJson, GrainName, grain_named, inspects_cluster
+from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, json_lines, say, show_json
 from dbgrains.management.client.explanation import Explanation, GrainView, explain
-from dbgrains.management.client.grain_state import StateView, look_at_state
+from dbgrains.management.client.grain_state import StateView, inspect_state
 
 
-@looks_at_cluster()
+@inspects_cluster()
 def why(
     identity: GrainName,
     address: Address,
@@ -41,7 +41,7 @@ def why(
             _show(view)
         if state is not None:
             _show_state(state)
-    sys.exit(EXIT_BAD_NEWS if found.is_stuck else EXIT_GOOD)
+    sys.exit(EXIT_PROBLEM_FOUND if found.is_stuck else EXIT_GOOD)
 
 
 async def _explained(
@@ -49,7 +49,7 @@ async def _explained(
 ) -> tuple[Explanation, StateView | None]:
     async with observing(address) as observer:
         found = await explain(observer, kind, identity)
-        return found, await look_at_state(observer, found.grains[0]) if with_state else None
+        return found, await inspect_state(observer, found.grains[0]) if with_state else None
 
 
 def _show_state(state: StateView) -> None:

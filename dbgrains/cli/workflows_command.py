@@ -14,10 +14,10 @@ import typer
 from msgspec.structs import replace
 
 from dbgrains.cli.observer import Address, observing
-from dbgrains.cli.options import AsJson, looks_at_cluster, who_asks
+from dbgrains.cli.options import AsJson, inspects_cluster, who_asks
 from dbgrains.cli.output import (
-    EXIT_BAD_NEWS,
     EXIT_GOOD,
+    EXIT_PROBLEM_FOUND,
     FittingTable,
     carry_out,
     console,
@@ -51,7 +51,7 @@ class _Report(NamedTuple):
 _Work: TypeAlias = Callable[[RunInspector], Awaitable[_Report]]
 
 
-@looks_at_cluster()
+@inspects_cluster()
 def workflows(
     address: Address,
     name: Annotated[
@@ -104,7 +104,7 @@ def workflows(
         work = partial(_list, workflow=name, state=state, identity=identity or None, limit=limit or sys.maxsize)
     report = carry_out(lambda: _connected(address, work), as_json=as_json)
     _print(report, as_json=as_json)
-    sys.exit(EXIT_BAD_NEWS if report.has_problem else EXIT_GOOD)
+    sys.exit(EXIT_PROBLEM_FOUND if report.has_problem else EXIT_GOOD)
 
 
 def _parse_data(data: str) -> object:

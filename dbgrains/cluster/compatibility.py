@@ -71,12 +71,12 @@ class CompatibilityCheck:
         if peer is None:
             return
         if event.code is RejectionCode.SETTINGS and peer.is_member:
-            self.handshakes.met_misfit(peer.address, event.reason)
+            self.handshakes.met_incompatible(peer.address, event.reason)
         if event.about != node.member.id:
             return
         if event.code is RejectionCode.BLOCKED and not peer.is_client:
             node.listener.blocked_by(peer, event.reason)
-        if event.code.is_misfit:
+        if event.code.is_incompatible:
             self.handshakes.rejected(peer.member_id, event.reason)
             self._handshake_done.set()
             if node.phase is Phase.JOINED:

@@ -107,7 +107,7 @@ class _FileReader:
     def __init__(self, proto: FileDescriptorProto, types: Mapping[str, MessageType]) -> None:
         self._proto = proto
         self._types = types
-        self._locations = {tuple(place.path): place for place in proto.source_code_info.location}
+        self._locations = {tuple(location.path): location for location in proto.source_code_info.location}
         self._left_out: list[str] = []
         self._has_unreadable_comments = False
 
@@ -172,17 +172,17 @@ class _FileReader:
 
     def _check_methods(self, service: ServiceDescriptorProto, methods: Mapping[tuple[int, ...], ProtoMethod]) -> None:
         taken: dict[str, str] = {}
-        for place, method in methods.items():
+        for location, method in methods.items():
             if method.attribute.startswith("_"):
                 self._reject(
-                    place,
+                    location,
                     f"{service.name}.{method.name}: names that begin with an underscore are those of base classes; "
                     "rename it",
                 )
             for name in (method.attribute, f"{method.attribute}{_LATER}"):
                 if name in taken:
                     self._reject(
-                        place,
+                        location,
                         f"{service.name}.{taken[name]} and {service.name}.{method.name} both need the Python name "
                         f"{name!r}; rename one",
                     )
@@ -235,10 +235,10 @@ class _FileReader:
             self._reject(path, f"{where}: {option} says something that this generator does not know; it knows {fields}")
 
     def _comment(self, path: tuple[int, ...]) -> str:
-        place = self._locations.get(path)
-        if place is None:
+        location = self._locations.get(path)
+        if location is None:
             return ""
-        text: Any = place.leading_comments or place.trailing_comments
+        text: Any = location.leading_comments or location.trailing_comments
         if isinstance(text, bytes):  # not UTF-8, and a .proto declares no encoding
             self._has_unreadable_comments = True
             return ""
@@ -249,8 +249,10 @@ class _FileReader:
         raise ProtoError(f"{self._at(path)}: {why}")
 
     def _at(self, path: tuple[int, ...]) -> str:
-        place = self._locations.get(path)
-        return f"{self._proto.name}:{place.span[0] + 1}" if place is not None and place.span else self._proto.name
+        location = self._locations.get(path)
+        return (
+            f"{self._proto.name}:{location.span[0] + 1}" if location is not None and location.span else self._proto.name
+        )
 
 
 def _types_of(proto: FileDescriptorProto) -> Iterator[MessageType]:

@@ -13,7 +13,7 @@ from dbgrains.errors import ConfigError
 
 def reject(cls: type, name: str, defined: Any, why: str) -> NoReturn:
     """Raise a ConfigError about the attribute `name` of `cls`, whose value is `defined`."""
-    raise ConfigError(f"{place_of(defined) or place_of(cls)}: {cls.__qualname__}.{name}: {why}")
+    raise ConfigError(f"{source_of(defined) or source_of(cls)}: {cls.__qualname__}.{name}: {why}")
 
 
 def warn(cls: type, name: str, defined: Any, why: str) -> None:
@@ -26,7 +26,7 @@ def warn(cls: type, name: str, defined: Any, why: str) -> None:
         warnings.warn_explicit(text, UserWarning, code.co_filename, code.co_firstlineno, cls.__module__)
 
 
-def place_of(defined: Any) -> str:
+def source_of(defined: Any) -> str:
     """The file and line of a function, or the module of a class. Empty if unknown."""
     code = _code_of(defined)
     if code is not None:

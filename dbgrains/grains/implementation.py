@@ -13,7 +13,7 @@ from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
 
 from dbgrains.errors import ConfigError
-from dbgrains.grains.class_errors import place_of
+from dbgrains.grains.class_errors import source_of
 from dbgrains.introspection import signature
 from dbgrains.util.can_wait import function_behind
 
@@ -31,7 +31,7 @@ def check_factory(contract: GrainContract, factory: Any, base: type[GrainBase]) 
             later = later_form(method, cls)
             function = later or getattr(cls, method.attribute)
             if wrong := _wrong_form(method, function, responds_later=later is not None):
-                where = f"{place_of(function)}: {cls.__qualname__}.{function.__name__}"
+                where = f"{source_of(function)}: {cls.__qualname__}.{function.__name__}"
                 raise ConfigError(f"kind {contract.kind!r}: {where} {wrong}")
 
 

@@ -35,7 +35,7 @@ class JoinCheck:
         self._joining: set[str] = set()
         """Peers that accepted this process while they were still joining."""
         self._is_accepted_by_member = False
-        self._misfits: dict[str, str] | None = None
+        self._incompatible: dict[str, str] | None = None
         """The mismatch of each member with different settings, by address. None outside the discovery period."""
 
     @property
@@ -60,19 +60,19 @@ class JoinCheck:
 
     def expect_members(self) -> None:
         """Start the discovery period, in which existing members may still find this process."""
-        self._misfits = {}
+        self._incompatible = {}
 
-    def met_misfit(self, address: str, reason: str) -> None:
+    def met_incompatible(self, address: str, reason: str) -> None:
         """Record a member of this cluster with different settings, regardless of which process is newer."""
-        if self._misfits is not None:
-            self._misfits[address] = reason
+        if self._incompatible is not None:
+            self._incompatible[address] = reason
 
     def stop_expecting(self, addresses: Collection[str]) -> str | None:
         """End the discovery period. Returns the reason why this process must stop, or None.
 
         `addresses` are those of the other members in its view.
         """
-        misfits, self._misfits = self._misfits or {}, None
+        misfits, self._incompatible = self._incompatible or {}, None
         unlisted = [reason for address, reason in misfits.items() if address not in addresses]
         return unlisted[0] if len(unlisted) > len(addresses) else None
 

@@ -39,7 +39,7 @@ from dbgrains.errors import (
 )
 from dbgrains.logger import get_logger
 from dbgrains.messaging.call import ClusterCall
-from dbgrains.messaging.location_cache import CachedLocation, Target, place_name
+from dbgrains.messaging.location_cache import CachedLocation, Target, target_name
 from dbgrains.messaging.retry import WRONG_LOCATION, is_temporary_overload, may_retry
 from dbgrains.messaging.route import Route
 from dbgrains.model.identity import ClusterIdentity, check_name
@@ -136,14 +136,14 @@ class Dispatcher:
             self._send_here(call)
         elif (location := self._cached_location(kind, identity)) is not None:
             self._send(call, location)
-        elif has_budget or self.slices.has_room():
+        elif has_budget or self.slices.has_capacity():
             self._locate(call)
         elif (route := self._open_route(call)) is not None:
             route.defer(call)
 
     def start_here(self, hosted: HostedKind, identity: str) -> GrainCell | None:
         """Activate a grain inline for its first call, if the lookup places it on this member without suspending."""
-        if not (self.locates_inline and self._closed is None and self.slices.has_room()):
+        if not (self.locates_inline and self._closed is None and self.slices.has_capacity()):
             return None
         member = self._locate_inline(ClusterIdentity(hosted.name, check_name("identity", identity)))
         return self.activator.start_here(hosted, identity) if member is not None and member.id == self.me.id else None
@@ -187,7 +187,7 @@ class Dispatcher:
         assert remote is not None, "only remote locations are cached"
         call.location = location
         target = (
-            place_name(call.kind, call.identity, location.host_id, via_activator=True)
+            target_name(call.kind, call.identity, location.host_id, via_activator=True)
             if call.via_activator
             else location.target
         )
@@ -411,7 +411,7 @@ class Dispatcher:
     async def let_begin(self, timeout_s: float) -> None:
         """Wait until the calls that now wait for the time budget have been sent."""
         if self.routes:
-            await asyncio.wait((self.slices.room(),), timeout=timeout_s)
+            await asyncio.wait((self.slices.wait_for_capacity(),), timeout=timeout_s)
 
     async def close(self, error: DbgrainsError) -> None:
         self._closed = error

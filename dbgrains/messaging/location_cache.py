@@ -182,7 +182,7 @@ class CachedLocation:
         self.member_id = member_id
         self.host_id = host_id
         """The member that hosts the activation, if `member_id` only relays to it. Otherwise empty."""
-        self.target = place_name(kind, identity, host_id)
+        self.target = target_name(kind, identity, host_id)
         """The name of the identity on that member, not of one activation. After a deactivation the grain is reactivated
         there, so calls in flight keep their order."""
         self.endpoint: Endpoint | None = None
@@ -192,7 +192,7 @@ class CachedLocation:
         self.used_at = used_at
 
 
-def place_name(kind: str, identity: str, host_id: str = "", *, via_activator: bool = False) -> str:
+def target_name(kind: str, identity: str, host_id: str = "", *, via_activator: bool = False) -> str:
     """The target name under which a member accepts requests for a grain, or relays them to `host_id`.
 
     `activator.serve_grain_names` describes the forms of the name.

@@ -41,7 +41,7 @@ from dbgrains.errors import (
 )
 from dbgrains.logger import get_logger
 from dbgrains.messaging.call import ClusterCall
-from dbgrains.messaging.location_cache import Target, place_name
+from dbgrains.messaging.location_cache import Target, target_name
 from dbgrains.messaging.retry import (
     FIRST_ATTEMPT,
     WRONG_LOCATION,
@@ -148,7 +148,7 @@ class Route:
             self._dispatcher.remove(self)
         else:
             self._is_resolving = True
-            if self._dispatcher.slices.has_room():
+            if self._dispatcher.slices.has_capacity():
                 self._start_resolving()
             else:
                 self._dispatcher.slices.let_in(self._start_resolving)
@@ -313,8 +313,8 @@ class Route:
                 if (redirect := await self._take_step(error)) is not None:
                     self.target = redirect
                     return redirect
-                if not slices.has_room():  # thousands of routes may have waited for the same event
-                    await slices.room()
+                if not slices.has_capacity():  # thousands of routes may have waited for the same event
+                    await slices.wait_for_capacity()
                 if not self.waiting:
                     break
             if self.target is None:
@@ -445,7 +445,7 @@ class Route:
             call.settle(RequestError(f"{self._name} is on {target.member_id}, and this cluster opens no connections"))
             self.discard(call)
         else:
-            name = place_name(call.kind, call.identity, target.host_id, via_activator=call.via_activator)
+            name = target_name(call.kind, call.identity, target.host_id, via_activator=call.via_activator)
             call.request_id = dispatcher.remote.post_request(
                 target.address, target.member_id, name, call.message, call, call.due, call.call_headers
             )

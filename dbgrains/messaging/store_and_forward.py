@@ -42,7 +42,7 @@ from dbgrains.actor.mailbox.backpressure import held_bytes
 from dbgrains.errors import DbgrainsError, RequestCancelledError, RequestError
 from dbgrains.grains.method import CallMessage, SharedCall
 from dbgrains.logger import get_logger
-from dbgrains.messaging.location_cache import place_name
+from dbgrains.messaging.location_cache import target_name
 from dbgrains.util.failure_text import summary_of
 from dbgrains.util.tasks import TaskSet
 
@@ -302,7 +302,7 @@ class StoreAndForward:
         self._system.summary.warning(
             "call failed after its caller went on", about, kind=name[0], type=type(error).__name__
         )
-        self._system.dead_letters.add(self._system.pid_of(place_name(*name)), message, error=error)
+        self._system.dead_letters.add(self._system.pid_of(target_name(*name)), message, error=error)
 
     async def close(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for the buffered calls, and cancel the rest."""

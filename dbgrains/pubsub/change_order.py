@@ -50,9 +50,9 @@ class Ticket:
     async def turn(self) -> None:
         """Wait until all earlier changes have ended."""
         loop = asyncio.get_running_loop()
-        if not self._order.slices.has_room():
+        if not self._order.slices.has_capacity():
             waited_from = loop.time()
-            await self._order.slices.room()
+            await self._order.slices.wait_for_capacity()
             self._deadline += loop.time() - waited_from  # thousands of concurrent callers must not time out here
         if self.is_first.is_set():
             return

@@ -280,8 +280,8 @@ class SubscriptionClient:
         runtime = self._runtime
         alive: list[TopicSubscription] = []
         for one in subscriptions:
-            if not runtime.slices.has_room():
-                await runtime.slices.room()
+            if not runtime.slices.has_capacity():
+                await runtime.slices.wait_for_capacity()
             if runtime.system.registry.get(one.local_id) is not None and not self._own.has_stopped(topic, one.local_id):
                 alive.append(one)
                 continue

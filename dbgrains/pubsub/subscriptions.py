@@ -73,8 +73,8 @@ class OwnSubscriptions:
         """All subscriptions by topic, under the current PIDs of their actors."""
         found: dict[str, list[TopicSubscription]] = {}
         for local_id, topics in list(self._actors.items()):
-            if not slices.has_room():
-                await slices.room()
+            if not slices.has_capacity():
+                await slices.wait_for_capacity()
             for topic, own in topics.items():
                 if own.subscription is not None:
                     subscription = TopicSubscription(self._system.pid_of(local_id), own.subscription.guarantee)

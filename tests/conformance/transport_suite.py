@@ -99,7 +99,7 @@ class Recorder:
             self._connection.pause()
             self.paused.set()
 
-    def has_room(self) -> None:
+    def on_capacity(self) -> None:
         """Writes nothing."""
 
     def stream_ended(self, error: str | None) -> None:

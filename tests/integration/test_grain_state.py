@@ -10,7 +10,7 @@ import pytest
 
 from dbgrains import ClusterConfig, Grain, State, StateList, StateMap
 from dbgrains.management.client.explanation import explain
-from dbgrains.management.client.grain_state import StateView, look_at_state
+from dbgrains.management.client.grain_state import StateView, inspect_state
 from dbgrains.management.client.inspector import Inspector
 from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
 from tests.waiting import until
@@ -56,7 +56,7 @@ async def fixture() -> AsyncIterator[ClusterFixture]:
 async def state_of(fixture: ClusterFixture, name: str = "hall/main") -> StateView:
     """What an operator sees."""
     inspector = Inspector(fixture.client, timeout_s=10.0)
-    return await look_at_state(inspector, (await explain(inspector, *name.split("/"))).grains[0])
+    return await inspect_state(inspector, (await explain(inspector, *name.split("/"))).grains[0])
 
 
 async def test_the_state_of_a_grain_that_hangs_comes_from_its_memory(fixture: ClusterFixture):

@@ -93,7 +93,7 @@ class WaitingLine(Generic[Item]):
         """
         lines = self._lines
         entry = WaitEntry(self, item, size, lines.now(), admitted)
-        if not always_waits and not lines.have_room(size):
+        if not always_waits and not lines.have_capacity(size):
             queue = self._describe()
             text = f"{queue.name} is full ({queue.content}){lines.describe()}; nothing was run"
             self._reject(entry, OverloadedError(text, is_final=True))
@@ -181,7 +181,7 @@ class WaitingLines:
         self.bytes = 0
         self._system = system
 
-    def have_room(self, size: int = 0) -> bool:
+    def have_capacity(self, size: int = 0) -> bool:
         config = self.config
         return config is not None and self.count < config.count_max and self.bytes + size <= config.bytes_max
 

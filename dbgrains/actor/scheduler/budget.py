@@ -5,7 +5,7 @@ these queues round-robin, for about `SLICE_S` per event-loop iteration in total.
 therefore run in between, however many topics or grains have work. For a long loop, write a generator and `spread` it.
 
 Work that callers run themselves, such as thousands of publishes in one `asyncio.gather`, is paced instead: each caller
-checks `has_room`, and awaits `room` if too many have started in this iteration.
+checks `has_capacity`, and awaits `wait_for_capacity` if too many have started in this iteration.
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ class Slices:
         self._begun = 0
         """The number of callers that have started in this event-loop iteration."""
         self._in_order = 0
-        """The number of callers of `room_in_order` that have not resumed yet."""
+        """The number of callers of `wait_in_order` that have not resumed yet."""
 
     # --- pieces -------------------------------------------------------------------------------------------
 
@@ -167,8 +167,8 @@ class Slices:
 
     # --- callers ------------------------------------------------------------------------------------------
 
-    def has_room(self) -> bool:
-        """True if a caller may start in this event-loop iteration. Otherwise it must await `room` first."""
+    def has_capacity(self) -> bool:
+        """True if a caller may start in this event-loop iteration. If not, it must await `wait_for_capacity` first."""
         if self._system.loop.is_closed():
             return True  # the caller will find that the cluster has stopped
         if self._callers:
@@ -176,26 +176,27 @@ class Slices:
         self._count()
         return self._begun <= BEGUN_MAX
 
-    def room(self) -> asyncio.Future[None]:
+    def wait_for_capacity(self) -> asyncio.Future[None]:
         """Return a future that is done when the caller may start."""
         turn: asyncio.Future[None] = self._system.loop.create_future()
         self.let_in(partial(_end_wait, turn))
         return turn
 
-    async def room_in_order(self) -> None:
-        """Like `has_room` followed by `room`, but strictly first in, first out.
+    async def wait_in_order(self) -> None:
+        """Like `has_capacity` followed by `wait_for_capacity`, but strictly first in, first out.
 
-        A released caller resumes only in the next iteration, so a new caller that checks `has_room` could overtake it.
+        A released caller resumes only in the next iteration, so a new caller that checks `has_capacity` could overtake
+        it.
         """
-        if self._in_order or not self.has_room():
+        if self._in_order or not self.has_capacity():
             self._in_order += 1
             try:
-                await self.room()
+                await self.wait_for_capacity()
             finally:
                 self._in_order -= 1
 
     def let_in(self, begin: Callable[[], object]) -> None:
-        """Call `begin` when the caller may start. This is the callback form of `room`."""
+        """Call `begin` when the caller may start. This is the callback form of `wait_for_capacity`."""
         self._callers.append(begin)
         self._count()
 

@@ -314,26 +314,26 @@ def explain_change(snapshot: Snapshot, own: OwnRegistration) -> RegistrationChan
 class Standing(Enum):
     """The outcome for a member whose TTL expired, or nearly did, before it could renew its registration."""
 
-    GOES_ON = "goes on"
+    CONTINUES = "goes on"
     WAITS = "waits"
     IS_LOST = "is lost"
 
 
-def standing(*, is_anew: bool, waited: bool, number: int, last: int, largest_before: int) -> Standing:
+def standing(*, is_recreated: bool, waited: bool, number: int, last: int, largest_before: int) -> Standing:
     """Decide whether a member whose TTL expired may continue, now that it is listed again.
 
-    It may not if any numbered list could have omitted it. `is_anew` is true if the list was recreated since the
+    It may not if any numbered list could have omitted it. `is_recreated` is true if the list was recreated since the
     member's last one. `number` is this list's number, or 0 while it is unsettled. `last` is the largest number that
     this member has seen, and `largest_before` the largest that any member saw before the list was recreated. `waited`
     is true if the member registered while this list was unsettled, so that every numbered list of this generation
     includes it.
     """
-    if not is_anew and not waited:
-        return Standing.GOES_ON  # the registration never disappeared
+    if not is_recreated and not waited:
+        return Standing.CONTINUES  # the registration never disappeared
     if number == 0:
         return Standing.WAITS
-    was_left_out = is_anew or largest_before > last
-    return Standing.IS_LOST if was_left_out else Standing.GOES_ON
+    was_omitted = is_recreated or largest_before > last
+    return Standing.IS_LOST if was_omitted else Standing.CONTINUES
 
 
 def next_list(

@@ -194,7 +194,7 @@ class MemoryEnd(Arrivals):
         """Handle a broken stream, discarding unread frames."""
         self.unread.clear()
         self.end(reason)
-        self.receiver.has_room()
+        self.receiver.on_capacity()
 
     def read(self) -> None:
         """Process the frames that have arrived, unless the stream is held."""
@@ -216,11 +216,11 @@ class MemoryEnd(Arrivals):
         other = self._other
         if other._is_full and self.load < FRAMES_MAX:
             other._is_full = False
-            other.loop.call_soon(other.make_room)
+            other.loop.call_soon(other.free_capacity)
 
-    def make_room(self) -> None:
+    def free_capacity(self) -> None:
         """Lift backpressure on this end."""
-        self.receiver.has_room()
+        self.receiver.on_capacity()
 
     @property
     def _other(self) -> MemoryEnd:

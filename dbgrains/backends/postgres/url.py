@@ -50,7 +50,7 @@ _FILES: Final = ("sslrootcert", "sslcert", "sslkey", "sslcrl")
 class PostgresUrl:
     """A parsed connection string. Its `repr` contains no credentials."""
 
-    place: str
+    location: str
     """The hosts and the database, for messages."""
 
     dsn: str = field(repr=False)
@@ -103,7 +103,7 @@ def _parse(text: object) -> PostgresUrl:
         place = f"{parameters.get('host', '')}:{parameters['port']}/{database}"
     query = urlencode(parameters, quote_via=quote)
     return PostgresUrl(
-        place="address not shown; write any @ in the URL's password as %40" if is_ambiguous else place,
+        location="address not shown; write any @ in the URL's password as %40" if is_ambiguous else place,
         dsn=f"postgresql://{credentials}{hosts}{quote(unquote(path))}?{query}",
         options=options,
         files={key: parameters[key] for key in _FILES if key in parameters},

@@ -236,7 +236,7 @@ class RedisProvider:
                             return False
                         case Standing.WAITS:
                             self._waits = True
-                        case Standing.GOES_ON:
+                        case Standing.CONTINUES:
                             self._waits = False
                             self._registered_until = began + lease.ttl_s - lease.margin_s
                             services.registered_until(self._registered_until)
@@ -267,12 +267,12 @@ class RedisProvider:
                 raise _invalid_reply(other)
 
     def _standing(self, services: ClusterServices, generation: str, number: int, largest_before: int) -> Standing:
-        is_anew = self._reported is not None and generation != self._generation
-        sure_until = self._registered_until - (services.config.lease.left_after_break_s() if is_anew else 0.0)
+        is_recreated = self._reported is not None and generation != self._generation
+        sure_until = self._registered_until - (services.config.lease.left_after_break_s() if is_recreated else 0.0)
         if not services.uses_views or (services.clock.boottime() < sure_until and not self._waits):
-            return Standing.GOES_ON
+            return Standing.CONTINUES
         return standing(
-            is_anew=is_anew, waited=self._waits, number=number, last=self._view, largest_before=largest_before
+            is_recreated=is_recreated, waited=self._waits, number=number, last=self._view, largest_before=largest_before
         )
 
     def _lost(self, services: ClusterServices, holder: str) -> None:

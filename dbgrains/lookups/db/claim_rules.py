@@ -60,7 +60,7 @@ class ClaimAgain:
 
 
 @dataclass(frozen=True, slots=True)
-class ClaimAnew:
+class ClaimWithNewRequest:
     """Retry with a new request number."""
 
 
@@ -74,7 +74,7 @@ class FailCallers:
     error: DbgrainsError
 
 
-ClaimStep: TypeAlias = Grant | SendElsewhere | AskLater | RenewFirst | ClaimAgain | ClaimAnew | FailCallers
+ClaimStep: TypeAlias = Grant | SendElsewhere | AskLater | RenewFirst | ClaimAgain | ClaimWithNewRequest | FailCallers
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +129,7 @@ def next_step(
         case NoLease():
             return RenewFirst()
         case StaleRequest():
-            return ClaimAnew()
+            return ClaimWithNewRequest()
         case _:
             return ClaimAgain(limits.pause_s)
 

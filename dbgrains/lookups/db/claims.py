@@ -19,8 +19,8 @@ from dbgrains.lookups.batching import AwaitedAdmission, Batcher
 from dbgrains.lookups.db.claim_rules import (
     AskLater,
     ClaimAgain,
-    ClaimAnew,
     ClaimLimits,
+    ClaimWithNewRequest,
     FailCallers,
     Grant,
     RenewFirst,
@@ -182,7 +182,7 @@ class Claims:
             case ClaimAgain(after_s):
                 claim.pausing = True
                 asyncio.get_running_loop().call_later(after_s, self._retry, claim)
-            case ClaimAnew():
+            case ClaimWithNewRequest():
                 claim.request = next(self._requests)
                 self._retry(claim)
             case FailCallers(error):

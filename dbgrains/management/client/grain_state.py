@@ -27,7 +27,7 @@ class StateView(msgspec.Struct, frozen=True):
     states: list[StateRow] = []
 
 
-async def look_at_state(inspector: Inspector, view: GrainView) -> StateView:
+async def inspect_state(inspector: Inspector, view: GrainView) -> StateView:
     """Read the state of the grain in `view`, without activating it or waiting for a turn.
 
     If its owner is unreachable, another member that hosts the kind reads the stored state.

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 FRESH_S: Final = 1.0
 
-LOOK_S: Final = 0.7
+SURVEY_TIMEOUT_S: Final = 0.7
 """The time that a survey waits for replies. A later reply goes into the next survey."""
 
 LATE_RESPONSE_S: Final = 15.0
@@ -166,7 +166,7 @@ class Survey:
         return await self._view.get()
 
     async def _ask(self) -> ClusterView:
-        """Request a report from each member, and merge those that arrive within `LOOK_S`.
+        """Request a report from each member, and merge those that arrive within `SURVEY_TIMEOUT_S`.
 
         A slow member gets no second request. A later survey uses its reply, unless that is too old by then.
         """
@@ -183,7 +183,7 @@ class Survey:
         }
         self._asked |= asked
         if asked:
-            await asyncio.wait([task for _, task in asked.values()], timeout=LOOK_S)
+            await asyncio.wait([task for _, task in asked.values()], timeout=SURVEY_TIMEOUT_S)
         responses = {member: self._response_of(member) for member in members}
         self._record_events(responses)
         return merged(self._inspector.cluster.name, time.time(), responses, self._shared_events)

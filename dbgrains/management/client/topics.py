@@ -54,7 +54,7 @@ class DeadLetterRow(msgspec.Struct, frozen=True):
     message: Any
 
 
-async def look_at_topic(cluster: CoreCluster, topic: str) -> TopicView:
+async def inspect_topic(cluster: CoreCluster, topic: str) -> TopicView:
     view: TopicView = await _ask(cluster, LookAtTopic(topic), None)
     return view
 

@@ -95,8 +95,8 @@ class Searches:
 
     async def _run(self, search: Callable[[], Coroutine[Any, Any, None]], slot: Slot) -> None:
         try:
-            if not self._slices.has_room():
-                await self._slices.room()
+            if not self._slices.has_capacity():
+                await self._slices.wait_for_capacity()
             slot.free_soon()
             await search()
         finally:

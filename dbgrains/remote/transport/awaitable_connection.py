@@ -22,7 +22,7 @@ class AwaitableConnection:
         self._error: str | None = None
         self._has_ended = False
         self._arrival: asyncio.Future[None] | None = None
-        self._room: asyncio.Future[None] | None = None
+        self._capacity: asyncio.Future[None] | None = None
         connection.set_receiver(self)
 
     async def send(self, frame: bytes) -> None:
@@ -30,12 +30,12 @@ class AwaitableConnection:
 
         Raises ConnectionLostError if the stream is broken or closed. The frame may or may not have arrived.
         """
-        self._room = asyncio.get_running_loop().create_future()
+        self._capacity = asyncio.get_running_loop().create_future()
         try:
             if not self.connection.write(frame):
-                await self._room
+                await self._capacity
         finally:
-            self._room = None
+            self._capacity = None
 
     async def receive(self) -> bytes | None:
         """The next frame, or None after a graceful close. Raises ConnectionLostError if the stream broke. Not for
@@ -64,14 +64,14 @@ class AwaitableConnection:
         self._frame = frame
         _wake(self._arrival)
 
-    def has_room(self) -> None:
-        _wake(self._room)
+    def on_capacity(self) -> None:
+        _wake(self._capacity)
 
     def stream_ended(self, error: str | None) -> None:
         self._has_ended = True
         self._error = error
         _wake(self._arrival)
-        _wake(self._room)
+        _wake(self._capacity)
 
 
 def _wake(waiting: asyncio.Future[None] | None) -> None:

@@ -143,7 +143,7 @@ async def _connected(family: socket.AddressFamily, address: Any, timeout_s: floa
     connection = socket.socket(family, socket.SOCK_STREAM)
     try:
         connection.setblocking(False)
-        send_at_once(connection)
+        set_no_delay(connection)
         async with asyncio.timeout(timeout_s):
             await _connect(connection, address)
     except BaseException as error:
@@ -174,7 +174,7 @@ async def _connect(connection: socket.socket, address: Any) -> None:
         raise OSError(number, os.strerror(number))
 
 
-def send_at_once(connection: socket.socket) -> None:
+def set_no_delay(connection: socket.socket) -> None:
     """Set TCP_NODELAY. Nagle's algorithm would delay small packets by up to 40 ms.
 
     uvloop sets it on every socket, but asyncio's own loop not on one that it is given. Accepted sockets inherit it from

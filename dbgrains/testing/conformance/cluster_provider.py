@@ -205,7 +205,7 @@ class ProviderScene:
             await provider.stop(graceful=False)
 
 
-async def picture_of(scene: ProviderScene, left: str) -> Any:
+async def snapshot_of(scene: ProviderScene, left: str) -> Any:
     """Return the data that survives a simulated loss: None or a snapshot. Skips the test if that is unsupported."""
     if not isinstance(scene.factory, LossyFactory):
         pytest.skip("this registry can't lose data here")
@@ -218,7 +218,7 @@ async def picture_of(scene: ProviderScene, left: str) -> Any:
 
 
 async def restore(scene: ProviderScene, picture: Any) -> None:
-    """Roll the registry back to a snapshot from `picture_of`."""
+    """Roll the registry back to a snapshot from `snapshot_of`."""
     assert isinstance(scene.factory, LossyFactory)
     await scene.factory.restore(scene.cluster, picture)
 
@@ -325,7 +325,7 @@ class ClusterProviderConformance:
     async def test_a_registry_that_has_lost_data_throws_nobody_out(self, scene: ProviderScene, left: str) -> None:
         a, b = await scene.join("a"), await scene.join("b")
         await until(lambda: a.seen == b.seen == ["a", "b"])
-        picture = await picture_of(scene, left)
+        picture = await snapshot_of(scene, left)
         c = await scene.join("c")
         await until(lambda: a.seen == b.seen == c.seen == ["a", "b", "c"])
 

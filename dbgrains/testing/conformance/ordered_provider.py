@@ -26,8 +26,8 @@ from dbgrains.testing.conformance.cluster_provider import (
     ProviderFactory,
     ProviderScene,
     RecordingServices,
-    picture_of,
     restore,
+    snapshot_of,
 )
 from dbgrains.testing.waiting import until
 
@@ -199,7 +199,7 @@ class OrderedProviderConformance:
         self, scene: ProviderScene, left: str
     ) -> None:
         a, b = await voters(scene, "ab")
-        picture = await picture_of(scene, left)
+        picture = await snapshot_of(scene, left)
         c = await scene.join("c")
         await until(lambda: ids(a) == ids(b) == ids(c) == {"a", "b", "c"})
         before = a.view

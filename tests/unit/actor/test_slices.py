@@ -129,8 +129,8 @@ async def test_thousands_of_callers_that_begin_at_once_are_spread_in_their_order
     begun_before: list[int] = []
 
     async def call(number: int) -> None:
-        if not slices.has_room():
-            await slices.room()
+        if not slices.has_capacity():
+            await slices.wait_for_capacity()
         _work_for(0.0001)
         begun.append(number)
 
@@ -146,8 +146,8 @@ async def test_thousands_of_callers_that_begin_at_once_are_spread_in_their_order
 
 async def test_a_caller_that_is_cancelled_while_it_waits_holds_nobody_up(slices: Slices):
     async def call() -> None:
-        if not slices.has_room():
-            await slices.room()
+        if not slices.has_capacity():
+            await slices.wait_for_capacity()
 
     calls = [asyncio.create_task(call()) for _ in range(200)]
     await asyncio.sleep(0)

@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 
 from dbgrains import Cluster
 from dbgrains.cli.application import application_for
-from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_COULD_NOT_RUN
+from dbgrains.cli.output import EXIT_COULD_NOT_RUN, EXIT_PROBLEM_FOUND
 from dbgrains.testing.redis_server import EmbeddedRedis
 from dbgrains.version import __version__
 
@@ -92,7 +92,7 @@ def test_members_are_listed_on_a_redis_whose_memory_is_full():
 
         members = run("members", "--json", "--cluster", "shop", "--redis", server.url)
 
-    assert (members.exit_code, json.loads(members.stdout)) == (EXIT_BAD_NEWS, [])
+    assert (members.exit_code, json.loads(members.stdout)) == (EXIT_PROBLEM_FOUND, [])
 
 
 def test_a_cluster_that_nobody_is_in_has_no_members():
@@ -100,7 +100,7 @@ def test_a_cluster_that_nobody_is_in_has_no_members():
         members = run("members", "--json", "--cluster", "shop", "--redis", server.url)
         where = run("where", "cart/1", "--cluster", "shop", "--redis", server.url)
 
-    assert (members.exit_code, json.loads(members.stdout)) == (EXIT_BAD_NEWS, [])
+    assert (members.exit_code, json.loads(members.stdout)) == (EXIT_PROBLEM_FOUND, [])
     assert where.exit_code == EXIT_COULD_NOT_RUN
     assert "'shop' has no members" in where.output
 
@@ -116,7 +116,7 @@ def test_the_doctor_finds_what_would_lose_leases(options: dict[str, str], check:
     with EmbeddedRedis(options=options) as server:
         result = run("doctor", "--json", DBGRAINS_REDIS=server.url)
 
-    assert result.exit_code == EXIT_BAD_NEWS
+    assert result.exit_code == EXIT_PROBLEM_FOUND
     findings = json.loads(result.stdout)
     problems = [one["check"].split()[-1] for one in findings if one["status"] == "problem"]
     assert [problem for problem in problems if problem != "latency"] == [check], "a busy machine has that one too"
@@ -127,7 +127,7 @@ def test_the_doctor_finds_what_would_lose_leases(options: dict[str, str], check:
 def test_the_doctor_finds_a_redis_that_is_not_there():
     result = run("doctor", DBGRAINS_REDIS=NOBODY)
 
-    assert result.exit_code == EXIT_BAD_NEWS
+    assert result.exit_code == EXIT_PROBLEM_FOUND
     assert NOBODY.removeprefix("redis://") in result.output
 
 

@@ -17,9 +17,9 @@ from dbgrains.errors import (
 from dbgrains.lookups.db.claim_rules import (
     AskLater,
     ClaimAgain,
-    ClaimAnew,
     ClaimLimits,
     ClaimStep,
+    ClaimWithNewRequest,
     FailCallers,
     Grant,
     RenewFirst,
@@ -47,7 +47,7 @@ AWAY = StorageUnavailableError("no answer")
         (Claimed(8, "somebody.else"), Grant(8)),
         (Held(7, "b.1", "b:1"), SendElsewhere("b.1", "b:1")),
         (NoLease(), RenewFirst()),
-        (StaleRequest(9), ClaimAnew()),
+        (StaleRequest(9), ClaimWithNewRequest()),
         (AWAY, ClaimAgain(0.06)),
     ],
 )
@@ -102,9 +102,9 @@ def test_a_claim_always_ends_within_its_deadline(attempts: list[tuple[ClaimReply
     for attempt, (outcome, took_s) in enumerate(attempts, 1):
         elapsed_s += took_s
         step = next_step(outcome, attempt, elapsed_s, LIMITS)
-        if not isinstance(step, RenewFirst | ClaimAgain | ClaimAnew):
+        if not isinstance(step, RenewFirst | ClaimAgain | ClaimWithNewRequest):
             break
         elapsed_s += step.after_s if isinstance(step, ClaimAgain) else 0.0
 
-    assert not isinstance(step, RenewFirst | ClaimAgain | ClaimAnew)
+    assert not isinstance(step, RenewFirst | ClaimAgain | ClaimWithNewRequest)
     assert elapsed_s <= LIMITS.deadline_s

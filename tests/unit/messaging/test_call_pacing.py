@@ -261,7 +261,7 @@ async def test_a_keyed_call_waits_for_its_turn_like_the_others(cluster, log):
 
 
 async def test_a_call_whose_time_ends_before_its_turn_did_not_start(cluster, log, monkeypatch):
-    monkeypatch.setattr(Slices, "has_room", lambda _: False)
+    monkeypatch.setattr(Slices, "has_capacity", lambda _: False)
     monkeypatch.setattr(Slices, "let_in", lambda *_: None)  # the line never moves
 
     with pytest.raises(RequestTimeoutError, match="so many calls that they are queued") as caught:

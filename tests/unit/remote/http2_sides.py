@@ -31,7 +31,7 @@ class Receiver:
     def frame_received(self, frame: bytes) -> None:
         self.messages.append(frame)
 
-    def has_room(self) -> None:
+    def on_capacity(self) -> None:
         self.rooms += 1
 
     def stream_ended(self, error: str | None) -> None:

@@ -1257,7 +1257,7 @@ async def test_a_sender_waits_for_its_receipt_also_when_both_ends_shut_down(peer
     await until(lambda: failed not in writing.send_queue.calls)
 
     assert writing.send_queue.calls
-    writing.has_room()
+    writing.on_capacity()
     await asyncio.gather(first, second)
 
 

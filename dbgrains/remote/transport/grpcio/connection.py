@@ -67,7 +67,7 @@ class _StreamEnd(Arrivals):
             self.end(None)
 
     async def _write(self, frame: bytes, previous: asyncio.Task[None] | None) -> None:
-        if previous is not None:  # a link sends its last frame without waiting for `has_room`
+        if previous is not None:  # a link sends its last frame without waiting for `on_capacity`
             await previous
         try:
             await self._stream.write(frame)
@@ -75,7 +75,7 @@ class _StreamEnd(Arrivals):
             self._write_error = self._write_error or self._broke(error)
         if self._writer is asyncio.current_task():
             self._writer = None
-            self.receiver.has_room()
+            self.receiver.on_capacity()
 
     def _broke(self, error: Exception) -> str:
         return f"the stream to {self.peer} broke: {_describe(error)}"

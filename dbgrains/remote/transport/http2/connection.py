@@ -139,7 +139,7 @@ class Http2Stream(Arrivals):
         "_need",
         "_trailers",
         "_unsent",
-        "_wants_room",
+        "_wants_capacity",
         "connection",
         "error",
         "held_bytes",
@@ -177,7 +177,7 @@ class Http2Stream(Arrivals):
         self._unsent: deque[bytes | memoryview] = deque()
         self._trailers: HeaderList | None = None
         self._is_end_sent = False
-        self._wants_room = False
+        self._wants_capacity = False
 
     @property
     def is_open(self) -> bool:
@@ -188,7 +188,7 @@ class Http2Stream(Arrivals):
 
     def write(self, message: bytes) -> bool:
         """Send one message, or queue it until flow control allows. Returns False if the writer must wait for
-        `has_room`.
+        `on_capacity`.
         """
         connection = self.connection
         size = len(message) + 5
@@ -206,7 +206,7 @@ class Http2Stream(Arrivals):
         connection.control_frames_left += 2
         connection.output(_pack_message(size >> 8, size & 0xFF, DATA, 0, self.id, 0, size - 5) + message)
         if connection.is_full:
-            self._wants_room = True
+            self._wants_capacity = True
             return False
         return True
 
@@ -218,8 +218,8 @@ class Http2Stream(Arrivals):
         if message:
             self._unsent.append(message)
         self._send_unsent()
-        self._wants_room = bool(self._unsent) or self.connection.is_full
-        return not self._wants_room
+        self._wants_capacity = bool(self._unsent) or self.connection.is_full
+        return not self._wants_capacity
 
     def flush(self) -> None:
         """Send queued data as flow control allows. If all is sent, resume the writer or end the stream."""
@@ -228,20 +228,20 @@ class Http2Stream(Arrivals):
             return
         if self.is_finished:
             self._send_end()
-        elif self._wants_room:
-            self._wants_room = False
-            self.receiver.has_room()
+        elif self._wants_capacity:
+            self._wants_capacity = False
+            self.receiver.on_capacity()
 
     def _send_unsent(self) -> None:
         connection, unsent = self.connection, self._unsent
         while unsent and not connection.is_full:
-            room = min(self.window, connection.window, connection.frame_bytes_max)
+            capacity = min(self.window, connection.window, connection.frame_bytes_max)
             data = unsent.popleft()
-            if len(data) > room:
-                if room > 0:
+            if len(data) > capacity:
+                if capacity > 0:
                     rest = memoryview(data)
-                    data = rest[:room]
-                    unsent.appendleft(rest[room:])
+                    data = rest[:capacity]
+                    unsent.appendleft(rest[capacity:])
                 else:
                     unsent.appendleft(data)
                     return
@@ -349,9 +349,9 @@ class Http2Stream(Arrivals):
         self.error = self.error or reason
         self._unsent.clear()
         self.partial = bytearray()
-        if self._wants_room:
-            self._wants_room = False
-            self.receiver.has_room()
+        if self._wants_capacity:
+            self._wants_capacity = False
+            self.receiver.on_capacity()
         self.end(self.error)
 
 

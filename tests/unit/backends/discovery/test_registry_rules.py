@@ -131,22 +131,24 @@ def test_the_list_of_a_registry_that_has_gone_back_is_made_anew_whatever_its_num
 
 
 @pytest.mark.parametrize(
-    ("is_anew", "waited", "number", "largest_before", "expected"),
+    ("is_recreated", "waited", "number", "largest_before", "expected"),
     [
-        (False, False, 9, 0, Standing.GOES_ON),  # the others could not renew either
+        (False, False, 9, 0, Standing.CONTINUES),  # the others could not renew either
         (True, False, 0, 7, Standing.WAITS),
         (False, True, 0, 7, Standing.WAITS),
         (True, True, 0, 7, Standing.WAITS),  # lost once more
-        (False, True, 9, 7, Standing.GOES_ON),
+        (False, True, 9, 7, Standing.CONTINUES),
         (False, True, 9, 8, Standing.IS_LOST),  # somebody had a later list
         (True, False, 9, 7, Standing.IS_LOST),  # the new list had a number without it
         (True, True, 9, 7, Standing.IS_LOST),
     ],
 )
 def test_a_member_that_comes_back_late_goes_on_only_if_no_list_can_have_left_it_out(
-    is_anew: bool, waited: bool, number: int, largest_before: int, expected: Standing
+    is_recreated: bool, waited: bool, number: int, largest_before: int, expected: Standing
 ):
-    found = rules.standing(is_anew=is_anew, waited=waited, number=number, last=7, largest_before=largest_before)
+    found = rules.standing(
+        is_recreated=is_recreated, waited=waited, number=number, last=7, largest_before=largest_before
+    )
 
     assert found is expected
 

@@ -29,7 +29,7 @@ from dbgrains.backends.postgres.url import parse_url
 def test_messages_name_the_database_without_the_password(text: str, place: str):
     url = parse_url(text)
 
-    assert url.place == place
+    assert url.location == place
     assert "s3cret" not in repr(url) + repr(PostgresStateStore(text).pool)
 
 
@@ -39,10 +39,10 @@ def test_a_random_password_is_read_whole_or_the_address_is_hidden():
         password = "".join(draw.choices("ab1@/?#:&=[], +", k=draw.randint(1, 8)))
         url = parse_url(f"postgresql://ada:{password}@db:5432/shop?sslmode=require")
 
-        if url.place == "db:5432/shop":
+        if url.location == "db:5432/shop":
             assert (unquote(urlsplit(url.dsn).password or ""), url.sslmode) == (password, "require")
         else:
-            assert url.place.startswith("address not shown"), password
+            assert url.location.startswith("address not shown"), password
             assert "?" in password, password
 
 
