@@ -17,7 +17,7 @@ USER = "demo"  # take it from your authentication
 
 def new_cluster() -> Cluster:
     kinds = [Conversation.kind(idle_timeout_s=300), Wallet.kind(idle_timeout_s=300)]
-    return Cluster("agent", kinds=kinds, redis=os.environ.get("AGENT_REDIS"))
+    return Cluster("agent", kinds=kinds, postgres=os.environ.get("AGENT_POSTGRES"), redis=os.environ.get("AGENT_REDIS"))
 
 
 def conversation(request: Request, chat_id: UUID) -> Conversation:
@@ -45,12 +45,18 @@ async def events(request: Request, chat: Chat) -> Response:
 
 
 @app.post("/chats/{chat_id}/questions", status_code=202)
-async def ask(chat: Chat, text: Annotated[str, Body(embed=True, min_length=1, max_length=2_000)]) -> None:
-    await chat.ask(USER, text)
+async def ask(
+    chat: Chat,
+    id: Annotated[str, Body(pattern=r"^\w{1,32}$")],
+    text: Annotated[str, Body(min_length=1, max_length=2_000)],
+) -> None:
+    await chat.ask(USER, id, text)
 
 
 @app.post("/chats/{chat_id}/approvals", status_code=202)
-async def decide(chat: Chat, block: Annotated[str, Body(max_length=50)], approved: Annotated[bool, Body()]) -> None:
+async def decide(
+    chat: Chat, block: Annotated[str, Body(pattern=r"^\w{1,32}\.tool\d{1,3}$")], approved: Annotated[bool, Body()]
+) -> None:
     await chat.decide(block, approved)
 
 

@@ -64,7 +64,7 @@ def simulate(scenario, seed=0):
         await sim.add_member("one")
         await sim.add_member("two")
         page = Page(sim, await sim.add_client("browser"))
-        await page.run(page.chat.ask("ada", "Fly me to Lisbon"))
+        await page.run(page.chat.ask("ada", "q1", "Fly me to Lisbon"))
         await scenario(sim, page)
         assert page.ids == list(range(len(page.ids))), "no event is lost or repeated"
 
@@ -105,11 +105,35 @@ def test_an_approval_times_out_and_a_late_one_does_not_approve_the_next_question
         await sim.sleep(APPROVAL_TIMEOUT.total_seconds() + 5)
         assert page.shown == [*UNTIL_APPROVAL, ("tool", "Not approved"), NOT_BOOKED, BILL]
 
-        await page.run(page.chat.decide(block, True))
-        await page.run(page.chat.ask("ada", "Try again"))
+        with pytest.raises(GrainError, match="ended"):
+            await page.run(page.chat.decide(block, True))
+        await page.run(page.chat.ask("ada", "q2", "Try again"))
         await sim.sleep(20)
 
         assert page.shown[-1] == ("approval", "book_flight(Lisbon)"), "the model has seen the first question too"
+        assert not fake_services.bookings
+
+    simulate(scenario)
+
+
+def test_a_retried_question_is_answered_once():
+    async def scenario(sim, page):
+        await page.run(page.chat.ask("ada", "q1", "Fly me to Lisbon"))
+        await page.run(page.chat.decide(await page.shows("approval"), True))
+
+        assert await page.final_balance() == 95
+        assert page.shown == [*UNTIL_APPROVAL, *BOOKED, BILL]
+
+    simulate(scenario)
+
+
+def test_a_cancelled_answer_withdraws_its_approval_and_bills_finished_work():
+    async def scenario(sim, page):
+        await page.shows("approval")
+        await page.run(page.chat.answer.options(key="q1").run.cancel())
+
+        assert await page.final_balance() == 97
+        assert page.shown == [*UNTIL_APPROVAL, ("tool", "Interrupted"), ("bill", "Cost: 3 credits")]
         assert not fake_services.bookings
 
     simulate(scenario)
@@ -119,7 +143,7 @@ def test_an_empty_wallet_rejects_questions():
     async def scenario(sim, page):
         await page.run(page.wallet.charge(100))
         with pytest.raises(GrainError, match="no credits"):
-            await page.run(page.chat.ask("ada", "Fly me to Oslo"))
+            await page.run(page.chat.ask("ada", "q2", "Fly me to Oslo"))
 
     simulate(scenario)
 
@@ -137,11 +161,12 @@ def test_an_empty_wallet_rejects_questions():
         pytest.param(39, 0, id="billed"),
     ],
 )
-def test_an_answer_survives_a_crash(events_before, crash_after_s):
+@pytest.mark.parametrize("member", ["one", "two"])
+def test_an_answer_survives_a_crash(events_before, crash_after_s, member):
     async def crash(sim, page):
         await sim.until(lambda: page.ids[-1] >= events_before)
         await sim.sleep(crash_after_s)
-        sim.owner("trip", "conversation").crash()
+        sim.member(member).crash()
 
     async def approve(sim, page):
         block = await page.shows("approval")

@@ -6,8 +6,8 @@
 docs/operations/deployment.md runs it in containers.
 
 A seat is held for 15 minutes. If it isn't paid by then, a reminder frees it, also when all processes have been stopped
-meanwhile. Open pages see each change at once. They can miss the last ones of a process that is killed, until they are
-loaded again; "Publishing after a commit" in docs/guides/jobs.md shows how to miss none.
+meanwhile. Open pages see each change at once. Changes are published through the outbox, so they commit with
+the seat. Set BOOKING_POSTGRES to store the data in PostgreSQL, with or without Redis.
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ from importlib.util import find_spec
 from ipaddress import IPv6Network
 from pathlib import Path
 from typing import Annotated, Any
-from uuid import uuid4
 
 from fastapi import Depends, FastAPI, HTTPException, Query, Request
 from fastapi.responses import HTMLResponse, JSONResponse, StreamingResponse
@@ -68,13 +67,16 @@ class Sale:
     paid: bool = False
     visitor: str = ""
 
+    @property
+    def status(self) -> str:
+        return "sold" if self.paid else "held"
+
 
 @dataclass(frozen=True)
 class SeatChanged:
-    """News for open pages. `status` is free, held or sold."""
+    """Makes open pages read a seat. It has no status, because a retried message can arrive after a later one."""
 
     seat: str
-    status: str
 
 
 class Concert(Grain):
@@ -86,13 +88,13 @@ class Concert(Grain):
     sales = StateMap(str, Sale)
 
     @idempotent
+    @transaction
     async def hold(self, seat: str, buyer: str, visitor: str = "") -> datetime:
         """Hold a seat for somebody, and return until when. Buyers are easily invented, so a limit goes by visitor."""
         if seat not in SEATS:
             raise GrainError(f"there is no seat {seat!r:.20}", code="unknown_seat")
         if (sale := await self.sales.get(seat)) is not None:
             if sale.buyer == buyer and not sale.paid:  # asks again, because the answer was lost
-                await self._publish(seat, "held")  # the news may have been lost with it
                 return sale.held_until
             raise GrainError(f"{seat} is taken", code="taken")
         if visitor and (most := held_max()) is not None:
@@ -100,49 +102,45 @@ class Concert(Grain):
             if len(held) >= most:
                 raise GrainError(f"{len(held)} seats are held for you, and not paid yet", code="too_many")
         until = datetime.now(UTC) + HELD_FOR
-        async with transaction(self):  # both or none: no seat is held for ever
-            await self.sales.put(seat, Sale(buyer, until, visitor=visitor))
-            await self.reminders.set(f"free {seat}", self.free_unpaid, at=until)
-        await self._publish(seat, "held")
+        await self.sales.put(seat, Sale(buyer, until, visitor=visitor))
+        await self.reminders.set(f"free {seat}", self.free_unpaid, at=until)
+        await self._publish(seat)
         return until
 
     @idempotent
+    @transaction
     async def pay(self, seat: str, buyer: str) -> None:
         """Sell a seat. No money is asked for: in a real shop the notice of the payment service calls this."""
         sale = await self.sales.get(seat)
         if sale is None or sale.buyer != buyer:
             raise GrainError(f"{seat} is not held for {buyer!r:.40}", code="not_held")
         sale.paid, sale.visitor = True, ""
-        async with transaction(self):
-            await self.sales.put(seat, sale)
-            await self.reminders.cancel(f"free {seat}")
-        await self._publish(seat, "sold")
+        await self.sales.put(seat, sale)
+        await self.reminders.cancel(f"free {seat}")
+        await self._publish(seat)
 
     @internal
+    @transaction
     async def free_unpaid(self, due: datetime) -> None:
         """Free the seats that should have been paid by `due`. Called by the reminders."""
         late = [seat async for seat, sale in self.sales.items() if not sale.paid and sale.held_until <= due]
         await self.sales.remove(*late)
         for seat in late:
-            await self._publish(seat, "free")
+            await self._publish(seat)
 
     @readonly
     async def seats(self) -> dict[str, str]:
         """The status of each seat."""
-        taken = {seat: "sold" if sale.paid else "held" async for seat, sale in self.sales.items()}
+        taken = {seat: sale.status async for seat, sale in self.sales.items()}
         return {seat: taken.get(seat, "free") for seat in SEATS}
 
-    async def _publish(self, seat: str, status: str) -> None:
-        """Tell open pages. The seat is stored already, so the call must not fail when they can't be told.
+    @readonly
+    async def status(self, seat: str) -> str:
+        sale = await self.sales.get(seat)
+        return "free" if sale is None else sale.status
 
-        Nor is it held up: when the member of the topic was killed, `publish` returns, and sends the news later.
-        """
-        topic = topic_of(self.cluster_identity.identity)
-        publisher = self.context.cluster.publisher()
-        try:
-            await publisher.publish(topic, SeatChanged(seat, status), idempotency_key=str(uuid4()))
-        except DbgrainsError as error:
-            log.warning("open pages were not told that %s is %s: %s", seat, status, error)
+    async def _publish(self, seat: str) -> None:
+        await self.outbox.publish(topic_of(self.context.identity), SeatChanged(seat))
 
 
 def topic_of(concert: str) -> str:
@@ -170,6 +168,7 @@ def new_cluster() -> Cluster:
         # Strangers choose the names, so what nobody uses must not stay in memory.
         kinds=[Concert.kind(can_spawn=is_planned, idle_timeout_s=600, max_active=50_000)],
         messages=[SeatChanged],
+        postgres=os.environ.get("BOOKING_POSTGRES"),
         redis=os.environ.get("BOOKING_REDIS"),
         provider=KubernetesProvider() if "KUBERNETES_SERVICE_HOST" in os.environ else None,
         remote=remote_in_container() if "BOOKING_MEMBER_PORT" in os.environ else None,
@@ -230,25 +229,26 @@ async def events(request: Request, concert: TheConcert) -> StreamingResponse:
 
 
 async def _events(cluster: Cluster, concert: Concert) -> AsyncIterator[str]:
-    waiting: asyncio.Queue[dict[str, str] | None] = asyncio.Queue(100)
+    waiting: asyncio.Queue[SeatChanged | TopicGap | None] = asyncio.Queue(100)
 
     async def changed(context: Any) -> None:
-        await waiting.put({context.message.seat: context.message.status})
-
-    async def missed(_: TopicGap) -> None:
-        await waiting.put(await concert.seats())
+        await waiting.put(context.message)
 
     async def end() -> None:
         await cluster.closing  # the server waits for this answer before it ends; the page connects to another one
         await waiting.put(None)
 
     topic = topic_of(concert.cluster_identity.identity)
-    subscription = await cluster.subscribe(topic, changed, on_gap=missed)
+    subscription = await cluster.subscribe(topic, changed, on_gap=waiting.put)
     ending = asyncio.create_task(end())
     try:
         yield f"data: {json.dumps(await concert.seats())}\n\n"
         while (change := await waiting.get()) is not None:
-            yield f"data: {json.dumps(change)}\n\n"
+            if isinstance(change, TopicGap):
+                seats = await concert.seats()
+            else:
+                seats = {change.seat: await concert.status(change.seat)}
+            yield f"data: {json.dumps(seats)}\n\n"
     finally:
         ending.cancel()
         await cluster.unsubscribe(topic, subscription)

@@ -3,6 +3,8 @@
     uvicorn chat:app --port 8001                                    # one process; everything is in memory
     CHAT_REDIS=redis://localhost:6379 uvicorn chat:app --port 8001  # as many as you like: 8002, 8003 ...
 
+Set CHAT_POSTGRES to store the data in PostgreSQL, with or without Redis.
+
 A page knows the position of the last message that it has. So one that was away for a minute misses nothing. The room
 knows who is in it, because it watches the connections: also when a web process is killed, its people leave.
 """
@@ -22,7 +24,7 @@ from fastapi import FastAPI, WebSocket
 from fastapi.responses import HTMLResponse
 from starlette.websockets import WebSocketDisconnect
 
-from dbgrains import PID, Cluster, DbgrainsError, Grain, GrainError, Props, State, Terminated, Topics
+from dbgrains import PID, Cluster, DbgrainsError, Grain, GrainError, Props, State, Terminated, Topics, transaction
 from dbgrains.asgi import cluster_lifespan, health_app, http_body
 
 LINES_KEPT = timedelta(days=1)
@@ -43,6 +45,8 @@ class People:
     """The names of all who are in the room now."""
 
     names: list[str]
+    version: int = 0
+    """Lets a page ignore a retried message that arrives after a later one."""
 
 
 @dataclass
@@ -57,6 +61,7 @@ class Room(Grain):
     """One room: who is there, and what may be said."""
 
     connections = State(list[Connection], default=[])
+    version = State(int, default=0)
 
     async def on_started(self) -> None:
         for connection in self.connections.value:
@@ -70,19 +75,19 @@ class Room(Grain):
     async def say(self, who: str, text: str) -> None:
         if not 0 < len(text) <= TEXT_MAX:
             raise GrainError(f"a line has 1 to {TEXT_MAX} characters", code="bad_line")
-        await self._publish(Line(who, text))
+        publisher = self.context.cluster.publisher()  # a line changes no state, so it needs no outbox
+        await publisher.publish(topic_of(self.context.identity), Line(who, text), idempotency_key=str(uuid4()))
 
     async def on_receive(self, message: Any) -> None:
         if isinstance(message, Terminated):
             await self._change_people([one for one in self.connections.value if one.page != message.who])
 
     async def _change_people(self, connections: list[Connection]) -> None:
-        await self.connections.save(connections)
-        await self._publish(People(sorted({one.who for one in connections})))
-
-    async def _publish(self, news: Line | People) -> None:
-        topic = topic_of(self.context.identity)
-        await self.context.cluster.publisher().publish(topic, news, idempotency_key=str(uuid4()))
+        async with transaction(self):
+            self.connections.value = connections
+            self.version.value += 1
+            people = People(sorted({one.who for one in connections}), self.version.value)
+            await self.outbox.publish(topic_of(self.context.identity), people)
 
 
 def topic_of(room: str) -> str:
@@ -92,7 +97,12 @@ def topic_of(room: str) -> str:
 def new_cluster() -> Cluster:
     topics = Topics(keep={topic_of("*"): LINES_KEPT})
     return Cluster(
-        "chat", kinds=[Room], messages=[Line, People], extensions=[topics], redis=os.environ.get("CHAT_REDIS")
+        "chat",
+        kinds=[Room],
+        messages=[Line, People],
+        extensions=[topics],
+        postgres=os.environ.get("CHAT_POSTGRES"),
+        redis=os.environ.get("CHAT_REDIS"),
     )
 
 

@@ -9,7 +9,7 @@ import chat
 import pytest
 from fastapi.testclient import TestClient
 
-from dbgrains import MemorySubscriberStore, Props, Topics
+from dbgrains import MemorySubscriberStore, Props, Reminders, Topics
 from dbgrains.testing.cluster_fixture import cluster_of
 
 
@@ -110,7 +110,7 @@ async def test_lines_and_people_are_all_there_when_the_member_of_the_room_leaves
         kinds=[chat.Room],
         messages=messages,
         client=True,
-        extensions=lambda: [Topics(store, keep={"room/*": chat.LINES_KEPT})],
+        extensions=lambda: [Reminders(), Topics(store, keep={"room/*": chat.LINES_KEPT})],
     ) as cluster:
         room, root = cluster.client.grain(chat.Room, "tea"), cluster.client.system.root
         pages = {who: root.spawn(Props.from_function(chat.ignore)) for who in ("Ada", "Bob")}

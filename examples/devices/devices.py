@@ -23,16 +23,7 @@ from typing import NamedTuple
 
 import asyncpg
 
-from dbgrains import (
-    BatchingProducerConfig,
-    Cluster,
-    Grain,
-    GrainError,
-    PublishingErrorDecision,
-    State,
-    StorageUnavailableError,
-    readonly,
-)
+from dbgrains import Cluster, Grain, GrainError, State, StorageUnavailableError, readonly, transaction
 
 HOT_ABOVE = 80.0
 ALARMS = "alarms"
@@ -83,9 +74,10 @@ class Device(Grain):
         reading = Reading(self.context.identity, at, celsius)
         await self.archive.write(reading)
         if (is_hot := celsius > HOT_ABOVE) != self.is_hot.value:
-            if is_hot:
-                await self.archive.alarm(Alarm(reading.device, at, celsius))
-            await self.is_hot.save(is_hot)  # after the alarm: a crash in between repeats it, and doesn't lose it
+            async with transaction(self):
+                self.is_hot.value = is_hot
+                if is_hot:
+                    await self.outbox.publish(ALARMS, Alarm(reading.device, at, celsius))
         self.last = reading
 
     @readonly
@@ -105,7 +97,6 @@ class Archive:
         self._tasks: list[asyncio.Task[None]] = []
         self._waiting: list[tuple[Reading, asyncio.Future[None]]] = []
         self._some_wait = asyncio.Event()
-        self._is_open = asyncio.Event()
         self.reports: Counter[str] = Counter()
         """Reports by device, since the last line of figures."""
 
@@ -119,11 +110,6 @@ class Archive:
         self.reports[reading.device] += 1
         await stored
 
-    async def alarm(self, alarm: Alarm) -> None:
-        """Publish an alarm, in one batch with those of other devices."""
-        await self._is_open.wait()  # a device may be called before `start` has ended
-        await self._alarms.produce(alarm)
-
     async def start(self, cluster: Cluster) -> None:
         """Open the database. The cluster calls this when it has joined."""
         try:
@@ -132,9 +118,7 @@ class Archive:
             help = "start it, `createdb devices`, or set DEVICES_POSTGRES to its address"
             raise StorageUnavailableError(f"PostgreSQL can't be used: {error}; {help}") from None
         await self._database.execute(TABLE)
-        self._alarms = cluster.batching_producer(ALARMS, BatchingProducerConfig(linger_s=0.05, on_error=_go_on))
         self._tasks = [asyncio.create_task(self._write_all()), asyncio.create_task(self._log_figures(cluster))]
-        self._is_open.set()
 
     async def stop(self) -> None:
         """Do nothing yet: devices of this process are still at work."""
@@ -144,7 +128,7 @@ class Archive:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        if self._is_open.is_set():
+        if self._tasks:
             await self._database.close()
 
     async def _write_all(self) -> None:
@@ -178,11 +162,6 @@ class Archive:
             each_kb = (memory_bytes() - empty) / devices / 1000
             busiest = ", ".join(f"{device} ({count})" for device, count in reports.most_common(3))
             log.info("%d devices, %.1f kB each, %.0f reports/s; busiest: %s", devices, each_kb, per_s, busiest)
-
-
-def _go_on(*_: object) -> PublishingErrorDecision:
-    """Let the reports fail whose alarms could not be published. They are sent again."""
-    return PublishingErrorDecision.FAIL_BATCH_AND_CONTINUE
 
 
 def memory_bytes() -> int:

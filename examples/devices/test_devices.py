@@ -15,7 +15,7 @@ from pathlib import Path
 import asyncpg
 import pytest
 
-from dbgrains import Cluster, GrainError, StorageUnavailableError
+from dbgrains import Cluster, GrainError, Reminders, StorageUnavailableError
 from dbgrains.testing.cluster_fixture import cluster_of
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from examples.devices import devices
@@ -73,12 +73,15 @@ async def test_a_hot_device_raises_no_second_alarm_when_its_member_leaves(postgr
 
     archive = devices.Archive(postgres.dsn)
     kinds = [Device.kind(provider={devices.Archive: archive})]
-    async with cluster_of(2, kinds=kinds, messages=[devices.Alarm], client=True, topics=True) as cluster:
+    async with cluster_of(
+        2, kinds=kinds, messages=[devices.Alarm], client=True, topics=True, extensions=lambda: [Reminders()]
+    ) as cluster:
         await archive.start(cluster.client)
         await cluster.client.subscribe(devices.ALARMS, alarmed)
         oven = cluster.client.grain(Device, "oven")
 
         await asyncio.gather(*(oven.report(NOW + timedelta(seconds=second), 95.0) for second in range(2)))
+        await until(lambda: alarms)
         await cluster.leave(cluster.owner_of("oven", "device"))
         await oven.report(NOW + timedelta(seconds=3), 95.0)
         await oven.report(NOW + timedelta(seconds=4), 20.0)

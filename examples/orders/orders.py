@@ -16,8 +16,10 @@ from typing import Any
 from orders_grain import OrderBase
 from orders_pb2 import Details, Item
 
-from dbgrains import Cluster, Grain, GrainError, State, transaction
+from dbgrains import Cluster, Grain, GrainError, State, transaction, workflow
 from dbgrains.grpc_server import GrpcServer, GrpcServerConfig
+
+PAYMENT_KEY = "payment"
 
 
 class Stock(Grain):
@@ -33,9 +35,9 @@ class Stock(Grain):
         return self.taken.value
 
 
-async def charge(key: str) -> str:
-    """Stands for a payment service. It charges a card once for each key, however often it is asked."""
-    return f"receipt of {key}"
+async def charge() -> str:
+    """Stands for a payment service. It charges a card once for each idempotency key, here the step's `call_id`."""
+    return f"receipt of {workflow.call_id}"
 
 
 async def pay_back(receipt: str) -> None:
@@ -46,18 +48,31 @@ class Payment(Grain):
     """What was paid for the order with the same number."""
 
     receipt = State(str, default="")
-    is_called_off = State(bool, default=False)
 
-    async def charge(self) -> None:
-        await self.receipt.save(await self.outbox.step("charge", charge, self.outbox.call_id))
-        if self.is_called_off.value:  # meanwhile, because the service has failed at first
-            await self.pay_back()
+    @workflow
+    async def collect(self) -> None:
+        """Charge the card, and refund it unless the order ships."""
+        receipt = await workflow.step("charge", charge)
+        is_shipped = False
+        try:
+            await self.set_receipt(receipt)
+            is_shipped = await workflow.wait("shipped", bool)
+        finally:
+            if not is_shipped:
+                await workflow.step("pay back", pay_back, receipt)
+                await self.set_receipt("")
 
-    async def pay_back(self) -> None:
-        await self.is_called_off.save(True)
-        if self.receipt.value:
-            await self.outbox.step("pay back", pay_back, self.receipt.value)
-            await self.receipt.save("")
+    async def settle(self, is_shipped: bool) -> None:
+        """A job, so it is retried if it overtakes the start of the run."""
+        try:
+            await self.collect.options(key=PAYMENT_KEY).run.signal("shipped", is_shipped)
+        except GrainError as error:
+            if error.code != "run_ended":
+                raise
+
+    @transaction
+    async def set_receipt(self, receipt: str) -> None:
+        self.receipt.value = receipt
 
     async def get_receipt(self) -> str:
         return self.receipt.value
@@ -83,17 +98,19 @@ class Order(OrderBase):
         if not changed.items:
             raise GrainError("there is nothing in the order", code="failed_precondition")
         changed.status = Details.PLACED
-        return await self._save(changed, [self._payment().charge])
+        return await self._save(changed, [self._payment().collect.options(key=PAYMENT_KEY)])
 
     async def ship(self) -> Details:
         changed = self._copy("ship", Details.PLACED)
         changed.status = Details.SHIPPED
-        return await self._save(changed, *([self._stock(sku).take, count] for sku, count in changed.items.items()))
+        takes = [[self._stock(sku).take, count] for sku, count in changed.items.items()]
+        return await self._save(changed, [self._payment().settle, True], *takes)
 
     async def call_off(self) -> Details:
         changed = self._copy("call off", Details.OPEN, Details.PLACED)
+        refunds = [[self._payment().settle, False]] if changed.status == Details.PLACED else []
         changed.status = Details.CALLED_OFF
-        return await self._save(changed, [self._payment().pay_back])
+        return await self._save(changed, *refunds)
 
     async def watch(self) -> AsyncIterator[Details]:
         shown = None
@@ -144,6 +161,7 @@ def new_cluster() -> Cluster:
     return Cluster(
         "orders",
         kinds=[Order, Stock, Payment],
+        postgres=os.environ.get("ORDERS_POSTGRES"),
         redis=os.environ.get("ORDERS_REDIS"),
         extensions=[GrpcServer([Order], GrpcServerConfig(port=port))],
     )

@@ -91,6 +91,7 @@ async def test_what_is_shipped_leaves_the_stock_once(orders: Any, monkeypatch: p
         await cluster.reminders.pass_time(timedelta(minutes=1))
 
         assert await cluster.grain(orders.Stock, "tea").has_taken() == 2
+        assert await cluster.grain(orders.Payment, "1001").get_receipt()
 
 
 async def test_a_slow_watcher_learns_that_the_order_was_shipped(orders, monkeypatch):
