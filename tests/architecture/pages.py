@@ -76,6 +76,16 @@ def empty_module(name: str) -> ModuleType:
     return module
 
 
+def definitions(page: Path) -> ModuleType:
+    """A module with the page's Python, except the blocks that start a cluster."""
+    module = empty_module(f"definitions_{page.stem.replace('-', '_')}")
+    sys.modules[module.__name__] = module
+    for block in examples(page):
+        if "async with Cluster" not in block.text:
+            exec(compile("\n" * block.line + block.text, str(page), "exec", dont_inherit=True), module.__dict__)
+    return module
+
+
 def compile_protos(page: Path, request: pytest.FixtureRequest) -> None:
     """Generate the modules of the page's titled .proto files, and make them importable."""
     text = page.read_text(encoding="utf-8")

@@ -3,21 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections import Counter
 
 from dbgrains.testing.cluster_fixture import cluster_of
-from tests.architecture.pages import empty_module, examples
+from tests.architecture.pages import definitions
 from tests.architecture.source import ROOT
 
 PAGE = ROOT / "docs" / "guides" / "recipes.md"
 
-_shown = empty_module("recipes_of_the_page")
-sys.modules[_shown.__name__] = _shown
-for _block in examples(PAGE):
-    if "async with Cluster" not in _block.text:
-        exec(compile("\n" * _block.line + _block.text, str(PAGE), "exec"), _shown.__dict__)
-
+_shown = definitions(PAGE)
 RateLimit, Lock = _shown.RateLimit, _shown.Lock
 
 

@@ -1,0 +1,197 @@
+"""The recipes of docs/guides/workflow-recipes.md under crashes and cancellation."""
+
+import asyncio
+import os
+from concurrent.futures.process import BrokenProcessPool
+from itertools import pairwise
+
+import pytest
+
+from dbgrains import Cluster, GrainError
+from dbgrains.testing.simulation.simulation import Simulation, Stage
+from tests.architecture.pages import definitions
+from tests.architecture.source import ROOT
+
+URLS = ["/" * length for length in range(1, 26)]
+
+
+class World:
+    """A simulated cluster with one member, and a website whose downloads take five seconds."""
+
+    def __init__(self, sim, client):
+        self.sim, self.cluster, self.call = sim, client.cluster, client.process.run
+        self.start_times, self.finished = [], []
+
+    async def download(self, url: str) -> int:
+        self.start_times.append(self.sim.now)
+        await asyncio.sleep(5)
+        if url == "missing":
+            raise GrainError("not found")
+        self.finished.append(url)
+        return len(url)
+
+    async def crash(self):
+        self.sim.member("one").crash()
+        await self.sim.add_member("replacement")
+
+    async def cancel(self, run):
+        await self.call(run.cancel())
+        with pytest.raises(GrainError, match="cancelled"):
+            await self.call(run.result())
+
+    def most_concurrent(self):
+        return max(sum(0 <= at - other < 5 for other in self.start_times) for at in self.start_times)
+
+
+@pytest.fixture(scope="module")
+def recipes():
+    return definitions(ROOT / "docs" / "guides" / "workflow-recipes.md")
+
+
+@pytest.fixture
+def simulate(recipes, monkeypatch, seed):
+    def run(kind, scenario):
+        async def start(sim):
+            await sim.open_database()
+            await sim.add_member("one")
+            world = World(sim, await sim.add_client("client"))
+            monkeypatch.setattr(recipes, "download", world.download)
+            await scenario(world, world.cluster.grain(kind, "a", timeout=60))
+
+        recipes.refunds.clear()
+        Simulation(Stage(kinds=lambda sim: [kind]), seed=seed).run(start)
+
+    return run
+
+
+def test_a_fan_out_keeps_its_results_through_a_crash(recipes, simulate):
+    async def scenario(world, site):
+        run = await world.call(site.sizes.start(["missing", *URLS]))
+        await world.sim.sleep(7)
+        await world.crash()
+
+        assert await world.call(run.result()) == [None, *map(len, URLS)]
+        assert sorted(world.finished) == URLS
+
+    simulate(recipes.Site, scenario)
+
+
+def test_a_cancelled_fan_out_starts_no_more_downloads(recipes, simulate):
+    async def scenario(world, site):
+        run = await world.call(site.sizes.start(URLS))
+        await world.sim.sleep(2)
+        await world.cancel(run)
+
+        assert len(world.start_times) == 10
+
+    simulate(recipes.Site, scenario)
+
+
+def test_progress_never_goes_backwards(recipes, simulate):
+    async def scenario(world, backup):
+        await world.call(backup.copy.start(URLS[:4]))
+        seen = []
+        for second in range(120):
+            seen.append(await world.call(backup.progress()))
+            await (world.crash() if second == 12 else world.sim.sleep(1))
+
+        assert seen == sorted(seen)
+        assert set(seen) == {0, 25, 50, 75, 100}
+
+    simulate(recipes.Backup, scenario)
+
+
+def test_the_queue_keeps_its_limit_and_rate_across_members(recipes, simulate):
+    async def scenario(world, crawler):
+        await world.sim.add_member("two")
+        for url in ["missing"] * 3 + URLS[:6]:
+            await world.call(crawler.add(url))
+        await world.sim.until(lambda: world.finished == URLS[:6], timeout_s=60)
+
+        assert world.most_concurrent() == 3
+        assert min(later - earlier for earlier, later in pairwise(world.start_times)) > 0.3  # latencies vary
+
+    simulate(recipes.Crawler, scenario)
+
+
+@pytest.mark.parametrize("fault", ["crash", "cancel"])
+def test_the_queue_neither_loses_nor_gains_a_slot(recipes, simulate, fault):
+    async def cancel_all(cluster):
+        return [await run.cancel() async for run in cluster.runs(recipes.Crawler.crawl)]
+
+    async def scenario(world, crawler):
+        for url in URLS[:9]:
+            await world.call(crawler.add(url))
+        await world.sim.sleep(3)
+        if fault == "crash":
+            await world.crash()
+        else:
+            assert await world.call(cancel_all(world.cluster)) == [True] * 3
+        world.start_times.clear()
+        await world.sim.until(lambda: sorted(world.finished) == URLS[:9], timeout_s=300)
+
+        assert world.most_concurrent() == 3
+
+    simulate(recipes.Crawler, scenario)
+
+
+@pytest.mark.thorough
+async def test_a_computation_replaces_a_broken_pool(recipes):
+    with recipes.pool() as broken:
+        with pytest.raises(BrokenProcessPool):
+            await asyncio.wrap_future(broken.submit(os._exit, 1))
+
+        try:
+            async with Cluster("math", kinds=[recipes.Calculator]) as cluster:
+                assert await cluster.grain(recipes.Calculator, "a").bits(20) == 62
+        finally:
+            recipes.pool().shutdown()
+
+
+@pytest.mark.parametrize(("is_approved", "answer"), [(True, "refunded"), (False, "denied")])
+def test_an_agent_waits_for_its_approval_through_a_crash(recipes, simulate, capsys, is_approved, answer):
+    async def scenario(world, support):
+        run = await world.call(support.answer.start("It leaks"))
+        await world.sim.sleep(5)
+        await world.crash()
+        assert not recipes.refunds
+
+        await world.call(run.signal("approval 0.0", is_approved))
+
+        assert answer in await world.call(run.result())
+        assert len(recipes.refunds) == is_approved
+        assert capsys.readouterr().out.count("approval 0.0: refund") == 1
+
+    simulate(recipes.Support, scenario)
+
+
+def test_an_agent_that_crashes_after_its_tool_refunds_once(recipes, simulate):
+    class SlowModel(recipes.TestModel):
+        async def request(self, *args, **kwargs):
+            await asyncio.sleep(5)
+            return await super().request(*args, **kwargs)
+
+    async def scenario(world, support):
+        run = await world.call(support.answer.start("It leaks"))
+        await world.call(run.signal("approval 0.0", True))
+        await world.sim.until(lambda: recipes.refunds)
+        assert (await world.call(run.status())).state == "running"
+        await world.crash()
+
+        assert "refunded" in await world.call(run.result())
+        assert len(recipes.refunds) == 1
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(recipes.agent, "model", SlowModel())
+        simulate(recipes.Support, scenario)
+
+
+def test_a_cancelled_agent_does_not_run_its_tool(recipes, simulate):
+    async def scenario(world, support):
+        run = await world.call(support.answer.start("It leaks"))
+        await world.sim.sleep(5)
+        await world.cancel(run)
+
+        assert not recipes.refunds
+
+    simulate(recipes.Support, scenario)
