@@ -85,8 +85,10 @@ function timeline(view, table) {
   const axis = axisOf(view);
   const start = (row) => row.periods[0].started_at;
   const last = (row) => row.periods.at(-1);
+  // A long identity would push the method's name out of its cell.
+  const label = (row) => row.name.replace(/^(.*)\./, (prefix, target) => (target === `${view.kind}/${view.identity}` ? "self." : prefix));
   return h("div", { class: "timeline" }, table([
-    ["what", (row) => h("div", { class: "what" }, h("span", { class: "quiet" }, row.type), row.type === "child" ? runLink(row.name) : h("span", { class: "name" }, row.name))],
+    ["what", (row) => h("div", { class: "what" }, h("span", { class: "quiet" }, row.type), row.type === "child" ? runLink(row.name) : h("span", { class: "name", title: row.name }, label(row)))],
     [axis.long.length ? "time (shaded gaps are shortened)" : "time", (row) => track(row, axis)],
     ["start", (row) => h("time", { title: start(row) }, `+${between(view.run.started_at, start(row))}`), { number: true, extra: true }],
     ["duration", (row) => (last(row).outcome ? between(start(row), last(row).ended_at ?? view.until) : ""), { number: true, extra: true }],
