@@ -116,6 +116,17 @@ def test_an_approval_times_out_and_a_late_one_does_not_approve_the_next_question
     simulate(scenario)
 
 
+def test_a_model_may_be_slower_than_the_call_timeout(monkeypatch):
+    async def scenario(sim, page):
+        await page.shows("approval")
+
+        assert page.shown[:-1] == UNTIL_APPROVAL
+        assert page.ids[-1] == 31, "no reply was generated twice"
+
+    monkeypatch.setattr(fake_services, "WORD_DELAY_S", 5)
+    simulate(scenario)
+
+
 def test_a_retried_question_is_answered_once():
     async def scenario(sim, page):
         await page.run(page.chat.ask("ada", "q1", "Fly me to Lisbon"))

@@ -101,6 +101,18 @@ def test_progress_never_goes_backwards(recipes, simulate):
     simulate(recipes.Backup, scenario)
 
 
+def test_progress_stops_after_a_cancellation(recipes, simulate):
+    async def scenario(world, backup):
+        run = await world.call(backup.copy.start(URLS[:4]))
+        await world.sim.sleep(7)
+        await world.cancel(run)
+
+        assert world.finished == URLS[:2]
+        assert await world.call(backup.progress()) == 25
+
+    simulate(recipes.Backup, scenario)
+
+
 def test_the_queue_keeps_its_limit_and_rate_across_members(recipes, simulate):
     async def scenario(world, crawler):
         await world.sim.add_member("two")
