@@ -49,7 +49,7 @@ async def test_methods_and_state_fields_do_not_hide_types_of_the_same_name():
 
         assert await diary.names() == {"tea"}
         assert await diary.days(None) == [DAY]
-    assert Diary.moods.types == (date, int | None)
+    assert Diary.moods._types == (date, int | None)
 
 
 async def test_annotations_see_local_variables_and_nested_classes():
