@@ -63,11 +63,12 @@ async def find_job(store: ReminderStore, job: CallId) -> StoredReminder | None:
 
 async def ended_jobs(store: ReminderStore, jobs: Sequence[CallId]) -> list[CallId]:
     """The jobs that `find_job` would not find. The built-in databases read those of one sender together."""
-    if hasattr(store, "_get_many"):
+    get_many = getattr(store, "_get_many", None)
+    if get_many is not None:
         names: dict[str, list[str]] = {}
         for job in jobs:
             names.setdefault(job.grain, []).append(job.name)
-        found = list(chain(*await asyncio.gather(*starmap(store._get_many, names.items()))))
+        found = list(chain(*await asyncio.gather(*starmap(get_many, names.items()))))
     else:
         found = await asyncio.gather(*(store.get(job.grain, job.name) for job in jobs))
     entries = {(stored.grain, stored.name): stored for stored in found if stored is not None}
