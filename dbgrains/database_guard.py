@@ -114,7 +114,7 @@ class _PostgresGuard:
             await self._records.claim(coordinator, previous=None)
             await self._read_record(coordinator)
             return
-        record = await self._pair(mark)
+        record = await self._match_record_and_mark(mark)
         tasks = TaskSet(log, "failed to renew the cluster record")
         tasks.spawn(self._renew_forever(mark, record), "dbgrains cluster record")
         cluster._hooks.on_close.append(tasks.close)
@@ -125,7 +125,7 @@ class _PostgresGuard:
             raise self._other_coordinator(own=coordinator, found=record.coordinator)
         return record
 
-    async def _pair(self, mark: DataMark) -> ClusterRecord:
+    async def _match_record_and_mark(self, mark: DataMark) -> ClusterRecord:
         """Return the record once the mark refers to it."""
         for _ in range(round((ABANDONED_S + RENEW_S) / POLL_S)):
             # A member writes the record, then the mark, and then registers. Reading in reverse order ensures that one
@@ -144,6 +144,7 @@ class _PostgresGuard:
                 )
             if record is None or found == REDIS:
                 await self._check_existing_data(mark)
+            # Claim a record that no member renews. If another member wins either write, read again.
             if record is None or record.age_s > ABANDONED_S:
                 claimed = await self._records.claim(REDIS, previous=record)
                 if claimed is not None and await mark.swap(found, claimed.mark) == claimed.mark:

@@ -110,6 +110,7 @@ class ClusterThread:
         self._closing = asyncio.Event()
         self._ended = threading.Event()
         self.has_left = False
+        """True once the cluster has stopped or failed to join, so the event loop accepts no work. Implies `is_over`."""
         self.started_at_exit = False
         """True if the thread was started during process exit, so `close` may never be called."""
         self._lock = threading.RLock()
@@ -238,7 +239,10 @@ class ClusterThread:
         finally:
             timeout_s = self.cluster.config.shutdown_timeout_s
             for extension in self.cluster.extensions:
-                if isinstance(extension, Topics) and (count := await extension._publish_waiting(timeout_s)):
+                if not isinstance(extension, Topics):
+                    continue
+                count = await extension._publish_waiting(timeout_s)
+                if count:
                     log.warning(
                         "unpublished messages are lost if the process exits now: close the producers, or use `with`",
                         cluster=self.cluster.name,
@@ -249,7 +253,10 @@ class ClusterThread:
         """Log the lost subscriptions. Calls continue on a new cluster, so the loss would otherwise go unnoticed."""
         with suppress(ConfigError):  # topics are not configured
             pubsub = self.cluster.pubsub
-            if isinstance(pubsub, Topics) and (topics := pubsub._topics_of_functions()):
+            if not isinstance(pubsub, Topics):
+                return
+            topics = pubsub._topics_of_functions()
+            if topics:
                 log.warning(
                     "cluster has stopped, and its functions are unsubscribed: subscribe them again",
                     cluster=self.cluster.name,
@@ -440,7 +447,8 @@ class SyncCluster:
                     f"the lookup or provider of cluster {thread.cluster.name!r} belongs to the process from which this "
                     "one was forked; fork before its first call, or close it before"
                 )
-            if thread.is_over and not thread.has_left and (thread.cluster.provider is None or self._shares_backends):
+            is_leaving = thread.is_over and not thread.has_left
+            if is_leaving and (thread.cluster.provider is None or self._shares_backends):
                 if not starts:
                     return thread
                 # A new cluster would activate grains that are still deactivating, or lose its shared lookup or provider
@@ -582,6 +590,7 @@ class _Items(Iterator[Any]):
         raise StopIteration
 
     async def _next_item(self) -> tuple[Any, ...]:
+        """The next item in a tuple, because it may be None. The tuple is empty at the end of the stream."""
         async for item in self._stream:
             return (item,)
         return ()

@@ -90,7 +90,8 @@ async def run_probe(cluster: Cluster, probe: str) -> ProbeResult:
 
 async def serve_probe(scope: Scope, send: Send, run: Callable[[str], Awaitable[ProbeResult]]) -> None:
     """Respond with the probe that the last path segment names. The root path selects readiness."""
-    name, is_root = str(scope["path"]).rstrip("/").rpartition("/")[2], not route_path(scope).strip("/")
+    name = str(scope["path"]).rstrip("/").rpartition("/")[2]
+    is_root = not route_path(scope).strip("/")
     if name not in PROBES and not is_root:
         await _respond(scope, send, HTTPStatus.NOT_FOUND, {"status": "unknown", "probes": sorted(PROBES)})
     elif scope["method"] not in ("GET", "HEAD"):
@@ -160,7 +161,9 @@ def _storage_error(cluster: Cluster) -> str:
 def _reached_members(cluster: Cluster) -> str:
     """Return "ok" if this process is alone or has reached another member since it joined, otherwise the problem."""
     others = {member.id for member in cluster.member_list.members} - {cluster.member_id}
-    if not others or not others <= cluster.member_list.unreachable or others & cluster.gossip.snapshot().keys():
+    if not others or not others <= cluster.member_list.unreachable:
+        return "ok"
+    if others & cluster.gossip.snapshot().keys():  # all are unreachable now, but their gossip arrived earlier
         return "ok"
     return f"it has reached none of the {len(others)} other members since it joined"
 

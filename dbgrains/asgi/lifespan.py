@@ -49,6 +49,7 @@ def cluster_lifespan(cluster: Cluster | Callable[[], Cluster], *, lame_duck_s: f
                     with ServerShutdown(made, lame_duck_s):
                         yield {STATE_KEY: made}
                 finally:
+                    # SIGTERM must not kill the worker while the cluster leaves, so this outlasts `async with made`.
                     until_left.enter_context(sigterm_postponed())
 
     return lifespan

@@ -161,7 +161,8 @@ def application_for(arguments: Sequence[str]) -> typer.Typer:
     """Build the CLI. If the arguments start with a command, import only that command, for a faster start."""
     application = typer.Typer(cls=_Commands, no_args_is_help=True, pretty_exceptions_enable=False)
     application.callback(help=_help_of(before_each_command))(before_each_command)
-    for name in [name for name in arguments[:1] if name in COMMANDS] or COMMANDS:
+    names = [arguments[0]] if arguments and arguments[0] in COMMANDS else list(COMMANDS)
+    for name in names:
         file, _, function = COMMANDS[name].partition(":")
         command = getattr(importlib.import_module(f"dbgrains.cli.{file}"), function)
         application.command(name, cls=_Command, help=_help_of(command))(command)

@@ -32,9 +32,13 @@ def demo(
     Exits with 0 only if every acknowledged increment is accounted for.
     """
     terminal = console()
-    screen: Screen = (
-        SilentScreen() if as_json else LiveScreen(terminal) if terminal.is_terminal else PlainScreen(terminal)
-    )
+    screen: Screen
+    if as_json:
+        screen = SilentScreen()
+    elif terminal.is_terminal:
+        screen = LiveScreen(terminal)
+    else:
+        screen = PlainScreen(terminal)
     try:
         use_transport(transport)
         settings = DemoSettings(

@@ -77,12 +77,13 @@ async def _find(address: Address, asked: FindTyped, limit: int) -> tuple[list[st
     found: list[str] = []
     after = asked.after
     async with observing(address) as observer:
-        while not found or (after and (not limit or len(found) < limit)):
+        while True:
             count = min(limit - len(found), PAGE) if limit else PAGE
             page = FindTyped(asked.kind, asked.conditions, count, after, asked.descending)
             names, after = await find_identities(observer.cluster, page, address.timeout_s)
             found += names
-            if not names:
+            has_reached_limit = limit != 0 and len(found) >= limit
+            if not names or not after or has_reached_limit:
                 break
     return found, base64.urlsafe_b64encode(after).decode()
 
@@ -106,7 +107,8 @@ def index(kind: Kind, address: Address, as_json: AsJson = False) -> None:
 
 async def _index(address: Address, kind: str, *, shows: bool) -> IndexProgress:
     async with observing(address) as observer:
-        asked, shown = AddToIndexes(kind), -1
+        asked = AddToIndexes(kind)
+        shown: int | None = None
         while True:
             progress = await ask_host(observer.cluster, asked, IndexProgress, address.timeout_s, oldest=True)
             if not progress.is_running:

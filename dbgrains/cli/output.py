@@ -105,13 +105,14 @@ class FittingTable:
         self._rows.append(cells)
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[Table]:
-        whole = self._render(leave_out="")
+        whole = self._render(with_optional=True)
         is_too_wide = console.measure(whole, options=options.update(max_width=WIDTH_MAX)).maximum > options.max_width
-        yield self._render(leave_out="?") if is_too_wide else whole
+        yield self._render(with_optional=False) if is_too_wide else whole
 
-    def _render(self, leave_out: str) -> Table:
+    def _render(self, *, with_optional: bool) -> Table:
         made = Table(title=plain(self._title), title_justify="left")
-        kept = [index for index, name in enumerate(self._columns) if not leave_out or leave_out not in name[:2]]
+        # A column name starts with up to two markers: `?` for optional, and `>` for right-aligned.
+        kept = [index for index, name in enumerate(self._columns) if with_optional or "?" not in name[:2]]
         for index in kept:
             name = self._columns[index]
             made.add_column(name.lstrip("?>"), justify="right" if ">" in name[:2] else "left", overflow="fold")

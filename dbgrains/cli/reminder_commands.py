@@ -61,7 +61,7 @@ def reminders(
     Exits with 1 if the list has failed entries, or if --retry or --give-up finds no such entry.
     """
     if retry:
-        asked = _asked("--retry", retry)
+        asked = _parse_entry("--retry", retry)
         found = carry_out(lambda: _retry(address, asked), as_json=as_json)
         if as_json:
             show_json({"kind": asked.kind, "identity": asked.identity, "name": asked.name, "found": found})
@@ -70,7 +70,7 @@ def reminders(
             say(f"Retrying {asked.name!r} of {grain}." if found else f"{grain} has no failed reminder {asked.name!r}.")
         sys.exit(EXIT_GOOD if found else EXIT_PROBLEM_FOUND)
     if give_up:
-        asked = _asked("--give-up", give_up)
+        asked = _parse_entry("--give-up", give_up)
         found = carry_out(lambda: _give_up(address, asked), as_json=as_json)
         if as_json:
             show_json({"kind": asked.kind, "identity": asked.identity, "name": asked.name, "found": found})
@@ -108,7 +108,7 @@ def reminders(
     sys.exit(EXIT_PROBLEM_FOUND if any(row.failed for row in rows) else EXIT_GOOD)
 
 
-def _asked(option: str, text: str) -> RetryReminder:
+def _parse_entry(option: str, text: str) -> RetryReminder:
     grain, _, name = text.partition(" ")
     kind, slash, identity = grain.partition("/")
     if not slash or not name:
@@ -129,7 +129,7 @@ async def _ask_about_failed(
 ) -> tuple[list[ReminderRow], set[ReminderRow]]:
     """Returns the entries to which the question applied, and those that were skipped for their `on_failure`."""
     async with observing(address) as observer:
-        failed = await read_reminders(observer.cluster, kind, 0, failed=True)
+        failed = await read_reminders(observer.cluster, kind, limit=0, failed=True)
         done = await ask_about_failed(observer.cluster, failed, request)
     return done, {row for row in failed if row.is_handled}.difference(done)
 

@@ -36,6 +36,11 @@ FIRST_RATES_S: Final = 2.2
 
 ROWS: Final = 10
 
+MEMBER_ROWS_MIN: Final = 3
+
+RESERVED_LINES: Final = 32
+"""Terminal lines set aside for titles, borders, turns and methods. Alerts and members share the rest."""
+
 
 @inspects_cluster()
 def top(
@@ -81,7 +86,10 @@ async def _watch(address: Address, interval_s: float) -> ClusterView:
 
 def tables(view: ClusterView, height: int | None) -> Group:
     """Render the alerts and tables for a terminal of `height` lines. None shows all members."""
-    rows = None if height is None else max(3, height - 32 - len(view.lost[:ROWS]) - len(view.bottlenecks[:ROWS]))
+    rows = None
+    if height is not None:
+        alert_lines = len(view.lost[:ROWS]) + len(view.bottlenecks[:ROWS])
+        rows = max(MEMBER_ROWS_MIN, height - RESERVED_LINES - alert_lines)
     news = [*_versions(view), *map(_lost, view.lost[:ROWS]), *map(_bottleneck, view.bottlenecks[:ROWS])]
     return Group(*(plain(line) for line in news), _members(view, rows), _running(view), _methods(view))
 
@@ -166,4 +174,6 @@ def _methods(view: ClusterView) -> FittingTable:
 
 def rate(per_s: float | None) -> str:
     """Format a rate, or return "" if it is unknown."""
-    return "" if per_s is None else f"{per_s:,.1f}" if 0 < per_s < 10 else f"{per_s:,.0f}"
+    if per_s is None:
+        return ""
+    return f"{per_s:,.1f}" if 0 < per_s < 10 else f"{per_s:,.0f}"

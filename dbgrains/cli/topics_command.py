@@ -108,7 +108,8 @@ def _position(start: str) -> str:
     if start == "now":
         return ""
     try:
-        return start_text(start if start == FIRST or start[:5].isdecimal() else datetime.fromisoformat(start))
+        is_position = start == FIRST or start[:5].isdecimal()  # a timestamp has a dash after its four-digit year
+        return start_text(start if is_position else datetime.fromisoformat(start))
     except (ConfigError, ValueError):
         raise typer.BadParameter(
             f"--from: got {start!r}; expected 'first', 'now', a position, or a timestamp with a time zone"
@@ -116,7 +117,7 @@ def _position(start: str) -> str:
 
 
 def _show(view: TopicView) -> None:
-    last = int(view.last.partition("-")[2])
+    last = int(view.last.partition("-")[2])  # a position is EPOCH-SEQUENCE
     kept = (
         f"{counted(last - view.first + 1, 'retained message')}, {view.size_bytes:,} bytes"
         if view.first

@@ -59,7 +59,8 @@ class WorkersHealthApp:
             checks[worker] = "; ".join(problems) or "ok"
             notes |= result.notes
         outcomes = set(checks.values())
-        return ProbeResult("ok" in outcomes if probe == "livez" else outcomes == {"ok"}, checks, notes)
+        passed = ("ok" in outcomes) if probe == "livez" else (outcomes == {"ok"})
+        return ProbeResult(passed, checks, notes)
 
     async def _metrics(self) -> bytes:
         from dbgrains.telemetry.worker_metrics import RESPONSE_S, merge_pages

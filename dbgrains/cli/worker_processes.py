@@ -48,11 +48,11 @@ class WorkerProcesses:
         self._reports_health = reports_health
         self._command = list(command)
         self._running: set[Process] = set()
-        self._replaced: set[Process] = set()
+        self._reloading: set[Process] = set()
         """Workers that were stopped for a reload."""
         self._stopping = asyncio.Event()
         self._changed = asyncio.Event()
-        self._code = EXIT_LEFT
+        self._exit_code = EXIT_LEFT
 
     async def run(self, reload_folder: Path | None = None) -> int:
         """Supervise the workers until SIGTERM or SIGINT, and return the exit code. A second signal kills them.
@@ -70,7 +70,7 @@ class WorkerProcesses:
                 watching.cancel()
                 with suppress(asyncio.CancelledError):
                     await watching
-        return self._code
+        return self._exit_code
 
     def _signalled(self) -> None:
         if self._stopping.is_set():
@@ -98,33 +98,35 @@ class WorkerProcesses:
 
     async def _keep_running(self, number: int, *, reloads: bool) -> None:
         """Run one worker, and restart it as needed."""
-        failures, is_replacement = 0, False
+        failures = 0
+        is_replacement = False
         while not self._stopping.is_set():
             began_at = asyncio.get_running_loop().time()
             process = await self._spawn(number)
             self._running.add(process)
-            if self._stopping.is_set():
+            if self._stopping.is_set():  # `_stop` ran during the spawn, so it has missed this process
                 _send(process, signal.SIGTERM)
             code = await process.wait()
             self._running.discard(process)
             self.query_ports[number] = None
             if self._stopping.is_set():
-                self._code = self._code or _code_of_command(code)
-            elif process in self._replaced:
-                self._replaced.discard(process)
+                self._exit_code = self._exit_code or _code_of_command(code)
+            elif process in self._reloading:
+                self._reloading.discard(process)
             elif reloads:
                 print("The member exited. It restarts when a file changes.", file=sys.stderr)
                 self._changed.clear()
-                await self._first_of(self._changed)
+                await self._wait_unless_stopping(self._changed)
             elif code in (EXIT_NOT_LOADED, EXIT_MISCONFIGURED) and not (is_replacement and self._running):
-                self._code = _code_of_command(code)
+                self._exit_code = _code_of_command(code)
                 self._stop()
             elif code == EXIT_DRAINED:
                 sys.stderr.write("A member was drained. It is not replaced.\n")
                 del self.query_ports[number]
                 return
             else:
-                failures = 1 if asyncio.get_running_loop().time() - began_at > BACKOFF_RESET_S else failures + 1
+                uptime_s = asyncio.get_running_loop().time() - began_at
+                failures = 1 if uptime_s > BACKOFF_RESET_S else failures + 1
                 pause_s = backoff_s(failures - 1, first_s=BACKOFF_FIRST_S, max_s=BACKOFF_MAX_S, jitter=0.0, random=0.0)
                 # One write, because the members log to the same stream.
                 sys.stderr.write(f"A member exited with code {code}. Restarting it in {pause_s:g} s.\n")
@@ -133,7 +135,7 @@ class WorkerProcesses:
                         await self._stopping.wait()
             is_replacement = True
 
-    async def _first_of(self, event: asyncio.Event) -> None:
+    async def _wait_unless_stopping(self, event: asyncio.Event) -> None:
         waiting = [asyncio.create_task(event.wait()), asyncio.create_task(self._stopping.wait())]
         await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
         for task in waiting:
@@ -145,14 +147,14 @@ class WorkerProcesses:
         async for changes in awatch(folder, watch_filter=PythonFilter()):
             names = sorted({str(Path(path).relative_to(folder)) for _, path in changes})
             print(f"{', '.join(names[:3])} changed: restarting.", file=sys.stderr)
-            self._replaced |= self._running
+            self._reloading |= self._running
             self._signal_all(signal.SIGTERM)
             self._changed.set()
 
 
 def _code_of_command(worker_code: int) -> int:
     """The exit code that a shell would report if the member had run without a supervisor."""
-    if worker_code < 0:
+    if worker_code < 0:  # killed by signal N: asyncio reports -N, and a shell 128 + N
         return 128 - worker_code
     return {EXIT_NOT_LOADED: EXIT_STOPPED, EXIT_DRAINED: EXIT_LEFT}.get(worker_code, worker_code)
 

@@ -109,6 +109,7 @@ def workflows(
 
 def _parse_data(data: str) -> object:
     try:
+        # The round trip rejects JSON that a message cannot carry, such as a huge integer.
         return msgspec.msgpack.decode(msgspec.msgpack.encode(msgspec.json.decode(data or "null")))
     except (ValueError, OverflowError, RecursionError, msgspec.DecodeError) as error:
         raise typer.BadParameter(f"""--data: {error}; expected JSON, such as true or '"text"'""") from None
@@ -141,7 +142,8 @@ async def _count(runs: RunInspector) -> _Report:
 
 
 async def _list(runs: RunInspector, *, workflow: str, state: str, identity: str | None, limit: int) -> _Report:
-    request, rows = ListRuns(workflow, state_named(state), identity), list[RunRow]()
+    request = ListRuns(workflow, state_named(state), identity)
+    rows: list[RunRow] = []
     while True:
         page = await runs.page(replace(request, count=min(limit - len(rows), PAGE_RUNS)))
         rows += page.runs
@@ -172,11 +174,11 @@ async def _show(runs: RunInspector, *, run_id: str, with_values: bool) -> _Repor
         "Arguments": _value(timeline.arguments),
         "Result": _value(timeline.result),
     }
-    lines = [
-        f"{'' if index else title + ':':<12}{line}"
-        for title, fact in facts.items()
-        for index, line in enumerate(fact.splitlines())
-    ]
+    lines = []
+    for title, fact in facts.items():
+        for index, line in enumerate(fact.splitlines()):
+            label = f"{title}:" if index == 0 else ""
+            lines.append(f"{label:<12}{line}")
     return _Report(timeline, [*lines, _history(timeline)], has_problem=run.state in PROBLEM_STATES)
 
 
@@ -184,8 +186,9 @@ def _history(timeline: Timeline) -> FittingTable:
     title = f"History, without the first {counted(timeline.omitted, 'row')}" if timeline.omitted else "History"
     shown = table(title, "time (UTC)", "what", ">duration", "outcome")
     for row in timeline.rows:
+        omitted_attempts = row.attempts - len(row.periods)
         for index, period in enumerate(row.periods):
-            attempt = row.attempts - len(row.periods) + index + 1
+            attempt = omitted_attempts + index + 1
             what = f"  attempt {attempt}" if index else f"{row.type} {row.name}"
             duration = _duration((period.ended_at or timeline.until) - period.started_at) if period.outcome else ""
             outcome = ": ".join(filter(None, (period.outcome, period.error or _value(row.value))))

@@ -109,14 +109,14 @@ def write(job: Job) -> list[Path]:
 def stale_files(job: Job) -> dict[Path, str]:
     """Return the files that are missing, outdated or obsolete, each with the reason."""
     generated = generate(job)
-    kept = {path: path.read_text(encoding="utf-8") for path in generated if path.exists()}
+    on_disk = {path: path.read_text(encoding="utf-8") for path in generated if path.exists()}
     stale: dict[Path, str] = {}
     for path, text in generated.items():
-        if path not in kept:
+        if path not in on_disk:
             stale[path] = "it is missing"
-        elif without_protobuf(kept[path]) != without_protobuf(text):
+        elif without_protobuf(on_disk[path]) != without_protobuf(text):
             module = path.with_suffix(".py")  # stubs have no version header
-            before, now = protobuf_of(kept.get(module, "")), protobuf_of(generated[module])
+            before, now = protobuf_of(on_disk.get(module, "")), protobuf_of(generated[module])
             stale[path] = "it differs" if before in ("", now) else f"protobuf {before} wrote it, and this is {now}"
     return stale | dict.fromkeys(left_over(job, generated), "its .proto has no services any more")
 
@@ -222,6 +222,7 @@ def _name_in(roots: Sequence[Path], file: Path) -> str:
 def _run(command: Sequence[str]) -> None:
     done = subprocess.run(command, capture_output=True, check=False)
     if done.returncode:
-        said = done.stderr.decode(errors="replace").strip()  # it may quote a line that is not UTF-8
-        said = "\n".join([said, *(helps for found, helps in _HELP.items() if found in said)])
-        raise CommandError(said or f"protoc failed with exit code {done.returncode}")
+        output = done.stderr.decode(errors="replace").strip()  # it may quote a line that is not UTF-8
+        hints = [hint for symptom, hint in _HELP.items() if symptom in output]
+        message = "\n".join([output, *hints])
+        raise CommandError(message or f"protoc failed with exit code {done.returncode}")

@@ -20,7 +20,7 @@ from dbgrains.codegen.names import is_importable, message_module, method_name, s
 
 EMPTY: Final = "google.protobuf.Empty"
 TIMEOUT_MS_MAX: Final = 3_600_000
-_LATER: Final = "_reenter"
+_REENTER_SUFFIX: Final = "_reenter"
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 _SERVICES, _METHODS = 6, 2
 """Descriptor field numbers of services and methods, used in the paths of source locations."""
@@ -115,6 +115,7 @@ class _FileReader:
         proto = self._proto
         services = [self._service(service, (_SERVICES, n)) for n, service in enumerate(proto.service)]
         self._check_services(services)
+        # Drop a service whose methods were all left out, but keep one that declares none.
         usable = [
             one for one, declared in zip(services, proto.service, strict=True) if one.methods or not declared.method
         ]
@@ -147,11 +148,13 @@ class _FileReader:
                 path, f"service {service.name}: kind {declared.kind!r} has a control character; leave that out"
             )
         package = f"{self._proto.package}." if self._proto.package else ""
-        methods = {
-            (*path, _METHODS, n): self._method(service, method, (*path, _METHODS, n))
-            for n, method in enumerate(service.method)
-            if not self._takes_stream(service, method, (*path, _METHODS, n))
-        }
+        methods: dict[tuple[int, ...], ProtoMethod] = {}
+        for number, method in enumerate(service.method):
+            method_path = (*path, _METHODS, number)
+            if method.client_streaming:
+                self._warn_of_client_stream(service, method, method_path)
+            else:
+                methods[method_path] = self._method(service, method, method_path)
         self._check_methods(service, methods)
         return ProtoService(
             name=service.name,
@@ -162,13 +165,13 @@ class _FileReader:
             call_chain_reentrancy=declared.call_chain_reentrancy,
         )
 
-    def _takes_stream(self, service: ServiceDescriptorProto, method: MethodProto, path: tuple[int, ...]) -> bool:
-        if method.client_streaming:
-            self._left_out.append(
-                f"{self._at(path)}: {service.name}.{method.name} is left out, because it takes a stream, which grains "
-                "cannot: take a message with repeated fields, call once per item, or publish to a topic"
-            )
-        return method.client_streaming
+    def _warn_of_client_stream(
+        self, service: ServiceDescriptorProto, method: MethodProto, path: tuple[int, ...]
+    ) -> None:
+        self._left_out.append(
+            f"{self._file_and_line(path)}: {service.name}.{method.name} is left out, because it takes a stream, which "
+            "grains cannot: take a message with repeated fields, call once per item, or publish to a topic"
+        )
 
     def _check_methods(self, service: ServiceDescriptorProto, methods: Mapping[tuple[int, ...], ProtoMethod]) -> None:
         taken: dict[str, str] = {}
@@ -179,7 +182,7 @@ class _FileReader:
                     f"{service.name}.{method.name}: names that begin with an underscore are those of base classes; "
                     "rename it",
                 )
-            for name in (method.attribute, f"{method.attribute}{_LATER}"):
+            for name in (method.attribute, f"{method.attribute}{_REENTER_SUFFIX}"):
                 if name in taken:
                     self._reject(
                         location,
@@ -246,21 +249,23 @@ class _FileReader:
         return "\n".join(lines).strip()
 
     def _reject(self, path: tuple[int, ...], why: str) -> NoReturn:
-        raise ProtoError(f"{self._at(path)}: {why}")
+        raise ProtoError(f"{self._file_and_line(path)}: {why}")
 
-    def _at(self, path: tuple[int, ...]) -> str:
+    def _file_and_line(self, path: tuple[int, ...]) -> str:
         location = self._locations.get(path)
-        return (
-            f"{self._proto.name}:{location.span[0] + 1}" if location is not None and location.span else self._proto.name
-        )
+        if location is None or not location.span:
+            return self._proto.name
+        line = location.span[0] + 1  # protoc counts from 0
+        return f"{self._proto.name}:{line}"
 
 
 def _types_of(proto: FileDescriptorProto) -> Iterator[MessageType]:
     def within(messages: Sequence[DescriptorProto], path: tuple[str, ...]) -> Iterator[MessageType]:
         for message in messages:
-            own = (*path, message.name)
-            full_name = ".".join((*([proto.package] if proto.package else []), *own))
-            yield MessageType(full_name, message_module(proto.name), own)
-            yield from within(message.nested_type, own)
+            message_path = (*path, message.name)
+            name = ".".join(message_path)
+            full_name = f"{proto.package}.{name}" if proto.package else name
+            yield MessageType(full_name, message_module(proto.name), message_path)
+            yield from within(message.nested_type, message_path)
 
     return within(proto.message_type, ())

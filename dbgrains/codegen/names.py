@@ -49,12 +49,16 @@ def alias(module: str) -> str:
 
 def relative(module: str, importer: str) -> tuple[str, str]:
     """Return PACKAGE and NAME for a relative `from PACKAGE import NAME` of `module` in `importer`."""
-    target, own = module.split("."), importer.split(".")[:-1]
+    *target_package, name = module.split(".")
+    importer_package = importer.split(".")[:-1]
     shared = 0
-    while shared < len(own) and shared < len(target) - 1 and own[shared] == target[shared]:
+    for importer_part, target_part in zip(importer_package, target_package, strict=False):
+        if importer_part != target_part:
+            break
         shared += 1
-    dots = "." * (len(own) - shared + 1)
-    return dots + ".".join(target[shared:-1]), target[-1]
+    levels_up = len(importer_package) - shared
+    dots = "." * (levels_up + 1)  # a single dot is the importer's package
+    return dots + ".".join(target_package[shared:]), name
 
 
 def absolute(module: str, prefix: str) -> tuple[str, str]:

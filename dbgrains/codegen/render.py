@@ -65,10 +65,10 @@ def _head(file: File, types: set[MessageType], imports: Imports) -> Iterator[str
     for module in (module for module in modules if _is_well_known(module)):
         package, name = absolute(module, "")
         yield f"from {package} import {name} as {alias(module)}"
-    own = [module for module in modules if not _is_well_known(module)]
-    if own:
+    user_modules = [module for module in modules if not _is_well_known(module)]
+    if user_modules:
         yield ""
-    for module in own:
+    for module in user_modules:
         package, name = imports.place(module, importer)
         yield f"from {package} import {name} as {alias(module)}" if package else f"import {name} as {alias(module)}"
 
@@ -95,9 +95,9 @@ def _service(service: ProtoService) -> str:
 
 def _constant(service: ProtoService, method: ProtoMethod) -> Iterator[str]:
     yield f"{_constant_name(service, method)}: Final = _grains.rpc("
-    yield f"    {_text(service.kind)},"
-    yield f"    {_text(method.name)},"
-    yield f"    {_text(method.attribute)},"
+    yield f"    {_string_literal(service.kind)},"
+    yield f"    {_string_literal(method.name)},"
+    yield f"    {_string_literal(method.attribute)},"
     yield f"    {_class(method.request)},"
     yield f"    {_class(method.response)},"
     for flag in ("stream", "oneway", "readonly", "reentrant", "idempotent", "internal"):
@@ -138,16 +138,16 @@ def _actor(service: ProtoService) -> Iterator[str]:
     yield f"class {service.name}Actor(_grains.ServiceActor):"
     yield from _docstring(f"Hosts {service.name} grains: `{service.name}Actor.kind(...)` is for `kinds=`.", 1)
     yield ""
-    yield f"    KIND = {_text(service.kind)}"
+    yield f"    KIND = {_string_literal(service.kind)}"
     yield f"    BASE = {service.name}Base"
     yield "    CONTRACT = _grains.contract("
     yield "        KIND,"
-    yield f"        {_text(service.name)},"
+    yield f"        {_string_literal(service.name)},"
     for method in service.methods:
         yield f"        {_constant_name(service, method)},"
     yield "    )"
     if options := _options(service):
-        items = ", ".join(f"{_text(name)}: {value}" for name, value in options.items())
+        items = ", ".join(f"{_string_literal(name)}: {value}" for name, value in options.items())
         yield f"    OPTIONS: ClassVar[dict[str, object]] = {{{items}}}"
 
 
@@ -241,11 +241,11 @@ def _class(type: MessageType | None) -> str:
         return "None"
     found = alias(type.module)
     for name in type.path:
-        found = f"getattr({found}, {_text(name)})" if keyword.iskeyword(name) else f"{found}.{name}"
+        found = f"getattr({found}, {_string_literal(name)})" if keyword.iskeyword(name) else f"{found}.{name}"
     return found
 
 
-def _text(value: str) -> str:
+def _string_literal(value: str) -> str:
     """Render a double-quoted string literal."""
     return '"' + value.replace("\\", "\\\\").replace('"', '\\"') + '"'
 

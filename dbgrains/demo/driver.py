@@ -47,8 +47,8 @@ async def drive(redis_url: str, cluster_name: str, counters: int, seconds: float
             found = ledger.check(await read_counters(cluster, names))
     for discrepancy in found[:20]:
         print(discrepancy)
-    told = f"{ledger.acknowledged:,} increments acknowledged, {ledger.unknown} of unknown outcome"
-    print(f"{told}: {f'{len(found)} counters are wrong' if found else 'every one is accounted for'}")
+    verdict = f"{len(found)} counters are wrong" if found else "every one is accounted for"
+    print(f"{ledger.acknowledged:,} increments acknowledged, {ledger.unknown} of unknown outcome: {verdict}")
     return 1 if found else 0
 
 
@@ -69,7 +69,8 @@ class _Meter:
         while True:
             await asyncio.sleep(REPORT_INTERVAL_S)
             assert self.load is not None
-            now, latencies = time.monotonic(), self.load.take_latencies()
+            now = time.monotonic()
+            latencies = self.load.take_latencies()
             errors = self.load.progress.errors - self._errors
             line = [
                 f"{self._responses / (now - last):,.0f} calls/s",
@@ -80,7 +81,8 @@ class _Meter:
                 *(f"{name} {count}" for name, count in sorted(errors.items())),
             ]
             print("  ".join(line), flush=True)
-            last, self._responses = now, 0
+            last = now
+            self._responses = 0
             self._errors = self.load.progress.errors.copy()
 
 

@@ -179,7 +179,8 @@ class Latencies:
         self.longest_s = 0.0
 
     def add(self, seconds: float) -> None:
-        bucket = math.ceil(math.log2(max(seconds, SMALLEST_S) / SMALLEST_S) * BUCKETS_PER_DOUBLING)
+        doublings = math.log2(max(seconds, SMALLEST_S) / SMALLEST_S)
+        bucket = math.ceil(doublings * BUCKETS_PER_DOUBLING)
         self._counts[min(bucket, BUCKETS - 1)] += 1
         self.count += 1
         self.longest_s = max(self.longest_s, seconds)

@@ -131,7 +131,8 @@ class LiveScreen:
                 member.name, str(member.pid), member.state, str(member.counters) if alive else "", pace, style=style
             )
         highest = max(*self._rates, 1.0)
-        sparks = "".join(SPARKS[min(8, round(8 * rate / highest))] for rate in self._rates)
+        tallest = len(SPARKS) - 1
+        sparks = "".join(SPARKS[min(tallest, round(tallest * rate / highest))] for rate in self._rates)
         self._live.update(Group(Text(), table, Text(), Text(_pace(view)), Text(sparks, style="green")))
 
     def finish(self, report: DemoReport) -> None:

@@ -108,22 +108,24 @@ class _Story:
         self._dead_id = ""
         self._killed_at = 0.0
         self._orphaned: set[str] = set()
-        self._back_s: list[float] = []
+        """The counters of the killed member that have not yet responded from another member."""
+        self._failover_times_s: list[float] = []
 
     async def play(self) -> DemoReport:
         settings = self._settings
         report = DemoReport(members=settings.members, counters=settings.counters, spread={})
         self._load.start()
-        watching = asyncio.create_task(self._watch())
+        watching = asyncio.create_task(self._refresh_screen())
         try:
-            await self._spread(report)
+            await self._activate_counters(report)
             await self._news.start()
-            started, acknowledged = self._loop.time(), self._ledger.acknowledged
-            await self._until(started + KILL_AFTER * settings.seconds)
+            started = self._loop.time()
+            acknowledged = self._ledger.acknowledged
+            await self._sleep_until(started + KILL_AFTER * settings.seconds)
             self._kill(report)
             await self._wait_for_failover()
-            await self._heal(report)
-            await self._until(started + settings.seconds)
+            await self._replace_killed(report)
+            await self._sleep_until(started + settings.seconds)
             report.seconds = self._loop.time() - started
             report.calls_per_s = (self._ledger.acknowledged - acknowledged) / report.seconds
             await self._load.stop()
@@ -133,12 +135,12 @@ class _Story:
             await asyncio.gather(watching, return_exceptions=True)
             await self._load.abort()
             await self._news.stop()
-        await self._account(report)
+        await self._verify_counters(report)
         self._report_topic(report)
         await self._leave(report)
         return report
 
-    async def _spread(self, report: DemoReport) -> None:
+    async def _activate_counters(self, report: DemoReport) -> None:
         """Step 1: activate each counter by calling it."""
         progress = self._load.progress
         if self._settings.redis_url or self._settings.postgres_url:
@@ -165,7 +167,8 @@ class _Story:
         self._killed = max(hosted, key=lambda name: hosted[name])
         dead_id = self._dead_id = id_of(self._processes.members[self._killed])
         self._orphaned = {counter for counter, place in self._load.progress.places.items() if place == dead_id}
-        report.killed, report.counters_of_killed = self._killed, len(self._orphaned)
+        report.killed = self._killed
+        report.counters_of_killed = len(self._orphaned)
         self._killed_at = self._loop.time()
         self._states[self._killed] = "killed"
         self._cluster.system.event_stream.subscribe(
@@ -186,7 +189,7 @@ class _Story:
             report.given_up_s = self._loop.time() - self._killed_at
             self._screen.tell(f"The other members evicted {self._killed} {report.given_up_s:.1f} s after the SIGKILL.")
 
-    async def _heal(self, report: DemoReport) -> None:
+    async def _replace_killed(self, report: DemoReport) -> None:
         """Step 4: start a replacement with the same name and port. It joins as a new member."""
         name = self._killed
         began = self._loop.time()
@@ -194,7 +197,8 @@ class _Story:
         self._names[id_of(process)] = name
         joined = self._loop.time()
         await all_agree(self._cluster, self._processes.ids)
-        report.replaced_s, report.healed_s = joined - began, self._loop.time() - joined
+        report.replaced_s = joined - began
+        report.healed_s = self._loop.time() - joined
         self._states[name] = "alive"
         newcomers = [f"newcomer-{number}" for number in range(NEWCOMERS_PER_MEMBER * self._settings.members)]
         reads = (self._cluster.grain(Counter, counter, timeout=RETURN_TIMEOUT_S).read() for counter in newcomers)
@@ -204,25 +208,29 @@ class _Story:
             f"and received {report.newcomers_of_healed} of {len(newcomers)} new counters."
         )
 
-    async def _account(self, report: DemoReport) -> None:
+    async def _verify_counters(self, report: DemoReport) -> None:
         """Step 5: read all counters, and compare them with the ledger."""
         values = await read_counters(self._cluster, self._counters)
         progress = self._load.progress
-        report.acknowledged, report.unknown = self._ledger.acknowledged, self._ledger.unknown
-        report.not_done, report.errors = self._ledger.not_done, dict(progress.errors)
+        report.acknowledged = self._ledger.acknowledged
+        report.unknown = self._ledger.unknown
+        report.not_done = self._ledger.not_done
+        report.errors = dict(progress.errors)
         report.retries = progress.retries
         report.latency_p50_ms = 1000 * progress.latencies.quantile_s(0.5)
         report.latency_p99_ms = 1000 * progress.latencies.quantile_s(0.99)
-        report.back_elsewhere = len(self._back_s)
-        if self._back_s:
-            report.first_back_s, report.last_back_s = min(self._back_s), max(self._back_s)
+        report.back_elsewhere = len(self._failover_times_s)
+        if self._failover_times_s:
+            report.first_back_s, report.last_back_s = min(self._failover_times_s), max(self._failover_times_s)
         report.sum_of_counters = sum(values.values())
         report.discrepancies = [str(found) for found in self._ledger.check(values)]
 
     def _report_topic(self, report: DemoReport) -> None:
         """Step 6: report missing and duplicate topic messages."""
         news = self._news
-        report.news_published, report.news_missing, report.news_repeated = news.published, news.missing, news.repeated
+        report.news_published = news.published
+        report.news_missing = news.missing
+        report.news_repeated = news.repeated
         reactivated = ", which was reactivated" if len(news.epochs) > 1 else ""
         self._screen.tell(
             f"{news.published} messages were published to the topic 'news'{reactivated}: "
@@ -241,11 +249,12 @@ class _Story:
             self._responses[name] += 1
         if counter in self._orphaned and member_id != self._dead_id:
             self._orphaned.discard(counter)
-            self._back_s.append(self._loop.time() - self._killed_at)
+            self._failover_times_s.append(self._loop.time() - self._killed_at)
             if not self._orphaned:
                 self._screen.tell(
-                    f"All {len(self._back_s)} counters of {self._killed} were reactivated on other members: "
-                    f"the first after {self._back_s[0]:.1f} s, the last after {self._back_s[-1]:.1f} s."
+                    f"All {len(self._failover_times_s)} counters of {self._killed} were reactivated on other members: "
+                    f"the first after {self._failover_times_s[0]:.1f} s, "
+                    f"the last after {self._failover_times_s[-1]:.1f} s."
                 )
 
     def _hosted(self) -> dict[str, int]:
@@ -255,19 +264,21 @@ class _Story:
                 hosted[self._names[place]] += 1
         return hosted
 
-    async def _until(self, when: float) -> None:
+    async def _sleep_until(self, when: float) -> None:
         await asyncio.sleep(max(0.0, when - self._loop.time()))
 
-    async def _watch(self) -> None:
+    async def _refresh_screen(self) -> None:
         before, last = dict(self._responses), self._loop.time()
         while True:
             await asyncio.sleep(VIEW_INTERVAL_S)
             now = self._loop.time()
-            paces = {name: (count - before[name]) / (now - last) for name, count in self._responses.items()}
+            calls_per_s_by_member = {
+                name: (count - before[name]) / (now - last) for name, count in self._responses.items()
+            }
             before, last = dict(self._responses), now
-            self._screen.show(self._view(paces))
+            self._screen.show(self._view(calls_per_s_by_member))
 
-    def _view(self, paces: Mapping[str, float]) -> ScreenView:
+    def _view(self, calls_per_s_by_member: Mapping[str, float]) -> ScreenView:
         hosted, latencies = self._hosted(), self._load.progress.latencies
         return ScreenView(
             members=[
@@ -276,11 +287,11 @@ class _Story:
                     pid=process.pid,
                     state=self._states[name],
                     counters=hosted[name],
-                    calls_per_s=paces[name],
+                    calls_per_s=calls_per_s_by_member[name],
                 )
                 for name, process in self._processes.members.items()
             ],
-            calls_per_s=sum(paces.values()),
+            calls_per_s=sum(calls_per_s_by_member.values()),
             latency_p50_s=latencies.quantile_s(0.5),
             latency_p99_s=latencies.quantile_s(0.99),
             waiting=len(self._orphaned),

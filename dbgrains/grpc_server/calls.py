@@ -126,9 +126,12 @@ class Calls:
         return listed(await found if inspect.isawaitable(found) else found)
 
     async def _call(self, method: ServedMethod, payload: bytes, context: Context, names: tuple[str, ...]) -> bytes:
-        grains, metadata = method.grains, _metadata_of(context)
-        identity, key = identity_in(metadata), idempotency_key_in(metadata)
-        call, left_s = _message(method, payload), _time_left(method, context)
+        grains = method.grains
+        metadata = _metadata_of(context)
+        identity = identity_in(metadata)
+        key = idempotency_key_in(metadata)
+        call = _message(method, payload)
+        left_s = _time_left(method, context)
         with incoming_trace(headers_in(metadata)):
             reply = await self._cluster.request(
                 identity,
@@ -141,9 +144,11 @@ class Calls:
         return b"" if response is None else response.SerializeToString()
 
     async def _stream(self, method: ServedMethod, payload: bytes, context: Context, _: tuple[str, ...]) -> None:
-        grains, metadata = method.grains, _metadata_of(context)
+        grains = method.grains
+        metadata = _metadata_of(context)
         identity = identity_in(metadata)
-        call, left_s = _message(method, payload), _time_left(method, context)
+        call = _message(method, payload)
+        left_s = _time_left(method, context)
         # gRPC enforces the deadline of the whole stream. This timeout applies to each round trip to the grain.
         exchange_s = grains.timeout_s or self._cluster.config.request_timeout_s
         exchange_s = exchange_s if left_s is None else min(exchange_s, left_s)

@@ -122,7 +122,7 @@ class GrpcServer:
         files = None if config.tls is None else CertificateFiles(config.tls)
         GRPC_PROCESS.enter(self)
         self._server, self._port = await listen(config.host, config.port, files, new_server)
-        self._watching = new_task(self._follow(cluster.health), name="dbgrains-grpc-server-health")
+        self._watching = new_task(self._mirror_health(cluster.health), name="dbgrains-grpc-server-health")
         log.info(
             "grpc server started", cluster=cluster.name, address=join(config.host, self._port),
             services=[service.name for service in self._services], tls=config.tls is not None,
@@ -141,7 +141,7 @@ class GrpcServer:
             self._server = None
         GRPC_PROCESS.leave(self)
 
-    async def _follow(self, cluster: Health) -> None:
+    async def _mirror_health(self, cluster: Health) -> None:
         """Mirror the cluster's health status to each service."""
         status = cluster.status()
         while True:

@@ -60,7 +60,8 @@ class JsonCalls:
     async def call(self, request: CallWithJson) -> JsonAnswer:
         from dbgrains.json_api.large_values import read_call, write_response  # lazily: few applications need it
 
-        cluster, method = self._cluster, self._method(request.kind, request.method)
+        cluster = self._cluster
+        method = self._method(request.kind, request.method)
         message = await read_call(method, request.arguments, cluster)
         if not method.method.is_stream:
             reply = await cluster.request(request.identity, request.kind, message, request.timeout_s)

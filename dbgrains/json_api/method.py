@@ -77,11 +77,15 @@ class TypedJson:
 
     def _struct(self, type_of: Any) -> Any:
         """Define a Struct with a field for each parameter. An omitted argument decodes to its `Parameter`."""
-        fields: list[Any] = [
-            (one.name, type_of(one), *(() if one.required else (_omitted(one),))) for one in self.parameters
-        ]
-        name, kind = self.method.attribute, self.method.kind
-        return msgspec.defstruct(name, sorted(fields, key=len), forbid_unknown_fields=True, module=kind)
+        required: list[Any] = []
+        optional: list[Any] = []
+        for one in self.parameters:
+            if one.required:
+                required.append((one.name, type_of(one)))
+            else:
+                optional.append((one.name, type_of(one), _omitted(one)))
+        fields = required + optional  # msgspec rejects a required field after an optional one
+        return msgspec.defstruct(self.method.attribute, fields, forbid_unknown_fields=True, module=self.method.kind)
 
     def call(self, arguments: bytes, caller: Any) -> CallMessage:
         name = self.method.full_name
@@ -101,10 +105,14 @@ class TypedJson:
             raise ArgumentsError(name, str(error).removeprefix(f"{name}: ")) from error
 
     def _decode(self, arguments: bytes) -> list[Any]:
-        found, values = self._decoder.decode(arguments), []
+        """The arguments in parameter order. An omitted argument is represented by its `Parameter`."""
+        raw_arguments = self._decoder.decode(arguments)
+        values = []
         for one in self.parameters:
+            raw = getattr(raw_arguments, one.name)
+            is_omitted = raw is one
             try:
-                values.append(one if (text := getattr(found, one.name)) is one else self._readers[one.name](text))
+                values.append(one if is_omitted else self._readers[one.name](raw))
             except ValueError as error:
                 raise MismatchError(error, f".{one.name}") from None
         return values

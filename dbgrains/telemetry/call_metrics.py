@@ -106,9 +106,13 @@ class CallMetrics:
     def _ended(self, outcomes: _Outcomes, name: str, duration_s: float, error: BaseException | None) -> None:
         if isinstance(error, GeneratorExit | JobSuspended):  # a closed stream, or a suspended job
             error = None
-        outcome: Outcome = (
-            "ok" if error is None else "cancelled" if isinstance(error, asyncio.CancelledError) else "error"
-        )
+        outcome: Outcome
+        if error is None:
+            outcome = "ok"
+        elif isinstance(error, asyncio.CancelledError):
+            outcome = "cancelled"
+        else:
+            outcome = "error"
         outcomes[outcome].add(duration_s)
         if self.listeners:
             error_type = "" if error is None else self._counted_type(error)

@@ -19,7 +19,10 @@ def incoming_trace(headers: Mapping[str, str]) -> AbstractContextManager[None]:
     left = VALUES_BYTES_MAX
     for name in ("traceparent", "tracestate", "baggage"):  # in order of priority
         value = headers.get(name)
-        if value is not None and (size := len(name) + len(value.encode())) <= left:
+        if value is None:
+            continue
+        size = len(name) + len(value.encode())
+        if size <= left:
             trace[name] = value
             left -= size
     return _continue_trace(trace) if trace else nullcontext()

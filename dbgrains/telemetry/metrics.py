@@ -257,7 +257,10 @@ def _jobs(problem: JobProblem) -> Callable[[Cluster], Iterable[Sample]]:
         if cluster.is_client or cluster.state is not ClusterState.RUNNING:
             return
         for extension in cluster.extensions:
-            if isinstance(extension, Reminders) and (report := extension._attached.health.latest()) is not None:
+            if not isinstance(extension, Reminders):
+                continue
+            report = extension._attached.health.latest()
+            if report is not None:
                 yield {}, report.counts[problem]
 
     return read

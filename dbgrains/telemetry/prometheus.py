@@ -109,8 +109,10 @@ class MetricsServer:
         """Stop the server after its current request."""
         if self._serving is None:
             return
-        (server, serving), self._serving = self._serving, None
-        loop, ended = asyncio.get_running_loop(), asyncio.Event()
+        server, serving = self._serving
+        self._serving = None
+        loop = asyncio.get_running_loop()
+        ended = asyncio.Event()
 
         def end() -> None:  # runs in a thread, because the current request needs the event loop
             server.shutdown()

@@ -43,11 +43,11 @@ VALUES_MAX: Final = 32
 class CurrentRequest:
     """The call that the current code is handling, with its request context."""
 
-    __slots__ = ("_headers", "_own", "_values", "identity", "kind", "method")
+    __slots__ = ("_headers", "_propagated", "_values", "identity", "kind", "method")
 
     def __init__(self, headers: Headers, kind: str = "", identity: str = "", method: str = "") -> None:
         self._headers = headers
-        self._own: Headers | None = None
+        self._propagated: Headers | None = None
         self._values: Mapping[str, str] | None = None
         self.kind = kind
         """The grain's kind. Outside grains, `kind`, `identity` and `method` are empty."""
@@ -65,9 +65,9 @@ class CurrentRequest:
 
     @property
     def headers(self) -> Headers:
-        if self._own is None:
-            self._own = carried_headers(self._headers) or {}
-        return self._own
+        if self._propagated is None:
+            self._propagated = carried_headers(self._headers) or {}
+        return self._propagated
 
     @property
     def log_fields(self) -> dict[str, str]:
@@ -77,7 +77,12 @@ class CurrentRequest:
             fields |= {"kind": self.kind, "identity": self.identity}
         if self.method:
             fields["method"] = self.method
-        if trace_id := _span_trace_id() or self.values.get("traceparent", "").partition("-")[2].partition("-")[0]:
+        trace_id = _span_trace_id()
+        if not trace_id:
+            # A traceparent is "version-trace_id-span_id-flags".
+            after_version = self.values.get("traceparent", "").partition("-")[2]
+            trace_id = after_version.partition("-")[0]
+        if trace_id:
             fields["trace_id"] = trace_id
         return fields
 
@@ -160,9 +165,9 @@ class RequestContext:
         def request_with_values(
             identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
         ) -> Any:
-            if own := _CURRENT.get().headers:
+            if propagated := _CURRENT.get().headers:
                 # Existing headers take precedence, because the tracer's are newer.
-                headers = with_headers(headers, {**own, **(headers or {})})
+                headers = with_headers(headers, {**propagated, **(headers or {})})
             return request(identity, kind, message, timeout, headers)
 
         return request_with_values
@@ -177,8 +182,8 @@ class RequestContext:
 
     def carry(self, headers: Headers) -> Headers:
         """Add the current values to `headers`. Existing headers take precedence, because the tracer's are newer."""
-        own = _CURRENT.get().headers
-        return {**own, **headers} if own else headers
+        propagated = _CURRENT.get().headers
+        return {**propagated, **headers} if propagated else headers
 
     def around_message(self, context: Any, method: str, headers: Headers) -> AbstractContextManager[object]:
         kind, identity = getattr(context, "kind", ""), getattr(context, "identity", "")

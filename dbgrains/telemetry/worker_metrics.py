@@ -38,7 +38,8 @@ async def page_of_workers(cluster: Cluster, port: int | None) -> bytes:
     query = ReportMetrics(port, server_id())
     address = cluster.member.address
     others = [one for one in cluster.members if _host(one.address) == _host(address) and one.address != address]
-    pages, silent = {address: own}, []
+    pages = {address: own}
+    silent = []
     for member, response in await Inspector(cluster, RESPONSE_S).ask_all(others, query, MetricsReport):
         if isinstance(response, MetricsReport):
             pages[member.address] = response.page.encode()
@@ -74,6 +75,6 @@ def merge_pages(pages: Iterable[bytes]) -> bytes:
     samples: dict[bytes, list[bytes]] = {}
     for text in pages:
         for family in re.split(rb"^(?=# HELP )", text, flags=re.MULTILINE)[1:]:
-            about, kind, values = family.split(b"\n", 2)
-            samples.setdefault(b"%b\n%b\n" % (about, kind), []).append(values)
-    return b"".join(about + b"".join(values) for about, values in samples.items())
+            help_line, type_line, values = family.split(b"\n", 2)
+            samples.setdefault(b"%b\n%b\n" % (help_line, type_line), []).append(values)
+    return b"".join(header + b"".join(values) for header, values in samples.items())

@@ -158,7 +158,7 @@ async def test_a_late_answer_that_nobody_has_waited_for_is_not_shown_later(
     survey = Survey(LateMembers(fixture.client, timeout_s=60.0))
     await survey.look()
     may_answer.set()
-    await until(lambda: all(task.done() for _, task in survey._asked.values()))
+    await until(lambda: all(task.done() for _, task in survey._in_flight.values()))
     monkeypatch.setattr("dbgrains.management.client.survey.LATE_RESPONSE_S", 0.0)
     monkeypatch.setattr(survey._view, "_fresh_s", 0.0)
 

@@ -48,8 +48,11 @@ def _first_process(root: Path) -> Finding | None:
 
 def _control_group(root: Path) -> Path:
     """Return the cgroup v2 directory of this process."""
-    own = next((line[3:] for line in _text(root / "proc/self/cgroup").splitlines() if line.startswith("0::")), "/")
-    return root / "sys/fs/cgroup" / own.lstrip("/")
+    mount = root / "sys/fs/cgroup"
+    for line in _text(root / "proc/self/cgroup").splitlines():
+        if line.startswith("0::"):  # the v2 hierarchy has the ID 0 and lists no controllers
+            return mount / line.removeprefix("0::").lstrip("/")
+    return mount
 
 
 def _cpu(group: Path) -> Finding | None:

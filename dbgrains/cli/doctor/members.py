@@ -40,18 +40,18 @@ async def examine_members(address: Address) -> list[Finding]:
         for member in observer.members:
             began = asyncio.get_running_loop().time()
             try:
-                told = await observer.ask(member, DescribeMember(), MemberDescription)
+                description = await observer.ask(member, DescribeMember(), MemberDescription)
             except DbgrainsError as error:
                 silent.append((member, error))
             else:
                 responding.append(member)
                 took_ms = 1000 * (asyncio.get_running_loop().time() - began)
-                findings.append(Finding(_check(member), "ok", f"{member.address} responds in {took_ms:.1f} ms"))
+                findings.append(Finding(_check_name(member), "ok", f"{member.address} responds in {took_ms:.1f} ms"))
                 findings += [
                     Finding(
                         f"{member.id} kinds", "warning", f"differs from {text}", "finish the upgrade of all members"
                     )
-                    for text in told.differences
+                    for text in description.differences
                 ]
         explained = asyncio.gather(*(_explain(observer, *one) for one in silent))
         unreachable, stores, jobs, runs = await asyncio.gather(
@@ -63,7 +63,7 @@ async def examine_members(address: Address) -> list[Finding]:
         return [*findings, *unreachable, *stores, *jobs, *runs]
 
 
-def _check(member: Member) -> str:
+def _check_name(member: Member) -> str:
     return f"{member.id} port"
 
 
@@ -75,13 +75,13 @@ async def _explain(observer: Observer, member: Member, error: DbgrainsError) -> 
         found = f"{member.address} {'refuses connections' if refuses else 'does not respond'}, and the member has "
         found += f"stopped renewing its registration: it has crashed{'' if refuses else ' or is frozen'}"
         until = f"for {left_s:.1f} s more" if left_s > 0 else "until another member starts"
-        return Finding(_check(member), "warning", found, f"no action needed: it stays listed {until}")
+        return Finding(_check_name(member), "warning", found, f"no action needed: it stays listed {until}")
     advice = "check that the port is open and advertised_host is correct"
     if is_loopback(split(member.address)[0]):
         advice = "this address is only reachable from its own machine: set RemoteConfig.host or advertised_host"
     if left_s is None:
         advice = f"if it has just crashed, its registration expires automatically. Otherwise: {advice}"
-    return Finding(_check(member), "problem", f"{member.address}: {error}", advice)
+    return Finding(_check_name(member), "problem", f"{member.address}: {error}", advice)
 
 
 async def _left_without_renewal(observer: Observer, member: Member) -> float | None:
@@ -90,14 +90,16 @@ async def _left_without_renewal(observer: Observer, member: Member) -> float | N
     `LeaseConfig` requires at least three renewals per TTL, so a live member renews before half of the remaining TTL has
     passed.
     """
-    provider, loop = observer.cluster.provider, asyncio.get_running_loop()
+    provider = observer.cluster.provider
+    loop = asyncio.get_running_loop()
     if not isinstance(provider, RedisProvider):
         return None
     left_s = await provider.entry_left_s(member.id)
     watch_until = loop.time() + min(left_s / 2, WATCHED_MAX_S)
     while loop.time() < watch_until:
         await asyncio.sleep(POLL_INTERVAL_S)
-        before_s, left_s = left_s, await provider.entry_left_s(member.id)
+        before_s = left_s
+        left_s = await provider.entry_left_s(member.id)
         if left_s > before_s:
             return math.inf
     return left_s

@@ -53,13 +53,14 @@ def find_bottlenecks(turns: Iterable[TurnRow], median_s: Mapping[tuple[str, str]
     by_grain: defaultdict[tuple[str, str], list[TurnRow]] = defaultdict(list)
     for turn in turns:
         by_grain[turn.kind, turn.identity].append(turn)
+    # By bottleneck: the turns of other grains that wait for it, and its own longest turn with that turn's cycle.
     waits: defaultdict[tuple[str, str], list[TurnRow]] = defaultdict(list)
     causes: dict[tuple[str, str], tuple[TurnRow | None, list[str]]] = {}
     for same in by_grain.values():
         for turn in same:
             if turn.is_reentrant:
                 continue
-            grain, cause, ring = _followed(turn, by_grain)
+            grain, cause, ring = _follow_awaits(turn, by_grain)
             known = causes.get(grain, (None, []))[0]
             if known is None or (cause is not None and cause.runs_for_s > known.runs_for_s):
                 causes[grain] = cause, ring
@@ -77,24 +78,24 @@ def by_age(one: TurnRow | Bottleneck, age_s: float) -> tuple[int, str, str]:
     return -round(age_s), one.kind, one.identity
 
 
-def _followed(
+def _follow_awaits(
     turn: TurnRow, by_grain: Mapping[tuple[str, str], list[TurnRow]]
 ) -> tuple[tuple[str, str], TurnRow | None, list[str]]:
     """Follow a turn to the grain that it ultimately waits for. Return that grain, its turn, and the cycle if any."""
     path = [turn]
     while (awaited := path[-1].awaits) is not None and len(path) < STEPS_MAX:
         grain = awaited.kind, awaited.identity
-        there = by_grain.get(grain)
-        if there is None:
+        callee_turns = by_grain.get(grain)
+        if callee_turns is None:
             return grain, None, []
         # Of the grain's turns, prefer the awaited method, and then a turn that blocks it.
         method = awaited.method
-        after = min(there, key=lambda one: (one.method != method, one.is_reentrant))
-        if after in path:
-            ring = path[path.index(after) :]
+        next_turn = min(callee_turns, key=lambda one: (one.method != method, one.is_reentrant))
+        if next_turn in path:
+            ring = path[path.index(next_turn) :]
             worst = max(ring, key=lambda one: (one.runs_for_s, one.kind, one.identity))
             return (worst.kind, worst.identity), worst, [f"{one.kind}/{one.identity}" for one in ring]
-        path.append(after)
+        path.append(next_turn)
     return (path[-1].kind, path[-1].identity), path[-1], []
 
 
@@ -109,13 +110,15 @@ def _bottleneck(
     longest_s = 0.0 if victim is None else victim.runs_for_s
     if cause is None:
         return Bottleneck(*grain, waiting=len(victims), longest_s=longest_s, victim=victim)
-    pace_s = max(cause.runs_for_s, median_s.get((cause.kind, cause.method), 0.0))
+    # Assume that each queued message takes as long as this turn has, or the method's median if that is longer.
+    turn_s = max(cause.runs_for_s, median_s.get((cause.kind, cause.method), 0.0))
+    last_queued_wait_s = turn_s * cause.waiting
     return Bottleneck(
         *grain,
         method=cause.method,
         runs_for_s=cause.runs_for_s,
         waiting=max(cause.waiting, len(victims)),
-        longest_s=max(longest_s, cause.runs_for_s, pace_s * cause.waiting),
+        longest_s=max(longest_s, cause.runs_for_s, last_queued_wait_s),
         victim=victim,
         ring=ring,
     )

@@ -21,6 +21,7 @@ class SharedResponse(Generic[T]):
         self._ask = ask
         self._fresh_s = fresh_s
         self._known: tuple[T, float] | None = None
+        """The last result, and the monotonic time at which it arrived."""
         self._lock = asyncio.Lock()
         self._asked_at = -fresh_s
         self._asking: asyncio.Task[None] | None = None

@@ -157,7 +157,7 @@ class Survey:
         self._events: dict[str, list[EventRow]] = {}
         self._shared_events: list[SharedEvent] = []
         """The merged events of all members. Rebuilt only when new events arrive."""
-        self._asked: dict[str, tuple[float, asyncio.Task[Response]]] = {}
+        self._in_flight: dict[str, tuple[float, asyncio.Task[Response]]] = {}
         """The in-flight request to each member, with its start time."""
         self._view = SharedResponse(self._ask, FRESH_S)
 
@@ -173,18 +173,20 @@ class Survey:
         members = self._inspector.members
         listed = {member.id for member in members}
         now = time.monotonic()
-        self._asked = {
+        self._in_flight = {
             member_id: (began, task)
-            for member_id, (began, task) in self._asked.items()
+            for member_id, (began, task) in self._in_flight.items()
             if member_id in listed and not (task.done() and now - began > LATE_RESPONSE_S)
         }
         asked = {
-            member.id: (now, new_task(self._report_of(member))) for member in members if member.id not in self._asked
+            member.id: (now, new_task(self._report_of(member)))
+            for member in members
+            if member.id not in self._in_flight
         }
-        self._asked |= asked
+        self._in_flight |= asked
         if asked:
             await asyncio.wait([task for _, task in asked.values()], timeout=SURVEY_TIMEOUT_S)
-        responses = {member: self._response_of(member) for member in members}
+        responses = {member: self._take_response(member) for member in members}
         self._record_events(responses)
         return merged(self._inspector.cluster.name, time.time(), responses, self._shared_events)
 
@@ -197,16 +199,17 @@ class Survey:
                 known = self._events.get(member.id, [])
                 self._events[member.id] = [*known, *response.events][-EVENTS_MAX:]
                 has_new_events = True
-        for gone in [member_id for member_id in self._events if member_id not in listed][:-EVENTS_MAX]:
+        departed = [member_id for member_id in self._events if member_id not in listed]
+        for gone in departed[:-EVENTS_MAX]:
             del self._events[gone]
             has_new_events = True
         if has_new_events:
             self._shared_events = shared_events(self._events)
 
-    def _response_of(self, member: Member) -> Response:
-        began, task = self._asked[member.id]
+    def _take_response(self, member: Member) -> Response:
+        began, task = self._in_flight[member.id]
         if task.done():
-            del self._asked[member.id]
+            del self._in_flight[member.id]
             return task.result()
         silent_s = time.monotonic() - began
         return RequestTimeoutError(f"no answer for {silent_s:.1f} s")
@@ -244,13 +247,13 @@ def merged(
         measured_s=max((report.measured_s for report in reports), default=0.0),
         kinds=_kinds(reports, methods),
         methods=sorted(methods, key=lambda row: row.calls_per_s, reverse=True)[:METHODS_MAX],
-        busiest=_placed((r.member_id, row, row.calls_per_s) for r in reports for row in r.busiest),
-        slowest=_placed((r.member_id, row, row.longest_s) for r in reports for row in r.slowest),
+        busiest=_top_rows((r.member_id, row, row.calls_per_s) for r in reports for row in r.busiest),
+        slowest=_top_rows((r.member_id, row, row.longest_s) for r in reports for row in r.slowest),
         running=_running(reports, bottlenecks),
         running_count=sum(report.running_count for report in reports),
         events=events,
         figures={name: dict(numbers) for name, numbers in figures.items()},
-        topics=_placed((r.member_id, row, (row.unfinished, row.subscribers)) for r in reports for row in r.topics),
+        topics=_top_rows((r.member_id, row, (row.unfinished, row.subscribers)) for r in reports for row in r.topics),
         lost=find_lost_members(events, {member.id for member in responses}, at),
         bottlenecks=[one for one in bottlenecks if one.longest_s > LONG_S][:GRAINS_MAX],
     )
@@ -258,17 +261,21 @@ def merged(
 
 def shared_events(events: dict[str, list[EventRow]]) -> list[SharedEvent]:
     """Merge the events of all members, newest first. An event that several members report appears once."""
+    # An occurrence is its first report and the ordered set of its reporters. `found` has the latest of each event.
     found: dict[tuple[str, str], tuple[EventRow, dict[str, None]]] = {}
     done: list[tuple[EventRow, dict[str, None]]] = []
     reported = [(event, reporter) for reporter, rows in events.items() for event in rows]
     for event, reporter in sorted(reported, key=lambda pair: pair[0].at):
         key = (event.what, event.about)
-        before = found.get(key)
-        if before is None or event.at - before[0].at > SAME_EVENT_S or reporter in before[1]:
-            found[key] = event, {reporter: None}
-            done.append(found[key])
-        else:
-            before[1][reporter] = None
+        if key in found:
+            first_report, reporters = found[key]
+            # Only reports from different members are merged.
+            is_new = event.at - first_report.at > SAME_EVENT_S or reporter in reporters
+            if not is_new:
+                reporters[reporter] = None
+                continue
+        found[key] = event, {reporter: None}
+        done.append(found[key])
     return [
         SharedEvent(
             event.at, event.what, event.about, event.text, event.times, list(tellers)[:TELLERS_MAX], len(tellers)
@@ -309,18 +316,22 @@ def _methods(reports: list[ActivityReport]) -> list[MethodRow]:
     for report in reports:
         for row in report.methods:
             rows[row.kind, row.method].append(row)
-    return [
-        MethodRow(
-            kind,
-            method,
-            (calls_per_s := sum(row.calls_per_s for row in same)),
-            sum(row.errors_per_s for row in same),
-            sum(row.p50_s * row.calls_per_s for row in same) / calls_per_s if calls_per_s else 0.0,
-            max(row.p99_s for row in same),
-            sum(row.refusals_per_s for row in same),
-        )
-        for (kind, method), same in rows.items()
-    ]
+    return [_merge_method_rows(kind, method, same) for (kind, method), same in rows.items()]
+
+
+def _merge_method_rows(kind: str, method: str, rows: list[MethodRow]) -> MethodRow:
+    """Add up the members' rates. Percentiles cannot be merged exactly, so they are estimates."""
+    calls_per_s = sum(row.calls_per_s for row in rows)
+    weighted_medians = sum(row.p50_s * row.calls_per_s for row in rows)
+    return MethodRow(
+        kind,
+        method,
+        calls_per_s=calls_per_s,
+        errors_per_s=sum(row.errors_per_s for row in rows),
+        p50_s=weighted_medians / calls_per_s if calls_per_s else 0.0,
+        p99_s=max(row.p99_s for row in rows),
+        refusals_per_s=sum(row.refusals_per_s for row in rows),
+    )
 
 
 def _kinds(reports: list[ActivityReport], methods: list[MethodRow]) -> list[KindView]:
@@ -359,12 +370,11 @@ def _running(reports: list[ActivityReport], bottlenecks: list[Bottleneck]) -> li
         row: Any = placed.row
         return ranks.get((row.kind, row.identity, row.method), len(ranks)), by_age(row, row.runs_for_s)
 
-    return sorted((Placed(report.member_id, row) for report in reports for row in report.running), key=order)[
-        :GRAINS_MAX
-    ]
+    turns = [Placed(report.member_id, row) for report in reports for row in report.running]
+    return sorted(turns, key=order)[:GRAINS_MAX]
 
 
-def _placed(rows: Iterable[tuple[str, GrainRow | TopicRow, Any]]) -> list[Placed]:
+def _top_rows(rows: Iterable[tuple[str, GrainRow | TopicRow, Any]]) -> list[Placed]:
     """The rows with the largest values, with their members."""
     largest = sorted(rows, key=lambda found: found[2], reverse=True)[:GRAINS_MAX]
     return [Placed(member_id, row) for member_id, row, _ in largest]

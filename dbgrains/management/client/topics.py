@@ -87,10 +87,17 @@ async def read_dead_letters(cluster: CoreCluster, topic: str = "", start: str = 
                     wire, payload = letter.content.payloads(serializers)[0]
                     serializer, name = split_wire_type(wire)
                     yield DeadLetterRow(
-                        position, at, letter.topic,
-                        str(Position(letter.epoch, letter.sequence)), letter.subscriber, letter.attempts,
-                        letter.outcome.name, f"{letter.error_type}: {letter.text}", name, _plain(serializer, payload),
-                    )  # fmt: skip
+                        position=position,
+                        at=at,
+                        topic=letter.topic,
+                        message_position=str(Position(letter.epoch, letter.sequence)),
+                        subscriber=letter.subscriber,
+                        attempts=letter.attempts,
+                        outcome=letter.outcome.name,
+                        error=f"{letter.error_type}: {letter.text}",
+                        type=name,
+                        message=_plain(serializer, payload),
+                    )
         found = await _ask(cluster, ReadDeadLetters(found.position), None)
 
 

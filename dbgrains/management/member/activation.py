@@ -114,7 +114,9 @@ def last_awaited(calls: dict[int, object] | None) -> AwaitedRow | None:
 
 def _mailbox_calls(cell: GrainCell) -> dict[int, object] | None:
     turns: RunningTurns | None = getattr(cell, "_running_turns", None)
-    turn = None if turns is None else turns.mailbox_turn or cell._message_turn
+    if turns is None:
+        return None
+    turn = turns.mailbox_turn or cell._message_turn
     return None if turn is None else turn.calls
 
 
@@ -153,7 +155,9 @@ def _turns_of(cell: GrainCell, now: float) -> list[TurnReport]:
             )
         )
     if turns is not None:
-        for turn in nsmallest(TURNS_MAX, turns.interleaved, key=lambda one: (one.mode is TurnMode.FREE, one.began_at)):
+        # Reentrant turns block no other call, so they are the first to be left out.
+        shown = nsmallest(TURNS_MAX, turns.interleaved, key=lambda one: (one.mode is TurnMode.FREE, one.began_at))
+        for turn in shown:
             found.append(
                 TurnReport(
                     method=turn.method,
@@ -192,10 +196,16 @@ def _waiting_row(item: Queued, method: str, now: float) -> WaitingRow:
     message, sender, headers, deadline = item
     until = sender.waits_until if isinstance(sender, ReplyTo) else deadline
     callers: Collection[str] = calls_in(headers)
+    if until is None:
+        gives_up_in_s = None
+    elif until == ABANDONED:
+        gives_up_in_s = 0.0
+    else:
+        gives_up_in_s = max(0.0, until - now)
     return WaitingRow(
         method=method or _name_of(message),
         caller=list(callers)[-1] if callers else "",
-        gives_up_in_s=None if until is None else 0.0 if until == ABANDONED else max(0.0, until - now),
+        gives_up_in_s=gives_up_in_s,
     )
 
 
@@ -212,14 +222,17 @@ def _stack_of(awaited: Any) -> list[FrameRow]:
 
 
 def _frames_of(awaited: Any) -> Iterator[FrameType]:
+    """Follow a chain of awaits through coroutines (`cr_`), generators (`gi_`) and async generators (`ag_`)."""
     while awaited is not None:
-        frame = next(
-            (found for name in ("cr_frame", "gi_frame", "ag_frame") if (found := getattr(awaited, name, None))), None
-        )
+        frame = _first_attribute(awaited, "cr_frame", "gi_frame", "ag_frame")
         if frame is None:
             return
         yield frame
-        awaited = next(
-            (found for name in ("cr_await", "gi_yieldfrom", "ag_await") if (found := getattr(awaited, name, None))),
-            None,
-        )
+        awaited = _first_attribute(awaited, "cr_await", "gi_yieldfrom", "ag_await")
+
+
+def _first_attribute(target: object, *names: str) -> Any:
+    for name in names:
+        if value := getattr(target, name, None):
+            return value
+    return None

@@ -88,12 +88,14 @@ def notable_turns(system: ActorSystem) -> list[TurnRow]:
     """
     longest = longest_turns(system)
     causes = [row for row in longest if row.awaits is None and not row.is_reentrant]
-    lines = _rows_of(longest_lines(system), system.clock.now())
-    found = {(row.kind, row.identity, row.method): row for row in (*longest[:ROWS_MAX], *causes[:ROWS_MAX], *lines)}
+    backlogged = _rows_of(longest_lines(system), system.clock.now())
+    notable = (*longest[:ROWS_MAX], *causes[:ROWS_MAX], *backlogged)
+    found = {(row.kind, row.identity, row.method): row for row in notable}  # a turn may be in several lists
     return sorted(found.values(), key=_age, reverse=True)
 
 
 def longest_lines(system: ActorSystem) -> list[GrainCell]:
+    """The grains with the most queued messages, among those with the oldest turns."""
     looked_at = system.workers.longest_waiting(MAILBOXES_INSPECTED_MAX)
     return nlargest(ROWS_MAX, [one for one in looked_at if isinstance(one, GrainCell) and one.box], key=waiting_count)
 
@@ -106,11 +108,16 @@ def _rows_of(running: Iterable[object], now: float) -> list[TurnRow]:
 def _turn_row(running: object, now: float) -> TurnRow | None:
     is_reentrant = False
     if isinstance(running, GrainCell):
-        cell, method, began_at, awaits = running, turn_name(running), running.last_used, awaited_by(running)
+        cell = running
+        method = turn_name(cell)
+        began_at = cell.last_used
+        awaits = awaited_by(cell)
     elif isinstance(running, Turn):
-        turn = running
-        cell, method, began_at, awaits = turn.cell, turn.method, turn.began_at, last_awaited(turn.calls)
-        is_reentrant = turn.mode is TurnMode.FREE
+        cell = running.cell
+        method = running.method
+        began_at = running.began_at
+        awaits = last_awaited(running.calls)
+        is_reentrant = running.mode is TurnMode.FREE
     else:
         return None
     return TurnRow(
@@ -122,8 +129,11 @@ _age: Final = attrgetter("runs_for_s")
 
 
 def _topics(cluster: CoreCluster) -> list[TopicRow]:
-    busiest = next((found for one in cluster.extensions if (found := getattr(one, "busiest", None))), None)
-    topics: list[Any] = [] if busiest is None else busiest(ROWS_MAX)
+    topics: list[Any] = []
+    for extension in cluster.extensions:
+        if busiest := getattr(extension, "busiest", None):
+            topics = busiest(ROWS_MAX)
+            break
     return [TopicRow(one.topic, len(one.subscribers), one.pending_count, one.log.retained_count) for one in topics]
 
 
@@ -138,7 +148,8 @@ def _figures(cluster: CoreCluster) -> dict[str, dict[str, float]]:
             continue
         if is_dataclass(statistics) and not isinstance(statistics, type):
             numbers = {name: value for name, value in asdict(statistics).items() if isinstance(value, int | float)}
-            if (by_clients := numbers.pop("delivered_to_clients", 0)) and "delivered" in numbers:
+            by_clients = numbers.pop("delivered_to_clients", 0)
+            if by_clients and "delivered" in numbers:
                 numbers["delivered"] += by_clients  # clients send no reports
             found[type(extension).__name__] = numbers
     return found

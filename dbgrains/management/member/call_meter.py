@@ -107,7 +107,7 @@ class CallMeter:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self._end_measuring()
+        self._remove_method_timers()
         self._second = None
         self._seconds.clear()
         self._figures = CallFigures()
@@ -132,7 +132,7 @@ class CallMeter:
         self._figures = None
         self._begin_second()
 
-    def _end_measuring(self) -> None:
+    def _remove_method_timers(self) -> None:
         for handler, around in self._around.items():
             end_around(handler, around)
         self._around.clear()
@@ -141,11 +141,13 @@ class CallMeter:
         def around(context: TypedCell, _: Headers) -> AbstractContextManager[object]:
             if context.system is not self._system:  # another cluster of this process has the same class
                 return nullcontext()
-            return Measured(partial(self._ended, kind, context.identity, method), self._system.stopwatch)
+            return Measured(partial(self._record_call, kind, context.identity, method), self._system.stopwatch)
 
         return around
 
-    def _ended(self, kind: str, identity: str, method: str, duration_s: float, error: BaseException | None) -> None:
+    def _record_call(
+        self, kind: str, identity: str, method: str, duration_s: float, error: BaseException | None
+    ) -> None:
         second = self._second
         if second is None or second.measured_s:
             return
@@ -155,24 +157,25 @@ class CallMeter:
         has_failed = error is not None and not was_rejected
         second.calls.append(MeasuredCall(kind, identity, method, duration_s, has_failed, was_rejected))
         if len(second.calls) >= CALLS_MAX:
+            # Keep it above 0 even if the clock has not advanced: 0 means that the sample is not full.
             second.measured_s = max(self._system.stopwatch() - second.began_at, 1e-6)
-            self._end_measuring()
+            self._remove_method_timers()
 
 
 class Measured:
     """A context manager that passes its duration and its exception to `ended`."""
 
-    __slots__ = ("_began_at", "_ended", "_stopwatch")
+    __slots__ = ("_began_at", "_record_call", "_stopwatch")
 
     def __init__(self, ended: Callable[[float, BaseException | None], None], stopwatch: Callable[[], float]) -> None:
-        self._ended = ended
+        self._record_call = ended
         self._stopwatch = stopwatch
 
     def __enter__(self) -> None:
         self._began_at = self._stopwatch()
 
     def __exit__(self, _: object, error: BaseException | None, __: TracebackType | None) -> None:
-        self._ended(self._stopwatch() - self._began_at, error)
+        self._record_call(self._stopwatch() - self._began_at, error)
 
 
 def summarize(seconds: Sequence[SecondOfCalls]) -> CallFigures:

@@ -54,7 +54,9 @@ class DatabaseHealth:
         cluster = self._cluster
         if cluster.is_client or cluster.state is not ClusterState.RUNNING:
             return ()
-        if not self._tasks and cluster.system.now() >= self._expires_at and (checks := checks_of(cluster)):
+        needs_refresh = not self._tasks and cluster.system.now() >= self._expires_at
+        checks = checks_of(cluster) if needs_refresh else []
+        if checks:
             self._tasks.spawn(self._refresh(checks), "dbgrains database health")
         return self._statuses
 

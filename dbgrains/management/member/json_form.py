@@ -22,7 +22,7 @@ HIDDEN: Final = "(not shown)"
 _INT_MAX: Final = 2**53 - 1
 """JavaScript would round larger numbers."""
 
-_PART: Final = 8
+_OVERHEAD_CHARACTERS: Final = 8
 """The characters charged for each value in addition to its text, for brackets and separators."""
 
 
@@ -30,11 +30,11 @@ class JsonForm:
     """Converts values that are displayed together, with a total budget of `characters`."""
 
     def __init__(self, characters: int) -> None:
-        self._left = characters
+        self._characters_left = characters
         self.is_shortened = False
 
     def of(self, value: Any, depth: int = 0) -> Any:
-        self._left -= _PART
+        self._characters_left -= _OVERHEAD_CHARACTERS
         if isinstance(value, Enum):
             value = value.value
         if value is None or isinstance(value, bool):
@@ -47,7 +47,7 @@ class JsonForm:
             return self._shortened(value)
         if isinstance(value, bytes | bytearray | memoryview):
             return self._bytes(value)
-        if depth >= DEPTH_MAX or self._left <= 0:
+        if depth >= DEPTH_MAX or self._characters_left <= 0:
             return self._truncated()
         fields = _fields_of(value)
         if fields is not None:
@@ -66,7 +66,7 @@ class JsonForm:
     def _list(self, values: Collection[Any], depth: int) -> list[Any]:
         found: list[Any] = []
         for value in islice(values, ITEMS_MAX):
-            if self._left <= 0:
+            if self._characters_left <= 0:
                 break
             found.append(self.of(value, depth + 1))
         if len(found) < len(values):
@@ -76,7 +76,7 @@ class JsonForm:
     def _object(self, fields: Collection[tuple[Any, Any]], count: int, depth: int) -> dict[str, Any]:
         found: dict[str, Any] = {}
         for key, value in islice(fields, ITEMS_MAX):
-            if self._left <= 0:
+            if self._characters_left <= 0:
                 break
             plain = key.value if isinstance(key, Enum) else key
             name = self._shortened(plain) if isinstance(plain, str) else self._text(str, plain)
@@ -94,8 +94,9 @@ class JsonForm:
             return f"({type(value).__name__}, whose str() raised {type(error).__name__})"
 
     def _shortened(self, text: str) -> str:
-        shown = text[: max(0, min(TEXT_MAX, self._left))]
-        self._left -= len(shown)
+        available = max(0, self._characters_left)  # the overhead of a value can overdraw the budget
+        shown = text[: min(TEXT_MAX, available)]
+        self._characters_left -= len(shown)
         whole = shown.encode("utf-8", "backslashreplace").decode()  # lone surrogates cannot be encoded
         return whole if len(shown) == len(text) else f"{whole}{self._truncated()} ({len(text):,} characters)"
 
