@@ -92,8 +92,11 @@ class AwaitedCall(msgspec.Struct, eq=False):
 
     def _record_missed_deadline(self) -> None:
         """Record that the caller's deadline cut this call short. If this is `on_started`, the activation must fail."""
-        if not self.turn.is_over and (step := self.turn.cell.transition) is not None:
-            step.missed_deadline = self.until
+        if self.turn.is_over:
+            return
+        transition = self.turn.cell.transition
+        if transition is not None:
+            transition.missed_deadline = self.until
 
 
 def begin_call(
@@ -117,8 +120,8 @@ def begin_call(
         if left_s <= 0:
             left_s = grace_deadline(turn) - system.now()
             is_late = left_s <= 0
-        own_s: object = turn.cell.hosted.activator.config.request_timeout_s if timeout is None else timeout
-        if isinstance(own_s, _NUMBERS) and left_s < own_s:  # the request itself rejects other types
+        requested_s: object = turn.cell.hosted.activator.config.request_timeout_s if timeout is None else timeout
+        if isinstance(requested_s, _NUMBERS) and left_s < requested_s:  # the request itself rejects other types
             is_shortened = True
             timeout = left_s
     number = turn.next_number()
@@ -155,7 +158,9 @@ def grace_deadline(turn: Turn) -> float:
 def end_reading(turn: Turn, stream: object) -> None:
     """Record that `turn` no longer waits for a stream's items."""
     calls: dict[int, Any] = turn.calls or {}
-    for number in [number for number, receiver in calls.items() if type(receiver) is tuple and receiver[-1] is stream]:
+    # `AwaitedCall.__exit__` has appended the stream to the receiver tuple of the call that opened it.
+    numbers = [number for number, receiver in calls.items() if type(receiver) is tuple and receiver[-1] is stream]
+    for number in numbers:
         del calls[number]
 
 
@@ -164,7 +169,8 @@ def with_chain(headers: Headers | None, turn: Turn, number: int) -> FencedHeader
     chain = turn.entry(number)
     caused_by = turn.cause
     if caused_by is not None:
-        chain = "\n".join([*caused_by.split("\n")[1 - CALLS_MAX :], chain])
+        newest_entries = caused_by.split("\n")[-(CALLS_MAX - 1) :]  # leave room for this call
+        chain = "\n".join([*newest_entries, chain])
     made = FencedHeaders(headers) if headers else FencedHeaders()
     made.cell = turn.cell
     made[CHAIN_HEADER] = chain

@@ -53,7 +53,8 @@ def _cancellable(handler: MethodHandler, turn_timeout_s: float | None) -> Callab
         assert turn is not None
         limit = asyncio.timeout(turn_timeout_s)
         system = turn.cell.system
-        began_at, has_gone = system.now(), False
+        began_at = system.now()
+        has_gone = False
 
         def check_caller() -> None:
             nonlocal has_gone
@@ -61,7 +62,7 @@ def _cancellable(handler: MethodHandler, turn_timeout_s: float | None) -> Callab
                 return
             has_gone = turn.has_lost_caller and not turn.cancel_shields
             if has_gone:
-                limit.reschedule(system.loop.time())
+                limit.reschedule(system.loop.time())  # expire now, which cancels the method
             else:
                 interval_s = CHECK_INTERVAL_S * max(1, int(system.now() - began_at))
                 system.caller_sweep.add(check_caller, min(interval_s, CHECK_INTERVAL_MAX_S))

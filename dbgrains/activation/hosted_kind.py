@@ -118,9 +118,10 @@ class HostedKind:
     def receiver(self, identity: str) -> GrainCell | None:
         """The activation if it accepts messages to its PID: while it is starting, active or draining."""
         cell = self.active.get(identity)
-        if cell is None and (pending := self.pending.get(identity)) and pending.phase in _RECEIVING:
-            cell = pending.cell
-        return cell
+        if cell is not None:
+            return cell
+        pending = self.pending.get(identity)
+        return pending.cell if pending is not None and pending.phase in _RECEIVING else None
 
     def pending_of(self, cell: GrainCell) -> PendingActivation | None:
         """The record of `cell` while it is being activated or deactivated. None once another cell has replaced it."""
@@ -166,10 +167,13 @@ class HostedKind:
         before = self.failures.pop(identity, None)
         count = 1 if before is None else before.count + 1
         is_storage = isinstance(error, StorageUnavailableError)
-        retries, max_s = (STORAGE_RETRIES, STORAGE_BACKOFF_MAX_S) if is_storage else (0, BACKOFF_MAX_S)
-        if count > retries:
-            now += backoff_s(count - retries - 1, first_s=BACKOFF_MIN_S, max_s=max_s, jitter=0.0, random=0.0)
-        self.reject_until(now, identity, error, count)
+        free_retries = STORAGE_RETRIES if is_storage else 0
+        max_s = STORAGE_BACKOFF_MAX_S if is_storage else BACKOFF_MAX_S
+        until = now
+        if count > free_retries:
+            earlier_backoffs = count - free_retries - 1
+            until += backoff_s(earlier_backoffs, first_s=BACKOFF_MIN_S, max_s=max_s, jitter=0.0, random=0.0)
+        self.reject_until(until, identity, error, count)  # even without a backoff, because this stores the count
 
     def reject_until(self, until: float, identity: str, error: DbgrainsError, count: int = 0) -> None:
         """Reject requests that would activate the identity with `error`, until the given time."""
@@ -197,8 +201,9 @@ class HostedKind:
         """Count another activation for the request `oldest`. False after `STARTS_WITHOUT_TURN_MAX` of them."""
         message, sender, _, _ = oldest
         before = self.starts_without_turn.pop(identity, None)
-        is_same = before is not None and before.message is message and before.sender_id == id(sender)
-        number = before.number + 1 if before is not None and is_same else 1
+        number = 1
+        if before is not None and before.message is message and before.sender_id == id(sender):
+            number = before.number + 1
         if number > STARTS_WITHOUT_TURN_MAX:
             return False
         starts = self.starts_without_turn[identity] = StartsWithoutTurn(message, id(sender), number)
@@ -313,15 +318,17 @@ class PendingActivation:
         self.timer = timer
 
     def park(self, item: Queued) -> None:
-        if isinstance(item[1], ReplyTo):
-            item[1].queued()
+        message, sender, _, _ = item
+        if isinstance(sender, ReplyTo):
+            sender.queued()
         if self.parked is self.hosted.empty_queue:
             self.parked = RequestQueue(self.hosted.parked)
-        self.parked.add(item, item[0])
+        self.parked.add(item, message)
 
     def park_first(self, items: list[Queued]) -> None:
         """Queue older requests ahead of the parked ones. Their senders already know that they are queued."""
-        newer, self.parked = self.parked.take_all(), RequestQueue(self.hosted.parked)
+        newer = self.parked.take_all()
+        self.parked = RequestQueue(self.hosted.parked)
         for item in (*items, *newer):
             self.parked.add(item, item[0])
 
@@ -343,7 +350,10 @@ class PendingActivation:
 
     def take_forget_request(self, now: float) -> tuple[ForgetGrain, ReplyTo, Headers | None] | None:
         """If the oldest parked request is a `ForgetGrain`, remove it and dedicate the starting activation to it."""
-        if self.phase is not Phase.STARTING or (oldest := self.oldest) is None:
+        if self.phase is not Phase.STARTING:
+            return None
+        oldest = self.oldest
+        if oldest is None:
             return None
         message, sender, headers, deadline = oldest
         if type(message) is not ForgetGrain or not isinstance(sender, ReplyTo) or is_abandoned(sender, deadline, now):

@@ -117,6 +117,7 @@ class OnewayLine:
         entry.admitted.add_done_callback(partial(self._left_queue, sender))
         was_rejected = entry.line is None
         if sender.is_in_line or was_rejected:
+            # A rejection reaches `_left_queue` only in the next iteration. Until then, `accept` must do nothing.
             sender.is_in_line = True
             self._waiting[sender] = headers.get(TOLD_BY_HEADER), entry
 

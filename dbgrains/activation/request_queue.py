@@ -45,9 +45,14 @@ class QueueLimit:
 
     def rejection(self, kind: str, identity: str) -> OverloadedError | None:
         """The error for a new request to this grain if the limit is reached, otherwise None."""
-        if self._lines.have_capacity() if self._count_max is None else self.count < self._count_max:
-            return None
-        limit = self._lines.describe() if self._count_max is None else " (parked_requests_max)"
+        if self._count_max is None:
+            if self._lines.have_capacity():
+                return None
+            limit = self._lines.describe()
+        else:
+            if self.count < self._count_max:
+                return None
+            limit = " (parked_requests_max)"
         return OverloadedError(
             f"{self.count} requests wait {self._reason}{limit}; {kind}/{identity:.80} was not called", is_final=True
         )

@@ -41,7 +41,7 @@ class _InOwnTask:
         self._manager = manager
         self._cell = cell
         self._entered: asyncio.Future[Any] = loop.create_future()
-        self._leaves: asyncio.Future[BaseException | None] = loop.create_future()
+        self._exit_requested: asyncio.Future[BaseException | None] = loop.create_future()
         """Completes when the block should exit, with the error to raise in it."""
         self._left_open: AsyncExitStack | None = None
         """The entered manager, after its task was cancelled with all others. A turn must then exit it."""
@@ -59,14 +59,16 @@ class _InOwnTask:
             async with AsyncExitStack() as stack:
                 self._entered.set_result(await stack.enter_async_context(self._manager))
                 try:
-                    given = await asyncio.shield(self._leaves)
+                    block_error = await asyncio.shield(self._exit_requested)
                 except asyncio.CancelledError:
-                    if not self._sentinel.cancelling():
-                        self._lose()
+                    if not self._sentinel.cancelling():  # only this task was cancelled, as by the manager's task group
+                        self._deactivate_grain()
                         raise
-                    given, self._left_open = None, stack.pop_all()
-                if given is not None:
-                    raise given
+                    # All tasks were cancelled. Leave the manager open, because `on_stopping` may still need it.
+                    self._left_open = stack.pop_all()
+                    block_error = None
+                if block_error is not None:
+                    raise block_error
         except BaseException as error:
             if ends_task(error):
                 raise
@@ -77,28 +79,32 @@ class _InOwnTask:
         try:
             await asyncio.wait((self._entered, self._task), return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError as cancelled:
-            self._leaves.set_result(cancelled)  # in case the manager suppresses the cancellation
+            self._exit_requested.set_result(cancelled)  # in case the manager suppresses the cancellation
             if not self._sentinel.cancelling():  # a second cancellation would interrupt the manager's cleanup
                 self._task.cancel()
             await self._task
             if self._left_open is not None:
                 await self._left_open.__aexit__(type(cancelled), cancelled, cancelled.__traceback__)
             raise
-        if self._task.done() and (error := self._task.result()) is not None:
+        error = self._task.result() if self._task.done() else None
+        if error is not None:
             raise error
         for variable, value in self._context.items():  # the rest of the start sees what the manager has set
             variable.set(value)
         return self._entered.result()
 
-    def _lose(self) -> None:
+    def _deactivate_grain(self) -> None:
         """Deactivate the grain before it runs more calls without its resource. The next activation reopens it."""
-        if not self._leaves.done():
+        if not self._exit_requested.done():
             self._is_lost = True
             self._task.add_done_callback(self._warn)
             self._cell.deactivate()
 
     def _warn(self, task: asyncio.Task[BaseException | None]) -> None:
-        cell, error = self._cell, None if task.cancelled() else task.exception() or task.result()
+        cell = self._cell
+        error = None
+        if not task.cancelled():
+            error = task.exception() or task.result()  # `_hold` returns most errors instead of raising them
         about = {"identity": cell.identity}
         cell.system.summary.warning("a resource of a grain has ended", about, error, kind=cell.kind)
 
@@ -109,8 +115,9 @@ class _InOwnTask:
         is_held = not self._task.done()
         if is_held:
             self._context.run(CURRENT_TURN.set, self._cell.current_turn())
-            self._leaves.set_result(error)
-            if (raised := await self._task) is not None and not self._is_lost:
+            self._exit_requested.set_result(error)
+            raised = await self._task
+            if raised is not None and not self._is_lost:  # `_warn` logs the error of a lost resource
                 raise raised
         if self._left_open is not None:
             return await self._left_open.__aexit__(kind, error, traceback)

@@ -65,7 +65,8 @@ class Callback(Generic[E]):
         if len(self._queue) >= self._queue_max:
             coroutine.close()
             self.dropped += 1
-            if self.dropped & (self.dropped - 1) == 0:  # 1, 2, 4, 8, ...
+            is_power_of_two = self.dropped & (self.dropped - 1) == 0
+            if is_power_of_two:
                 _log.warning(
                     "event handler too slow: events dropped", handler=repr_of(self._function), count=self.dropped
                 )

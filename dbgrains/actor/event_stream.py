@@ -51,6 +51,7 @@ class Subscription(Generic[E]):
         self._handler = handler
         self._where = where
         if not _depends_only_on_class(events):
+            # The stream caches subscriptions by event class. So match every class, and test each event in the filter.
             self._events = cast("type[E]", object)
             self._where = lambda event: isinstance(event, events) and (where is None or where(event))
         process = stream._system.registry.resolve(handler) if isinstance(handler, PID) else None
@@ -98,7 +99,8 @@ class Subscription(Generic[E]):
 
 def _depends_only_on_class(events: Any) -> bool:
     """False if `isinstance` can differ between instances of one class, as it can for a Protocol."""
-    if parts := events if isinstance(events, tuple) else get_args(events):
+    parts = events if isinstance(events, tuple) else get_args(events)
+    if parts:  # a tuple or a union
         return all(map(_depends_only_on_class, parts))
     check: Any = type(events).__instancecheck__
     return check in (type.__instancecheck__, ABCMeta.__instancecheck__)

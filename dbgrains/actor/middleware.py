@@ -70,12 +70,13 @@ def _wrap(layer: ReceiveMiddleware, inner: Receive, handling: Handling) -> tuple
     # the actor             def             may wait        as it is              may wait
     # the actor             async, no await may wait        as it is              may wait; both are awaited
     # both                  async           may wait        made awaitable        may wait
-    own = handling_of(layer)
-    if own is Handling.MAY_WAIT:
-        return _checked(layer, inner if iscoroutinefunction(inner) else _awaitable(inner)), own
+    layer_handling = handling_of(layer)
+    if layer_handling is Handling.MAY_WAIT:
+        awaitable_inner = inner if iscoroutinefunction(inner) else _awaitable(inner)
+        return _checked(layer, awaitable_inner), Handling.MAY_WAIT
     if handling is Handling.MAY_WAIT:
         return _checked(layer, inner), handling
-    if own is Handling.PLAIN:
+    if layer_handling is Handling.PLAIN:
         return (lambda context: layer(context, inner)), handling
     return _finished(lambda context: layer(context, inner)), Handling.PLAIN
 

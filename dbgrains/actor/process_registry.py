@@ -48,13 +48,18 @@ class ProcessRegistry:
 
     def get(self, id: str) -> Process | None:
         process = self._processes.get(id)
-        if process is None and (finder := self._finder_in_namespace(id)) is not None:
-            return finder()
-        return process
+        if process is not None:
+            return process
+        finder = self._finder_in_namespace(id)
+        return None if finder is None else finder()
 
     def finder(self, id: str) -> Finder:
         """Return a faster equivalent of `get(id)`. It is valid until its namespace is removed."""
-        return self._finder_in_namespace(id) or partial(self.get if id.startswith("@") else self._processes.get, id)
+        if finder := self._finder_in_namespace(id):
+            return finder
+        if id.startswith("@"):  # its namespace may be added later
+            return partial(self.get, id)
+        return partial(self._processes.get, id)
 
     def add(self, id: str, process: Process) -> None:
         """Register `process`. Raises NameTakenError if the id is taken."""

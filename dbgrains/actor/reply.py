@@ -125,7 +125,9 @@ class PassedOnReply(_WrappedReply):
         self.sender.reply(self._copy(message), passed_on(headers))  # the handler may mutate it later
 
     def fail(self, error: DbgrainsError) -> None:
-        self.sender.fail(self._after_turn(error.again() if isinstance(error, GrainError) else error))  # copies details
+        if isinstance(error, GrainError):
+            error = error.again()  # a copy, because the handler may mutate its details later
+        self.sender.fail(self._after_turn(error))
 
     def no_reply(self, error: Callable[[], DbgrainsError]) -> None:
         self.sender.no_reply(error)

@@ -79,8 +79,9 @@ class Watching:
         return [one.pid for watches in self._by_key.values() for one in watches]
 
     def _of(self, pid: PID) -> list[Watched]:
-        address, _ = key = self._key_of(pid)
-        return [one for one in self._by_key.get(key, ()) if not address or may_be_of_one_process(one.pid, pid)]
+        key = self._key_of(pid)
+        remote_address, _ = key  # empty for a local actor
+        return [one for one in self._by_key.get(key, ()) if not remote_address or may_be_of_one_process(one.pid, pid)]
 
     def __len__(self) -> int:
         return len(self._by_key)

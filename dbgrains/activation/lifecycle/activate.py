@@ -89,7 +89,7 @@ class ActivationStarter:
         self.now = activator.system.now
         self.claims_inline = handling_of(lookup.admit) is Handling.ASYNC_CANNOT_WAIT
         """True if the lookup's `admit` never suspends."""
-        self._ask = lookup.ask if isinstance(lookup, BulkLookup) else None
+        self._claim_in_batch = lookup.ask if isinstance(lookup, BulkLookup) else None
         self.open_claims: set[_Claim] = set()
         self._backoffs: set[asyncio.Future[None]] = set()
         """Cancelling one of these wakes a task that waits to retry its claim."""
@@ -118,13 +118,14 @@ class ActivationStarter:
     def _claim(self, pending: PendingActivation) -> None:
         """Call the lookup in the cheapest way that it supports: in a batch, inline, or else in a task."""
         name = ClusterIdentity(pending.hosted.name, pending.identity)
-        if pending.hosted.kind.can_spawn is not None or not (self._ask is not None or self.claims_inline):
+        lookup_needs_task = self._claim_in_batch is None and not self.claims_inline
+        if pending.hosted.kind.can_spawn is not None or lookup_needs_task:
             self._spawn_claim(pending)
-        elif self._ask is not None:
+        elif self._claim_in_batch is not None:
             claim = _Claim(self, pending)
             self.open_claims.add(claim)
             try:
-                self._ask(name, claim)
+                self._claim_in_batch(name, claim)
             except Exception as error:  # noqa: BLE001  a bug in a custom lookup must reach the callers
                 claim.refused(error)
         else:
@@ -191,6 +192,7 @@ class ActivationStarter:
                 return admission
             if isinstance(admission, Elsewhere):
                 raise moved(pending, admission)
+            # The lookup said `Later`. It can end the wait early by completing `sooner`, and `close` by cancelling it.
             self._fail_expiring(pending, admission)
             backoff = admission.sooner or self._system.loop.create_future()
             self._backoffs.add(backoff)
@@ -220,9 +222,10 @@ class ActivationStarter:
         except DbgrainsError as error:
             if error.outcome in (Outcome.NOT_STARTED, Outcome.REJECTED):
                 raise
-            # That outcome describes a call that `can_spawn` made. The parked calls have not run.
+            # The error says that a call ran or may have run, but that is a call which `can_spawn` made. The parked
+            # requests have not run, and their callers use the outcome to decide whether a retry is safe.
             if isinstance(error, GrainError):
-                rejection = error.again()
+                rejection = error.again()  # a copy, so that the original keeps its outcome
                 rejection.outcome = Outcome.NOT_STARTED if error.retryable else Outcome.REJECTED
                 raise rejection from error
             raise _activation_failed(hosted, identity, error) from error
@@ -242,10 +245,11 @@ class ActivationStarter:
 
     def _fail_expiring(self, pending: PendingActivation, later: Later) -> None:
         """Fail the requests whose deadline comes before the next attempt. The others stay parked, in order."""
-        until = self.now() + (later.retry_after_s if later.sooner is None else 0.0)
+        # With `sooner`, the next attempt may come at any moment, so only requests that have already expired fail.
+        next_attempt_at = self.now() + (later.retry_after_s if later.sooner is None else 0.0)
         for item in pending.take_parked():
             _, sender, _, deadline = item
-            if not is_abandoned(sender, deadline, until):
+            if not is_abandoned(sender, deadline, next_attempt_at):
                 pending.park(item)
             elif isinstance(sender, ReplyTo):
                 sender.fail(
@@ -269,7 +273,8 @@ class ActivationStarter:
 
     def fail(self, pending: PendingActivation, error: DbgrainsError) -> None:
         """Remove the pending identity, and fail its parked requests with `error`."""
-        hosted, migration = pending.hosted, self._activator.migration
+        hosted = pending.hosted
+        migration = self._activator.migration
         del hosted.pending[pending.identity]
         if isinstance(error, ActivationFailedError) or (
             isinstance(error, StorageUnavailableError) and pending.cell is not None  # from the grain, not the lookup
@@ -291,6 +296,7 @@ class ActivationStarter:
         if pending.during_drain:
             activator.reactivated.add(cell)
         elif activator.closed is not None:
+            # The member began to leave during the claim. Treat the unstarted cell as stopped, to release its grant.
             pending.error = activator.not_started(hosted, pending.identity)
             activator.stopping.cell_stopped(cell)
             return
@@ -333,7 +339,9 @@ class ActivationStarter:
             self._activator.tasks.made_progress()  # `drain` has another grain to stop
 
     def _deliver_parked(self, pending: PendingActivation, cell: GrainCell) -> None:
-        hosted, limit = pending.hosted, pending.hosted.kind.max_active
+        """Deliver the requests that waited for `cell`, and then evict other grains down to `max_active`."""
+        hosted = pending.hosted
+        limit = hosted.kind.max_active
         for item in pending.take_unexpired(self.now()):
             deliver(item, cell, self._activator.config)
         while limit is not None and len(hosted.active) > limit:
@@ -476,7 +484,8 @@ class Pacing:
         now = self._system.clock.now()
         for kind, waiting in list(self._waiting.items()):  # a copy: a starting grain may call others
             budget = self._budgets[kind]
-            for identity in by_demand({identity: len(pending.parked) for identity, pending in waiting.items()}):
+            parked_counts = {identity: len(pending.parked) for identity, pending in waiting.items()}
+            for identity in by_demand(parked_counts):
                 pending = waiting.get(identity)
                 if pending is None:
                     break  # a starting grain has closed this member

@@ -31,6 +31,7 @@ async def collect_idle(activator: Activator, hosted: HostedKind, idle_timeout_s:
     while True:
         # Without jitter, a grain with a periodic timer could be busy during every scan.
         await asyncio.sleep(interval_s * activator.system.random.uniform(0.5, 1.0))
+        # A grain's last use was read from a clock that lags by up to `interval_s`. Allow for that, or it stops early.
         used_before = coarse.refresh() - idle_timeout_s - interval_s
         async for identity, cell in paced(list(hosted.active.items()), SCANS_PER_STEP):
             is_idle = cell.idle_since < used_before and cell.is_idle and not cell.has_pending_replies

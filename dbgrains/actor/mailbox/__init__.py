@@ -127,7 +127,10 @@ class Mailbox:
         taken: list[Queued] = []
         left: list[Queued] = []
         for item in self.drain():
-            (taken if chosen(item) else left).append(item)
+            if chosen(item):
+                taken.append(item)
+            else:
+                left.append(item)
         for item in reversed(left):
             self.push_front(item)
         return taken

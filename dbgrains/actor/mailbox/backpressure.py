@@ -73,7 +73,9 @@ class WaitingLine(Generic[Item]):
         self._describe = describe
         self._waits_until = waits_until
         self._entries: deque[WaitEntry[Item]] = deque()
+        """Oldest first. Removal from the middle is slow, so a call that leaves stays here as a *dead* entry."""
         self._count = 0
+        """The number of live entries: those whose `line` is not None."""
 
     def add(
         self,
@@ -129,13 +131,15 @@ class WaitingLine(Generic[Item]):
                 self._leave(entry)
 
     def expire(self, entry: WaitEntry[Item]) -> None:
-        if (until := self._waits_until(entry.item)) is not None and until > entry.until:
+        """Reject a call whose time is up, unless its deadline was extended while it waited."""
+        until = self._waits_until(entry.item)
+        if until is not None and until > entry.until:
             self._lines.watch(entry, until)
             return
         waited_s = self._lines.now() - entry.since
         self._leave(entry)
-        gone = len(self._entries) - self._count
-        if gone > DEAD_ENTRIES_MIN and gone > self._count:
+        dead_count = len(self._entries) - self._count
+        if dead_count > DEAD_ENTRIES_MIN and dead_count > self._count:
             self._entries = deque(entry for entry in self._entries if entry.line is not None)
         queue = self._describe()
         self._reject(

@@ -50,12 +50,12 @@ class BatchReply(ReplyTo):
     It is never `abandoned`, because a batch can also hold plain messages, and those must run.
     """
 
-    __slots__ = ("_actor_senders", "_has_response", "_has_sends", "_waiting", "respond")
+    __slots__ = ("_actor_senders", "_callers", "_has_response", "_has_sends", "respond")
 
     def __init__(self, waiting: Sequence[ReplyTo], askers: Sequence[PID], *, has_sends: bool = False) -> None:
         self._has_sends = has_sends
         """True if the batch also has messages without a waiting caller."""
-        self._waiting = waiting
+        self._callers = waiting
         self._actor_senders = askers
         """The actors that get the response as a message."""
         self._has_response = False
@@ -63,7 +63,7 @@ class BatchReply(ReplyTo):
         """Sends a response to an actor. The cell sets it when the turn starts."""
 
     def reply(self, message: object, headers: Headers | None = None) -> None:
-        for sender in self._waiting:
+        for sender in self._callers:
             sender.reply(message, headers)
         if not self._has_response:
             self._has_response = True
@@ -71,32 +71,32 @@ class BatchReply(ReplyTo):
                 self.respond(asker, message, headers)
 
     def fail(self, error: DbgrainsError) -> None:
-        for sender in self._waiting:
+        for sender in self._callers:
             sender.fail(error.again() if isinstance(error, GrainError) else error)  # a copy for each caller
 
     def begins(self) -> None:
-        for sender in self._waiting:
+        for sender in self._callers:
             sender.begins()
 
     def kept(self, by: Keeper | None) -> None:
-        for sender in self._waiting:
+        for sender in self._callers:
             sender.kept(by)
 
     @property
     def has_response(self) -> bool:
-        return all(sender.has_response for sender in self._waiting)
+        return all(sender.has_response for sender in self._callers)
 
     @property
     def hides_errors(self) -> bool:
-        return self._has_sends or any(sender.hides_errors for sender in self._waiting)
+        return self._has_sends or any(sender.hides_errors for sender in self._callers)
 
     @property
     def callers(self) -> Sequence[ReplyTo]:
         """The senders of the requests in the batch."""
-        return self._waiting
+        return self._callers
 
     def pid(self) -> PID:
-        senders: list[PID | ReplyTo] = [*self._actor_senders, *self._waiting]
+        senders: list[PID | ReplyTo] = [*self._actor_senders, *self._callers]
         if len(senders) == 1:
             return senders[0] if isinstance(senders[0], PID) else senders[0].pid()
         raise TypeError(f"{len(senders)} requests wait for this batch; take the pid of one envelope's sender")
@@ -117,41 +117,56 @@ class BatchingMailbox(MailboxWrapper):
         self._clock = clock
 
     def pop(self) -> Queued | None:
+        """Return the next batch as one mailbox item, whose sender responds to all senders in the batch."""
         envelopes: list[Envelope] = []
-        waiting: list[ReplyTo] = []
-        askers: list[PID] = []
+        callers: list[ReplyTo] = []  # they await a response or an error
+        actor_senders: list[PID] = []  # they get the response as a message
         now = self._clock.now()
-        while len(envelopes) < self.batch_max and (item := self.inner.pop()) is not None:
+        while len(envelopes) < self.batch_max:
+            item = self.inner.pop()
+            if item is None:
+                break
             message, sender, headers, deadline = item
-            if isinstance(message, PoisonPill | Lifecycle):
+            if isinstance(message, PoisonPill | Lifecycle):  # it needs its own turn, after the messages before it
                 if not envelopes:
                     return item
                 self.inner.push_front(item)
                 break
+            sender_for_handler = sender
             if isinstance(sender, ReplyTo):
                 if is_abandoned(sender, deadline, now):
                     sender.fail(turn_not_reached(type(message).__name__, "a batching actor"))
                     continue
                 if isinstance(sender, Future):
                     sender.copies = True  # several callers share the batch's response
-                waiting.append(sender)
-                sender = PassedOnReply.of("a batching actor", sender)
+                callers.append(sender)
+                # If the handler fails this request with a "not started" error, the caller would retry a request that
+                # has had its turn. The wrapper rewrites such errors.
+                sender_for_handler = PassedOnReply.of("a batching actor", sender)
             elif sender is not None:
-                askers.append(sender)
-            envelopes.append(Envelope(message, sender, headers, deadline))
+                actor_senders.append(sender)
+            envelopes.append(Envelope(message, sender_for_handler, headers, deadline))
         if not envelopes:
             return None
-        reply = BatchReply(waiting, askers, has_sends=len(waiting) < len(envelopes)) if waiting or askers else None
-        return MessageBatch(tuple(envelopes)), reply, _common_headers(envelopes), None
+        batch_sender = None
+        if callers or actor_senders:
+            batch_sender = BatchReply(callers, actor_senders, has_sends=len(callers) < len(envelopes))
+        batch_deadline = None  # one caller's timeout must not drop the other messages
+        return MessageBatch(tuple(envelopes)), batch_sender, _common_headers(envelopes), batch_deadline
 
     def push_front(self, item: Queued) -> None:
-        if isinstance(item[0], MessageBatch):
-            callers = list(item[1].callers) if isinstance(item[1], BatchReply) else []  # no turn has run for them
-            for envelope in reversed(item[0].envelopes):
-                is_request = callers and isinstance(envelope.sender, ReplyTo)
-                self.inner.push_front(envelope._replace(sender=callers.pop()) if is_request else envelope)
-        else:
+        """Undo `pop`: put the messages of a batch back one by one."""
+        message, sender, _, _ = item
+        if not isinstance(message, MessageBatch):
             self.inner.push_front(item)
+            return
+        # No turn has run, so each request gets its unwrapped sender back. `callers` is in the order of the envelopes.
+        callers = list(sender.callers) if isinstance(sender, BatchReply) else []
+        for envelope in reversed(message.envelopes):
+            if callers and isinstance(envelope.sender, ReplyTo):
+                self.inner.push_front(envelope._replace(sender=callers.pop()))
+            else:
+                self.inner.push_front(envelope)
 
 
 def _common_headers(envelopes: Sequence[Envelope]) -> Headers | None:
@@ -160,7 +175,9 @@ def _common_headers(envelopes: Sequence[Envelope]) -> Headers | None:
     """
     cells = {one.headers.cell if type(one.headers) is FencedHeaders else None for one in envelopes}
     cell = cells.pop()
-    return None if cells or cell is None else FencedHeaders.of(cell, None)
+    if cells or cell is None:  # there are several senders, or the only one is unknown
+        return None
+    return FencedHeaders.of(cell, None)
 
 
 def batching(batch_max: int, inner: MailboxFactory = Mailbox, clock: Clock | None = None) -> SeesAll:

@@ -43,21 +43,26 @@ class MailboxStatistics:
 class ObservedMailbox(MailboxWrapper):
     """A mailbox that calls `MailboxStatistics`. If a hook raises, the error is logged and that object is disabled."""
 
-    __slots__ = ("_returned", "_statistics")
+    __slots__ = ("_put_back_count", "_statistics")
 
     def __init__(self, statistics: Sequence[MailboxStatistics], inner: Mailbox) -> None:
         super().__init__(inner)
         self._statistics = tuple(statistics)
-        self._returned = 0
+        self._put_back_count = 0
+        """How many items at the front were put back by `push_front`. They were already reported as received."""
         self._notify("started")
 
     def push(self, item: Queued) -> Queued | None:
         self._notify("posted", item[0])
         refused = self.inner.push(item)
-        if refused is not None and refused is not item and self._returned:
-            self._returned -= 1  # the oldest one was counted as received before it was put back
-        elif refused is not None and not (self.overflow is Overflow.WAIT and isinstance(refused[1], ReplyTo)):
-            self._notify("dropped", refused[0])  # requests enter the wait queue instead
+        if refused is None:
+            return None
+        if refused is not item and self._put_back_count:
+            self._put_back_count -= 1  # the oldest one was counted as received before it was put back
+            return refused
+        enters_wait_queue = self.overflow is Overflow.WAIT and isinstance(refused[1], ReplyTo)
+        if not enters_wait_queue:
+            self._notify("dropped", refused[0])
         return refused
 
     def force(self, item: Queued) -> None:
@@ -65,15 +70,15 @@ class ObservedMailbox(MailboxWrapper):
         self.inner.force(item)
 
     def push_front(self, item: Queued) -> None:
-        self._returned += 1  # already counted as received; do not count it again
+        self._put_back_count += 1  # already counted as received; do not count it again
         self.inner.push_front(item)
 
     def pop(self) -> Queued | None:
         item = self.inner.pop()
         if item is None:
             return None
-        if self._returned:
-            self._returned -= 1
+        if self._put_back_count:
+            self._put_back_count -= 1
         else:
             self._notify("received", item[0])
             if not self.inner:
@@ -90,21 +95,24 @@ class ObservedMailbox(MailboxWrapper):
 
     def drain(self) -> list[Queued]:
         items = self.inner.drain()
-        for item in items[self._returned :]:
+        for item in items[self._put_back_count :]:
             self._notify("dropped", item[0])
-        self._returned = 0
+        self._put_back_count = 0
         return items
 
     def take(self, chosen: Callable[[Queued], bool]) -> list[Queued]:
-        looked_at, counted = 0, self._returned
+        already_received = (
+            self._put_back_count
+        )  # these items are at the front, and must not also be reported as dropped
+        position = 0
 
         def choose(item: Queued) -> bool:
-            nonlocal looked_at
-            looked_at += 1
+            nonlocal position
+            position += 1
             if not chosen(item):
                 return False
-            if looked_at <= counted:
-                self._returned -= 1
+            if position <= already_received:
+                self._put_back_count -= 1
             else:
                 self._notify("dropped", item[0])
             return True

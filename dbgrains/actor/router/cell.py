@@ -66,6 +66,7 @@ class RouterCell(ActorCell):
         self._strategy = strategy
         self._owns_routees = owns_routees
         self._count = 0
+        """The number of messages routed so far, for strategies such as `RoundRobin`."""
         self._catching_up = 0
         """The number of senders in `_catch_up`. They resume one iteration late, and new senders must not overtake them.
         """
@@ -110,15 +111,18 @@ class RouterCell(ActorCell):
         deadline: float | None = None,
     ) -> None:
         """Apply the backpressure of the chosen routee's mailbox. A broadcast does not wait."""
-        may_pass = not self._needs_turn(message)
+        can_route_directly = not self._needs_turn(message)
+        would_overtake = not can_route_directly or self._catching_up
         if (
-            (not may_pass or self._catching_up)
+            would_overtake
             and deadline is not None
             and not isinstance(sender, ReplyTo)
             and not isinstance(message, _FOR_ROUTERS)
         ):
-            may_pass = await self._catch_up(deadline)  # the router's own turn could not apply backpressure
-        chosen = self._choose(message) if may_pass else None
+            # If the message were queued, the router's turn would route it, and that turn cannot wait for a full
+            # mailbox. So the sender waits here for the earlier messages, and then routes its own.
+            can_route_directly = await self._catch_up(deadline)
+        chosen = self._choose(message) if can_route_directly else None
         if isinstance(chosen, TurnCell):
             self._count += 1
             await chosen.post_user_waiting(message, sender, headers, deadline)
@@ -192,6 +196,8 @@ class RouterCell(ActorCell):
             if isinstance(chosen, Routees):
                 return chosen
             process = system.registry.resolve(chosen)
+            # Remove a stopped routee and choose again. A PID that is not a routee cannot be removed, so choosing again
+            # might never end: its message becomes a dead letter instead.
             if chosen not in pids or not isinstance(process, DeadLetterProcess):
                 return process
             self.routees = self.routees.without(chosen)
@@ -242,9 +248,11 @@ class RouterCell(ActorCell):
             self.routees = self.routees.without(spelling)
 
     def _spellings_of(self, pid: PID) -> tuple[PID, ...]:
-        address, _ = key = self._key_of(pid)
-        here = (one for one in self.routees.pids if self._key_of(one) == key)
-        return tuple(one for one in here if not address or may_be_of_one_process(one, pid))
+        """The routees that name the same actor as `pid`, although their address or member ID may differ."""
+        key = self._key_of(pid)
+        remote_address, _ = key  # empty for a local actor
+        same_name = (one for one in self.routees.pids if self._key_of(one) == key)
+        return tuple(one for one in same_name if not remote_address or may_be_of_one_process(one, pid))
 
 
 class _SharedRequest:
@@ -256,6 +264,7 @@ class _SharedRequest:
         self.router = router
         self.sender = sender
         self.pending = pending
+        """The number of routees that have not failed. The request fails when none is left."""
         self.has_response = False
         self.error: DbgrainsError | None = None
         """The error of the routee that got furthest. The outcome is "not started" only if that is true of all routees.
@@ -289,8 +298,9 @@ class _Share(ReplyTo):
         request = self._request
         request.pending -= 1
         if error.outcome in (Outcome.NOT_STARTED, Outcome.REJECTED):  # another routee's response may hide it
-            system, about = request.router.system, {"router": request.router.id, "text": str(error)}
-            system.summary.warning("a routee did not get a broadcast", about, error=type(error).__name__)
+            about = {"router": request.router.id, "text": str(error)}
+            summary = request.router.system.summary
+            summary.warning("a routee did not get a broadcast", about, error=type(error).__name__)
         furthest = request.error = max(error, request.error or error, key=_progress_of)
         if request.pending == 0:
             if isinstance(furthest, NoReplyError):

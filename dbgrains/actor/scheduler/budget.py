@@ -70,24 +70,26 @@ class TimeBudget:
         self._is_scheduled = self._is_running = False
 
     def _run(self) -> None:
+        """Run one piece from each queue in rotation, until all are empty or the time slice is used up."""
         waiting = self._waiting
         self._ends_at = self._stopwatch() + SLICE_S
         self._is_running = True
         try:
             while waiting:
                 slices = waiting.popleft()
-                if slices.line:
-                    piece = slices.line.popleft()
-                    try:
-                        piece()
-                    finally:  # the event loop reports an exception, and the other pieces still run
-                        slices.is_waiting = bool(slices.line)
-                        if slices.is_waiting:
-                            waiting.append(slices)
-                    if self._stopwatch() >= self._ends_at:
-                        break
-                else:
+                if not slices.line:  # it was closed while it waited
                     slices.is_waiting = False
+                    continue
+                # `is_waiting` stays set while the piece runs, so a piece that adds work cannot enqueue `slices` twice.
+                piece = slices.line.popleft()
+                try:
+                    piece()
+                finally:  # the event loop reports an exception, and the other pieces still run
+                    slices.is_waiting = bool(slices.line)
+                    if slices.is_waiting:
+                        waiting.append(slices)
+                if self._stopwatch() >= self._ends_at:
+                    break
         finally:
             self._is_running = False
             self._is_scheduled = bool(waiting)
@@ -98,11 +100,11 @@ class TimeBudget:
 class Slices:
     """One component's queue of bulk work, and its queue of paced callers."""
 
-    __slots__ = ("_begun", "_callers", "_in_order", "_share", "_spread", "_system", "is_waiting", "line")
+    __slots__ = ("_begun", "_budget", "_callers", "_in_order", "_spread", "_system", "is_waiting", "line")
 
     def __init__(self, system: ActorSystem) -> None:
         self._system = system
-        self._share = system.time_budget
+        self._budget = system.time_budget
         self.line: deque[Callable[[], object]] = deque()
         self.is_waiting = False
         """True while the time budget serves this queue."""
@@ -121,7 +123,7 @@ class Slices:
         self.line.append(piece)
         if not self.is_waiting:
             self.is_waiting = True
-            self._share.begin(self)
+            self._budget.begin(self)
 
     def spread(self, work: Iterator[object]) -> asyncio.Future[None]:
         """Run a generator within the time budget. It may be suspended wherever it yields.
@@ -150,12 +152,12 @@ class Slices:
 
     @property
     def has_time(self) -> bool:
-        return self._share.has_time
+        return self._budget.has_time
 
     @property
     def is_over(self) -> bool:
         """True if the running piece should return, because the time slice is used up."""
-        return self._share.is_over
+        return self._budget.is_over
 
     def close(self) -> None:
         """Drop the queued pieces, and release all waiting callers."""
@@ -173,7 +175,7 @@ class Slices:
             return True  # the caller will find that the cluster has stopped
         if self._callers:
             return False
-        self._count()
+        self._count_caller()
         return self._begun <= BEGUN_MAX
 
     def wait_for_capacity(self) -> asyncio.Future[None]:
@@ -198,9 +200,9 @@ class Slices:
     def let_in(self, begin: Callable[[], object]) -> None:
         """Call `begin` when the caller may start. This is the callback form of `wait_for_capacity`."""
         self._callers.append(begin)
-        self._count()
+        self._count_caller()
 
-    def _count(self) -> None:
+    def _count_caller(self) -> None:
         if not self._begun:
             self._system.loop.call_soon(self._next_iteration)
         self._begun += 1
@@ -208,8 +210,10 @@ class Slices:
     def _next_iteration(self) -> None:
         """Release only as many callers as the workers can keep up with. More would time out in the ready queue."""
         self._begun = 0
-        for _ in range(min(len(self._callers), max(BEGUN_MAX - self._system.workers.ready_count, BEGUN_MIN))):
-            self._count()
+        spare_capacity = BEGUN_MAX - self._system.workers.ready_count
+        release_max = max(spare_capacity, BEGUN_MIN)  # a long ready queue must not starve the callers
+        for _ in range(min(len(self._callers), release_max)):
+            self._count_caller()
             self._callers.popleft()()
 
 

@@ -188,7 +188,7 @@ def _run_each() -> Generator[Any, Any, Any]:
         if type(turn) is CoroutineType:
             handler, argument = yield (yield from turn)  # type: ignore[misc]  # a generator made by `coroutine` can
         elif turn is None or not is_awaitable(turn):
-            result = [turn]
+            result = [turn]  # popped as it is yielded, so that no local refers to it while this generator is suspended
             turn = None
             handler, argument = yield result.pop()
         else:

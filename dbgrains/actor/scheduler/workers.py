@@ -123,12 +123,15 @@ class WorkerPool:
         """The value of `turns` at which the current time slice ends."""
         self._ready: deque[Runnable] = deque()
         self._awake = 0
+        """The number of awake workers. `schedule` wakes another one only if this is zero."""
         self.stepping: Worker | None = None
         """The worker that is draining a cell right now."""
         self._parked: list[Worker] = []
         self._workers: dict[asyncio.Task[Any], Worker] = {}
         self._waiting: dict[Runnable, asyncio.Task[None]] = {}
+        """The worker task of each waiting turn, in the order in which the turns began to wait."""
         self._cancelled: set[asyncio.Task[None]] = set()
+        """The tasks that `cancel_turn` has cancelled."""
         self._nested = 0
         """The current nesting depth of `begin`."""
         self._begun = 0
@@ -201,7 +204,8 @@ class WorkerPool:
             return result
         if result is not None and isfuture(result):
             result._asyncio_future_blocking = False  # other tasks may await it before the worker does
-        worker.begun, worker.yielded = cell, result
+        worker.begun = cell
+        worker.yielded = result
         self._begun += 1
         self._waiting[cell] = task
         if not worker.wakeup.done():
@@ -286,7 +290,8 @@ class WorkerPool:
         if not self.is_closed:
             worker = self._next_worker()
             self._awake += 1
-            worker.is_awake, worker.shares_slice = True, shares_slice
+            worker.is_awake = True
+            worker.shares_slice = shares_slice
             worker.wakeup.set_result(None)
 
     def _next_worker(self) -> Worker:
@@ -317,8 +322,10 @@ class WorkerPool:
         self._workers.pop(task, None)
         self._cancelled.discard(task)
         if worker.is_awake:
-            self._mark_unavailable(worker)
+            self._mark_unavailable(worker)  # wakes a successor if cells are ready and no other worker is awake
         if is_cancelled_from_outside:
+            # `asyncio.run` cancels every task just before it closes the loop, and gives no other notice. A wrong guess
+            # is harmless: it only makes the next call check its event loop.
             self._loop_ended()
         if not task.cancelled() and (error := task.exception()) is not None:
             # Errors of turns never get here, so this is a bug in a cell. The other cells must keep running.
@@ -343,8 +350,10 @@ class WorkerPool:
                     if worker in self._parked:
                         self._parked.remove(worker)
                     raise
+                # The cancellation is meant for the turn that `begin` has started in this task. Request it again, so
+                # that it reaches the turn's own await. `uncancel` keeps it from being counted twice.
                 worker.task.uncancel()
-                worker.task.cancel(*cancelled.args)  # delivered at the turn's await
+                worker.task.cancel(*cancelled.args)
             turn = worker.take_begun()
             if turn is not None:
                 self._begun -= 1
@@ -354,7 +363,9 @@ class WorkerPool:
                 cell, waiting = turn
                 result = error = None
                 try:
-                    while True:  # only the Task's own coroutine outlives a GeneratorExit: see `finish`
+                    # If the turn's future fails with GeneratorExit, Python closes `waiting` and raises it here, while
+                    # the turn itself is still suspended. Resume that turn with an error that it can catch.
+                    while True:
                         try:
                             result = await waiting
                             break
@@ -363,7 +374,7 @@ class WorkerPool:
                                 raise
                             waiting = runner.finish(None, _instead_of(raised))
                 except BaseException as raised:
-                    if runner.is_closed:
+                    if runner.is_closed:  # this coroutine is being closed, so the exception is not the turn's
                         raise
                     error = raised
                 finally:
