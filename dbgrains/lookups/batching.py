@@ -62,16 +62,16 @@ class Batcher(Generic[Item, Response]):
         self._waiting_max = waiting_max
         self._is_wanted = is_wanted
         self._waiting: deque[Item] = deque()
-        self._calls = 0
-        self._flush_due = False
+        self._calls_in_flight = 0
+        self._is_flush_scheduled = False
 
     def add(self, item: Item) -> None:
         """Queue `item` for the next batch. Raises OverloadedError if `waiting_max` items are already queued."""
         if len(self._waiting) >= self._waiting_max:
             raise OverloadedError(f"{self._name}: the queue is full: {len(self._waiting)} items wait to be sent")
         self._waiting.append(item)
-        if not self._flush_due and self._calls < CALLS_MAX:
-            self._flush_due = True
+        if not self._is_flush_scheduled and self._calls_in_flight < CALLS_MAX:
+            self._is_flush_scheduled = True
             asyncio.get_running_loop().call_soon(self._flush)
 
     def abandon(self, error: StorageError) -> None:
@@ -84,14 +84,19 @@ class Batcher(Generic[Item, Response]):
         return len(self._waiting)
 
     def _flush(self, *, has_waited: bool = False) -> None:
-        self._flush_due = False
+        """Send queued items until `CALLS_MAX` calls are in flight.
+
+        `has_waited` means that the items queued behind earlier calls, so their callers may have given up since.
+        """
+        self._is_flush_scheduled = False
         waiting = self._waiting
-        while waiting and self._calls < CALLS_MAX:
-            batch = [waiting.popleft() for _ in range(min(len(waiting), self._batch_max))]
+        while waiting and self._calls_in_flight < CALLS_MAX:
+            batch_size = min(len(waiting), self._batch_max)
+            batch = [waiting.popleft() for _ in range(batch_size)]
             if self._is_wanted is not None and has_waited:
                 batch = list(filter(self._is_wanted, batch))
             if batch:
-                self._calls += 1
+                self._calls_in_flight += 1
                 self._tasks.spawn(self._call(batch), self._name)
 
     async def _call(self, batch: list[Item]) -> None:
@@ -118,8 +123,8 @@ class Batcher(Generic[Item, Response]):
 
     def _call_ended(self) -> None:
         """Send the next batch before delivering this batch's results, so that the database stays busy."""
-        self._calls -= 1
-        if self._waiting and not self._flush_due:
+        self._calls_in_flight -= 1
+        if self._waiting and not self._is_flush_scheduled:
             self._flush(has_waited=True)
 
 

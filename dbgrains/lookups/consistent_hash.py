@@ -118,16 +118,20 @@ class ConsistentHashIdentityLookup(HandoverLookup):
             # Clear first, so that the wait below cannot miss a deactivation.
             self._progress.clear()
             now = services.clock.now()
-            for _ in range(min(len(to_move), DEACTIVATING_MAX - len(deactivating), TURNS_PER_STEP)):
+            free_places = DEACTIVATING_MAX - len(deactivating)
+            for _ in range(min(len(to_move), free_places, TURNS_PER_STEP)):
                 activation = to_move.pop()
                 deactivating[activation] = now + DRAIN_TIMEOUT_S
                 services.passivate(activation)
             deactivating = {
-                a: until for a, until in deactivating.items() if services.find_activation(a.cluster_identity) is a
+                activation: deadline
+                for activation, deadline in deactivating.items()
+                if services.find_activation(activation.cluster_identity) is activation
             }
-            for activation in [a for a, until in deactivating.items() if until <= now]:
+            overdue = [activation for activation, deadline in deactivating.items() if deadline <= now]
+            for activation in overdue:
                 services.drop(activation, f"its turn did not end within {DRAIN_TIMEOUT_S:g} s, and it has to move")
-                deactivating[activation] = math.inf
+                deactivating[activation] = math.inf  # keep waiting for it, but do not drop it again
             if len(deactivating) == DEACTIVATING_MAX or (deactivating and not to_move):
                 await wait_for_event(self._progress, DRAIN_POLL_S)
             else:

@@ -177,7 +177,8 @@ def default_folder() -> str | None:
         with suppress(OSError, ConfigError):
             folder.mkdir(mode=0o700, exist_ok=True)
             status = folder.lstat()
-            if stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and not status.st_mode & 0o022:
+            others_can_write = status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+            if stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and not others_can_write:
                 _check_folder(folder)
                 return str(folder)
     return None
@@ -227,17 +228,18 @@ def _mount_of(folder: Path) -> _Mount | None:
         table = (_PROC / "self/mountinfo").read_text(encoding="utf-8", errors="surrogateescape")
     except OSError:
         return None
-    mounts = [_parsed(line) for line in reversed(table.splitlines())]
+    mounts = [_parse_mount(line) for line in reversed(table.splitlines())]
     number = _mount_number(folder)
     above = [mount for mount in mounts if folder.resolve().is_relative_to(mount.point)]
     found = [mount for mount in mounts if mount.number == number] or above
     return max(found, key=lambda mount: len(mount.point.parts), default=None)
 
 
-def _parsed(line: str) -> _Mount:
+def _parse_mount(line: str) -> _Mount:
     """Parse a line of mountinfo: number, parent, device, root, point, options, ... - file system, source, options."""
     before, _, after = line.partition(" - ")
     number, _, _, _, point, *_ = before.split(" ")
+    # The kernel writes whitespace and backslashes in a path as octal escapes.
     plain = re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), point)
     return _Mount(number, Path(plain), after.split(" ")[0])
 

@@ -68,7 +68,9 @@ async def cluster_of(
 
     def all_extensions() -> Sequence[Extension]:
         made = with_store(extensions(), store)
-        return [*made, Topics(store)] if topics and not any(isinstance(one, Topics) for one in made) else made
+        if topics and not any(isinstance(extension, Topics) for extension in made):
+            return [*made, Topics(store)]
+        return made
 
     site = site or MemorySite()
     fixture = ClusterFixture(
@@ -292,14 +294,14 @@ class UnpluggableStorage:
         # Set real attributes: since Python 3.12, `isinstance(storage, ValueStorage)` ignores `__getattr__`.
         for name, _ in inspect.getmembers(type(storage), inspect.isfunction):
             if not name.startswith("_"):
-                setattr(self, name, self._pluggable(name))
+                setattr(self, name, self._wrap_method(name))
         self.forgets_grains = getattr(storage, "forgets_grains", False)
         self.drops_ranges = getattr(storage, "drops_ranges", False)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._storage, name)
 
-    def _pluggable(self, name: str) -> Any:
+    def _wrap_method(self, name: str) -> Any:
         method = getattr(self._storage, name)
         if name in ("start", "stop") or not inspect.iscoroutinefunction(method):
             return method

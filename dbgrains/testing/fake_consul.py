@@ -55,7 +55,8 @@ class FakeConsul(FakeServer):
     async def _read(self, request: web.Request) -> web.Response:
         if (rejection := self._rejection(request)) is not None:
             return rejection
-        key, is_recursive = request.match_info["key"], "recurse" in request.query
+        key = request.match_info["key"]
+        is_recursive = "recurse" in request.query
         if not self._permission(request):
             # Consul silently filters a listing by the token's permissions.
             return web.Response(status=404) if is_recursive else web.Response(status=403, text=_denied("read", key))
@@ -65,14 +66,21 @@ class FakeConsul(FakeServer):
         return web.json_response(found) if found else web.Response(status=404)
 
     async def _change(self, request: web.Request) -> web.Response:
+        """Apply a transaction of one check-and-set operation: `[{"KV": {"Verb", "Key", "Index", "Value"}}]`.
+
+        The verb "cas" writes and "delete-cas" deletes. Both apply only if `Index` equals the key's `ModifyIndex`, which
+        is its version. An index of 0 means that the key must not exist. The reply omits the value.
+        """
         if (rejection := self._rejection(request)) is not None:
             return rejection
         [operation] = await request.json()
         change = operation["KV"]
-        key, row = change["Key"], self.entries.get(change["Key"])
+        key = change["Key"]
+        row = self.entries.get(key)
         if self._permission(request) != "write":
             return _conflict(_denied("write", key))
-        if change["Index"] != (row["ModifyIndex"] if row else 0):
+        current_index = row["ModifyIndex"] if row else 0
+        if change["Index"] != current_index:
             return _conflict(f'failed to set key "{key}", index is stale')
         if change["Verb"] == "delete-cas":
             del self.entries[key]

@@ -91,18 +91,22 @@ class FakeKubernetes(FakeServer):
     async def _replace(self, request: web.Request) -> web.Response:
         if (rejection := self._rejection(request, "update")) is not None:
             return rejection
-        lease, old = await request.json(), self.entries.get(request.match_info["name"])
-        about = lease["metadata"]
+        lease = await request.json()
+        old = self.entries.get(request.match_info["name"])
+        metadata = lease["metadata"]
         if old is None:  # recreate it, unless the request names a deleted UID
-            return _status(409, "Conflict") if "uid" in about else self._store(lease)
-        if any(old["metadata"][name] != about.get(name, old["metadata"][name]) for name in ("uid", "resourceVersion")):
-            return _status(409, "Conflict")
+            return _status(409, "Conflict") if "uid" in metadata else self._store(lease)
+        for precondition in ("uid", "resourceVersion"):  # a request may omit either
+            stored = old["metadata"][precondition]
+            if stored != metadata.get(precondition, stored):
+                return _status(409, "Conflict")
         return self._store(lease)
 
     async def _delete(self, request: web.Request) -> web.Response:
         if (rejection := self._rejection(request, "delete")) is not None:
             return rejection
-        options, old = await request.json(), self.entries.get(request.match_info["name"])
+        options = await request.json()
+        old = self.entries.get(request.match_info["name"])
         if old is None:
             return _status(404, "NotFound")
         if any(old["metadata"][name] != value for name, value in options["preconditions"].items()):
@@ -119,7 +123,8 @@ class FakeKubernetes(FakeServer):
     def _store(self, lease: dict[str, Any]) -> web.Response:
         name = lease["metadata"]["name"]
         old = self.entries.get(name)
-        uid, version = (old["metadata"]["uid"], old["metadata"]["resourceVersion"]) if old else (str(uuid.uuid4()), "")
+        uid = old["metadata"]["uid"] if old else str(uuid.uuid4())
+        version = old["metadata"]["resourceVersion"] if old else ""
         new = lease | {"metadata": lease["metadata"] | {"uid": uid, "resourceVersion": version}}
         if new != old:  # an identical update keeps the version
             self._version += 1

@@ -57,7 +57,7 @@ class MemberProcess:
         self._ready: asyncio.Future[dict[str, Any]] = loop.create_future()
         self._exited: asyncio.Future[int] = loop.create_future()
         self._readers = [
-            asyncio.create_task(self._read(process.stdout, self._announced)),
+            asyncio.create_task(self._read(process.stdout, self._take_announcement)),
             asyncio.create_task(self._read(process.stderr, None)),
         ]
         threading.Thread(
@@ -185,7 +185,7 @@ class MemberProcess:
             await asyncio.wait(self._readers[1:], timeout=1)  # let the stderr reader catch up
             self._ready.set_exception(ProcessFailedError(self._text(f"ended with {code} before it was ready")))
 
-    def _announced(self, line: str) -> bool:
+    def _take_announcement(self, line: str) -> bool:
         try:
             announcement = json.loads(line)
         except ValueError:

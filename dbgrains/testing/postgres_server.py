@@ -21,7 +21,9 @@ def binaries() -> Path | None:
     """Return the directory of the PostgreSQL binaries, or None if they are not installed."""
     found = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"), key=lambda path: int(path.parts[-3]))
     on_path = shutil.which("initdb")
-    return found[-1].parent if found else Path(on_path).parent if on_path else None
+    if found:
+        return found[-1].parent
+    return Path(on_path).parent if on_path else None
 
 
 class PostgresServer:

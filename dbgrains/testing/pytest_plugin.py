@@ -75,8 +75,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Register the marker, for `--strict-markers`, and reject a seed count below 1."""
-    if (many := config.getoption("--simulation-seeds")) is not None and many < 1:
-        raise pytest.UsageError(f"--simulation-seeds: got {many}; expected 1 or more")
+    seed_count = config.getoption("--simulation-seeds")
+    if seed_count is not None and seed_count < 1:
+        raise pytest.UsageError(f"--simulation-seeds: got {seed_count}; expected 1 or more")
     config.addinivalue_line("markers", "simulation(seeds): a test that uses `simulation`, run once for each seed")
 
 
@@ -85,9 +86,11 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "simulation" not in metafunc.fixturenames:
         return
     marker = metafunc.definition.get_closest_marker("simulation")
-    one, many = metafunc.config.getoption("--simulation-seed"), metafunc.config.getoption("--simulation-seeds")
-    count = many or (SEEDS if marker is None else _seeds_of(marker))
-    seeds = [one] if one is not None else list(range(count))
+    only_seed = metafunc.config.getoption("--simulation-seed")
+    seed_count = metafunc.config.getoption("--simulation-seeds")
+    if not seed_count:
+        seed_count = SEEDS if marker is None else _seeds_of(marker)
+    seeds = [only_seed] if only_seed is not None else list(range(seed_count))
     metafunc.parametrize("simulation", seeds, indirect=True, ids=[f"seed {seed}" for seed in seeds])
 
 

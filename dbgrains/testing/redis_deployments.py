@@ -90,7 +90,7 @@ class SentinelServers(_Servers):
 
     def primary(self) -> RedisServer:
         """Return the current primary, according to the Sentinel with the highest config epoch."""
-        seen = [self._seen_by(sentinel) for sentinel in self.sentinels if sentinel.is_running]
+        seen = [self._epoch_and_primary_port(sentinel) for sentinel in self.sentinels if sentinel.is_running]
         _, port = max(seen)
         return next(server for server in self.servers if server.port == port)
 
@@ -137,7 +137,7 @@ class SentinelServers(_Servers):
         ]
         return all(one["flags"] == "slave" and one["master-link-status"] == "ok" for one in seen)
 
-    def _seen_by(self, sentinel: RedisServer) -> tuple[int, int]:
+    def _epoch_and_primary_port(self, sentinel: RedisServer) -> tuple[int, int]:
         masters = _fields(sentinel, "SENTINEL", "MASTER", self.name)
         return int(masters["config-epoch"]), int(masters["port"])
 
@@ -196,7 +196,9 @@ class ClusterServers(_Servers):
     @property
     def url(self) -> str:
         """The URL for `RedisIdentityStorage` and `RedisProvider`."""
-        return f"redis+cluster://{','.join(f'127.0.0.1:{server.port}' for server in self.servers[: self._counts[0]])}"
+        primaries, _ = self._counts
+        hosts = ",".join(f"127.0.0.1:{server.port}" for server in self.servers[:primaries])
+        return f"redis+cluster://{hosts}"
 
     def server_of(self, slot: int) -> RedisServer:
         """Return the primary of a slot, according to the first running node."""
@@ -204,9 +206,12 @@ class ClusterServers(_Servers):
             if not server.is_running:
                 continue
             for line in server.reply_to("CLUSTER", "NODES").splitlines():
+                # Each line is: ID, host:port@bus-port, flags, five other fields, and the node's slot ranges.
                 words = line.split()
-                if "master" in words[2] and "fail" not in words[2] and any(slot in _slots(word) for word in words[8:]):
-                    port = int(words[1].partition("@")[0].rpartition(":")[2])
+                address, flags, slot_ranges = words[1], words[2], words[8:]
+                is_live_primary = "master" in flags and "fail" not in flags
+                if is_live_primary and any(slot in _slots(word) for word in slot_ranges):
+                    port = int(address.partition("@")[0].rpartition(":")[2])
                     return next(one for one in self.servers if one.port == port)
         raise RedisServerError(f"no node serves slot {slot}")
 
@@ -288,7 +293,7 @@ def _form_cluster(servers: Sequence[RedisServer], primaries: int) -> None:
     for server in others:
         first.reply_to("CLUSTER", "MEET", "127.0.0.1", str(server.port), str(server.options["cluster-port"]))
     for server in servers:
-        _until(partial(_is_met, server, len(servers)), 20, "the nodes do not know each other")
+        _until(partial(_knows_all_nodes, server, len(servers)), 20, "the nodes do not know each other")
     for number, replica in enumerate(servers[primaries:]):
         replica.reply_to("CLUSTER", "REPLICATE", _id(servers[number % primaries]))
     for server in servers:
@@ -304,7 +309,7 @@ def _id(server: RedisServer) -> str:
     return str(server.reply_to("CLUSTER", "MYID"))
 
 
-def _is_met(server: RedisServer, count: int) -> bool:
+def _knows_all_nodes(server: RedisServer, count: int) -> bool:
     lines = server.reply_to("CLUSTER", "NODES").splitlines()
     return len(lines) == count and all("handshake" not in line and "connected" in line for line in lines)
 
@@ -322,6 +327,7 @@ def _is_linked(replica: RedisServer) -> bool:
 
 
 def _slots(word: str) -> range:
+    """Parse a slot or slot range of CLUSTER NODES. An entry in brackets describes a migration, not ownership."""
     if word.startswith("["):
         return range(0)
     first, dash, last = word.partition("-")

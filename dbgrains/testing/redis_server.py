@@ -188,7 +188,10 @@ class RedisServer(ServerContext):
 
     def restart(self, *, crash: bool = False) -> None:
         """Restart on the same port, with SIGKILL if `crash` is true. The data is lost unless `persistent` is set."""
-        self.kill() if crash else self.stop()
+        if crash:
+            self.kill()
+        else:
+            self.stop()
         self.start()
 
     def pause(self) -> None:
@@ -258,7 +261,7 @@ class RedisServer(ServerContext):
         deadline = time.monotonic() + timeout_s
         while not self._responds():
             if self._process.poll() is not None:
-                self._release()
+                self._dismiss_watchdog()
                 self._process = None
                 raise RedisServerError(f"{self._binary} ended at start:\n{self.log}")
             if time.monotonic() > deadline:
@@ -274,16 +277,16 @@ class RedisServer(ServerContext):
         if process.poll() is None:
             os.kill(process.pid, how)
             if how is not signal.SIGKILL:
-                os.kill(process.pid, signal.SIGCONT)
+                os.kill(process.pid, signal.SIGCONT)  # a paused server cannot handle the signal
             try:
                 process.wait(timeout_s)
             except subprocess.TimeoutExpired:
                 os.kill(process.pid, signal.SIGKILL)
                 process.wait(timeout_s)
-        self._release()
+        self._dismiss_watchdog()
         self._process = None
 
-    def _release(self) -> None:
+    def _dismiss_watchdog(self) -> None:
         """Let the watchdog exit without killing the server."""
         if self._process is not None and self._process.stdin is not None:
             with contextlib.suppress(OSError):
@@ -335,6 +338,7 @@ class RedisServer(ServerContext):
         return self._folder() / "redis.sock"
 
     def _responds(self) -> bool:
+        """True if the server answers PING. A rejected login or permission also proves that it is up."""
         try:
             self.reply_to("PING", timeout_s=1.0)
         except OSError as error:

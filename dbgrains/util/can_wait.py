@@ -36,6 +36,9 @@ _WAITING: Final = frozenset(
 
 _WAITING_CODES: Final = frozenset(dis.opmap[name] for name in _WAITING if name in dis.opmap)
 
+_WRAPPERS_MAX: Final = 16
+"""Limit on unwrapping a handler. A chain of `__call__` or `__wrapped__` attributes can be endless."""
+
 
 MARKS: Final = frozenset({"_never_suspends", "_may_suspend"})
 """The function attributes that `cannot_wait` and `may_wait` set."""
@@ -60,9 +63,8 @@ def handling_of(handler: Callable[..., Any]) -> Handling:
     if function is None or "_is_coroutine" in getattr(handler, "__dict__", ()):  # as on an AsyncMock
         return Handling.MAY_WAIT
     flags = function.__code__.co_flags
-    if flags & inspect.CO_ASYNC_GENERATOR or (
-        flags & inspect.CO_GENERATOR and not flags & inspect.CO_ITERABLE_COROUTINE
-    ):
+    is_plain_generator = flags & inspect.CO_GENERATOR and not flags & inspect.CO_ITERABLE_COROUTINE
+    if flags & inspect.CO_ASYNC_GENERATOR or is_plain_generator:
         raise TypeError(
             f"{function.__qualname__} contains `yield`, so calling it handles nothing: "
             "a handler is a `def` or an `async def` without yield"
@@ -105,7 +107,7 @@ def function_behind(handler: Callable[..., Any]) -> FunctionType | None:
             found = found.func
         elif inspect.ismethod(found):
             found = found.__func__
-        elif isinstance(found, type) or seen > 16:
+        elif isinstance(found, type) or seen > _WRAPPERS_MAX:
             return None
         else:
             found = getattr(type(found), "__call__", None)  # noqa: B004 - the function itself is wanted
@@ -120,7 +122,7 @@ def _has_waiting_instruction(code: CodeType) -> bool:
 def _wraps_coroutine_function(function: FunctionType) -> bool:
     """True for a plain `def` that wraps an `async def` with `functools.wraps`, or uses `markcoroutinefunction`."""
     wrapped: Any = function
-    for _ in range(16):
+    for _ in range(_WRAPPERS_MAX):
         if inspect.iscoroutinefunction(wrapped) or getattr(wrapped, "_is_coroutine_marker", None) is not None:
             return True
         wrapped = getattr(wrapped, "__wrapped__", None)

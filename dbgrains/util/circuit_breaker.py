@@ -28,6 +28,7 @@ class Breaker:
     config: BreakerConfig = BreakerConfig()
     failures: int = 0
     silent_until: float = -math.inf
+    """The time before which an open breaker lets no probe through."""
 
     def admit(self, now: float) -> tuple[Breaker, float]:
         """Return the next state, and how long the caller must wait before calling the server. 0 means now.
@@ -53,5 +54,6 @@ class Breaker:
         return self.failures >= self.config.failures_max
 
     def _pause_s(self, failures: int) -> float:
-        doublings = min(max(failures - self.config.failures_max, 0), 16)
+        failures_while_open = max(failures - self.config.failures_max, 0)
+        doublings = min(failures_while_open, 16)  # keeps the power from overflowing in a long outage
         return min(self.config.pause_min_s * 2.0**doublings, self.config.pause_max_s)

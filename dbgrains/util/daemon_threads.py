@@ -31,6 +31,7 @@ class DaemonThreads:
         """Run `function` when a thread is free, unless the future is cancelled first. The caller limits the queue."""
         result: Future[object] = Future()
         with self._changed:
+            # A notified thread counts as idle until it takes its call, so each queued call reserves one idle thread.
             if len(self._queued) >= self._idle and self._started < self._threads_max:
                 threading.Thread(target=self._work, name=f"{self._name} {self._started}", daemon=True).start()
                 self._started += 1

@@ -43,11 +43,11 @@ class _Occurrences:
 class LogSummary:
     """The aggregated events of one component, which must `close` this object when it stops."""
 
-    __slots__ = ("_log", "_logged", "_others")
+    __slots__ = ("_log", "_logged", "_repeats")
 
     def __init__(self, log: Logger) -> None:
         self._log = log
-        self._others: dict[_Key, _Occurrences] = {}
+        self._repeats: dict[_Key, _Occurrences] = {}
         self._logged: set[_Key] = set()
 
     def info(
@@ -78,10 +78,10 @@ class LogSummary:
 
     def close(self) -> None:
         """Log the remaining counts, and cancel the timers."""
-        for others in self._others.values():
-            others.timer.cancel()
-            self._log_others(others)
-        self._others.clear()
+        for repeats in self._repeats.values():
+            repeats.timer.cancel()
+            self._log_repeats(repeats)
+        self._repeats.clear()
 
     def _add(
         self,
@@ -92,32 +92,34 @@ class LogSummary:
         same: Mapping[str, object],
     ) -> None:
         key = (level, event, *same.values())
-        others = self._others.get(key)
-        if others is None:
-            self._others[key] = _Occurrences(level, event, same, INTERVAL_MIN_S, self._timer(key, INTERVAL_MIN_S))
+        repeats = self._repeats.get(key)
+        if repeats is None:
+            self._repeats[key] = _Occurrences(level, event, same, INTERVAL_MIN_S, self._timer(key, INTERVAL_MIN_S))
             described = {} if failure is None else failure_fields(failure)
             getattr(self._log, level)(event, **same, **about, **described)
             return
-        others.count += 1
-        if len(others.examples) < EXAMPLES_MAX:
-            others.examples.append(about if failure is None else {**about, "error": headline_of(failure)})
+        repeats.count += 1
+        if len(repeats.examples) < EXAMPLES_MAX:
+            repeats.examples.append(about if failure is None else {**about, "error": headline_of(failure)})
 
     def _timer(self, key: _Key, interval_s: float) -> asyncio.TimerHandle:
         return asyncio.get_running_loop().call_later(interval_s, self._interval_over, key)
 
     def _interval_over(self, key: _Key) -> None:
-        others = self._others[key]
-        if not others.count:
-            del self._others[key]
+        repeats = self._repeats[key]
+        if not repeats.count:
+            del self._repeats[key]
             return
-        self._log_others(others)
-        others.count, others.examples = 0, []
-        others.interval_s = min(INTERVAL_MAX_S, 2 * others.interval_s)
-        others.timer = self._timer(key, others.interval_s)
+        self._log_repeats(repeats)
+        repeats.count, repeats.examples = 0, []
+        repeats.interval_s = min(INTERVAL_MAX_S, 2 * repeats.interval_s)
+        repeats.timer = self._timer(key, repeats.interval_s)
 
-    def _log_others(self, others: _Occurrences) -> None:
-        if others.count:
-            getattr(self._log, others.level)(others.event, **others.same, more=others.count, examples=others.examples)
+    def _log_repeats(self, repeats: _Occurrences) -> None:
+        if repeats.count:
+            getattr(self._log, repeats.level)(
+                repeats.event, **repeats.same, more=repeats.count, examples=repeats.examples
+            )
 
     def __repr__(self) -> str:
-        return f"LogSummary({sum(others.count for others in self._others.values())} events not logged)"
+        return f"LogSummary({sum(repeats.count for repeats in self._repeats.values())} events not logged)"

@@ -32,7 +32,7 @@ class ReadingTimeout:
 
     async def __aenter__(self) -> None:
         await self._limit.__aenter__()
-        self._handle = asyncio.get_running_loop().call_at(self._deadline, self._read_first, ROUNDS)
+        self._handle = asyncio.get_running_loop().call_at(self._deadline, self._expire_after_reading, ROUNDS)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -40,11 +40,14 @@ class ReadingTimeout:
         self._handle.cancel()
         await self._limit.__aexit__(kind, error, trace)
 
-    def _read_first(self, rounds: int) -> None:
+    def _expire_after_reading(self, rounds: int) -> None:
         loop = asyncio.get_running_loop()
-        if self._extended is not None and (deadline := self._extended()) > loop.time():
-            self._handle = loop.call_at(deadline, self._read_first, ROUNDS)
-        elif rounds:
-            self._handle = loop.call_soon(self._read_first, rounds - 1)
+        if self._extended is not None:
+            deadline = self._extended()
+            if deadline > loop.time():
+                self._handle = loop.call_at(deadline, self._expire_after_reading, ROUNDS)
+                return
+        if rounds:
+            self._handle = loop.call_soon(self._expire_after_reading, rounds - 1)
         else:
             self._limit.reschedule(loop.time())

@@ -37,6 +37,7 @@ class ThreadCall(Generic[T]):
         self._is_cancelled = False
         self._is_done = False
         self._ended = threading.Lock()
+        """Held until the coroutine has finished. Unlike an Event, a bare lock runs no Python code to interrupt."""
         self._ended.acquire()
 
     def start(self) -> None:

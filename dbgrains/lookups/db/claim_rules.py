@@ -123,7 +123,8 @@ def next_step(
             return FailCallers(StorageCorruptError(detail))
     if not isinstance(outcome, NoLease | StaleRequest | StorageUnavailableError):
         return FailCallers(outcome)
-    if attempt >= limits.attempts_max or elapsed_s + limits.pause_s + limits.attempt_s > limits.deadline_s:
+    elapsed_after_retry_s = elapsed_s + limits.pause_s + limits.attempt_s
+    if attempt >= limits.attempts_max or elapsed_after_retry_s > limits.deadline_s:
         return FailCallers(_exhausted(outcome, attempt))
     match outcome:
         case NoLease():

@@ -84,8 +84,8 @@ class Claims:
             "claims",
             tasks,
             self._perform,
-            self._continue,
-            self._continue,
+            self._handle_outcome,
+            self._handle_outcome,
             batch_max=storage.batch_max,
             waiting_max=waiting_max,
             is_wanted=self._is_wanted,
@@ -118,14 +118,14 @@ class Claims:
         except asyncio.CancelledError:
             if response.done() and not response.cancelled() and response.exception() is None:
                 # Cancelled after the grant arrived but before it was returned, so only this code can release it.
-                self._give_back(key, response.result())
+                self._release_if_granted(key, response.result())
             raise
 
     def close(self) -> None:
         """Reject new claims. In-flight claims complete, and their grants are released."""
         self._closed = True
         for claim in list(self._claims.values()):
-            if claim.pausing:
+            if claim.awaits_retry:
                 self._fail(claim, self._unavailable(_LEAVING))
 
     def may_have_made(self, key: str, token: int) -> bool:
@@ -151,7 +151,8 @@ class Claims:
         fence = shard.fence
         for claim in batch:
             if claim.fence is not fence:
-                claim.fence, claim.request = fence, next(self._requests)
+                claim.request = next(self._requests)
+                claim.fence = fence
         replies = await self._storage.claim(
             shard.number,
             shard.member_id,
@@ -159,10 +160,11 @@ class Claims:
             [(claim.key, claim.request) for claim in batch],
             generation=shard.lease.generation,
         )
-        shard.observe(max([reply.token for reply in replies if isinstance(reply, _WITH_TOKEN)], default=0))
+        tokens = [reply.token for reply in replies if isinstance(reply, _WITH_TOKEN)]
+        shard.observe(max(tokens, default=0))
         return replies
 
-    def _continue(self, claim: _Claim, outcome: ClaimReply | StorageError) -> None:
+    def _handle_outcome(self, claim: _Claim, outcome: ClaimReply | StorageError) -> None:
         """Carry out what `next_step` decides about the outcome of one attempt."""
         if type(outcome) is Claimed:  # fast path: `next_step` would return Grant
             self._granted(claim, outcome.token)
@@ -172,15 +174,15 @@ class Claims:
             case Grant(token):
                 self._granted(claim, token)
             case SendElsewhere(member_id, address, lease_left_s):
-                self._settle(claim, Elsewhere(member_id, address, lease_left_s))
+                self._deliver(claim, Elsewhere(member_id, address, lease_left_s))
             case AskLater(retry_after_s, reason, at_most_s):
-                self._settle(claim, Later(retry_after_s, reason, at_most_s=at_most_s))
+                self._deliver(claim, Later(retry_after_s, reason, at_most_s=at_most_s))
             case RenewFirst():
-                claim.pausing = True
+                claim.awaits_retry = True
                 self._shard.next_renewal().add_done_callback(lambda _: self._retry(claim))
                 self._shard.wake.set()
             case ClaimAgain(after_s):
-                claim.pausing = True
+                claim.awaits_retry = True
                 asyncio.get_running_loop().call_later(after_s, self._retry, claim)
             case ClaimWithNewRequest():
                 claim.request = next(self._requests)
@@ -191,7 +193,7 @@ class Claims:
     def _retry(self, claim: _Claim) -> None:
         if self._claims.get(claim.key) is not claim:
             return  # `close` failed the claim during its backoff
-        claim.pausing = False
+        claim.awaits_retry = False
         claim.attempt += 1
         if (reason := self._rejection(self._shard.boottime())) is not None:
             self._fail(claim, self._unavailable(reason))
@@ -202,15 +204,16 @@ class Claims:
             self._fail(claim, error)
 
     def _granted(self, claim: _Claim, token: int) -> None:
+        """Pass a grant to the callers, or release it if it can no longer be used or no caller takes it."""
         granted = Granted(token, claim.fence)
         if self._closed or claim.fence is None or not claim.fence.is_open:
-            self._give_back(claim.key, granted)
+            self._release_if_granted(claim.key, granted)
             reason = self._rejection(self._shard.boottime()) or "its lease lapsed while it claimed the identity"
             self._fail(claim, self._unavailable(reason))
-        elif not self._settle(claim, granted):
-            self._give_back(claim.key, granted)
+        elif not self._deliver(claim, granted):
+            self._release_if_granted(claim.key, granted)
 
-    def _settle(self, claim: _Claim, admission: Admission) -> bool:
+    def _deliver(self, claim: _Claim, admission: Admission) -> bool:
         """Pass the result to the callers. Return False if none of them is still waiting."""
         del self._claims[claim.key]
         taken = False
@@ -227,10 +230,10 @@ class Claims:
         for asker in claim.askers:
             try:
                 asker.refused(error)
-            except Exception as defect:  # noqa: BLE001 - as in `_settle`
+            except Exception as defect:  # noqa: BLE001 - as in `_deliver`
                 log.error("claim error handler failed", key=claim.key, **failure_fields(defect))
 
-    def _give_back(self, key: str, admission: Admission) -> None:
+    def _release_if_granted(self, key: str, admission: Admission) -> None:
         if isinstance(admission, Granted):
             self._releases.add(key, admission.token)
 
@@ -252,7 +255,7 @@ def queued_requests_max(config: ClusterConfig) -> int:
 class _Claim:
     """An in-flight claim and the callers waiting for it."""
 
-    __slots__ = ("askers", "attempt", "fence", "key", "pausing", "request", "started_at")
+    __slots__ = ("askers", "attempt", "awaits_retry", "fence", "key", "request", "started_at")
 
     fence: Fence | None
     """The fence of the era in which the claim was last sent."""
@@ -263,7 +266,7 @@ class _Claim:
         self.request = 0
         self.started_at = started_at
         self.attempt = 1
-        self.pausing = False
+        self.awaits_retry = False
         self.askers = [asker]
 
 
@@ -314,7 +317,7 @@ class Releases:
         try:
             self._batcher.add(release)
         except OverloadedError:
-            self._end(release)
+            self._notify_attempted(release)
 
     async def _perform(self, batch: list[_Release]) -> list[None]:
         shard = self._shard
@@ -325,20 +328,20 @@ class Releases:
         return [None] * len(batch)  # how many records were still ours makes no difference
 
     def _released(self, release: _Release, _: None) -> None:
-        self._end(release)
+        self._notify_attempted(release)
 
     def _failed(self, release: _Release, _: StorageError) -> None:
         release.attempt += 1
         if release.attempt < RELEASE_ATTEMPTS_MAX and len(self._to_retry) < FAILED_RELEASES_MAX:
             self._to_retry.append(release)
-        self._end(release)
+        self._notify_attempted(release)
 
-    def _end(self, release: _Release) -> None:
+    def _notify_attempted(self, release: _Release) -> None:
         attempted, release.attempted = release.attempted, None
         if attempted is not None:
             try:
                 attempted()
-            except Exception as error:  # noqa: BLE001 - as in `Claims._settle`
+            except Exception as error:  # noqa: BLE001 - as in `Claims._deliver`
                 log.error("release callback failed", key=release.key, **failure_fields(error))
 
 

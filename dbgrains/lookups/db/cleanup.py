@@ -62,13 +62,16 @@ class Sweeper:
                 await self._sweep_member(shard, owner)
 
     async def _sweep_member(self, shard: Shard, owner: str) -> None:
-        swept, left = 0, None
+        swept = 0
+        left_before: int | None = None
         while True:
             reply = await self._storage.sweep(shard.number, owner, self._grace_s)
             swept += reply.deleted
-            if reply.code is not SweepCode.DONE or reply.left == 0 or (left is not None and reply.left >= left):
-                break  # quarantined, owner is alive, finished, or no progress
-            left = reply.left
+            if reply.code is not SweepCode.DONE or reply.left == 0:
+                break
+            if left_before is not None and reply.left >= left_before:
+                break  # no progress; the next round tries again
+            left_before = reply.left
             if not await self._stop.pause(max(1, reply.deleted) / SWEPT_PER_S_MAX):
                 break
         if swept:
@@ -102,7 +105,13 @@ class LeaseRevoker:
         """Revoke leases until stopped. Failed revocations are retried in the next round."""
         while await self._stop.pause(self._interval_s):
             members = list(islice(self._blocked, self._storage.batch_max))
-            if members and all([await self._try_revoke(shard, members) for shard in self._shards]):
+            if not members:
+                continue
+            revoked_everywhere = True
+            for shard in self._shards:
+                if not await self._try_revoke(shard, members):
+                    revoked_everywhere = False
+            if revoked_everywhere:
                 for member in members:
                     self._blocked.pop(member, None)
 
@@ -150,7 +159,9 @@ class DeadProcessReaper:
             await self._reap()
 
     async def _reap(self) -> None:
-        dead, shards = self._lock.dead(), range(self._storage.shards)
+        dead = self._lock.dead()
+        shards = range(self._storage.shards)
+        # Lock files keep naming dead processes. Remember the retired ones for as long, to retire each only once.
         self._retired &= dead
         for owner in list(dead - self._retired)[:REAPED_PER_ROUND_MAX]:
             try:

@@ -59,6 +59,9 @@ from dbgrains.config import LAPSED_WAIT_S, LeaseConfig
 
 NEVER: Final = float("-inf")
 
+RETRY_PAUSE_MAX_S: Final = 0.2
+"""Longest delay before a failed JOIN or RENEW is retried."""
+
 FAILURES_UNTIL_UNAVAILABLE: Final = 2
 """Consecutive failed renewals after which the database is considered unavailable. One may be a bad connection."""
 
@@ -292,17 +295,20 @@ def lapsed(era: Era, now: float) -> Era:
 def refreshed(
     era: Era, sent_at: float, reply: LeaseReply, now: float, config: LeaseConfig, more: bool, stepped_s: float
 ) -> Era:
-    """Return a past era after an ordinary renewal: its `confirm_by` follows the quarantine, or has passed."""
+    """Return a past era after an ordinary renewal: its `confirm_by` follows the quarantine, or has passed.
+
+    `more` is as in `renewed`. `stepped_s` is how far the database's clock has jumped forward since the last renewal,
+    which can end the quarantine that much sooner.
+    """
     match era.standing:
         case Unconfirmed(confirm_by=until) if now >= until:
             return replace(era, standing=Unverified(since=now))  # R4, then R1
         case Busy(confirm_by=until, since=since) if now >= until:
             return replace(era, standing=Unverified(since))
         case Unconfirmed(until, stretch_until) | Busy(until, stretch_until):
-            moved = _next_confirm_by(until - stepped_s, stretch_until - stepped_s, sent_at, reply, now, config, more)
-            return replace(
-                era, standing=replace(era.standing, confirm_by=moved, stretch_until=stretch_until - stepped_s)
-            )
+            limit = stretch_until - stepped_s
+            confirm_by = _next_confirm_by(until - stepped_s, limit, sent_at, reply, now, config, more)
+            return replace(era, standing=replace(era.standing, confirm_by=confirm_by, stretch_until=limit))
         case _:
             return era
 
@@ -315,7 +321,9 @@ def _next_confirm_by(
     if now + closed_s - config.margin_s < until:
         return sent_at + closed_s - config.margin_s  # the shard opens earlier than expected
     if more:  # R8: the renewal extended the quarantine to a full TTL
-        return max(until, min(sent_at + min(closed_s, config.ttl_s) - config.margin_s, stretch_until))
+        extended = sent_at + min(closed_s, config.ttl_s) - config.margin_s
+        capped = min(extended, stretch_until)
+        return max(until, capped)
     return until
 
 
@@ -455,22 +463,25 @@ def renewed(
     # Check for a lapse against the old expiry, after which the database may have granted our records to others. REVIVED
     # proves a lapse only within one generation: after data loss, the row may be a stale copy of a lease that was
     # renewed in time.
-    has_broken = reply.generation != lease.generation
-    sure_until = lease.valid_until - (config.left_after_break_s() if has_broken else 0.0)  # R2
-    has_lapsed = now >= sure_until or (reply.code is LeaseCode.REVIVED and not has_broken)
-    if has_broken:
+    may_have_lost_data = reply.generation != lease.generation
+    sure_until = lease.valid_until - (config.left_after_break_s() if may_have_lost_data else 0.0)  # R2
+    has_lapsed = now >= sure_until or (reply.code is LeaseCode.REVIVED and not may_have_lost_data)
+    if may_have_lost_data:
         renewal = replace(renewal, first_token=reply.token_floor)
-    if has_lapsed and has_broken:
+    if has_lapsed and may_have_lost_data:
         reason = "the lease had lapsed when the database may have lost data"
         return Step(_next_era(renewal, _forfeit_all(lease, now, reason), reconciling=True), (DropHeld(reason),))
-    if has_broken:
+    if may_have_lost_data:
         confirm_by, stretch_until = _confirm_window(lease, sent_at, reply, config)
-        past = tuple(broken(era, now, confirm_by, stretch_until) for era in _all(lease, now))
+        past = tuple(broken(era, now, confirm_by, stretch_until) for era in _all_eras_ended(lease, now))
         return Step(_next_era(renewal, past, reconciling=True), (Restore(confirm_by),))
     if has_lapsed:
-        past = tuple(lapsed(era, now) for era in _all(lease, now))
+        past = tuple(lapsed(era, now) for era in _all_eras_ended(lease, now))
         return Step(_next_era(renewal, past, reconciling=lease.reconciling), (Verify(),))
-    stepped_s = max(0.0, (reply.now - lease.responded_at) - (now - lease.sent_at))
+    # The local interval encloses both renewals, so any excess on the database's clock counts as a forward jump.
+    database_elapsed_s = reply.now - lease.responded_at
+    local_elapsed_s = now - lease.sent_at
+    stepped_s = max(0.0, database_elapsed_s - local_elapsed_s)
     past = tuple(refreshed(era, sent_at, reply, now, config, more, stepped_s) for era in lease.past)
     return Step(replace(renewal, past=past))
 
@@ -551,7 +562,7 @@ def next_attempt_at(lease: ShardLease, now: float, config: LeaseConfig) -> float
     """Return the time of the next renewal: a fixed interval between sends, shortened after a failure."""
     if lease.failures == 0:
         return lease.sent_at + config.renew_interval_s
-    return now + min(0.2, config.renew_interval_s / 4)
+    return now + min(RETRY_PAUSE_MAX_S, config.renew_interval_s / 4)
 
 
 def busy_era(lease: ShardLease, window: Unconfirmed, now: float) -> tuple[ShardLease, Era]:
@@ -596,11 +607,14 @@ def _confirm_window(lease: ShardLease, sent_at: float, reply: LeaseReply, config
     The opening time in the reply may be that of a renewal gap, which can end early. The data loss happened after the
     last successful renewal, so the shard stays closed for at least one quarantine from then. Use the earlier time.
     """
-    confirm_by = min(sent_at + (reply.open_at - reply.now), lease.sent_at + config.quarantine_s) - config.margin_s
-    return confirm_by, lease.sent_at + 3 * config.quarantine_s - config.margin_s
+    reported_opening = sent_at + (reply.open_at - reply.now)
+    closed_at_least_until = lease.sent_at + config.quarantine_s
+    confirm_by = min(reported_opening, closed_at_least_until) - config.margin_s
+    stretch_until = lease.sent_at + 3 * config.quarantine_s - config.margin_s  # R8
+    return confirm_by, stretch_until
 
 
-def _all(lease: ShardLease, now: float) -> tuple[Era, ...]:
+def _all_eras_ended(lease: ShardLease, now: float) -> tuple[Era, ...]:
     return (*lease.past, replace(lease.current, ended_at=now))
 
 
@@ -610,4 +624,4 @@ def _next_era(lease: ShardLease, past: tuple[Era, ...], *, reconciling: bool) ->
 
 
 def _forfeit_all(lease: ShardLease, now: float, reason: str) -> tuple[Era, ...]:
-    return tuple(forfeited(era, reason) for era in _all(lease, now))
+    return tuple(forfeited(era, reason) for era in _all_eras_ended(lease, now))

@@ -130,7 +130,9 @@ class Tenure:
 def install(tenure: Tenure, view: View, waits_for: frozenset[str]) -> Tenure:
     """Return the tenure in a new view, with the reports of `waits_for` outstanding."""
     now = Ownership(view, tenure.now.slots, base=tenure.now)
-    spanned = (*tenure.spanned, now) if tenure.spanned and len(tenure.spanned) < VIEWS_MAX else ()
+    spanned: tuple[Ownership, ...] = ()  # without these views, nothing is settled until all reports have arrived
+    if tenure.spanned and len(tenure.spanned) < VIEWS_MAX:
+        spanned = (*tenure.spanned, now)
     installed = Tenure(tenure.me, now, spanned, waits_for, tenure.now.view)
     return installed if waits_for else _complete(installed)
 
@@ -156,7 +158,9 @@ def next_token(last: int, view: View, wall: Callable[[], float]) -> int:
 
     Unordered views use the wall clock in milliseconds instead, so their tokens increase only as far as clocks agree.
     """
-    return max(last, (view.number or int(wall() * 1000)) << TOKEN_BITS) + 1
+    view_number = view.number or int(wall() * 1000)
+    view_floor = view_number << TOKEN_BITS
+    return max(last, view_floor) + 1
 
 
 # --- the receiving side -----------------------------------------------------------------------------------
@@ -194,8 +198,11 @@ class ChunkHeader:
 
 @dataclass(frozen=True, slots=True)
 class SourceProgress:
+    """How much of one member's report has arrived."""
+
     session: int = -1
     expected: int = 0
+    """The number of the next chunk in `session`."""
     done: bool = False
 
 
@@ -231,9 +238,9 @@ def receive_chunk(
     if header.since is not None and not (header.since == tenure.previous.tag == reported_in):
         return Receipt(Verdict.INCOMPLETE, progress)
     if header.session != progress.session:
+        progress = SourceProgress(header.session, expected=0, done=progress.done)
         if header.number != 0:
-            return Receipt(Verdict.GAP, SourceProgress(header.session, 0, progress.done))
-        progress = SourceProgress(header.session, 0, progress.done)
+            return Receipt(Verdict.GAP, progress)
     if header.number < progress.expected:
         return Receipt(Verdict.DUPLICATE, progress)
     if header.number > progress.expected:

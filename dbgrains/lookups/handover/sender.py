@@ -102,25 +102,35 @@ class ReportSender:
         A member that acknowledged our report in the previous view gets only the difference `since` then, unless it
         requests everything.
         """
-        tag, previous, size = tenure.now.view.tag, tenure.previous, rows_max(self._services)
+        tag = tenure.now.view.tag
+        previous = tenure.previous
+        chunk_size = rows_max(self._services)
         if member.id in previous and self._acknowledged_in.pop(member.id, None) == previous.tag:
-            since, held = previous.tag, self._holdings.held_for(member.id, everything=False)
+            since = previous.tag
+            held = self._holdings.held_for(member.id, everything=False)
         else:
-            since, held = None, await self._full_report(member, tenure)
-        session, number, backoff_s = next(self._session_numbers), 0, BACKOFF_MIN_S
+            since = None
+            held = await self._full_report(member, tenure)
+        session = next(self._session_numbers)
+        chunk_number = 0
+        backoff_s = BACKOFF_MIN_S
         while True:
-            end = (number + 1) * size
-            header = ChunkHeader(tag, tenure.me, session, number, last=end >= len(held), since=since)
-            match await self._send_chunk(member, header, held[end - size : end]):
+            start = chunk_number * chunk_size
+            end = start + chunk_size
+            header = ChunkHeader(tag, tenure.me, session, chunk_number, last=end >= len(held), since=since)
+            match await self._send_chunk(member, header, held[start:end]):
                 case Finished():
                     self._acknowledged_in[member.id] = tag
                     self._holdings.report_acknowledged(member.id)
                     return
-                case SendChunk(number):
+                case SendChunk(next_number):
+                    chunk_number = next_number
                     backoff_s = BACKOFF_MIN_S
                 case SendAll():
-                    since, held = None, await self._full_report(member, tenure)
-                    session, number = next(self._session_numbers), 0
+                    since = None
+                    held = await self._full_report(member, tenure)
+                    session = next(self._session_numbers)
+                    chunk_number = 0
                 case Resend(refresh):
                     if refresh:
                         self._services.refresh_view()
@@ -162,7 +172,9 @@ def rows_max(services: ClusterServices) -> int:
     The cluster checks at startup that its links accept four times the gossip message size. A row holds two names and a
     few numbers.
     """
-    return min(CHUNK_COUNT_MAX, 4 * services.config.gossip.message_bytes_max // (3 * NAME_BYTES_MAX))
+    message_bytes = 4 * services.config.gossip.message_bytes_max
+    row_bytes = 3 * NAME_BYTES_MAX
+    return min(CHUNK_COUNT_MAX, message_bytes // row_bytes)
 
 
 def jittered(services: ClusterServices, seconds: float) -> float:

@@ -93,9 +93,13 @@ class Directory:
 
     def find(self, kind: str, identity: str) -> Placement | None:
         """Return the location of an activation. Returns None while this member's registration has expired."""
-        entry = self._get(kind, identity) if self._handover.is_registered else None
-        member = None if entry is None else self._handover.tenure.now.view.topology.get(entry.member_id)
-        if entry is None or member is None:
+        if not self._handover.is_registered:
+            return None
+        entry = self._get(kind, identity)
+        if entry is None:
+            return None
+        member = self._handover.tenure.now.view.topology.get(entry.member_id)
+        if member is None:
             return None
         return Placement(member.id, member.address, entry.token, live=True)
 
@@ -119,13 +123,15 @@ class Directory:
 
     def merge_report(self, source: str, rows: Sequence[HeldIdentity]) -> list[Superseded]:
         """Record the activations that `source` runs in our partition. Returns the duplicates to deactivate."""
-        superseded, view = [], self._handover.tenure.now.view
+        superseded = []
+        view = self._handover.tenure.now.view
         for held in rows:
             kind, identity, token = held
             if not self._handover.tenure.owns(kind, identity):
                 continue
             self._last_token = max(self._last_token, token)
-            known, offered = self._get(kind, identity), DirectoryEntry(source, token)
+            known = self._get(kind, identity)
+            offered = DirectoryEntry(source, token)
             if known is not None and known.member_id not in view and source in view:
                 known = None  # a stale entry: departed members do not release their grants
             if known is not None and known.member_id != source and self._is_complete_for(kind, identity):
@@ -174,5 +180,13 @@ class Directory:
 
     def entries(self) -> Iterable[tuple[str, str, DirectoryEntry]]:
         """All valid entries, for tests and diagnostics."""
-        seen = {(k, i) for layer in self._layers for k, entries in layer.by_kind.items() for i in entries}
-        return [(k, i, entry) for k, i in sorted(seen) if (entry := self._get(k, i)) is not None]
+        keys: set[tuple[str, str]] = set()
+        for layer in self._layers:
+            for kind, entries in layer.by_kind.items():
+                keys.update((kind, identity) for identity in entries)
+        valid = []
+        for kind, identity in sorted(keys):
+            entry = self._get(kind, identity)
+            if entry is not None:
+                valid.append((kind, identity, entry))
+        return valid

@@ -49,6 +49,7 @@ async def voters(scene: ProviderScene, names: str) -> list[RecordingServices]:
 
 
 async def withdraw(scene: ProviderScene, services: RecordingServices) -> None:
+    """Announce that a member hosts no kinds any more. It stays in the view, to stop its grains, until it leaves."""
     [provider] = [provider for provider, one in scene.running.values() if one is services]
     assert isinstance(provider, OrderedProvider)
     services.member = replace(services.member, kinds=frozenset())
@@ -183,6 +184,7 @@ class OrderedProviderConformance:
         await scene.leave(b)
 
         await until(lambda: ids(a) == {"a"})
+        # A registration is open until it expires. If b's is still open, the view dropped b without waiting for that.
         assert b.registration is None or b.registration.is_open, "it was kept until its registration had run out"
 
     async def test_an_idle_cluster_keeps_its_number(self, scene: ProviderScene) -> None:

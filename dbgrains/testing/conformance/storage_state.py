@@ -19,10 +19,10 @@ class StateRules(Rules):
         await scene.lapse(a)
         token = await b.own("k/a")
 
-        assert await _late(a, old, 1) == (SaveCode.FENCED, "b")
+        assert await _write_with_stale_token(a, old, 1) == (SaveCode.FENCED, "b")
 
         assert await b.save("k/a", token, 1, b"b") == (SaveCode.OK, 2)
-        assert await _late(a, old, 2) == (SaveCode.FENCED, "b")
+        assert await _write_with_stale_token(a, old, 2) == (SaveCode.FENCED, "b")
         assert await _stored(b) == b"b"
 
     async def test_an_old_record_that_was_restored_does_not_write_over_a_newer_owner(self, scene: Scene) -> None:
@@ -39,7 +39,7 @@ class StateRules(Rules):
         await patiently(late.renew)
         assert await late.reassert(("k/a", old), restore=True) == [ReassertCode.RESTORED]
 
-        assert await _late(late, old, 1) == (SaveCode.FENCED, "")
+        assert await _write_with_stale_token(late, old, 1) == (SaveCode.FENCED, "")
 
         assert await _stored(b) == b"new"
 
@@ -48,10 +48,10 @@ class StateRules(Rules):
         token = await a.own("k/a")
         await a.storage.release(0, "a", [("k/a", token)])
 
-        assert await _late(a, token, 0) == (SaveCode.FENCED, "")
+        assert await _write_with_stale_token(a, token, 0) == (SaveCode.FENCED, "")
 
 
-async def _late(node: Node, token: int, version: int) -> tuple[SaveCode, str]:
+async def _write_with_stale_token(node: Node, token: int, version: int) -> tuple[SaveCode, str]:
     assert isinstance(node.storage, ValueStorage)
     reply = await node.storage.write(0, "k/a", node.name, token, version, Write({UNNAMED: b"late"}))
     return reply.code, reply.owner

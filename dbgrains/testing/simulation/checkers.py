@@ -32,7 +32,7 @@ def one_at_a_time(history: History) -> Iterable[Violation]:
     for interval in history.intervals:
         by_identity[interval.kind, interval.identity].append(interval)
     for intervals in by_identity.values():
-        acting: Interval | None = None
+        acting: Interval | None = None  # of the intervals so far, the one that ends last
         for interval in sorted(intervals, key=lambda one: one.began):
             if acting is not None and interval.began < acting.ended - _SAME_INSTANT_S:
                 yield Violation(
@@ -75,10 +75,12 @@ def states_are_lines(history: History) -> Iterable[Violation]:
         for turn in history.turns:
             acted[key_form(turn.kind, turn.identity)].append((turn.at, turn.token))
     for save in history.states.saved:
-        name, before = f"{save.key}: version {save.version} by {save.member} with token {save.token}", save.before
+        name = f"{save.key}: version {save.version} by {save.member} with token {save.token}"
+        before = save.before
         expected = before.version + 1 if before is not None else 1
         if save.version != expected:
             yield Violation("I11 the versions of a state are no line", f"{name}, expected {expected}", save.at)
+        # Only turns since the last data loss count: the database cannot fence a write with tokens that it has lost.
         newest = max((token for at, token in acted[save.key] if save.lost_at < at < save.at), default=0)
         if before is not None:
             newest = max(newest, before.token)

@@ -61,6 +61,9 @@ CUTS: Final = ("pair", "alone", "reject", "walled", "misfit", "returned")
 SNAPSHOT_EVERY_S: Final = 0.25
 SNAPSHOTS: Final = 3
 
+_LOSSY_LATE_PROBABILITY: Final = 0.05
+"""Probability that a database request is delayed by seconds during a "lossy" fault."""
+
 
 @dataclass(frozen=True, slots=True)
 class Fault:
@@ -115,7 +118,9 @@ def draw_schedule(
             case "restart":
                 seconds, amount = 0.0, draw.randrange(1, SNAPSHOTS + 1)
             case "promotion":
-                who, seconds, amount = draw.randrange(2**members), draw.uniform(0.1, 0.9) * allowance_s, 1
+                who = draw.randrange(2**members)  # a bit for each member that stays on the old primary
+                seconds = draw.uniform(0.1, 0.9) * allowance_s
+                amount = 1
             case "clock forward":
                 seconds, amount = 0.0, draw.choice((draw.uniform(0, 0.8) * ttl_s, 2 * ttl_s, 3600.0))
             case "clock back":
@@ -188,7 +193,8 @@ class Nemesis:
         network, link, later = sim.network, member.link, self._later
         match fault.kind:
             case "crash" | "power":
-                member.crash(power=fault.kind == "crash")
+                keeps_power = fault.kind == "crash"
+                member.crash(power=keeps_power)
                 self._schedule_restart(fault.who, fault.seconds)
             case "pause":
                 member.pause(fault.seconds)
@@ -242,9 +248,10 @@ class Nemesis:
         network = self._sim.network
         for other in (*self._names, *(client.name for client in self._sim.clients)):
             if other != name:
-                for way in ((other, name), (name, other))[: 1 + both]:
-                    network.reject(*way)
-                    self._later(seconds, partial(network.accept, *way))
+                directions = [(other, name), (name, other)] if both else [(other, name)]
+                for source, target in directions:
+                    network.reject(source, target)
+                    self._later(seconds, partial(network.accept, source, target))
 
     async def _run_misfit(self, fault: Fault) -> None:
         """Run a member with incompatible lease settings, then restart the machine's regular member."""
@@ -274,7 +281,8 @@ class Nemesis:
             case "flush":
                 database.flush()
             case "restart":
-                database.restart(lose_after=self._snapshots[-min(int(fault.amount), len(self._snapshots))])
+                snapshots_ago = min(int(fault.amount), len(self._snapshots))
+                database.restart(lose_after=self._snapshots[-snapshots_ago])
             case "promotion":
                 self._promote(fault)
             case "clock forward":
@@ -304,7 +312,9 @@ class Nemesis:
         sim = self._sim
         links = [sim.link(name) for name in self._names]
         for link in links:
-            link.loss, link.late, link.lag_s = fault.amount, 0.05, fault.amount / 10
+            link.loss = fault.amount
+            link.late = _LOSSY_LATE_PROBABILITY
+            link.lag_s = fault.amount / 10  # up to 1 ms of extra latency for each percent of loss
         sim.network.loss = fault.amount
 
         def calm() -> None:

@@ -193,34 +193,37 @@ class Watcher:
         seen = 0
         for hosted in node.activator.kinds.values() if node is not None else ():
             for cell in hosted.active.values():
-                seen += self._note(process, known, cell, now)
+                seen += self._update_interval(process, known, cell, now)
             for pending in hosted.pending.values():
                 if pending.cell is not None:
-                    seen += self._note(process, known, pending.cell, now)
+                    seen += self._update_interval(process, known, pending.cell, now)
         if seen < len(known):  # some activations are gone
             cells = set(node.activator.cells()) if node is not None else set()
-            for cell in [cell for cell in known if cell not in cells or not self._until(process, cell) > now]:
-                self._end(known, cell, now)
+            for cell in [cell for cell in known if cell not in cells or not self._may_act_until(process, cell) > now]:
+                self._close_interval(known, cell, now)
 
     def paused(self, process: SimulatedProcess) -> None:
         """Close the intervals of a paused process."""
         known = self._open.get(process, {})
         for cell in list(known):
-            self._end(known, cell, self._timeline.now)
+            self._close_interval(known, cell, self._timeline.now)
 
     def ended(self, process: SimulatedProcess) -> None:
         """Stop tracking a crashed process."""
         self.paused(process)
         self._watched.pop(process, None)
 
-    def _note(self, process: SimulatedProcess, known: dict[GrainCell, Interval], cell: GrainCell, now: float) -> bool:
-        until = self._until(process, cell)
+    def _update_interval(
+        self, process: SimulatedProcess, known: dict[GrainCell, Interval], cell: GrainCell, now: float
+    ) -> bool:
+        """Extend, close or open the interval of `cell`. Return True if it can act now."""
+        until = self._may_act_until(process, cell)
         interval = known.get(cell)
         if interval is not None:
             if now < interval.ended and until > now:
                 interval.ended = until
                 return True
-            self._end(known, cell, now)
+            self._close_interval(known, cell, now)
         if until <= now:
             return False
         interval = known[cell] = Interval(
@@ -229,13 +232,13 @@ class Watcher:
         self._history.intervals.append(interval)
         return True
 
-    def _until(self, process: SimulatedProcess, cell: GrainCell) -> float:
+    def _may_act_until(self, process: SimulatedProcess, cell: GrainCell) -> float:
         if cell.is_stopped:
             return 0.0
         fence = cell.fence
         return FOREVER if fence is None else process.true_time(fence.valid_until)
 
-    def _end(self, known: dict[GrainCell, Interval], cell: GrainCell, now: float) -> None:
+    def _close_interval(self, known: dict[GrainCell, Interval], cell: GrainCell, now: float) -> None:
         interval = known.pop(cell)
         interval.ended = min(interval.ended, now)
 
@@ -280,6 +283,7 @@ _State: TypeAlias = tuple[int, Hashable]
 def is_linearizable(operations: Sequence[Operation], model: Model) -> bool | None:
     """Return whether the operations are linearizable, or None if that is undecided after `STEPS_MAX` steps."""
     ordered = sorted(operations, key=lambda one: one.began)
+    # `answered` and `placed` are sets of operations, in which bit n stands for `ordered[n]`.
     answered = sum(1 << number for number, one in enumerate(ordered) if one.is_answered)
     seen: set[_State] = set()
     stack: list[_State] = [(0, model.initial)]
@@ -293,8 +297,11 @@ def is_linearizable(operations: Sequence[Operation], model: Model) -> bool | Non
         if len(seen) > STEPS_MAX:
             return None
         # An operation cannot come next if another remaining operation responded before it started.
-        first_end, possible = FOREVER, list[int]()
-        for number in range((~placed & placed + 1).bit_length() - 1, len(ordered)):
+        first_end = FOREVER
+        possible: list[int] = []
+        lowest_clear_bit = ~placed & (placed + 1)
+        first_unplaced = lowest_clear_bit.bit_length() - 1
+        for number in range(first_unplaced, len(ordered)):
             if ordered[number].began > first_end:
                 break
             if not placed >> number & 1:

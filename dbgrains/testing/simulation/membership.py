@@ -33,6 +33,7 @@ class SimulatedRegistry:
         self.version = 0
         """Incremented on each change of the list."""
         self._members: dict[str, tuple[Member, float]] = {}
+        """Each listed member and the time of its last heartbeat, by member ID."""
         self._unlisted: dict[str, Member] = {}
         """The member that was last unlisted, by machine name."""
         self._listeners: dict[SimulatedProvider, None] = {}
@@ -111,6 +112,7 @@ class SimulatedProvider:
         self._version = -1
         self._beating: asyncio.Task[None] | None = None
         self._first: asyncio.Future[None] | None = None
+        """Completes when the first list has arrived, which `start` waits for."""
 
     def told(self, version: int, members: tuple[Member, ...]) -> None:
         """Receive a list from the registry."""

@@ -21,6 +21,8 @@ from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
 
 ALL_PROCESSES: Final = "*"
 
+_RETRANSMISSION_S: Final = 0.2
+
 
 class SimulatedNetwork:
     """The network between the processes of one simulation."""
@@ -63,7 +65,7 @@ class SimulatedNetwork:
     def block(self, sender: str, receiver: str) -> None:
         """Block traffic in one direction. Either name may be `ALL_PROCESSES`."""
         self._blocked[sender, receiver] = None
-        self._watch()
+        self._start_keepalive_timers()
 
     def unblock(self, sender: str, receiver: str) -> None:
         """Undo `block`. Pending frames are delivered on streams that have not broken."""
@@ -118,7 +120,7 @@ class SimulatedNetwork:
         if self.lag_s:
             seconds += self.random.random() * self.lag_s
         if self.loss and self.random.random() < self.loss:
-            seconds += 0.2
+            seconds += _RETRANSMISSION_S
         return seconds
 
     def _is_silent(self, stream: _Stream) -> bool:
@@ -130,7 +132,7 @@ class SimulatedNetwork:
             or any(not end.process.is_running for end in stream.ends)
         )
 
-    def _watch(self) -> None:
+    def _start_keepalive_timers(self) -> None:
         """Start the keepalive timeout for streams that have just become unresponsive."""
         for stream in self._streams:
             if stream.silent_since is None and self._is_silent(stream):
@@ -138,7 +140,7 @@ class SimulatedNetwork:
                 self.timeline.after(self.keepalive_s, stream.probe)
 
     def _silenced(self, _: SimulatedProcess) -> None:
-        self._watch()
+        self._start_keepalive_timers()
 
     def _crashed(self, process: SimulatedProcess) -> None:
         for address in [a for a, listener in self._listeners.items() if listener.owner is process]:
@@ -146,7 +148,7 @@ class SimulatedNetwork:
         for stream in [stream for stream in self._streams if any(end.process is process for end in stream.ends)]:
             if process.name not in self.powerless:
                 self.timeline.after(self.travel_s(), partial(stream.break_off, f"{process.name} reset the stream"))
-        self._watch()
+        self._start_keepalive_timers()
 
 
 class SimulatedTransport:
@@ -229,14 +231,16 @@ class _End(MemoryEnd):
     def deliver(self, frame: bytes | None) -> None:
         network = self._link.network
         now = network.timeline.now
+        # A frame never overtakes an earlier one, whatever latency it draws.
         self._last_arrival = max(self._last_arrival, now + network.travel_s())
         self._in_flight.append((self._last_arrival, frame))
         network.timeline.after(self._last_arrival - now, self.arrive)
 
     def arrive(self) -> None:
         """Move due frames to the receive buffer unless the link is blocked. Works while the process is paused."""
-        link, came = self._link, False
-        now = link.network.timeline.now + 1e-9
+        link = self._link
+        has_arrived = False
+        now = link.network.timeline.now + 1e-9  # rounding must not make a due frame look early
         client, server = link.way
         sender = client if self is link.ends[1] else server
         while self._in_flight and self._in_flight[0][0] <= now and link.broken is None:
@@ -244,10 +248,10 @@ class _End(MemoryEnd):
                 break
             _, frame = self._in_flight.popleft()
             self.unread.append(frame)
-            came = True
+            has_arrived = True
             if frame is None:
                 link.leave()
-        if came:
+        if has_arrived:
             self.loop.call_soon(self.read)
 
     @property

@@ -31,7 +31,9 @@ class OrderedRegistry:
         """One-way network latency."""
         self.is_cut_off: Callable[[SimulatedProcess], bool] = lambda process: False
         self._rows: dict[str, tuple[Member, float]] = {}
+        """Each listed member and the expiry of its lease, by member ID."""
         self._known: set[str] = set()
+        """Every ID that was ever listed, so that an unlisted member cannot return."""
         self._votes: dict[str, frozenset[str]] = {}
         """The ids that each member has blocked."""
         self._revoked: set[str] = set()
@@ -118,7 +120,8 @@ class LeasedProvider:
 
     async def _renew(self, services: ClusterServices) -> bool:
         """Renew once. Returns False if this member was evicted."""
-        lease, began = services.config.lease, services.clock.boottime()
+        lease = services.config.lease
+        began = services.clock.boottime()  # read before the request, so that the lease expires here first
         answers: list[tuple[int, tuple[Member, ...]] | None] = []
 
         def renew() -> None:

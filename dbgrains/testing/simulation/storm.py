@@ -124,7 +124,10 @@ def _run(storm: Storm, seed: int, schedule: list[Fault]) -> StormReport:
     except DeadlockError as error:
         sim.history.violation("stuck", str(error))
     history = sim.history
-    violations = sorted([*history.violations, *(v for check in checks for v in check(history))], key=lambda v: v.at)
+    violations = list(history.violations)
+    for check in checks:
+        violations.extend(check(history))
+    violations.sort(key=lambda violation: violation.at)
     return StormReport(seed, schedule, violations, history, sim.now)
 
 
@@ -172,7 +175,9 @@ async def _ended(task: asyncio.Task[None]) -> None:
 def smallest_schedule(storm: Storm, report: StormReport) -> StormReport:
     """Shrink the schedule of a failed run, and return the smallest run found that violates one of the same rules."""
     rules = {violation.rule for violation in report.violations}
-    best, runs = report, 0
+    best = report
+    runs = 0
+    # Try the schedule without each block of `size` faults, keep every cut that still fails, then halve the size.
     size = max(1, len(report.schedule) // 2)
     while size and runs < CUTS_MAX:
         start = 0

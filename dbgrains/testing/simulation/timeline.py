@@ -83,7 +83,7 @@ class Timeline:
             self._run_all()
             if task.done():
                 return task.result()
-            self._jump()
+            self._advance_time()
 
     def close(self) -> None:
         """Cancel the tasks of every process and close their loops, without advancing the time."""
@@ -111,7 +111,7 @@ class Timeline:
                         self.on_round(process)
         raise self._livelock_error()
 
-    def _jump(self) -> None:
+    def _advance_time(self) -> None:
         """Advance to the next timer or event, and run the events that are due."""
         events = self._events
         at = events[0][0] if events else NEVER
@@ -158,6 +158,7 @@ class SimulatedProcess:
         """Unhandled exceptions reported by the event loop."""
         self.on_pause: list[Callable[[SimulatedProcess], object]] = []
         self.on_crash: list[Callable[[SimulatedProcess], object]] = []
+        # `local_now` applies the rate from time 0, so subtract the drift from before this process existed.
         self._offset_s = offset_s - timeline.now * (rate - 1.0)
         self._held: set[asyncio.Task[Any]] = set()
         self._callers: dict[asyncio.Future[Any], None] = {}
@@ -192,7 +193,7 @@ class SimulatedProcess:
             return
         self.is_paused = True
         self._resumes_at = max(self._resumes_at, self.timeline.now + seconds)
-        self.timeline.after(seconds, self._resume_in_time)
+        self.timeline.after(seconds, self._resume_if_due)
         for notify in self.on_pause:
             notify(self)
 
@@ -214,7 +215,7 @@ class SimulatedProcess:
             if not caller.done():
                 caller.set_exception(ProcessCrashedError(f"process {self.name} has crashed"))
 
-    def _resume_in_time(self) -> None:
+    def _resume_if_due(self) -> None:
         if self.is_paused and self.timeline.now >= self._resumes_at:
             self.resume()
 
@@ -242,7 +243,7 @@ class SimulatedProcess:
             if task.cancelled():
                 caller.cancel()
             elif caller.done():
-                task.exception()
+                task.exception()  # retrieve it, or the loop would report it as unhandled
             elif (error := task.exception()) is not None:
                 caller.set_exception(error)
             else:
@@ -292,7 +293,12 @@ class SimulatedProcess:
         self.loop.close()
 
     def __repr__(self) -> str:
-        state = "crashed" if self.has_crashed else "paused" if self.is_paused else "running"
+        if self.has_crashed:
+            state = "crashed"
+        elif self.is_paused:
+            state = "paused"
+        else:
+            state = "running"
         return f"Process({self.name!r}, {state})"
 
 

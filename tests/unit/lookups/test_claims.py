@@ -149,13 +149,13 @@ def test_a_caller_that_is_cancelled_as_its_answer_arrives_leaves_nothing_behind(
     async def story(world: World, member: TestMember) -> None:
         asking = asyncio.create_task(member.lookup.admit(identity("x")))
         claims = member.lookup._incarnation._parts[0].claims
-        settle = claims._settle
+        settle = claims._deliver
 
         def settle_and_cancel(*args: Any) -> None:
             settle(*args)
             asking.cancel()  # the answer is there, the caller has not seen it yet
 
-        monkeypatch.setattr(claims, "_settle", settle_and_cancel)
+        monkeypatch.setattr(claims, "_deliver", settle_and_cancel)
         await asyncio.wait({asking})
 
         assert asking.cancelled()

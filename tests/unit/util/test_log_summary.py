@@ -68,7 +68,7 @@ async def test_the_same_news_is_logged_at_once_again_after_a_quiet_time(
     monkeypatch.setattr(log_summary, "INTERVAL_MIN_S", 0.01)
     summary = LogSummary(get_logger("dbgrains.test"))
     summary.warning("lost", {"grain": 1})
-    await until(lambda: repr(summary) == "LogSummary(0 events not logged)" and not summary._others)
+    await until(lambda: repr(summary) == "LogSummary(0 events not logged)" and not summary._repeats)
 
     summary.warning("lost", {"grain": 2})
 
