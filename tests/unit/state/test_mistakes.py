@@ -96,3 +96,21 @@ async def test_reading_an_entry_and_rewriting_a_list_do_not_warn():
         await hall.history.extend(items)
 
     assert await warnings_of(body) == []
+
+
+async def test_a_transaction_without_state_is_reported_at_startup(caplog):
+    class Announcer(Grain):
+        @transaction
+        async def announce(self) -> None:
+            await self.outbox.publish("news", "paid")
+
+    class Counting(Announcer):
+        count = State(int, default=0)
+
+    async with Cluster("shop", kinds=[Announcer.kind(lambda context: Counting()), Counting]):
+        assert "declares no state" not in caplog.text
+
+    async with Cluster("shop", kinds=[Announcer]) as cluster:
+        assert "declares no state" in caplog.text
+        with pytest.raises(GrainError, match="needs a State"):
+            await cluster.grain(Announcer, "a").announce()
