@@ -1,5 +1,6 @@
 """The files that a reader assembles from the tutorial pass the tutorial's own tests."""
 
+import asyncio
 import re
 import subprocess
 import sys
@@ -32,11 +33,32 @@ def database(request, monkeypatch):
     monkeypatch.setenv(request.param, request.getfixturevalue(fixture))
 
 
-async def test_the_service_works_in_two_members(database, monkeypatch):
-    tickets = empty_module("tickets")
-    monkeypatch.setitem(sys.modules, "tickets", tickets)
-    exec("\n".join(block.text for block in examples(PAGE)[:-1]), vars(tickets))
+@pytest.fixture
+def tickets(monkeypatch):
+    module = empty_module("tickets")
+    monkeypatch.setitem(sys.modules, "tickets", module)
+    exec("\n".join(block.text for block in examples(PAGE)[:-1]), vars(module))
+    return module
 
+
+async def test_a_booking_cancelled_during_a_successful_charge_is_sold(tickets):
+    charging, cancelled = asyncio.Event(), asyncio.Event()
+
+    async def charge(booking):
+        charging.set()
+        await cancelled.wait()
+
+    tickets.charge = charge
+    async with tickets.make_cluster() as cluster:
+        run = await cluster.grain(tickets.Concert, "mahler").check_out.start(tickets.Booking("visa", 2))
+        await charging.wait()
+        await run.cancel()
+        cancelled.set()
+
+        assert await until(cluster.grain(tickets.Sales, "all").total) == 2
+
+
+async def test_the_service_works_in_two_members(database, tickets):
     async with tickets.make_cluster() as first, tickets.make_cluster() as second:
         for number in range(4):
             for member in (first, second):

@@ -120,3 +120,23 @@ async def test_an_agent_that_was_stopped_writes_no_word_of_the_next_answer_twice
 
         assert "".join([words async for words in agent.read()]) == "It is."
         assert begun == ["one", "two"]
+
+
+@pytest.mark.parametrize(("step", "status"), [("charge", "refunded"), ("ship", "shipped")])
+async def test_a_run_cancelled_during_a_successful_step_records_its_outcome(monkeypatch, step, status):
+    started, cancelled = asyncio.Event(), asyncio.Event()
+
+    async def slow(_):
+        started.set()
+        await cancelled.wait()
+
+    monkeypatch.setattr(recipes, step, slow)
+    async with Cluster("recipes", kinds=[recipes.Purchase]) as cluster:
+        purchase = cluster.grain(recipes.Purchase, "1")
+        run = await purchase.fulfil.start("tea", 500)
+        await started.wait()
+        await run.cancel()
+        cancelled.set()
+        await asyncio.gather(run.result(), return_exceptions=True)
+
+        assert await purchase.cancel() == status
