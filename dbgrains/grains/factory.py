@@ -185,10 +185,11 @@ def _parameters(kind: str, cls: type[GrainBase], provider: Any) -> dict[str, _Co
 
 
 def _provider_function(kind: str, provider: Any) -> Callable[[Any], Any]:
-    if isinstance(provider, type) and not isinstance(
-        inspect.getattr_static(provider, "get", None), classmethod | staticmethod | None
-    ):
-        raise ConfigError(f"kind {kind!r}: got {described(provider)} as its provider; expected an instance of it")
+    if isinstance(provider, type):
+        declared_get = inspect.getattr_static(provider, "get", None)
+        needs_instance = not isinstance(declared_get, classmethod | staticmethod | None)
+        if needs_instance:
+            raise ConfigError(f"kind {kind!r}: got {described(provider)} as its provider; expected an instance of it")
     get = getattr(provider, "get", provider)
     if not callable(get):
         raise ConfigError(f"kind {kind!r}: got {provider!r:.80} as its provider; expected get(type), or a function")
@@ -196,6 +197,7 @@ def _provider_function(kind: str, provider: Any) -> Callable[[Any], Any]:
 
 
 def _argument_count(kind: str, factory: Callable[..., Any]) -> int:
+    """The number of leading arguments of `(context, identity)` that a factory is called with."""
     try:
         parameters = list(signature(factory).parameters.values())
     except (TypeError, ValueError):  # compiled code without a signature
@@ -211,7 +213,9 @@ def _argument_count(kind: str, factory: Callable[..., Any]) -> int:
             f"kind {kind!r}: its factory needs {required} arguments; it is called with (context, identity), (context) "
             "or nothing"
         )
-    return max(required, min(len(positional), 2) if required else 0)
+    if not required:  # as in `lambda db=db: Cart(db)`, whose defaults must not be replaced
+        return 0
+    return min(len(positional), 2)
 
 
 def _must_be_resolved(value: Any) -> bool:
@@ -219,15 +223,17 @@ def _must_be_resolved(value: Any) -> bool:
 
 
 async def _resolve(value: Any, expected: Any, resources: ResourceStack) -> Any:
-    """`value` itself, or the result of awaiting or entering it."""
-    if not isinstance(value, expected) or expected is object:
-        if inspect.isawaitable(value):
-            value = await value
-        if expected is object or not isinstance(value, expected):
-            if isinstance(value, AbstractAsyncContextManager):
-                return await resources.enter_in_own_task(value)
-            if isinstance(value, AbstractContextManager):
-                return resources.enter_context(value)
+    """Await `value`, and then enter it, but only until it has the `expected` type. `object` means unknown."""
+    if isinstance(value, expected) and expected is not object:
+        return value
+    if inspect.isawaitable(value):
+        value = await value
+    if expected is not object and isinstance(value, expected):
+        return value
+    if isinstance(value, AbstractAsyncContextManager):
+        return await resources.enter_in_own_task(value)
+    if isinstance(value, AbstractContextManager):
+        return resources.enter_context(value)
     return value
 
 

@@ -51,8 +51,10 @@ def _check_names(contract: GrainContract, cls: type[GrainBase]) -> None:
     if not missing:
         return
     own = [name for name in dir(cls) if not name.startswith("_") and name not in dir(cls.__mro__[1])]
-    misspelt = [(found[0], name) for name in missing if (found := get_close_matches(name, own, n=1, cutoff=0.8))]
-    hints = "".join(f"; rename {found} to {name}" for found, name in misspelt)
+    hints = ""
+    for name in missing:
+        if similar := get_close_matches(name, own, n=1, cutoff=0.8):
+            hints += f"; rename {similar[0]} to {name}"
     raise ConfigError(f"kind {contract.kind!r}: {cls.__qualname__} does not implement {', '.join(missing)}{hints}")
 
 

@@ -28,7 +28,7 @@ class PageReader(AsyncIterator[T]):
         self._pages = pages
         self._is_exhausted = False
         self._items: deque[T] = deque()
-        self._coming: asyncio.Task[Sequence[T]] | None = None
+        self._fetch: asyncio.Task[Sequence[T]] | None = None
         self._error: BaseException | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
 
@@ -41,16 +41,17 @@ class PageReader(AsyncIterator[T]):
             # A closing event loop also closes `_pages`, which would look like the last page.
             if self._loop is not asyncio.get_running_loop():
                 raise StreamLostError(f"{self._what}: reading started on another event loop, and cannot continue here")
-            if self._coming is None:
-                self._coming = new_task(_next(self._pages), name=f"dbgrains {self._what}", loop=self._loop)
-                self._coming.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
-            coming = self._coming
-            await asyncio.wait((coming,))
-            if coming.cancelled():
+            if self._fetch is None:
+                self._fetch = new_task(_next(self._pages), name=f"dbgrains {self._what}", loop=self._loop)
+                # Retrieve the error, or asyncio would log it if the reader never returns for this page.
+                self._fetch.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+            fetch = self._fetch
+            await asyncio.wait((fetch,))
+            if fetch.cancelled():
                 raise StreamLostError(f"{self._what}: closed while it was read")
-            if self._coming is coming:  # otherwise another reader has taken the page
-                self._coming = None
-                self._take(coming)
+            if self._fetch is fetch:  # otherwise another reader has taken the page
+                self._fetch = None
+                self._take(fetch)
         return self._items.popleft()
 
     def _take(self, page: asyncio.Task[Sequence[T]]) -> None:
@@ -66,16 +67,16 @@ class PageReader(AsyncIterator[T]):
     async def aclose(self) -> None:
         """Stop reading. `anext` then returns no more items."""
         self._items.clear()
-        coming, self._coming = self._coming, None
-        if coming is not None:
-            coming.cancel()
-            await asyncio.wait((coming,))
+        fetch, self._fetch = self._fetch, None
+        if fetch is not None:
+            fetch.cancel()
+            await asyncio.wait((fetch,))
         await self._pages.aclose()
 
     def __del__(self) -> None:
-        if self._coming is not None:
+        if self._fetch is not None:
             with suppress(RuntimeError):  # the event loop is closed
-                self._coming.get_loop().call_soon_threadsafe(self._coming.cancel)
+                self._fetch.get_loop().call_soon_threadsafe(self._fetch.cancel)
 
 
 async def _next(pages: AsyncGenerator[Sequence[T], None]) -> Sequence[T]:

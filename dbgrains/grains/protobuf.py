@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 
 from dbgrains.errors import SerializationError
 from dbgrains.grains.method import BytesCall, GrainMethod, InvalidValue
-from dbgrains.grains.reentrancy import TurnMode
+from dbgrains.grains.reentrancy import turn_mode
 from dbgrains.model.contract import MethodShape, ParameterShape, Shape
 from dbgrains.serialization.protobuf_errors import PARSE_ERRORS
 from dbgrains.util.failure_text import summary_of
@@ -55,7 +55,7 @@ def rpc(
         arguments=_Request(full_name, request),
         result=None if response is None else _Response(full_name, response),
         shape=shape,
-        mode=TurnMode.FREE if reentrant else TurnMode.SHARED if readonly else TurnMode.EXCLUSIVE,
+        mode=turn_mode(reentrant=reentrant, readonly=readonly),
         oneway=oneway,
         is_stream=stream,
         repeatable=not stream and (readonly or idempotent),

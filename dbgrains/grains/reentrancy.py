@@ -27,6 +27,12 @@ class TurnMode(Enum):
     FREE = "free"
 
 
+def turn_mode(*, reentrant: bool, readonly: bool) -> TurnMode:
+    if reentrant:
+        return TurnMode.FREE
+    return TurnMode.SHARED if readonly else TurnMode.EXCLUSIVE
+
+
 class TurnDecision(Enum):
     START = "start"
     WAIT = "wait"
@@ -48,13 +54,13 @@ def admit(
     """
     if mode is TurnMode.FREE:
         return TurnDecision.START
-    own = [number for number in chain if running.get(number, TurnMode.FREE) is not TurnMode.FREE]
-    if own and chain_may_enter:
+    waiting_turns = [number for number in chain if running.get(number, TurnMode.FREE) is not TurnMode.FREE]
+    if waiting_turns and chain_may_enter:
         return TurnDecision.START
     blockers = {number for number, other in running.items() if blocks(mode, other)}
-    if not blockers and (own or not others_wait):
+    if not blockers and (waiting_turns or not others_wait):
         return TurnDecision.START
-    if not blockers.isdisjoint(own):
+    if not blockers.isdisjoint(waiting_turns):
         return TurnDecision.CYCLE
     return TurnDecision.WAIT
 

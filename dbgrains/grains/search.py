@@ -105,7 +105,8 @@ class Search(AsyncIterator[G]):
         """Decode a cursor, which may come from an untrusted client."""
         if isinstance(cursor, str) and len(cursor) <= CURSOR_LENGTH_MAX:
             with suppress(ValueError):
-                entry = b64decode(cursor + "=" * (-len(cursor) % 4), altchars=b"-_", validate=True)
+                padding = "=" * (-len(cursor) % 4)  # `page` has stripped it
+                entry = b64decode(cursor + padding, altchars=b"-_", validate=True)
                 if entry.startswith(self._query.index.beginning) and END_OF_VALUE in entry:
                     return entry
         raise ConfigError(f"page: after is {cursor!r:.80}; expected the `next` cursor of a page of the same search")

@@ -102,6 +102,7 @@ class Dispatcher:
         self.next_number: Callable[[], int] = itertools.count(1).__next__ if remote is None else remote.new_id
         """Returns increasing call numbers. The numbers of `remote` keep increasing in the next incarnation."""
         self.parked = QueueLimit(system, config, "for their grains to be located")
+        """The shared limit of all calls that wait in routes or in `rerouting`."""
         self.routes: dict[tuple[str, str], Route] = {}
         """The grains whose location is unconfirmed."""
         self.locates_inline = handling_of(lookup.locate) is Handling.ASYNC_CANNOT_WAIT
@@ -113,6 +114,7 @@ class Dispatcher:
         self.rerouting = RequestQueue[ClusterCall](self.parked)
         """Calls for which `on_rejected` is finding a member. Later calls to the same grains do not wait for them."""
         self._closed: DbgrainsError | None = None
+        """The error for calls that would need a route or a retry, once this incarnation has ended."""
         self._leaves_until = float("-inf")
         self._held: _HeldCalls | None = None
         """Set when this incarnation has been evicted from the cluster."""
@@ -128,18 +130,20 @@ class Dispatcher:
             return
         grain = kind, identity = call.kind, call.identity
         if grain in self.routes:  # it must not overtake the calls that wait there
-            if self.routes[grain].target is None and (overloaded := self.parked.rejection(kind, identity)) is not None:
+            route = self.routes[grain]
+            overloaded = self.parked.rejection(kind, identity) if route.target is None else None
+            if overloaded is not None:
                 call.settle(overloaded)
             else:
-                self.routes[grain].add(call)
+                route.add(call)
         elif self.activator.has(kind, identity):
             self._send_here(call)
         elif (location := self._cached_location(kind, identity)) is not None:
             self._send(call, location)
         elif has_budget or self.slices.has_capacity():
             self._locate(call)
-        elif (route := self._open_route(call)) is not None:
-            route.defer(call)
+        elif (new_route := self._open_route(call)) is not None:
+            new_route.defer(call)
 
     def start_here(self, hosted: HostedKind, identity: str) -> GrainCell | None:
         """Activate a grain inline for its first call, if the lookup places it on this member without suspending."""
@@ -240,10 +244,11 @@ class Dispatcher:
             call.give_up(error)
             return
         route = self.routes.get((call.kind, call.identity))
+        # A route that has sent the call waits for it to return, so it must be told even if it will not retry it.
         sent_by = route if route is not None and call in route.in_flight else None
         if call.host_id and self.try_reroute(call, error, (*call.rejected_by, call.host_id)):
             if sent_by is not None:
-                sent_by.returned(call, None)
+                sent_by.returned(call, error=None)
             return
         if sent_by is None and isinstance(error, WRONG_LOCATION):
             self._forget_location(call)
@@ -259,7 +264,7 @@ class Dispatcher:
             self._retry(call, error, route)
         else:
             if sent_by is not None:
-                sent_by.returned(call, None)
+                sent_by.returned(call, error=None)
             call.give_up(error)
 
     def _forget_location(self, call: ClusterCall) -> None:
@@ -372,8 +377,12 @@ class Dispatcher:
         routes: list[Route] = []
         for grain, calls in by_grain.items():
             cached = self.cache.peek(*grain, endpoint.member_id)  # None if later calls have gone elsewhere
+            if cached is None or grain in self.routes:
+                continue
+            # Lazy on purpose: the route may take an earlier call later, and needs one that is still in flight then.
             in_flight = (one for one in reversed(calls) if not one.done and caller_of(one.request_id) is one)
-            if cached is not None and grain not in self.routes and (last := next(in_flight, None)) is not None:
+            last = next(in_flight, None)
+            if last is not None:
                 route = self.routes[grain] = Route(self, ClusterIdentity(*grain))
                 route.follow(last, in_flight, Target.of(cached), takes_calls=takes_calls)
                 routes.append(route)

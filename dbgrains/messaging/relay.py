@@ -122,7 +122,9 @@ def asker_of(peer: Hello, headers: Headers | None) -> str | None:
     if peer.is_client:
         return None
     relayed_for = None if headers is None else headers.get(RELAYED_FOR)
-    return peer.member_id if relayed_for is None else relayed_for or None
+    if relayed_for is None:
+        return peer.member_id
+    return relayed_for or None  # empty if it was relayed for a client
 
 
 class MemberRequests:
@@ -199,6 +201,7 @@ class MemberRequests:
     def _record_failure(self, member_id: str, relay: Member | None, relays: Sequence[Member]) -> None:
         relayed = self._relayed.get(member_id)
         if relayed is None:
+            # Members that have left are dropped whenever an entry is added, which bounds the table.
             present = {one.id for one in relays}
             self._relayed = {id: entry for id, entry in self._relayed.items() if id in present}
             self._relayed[member_id] = _RelayedMember(self._now() + RETRY_DIRECT_S)

@@ -152,7 +152,9 @@ def next_step(error: DbgrainsError, attempt: Attempt, *, retry_min_s: float, ret
         case StorageUnavailableError() if not fails_callers:
             return Raise(out_of_time=False)
     if attempt.lease_ends > attempt.now:
-        wait_s = min(wait_s, attempt.lease_ends - attempt.now + retry_min_s * (1 + attempt.jitter))
+        # Retry just after the owner's lease expires: if it has crashed, the grain can be activated from then on.
+        margin_s = retry_min_s * (1 + attempt.jitter)
+        wait_s = min(wait_s, attempt.lease_ends - attempt.now + margin_s)
     left_s = attempt.deadline - attempt.now
     if wait_s >= left_s:
         wait_s = left_s / 2

@@ -162,7 +162,8 @@ class Route:
         if call.location is not None:
             self._rejected_by = call.location.member_id
             # Later calls to the same stale location will return too, in order. Drain up to the last one.
-            if isinstance(error, WRONG_LOCATION) and (last := self._dispatcher.last_sent_after(call)) is not None:
+            last = self._dispatcher.last_sent_after(call) if isinstance(error, WRONG_LOCATION) else None
+            if last is not None:
                 self.in_flight[last] = Target.of(call.location)
         self.add(call)
         if not self.in_flight and self.waiting:
@@ -227,7 +228,8 @@ class Route:
         # A member that has left is still cached while calls are in flight, so that new calls are sent after them.
         if target.member_id != dispatcher.me.id and (self.in_flight or not has_left):
             dispatcher.cache.put(call.kind, call.identity, target.address, target.member_id, target.host_id)
-        self._trial, self._is_confirmed = None, True
+        self._trial = None
+        self._is_confirmed = True
         if self._attempt.waits:
             self._attempt = replace(self._attempt, waits=0)
         if self._pending_error is not None and self.waiting and is_temporary_overload(self._pending_error):
@@ -250,7 +252,8 @@ class Route:
         if error is not None:
             self._pending_error = self._pending_error or error
             self._rejected_by = call.location.member_id if call.location is not None else ""
-            self.target, self._is_confirmed = None, False
+            self.target = None  # new calls are now queued, until those in flight have returned (rule 1)
+            self._is_confirmed = False
             self.add(call)
         if not self.in_flight:
             self._advance()
@@ -337,9 +340,10 @@ class Route:
             case Relay():
                 return relay
             case Wait(until, fails_callers):
-                for call in list(self.waiting) if fails_callers else ():
-                    if not dispatcher.has_no_caller(call) and self.waiting.remove(call):
-                        call.settle(error.again())
+                if fails_callers:
+                    for call in list(self.waiting):
+                        if not dispatcher.has_no_caller(call) and self.waiting.remove(call):
+                            call.settle(error.again())
                 await self._back_off(until - attempt.now)
             case Raise(out_of_time):
                 for call in self.waiting.take_all():
@@ -349,7 +353,8 @@ class Route:
     def _attempt_after(self, error: DbgrainsError, *, can_relay: bool) -> Attempt:
         """The facts for one retry decision, which covers all waiting calls."""
         dispatcher = self._dispatcher
-        now, lease_ends = dispatcher.system.clock.now(), self._attempt.lease_ends
+        now = dispatcher.system.clock.now()
+        lease_ends = self._attempt.lease_ends
         if isinstance(error, MovedError) and error.lease_left_s > 0:
             lease_ends = now + error.lease_left_s
         return replace(

@@ -146,6 +146,7 @@ class StoreAndForward:
     async def send(self, oneway: OnewayCall, call: Coroutine[Any, Any, Any]) -> Any | None:
         """Run `call`, which sends `oneway`. Returns its response, or None if it was buffered."""
         name = oneway.receiver
+        # If earlier calls to this receiver are buffered, waiting for it again is only useful as backpressure.
         follows_others = (
             name in self._receivers and self._receivers[name].count > 0 and not self._has_backpressure(oneway)
         )
@@ -203,7 +204,9 @@ class StoreAndForward:
         now = self._system.loop.time()
         self._late.clear()
         for waiting, oneway in list(self._waiting.items()):
-            name, waited_s = oneway.receiver, now - oneway.made_at
+            name = oneway.receiver
+            waited_s = now - oneway.made_at
+            # Only a response to a probe, or a long silence, shows whether the receiver is full or has crashed.
             is_known = waited_s >= UNRESPONSIVE_AFTER_S or self._is_responsive(name)
             may_continue = (is_known and not self._has_backpressure(oneway)) or self._requests._is_away(*name)
             has_time = waited_s < max(oneway.timeout_s - TIME_LEFT_MIN_S, oneway.timeout_s / 2)
@@ -224,7 +227,10 @@ class StoreAndForward:
         caller, receiver = oneway.caller, self._receivers[oneway.receiver]
         if not caller.is_full or not isinstance(oneway.message, CallMessage):
             return True
-        return receiver.queue_length + receiver.count >= caller.in_line + self._count_max
+        # Both are full, and may be calling each other. To prevent a deadlock, the caller only waits for a receiver
+        # whose backlog exceeds its own by a whole buffer.
+        receiver_backlog = receiver.queue_length + receiver.count
+        return receiver_backlog >= caller.in_line + self._count_max
 
     def _can_buffer(self, oneway: OnewayCall) -> bool:
         name = oneway.receiver

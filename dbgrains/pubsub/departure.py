@@ -20,7 +20,9 @@ class Departure:
 
     def record_lag(self, topic: str, cursors: Mapping[str, _Cursor], last: int) -> None:
         """Remember the subscribers of a persistent topic that have not reached message `last`."""
-        for key, cursor in cursors.items() if self.has_started else ():
+        if not self.has_started:
+            return
+        for key, cursor in cursors.items():
             if cursor.position < last or (topic, key) in self._lagging:
                 self._lagging[topic, key] = cursor, last
 

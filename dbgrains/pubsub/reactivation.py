@@ -36,7 +36,8 @@ async def reactivate(runtime: TopicRuntime, store: object, only: Sequence[str] |
             if left is None:
                 active = await log_of(store).active() if only is None else only
                 left = {one: None for one in active if one not in runtime.dispatchers and runtime.keep_s(one)}
-            queued, workers = iter(list(left)), range(min(len(left), CONCURRENCY))
+            queued = iter(list(left))  # shared, so each topic goes to one worker
+            workers = range(min(len(left), CONCURRENCY))
             await asyncio.gather(*(_activate_each(runtime.cluster, queued, left) for _ in workers))
         except DbgrainsError as error:
             about = {"text": str(error), "attempt": attempt + 1}

@@ -166,8 +166,12 @@ def _gap_between(topic: str, start: str, found: KeptMessages) -> TopicGap | None
     if start in ("", FIRST) or start.startswith("@"):
         return None
     end = Position.of(found.position)
-    epoch, first = (
-        (found.batches[0].last.epoch, found.batches[0].first) if found.batches else (end.epoch, end.sequence + 1)
-    )
+    if found.batches:
+        epoch, first = found.batches[0].last.epoch, found.batches[0].first
+    else:
+        epoch, first = end.epoch, end.sequence + 1
     missing = first - 1 - Position.of(start).sequence
-    return TopicGap(topic, READER_NAME, epoch, first, missing if missing > 0 else None) if missing else None
+    if not missing:
+        return None
+    has_restarted = missing < 0
+    return TopicGap(topic, READER_NAME, epoch, first, None if has_restarted else missing)

@@ -68,7 +68,8 @@ class Retention:
             topic = self._dead_letter_topic
         matching = [name for name in keep if name == topic or (name[-1:] == "*" and topic.startswith(name[:-1]))]
         if matching:
-            return keep[max(matching, key=lambda name: (name == topic, len(name)))]
+            most_specific = max(matching, key=lambda name: (name == topic, len(name)))  # exact, then the longest prefix
+            return keep[most_specific]
         return max(keep.values(), default=None) if topic == self._dead_letter_topic else None
 
 

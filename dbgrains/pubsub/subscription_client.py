@@ -71,8 +71,10 @@ class SubscriptionClient:
         key: Hashable
         if is_handler(subscriber):
             key = handler_key(subscriber)
-        elif is_own(key := subscriber_of(subscriber, self._cluster), self._cluster):
-            key = self._runtime.handlers.key_of(topic, key.id)
+        else:
+            key = subscriber_of(subscriber, self._cluster)
+            if is_own(key, self._cluster):
+                key = self._runtime.handlers.key_of(topic, key.id)
         return self.order.ticket(topic, key, timeout_s or self._cluster.config.request_timeout_s)
 
     # --- subscribe ---
@@ -103,7 +105,8 @@ class SubscriptionClient:
             raise ConfigError(
                 f"on_gap: {who} is not an actor of this process; listen to TopicGap on its own event stream"
             )
-        change, ticket = _subscribing(TopicSubscription(who, guarantee), start), self._ticket(topic, who, timeout_s)
+        change = _subscribing(TopicSubscription(who, guarantee), start)
+        ticket = self._ticket(topic, who, timeout_s)
         if _is_starting(requests, who):
             await self._subscribe_starting(requests, topic, change, ticket)
             return who
@@ -157,7 +160,8 @@ class SubscriptionClient:
         position = ""
         if own.subscription is not None:
             position = self._runtime.delivery.position(topic, wanted.local_id) or own.position
-            if isinstance(former := own.subscription.subscriber, PID) and former != wanted.subscriber:
+            former = own.subscription.subscriber
+            if isinstance(former, PID) and former != wanted.subscriber:
                 own.former_id = former.member_id
         headers = with_header(None, FORMER_HEADER, own.former_id) if own.former_id else None
         own.subscription, own.resumes = wanted, bool(position)
@@ -204,7 +208,8 @@ class SubscriptionClient:
 
     async def unsubscribe(self, requests: Requests, topic: str, subscriber: Any, timeout_s: float) -> bool:
         """Completes even if the caller is cancelled: a closed WebSocket, for example, unsubscribes in that state."""
-        runtime, ticket = self._runtime, self._ticket(topic, subscriber, timeout_s)
+        runtime = self._runtime
+        ticket = self._ticket(topic, subscriber, timeout_s)  # taken before the task starts, to keep the order of calls
 
         async def change_in_order() -> bool:
             with ticket:
@@ -244,10 +249,12 @@ class SubscriptionClient:
     async def leave(self, until: float) -> None:
         """Unsubscribe all actors of this process, and let them finish their inboxes until a deadline."""
         runtime = self._runtime
-        own = [(topic, one) for topic, some in (await self._own.by_topic(runtime.slices)).items() for one in some]
+        by_topic = await self._own.by_topic(runtime.slices)
+        own = [(topic, one) for topic, subscriptions in by_topic.items() for one in subscriptions]
         queued = iter(own)
         await asyncio.gather(*(self._leave_each(queued, until) for _ in own[:LEAVE_CONCURRENCY]))
-        remote = [(topic, one.local_id) for topic, one in own if topic not in runtime.dispatchers]  # others drain
+        # Topics of this process wait for their subscribers themselves, when they drain.
+        remote = [(topic, one.local_id) for topic, one in own if topic not in runtime.dispatchers]
         await runtime.wait_while(lambda: bool(runtime.delivery.busy_inboxes(remote)), until)
         for inbox in runtime.delivery.busy_inboxes(remote):
             inbox.abort()
@@ -348,7 +355,7 @@ class SubscriptionClient:
         try:
             await may_return.wait()
         finally:
-            may_return.set()
+            may_return.set()  # if the caller was cancelled, this makes `run` log an error that nobody would see
         if task.cancelled():
             raise RequestCancelledError(f"topic {topic!r}: the cluster stopped while a subscription was being changed")
         result = task.result() if task.done() else None

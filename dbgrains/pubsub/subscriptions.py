@@ -154,8 +154,10 @@ class HandlerActors:
 
     def key_of(self, topic: str, local_id: str) -> Hashable:
         """The `handler_key` for which an actor was spawned, if that was for this topic. Otherwise its id."""
-        name = self._names[local_id][0] if local_id in self._names else None
-        return name[1] if name is not None and name[0] == topic else local_id
+        if local_id not in self._names:
+            return local_id
+        (spawned_for, key), _, _ = self._names[local_id]
+        return key if spawned_for == topic else local_id
 
     def is_stopping(self, pid: PID) -> bool:
         """True if the actor has stopped, or is about to."""

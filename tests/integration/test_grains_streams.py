@@ -293,10 +293,10 @@ async def test_a_reader_that_gave_up_its_first_wait_is_not_taken_for_gone(
     caller: Cluster, monkeypatch: pytest.MonkeyPatch
 ):
     signs = []
-    show_presence = grain_streams._show_presence
+    send_keepalives = grain_streams._send_keepalives
     monkeypatch.setattr(grain_streams, "READER_TIMEOUT_S", 0.5)
     monkeypatch.setattr(stream_sources, "READER_TIMEOUT_S", 0.5)
-    monkeypatch.setattr(grain_streams, "_show_presence", lambda reader: signs.append(show_presence(reader)))
+    monkeypatch.setattr(grain_streams, "_send_keepalives", lambda reader: signs.append(send_keepalives(reader)))
     numbers = caller.grain(Feed, "f").numbers(1000)
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0):

@@ -34,7 +34,9 @@ class Liveness:
             self.suspects[cursor] = cursor.location
 
     def members_left(self, cursors: Iterable[Cursor], left: frozenset[str]) -> Iterator[None]:
-        for cursor in list(cursors) if left else ():
+        if not left:
+            return
+        for cursor in list(cursors):
             if cursor.location is not None and cursor.location[1] in left:
                 self.unreachable(cursor)
             yield
@@ -43,7 +45,8 @@ class Liveness:
         """Clear the suspects that are back, and remove those whose grace period has expired."""
         config, now = self._runtime.config, self._runtime.system.now()
         for cursor, location in list(self.suspects.items()):
-            since, is_client = cursor.unreachable_since, location[0].startswith(CLIENT_PREFIX)
+            since = cursor.unreachable_since
+            is_client = location[0].startswith(CLIENT_PREFIX)
             if since is None or not (is_client or self._runtime.has_left(location, members)):
                 cursor.unreachable_since = None
                 self.suspects.pop(cursor, None)

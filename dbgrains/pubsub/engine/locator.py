@@ -52,8 +52,9 @@ class Locator:
         slot until it has its messages. Otherwise the next activation could evict it first."""
         runtime, log = self._runtime, self._log
         grain = cursor.grain
-        if queue is not (own_queue := runtime.searches_of_full_kinds.get(grain.kind, queue)):
-            self._enqueue(cursor, own_queue)
+        kind_queue = runtime.searches_of_full_kinds.get(grain.kind, queue)
+        if kind_queue is not queue:
+            self._enqueue(cursor, kind_queue)
             return
         if not self._is_wanted(cursor):
             return
@@ -72,7 +73,8 @@ class Locator:
         # Grains that are released together share a delivery. So wait for the other searches, but no longer than it
         # would take to send each of their grains a copy.
         self._found.append(cursor)
-        wait_s = min(1.0, log.backlog[1] * self._searching / SENDING_BYTES_PER_S)
+        _, backlog_bytes = log.backlog
+        wait_s = min(1.0, backlog_bytes * self._searching / SENDING_BYTES_PER_S)
         if wait_s < 0.001:
             self._release_found()
         elif len(self._found) == 1:

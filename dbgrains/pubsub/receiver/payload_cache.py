@@ -56,7 +56,8 @@ class PayloadCache:
         """Cache the payloads that `deliver` carries, and add those that it omits. None on a cache miss."""
         if not deliver.cache_from:
             return deliver
-        epochs, carried_from = (deliver.epoch, deliver.kept_epoch), deliver.sequence + deliver.cached_count
+        epochs = (deliver.epoch, deliver.kept_epoch)
+        carried_from = deliver.sequence + deliver.cached_count  # the first message in `deliver.content`
         entry = self._entries.setdefault(deliver.topic, _Entry(epochs))
         self._entries.move_to_end(deliver.topic)
         entry.used_at = self._now()
@@ -65,6 +66,7 @@ class PayloadCache:
             return None
         if content := deliver.content:
             if entry.epochs != epochs or (entry.batches and entry.batches[-1].last.sequence + 1 != carried_from):
+                # The new messages do not continue the cached range, which must stay contiguous.
                 self._drop(entry, len(entry.batches))
                 entry.epochs = epochs
             content.messages(self._serializers)  # decode once, for all slices

@@ -95,7 +95,8 @@ class Series(Generic[SenderT]):
     async def _turns(self, cell: TurnCell) -> Any:
         """Returns the result of the last turn, or `_NEEDS_NEW_CONTEXT`."""
         running, sender, fence, actor = cell._status, self.sender, cell.fence, cell._actor
-        context, task = self._context, asyncio.current_task() if running & MAY_WAIT else None
+        context = self._context
+        task = asyncio.current_task() if running & MAY_WAIT else None
         for message, headers in self._messages:
             if fence is not None and fence.boottime() >= fence.valid_until:
                 break
