@@ -92,7 +92,8 @@ class CompatibilityCheck:
     def _end_discovery(self) -> None:
         node = self._node
         others = {member.address for member in node.topology.members if member.id != node.member.id}
-        if (reason := self.handshakes.stop_expecting(others)) is not None and node.phase in MEMBER_PHASES:
+        reason = self.handshakes.stop_expecting(others)
+        if reason is not None and node.phase in MEMBER_PHASES:
             node.cluster._lifecycle.incompatible(reason)
         else:
             self._discovery_timer = None

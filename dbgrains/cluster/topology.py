@@ -62,7 +62,8 @@ class TopologyListener:
             node.members.trust(member_id)
 
     def block_changed(self, member_id: str, entry: BlockEntry) -> None:
-        node, is_peer = self._node, member_id != self._node.member.id
+        node = self._node
+        is_peer = member_id != node.member.id
         if not entry.blocked:
             if node.remote is not None and is_peer:
                 node.remote.block_list.clear(member_id)
@@ -136,7 +137,10 @@ class TopologyListener:
     def _warn_of_loopback(self, joined: Iterable[Member]) -> None:
         """Warn if a peer on another machine cannot connect to this member, and would soon declare it dead."""
         me = self._node.member
-        if _is_loopback(me) and (peer := next((one for one in joined if one.address and not _is_loopback(one)), None)):
+        if not _is_loopback(me):
+            return
+        peer = next((one for one in joined if one.address and not _is_loopback(one)), None)
+        if peer is not None:
             log.warning(
                 "others may not reach this member", **self._node.log_fields, address=me.address, peer=peer.address,
                 help="only this machine can connect to that address; set RemoteConfig.host or advertised_host",

@@ -60,31 +60,34 @@ def size_of(value: object) -> int:
     if isinstance(value, MemberHeartbeat):
         return ENTRY_BYTES + (len(value.encoded) or _size_of_heartbeat(value))
     if isinstance(value, Value):
-        return ENTRY_BYTES + len(value.payload) + _width(value.type)
+        return ENTRY_BYTES + len(value.payload) + _utf8_size(value.type)
     if isinstance(value, UnknownEntry):
         return len(value.entry)
     if isinstance(value, TokenFloors):
         return ENTRY_BYTES + 10 * len(value.by_shard)
     if isinstance(value, Fingerprints):
-        return ENTRY_BYTES + sum(32 + _width(kind) + _width(print_) for kind, print_ in value.by_kind.items())
+        return ENTRY_BYTES + sum(32 + _utf8_size(kind) + _utf8_size(print_) for kind, print_ in value.by_kind.items())
     if isinstance(value, tuple):
-        return ENTRY_BYTES + sum(64 + _width(id_) + _width(block.by) + _width(block.reason) for id_, block in value)
+        return ENTRY_BYTES + sum(
+            64 + _utf8_size(id_) + _utf8_size(block.by) + _utf8_size(block.reason) for id_, block in value
+        )
     if isinstance(value, Mapping):
-        return ENTRY_BYTES + sum(32 + _width(id_) for id_ in value)
+        return ENTRY_BYTES + sum(32 + _utf8_size(id_) for id_ in value)
     return ENTRY_BYTES
 
 
 def _size_of_heartbeat(heartbeat: MemberHeartbeat) -> int:
     member, counts = heartbeat.member, heartbeat.actor_statistics.actor_count
     return (
-        _width(member.id) + _width(member.address) + _width(heartbeat.version) + _width(heartbeat.stalled)
-        + sum(8 + _width(kind) for kind in member.kinds)
-        + sum(16 + _width(kind) for kind in counts)
-        + sum(16 + _width(name) + _width(text) for name, text in member.labels.items())
+        _utf8_size(member.id) + _utf8_size(member.address)
+        + _utf8_size(heartbeat.version) + _utf8_size(heartbeat.stalled)
+        + sum(8 + _utf8_size(kind) for kind in member.kinds)
+        + sum(16 + _utf8_size(kind) for kind in counts)
+        + sum(16 + _utf8_size(name) + _utf8_size(text) for name, text in member.labels.items())
     )  # fmt: skip
 
 
-def _width(text: str) -> int:
+def _utf8_size(text: str) -> int:
     return len(text) if text.isascii() else len(text.encode(errors="replace"))
 
 
@@ -110,12 +113,13 @@ def request_from_wire(
     digest = None
     if data.HasField("digest"):
         received = data.digest
-        count, high = min(len(received.hashes), len(received.versions)), received.high or HASHES_END
+        count = min(len(received.hashes), len(received.versions))
+        high = received.high or HASHES_END  # which does not fit in 64 bits, and is sent as 0
         if count > GOSSIP_ENTRIES_MAX:
-            count, high = (
-                GOSSIP_ENTRIES_MAX,
-                received.hashes[GOSSIP_ENTRIES_MAX],
-            )  # sorted, so narrow the range
+            # An owner that is in the range but not listed counts as unknown to the sender. The hashes are sorted, so
+            # the range must end at the first one that is dropped.
+            count = GOSSIP_ENTRIES_MAX
+            high = received.hashes[GOSSIP_ENTRIES_MAX]
         digest = Digest(received.low, high, tuple(received.hashes[:count]), tuple(received.versions[:count]))
     return GossipRequest(data.cluster, data.sender, _deltas_from_wire(data.news[:states_max], known), digest)
 
@@ -225,11 +229,12 @@ def _deltas_from_wire(data: Iterable[wire.News], known: State) -> tuple[Delta, .
         entries = []
         for entry in item.entries:
             sequence = entry.sequence
-            if sequence > held:
-                if not entries_left:
-                    break
-                entries_left -= 1
-                entries.append((entry.key, StateEntry(sequence, _value_from_wire(entry))))
+            if sequence <= held:
+                continue
+            if not entries_left:
+                break  # entries are in sequence order, so those decoded so far are a valid delta
+            entries_left -= 1
+            entries.append((entry.key, StateEntry(sequence, _value_from_wire(entry))))
         if entries:
             deltas.append(Delta(owner, item.since, tuple(entries)))
     return tuple(deltas)

@@ -264,8 +264,13 @@ class ConsensusCheck:
             return agreement(state, members, self.keys, lambda value: read(value_of(value)))
         if (found := agreement(state, members, self.keys)) is not None:
             return Agreement(tuple(map(value_of, found.values)))
+
+        def decoded_or_raw(raw: object) -> object:
+            value = value_of(raw)
+            return raw if value is None else value
+
         # Equal values can differ in encoding (dict order), so compare decoded values where decoding succeeds.
-        return agreement(state, members, self.keys, lambda raw: raw if (value := value_of(raw)) is None else value)
+        return agreement(state, members, self.keys, decoded_or_raw)
 
     async def _wait(self, condition: Callable[[], bool], timeout: float) -> None:
         async with asyncio.timeout(check_positive("timeout", timeout)):

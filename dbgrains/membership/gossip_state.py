@@ -127,11 +127,13 @@ def merge(state: State, deltas: Iterable[Delta], now: float) -> tuple[State, tup
             continue
         entries = dict(held.entries)
         for key, entry in fresh:
-            entry = entries[key] = StateEntry(entry.sequence, entry.value, now)
-            updates.append(Update(item.owner, key, entry))
+            received = StateEntry(entry.sequence, entry.value, received_at=now)
+            entries[key] = received
+            updates.append(Update(item.owner, key, received))
         if merged is None:
             merged = dict(state)
-        merged[item.owner] = OwnerEntries(fresh[-1][1].sequence, entries)
+        _, newest = fresh[-1]
+        merged[item.owner] = OwnerEntries(newest.sequence, entries)
     return (state if merged is None else merged), tuple(updates)
 
 
@@ -153,18 +155,22 @@ def truncate(
         if len(taken) >= count_max or bytes_left <= 0:
             break
         size = sum([size_of(entry.value) for _, entry in item.entries])
-        if size > bytes_left:
-            entries: list[tuple[str, StateEntry]] = []
-            for key, entry in item.entries:
-                if (size := size_of(entry.value)) > bytes_left and (taken or entries):
-                    break
-                bytes_left -= size
-                entries.append((key, entry))
-            if entries:
-                taken.append(Delta(item.owner, item.since, tuple(entries)))
-            break
-        bytes_left -= size
-        taken.append(item)
+        if size <= bytes_left:
+            bytes_left -= size
+            taken.append(item)
+            continue
+        # This delta ends the message, with as many of its entries as fit.
+        entries: list[tuple[str, StateEntry]] = []
+        for key, entry in item.entries:
+            entry_size = size_of(entry.value)
+            is_first = not taken and not entries
+            if entry_size > bytes_left and not is_first:
+                break
+            bytes_left -= entry_size
+            entries.append((key, entry))
+        if entries:
+            taken.append(Delta(item.owner, item.since, tuple(entries)))
+        break
     return tuple(taken)
 
 
@@ -203,7 +209,7 @@ class GossipIndex:
         """A digest of at most `count_max` owners. Consecutive values of `turn` cycle through the hash ranges."""
         hashes = self._hashes
         low, high = 0, HASHES_END
-        parts = -(-len(hashes) // count_max)
+        parts = (len(hashes) + count_max - 1) // count_max  # rounded up
         if parts > 1:
             part = turn % parts
             begin, end = part * count_max, (part + 1) * count_max
@@ -226,6 +232,7 @@ class GossipIndex:
                 wanted.append(DeltaRequest(item, held))
             elif held > version:
                 ahead.append((owners[item], version))
+        # The sender has no entries of the owners that are in its digest's range but not in the digest.
         begin = bisect_left(self._hashes, digest.low)
         end = bisect_left(self._hashes, digest.high)
         ahead += [(owners[item], 0) for item in self._hashes[begin:end] if item not in theirs]
@@ -250,6 +257,7 @@ class GossipReplica:
         self._size_of = size_of
         self._index = GossipIndex()
         self._acknowledged: dict[str, int] = {}
+        """By peer: the version of this process's entries that it is known to have."""
         self._purged: dict[str, None] = {}
         """Tombstones of purged owners, oldest first. Without them, a late delta would bring the owner back."""
         self._turn = 0

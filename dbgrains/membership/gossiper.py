@@ -163,7 +163,9 @@ class Gossiper(Process):
 
         If two sides of a partition have blocked each other, neither would otherwise connect to the other again.
         """
-        if self._remote is not None and (members := self.machine.blocked_but_listed):
+        if self._remote is None:
+            return
+        if members := self.machine.blocked_but_listed:
             self._split_checks += 1
             member = members[self._split_checks % len(members)]
             self._remote.greet_blocked(member.address, member.id)
@@ -212,7 +214,9 @@ class Gossiper(Process):
                 done.set_result(None)
 
         for member in members:
-            self._request(member, probe, 2 * self._timeout_s, partial(finish, member.id), partial(finish, member.id))
+            on_result = partial(finish, member.id)
+            # The member may spend one whole timeout on its own probe before it replies.
+            self._request(member, probe, 2 * self._timeout_s, on_reply=on_result, on_failure=on_result)
         if members:
             await done
         return results

@@ -72,8 +72,9 @@ class JoinCheck:
 
         `addresses` are those of the other members in its view.
         """
-        misfits, self._incompatible = self._incompatible or {}, None
-        unlisted = [reason for address, reason in misfits.items() if address not in addresses]
+        incompatible = self._incompatible or {}
+        self._incompatible = None
+        unlisted = [reason for address, reason in incompatible.items() if address not in addresses]
         return unlisted[0] if len(unlisted) > len(addresses) else None
 
     def must_wait(self, earlier: Collection[str]) -> bool:
@@ -88,7 +89,9 @@ class JoinCheck:
         """
         if self._is_accepted_by_member or not self._rejections:
             return None
-        return self._reason_of_majority(earlier, self._rejections) if waits else next(iter(self._rejections.values()))
+        if waits:
+            return self._reason_of_majority(earlier, self._rejections)
+        return next(iter(self._rejections.values()))  # no member has accepted in time, so one rejection decides
 
     def reason_to_stop(self, earlier: Collection[str], members: Collection[str]) -> str | None:
         """Return the reason why this process must stop although it has joined, or None.

@@ -48,6 +48,7 @@ class MemberList:
         self._find_unreachable = unreachable
         self._blocked: frozenset[str] = frozenset()
         self._suspected: dict[str, float] = {}
+        """By member ID: the time until which placement avoids it."""
         self._waiting: set[asyncio.Future[None]] = set()
         self.topology = Topology()
         """The current members, as a `Topology`."""
@@ -88,7 +89,8 @@ class MemberList:
     def update(self, members: Iterable[Member] | Topology, blocked: frozenset[str] = frozenset()) -> None:
         """Replace the topology. `blocked` has the ids of evicted members."""
         new = members if isinstance(members, Topology) else Topology(members)
-        old, self._blocked = self.topology, blocked
+        old = self.topology
+        self._blocked = blocked
         if new == old:
             return
         self.topology = new

@@ -343,10 +343,13 @@ class Membership:
         others = [member for member in self.view.members if member.id != self.my_id]
         steps: list[Step] = []
         since = 0
-        while (deltas := self._gossip.own_deltas(since)) and deltas[0].entries:  # the newest entry is in the last one
+        while True:  # the entries may need several messages, and the newest, which announces the leave, comes last
+            deltas = self._gossip.own_deltas(since)
+            if not deltas or not deltas[0].entries:
+                return steps
             steps += [Push(member, GossipRequest(self.cluster, self.my_id, deltas)) for member in others]
-            since = deltas[0].entries[-1][1].sequence
-        return steps
+            _, last_sent = deltas[0].entries[-1]
+            since = last_sent.sequence
 
     # --- a gossip round -----------------------------------------------------------------------------------
 
@@ -365,7 +368,8 @@ class Membership:
         return self._take_steps()
 
     def _check_own_lag(self, now: float) -> None:
-        before, self.health = self.health.ticked_at, replace(self.health, ticked_at=now)
+        before = self.health.ticked_at
+        self.health = replace(self.health, ticked_at=now)
         if before is None:
             return
         lag_s = now - before - self._config.gossip.interval_s
@@ -388,7 +392,8 @@ class Membership:
         ]
         chosen = self._order.shuffled(urgent)[:fanout]
         regular = self._order.take(fanout, lambda: [m.id for m in self.view.members if m.id != self.my_id])
-        for id_ in (*chosen, *(id_ for id_ in regular if id_ in self.view)):
+        chosen += [id_ for id_ in regular if id_ in self.view]  # members may have left since the pass was shuffled
+        for id_ in chosen:
             member, peer = self._monitored(id_), self.peers.get(id_)
             if member is not None and peer is not None and not peer.awaits_reply:
                 request = GossipRequest(self.cluster, self.my_id, *self._gossip.request_for(id_))
@@ -410,13 +415,19 @@ class Membership:
         if now - self._last_in_minority_at < self._config.failure_detection.unreachable_s:
             return
         for id_, peer in list(self.peers.items()):
-            member = None if peer.contact.is_reachable else self._monitored(id_)
-            if member is not None and (reason := self._reason_to_block(member, peer.contact, now)):
+            if peer.contact.is_reachable:
+                continue
+            member = self._monitored(id_)
+            if member is None:
+                continue
+            if reason := self._reason_to_block(member, peer.contact, now):
                 self._apply_blocks(self.block_list.block(id_, reason, self.my_id, now, wall), now)
 
     def _reason_to_block(self, member: Member, contact: ContactHistory, now: float) -> str:
         """The reason to declare `member` dead: it is silent, or cannot be connected to. Empty if there is none yet."""
-        health, spread_s, detection = self.health, self._spread_s(), self._config.failure_detection
+        health = self.health
+        spread_s = self._spread_s()
+        detection = self._config.failure_detection
         heartbeat_s = self._config.gossip.heartbeat_interval_s
         if contact.suspected_at is not None:
             votes = self._suspicion_votes(member.id, contact.incarnation, contact.suspected_at)
@@ -452,13 +463,13 @@ class Membership:
             for other in electorate
             if other == self.my_id or (self._is_reachable(other) and self.peers[other].contact.last_seen_at >= since)
         ]
-        return Votes(len(voters), len(electorate) - 1, is_majority(reachable, electorate))
+        return Votes(voters=len(voters), others=len(electorate) - 1, majority=is_majority(reachable, electorate))
 
     def _connection_votes(self, id_: str) -> Votes:
         """Count the votes that a member accepts no connections. The member cannot refute these."""
         electorate = self._electorate()
-        voters = self._voters(GossipKeys.UNREACHED, id_, 0, electorate)
-        return Votes(len(voters), len(electorate) - 1, is_majority(voters, electorate))
+        voters = self._voters(GossipKeys.UNREACHED, id_, incarnation=0, electorate=electorate)
+        return Votes(voters=len(voters), others=len(electorate) - 1, majority=is_majority(voters, electorate))
 
     def _electorate(self) -> list[str]:
         """The view plus the missing members, which may be the larger side of a partition."""
@@ -625,7 +636,8 @@ class Membership:
         if not isinstance(heartbeat, MemberHeartbeat) or heartbeat.member.id != id_ or id_ not in self.state:
             return False
         peer = self._peer(id_, now)
-        is_first, peer.heartbeat = peer.heartbeat is None, heartbeat
+        is_first = peer.heartbeat is None
+        peer.heartbeat = heartbeat
         self._set_relief(id_, heartbeat.relief)
         if not heartbeat.state.hosts:
             peer.missing = None
@@ -716,7 +728,8 @@ class Membership:
             # Leaving, or being replaced at its address, explains a departure. Blocked members have no record any more.
             member = before.get(id_) or peer.missing
             was_hosting = self._role is not Role.CLIENT and peer.heartbeat is not None and peer.heartbeat.state.hosts
-            peer.missing = member if was_hosting and member is not None and member.address not in addresses else None
+            is_address_vacant = member is not None and member.address not in addresses
+            peer.missing = member if was_hosting and is_address_vacant else None
             if id_ not in view:
                 peer.failed_requests = 0
         if self._me is not None:
@@ -729,7 +742,8 @@ class Membership:
         Entries of a member that was gone before this process first saw it are not relayed. Otherwise each new member
         would pass them to the next, and they would survive for as long as members keep being replaced.
         """
-        purge_before, withhold_before = now - self._config.gossip.forget_after_s, now - self._grace_s()
+        purge_before = now - self._config.gossip.forget_after_s
+        withhold_before = now - self._grace_s()
         gone, withheld = set(), set()
         for id_ in self.state:
             # Keep listed members. Without its "left" heartbeat, a stale list would put a member back in the view.
@@ -741,8 +755,10 @@ class Membership:
                     withheld.add(id_)
         self._gossip.withheld = frozenset(withheld)
         # Purge missing members together. One by one, the electorate would shrink until a minority could block the rest.
-        if gone and not gone >= (missing := self._missing_ids()):
-            gone -= missing
+        if gone:
+            missing = self._missing_ids()
+            if not missing.issubset(gone):
+                gone -= missing
         if gone:
             self._purge(gone)
 
@@ -765,7 +781,9 @@ class Membership:
     def _spread_s(self) -> float:
         """Estimated time for a gossip update to reach all members."""
         gossip = self._config.gossip
-        return gossip.interval_s * (1 + math.ceil(math.log(max(1, len(self.view)), 1 + gossip.fanout)))
+        # Each round multiplies the informed members by 1 + fanout. The update may wait one interval for the first.
+        rounds = math.ceil(math.log(max(1, len(self.view)), 1 + gossip.fanout))
+        return gossip.interval_s * (1 + rounds)
 
     def _set_relief(self, member_id: str, relief: float) -> None:
         if relief != self.reliefs.get(member_id, 0.0):
@@ -836,4 +854,6 @@ def members_of(
 def is_majority(part: Collection[str], members: Collection[str]) -> bool:
     """True if `part` has more than half of `members`, or exactly half including the oldest. Ids must be distinct."""
     count = sum(1 for id in members if id in part)
-    return 2 * count > len(members) or (2 * count == len(members) > 0 and min(members, key=by_age) in part)
+    if members and 2 * count == len(members):
+        return min(members, key=by_age) in part
+    return 2 * count > len(members)

@@ -133,7 +133,9 @@ class EndpointManager:
         """
         address, member_id = key
         peers = [peer for known, peer in self.peers.items() if known[0] == address and member_id in ("", known[1])]
-        for endpoint in [peer.on(lane) for peer in peers] + [one for peer in peers for one in peer.endpoints]:
+        on_this_lane = [peer.on(lane) for peer in peers]
+        on_any_lane = [one for peer in peers for one in peer.endpoints]
+        for endpoint in on_this_lane + on_any_lane:
             if endpoint is not None and endpoint.link is not None:
                 return endpoint
         if member_id and self.parts.system.clock.now() < self.joined_at + CLIENT_CONNECTS_S:
@@ -188,14 +190,16 @@ class EndpointManager:
         """True if a stream to the peer is open on either lane."""
         return key in self.peers and any(endpoint.link is not None for endpoint in self.peers[key].endpoints)
 
-    def _at(self, address: str) -> list[Peer]:
+    def _peers_at(self, address: str) -> list[Peer]:
         return [peer for key, peer in self.peers.items() if key[0] == address]
 
     # --- reports from endpoints ---------------------------------------------------------------------------
 
     def connected(self, endpoint: Endpoint, hello: Hello) -> None:
         """A stream is open. If it reaches a new incarnation, move or end the watches on the previous one."""
-        key, events, neighbors = endpoint.key, self.parts.system.event_stream, self._at(endpoint.address)
+        key = endpoint.key
+        events = self.parts.system.event_stream
+        neighbors = self._peers_at(endpoint.address)
         for neighbor in neighbors:
             neighbor.warnings.clear()
         peer = self.peers.get(key)
@@ -232,7 +236,7 @@ class EndpointManager:
     def warn_once(self, event: str, endpoint: Endpoint, reason: str) -> None:
         """Log a warning once per address. A process has up to four endpoints, and they fail together."""
         peer = self.peers.get(endpoint.key)
-        if peer is not None and not any(event in neighbor.warnings for neighbor in self._at(endpoint.address)):
+        if peer is not None and not any(event in neighbor.warnings for neighbor in self._peers_at(endpoint.address)):
             peer.warnings.add(event)
             log.warning(event, peer=endpoint.address, member=peer.incarnation or endpoint.member_id, reason=reason)
 
@@ -250,14 +254,15 @@ class EndpointManager:
         may continue as another incarnation, so watchers are notified only if a probe finds that it has not.
         """
         self._declare_gone(key, reason, is_final=is_final)
-        is_client = key[0].startswith(CLIENT_PREFIX)
-        if may_rejoin and key[1] and not is_client and self._watches.is_watching(key):
+        address, member_id = key
+        is_client = address.startswith(CLIENT_PREFIX)
+        if may_rejoin and member_id and not is_client and self._watches.is_watching(key):
             self._watches.watchers_gone(key)
             self._probe("successor", key, self._follow_successor)
         else:
             self._watches.peer_gone(key)
             if is_client:  # a PID without a member ID may refer to this client too
-                self._watches.peer_gone((key[0], ""))
+                self._watches.peer_gone((address, ""))
 
     def _declare_gone(self, key: PeerKey, reason: str, *, is_final: bool) -> None:
         address, member_id = key
@@ -274,7 +279,9 @@ class EndpointManager:
 
     def _remove(self, key: PeerKey, reason: str, error_of: Callable[[str], DbgrainsError] | None = None) -> Peer | None:
         peer = self.peers.pop(key, None)
-        for endpoint in [] if peer is None else peer.endpoints:
+        if peer is None:
+            return None
+        for endpoint in peer.endpoints:
             endpoint.close(reason, error_of)
             self._stopping.spawn(endpoint.stop(), "dbgrains-endpoint-stop")
         return peer
@@ -302,7 +309,8 @@ class EndpointManager:
         peer = self.peers.get(key)
         if peer is None or peer.has_messages or self._watches.concerns(key):
             return
-        if not any(one.link is not None and (self.is_client or one.send_queue.has_had_sends) for one in peer.endpoints):
+        connected = [endpoint for endpoint in peer.endpoints if endpoint.link is not None]
+        if not any(self.is_client or endpoint.send_queue.has_had_sends for endpoint in connected):
             self._remove(key, "no longer needed")
 
     def _check_idle_later(self) -> None:

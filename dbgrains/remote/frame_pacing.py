@@ -49,16 +49,18 @@ class FramePacing:
         """Record responses: at least one, in any order."""
         if max(request_ids) > self._after_id:
             self.wanted = 0
-        if self.watched is not None:
-            after_id, last_id, sent_at = self.watched
-            first = min([request_id for request_id in request_ids if request_id > after_id], default=None)
-            if first is not None:
-                self.watched = None
-                if first <= last_id:
-                    worth_s = min(WAIT_FACTOR * (now - sent_at), self._wait_max_s)
-                    self._limit_s += _SMOOTHING * (worth_s - self._limit_s)
-                else:
-                    self._limit_s /= 2
+        if self.watched is None:
+            return
+        after_id, last_id, sent_at = self.watched
+        first_id = min([request_id for request_id in request_ids if request_id > after_id], default=None)
+        if first_id is None:
+            return  # all are responses to frames before the measured one
+        self.watched = None
+        if first_id <= last_id:
+            target_s = min(WAIT_FACTOR * (now - sent_at), self._wait_max_s)
+            self._limit_s += _SMOOTHING * (target_s - self._limit_s)
+        else:  # a later frame has overtaken the measured one
+            self._limit_s /= 2
 
     def wait_s(self, waiting: int, now: float) -> float:
         """The longest delay for `waiting` queued messages. 0 means send now."""

@@ -246,7 +246,7 @@ class SendQueue:
         """
         self._message_bytes_max, self._encode = message_bytes_max, encode
         self._drop_ended_rows()
-        checked = [(delivery, self._invalid(delivery)) for delivery in self.queue]
+        checked = [(delivery, self._error_if_unsendable(delivery)) for delivery in self.queue]
         self._set_queue([delivery for delivery, error in checked if error is None])
         rejected = [(delivery, error) for delivery, error in checked if error is not None]
         for delivery, _ in rejected:
@@ -256,7 +256,7 @@ class SendQueue:
             delivery.fail(error)
         return [delivery for delivery, _ in rejected if not delivery.request_id]
 
-    def _invalid(self, delivery: Delivery) -> DbgrainsError | None:
+    def _error_if_unsendable(self, delivery: Delivery) -> DbgrainsError | None:
         if len(delivery.payload) > self._message_bytes_max:
             return too_large(split_wire_type(delivery.wire)[1], len(delivery.payload), self._message_bytes_max)
         return None if delivery.extras is None else rejection(delivery.extras[0])
@@ -271,7 +271,7 @@ class SendQueue:
             taken, size = take_rows(queue, count_max, bytes_max, Delivery._fields.index("payload"))
             self.bytes_waiting -= size
         if self._has_ended_rows:
-            taken = self._live(taken)
+            taken = self._without_ended(taken)
             self._has_ended_rows = bool(self.queue)
         for delivery in reversed(taken):
             if delivery.request_id and delivery.extras is not SYSTEM_EXTRAS:
@@ -281,12 +281,12 @@ class SendQueue:
             self._admit()
         return taken
 
-    def _live(self, rows: list[Delivery]) -> list[Delivery]:
+    def _without_ended(self, rows: list[Delivery]) -> list[Delivery]:
         return [delivery for delivery in rows if not delivery.request_id or delivery.request_id in self.calls]
 
     def _drop_ended_rows(self) -> None:
         if self._has_ended_rows:
-            self._set_queue(self._live(self.queue))
+            self._set_queue(self._without_ended(self.queue))
             self._has_ended_rows = False
 
     def _set_queue(self, rows: list[Delivery]) -> None:
@@ -327,7 +327,7 @@ class SendQueue:
                 if entry.message is not None:
                     wire, payload = self._encode(entry.message)
                     delivery = self.calls[entry.request_id] = delivery._replace(wire=wire, payload=payload)
-                error = self._invalid(delivery)
+                error = self._error_if_unsendable(delivery)
             except MessageError as raised:
                 error = raised
             if error is not None:
@@ -378,7 +378,7 @@ class SendQueue:
         self._earliest_deadline = min((deadline for deadline in deadlines.values() if deadline > now), default=math.inf)
         if self._earliest_deadline < math.inf:
             self._set_timer(self._earliest_deadline)
-        self._for_each([id for id, deadline in deadlines.items() if deadline <= now], self.expire)
+        self._fail_each([id for id, deadline in deadlines.items() if deadline <= now], self.expire)
 
     def lose_taken(self, reason: str) -> None:
         """The stream has broken: fail the requests that it had taken, which may have run.
@@ -388,15 +388,19 @@ class SendQueue:
         returned to the dispatcher too, in the same event-loop iteration, before a new call can get between them.
         """
         queued = {delivery.request_id for delivery in self.queue}
-        self._set_queue([one for id, one in self.calls.items() if one.is_system and id not in queued] + self.queue)
+        unacknowledged = [one for id, one in self.calls.items() if one.is_system and id not in queued]
+        self._set_queue(unacknowledged + self.queue)
         lost = [one for id, one in self.calls.items() if id <= self.taken_id and not one.is_system]
         for delivery in lost:
             del self.calls[delivery.request_id]
         retried = {_grain_of(one) for one in lost if one.call is not None and one.call.repeatable} - {None}
         returned = [one for one in self.calls.values() if _grain_of(one) in retried] if retried else []
-        grains = set(map(_grain_of, returned))
-        if len(returned) + sum(_grain_of(one) in grains for one in lost) > RETURNED_MAX:
-            returned, grains = [], set()
+        # The requests to these grains must fail in this iteration: first the lost ones, which were posted first.
+        ordered_grains = set(map(_grain_of, returned))
+        ordered_count = len(returned) + sum(_grain_of(one) in ordered_grains for one in lost)
+        if ordered_count > RETURNED_MAX:
+            returned = []
+            ordered_grains = set()
         for delivery in returned:
             self.cancel(delivery.request_id)
         self._drop_ended_rows()
@@ -409,11 +413,11 @@ class SendQueue:
             delivery.fail(ConnectionLostError(f"{broken} while {delivery.target} had the request: {reason}"))
 
         for delivery in lost:
-            if _grain_of(delivery) in grains:
+            if _grain_of(delivery) in ordered_grains:
                 lose(delivery)
         for delivery in returned:
             delivery.fail(UnreachableError(f"{broken}: {reason}. The request to {delivery.target} never left."))
-        self._for_each([one for one in lost if _grain_of(one) not in grains], lose)
+        self._fail_each([one for one in lost if _grain_of(one) not in ordered_grains], lose)
 
     def fail_waiting(self, error_of: Callable[[str], DbgrainsError]) -> None:
         """Fail the requests that have not been sent, each with `error_of(target)`. Other messages stay queued."""
@@ -422,15 +426,16 @@ class SendQueue:
             self.cancel(delivery.request_id)
         self._clear_line()
         self._drop_ended_rows()
-        self._for_each(waiting, lambda delivery: delivery.fail(error_of(delivery.target)))
+        self._fail_each(waiting, lambda delivery: delivery.fail(error_of(delivery.target)))
 
     async def wait_for_failures(self) -> None:
         """Wait until every failed request has its error. Before that, a new stream could overtake their retries."""
         while self._failing:
             await asyncio.wait(self._failing)
 
-    def _for_each(self, requests: Sequence[T], fail: Callable[[T], None]) -> None:
+    def _fail_each(self, requests: Sequence[T], fail: Callable[[T], None]) -> None:
         """Call `fail` for each request in order, over several event-loop iterations if there are many."""
+        # `map` is lazy: each step of `work` fails one request, and `spread` continues where this loop stops.
         work: Iterator[None] = map(fail, requests)
         for _ in islice(work, None if self._slices is None else FAILED_INLINE_MAX):
             pass
@@ -454,6 +459,7 @@ class _Sends:
 
     count = 0
     before_receipt = 0
+    """The value of `count` when the last receipt was requested."""
     are_closed = False
 
 

@@ -39,6 +39,7 @@ class RemoteWatches:
         self.keys_of: Callable[[str], list[PeerKey]] = lambda _: []
         """Returns the peers at which a member ID is connected. Set by the `EndpointManager`."""
         self._watched: dict[PeerKey, set[tuple[PID, str]]] = defaultdict(set)
+        """By peer: each remote watcher, with the ID of the local actor that it watches."""
 
     def watching(self, watched: PID, watcher: PID) -> None:
         """A local `watcher` watches a remote actor."""
@@ -54,7 +55,8 @@ class RemoteWatches:
         """
         address, pair = watched.address, (watched.id, watcher.id)
         present = watched
-        for key in [key for key, watches in self._watching.items() if key[0] == address and pair in watches]:
+        keys = [key for key, watches in self._watching.items() if key[0] == address and pair in watches]
+        for key in keys:
             pids, _ = self._watching[key][pair]
             others = [pid for pid in pids if not may_be_of_one_process(pid, watched)]
             if not others:

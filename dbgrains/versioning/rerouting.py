@@ -64,13 +64,17 @@ class Rerouting:
 
     def _is_version_mismatch(self, call: ClusterCall, error: DbgrainsError, member_id: str) -> bool:
         """False if the call itself is invalid, so that a member of any version would reject it."""
-        message, is_unknown = call.message, isinstance(error, UnknownMessageTypeError)
+        message = call.message
+        is_unknown = isinstance(error, UnknownMessageTypeError)
         if not isinstance(message, CallMessage):
             return is_unknown
         return not self._contracts.agrees(member_id, message.method) and (is_unknown or message.method.reads(message))
 
     async def _wait_for_member(self, call: ClusterCall, members: tuple[str, ...]) -> Member:
-        """The dispatcher cancels this at the call's deadline."""
+        """Wait for a member that may be new enough for the call. The dispatcher cancels this at the call's deadline.
+
+        `members` has one ID for each rejection so far, oldest first.
+        """
         dispatcher = self._dispatcher
         times = members.count(members[-1])
         if times > 1:  # the grain is still there: its turn is long, or no newer member can take it over
@@ -101,7 +105,8 @@ class Rerouting:
         if isinstance(call.message, CallMessage):
             too_old |= self._contracts.members_without(call.message.method)
         hosts = self._dispatcher.members.topology.hosting(call.kind)
-        for avoid in (too_old.union(host.id for host in hosts if not is_older(members[-1], host.id)), too_old):
+        not_newer = {host.id for host in hosts if not is_older(members[-1], host.id)}
+        for avoid in (too_old | not_newer, too_old):
             member = await self._dispatcher.lookup.locate(ClusterIdentity(call.kind, call.identity), avoid)
             if member is not None and member.id not in avoid:
                 return member

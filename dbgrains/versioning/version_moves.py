@@ -93,10 +93,12 @@ class VersionMoves:
             return admission
         # The grain's current turn may be waiting for a call that is parked here, and the grain cannot move before that
         # turn ends. Break the deadlock by sending such calls back.
-        own = call_name(grain.kind, grain.identity, "")
-        self._redirect(
-            pending, moved(pending, owner), lambda headers: any(c.startswith(own) for c in calls_in(headers))
-        )
+        prefix = call_name(grain.kind, grain.identity, "")  # without a method, it matches every call to the grain
+
+        def comes_from_grain(headers: Headers | None) -> bool:
+            return any(call.startswith(prefix) for call in calls_in(headers))
+
+        self._redirect(pending, moved(pending, owner), comes_from_grain)
         return Later(RETRY_S, f"it is still active on {owner.member_id}, whose version is too old for this call")
 
     def on_activation_failed(self, pending: PendingActivation, error: ActivationFailedError) -> None:
@@ -109,9 +111,10 @@ class VersionMoves:
             return
         loads = node.gossiper.machine.loads(kind)
         hosts = node.topology.hosting(kind)
-        others = frozenset(host.id for host in hosts if not (loads.get(host.id) and is_older(host.id, node.member.id)))
-        member = node.choose_member(kind, pending.identity, others)
-        if member is None or member.id in others:
+        working = {host.id for host in hosts if loads.get(host.id) and is_older(host.id, node.member.id)}
+        avoid = frozenset(host.id for host in hosts) - working
+        member = node.choose_member(kind, pending.identity, avoid)
+        if member is None or member.id in avoid:
             return
         if kind not in self._failing:
             log.warning(

@@ -85,6 +85,12 @@ _PART_BYTES_MIN: Final = 1_000
 
 _ABANDONED_MAX: Final = 1_000
 
+_PREFIX_BYTES: Final = 5
+"""The size of the prefix of a gRPC message: a compression flag and a 32-bit length."""
+
+_GRPC_RESOURCE_EXHAUSTED: Final = 8
+_GRPC_INTERNAL: Final = 13
+
 _FRAME: Final = struct.Struct(">HBBBI")
 """Frame header: length (16 and 8 bits), type, flags, stream."""
 
@@ -174,6 +180,7 @@ class Http2Stream(Arrivals):
         self.partial = bytearray()
         """An incomplete message."""
         self._need = 0
+        """The size that `partial` must reach before it is parsed again."""
         self._unsent: deque[bytes | memoryview] = deque()
         self._trailers: HeaderList | None = None
         self._is_end_sent = False
@@ -191,7 +198,7 @@ class Http2Stream(Arrivals):
         `on_capacity`.
         """
         connection = self.connection
-        size = len(message) + 5
+        size = len(message) + _PREFIX_BYTES
         if (
             size > self.window
             or size > connection.window
@@ -204,7 +211,7 @@ class Http2Stream(Arrivals):
         self.window -= size
         connection.window -= size
         connection.control_frames_left += 2
-        connection.output(_pack_message(size >> 8, size & 0xFF, DATA, 0, self.id, 0, size - 5) + message)
+        connection.output(_pack_message(size >> 8, size & 0xFF, DATA, 0, self.id, 0, size - _PREFIX_BYTES) + message)
         if connection.is_full:
             self._wants_capacity = True
             return False
@@ -238,13 +245,12 @@ class Http2Stream(Arrivals):
             capacity = min(self.window, connection.window, connection.frame_bytes_max)
             data = unsent.popleft()
             if len(data) > capacity:
-                if capacity > 0:
-                    rest = memoryview(data)
-                    data = rest[:capacity]
-                    unsent.appendleft(rest[capacity:])
-                else:
+                if capacity <= 0:
                     unsent.appendleft(data)
-                    return
+                    return  # the peer's next window update calls `flush`
+                whole = memoryview(data)
+                data = whole[:capacity]
+                unsent.appendleft(whole[capacity:])
             size = len(data)
             self.window -= size
             connection.window -= size
@@ -286,30 +292,32 @@ class Http2Stream(Arrivals):
                 return
             data, at, end = bytes(self.partial), 0, len(self.partial)
             self.partial = bytearray()
-        self._need = 5
-        while end - at >= 5:
+        self._need = _PREFIX_BYTES
+        while end - at >= _PREFIX_BYTES:
             is_compressed, size = _unpack_prefix(data, at)
             if is_compressed:
-                self.reject(13, "a message is compressed, and its stream said nothing of that")
+                self.reject(_GRPC_INTERNAL, "a message is compressed, and its stream said nothing of that")
                 return
             if size > self.message_bytes_max:
-                self.reject(8, f"Received message larger than max ({size} vs. {self.message_bytes_max})")
+                self.reject(
+                    _GRPC_RESOURCE_EXHAUSTED, f"Received message larger than max ({size} vs. {self.message_bytes_max})"
+                )
                 return
-            stop = at + 5 + size
+            stop = at + _PREFIX_BYTES + size
             if stop > end:
-                self._need = 5 + size
+                self._need = _PREFIX_BYTES + size
                 break
-            self.arrived(data[at + 5 : stop])
+            self.arrived(data[at + _PREFIX_BYTES : stop])
             at = stop
         if at < end:
             self.partial += memoryview(data)[at:end]
 
     def arrived(self, frame: bytes) -> None:
-        self.held_bytes += len(frame) + 5
+        self.held_bytes += len(frame) + _PREFIX_BYTES
         super().arrived(frame)
 
     def taken(self, frame: bytes) -> None:
-        self.held_bytes -= len(frame) + 5
+        self.held_bytes -= len(frame) + _PREFIX_BYTES
         if self.uncredited - self.held_bytes > _CREDIT_BYTES:
             self.connection.credit(self)
 
@@ -403,6 +411,7 @@ class Http2Connection:
         """An incomplete frame. `_need` is its full size."""
         self._need = len(self._preface) or _FRAME.size
         self._last_id = -1
+        """The last stream that this side has opened. Clients use odd IDs, so the first one is 1."""
         self._abandoned: dict[int, None] = {}
         """Streams that this side closed first. Late frames for them are discarded."""
 
@@ -449,7 +458,8 @@ class Http2Connection:
     def tick(self) -> bool:
         """Renew the allowance of control frames. Returns True if anything was received since the last call."""
         # Keep some of the allowance that our messages earned, because their window updates may be in flight.
-        self.control_frames_left = min(max(self.control_frames_left, CONTROL_FRAMES_MAX), 10 * CONTROL_FRAMES_MAX)
+        renewed = max(self.control_frames_left, CONTROL_FRAMES_MAX)
+        self.control_frames_left = min(renewed, 10 * CONTROL_FRAMES_MAX)
         for stream in self.streams.values():
             # Shows liveness to a peer on a slow connection, whose ping is queued behind its data.
             if stream.uncredited - stream.held_bytes > _COPY_BYTES_MAX:
@@ -510,14 +520,15 @@ class Http2Connection:
             # Fast path: one whole message in one whole frame.
             high, low, kind, flags, stream_id, is_compressed, size = _unpack_message(data)
             if (
-                not (kind or flags or is_compressed)
+                kind == DATA
+                and not (flags or is_compressed)
                 and size == len(data) - _MESSAGE.size
-                and high << 8 | low == size + 5
+                and (high << 8 | low) == size + _PREFIX_BYTES
                 and (stream := self.streams.get(stream_id)) is not None
                 and not (stream.is_paused or stream.partial or stream.is_peer_finished or self._block)
                 and size <= stream.message_bytes_max
             ):
-                stream.uncredited += size + 5
+                stream.uncredited += size + _PREFIX_BYTES
                 if stream.uncredited > _CREDIT_BYTES:
                     self.credit(stream)
                 stream.receiver.frame_received(data[_MESSAGE.size :])
@@ -571,7 +582,13 @@ class Http2Connection:
             self._rest += memoryview(data)[at:]
 
     def _on_data(self, stream_id: int, flags: int, data: bytes, at: int, end: int) -> None:
-        """Pass the DATA frame in `data[at:end]` to its stream. Flow control counts its padding too."""
+        """Pass the DATA frame in `data[at:end]` to its stream, and account for it in flow control.
+
+        Each byte, padding included, uses up the peer's window (`uncredited`) until `credit` returns it. Whole messages
+        that wait for a paused receiver (`held_bytes`) are not credited, which is what slows the peer down. The bytes of
+        an incomplete message (`partial`) are credited, or a message larger than the window could never arrive. So the
+        window alone does not limit memory, and `_check_buffered` must.
+        """
         size = end - at
         stream = self.streams.get(stream_id)
         if stream is None or stream.is_peer_finished:
@@ -583,17 +600,18 @@ class Http2Connection:
         stream.uncredited += size
         if stream.uncredited > WINDOW_BYTES:
             stream.reset(FLOW_CONTROL_ERROR, f"{self.peer} sent more than it may")
-            self._count_control_frame()
+            self._count_frame_without_message()
             return
         if at < end:
             stream.data_received(data, at, end)
         else:
-            self._count_control_frame()
+            self._count_frame_without_message()
         if flags & END_STREAM:
             stream.peer_finished()
         if stream.partial or stream.held_bytes:
             self._check_buffered()
-        if stream.uncredited - stream.held_bytes > _CREDIT_BYTES and stream_id in self.streams:
+        consumed_bytes = stream.uncredited - stream.held_bytes
+        if consumed_bytes > _CREDIT_BYTES and stream_id in self.streams:
             self.credit(stream)
 
     def _check_buffered(self) -> None:
@@ -602,8 +620,8 @@ class Http2Connection:
         if buffered > self._buffered_bytes_max:
             raise Http2Error(ENHANCE_YOUR_CALM, f"{buffered} bytes wait in unfinished messages")
 
-    def _count_control_frame(self) -> None:
-        """Fail a connection that is flooded with control frames."""
+    def _count_frame_without_message(self) -> None:
+        """Fail a connection that is flooded with control frames, or with DATA frames that deliver nothing."""
         self.control_frames_left -= 1
         if self.control_frames_left < 0:
             raise Http2Error(ENHANCE_YOUR_CALM, "too many frames that carry no message")
@@ -618,13 +636,13 @@ class Http2Connection:
             )
 
     def _on_control_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
-        self._count_control_frame()
+        self._count_frame_without_message()
         if len(payload) != _SIZES.get(kind, len(payload)):
             raise Http2Error(FRAME_SIZE_ERROR, f"a frame of type {kind} has {len(payload)} bytes")
         if (kind in _OF_A_STREAM and not stream_id) or (kind in _OF_THE_CONNECTION and stream_id):
             raise Http2Error(PROTOCOL_ERROR, f"a frame of type {kind} came for stream {stream_id}")
         if kind == WINDOW_UPDATE:
-            self._window_update(stream_id, int.from_bytes(payload, "big") & _WINDOW_MAX)
+            self._on_window_update(stream_id, int.from_bytes(payload, "big") & _WINDOW_MAX)
         elif kind == PING:
             if not flags & ACK:
                 self.output(frame(PING, ACK, 0, payload))
@@ -632,20 +650,23 @@ class Http2Connection:
             self._on_settings(flags, payload)
         elif kind == HEADERS:
             start, end = _without_padding(payload, 0, len(payload)) if flags & PADDED else (0, len(payload))
-            self._header_block(stream_id, flags, payload[start + 5 * bool(flags & HAS_PRIORITY) : end])
+            if flags & HAS_PRIORITY:
+                start += _SIZES[PRIORITY]
+            self._on_header_fragment(stream_id, flags, payload[start:end])
         elif kind == CONTINUATION:
             if self._block is None:
                 raise Http2Error(PROTOCOL_ERROR, "a header block continues that was not begun")
-            self._header_block(stream_id, self._block[1] | flags & END_HEADERS, payload)
+            _, first_flags = self._block
+            self._on_header_fragment(stream_id, first_flags | (flags & END_HEADERS), payload)
         elif kind == RST_STREAM:
-            self._reset(stream_id, int.from_bytes(payload, "big"))
+            self._on_reset(stream_id, int.from_bytes(payload, "big"))
         elif kind == GOAWAY:
-            self._go_away_received(payload)
+            self._on_go_away(payload)
         elif kind == PUSH_PROMISE:
             raise Http2Error(PROTOCOL_ERROR, "pushes were declined")
         # All other types are PRIORITY, which is only a hint, and extensions, which must be ignored.
 
-    def _window_update(self, stream_id: int, more: int) -> None:
+    def _on_window_update(self, stream_id: int, more: int) -> None:
         stream = self.streams.get(stream_id)
         if not stream_id:
             self.window += more
@@ -683,7 +704,9 @@ class Http2Connection:
             elif name == INITIAL_WINDOW_SIZE:
                 if value > _WINDOW_MAX:
                     raise Http2Error(FLOW_CONTROL_ERROR, f"INITIAL_WINDOW_SIZE is {value}")
-                more, self.initial_window = value - self.initial_window, value
+                # The change also applies to the streams that are already open (RFC 9113, section 6.9.2).
+                more = value - self.initial_window
+                self.initial_window = value
                 for stream in self.streams.values():
                     stream.window += more
                     if stream.window > _WINDOW_MAX:
@@ -698,14 +721,16 @@ class Http2Connection:
         for stream in list(self.streams.values()):
             stream.flush()
 
-    def _header_block(self, stream_id: int, flags: int, part: bytes) -> None:
+    def _on_header_fragment(self, stream_id: int, flags: int, part: bytes) -> None:
         self._block_bytes += part
         if len(self._block_bytes) > HEADER_BYTES_MAX:
             raise Http2Error(ENHANCE_YOUR_CALM, f"a header block is larger than {HEADER_BYTES_MAX} bytes")
         if not flags & END_HEADERS:
             self._block = stream_id, flags
             return
-        block, self._block_bytes, self._block = bytes(self._block_bytes), bytearray(), None
+        block = bytes(self._block_bytes)
+        self._block_bytes = bytearray()
+        self._block = None
         try:
             headers = [(bytes(name), bytes(value)) for name, value in self._decoder.decode(block, raw=True)]
         except hpack.OversizedHeaderListError:
@@ -719,7 +744,7 @@ class Http2Connection:
         stream = self.streams.get(stream_id)
         if stream is not None and stream.is_peer_finished:
             raise Http2Error(STREAM_CLOSED, f"headers came for stream {stream_id}, which has ended")
-        is_first = False
+        is_request = stream is None
         if stream is None:
             if self.is_client or stream_id <= self.last_peer_id:
                 self._check_abandoned(stream_id, "headers")
@@ -729,23 +754,21 @@ class Http2Connection:
             self.last_peer_id = stream_id
             stream = Http2Stream(self, stream_id, self._message_bytes_max)
             self.streams[stream_id] = stream
-            is_first = True
             if len(self.streams) > STREAMS_MAX:
                 stream.reset(REFUSED_STREAM, f"more than {STREAMS_MAX} streams are open")
                 return
-        elif self.is_client:
-            is_first = any(name == b":status" for name, _ in headers)
-        elif not is_last:
+        elif not self.is_client and not is_last:  # only trailers may follow a request, and they end the stream
             raise Http2Error(PROTOCOL_ERROR, f"stream {stream_id} has more headers, and continues after them")
-        problem = _malformed(headers, is_request=is_first and not self.is_client)
+        is_response = self.is_client and any(name == b":status" for name, _ in headers)
+        problem = _malformed(headers, is_request=is_request)
         if problem:
             stream.reset(PROTOCOL_ERROR, problem)
             return
-        self._owner.headers_received(stream, headers, is_first=is_first)
+        self._owner.headers_received(stream, headers, is_first=is_request or is_response)
         if is_last:
             stream.peer_finished()
 
-    def _reset(self, stream_id: int, code: int) -> None:
+    def _on_reset(self, stream_id: int, code: int) -> None:
         stream = self.streams.get(stream_id)
         if stream is not None:
             stream.is_peer_finished = True
@@ -754,7 +777,7 @@ class Http2Connection:
         elif stream_id > max(self._last_id, self.last_peer_id):
             raise Http2Error(PROTOCOL_ERROR, f"a reset of stream {stream_id}, which was never opened")
 
-    def _go_away_received(self, payload: bytes) -> None:
+    def _on_go_away(self, payload: bytes) -> None:
         if len(payload) < 8:
             raise Http2Error(FRAME_SIZE_ERROR, f"a frame of type {GOAWAY} has {len(payload)} bytes")
         last_id, code = struct.unpack_from(">II", payload)
@@ -762,7 +785,8 @@ class Http2Connection:
         reason = f"{self.peer} takes no more streams ({error_name(code)}{': ' if text else ''}{text})"
         self._going_away = reason
         for stream in list(self.streams.values()):
-            if self.is_client and (stream.id > last_id & _WINDOW_MAX or code != NO_ERROR):
+            is_unprocessed = stream.id > (last_id & _WINDOW_MAX)  # the first bit is reserved
+            if self.is_client and (is_unprocessed or code != NO_ERROR):
                 stream.is_peer_finished = True
                 stream.fail(reason)
                 self.forget(stream)

@@ -45,10 +45,10 @@ class Keepalive:
 
     def __init__(self, interval_s: float, timeout_s: float, standstill_s: float) -> None:
         self.tick_s = min(interval_s / _TICKS_PER_INTERVAL, TICK_MAX_S)
-        self._silent = 0
-        self._ping_at = round(interval_s / self.tick_s)
-        self._disconnect_at = self._ping_at + max(1, math.ceil(timeout_s / self.tick_s))
-        self._standstill_at = max(self._disconnect_at, math.ceil(standstill_s / self.tick_s))
+        self._silent_ticks = 0
+        self._ping_interval_ticks = round(interval_s / self.tick_s)
+        self._dead_host_ticks = self._ping_interval_ticks + max(1, math.ceil(timeout_s / self.tick_s))
+        self._blocked_process_ticks = max(self._dead_host_ticks, math.ceil(standstill_s / self.tick_s))
 
     def next_tick_at(self, now: float) -> float:
         """The multiple of `tick_s` that is closest to one tick from `now`.
@@ -61,12 +61,14 @@ class Keepalive:
         """Call this every `tick_s`. `is_alive`: the peer has sent and read since the last call. `is_host_there` is
         called with the seconds of silence once the timeout has passed.
         """
-        self._silent = 0 if is_alive else self._silent + 1
-        if self._silent >= self._disconnect_at and (
-            self._silent >= self._standstill_at or not is_host_there(self._silent * self.tick_s)
-        ):
+        self._silent_ticks = 0 if is_alive else self._silent_ticks + 1
+        if self._silent_ticks >= self._blocked_process_ticks:
             return KeepaliveStep.DISCONNECT
-        return KeepaliveStep.PING if self._silent and self._silent % self._ping_at == 0 else KeepaliveStep.WAIT
+        if self._silent_ticks >= self._dead_host_ticks and not is_host_there(self._silent_ticks * self.tick_s):
+            return KeepaliveStep.DISCONNECT
+        if self._silent_ticks and self._silent_ticks % self._ping_interval_ticks == 0:
+            return KeepaliveStep.PING
+        return KeepaliveStep.WAIT
 
 
 def acknowledges(connected: Any, silent_s: float) -> bool:
