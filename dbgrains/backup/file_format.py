@@ -212,7 +212,7 @@ class ExportWriter:
         if msgspec.structs.replace(found, dbgrains_export=head.dbgrains_export) != head:
             raise ConfigError(f"{self._path}: this is an export of {_described(found)}; expected another file name")
         self._digest.update(_normalized(first.removeprefix(codecs.BOM_UTF8)))
-        whole = self.checkpoint()
+        resume_point = self.checkpoint()
         while (line := self._file.readline()).endswith(b"\n"):
             if line.startswith(_TOPIC_START):
                 continue
@@ -221,8 +221,8 @@ class ExportWriter:
             self._digest.update(_normalized(line))
             if keeps_grains and not part.more:
                 self._names.add(_name_digest(key_form(part.kind, part.identity)))
-                whole = self.checkpoint()
-        self.roll_back_to(whole)
+                resume_point = self.checkpoint()
+        self.roll_back_to(resume_point)
         if found != head:  # an earlier release has started this file
             self._names.clear()
             self.roll_back_to((0, hashlib.sha256()))
@@ -291,9 +291,10 @@ def _lines(file: BinaryIO, path: Path, line_mb_max: int) -> Iterator[tuple[int, 
                     f"{path}: line {number} is longer than {line_mb_max} MB. If a grain has that much state, raise "
                     "--max-line-mb. Nothing was imported"
                 )
+        whole = line
         if size > len(line):
             file.seek(-size, os.SEEK_CUR)
-        whole = file.read(size) if size > len(line) else line
+            whole = file.read(size)
         if not whole.isspace():
             yield number, whole
 

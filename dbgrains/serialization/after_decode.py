@@ -53,7 +53,9 @@ class _Pass:
             return self._compiled[node]
         if node.in_model or not any(not one.in_model and self.applies_to(one) for one in node.walk(into_models=False)):
             return None
-        self._compiled[node] = lambda value: step(value) if step else value  # for a class that contains itself
+        # A class that contains itself reaches this node again before its step exists. It gets this placeholder, which
+        # looks up `step` only when it is called.
+        self._compiled[node] = lambda value: step(value) if step else value
         step = self._compiled[node] = self._compile(node)
         return step
 
@@ -67,7 +69,12 @@ class _Pass:
             return steps[0] if steps else None
         if isinstance(node, Union):
             by_member: dict[Node | None, Step | None] = dict(zip(node.members, steps, strict=True))
-            return lambda value: step(value) if (step := by_member.get(node.member_of(value))) else value
+
+            def visit_member(value: Any) -> Any:
+                step = by_member.get(node.member_of(value))
+                return step(value) if step else value
+
+            return visit_member
         if isinstance(node, Record):
             return _visit_fields(node, [(name, step) for name, step in zip(node.names, steps, strict=True) if step])
         if isinstance(node, Entries):
@@ -77,7 +84,9 @@ class _Pass:
 
 
 def _chain(first: Step | None, second: Step | None) -> Step | None:
-    return (lambda value: second(first(value))) if first and second else first or second
+    if first and second:
+        return lambda value: second(first(value))
+    return first or second
 
 
 def _visit_items(value: Any, steps: list[Step | None], path: str = "[{}]", create: Any = None) -> Any:
@@ -88,7 +97,10 @@ def _visit_items(value: Any, steps: list[Step | None], path: str = "[{}]", creat
             items.append(step(item) if step else item)
     except BrokenConstraintError as error:
         raise BrokenConstraintError(error, path.format(len(items))) from None
-    return value if all(map(operator.is_, items, value)) else (create or type(value))(items)
+    if all(map(operator.is_, items, value)):
+        return value
+    rebuild = create or type(value)
+    return rebuild(items)
 
 
 def _visit_entries(value: Any, key_step: Step | None, item_step: Step | None) -> Any:
@@ -106,7 +118,11 @@ def _visit_fields(node: Record, steps: list[tuple[str, Step]]) -> Step:
     def visit(value: Any) -> Any:
         for name, step in steps:
             try:
-                if (old := get(value, name, ABSENT)) is not ABSENT and (new := step(old)) is not old:
+                old = get(value, name, ABSENT)
+                if old is ABSENT:
+                    continue
+                new = step(old)
+                if new is not old:
                     value = with_field(value, name, new)
             except BrokenConstraintError as error:
                 raise BrokenConstraintError(error, f".{name}") from None
@@ -171,7 +187,9 @@ class _Enforce(_Constraints):
         warn = None
         with suppress(UncheckedConstraintError):
             warn = _Warn(node.annotation).compile(node)
-        return _chain(None if is_backport else self.compile(node.mode.node(node.cls)), warn)
+        # The tree of the bare class has the constraints that do not come from type arguments.
+        enforce = None if is_backport else self.compile(node.mode.node(node.cls))
+        return _chain(enforce, warn)
 
 
 class _Warn(_Constraints):
@@ -267,7 +285,11 @@ class _FillDefaults(_Pass):
         defaults = _class_defaults(node.cls)
 
         def fill(value: Any) -> Any:
-            if type(value) is node.cls and not (attributes := vars(value)).keys() >= defaults.keys():
+            if type(value) is not node.cls:
+                return value
+            attributes = vars(value)
+            has_all_defaults = attributes.keys() >= defaults.keys()
+            if not has_all_defaults:
                 attributes.update(defaults | attributes)
             return value
 

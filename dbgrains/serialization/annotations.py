@@ -41,7 +41,8 @@ def field_names(cls: Any) -> list[str] | None:
         return [field.name for field in cls.__attrs_attrs__ if field.init or not field.name.startswith("_")]
     if is_typed_dict(cls):
         return list(annotations_of(cls))
-    names = getattr(cls, "__struct_fields__", getattr(cls, "_fields", None) if issubclass(cls, tuple) else None)
+    tuple_fields = getattr(cls, "_fields", None) if issubclass(cls, tuple) else None
+    names = getattr(cls, "__struct_fields__", tuple_fields)
     return None if names is None else list(names)
 
 
@@ -52,14 +53,20 @@ def field_types(annotation: Any, names: Mapping[str, Any] | None = None) -> dict
         hints = type_hints(cls)
     except NameError:
         hints = type_hints(cls, {**(names or {}), cls.__name__: cls})
-    given = {cls: dict(zip(getattr(cls, "__parameters__", ()), typing.get_args(annotation), strict=False))}
+    # A class binds the type variables of its bases, as in `class Days(Box[date])`. The MRO lists it before them, so
+    # their bindings are known when the loop reaches them.
+    bindings_by_class = {cls: dict(zip(getattr(cls, "__parameters__", ()), typing.get_args(annotation), strict=False))}
     found: dict[str, Any] = {}
-    for one in cls.__mro__:
-        own = given.get(one, {}) | {typing.Self: annotation}
-        for base in vars(one).get("__orig_bases__", ()):
-            origin, arguments = typing.get_origin(base), [filled(part, own) for part in typing.get_args(base)]
-            given.setdefault(origin, dict(zip(getattr(origin, "__parameters__", ()), arguments, strict=False)))
-        found = {name: filled(hints[name], own) for name in annotations_of(one) if name in hints} | found
+    for ancestor in cls.__mro__:
+        bindings = bindings_by_class.get(ancestor, {}) | {typing.Self: annotation}
+        for base in vars(ancestor).get("__orig_bases__", ()):
+            origin = typing.get_origin(base)
+            arguments = [filled(part, bindings) for part in typing.get_args(base)]
+            bindings_by_class.setdefault(
+                origin, dict(zip(getattr(origin, "__parameters__", ()), arguments, strict=False))
+            )
+        declared = {name: filled(hints[name], bindings) for name in annotations_of(ancestor) if name in hints}
+        found = declared | found  # a subclass overrides its bases
     return found
 
 
@@ -78,11 +85,14 @@ def with_parts(annotation: Any, change: Callable[[Any], Any]) -> Any:
     origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
     if origin in (None, typing.Literal, Callable):
         return annotation
-    made = (change(arguments[0]), *arguments[1:]) if origin is typing.Annotated else tuple(map(change, arguments))
-    if all(new is old for new, old in zip(made, arguments, strict=True)):
+    if origin is typing.Annotated:
+        changed = (change(arguments[0]), *arguments[1:])  # the rest is metadata
+    else:
+        changed = tuple(map(change, arguments))
+    if all(new is old for new, old in zip(changed, arguments, strict=True)):
         return annotation
     generic: Any = typing.Union if origin in UNIONS else origin
-    return generic[made[0] if len(made) == 1 else made]
+    return generic[changed[0] if len(changed) == 1 else changed]
 
 
 def named_by(annotation: Any) -> Any:
@@ -107,8 +117,11 @@ def meaning(annotation: Any) -> Any:
 def has_names(annotation: Any) -> bool:
     """True if `annotation` has forward references, as in `list["Item"]`."""
     origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
-    inner = () if origin is typing.Literal else arguments[:1] if origin is typing.Annotated else arguments
-    return isinstance(annotation, str | typing.ForwardRef) or any(map(has_names, inner))
+    if origin is typing.Literal:
+        arguments = ()  # its strings are values
+    elif origin is typing.Annotated:
+        arguments = arguments[:1]  # the rest is metadata
+    return isinstance(annotation, str | typing.ForwardRef) or any(map(has_names, arguments))
 
 
 def arguments_of(annotation: Any) -> tuple[Any, ...]:

@@ -150,11 +150,12 @@ def _collections_of(cls: type) -> Mapping[str, tuple[str, Any]]:
         fields = [(field.name, field.name, hints[field.name]) for field in dataclasses.fields(cls) if field.init]
     if any(_has_setter(cls, attribute) for _, attribute, _ in fields):
         return {}
-    return {
-        name: (attribute, annotation)
-        for name, attribute, found in fields
-        if _collection(annotation := _without_none(found)) is not None
-    }
+    collections = {}
+    for name, attribute, declared in fields:
+        annotation = _without_none(declared)
+        if _collection(annotation) is not None:
+            collections[name] = (attribute, annotation)
+    return collections
 
 
 def _has_setter(cls: type, attribute: str) -> bool:

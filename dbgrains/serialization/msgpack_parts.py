@@ -62,7 +62,9 @@ def split(entries: memoryview, count: int, width: int) -> Iterator[tuple[memoryv
             continue
         half = count // 2
         # Encode the first half as a nested array. Its length is the offset of the second half.
-        both = b"".join((_ARRAY_32, _number(1 + (count - half) * width), _ARRAY_32, _number(half * width), entries))
+        inner_items = half * width
+        outer_items = 1 + (count - half) * width  # the nested array, then the second half
+        both = b"".join((_ARRAY_32, _number(outer_items), _ARRAY_32, _number(inner_items), entries))
         middle = first_item(both).nbytes - _HEADER_BYTES
         todo += (entries[middle:], count - half), (entries[:middle], half)
 

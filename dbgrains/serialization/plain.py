@@ -92,14 +92,16 @@ def _plain_time(value: Any) -> Any:
         return datetime.date(value.year, value.month, value.day)
     if isinstance(value, datetime.time):
         return datetime.time(value.hour, value.minute, value.second, value.microsecond, value.tzinfo, fold=value.fold)
-    plain, seconds = datetime.timedelta(value.days, value.seconds, value.microseconds), value.total_seconds()
+    plain = datetime.timedelta(value.days, value.seconds, value.microseconds)
+    seconds = value.total_seconds()  # authoritative if the subclass has redefined the attributes above
     return plain if plain.total_seconds() == seconds else datetime.timedelta(seconds=seconds)
 
 
 def with_offset(value: Any) -> Any:
     """Write a datetime so that it keeps its offset. Other values are unchanged."""
     if isinstance(value, datetime.datetime):
-        if (offset := value.utcoffset()) and not offset % _MINUTE:
+        offset = value.utcoffset()
+        if offset and not offset % _MINUTE:  # RFC 3339 has only offsets of whole minutes
             return datetime.datetime.isoformat(value)
     elif isinstance(value, datetime.time) and value.tzinfo is not None and value.utcoffset() is None:
         raise TypeError(f"the offset of the time {value} in {value.tzinfo} depends on the date; send a datetime")

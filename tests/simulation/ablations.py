@@ -128,7 +128,7 @@ def restore_what_lapsed(patch: pytest.MonkeyPatch) -> None:
     reassert = MemoryShard.reassert
 
     def reasserted(self: MemoryShard, at: Moment, terms: Terms, *args: Any) -> Any:
-        past = self._continue(at, terms)
+        past = self._advance_history(at, terms)
         if past is None:
             return None
         closed_until, past.closed_until = past.closed_until, past.opens
@@ -167,7 +167,7 @@ def answers_of_any_history(patch: pytest.MonkeyPatch) -> None:
 
         def answered(self: MemoryShard, *args: Any, perform: Any = perform, verb: str = verb) -> Any:
             position = {"claim": 5, "reassert": 6}[verb]
-            present = self._continue(*args[:2])
+            present = self._advance_history(*args[:2])
             known = args[position] if present is None else present.generation
             return perform(self, *args[:position], known, *args[position + 1 :])
 

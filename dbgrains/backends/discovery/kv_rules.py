@@ -219,7 +219,8 @@ def vanished(snapshot: Snapshot) -> list[str]:
 
     That excludes members that never hosted a kind, and members whose address another member has registered.
     """
-    listed, registered = snapshot.list.members if snapshot.list else {}, snapshot.registrations
+    listed = snapshot.list.members if snapshot.list else {}
+    registered = snapshot.registrations
     addresses = {registration.address for registration in registered.values()}
     members, _ = read_members({id: data for id, data in listed.items() if id not in registered})
     return [

@@ -94,7 +94,7 @@ class SeedProvider:
         """The other members by id, each with the time of its last response."""
         self._met: dict[str, Member] = {}
         """For view-based lookups: members that have contacted this one or responded, until a poll of them fails."""
-        self._found: dict[str, str] = {}
+        self._seed_ids: dict[str, str] = {}
         """The member id behind each seed address. The member may advertise a different address."""
         self._failures: dict[str, str] = {}
         """The error for each address that failed in the last poll."""
@@ -107,7 +107,7 @@ class SeedProvider:
         self._alone_until = math.inf
         """The time after which finding no other member is logged."""
         self._reported: frozenset[Member] | None = None
-        self._waits_until = math.inf
+        self._discovery_ends_at = math.inf
         """The end of the discovery period. A response from an established member ends it early."""
 
     async def start(self, services: ClusterServices) -> None:
@@ -125,11 +125,11 @@ class SeedProvider:
             services.serve(SERVICE, lambda request, asker: self._introduce(services, request, asker))
         try:
             await self._poll(services)
-            is_seed = services.member.address in self._seed_addresses or services.member.id in self._found.values()
+            is_seed = services.member.address in self._seed_addresses or services.member.id in self._seed_ids.values()
             if self._other_clusters and not self._responded and not is_seed:
                 reason = "; ".join(self._other_clusters.values())
                 raise HandshakeError(f"this process cannot join cluster {services.cluster_name!r}: {reason}")
-            if not services.is_client and self._waits(services):
+            if not services.is_client and self._is_discovering(services):
                 await self._wait_to_be_found(services)
         except BaseException:
             self._services = None
@@ -144,28 +144,30 @@ class SeedProvider:
         """Run the discovery period. Existing members that this process has not found may be running grains."""
         lease = services.config.lease
         wait_s = lease.ttl_s + FOUND_WITHIN_POLLS * self._interval_s
-        self._waits_until = services.clock.now() + wait_s
+        self._discovery_ends_at = services.clock.now() + wait_s
         if not services.uses_views:  # leases prevent duplicate activations, so there is no need to wait
             services.expect_members(wait_s + self._interval_s)
             return
         log.warning("no member found, waits to be found by one", **log_fields(services), for_s=wait_s)
-        while self._waits(services):
+        while self._is_discovering(services):
             await asyncio.sleep(min(self._interval_s, lease.renew_interval_s))
             await self._poll(services)
 
-    def _waits(self, services: ClusterServices) -> bool:
-        return services.clock.now() < self._waits_until
+    def _is_discovering(self, services: ClusterServices) -> bool:
+        return services.clock.now() < self._discovery_ends_at
 
     async def _poll(self, services: ClusterServices) -> bool:
         """Poll all members and unidentified seeds, and report the members that have responded recently."""
-        me, ttl_s = services.member.id, services.config.lease.ttl_s
+        me = services.member.id
+        ttl_s = services.config.lease.ttl_s
         others = [member for member in services.topology.members if member.id != me]
         self._failures = {}
         self._other_clusters = {}
         known = self._met | {member.id: member for member in others}
         gone, self._gone = self._gone, set()
         seeds = await self._unknown_seeds(services, [member for member in others if member.id not in gone])
-        pending, polled = [*known.values(), *seeds], {me}
+        pending = [*known.values(), *seeds]
+        polled = {me}
         while pending:
             responses = await asyncio.gather(*(self._poll_one(services, one) for one in pending))
             named: dict[str, Member] = {}
@@ -178,7 +180,7 @@ class SeedProvider:
                 id, members = response
                 polled.add(id)
                 if not one.id:
-                    self._found[one.address] = id
+                    self._seed_ids[one.address] = id
                 if id != me:
                     self._responded[id] = (members[id], services.clock.now())
                     if services.uses_views:
@@ -207,13 +209,14 @@ class SeedProvider:
     async def _unknown_seeds(self, services: ClusterServices, others: Sequence[Member]) -> list[Member]:
         """The addresses to poll that belong to no known member, as members with an empty id."""
         known = {services.member.id, *(member.id for member in others)}
-        theirs = {services.member.address, *(member.address for member in others)}
+        known_addresses = {services.member.address, *(member.address for member in others)}
         resolved = await asyncio.gather(*map(self._resolve, self._seeds))
         addresses = self._seed_addresses = {address for some in resolved for address in some}
-        self._found = {address: id for address, id in self._found.items() if address in addresses and id in known}
-        if not others or not (self._found or addresses & theirs):
+        self._seed_ids = {address: id for address, id in self._seed_ids.items() if address in addresses and id in known}
+        knows_a_seed = bool(self._seed_ids or addresses & known_addresses)
+        if not others or not knows_a_seed:  # this may be a partition, so poll former members too
             addresses = addresses.union(self._addresses)
-        return [Member("", address) for address in sorted(addresses - theirs - self._found.keys())]
+        return [Member("", address) for address in sorted(addresses - known_addresses - self._seed_ids.keys())]
 
     async def _resolve(self, seed: str) -> list[str]:
         """Resolve a seed to the addresses to poll.
@@ -246,7 +249,7 @@ class SeedProvider:
         if response.id not in members:
             return f"its member data is unreadable: {unreadable}"
         if not response.waits:
-            self._waits_until = -math.inf
+            self._discovery_ends_at = -math.inf
         return response.id, members
 
     def _introduce(self, services: ClusterServices, request: object, asker: str | None) -> object:
@@ -256,7 +259,7 @@ class SeedProvider:
             self._met |= read_members({asker: msgspec.Raw(text.encode())})[0]
         members = self._met | {one.id: one for one in (*services.topology.members, services.member)}
         described = {id: _to_json(member) for id, member in members.items()}
-        return msgspec.to_builtins(_Introduction(services.member.id, described, self._waits(services)))
+        return msgspec.to_builtins(_Introduction(services.member.id, described, self._is_discovering(services)))
 
     def __repr__(self) -> str:
         seen = "not started" if self._services is None else f"{len(self._reported or ())} members"

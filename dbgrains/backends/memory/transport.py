@@ -60,7 +60,7 @@ class MemoryNetwork:
         self._cut.discard(frozenset((one, other)))
         self._held.discard(frozenset((one, other)))
         for stream in self._between(one, other):
-            stream.is_held = self._is(self._held, stream.names)
+            stream.is_held = self._is_affected(self._held, stream.names)
             for end in stream.ends:
                 end.read()
 
@@ -72,7 +72,7 @@ class MemoryNetwork:
     def _between(self, one: str, other: str) -> list[MemoryStream]:
         return [stream for stream in self._streams if one in stream.names and other in stream.names]
 
-    def _is(self, faults: set[frozenset[str]], names: frozenset[str]) -> bool:
+    def _is_affected(self, faults: set[frozenset[str]], names: frozenset[str]) -> bool:
         return any(fault <= names for fault in faults)
 
 
@@ -103,10 +103,10 @@ class MemoryTransport:
         if listener is None:
             raise UnreachableError(f"{address} cannot be reached: connection refused", refused=True)
         names = frozenset(self.names | listener.owner.names)
-        if network._is(network._cut, names):
+        if network._is_affected(network._cut, names):
             raise UnreachableError(f"{address} cannot be reached: the network is cut")
         stream = MemoryStream(names, network._streams, self._streams, listener.owner._streams)
-        stream.is_held = network._is(network._held, names)
+        stream.is_held = network._is_affected(network._held, names)
         loop = asyncio.get_running_loop()
         near, far = MemoryEnd(stream, address, loop), MemoryEnd(stream, min(self.names, default="client"), loop)
         stream.ends = near, far

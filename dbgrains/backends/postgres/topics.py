@@ -171,6 +171,8 @@ SELECT first.epoch, first.sequence, first.count, last.epoch, last.sequence, last
 FROM (SELECT * FROM dbgrains_messages WHERE {_OF_TOPIC} ORDER BY epoch, sequence LIMIT 1) AS first,
     (SELECT * FROM dbgrains_messages WHERE {_OF_TOPIC} ORDER BY epoch DESC, sequence DESC LIMIT 1) AS last
 """
+"""The position and message count of a log's first row, the position and time of its last row, and whether it has a row
+at the position ($3, $4). An empty log gives no result."""
 
 _MEASURE: Final = f"""
 SELECT max(ARRAY[epoch, sequence]), sum(size) FROM (
@@ -342,10 +344,15 @@ class PostgresMessageLog:
         summary, measured = await self._measure(topic)
         if summary is None:
             return False
-        [(count, size_bytes)] = await self._rows(_TRIM, topic, epoch, before_ms, measured.size_bytes - bytes_max)
-        if count and (ends := await self._rows(_ENDS, topic, 0, 0)):
-            self._remember(topic, _Measured(Position(*ends[0][:2]), measured.last, measured.size_bytes - size_bytes))
-        return bool(count == TRIM_BATCH or measured.last < summary.last)
+        excess_bytes = measured.size_bytes - bytes_max
+        [(deleted_rows, deleted_bytes)] = await self._rows(_TRIM, topic, epoch, before_ms, excess_bytes)
+        if deleted_rows:
+            # Move the cached size to the new first row, or `_measure` would start over.
+            ends = await self._rows(_ENDS, topic, 0, 0)
+            if ends:
+                first = Position(*ends[0][:2])
+                self._remember(topic, _Measured(first, measured.last, measured.size_bytes - deleted_bytes))
+        return bool(deleted_rows == TRIM_BATCH or measured.last < summary.last)
 
     async def unused(self) -> AsyncIterator[UnusedLog]:
         cluster = self._store._cluster
@@ -388,20 +395,24 @@ class PostgresMessageLog:
         ends = await self._rows(_ENDS, topic, measured.last.epoch, measured.last.sequence)
         if not ends:
             return None, _NOTHING
-        first_epoch, first_sequence, count, last_epoch, last_sequence, at_ms, has_measured_last = ends[0]
+        first_epoch, first_sequence, first_count, last_epoch, last_sequence, last_at_ms, has_measured_last = ends[0]
         first, last = Position(first_epoch, first_sequence), Position(last_epoch, last_sequence)
-        if measured.first != first or not has_measured_last or count == 0:
+        if measured.first != first or not has_measured_last or first_count == 0:
             measured = _NOTHING  # measured rows may have been deleted or emptied
         if measured.last < last:
             [(until, size_bytes)] = await self._rows(_MEASURE, topic, measured.last.epoch, measured.last.sequence)
             if until is not None:
                 measured = _Measured(first, Position(*until), measured.size_bytes + size_bytes)
         self._remember(topic, measured)
-        before = first_sequence - count
-        size_bytes = measured.size_bytes
-        if before < measured.last.sequence < last_sequence:
-            size_bytes = size_bytes * (last_sequence - before) // (measured.last.sequence - before)
-        return LogSummary(before + 1, last, at_ms, size_bytes), measured
+
+        # A row holds a batch of messages, and has the sequence number of the last one.
+        oldest_sequence = first_sequence - first_count + 1
+        total_messages = last_sequence - oldest_sequence + 1
+        measured_messages = measured.last.sequence - oldest_sequence + 1
+        total_bytes = measured.size_bytes
+        if 0 < measured_messages < total_messages:
+            total_bytes = measured.size_bytes * total_messages // measured_messages
+        return LogSummary(oldest_sequence, last, last_at_ms, total_bytes), measured
 
     def _remember(self, topic: str, measured: _Measured) -> None:
         self._measured.pop(topic, None)

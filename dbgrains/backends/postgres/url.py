@@ -83,7 +83,9 @@ def _parse(text: object) -> PostgresUrl:
     is_ambiguous = False
     if scheme := _SCHEME.match(text):
         credentials, location = _split_credentials(text[scheme.end() :])
-        hosts, path, is_ambiguous = location["hosts"], location["path"] or "", "@" in location[0]
+        hosts = location["hosts"]
+        path = location["path"] or ""
+        is_ambiguous = "@" in location[0]  # then what looks like the address may be part of the password
         pairs = parse_qsl(location["query"] or "")
     else:
         pairs = _keywords(text)
@@ -98,7 +100,9 @@ def _parse(text: object) -> PostgresUrl:
     _translate_tls(parameters)
     options = _take_options(parameters)
     database = path[1:] or parameters.get("dbname", "")
-    place = f"{hosts or parameters.get('host', '')}{f'/{database}' if database else ''}"
+    place = hosts or parameters.get("host", "")
+    if database:
+        place += f"/{database}"
     if not hosts and "port" in parameters:
         place = f"{parameters.get('host', '')}:{parameters['port']}/{database}"
     query = urlencode(parameters, quote_via=quote)
@@ -119,8 +123,11 @@ def _split_credentials(rest: str) -> tuple[str, re.Match[str]]:
     """
     for start in (0, *(at.end() for at in re.finditer("@", rest))):
         if location := _LOCATION.fullmatch(rest, start):
-            user, _, password = (quote(unquote(part), safe="") for part in rest[: max(start - 1, 0)].partition(":"))
-            return f"{user}:{password}@" if start else "", location
+            if start == 0:
+                return "", location
+            credentials = rest[: start - 1]  # without the @
+            user, _, password = (quote(unquote(part), safe="") for part in credentials.partition(":"))
+            return f"{user}:{password}@", location
     raise StorageConfigError("not a valid URL; expected postgresql://user:password@host:port/database?name=value")
 
 
@@ -151,11 +158,13 @@ def _translate_tls(parameters: dict[str, str]) -> None:
     if binding == "require":
         # asyncpg has no channel binding. Verifying the certificate stops the same attack, a man in the middle.
         parameters.setdefault("sslrootcert", os.environ.get("PGSSLROOTCERT") or "system")
-    if binding == "require" or parameters.get("sslrootcert") == "system":
+    # Anyone can get a certificate from a public CA, so with the system's CAs the host name must be verified too.
+    uses_system_cas = parameters.get("sslrootcert") == "system"
+    if binding == "require" or uses_system_cas:
         if mode == "disable":
             raise StorageConfigError("channel_binding=require and sslrootcert=system need TLS; remove sslmode=disable")
         mode = "verify-full"
-    if parameters.get("sslrootcert") == "system":
+    if uses_system_cas:
         parameters["sslrootcert"] = _system_ca_bundle()
     if mode is not None:
         parameters["sslmode"] = mode
@@ -188,14 +197,15 @@ def _take_options(parameters: dict[str, str]) -> dict[str, Any]:
         parameters.setdefault("application_name", parameters.pop("fallback_application_name"))
     options: dict[str, Any] = {}
     for key in ("timeout", "connect_timeout"):
-        if key in parameters and (seconds := _number(parameters, key)):  # 0 is "no limit": `timeout_s` applies
+        seconds = _pop_number(parameters, key) if key in parameters else 0
+        if seconds:  # 0 is "no limit": `timeout_s` applies
             options["timeout"] = seconds
     if "statement_cache_size" in parameters:
-        options["statement_cache_size"] = int(_number(parameters, "statement_cache_size"))
+        options["statement_cache_size"] = int(_pop_number(parameters, "statement_cache_size"))
     return options
 
 
-def _number(parameters: dict[str, str], key: str) -> float:
+def _pop_number(parameters: dict[str, str], key: str) -> float:
     text = parameters.pop(key)
     if not re.fullmatch(r"\d+(\.\d+)?", text) or not math.isfinite(float(text)):
         raise StorageConfigError(f"{key} must be a number, 0 or greater")

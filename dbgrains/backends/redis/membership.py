@@ -89,6 +89,7 @@ class RedisProvider:
         self._services: ClusterServices | None = None
         self._reset()
         self._yields_to = ""
+        """The ID of a newer member that has registered our address. It survives a rejoin."""
 
     @property
     def deployment(self) -> Deployment:
@@ -100,6 +101,7 @@ class RedisProvider:
         self._generation = ""
         self._reported: dict[str, Member] | None = None
         self._keep_until = -math.inf
+        """After possible data loss, members that are missing from the list are still reported until this time."""
         self._unreadable: set[str] = set()
         self._view = 0
         self._registered_until = math.inf
@@ -126,9 +128,8 @@ class RedisProvider:
                 services.cluster_name, timeout_s=lease.storage_timeout_s, reads_only=services.is_client
             )
             if services.uses_views and not services.is_client:
-                services.on_block(
-                    lambda _: self._refreshing.refresh_soon()
-                )  # renew now, so that our vote stops the blocked member's renewals sooner
+                # Renew at once, so that our vote stops the blocked member's renewals sooner.
+                services.on_block(lambda _: self._refreshing.refresh_soon())
                 await self._wait_until_reached(services, client)
             await self._renew(services, client)
         except BaseException:
@@ -209,9 +210,9 @@ class RedisProvider:
         ttl_us, gap_us = _microseconds(lease.ttl_s), _microseconds(lease.gap_s)
         data = bytes(describe(member, withdrawn=self._has_withdrawn)).decode()
         strict = int(services.uses_views)
-        unwanted = "\n".join(sorted(services.blocked & (self._reported or {}).keys())) if strict else ""
+        block_votes = "\n".join(sorted(services.blocked & (self._reported or {}).keys())) if strict else ""
         arguments = (
-            member.id, ttl_us, self._generation, member.address, data, self._yields_to, strict, unwanted,
+            member.id, ttl_us, self._generation, member.address, data, self._yields_to, strict, block_votes,
             gap_us, _microseconds(lease.quarantine_s), self._view, int(is_loopback(self.deployment)),
         )  # fmt: skip
         return await self._run(client, "beat", arguments)
@@ -230,7 +231,8 @@ class RedisProvider:
         match reply:
             case [b"OK", bytes(generation), bytes(number), *rows] if number.isdigit():
                 if not services.is_client:
-                    match self._standing(services, generation.decode(), int(number), int(rows.pop(0))):
+                    largest_before = int(rows.pop(0))  # only a heartbeat's reply has it, ahead of the rows
+                    match self._standing(services, generation.decode(), int(number), largest_before):
                         case Standing.IS_LOST:
                             services.lost("it may have been evicted while the membership list was lost")
                             return False
@@ -308,7 +310,8 @@ class RedisProvider:
                 if id not in members and member.address not in addresses
             }
         members = dict(sorted(members.items()))
-        if len(members) < len(rows) // 2 or view < self._view:
+        has_unreadable_row = len(members) < len(rows) // 2  # `rows` alternates IDs and data
+        if has_unreadable_row or view < self._view:
             view = 0  # an unreadable row from a newer release, or (for a client) a server that is behind
         if members != self._reported or view > self._view:
             self._reported = members

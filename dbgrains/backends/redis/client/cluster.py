@@ -128,9 +128,8 @@ class ClusterClient:
         self, script: Script, keys: Sequence[str | bytes], arguments: Sequence[str | bytes | int] = (), weight: int = 1
     ) -> Any:
         """The script's reply, once a replica of its node has confirmed it."""
-        script, keys = with_marker(
-            script, keys
-        )  # the marker never exists, so it also acts as in `_guard_against_migration`
+        # The marker key does not exist when the script starts, so `_guard_against_migration` is not needed.
+        script, keys = with_marker(script, keys)
 
         def command(client: RedisClient, asking: bool) -> Command:
             return client.script_command(script, keys, arguments, weight=weight, asking=asking)
@@ -189,6 +188,7 @@ class ClusterClient:
                 self._refresher.refresh_soon()
                 raise StorageUnavailableError(f"redis: slot {slot} has moved to a node without a name: {verdict}")
             address = (verdict.host or client.target.host, verdict.port)
+            # In redis-py, MovedError is a subclass of AskError. MOVED is permanent, and ASK applies to one command.
             asking = not isinstance(verdict, redis_errors.MovedError)
             if not asking:
                 self._slots.redirected(slot, address)
@@ -225,27 +225,27 @@ class ClusterClient:
         been recreated, and the other replies are adopted after a delay. Partitioned nodes are used only while some
         slots have no known owner.
         """
-        problem: StorageError | None = None
-        others: list[list[Primary]] = []
-        cut_off: list[list[Primary]] = []
+        last_error: StorageError | None = None
+        outdated: list[list[Primary]] = []
+        partitioned: list[list[Primary]] = []
         for group in self._query_order():
             for response in await asyncio.gather(*map(self._ask_node, group)):
                 if isinstance(response, StorageError):
-                    problem = response
+                    last_error = response
                     continue
                 if not reaches_majority(response):
-                    cut_off.append(response)
+                    partitioned.append(response)
                 elif self._slots.learn(response):
                     self._outdated_since = None
                     return None
                 else:
-                    others.append(response)
-        if others:
-            self._replace_map(others)
+                    outdated.append(response)
+        if outdated:
+            self._replace_map(outdated)
         elif self._slots.unserved:
-            for response in cut_off:
+            for response in partitioned:
                 self._slots.learn(response)
-        return None if others or cut_off else problem
+        return None if outdated or partitioned else last_error
 
     def _replace_map(self, responses: list[list[Primary]]) -> None:
         """Replace the map once no node has confirmed it for a while."""
@@ -369,7 +369,8 @@ class SlotMap:
 
     def _take_over(self, primaries: Iterable[Primary]) -> bool:
         """Assign each slot to its reported primary, unless the map has a newer epoch. True if it never had."""
-        is_current, changes = True, 0
+        is_current = True
+        changes = 0
         for primary in primaries:
             for first, last in primary.ranges:
                 for slot in range(first, last + 1):
@@ -404,14 +405,17 @@ def primaries_of(text: str, asked: Address, endpoints: Mapping[str, Address] = N
     found = []
     for line in text.splitlines():
         words = line.split()
-        flags = words[2].split(",") if len(words) >= 8 else []
+        if len(words) < 8:
+            continue
+        node_id, location, flag_list, _primary, _ping, _pong, epoch, _link, *slots = words
+        flags = flag_list.split(",")
         if "noaddr" in flags or "master" not in flags:
             continue
-        host, port = _address(words[1])
-        ranges = tuple(_range(word) for word in words[8:] if not word.startswith("["))
+        host, port = _address(location)
+        ranges = tuple(_range(word) for word in slots if not word.startswith("["))  # brackets describe a migration
         if ranges:
-            address = endpoints.get(words[0], (host or asked[0], port))
-            found.append(Primary(address, int(words[6]), ranges, is_failing="fail" in flags or "fail?" in flags))
+            address = endpoints.get(node_id, (host or asked[0], port))
+            found.append(Primary(address, int(epoch), ranges, is_failing="fail" in flags or "fail?" in flags))
     return found
 
 

@@ -75,8 +75,9 @@ class Refresher:
 
     def _log_outage(self, problem: str) -> None:
         """Log once when discovery starts failing, and once when it recovers. Failovers go unnoticed in between."""
-        before, self._silent_rounds = self._silent_rounds, self._silent_rounds + 1 if problem else 0
+        was_reported = self._silent_rounds >= SILENT_ROUNDS
+        self._silent_rounds = self._silent_rounds + 1 if problem else 0
         if self._silent_rounds == SILENT_ROUNDS:
             self._log.warning("no redis server says who is primary; a fail-over would not be followed", reason=problem)
-        elif before >= SILENT_ROUNDS and not problem:
+        elif was_reported and not problem:
             self._log.warning("redis servers say again who is primary")

@@ -34,17 +34,19 @@ def check_replicas(info: Mapping[str, Any], server: RedisClient, durability: Dur
         return f"confirming_replicas={required} has no effect without durability='replicated'" if required > 1 else None
     if "connected_slaves" not in info:  # hidden by a proxy
         return None
-    online = int(info["connected_slaves"]) - sum(
+    connected = int(info["connected_slaves"])
+    not_confirming = sum(
         replica.get("state") != "online" or int(replica.get("lag", 0)) > LAG_MAX_S
         for name, replica in info.items()
         if re.fullmatch(r"slave\d+", name) and isinstance(replica, Mapping)
     )
+    online = connected - not_confirming
     if online < required:
         raise StorageUnavailableError(
             f"redis: {target} has {online} {'replica' if online == 1 else 'replicas'} online, and {required} must "
             "confirm, so writes fail. Restore a replica"
         )
-    total = max(int(info["connected_slaves"]), server.known_replicas)  # a disconnected replica can be promoted too
+    total = max(connected, server.known_replicas)  # a disconnected replica can be promoted too
     if total > required:
         removed = ". If you have removed a replica, run SENTINEL RESET" if server.known_replicas > online else ""
         return (

@@ -109,7 +109,7 @@ class SentinelClient(RedisClient):
         self.known_replicas = max(
             (response.replicas for response in responses if response), default=self.known_replicas
         )
-        self._follow(choice)
+        self._switch_primary(choice)
         return "" if any(responses) else f"no Sentinel answers: {self._describe_errors()}"
 
     async def _problem_with(self, candidate: NamedPrimary, queues: list[CommandQueue]) -> str:
@@ -121,8 +121,9 @@ class SentinelClient(RedisClient):
         """
         name = self._watched.name
         replies = await asyncio.gather(*(_reply(queue, "SENTINEL", "CKQUORUM", name) for queue in queues))
-        refused = sum(isinstance(reply, redis_errors.NoPermissionError) for reply in replies)
-        if refused < 2 and not any(as_text(reply).startswith("OK") for reply in replies):
+        denials = sum(isinstance(reply, redis_errors.NoPermissionError) for reply in replies)
+        has_quorum = any(as_text(reply).startswith("OK") for reply in replies)
+        if not has_quorum and denials < 2:  # where the ACL denies CKQUORUM, two Sentinels that agree must suffice
             return f"no Sentinel that names it reaches most of the others: {replies[0]}"
         queue = self._queue_to(self._watched.at(candidate.host, candidate.port), self._timeout_s)
         queue.start()
@@ -150,11 +151,14 @@ class SentinelClient(RedisClient):
         self._problems.pop(str(target), None)
         return named
 
-    def _follow(self, choice: PrimaryChoice) -> None:
+    def _switch_primary(self, choice: PrimaryChoice) -> None:
         """If the chosen primary has another address, reconnect to it, and check it in the background."""
-        before, self._choice = self._choice.followed, choice
+        before = self._choice.followed
+        self._choice = choice
         named = choice.followed
-        if named is None or (before is not None and (before.host, before.port) == (named.host, named.port)):
+        if named is None:
+            return
+        if before is not None and (before.host, before.port) == (named.host, named.port):
             return
         self.target = self._watched.at(named.host, named.port)
         self._breaker = Breaker()
@@ -266,7 +270,9 @@ def choose_primary(choice: PrimaryChoice, responses: Sequence[NamedPrimary], now
     [(named, votes)] = Counter(responses).most_common(1)
     if named == choice.followed or 2 * votes <= len(responses):
         return PrimaryChoice(choice.followed)
-    return choice if named == choice.candidate else PrimaryChoice(choice.followed, named, now)
+    if named == choice.candidate:
+        return choice  # keeps the time at which the agreement began
+    return PrimaryChoice(choice.followed, candidate=named, since=now)
 
 
 def named_primary(master: Any, address: Any) -> NamedPrimary:

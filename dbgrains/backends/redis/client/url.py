@@ -162,13 +162,19 @@ class RedisTarget:
 
         This does not call the password function, which may be slow, because thousands of commands can fail together.
         """
-        for password in self._used if callable(self.password) else [self.password or self.username or ""]:
+        passwords = self._used if callable(self.password) else [self.password or self.username or ""]
+        for password in passwords:
             if len(password) >= _SECRET_LENGTH_MIN:
                 text = text.replace(password, "***")
         return text
 
     def __str__(self) -> str:
-        credentials = f"{self.username or ''}:***@" if self.password else "***@" if self.username else ""
+        if self.password:
+            credentials = f"{self.username or ''}:***@"
+        elif self.username:  # it may be a misplaced password
+            credentials = "***@"
+        else:
+            credentials = ""
         if self.scheme == "unix":
             return f"unix://{credentials}{self.path}"
         host = f"[{self.host}]" if ":" in self.host else self.host
@@ -333,8 +339,9 @@ def _each_host(scheme: str, servers: str, rest: str, default_port: int) -> list[
     for host in hosts.split(","):
         if not host.strip():
             raise ConfigError("redis url: got an empty host; expected host,host:port,...")
-        has_port = host.rpartition("]")[2].rpartition(":")[1]
-        urls.append(f"{scheme}://{credentials}{at}{host if has_port else f'{host}:{default_port}'}{rest}")
+        has_port = ":" in host.rpartition("]")[2]  # colons inside brackets belong to an IPv6 address
+        address = host if has_port else f"{host}:{default_port}"
+        urls.append(f"{scheme}://{credentials}{at}{address}{rest}")
     return urls
 
 
