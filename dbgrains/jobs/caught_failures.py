@@ -71,9 +71,11 @@ class CaughtFailures:
 
     def reraised_by(self, error: BaseException) -> list[Failure]:
         """The failures that `error` stands for, and the cancellations that followed them, as in a task group."""
-        causes, found = set(self._causes(error)), list[Failure]()
+        causes = set(self._causes(error))
+        found: list[Failure] = []
         for failure in self._failures:
-            if id(failure.error) in causes or (found and not isinstance(failure.error, Exception)):
+            is_cancellation = not isinstance(failure.error, Exception)
+            if id(failure.error) in causes or (found and is_cancellation):
                 found.append(failure)
         return found
 

@@ -29,7 +29,8 @@ async def schedule_cleanup(store: ReminderStore, receiver: str, job: CallId) -> 
 
 def cleanup_delay_us(checks: int) -> int:
     """The time until the next check, after `checks` that found the job still stored."""
-    return min(DELAY_US << min(2 * checks, 32), DELAY_MAX_US)
+    doublings = min(2 * checks, 32)  # each check quadruples the delay; the cap only keeps the number small
+    return min(DELAY_US << doublings, DELAY_MAX_US)
 
 
 def job_to_clean_up(name: str) -> CallId | None:

@@ -280,6 +280,7 @@ class Journal:
         self._prunes_in_s = seconds
 
     async def _prune_periodically(self) -> None:
+        """Prune one page. While nothing can be deleted, the interval doubles from `PRUNE_S` up to `PRUNE_MAX_S`."""
         next_s = min(max(2 * self._prunes_in_s, PRUNE_S), PRUNE_MAX_S)
         has_more = len(self._records) >= PAGE_MAX
         try:

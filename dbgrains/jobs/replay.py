@@ -47,22 +47,30 @@ class Replay:
     """Matches the steps and waits of one attempt with the job's journal records, by name and number of repetition."""
 
     def __init__(self, journal: Journal, job: CallId, turn: Turn, attempt: JobAttempt) -> None:
-        self.journal, self.job, self.turn = journal, job, turn
+        self.journal = journal
+        self.job = job
+        self.turn = turn
+        self.attempt = attempt
         self.reached: set[str] = set()
         """The journal keys of the steps and waits so far."""
         self.finished: list[StepKey] = []
         self.failures = CaughtFailures()
-        self.attempt, self._session, self._context = attempt, journal.session, journal.session.context
+        self._session = journal.session
+        self._context = journal.session.context
         self._reminders = REMINDERS.for_system(self._context.system)
         self._store = self._reminders.store
         self._started_at = asyncio.get_running_loop().time()
-        self._step_counts, self._wait_counts = Counter[str](), Counter[str]()
+        self._step_counts = Counter[str]()
+        self._wait_counts = Counter[str]()
         self._step_tasks: dict[str, asyncio.Task[object] | None] = {}
-        """The task that may repeat each name. None if the name was used inside a step."""
+        """The task that last used each step name, or None for a nested step. Uses of a name are numbered in order,
+        and only within one task is that order the same in a replay."""
         self._waits_ahead = set(journal.waits_of(job))
         """The keys of recorded waits that this attempt has not reached yet."""
         self._failed_step: StepKey | None = None
-        self._has_cleanup, self._cleanup_lock = False, asyncio.Lock()
+        self._has_cleanup = False
+        """True once this attempt has stored the queue entry that will delete the job's journal."""
+        self._cleanup_lock = asyncio.Lock()
 
     # --- steps --------------------------------------------------------------------------------------------
 
@@ -180,8 +188,10 @@ class Replay:
     # deadline of the first run applies.
     async def _outcome(self, name: str, signal: str, timeout_us: int) -> bytes:
         """The record of a wait that has ended. Raises JobSuspended if it has not."""
-        journal, job, key = self.journal, self.job, self._reach_wait(name, timeout_us)
-        if (record := await journal.read(job, key)) is not None and (job, key) not in journal.open_waits:
+        journal, job = self.journal, self.job
+        key = self._reach_wait(name, timeout_us)
+        record = await journal.read(job, key)
+        if record is not None and (job, key) not in journal.open_waits:
             return record
         self._reminders.require_jobs("outbox.wait" if signal else "outbox.sleep")
         if self._wait_counts.total() > MANY_WAITS:
@@ -192,12 +202,16 @@ class Replay:
         await self._schedule_cleanup()
         stored = await self._stored_job()
         async with journal.locked():
-            now_us, earlier = self._store.now_us, journal.open_waits.get((job, key))
+            now_us = self._store.now_us
+            earlier = journal.open_waits.get((job, key))
             wait = earlier or OpenWait(signal, now_us, now_us + timeout_us, stored.version)
-            changes, outcome = self._session.signals.expiring(), None
-            if signal and (found := self._session.signals.take(wait, is_new=earlier is None)) is not None:
-                outcome = RESULT + found[0]
-                changes.add(found[1])
+            changes = self._session.signals.expiring()
+            found = self._session.signals.take(wait, is_new=earlier is None) if signal else None
+            outcome = None
+            if found is not None:
+                payload, consuming = found
+                outcome = RESULT + payload
+                changes.add(consuming)
             elif now_us >= wait.until_us:
                 outcome = TIMED_OUT
             record = outcome or replace(wait, job_version=stored.version).as_record()

@@ -42,6 +42,7 @@ class JobSlots:
             slots = self._slots.setdefault(grain.kind, asyncio.Semaphore(jobs_max))
             lock = self._grain_locks.setdefault(grain, asyncio.Lock()) if is_exclusive else asyncio.Lock()
             task = new_task(self._run(lock, slots, job, call), name="dbgrains job slot", context=Context())
+            # Retrieve the exception, so that asyncio does not log it if no queue is waiting any more.
             task.add_done_callback(lambda done: done.cancelled() or done.exception())
             self._jobs[job] = task
         await asyncio.wait((task,))  # the slot stays taken if the queue stops waiting, because the turn continues

@@ -48,6 +48,7 @@ def decode_failure(record: bytes) -> Exception:
     args = [failure.text] if failure.args is None else failure.args
     error = Exception(failure.text)
     for cls in filter(None, map(known.get, failure.classes)):
+        # The class's own constructor may take other arguments than `args`, so that of its built-in base is used.
         builtin: Any = next(base for base in cls.__mro__ if base.__module__ == "builtins")
         with suppress(TypeError):  # a class in C that needs other arguments
             made: Exception = builtin.__new__(cls, *args)

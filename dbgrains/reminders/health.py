@@ -106,7 +106,11 @@ class JobHealth:
         for _ in range(PAGES_MAX):
             page = await store.page(queue, begin, failed=False)
             for stored in page.reminders:
-                if stored.read()[1].over or (row := self._row_of(stored)).due_us > store.now_us + _BACKOFF_MAX_US:
+                _, progress = stored.read()
+                if progress.over:  # finished reminders are last in their queue
+                    return
+                row = self._row_of(stored)
+                if row.due_us > store.now_us + _BACKOFF_MAX_US:
                     return
                 yield stored, row
             if not (begin := page.next):

@@ -34,12 +34,14 @@ class QueueCursor:
         self._furthest: Place | None = None
         """The position before a rewind. None while the cursor is not rewound."""
         self._rewound_for: set[Lane] = set()
+        """The lanes that still need the current rewind. When none is left, the cursor jumps back to `_furthest`."""
 
     def admit(self, lane: Lane, at_us: int) -> bool:
         """Count a call in `lane`. Returns False, and skips the entry, if the lane is full or has skipped entries."""
         lanes = lane.with_parent()
         for one in lanes:
             if one in self._skipped or self._in_flight.get(one, 0) >= one.limit:
+                # Later entries of the lane are skipped too until it rewinds, so that none overtakes this one.
                 self._skipped[one] = min(at_us, self._skipped.get(one, at_us))
                 self._rewound_for -= {one, lane}
                 return False
@@ -50,7 +52,8 @@ class QueueCursor:
     def release(self, lane: Lane) -> None:
         """Count the end of a call in `lane`."""
         for one in lane.with_parent():
-            if count := self._in_flight.pop(one) - 1:
+            count = self._in_flight.pop(one) - 1
+            if count:
                 self._in_flight[one] = count
             if count <= one.limit // 2 and one in self._skipped:
                 self.rewind(self._skipped.pop(one), one)

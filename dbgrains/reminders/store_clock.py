@@ -38,7 +38,8 @@ class StoreClock:
         return partial(self._on_response, self.now_us)
 
     def _on_response(self, sent_us: int, server_us: int) -> None:
-        self._least_us = max(self.now_us, server_us) if sent_us - server_us < SET_BACK_US else server_us
+        was_set_back = sent_us - server_us >= SET_BACK_US
+        self._least_us = server_us if was_set_back else max(self.now_us, server_us)
         self._ahead_us = server_us - loop_us() - TICK_US
 
 

@@ -37,6 +37,7 @@ class WriteLock(asyncio.Lock):
         return await (self._acquire_behind_transaction() if self.transactions else super().acquire())
 
     async def acquire_for_transaction(self) -> None:
+        # Choose before counting this transaction, or it would always seem to wait behind another one.
         acquiring = self._acquire_behind_transaction() if self.transactions else super().acquire()
         self.transactions += 1
         try:

@@ -55,6 +55,7 @@ class Attempt:
 
     @property
     def _backoff_s(self) -> float:
+        # The hash, scaled to [0, 1), serves as the random number: steps that fail together retry at different times.
         fraction = int(self.call_id, 16) / (1 << 4 * len(self.call_id))
         return backoff_s(self.id.attempt - 1, first_s=PAUSE_MIN_S, max_s=PAUSE_MAX_S, jitter=0.25, random=fraction)
 
@@ -63,4 +64,5 @@ def _is_deliberate(error: Exception) -> bool:
     """True for a GrainError that does not wrap another exception."""
     if not isinstance(error, GrainError) or error.retryable:
         return False
+    # A wrapper has the default code, and the `type_name` of the exception that it wraps.
     return error.code != GrainError.code or any(cls.__name__ == error.type_name for cls in subclasses_of(GrainError))

@@ -48,8 +48,10 @@ class Branches:
 
     def report_end(self, gather: Gather, report: Callable[[Future], object], branch: Future) -> None:
         """Call `report(branch)`. If `gather` is cancelled, delay that until all of its branches have ended."""
-        branches, cancelled = gather._children, self._cancelled.get(gather)
-        if not gather._cancel_requested or (cancelled is not None and not cancelled.running):
+        branches = gather._children
+        cancelled = self._cancelled.get(gather)
+        is_delay_over = cancelled is not None and not cancelled.running
+        if not gather._cancel_requested or is_delay_over:
             report(branch)
             return
         if cancelled is None:
@@ -59,6 +61,8 @@ class Branches:
         if cancelled.running:
             return
         if any(one in self.absorbing for one in branches) and not any(map(ended_by_cancellation, branches)):
+            # No branch was interrupted, so `gather` must return their results. The task that awaits it finds it in
+            # `absorbing`, and repeats the cancellation.
             gather._cancel_requested = False
             self.absorbing.add(gather)
         for one in cancelled.unreported:

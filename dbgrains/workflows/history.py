@@ -91,13 +91,18 @@ async def read_history(caller: Caller, run_id: str, *, with_values: bool = False
     """Read a run without executing its code. Values leave its member only `with_values`."""
     name = RunName.parse(run_id)
     grain = caller.grain(run_class(name.kind), name.identity)
-    record, read = await grain.status(), grain.history_with_values if with_values else grain.history
+    record = await grain.status()
+    read = grain.history_with_values if with_values else grain.history
     due_us = None if record.state == "running" else record.due_us
     due_at = None if due_us is None or due_us >= NEVER_US else from_us(due_us)
     history = History(run_id=run_id, status=status_of(record), parent=record.parent, due_at=due_at)
-    reader, first = _Reader(history, record.parameters), 0
-    while first < record.entries and (entries := await read(first)):
-        for entry in entries[: record.entries - first]:
+    reader = _Reader(history, record.parameters)
+    first = 0
+    while first < record.entries:
+        entries = await read(first)
+        if not entries:  # the run was deleted meanwhile
+            break
+        for entry in entries[: record.entries - first]:  # later entries are newer than the status
             reader.add(entry)
         first += len(entries)
     if with_values and record.state == "done" and (ending := (await grain.result()).ending) is not None:

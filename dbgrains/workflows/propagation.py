@@ -30,7 +30,9 @@ def headers_for_run(system: ActorSystem) -> dict[str, str]:
         return {}
     headers = dict(propagation.carried() or {})
     if propagation.traces and "traceparent" not in headers:
-        headers["traceparent"] = f"00-{system.random.getrandbits(128):032x}-{system.random.getrandbits(64):016x}-00"
+        trace_id = system.random.getrandbits(128)
+        span_id = system.random.getrandbits(64)
+        headers["traceparent"] = f"00-{trace_id:032x}-{span_id:016x}-00"  # the last field means "not sampled"
     return headers
 
 

@@ -80,8 +80,10 @@ def find_runs(
     runs, decode = run_class(workflow), result_decoder(result or TypedValue(workflow, Any))
     if identity is not None:
         condition = runs.run_owner.startswith(owner_prefix(check_name("identity", identity)) + (state or ""))
+    elif state is None:
+        condition = runs.run_state > ""  # matches every run
     else:
-        condition = runs.run_state > "" if state is None else runs.run_state == state
+        condition = runs.run_state == state
     assert runs.__dbgrains_states__ is not None
     query = runs.__dbgrains_states__.search_for(runs, workflow, [condition])
     return Search(

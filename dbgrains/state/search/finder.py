@@ -99,7 +99,7 @@ class Finder:
         if (found := await self._read(search)) is not None:
             return found
 
-        build = self._start_build(indexes, search.kind, names, 0.0)
+        build = self._start_build(indexes, search.kind, names, interval_s=0.0)
         await build.wait(deadline)
         if (found := await self._read(search)) is not None:
             return found

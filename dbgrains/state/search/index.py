@@ -62,6 +62,7 @@ def _int(value: int) -> bytes:
 
 
 def _float(value: float) -> bytes:
+    """IEEE 754 bytes sort by magnitude. So a negative number is inverted, and any other gets its first bit set."""
     data = struct.pack(">d", value + 0.0)  # -0.0 becomes 0.0, which is equal
     return data.translate(_INVERTED) if value < 0 else bytes((data[0] | 0x80,)) + data[1:]
 

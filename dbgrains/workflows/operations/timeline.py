@@ -25,7 +25,7 @@ def timeline_of(history: History, now: datetime) -> Timeline:
     shown = rows[-ROWS_MAX:]
     for row in reversed(shown):  # the latest values get the budget
         row.value = form.of(row.value)
-        del row.periods[1 : 1 - ATTEMPTS_MAX]
+        del row.periods[1 : 1 - ATTEMPTS_MAX]  # the first attempt and the latest ones remain
     return Timeline(
         run=row_of(history.run_id, status),
         parent=history.parent,
