@@ -271,5 +271,6 @@ async def test_a_timeout_between_the_attempts_of_a_cleanup_step_is_not_lost(clus
     await cluster.reminders.pass_time(timedelta(minutes=2))
     effects.append("back")
     await cluster.reminders.pass_time(DAY)
+    await run.result()
 
-    assert ((await run.status()).state, effects[-2:]) == ("done", ["back", "refund"])
+    assert effects[-2:] == ["back", "refund"]
