@@ -320,6 +320,20 @@ def test_a_record_that_cannot_be_confirmed_soon_is_the_storages_fault():
     play(story)
 
 
+def test_the_timeout_of_one_confirmation_does_not_cancel_another():
+    async def story(world: World, one: TestMember, two: TestMember) -> None:
+        grain = one.active["x"]
+        one.wire.losing.add("renew")
+        world.database.flush()
+
+        first, second = (one.lookup.confirm(identity("x"), grain.token, grain.fence) for _ in range(2))
+        errors = await asyncio.gather(asyncio.wait_for(first, 0.1), second, return_exceptions=True)
+
+        assert [type(error) for error in errors] == [TimeoutError, StorageUnavailableError]
+
+    play(story)
+
+
 def test_after_a_flush_nothing_new_is_granted_for_a_quarantine():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         world.database.flush()
