@@ -26,7 +26,7 @@ from dbgrains.errors import (
     StorageCorruptError,
     StorageUnavailableError,
 )
-from dbgrains.interfaces.state_store import Write
+from dbgrains.interfaces.state_store import MapWrite, ReminderWrite, Write
 from dbgrains.lookups.db.storage import Claimed, Corrupt, LeaseCode, NoLease, Record
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.pubsub.subscriber_store import Changed
@@ -439,6 +439,17 @@ class TestForeignKeys:
 
             assert reply.code is LeaseCode.SWEPT
             assert await claim(storage, ("k/a", 1)) == [NoLease()]
+
+    async def test_a_healthy_reminder_queue_is_not_blamed_for_another_key(self, server: RedisServer):
+        async with storage_on(server, cluster="blame") as storage:
+            [claimed] = await claim(storage, ("k/a", 1))
+            reminders = {"tick": ReminderWrite(due_us=1, at_us=1, plan="{}")}
+            await storage.write(0, "k/a", "a", claimed.token, 0, Write(reminders=reminders))
+            server.reply_to("SET", "{dg:blame:0}:E:lines:k/a", "x")
+            write = Write(reminders=reminders, maps={"lines": MapWrite({b"tea": b"1"})})
+
+            with pytest.raises(StorageCorruptError, match=r"E:lines:k/a is a string"):
+                await storage.write(0, "k/a", "a", claimed.token, 1, write)
 
     async def test_a_state_cell_of_another_kind_is_named(self, server: RedisServer):
         async with storage_on(server, cluster="cell") as storage:
