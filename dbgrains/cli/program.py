@@ -30,9 +30,9 @@ def load_cluster(program: str) -> Cluster:
     if not hasattr(module, name):
         near = get_close_matches(name, vars(module), 1)
         raise ConfigError(f"{path} has no {name!r}" + (f"; did you mean {path}:{near[0]}?" if near else ""))
-    target = getattr(module, name)
-    is_factory = not isinstance(target, Cluster) and callable(target)
-    cluster = target() if is_factory else target
+    cluster = getattr(module, name)
+    if not isinstance(cluster, Cluster) and callable(cluster):
+        cluster = cluster()
     if not isinstance(cluster, Cluster):
         raise ConfigError(f"{program} is {described(cluster)}; expected a Cluster, or a function that returns one")
     return cluster
