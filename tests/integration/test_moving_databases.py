@@ -54,17 +54,17 @@ class Service:
     def __init__(self, tickets):
         self.tickets = tickets
         self.is_broken = True
-        self.emails, self.printed, self.failed = [], [], set()
+        self.charged, self.printed, self.failed = [], [], set()
         service = self
 
         class Printer(Grain):
             async def on_receive(self, booking: tickets.Booking) -> None:
-                service.fail(booking.id, "dead", GrainError("no paper"))
-                service.fail(booking.id, "undelivered", StorageUnavailableError("down"))
-                service.printed.append(booking.id)
+                service.fail(booking.card, "dead", GrainError("no paper"))
+                service.fail(booking.card, "undelivered", StorageUnavailableError("down"))
+                service.printed.append(booking.card)
 
         self.printer = Printer
-        tickets.send_email = self.send_email
+        tickets.charge = self.charge
         tickets.Topics = partial(Topics, config=TopicsConfig(deliveries_max=2))
 
     def fail(self, name, broken, error):
@@ -72,9 +72,9 @@ class Service:
             self.failed.add(name)
             raise error
 
-    async def send_email(self, to: str, text: str) -> None:
-        self.fail(to, "unconfirmed", ConnectionError("no mail server"))
-        self.emails.append(to)
+    async def charge(self, booking) -> None:
+        self.fail(booking.card, "unpaid", ConnectionError("no payment provider"))
+        self.charged.append(booking.card)
 
     def member(self, databases):
         def extended(name, kinds, **options):
@@ -85,8 +85,8 @@ class Service:
         return self.tickets.make_cluster()
 
     async def book(self, cluster, name):
-        concert = cluster.grain(self.tickets.Concert, "mahler", timeout=60)
-        return await concert.book(self.tickets.Booking(name, name, 1))
+        concert = cluster.grain(self.tickets.Concert, "mahler", timeout=60, idempotency_key=name)
+        return await concert.book(self.tickets.Booking(card=name, seats=1))
 
     async def until_sold(self, cluster, seats):
         async def is_counted():
@@ -135,8 +135,8 @@ async def test_a_move_loses_and_repeats_nothing(service, urls, tmp_path, before,
         for sold, name in enumerate(["done", "dead", "undelivered"], 1):
             await service.book(cluster, name)
             await service.until_sold(cluster, sold)
-        await service.book(cluster, "unconfirmed")
-        await until(lambda: service.failed == {"dead", "undelivered", "unconfirmed"}, timeout=60)
+        await service.book(cluster, "unpaid")
+        await until(lambda: service.failed == {"dead", "undelivered", "unpaid"}, timeout=60)
         await until(cluster.runs(Wallet.refund, state="waiting").count, timeout=60)
         await retained(cluster, "dead-letters", 1)
         messages = await retained(cluster, "bookings", 3)
@@ -147,8 +147,8 @@ async def test_a_move_loses_and_repeats_nothing(service, urls, tmp_path, before,
 
     assert (imported["grains"], imported["topics"]) == (exported["grains"], 2)
     async with service.member(target) as cluster:
-        await until(lambda: "unconfirmed" in service.printed, timeout=60)  # without any call
-        assert [await service.book(cluster, name) for name in ("done", "new")] == [96, 95]
+        await until(lambda: "unpaid" in service.printed, timeout=60)  # without any call
+        assert [await service.book(cluster, name) for name in ("done", "new")] == [99, 95]  # a duplicate, a new key
         assert await cluster.grain(Wallet, "ada", idempotency_key="gift").add(1) == 1
         await cluster.workflow(refund.id).signal("approval", 100)
         assert await cluster.workflow(refund.id).result() == 111
@@ -157,5 +157,5 @@ async def test_a_move_loses_and_repeats_nothing(service, urls, tmp_path, before,
         assert await redeliver_dead_letter(cluster, letter.position) == ""
         await service.until_sold(cluster, 5)
         assert await retained(cluster, "bookings", 3) == messages
-    assert service.emails == ["done", "dead", "undelivered", "unconfirmed", "new"]
-    assert service.printed == ["done", "undelivered", "unconfirmed", "new", "dead"]
+    assert service.charged == ["done", "dead", "undelivered", "unpaid", "new"]
+    assert service.printed == ["done", "undelivered", "unpaid", "new", "dead"]
