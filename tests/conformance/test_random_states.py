@@ -8,12 +8,20 @@ import random
 import time
 import uuid
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 
 import pytest
 
-from dbgrains import Cluster, ClusterConfig, LeaseConfig, PostgresStateStore, Reminders, SingleNodeIdentityLookup
+from dbgrains import (
+    Cluster,
+    ClusterConfig,
+    ClusterStateError,
+    LeaseConfig,
+    PostgresStateStore,
+    Reminders,
+    SingleNodeIdentityLookup,
+)
 from dbgrains.state import session
 from dbgrains.testing import virtual_clock
 from dbgrains.testing.postgres_server import PostgresServer, binaries
@@ -45,12 +53,23 @@ async def cluster_with(faults: FaultyStates, **parts: object) -> AsyncIterator[C
         yield cluster
 
 
+async def wait_for_index(cluster: Cluster) -> None:
+    """The first search builds the index, and fails if that takes long."""
+    async with asyncio.timeout(60):
+        while True:
+            with suppress(ClusterStateError):
+                await cluster.find(Notebook, Notebook.count == 0).count()
+                return
+            await asyncio.sleep(0.05)
+
+
 async def compare(seed: int, *, connects: bool = False, **parts: object) -> None:
     """Run programs from `seed` on, on several grains."""
     rng, faults = random.Random(seed), FaultyStates(seed)
     HISTORIES.clear()
     number, until = 0, time.monotonic() + 60 * MINUTES
     async with cluster_with(faults, **parts) as cluster:
+        await wait_for_index(cluster)
         while number < PROGRAMS or time.monotonic() < until:
             notebook = cluster.grain(Notebook, str(number), timeout=30)
             seeds = [rng.getrandbits(32) for _ in range(PROGRAMS_PER_GRAIN)]

@@ -95,6 +95,7 @@ async def test_a_subscriber_that_waits_for_its_turn_is_not_taken_for_a_stuck_one
     async with alone(config=replace(QUICK, subscriber_timeout_s=0.2)) as cluster:
         await asyncio.gather(*(cluster.subscribe("news", partial(handle, number=n)) for n in range(1_000)))
 
-        result = await cluster.publisher().publish("news", Number(1), wait_for="delivered", timeout=30.0)
+        async with longest_step():  # without the garbage collector, whose pause would count against one subscriber
+            result = await cluster.publisher().publish("news", Number(1), wait_for="delivered", timeout=30.0)
 
     assert (result.subscribers, result.failed) == (1_000, 0)
