@@ -37,7 +37,7 @@ class Calls:
         return identity in self.away
 
     def _begin_request(self, identity: str, *_: object) -> Any:
-        return SimpleNamespace(answer=lambda: self._reach(identity), headers=None)
+        return SimpleNamespace(response=lambda: self._reach(identity), headers=None)
 
     async def _reach(self, identity: str) -> None:
         if identity in self.away:
