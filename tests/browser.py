@@ -64,7 +64,12 @@ class Page:
         """Wait until the page shows a text."""
 
         async def is_shown() -> bool:
-            return text in await self.text()
+            try:
+                return text in await self.text()
+            except AssertionError as error:
+                if "Inspected target navigated" not in str(error):
+                    raise
+                return False  # the page was replaced during the read
 
         await until(is_shown, timeout)
 
