@@ -6,16 +6,10 @@ import uuid
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from dbgrains.backends.postgres.tables import CLUSTER_TABLES
+
 if TYPE_CHECKING:
     from dbgrains.backends.postgres.pool import PostgresPool
-
-_TABLES: Final = {
-    "dbgrains_clusters": """
-CREATE TABLE IF NOT EXISTS dbgrains_clusters (
-    cluster text, id text NOT NULL, coordinator text NOT NULL, epoch bigint NOT NULL, seen timestamptz NOT NULL,
-    PRIMARY KEY (cluster)
-)"""
-}
 
 _COLUMNS: Final = "id, coordinator, epoch, abs(extract(epoch FROM now() - seen))::float8"
 
@@ -54,7 +48,7 @@ class ClusterRecords:
         self._cluster = cluster
 
     async def open(self) -> None:
-        await self._pool.add_tables(_TABLES)
+        await self._pool.add_tables(CLUSTER_TABLES)
 
     async def read(self) -> ClusterRecord | None:
         async with self._pool.connection() as connection:

@@ -13,6 +13,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any, Final, NamedTuple
 
 from dbgrains.backends.postgres.pool import PostgresPool, may_be_committed
+from dbgrains.backends.postgres.tables import TOPIC_TABLES
 from dbgrains.backends.postgres.url import parse_url
 from dbgrains.backends.topic_database import SubscriberList, started
 from dbgrains.config import check_count, check_positive
@@ -25,29 +26,6 @@ from dbgrains.pubsub.message_log import Changed, LogSummary, StoredBatch
 from dbgrains.pubsub.rules import Position
 from dbgrains.pubsub.subscriber_store import OpenedTopic
 from dbgrains.pubsub.subscription import TopicSubscription, subscription_of
-
-TABLES: Final = {
-    "dbgrains_topics": """
-CREATE TABLE IF NOT EXISTS dbgrains_topics (
-    cluster text, topic text COLLATE "C", epoch bigint NOT NULL, sequence bigint NOT NULL DEFAULT 0,
-    is_active boolean NOT NULL DEFAULT false, PRIMARY KEY (cluster, topic)
-)""",
-    "dbgrains_subscribers": """
-CREATE TABLE IF NOT EXISTS dbgrains_subscribers (
-    cluster text, topic text COLLATE "C", subscriber text COLLATE "C", guarantee text NOT NULL,
-    PRIMARY KEY (cluster, topic, subscriber)
-)""",
-    "dbgrains_positions": """
-CREATE TABLE IF NOT EXISTS dbgrains_positions (
-    cluster text, topic text COLLATE "C", subscriber text COLLATE "C", epoch bigint NOT NULL, sequence bigint NOT NULL,
-    PRIMARY KEY (cluster, topic, subscriber)
-)""",
-    "dbgrains_messages": """
-CREATE TABLE IF NOT EXISTS dbgrains_messages (
-    cluster text, topic text COLLATE "C", epoch bigint, sequence bigint, count int NOT NULL, at_ms bigint NOT NULL,
-    data bytea NOT NULL, PRIMARY KEY (cluster, topic, epoch, sequence)
-)""",
-}
 
 TRIM_BATCH: Final = 1_000
 
@@ -307,7 +285,7 @@ class PostgresSubscriberStore:
     def _new_pool(self) -> PostgresPool:
         return PostgresPool(
             self._url,
-            TABLES,
+            TOPIC_TABLES,
             timeout_s=self._timeout_s,
             connections=self._connections,
             options=self._options,

@@ -1,0 +1,216 @@
+"""Creates the tables, and protects them in a database that the application shares. Start with `Schema.prepare`.
+
+migration tools    drop the tables that they do not know; the *guard*, a view that depends on ours, makes that fail
+Supabase           grants every new table to the roles of its public API; these grants are revoked
+another path       a member with the wrong `search_path` starts with empty tables; it warns first
+restricted role    existing tables are used as they are; missing permissions are reported at startup
+
+The changes are PL/pgSQL fragments, so that members and the script of `migration_sql` run the same code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from textwrap import indent
+from typing import Any, Final
+
+from dbgrains.backends.postgres.tables import ALL_TABLES
+from dbgrains.errors import StorageConfigError
+from dbgrains.logger import get_logger
+
+GUARD: Final = "dbgrains_tables_need_alembic_include_name_filter"
+"""The error of a refused DROP TABLE shows only this name, so it states the remedy. `pg_dump -t 'dbgrains_*'` must
+match it, or `pg_restore --clean` could not drop the tables."""
+
+GUARD_ADVICE: Final = "run the output of `dbgrains schema` as the tables' owner; see docs/guides/sqlalchemy.md"
+
+_LOCK: Final = f"pg_advisory_xact_lock({0x6462677261696E73})"
+"""Serializes schema changes, also with members of older versions."""
+
+_MISSING: Final = "SELECT name FROM unnest($1::text[]) AS name WHERE to_regclass(name) IS NULL"
+
+_LACKING: Final = """
+SELECT DISTINCT needed FROM unnest($1::text[]) AS name, unnest('{SELECT,INSERT,UPDATE,DELETE}'::text[]) AS needed
+WHERE NOT has_table_privilege(name, needed)
+"""
+
+_UNGUARDED: Final = f"""
+SELECT name FROM unnest($1::text[]) AS name JOIN pg_class AS ours ON ours.oid = to_regclass(name)
+WHERE relkind = 'r' AND NOT EXISTS (
+    SELECT FROM pg_depend JOIN pg_rewrite ON pg_rewrite.oid = objid JOIN pg_class AS guard ON guard.oid = ev_class
+    WHERE classid = 'pg_rewrite'::regclass AND refclassid = 'pg_class'::regclass AND refobjid = ours.oid
+        AND guard.relname = '{GUARD}'
+) ORDER BY name
+"""
+
+_IS_API_ROLE: Final = "rolname IN ('anon', 'authenticated') AND pg_roles.oid <> relowner"
+"""Anyone with a Supabase project's public key is `anon`, and becomes `authenticated` by signing up."""
+
+_EXPOSED: Final = f"""
+SELECT rolname, array_agg(name ORDER BY name)
+FROM unnest($1::text[]) AS name JOIN pg_class ON pg_class.oid = to_regclass(name) JOIN pg_roles ON {_IS_API_ROLE}
+WHERE relkind = 'r' AND has_table_privilege(rolname, pg_class.oid, 'SELECT, INSERT, UPDATE, DELETE, TRUNCATE')
+GROUP BY rolname ORDER BY rolname
+"""
+
+_OFF_PATH: Final = """
+SELECT relnamespace::regnamespace::text, oid::regclass::text,
+    has_schema_privilege(relnamespace, 'USAGE') AND has_table_privilege(oid, 'SELECT')
+FROM pg_class WHERE relname IN ('dbgrains_clusters', 'dbgrains_grains', 'dbgrains_reminders')
+    AND relkind = 'r' AND NOT pg_table_is_visible(oid)
+"""
+
+log = get_logger(__name__)
+
+
+class Schema:
+    """The tables on the search path of one pool. `store` names the pool in messages."""
+
+    def __init__(self, store: str) -> None:
+        self._store = store
+        self.cluster = ""
+        """The cluster whose state the pool stores, if any."""
+        self._has_guard_failed = False
+
+    async def prepare(self, connection: Any, tables: Mapping[str, str]) -> None:
+        """Create missing tables, check this role's permissions, and add the guard.
+
+        Existing tables get no DDL, which would require their owner's role and block behind VACUUM.
+        """
+        if not tables:
+            return
+        if missing := {name: tables[name] for (name,) in await connection.fetch(_MISSING, list(tables))}:
+            if "dbgrains_grains" in missing:
+                await self._warn_of_second_set(connection)
+            await self._create(connection, missing)
+        await self._check_permissions(connection, _table_names(tables))
+        if not self._has_guard_failed and await unguarded_tables(connection, tables):
+            await self._add_guard(connection)
+
+    async def _warn_of_second_set(self, connection: Any) -> None:
+        """Warn if tables outside the search path have rows of this cluster, or if this role cannot tell."""
+        schemas = set()
+        for schema, table, is_readable in await connection.fetch(_OFF_PATH):
+            query = f"SELECT FROM {table} WHERE cluster = $1 LIMIT 1"
+            if not is_readable or await connection.fetch(query, self.cluster):
+                schemas.add(schema)
+        if schemas:
+            log.warning(
+                "creating a second, empty set of tables, but this cluster's data may be in another schema",
+                cluster=self.cluster,
+                store=self._store,
+                other_schemas=", ".join(sorted(schemas)),
+                help="give all members the same search_path; see docs/guides/sqlalchemy.md",
+            )
+
+    async def _create(self, connection: Any, tables: Mapping[str, str]) -> None:
+        import asyncpg
+
+        try:
+            async with connection.transaction(isolation="read_committed"):
+                await connection.execute(_script(_create_sql(tables), _revoke_sql(_table_names(tables))))
+        except asyncpg.InsufficientPrivilegeError as error:
+            raise StorageConfigError(
+                f"postgres: {self._store} needs {', '.join(tables)}, and this role may not create them ({error}). "
+                "Run the output of `dbgrains schema` with a role that may, or grant it CREATE on the schema"
+            ) from error
+        except asyncpg.InvalidSchemaNameError as error:
+            raise StorageConfigError(
+                f"postgres: {self._store}: search_path names no schema that this role can use; "
+                "run CREATE SCHEMA, or grant it USAGE on the schema"
+            ) from error
+
+    async def _check_permissions(self, connection: Any, names: list[str]) -> None:
+        if lacking := [right for (right,) in await connection.fetch(_LACKING, names)]:
+            raise StorageConfigError(
+                f"postgres: {self._store}: this role may not {', '.join(sorted(lacking))} in {', '.join(names)}; "
+                "let their owner GRANT SELECT, INSERT, UPDATE, DELETE on them"
+            )
+
+    async def _add_guard(self, connection: Any) -> None:
+        """Only warn if the server refuses, because the tables work without a guard."""
+        import asyncpg
+
+        try:
+            async with connection.transaction(isolation="read_committed"):
+                await connection.execute("SET LOCAL lock_timeout = '2s'")
+                await connection.execute(_script(_guard_sql(), _revoke_sql([GUARD])))
+        except asyncpg.PostgresError as error:
+            self._has_guard_failed = True
+            log.warning(
+                "cannot guard the tables against DROP TABLE", store=self._store, error=str(error), help=GUARD_ADVICE
+            )
+
+
+async def unguarded_tables(connection: Any, names: Iterable[str] = ALL_TABLES) -> list[str]:
+    """Return those of the tables that exist, and that the guard does not protect."""
+    return [name for (name,) in await connection.fetch(_UNGUARDED, list(names))]
+
+
+async def exposed_tables(connection: Any) -> dict[str, list[str]]:
+    """Return the tables that are granted to a role of Supabase's API, by role."""
+    return dict(await connection.fetch(_EXPOSED, list(ALL_TABLES)))
+
+
+def migration_sql() -> str:
+    """One idempotent statement that creates and protects all tables."""
+    return _script(_create_sql(ALL_TABLES), _guard_sql(), _revoke_sql([*_table_names(ALL_TABLES), GUARD]))
+
+
+def _script(*fragments: str) -> str:
+    """Join PL/pgSQL fragments into one statement. They run under the lock, and may use the variable `item`."""
+    body = "\n\n".join([f"PERFORM {_LOCK};", *fragments])
+    return f"DO $$\nDECLARE item record;\nBEGIN\n\n{body}\n\nEND $$;"
+
+
+def _create_sql(tables: Mapping[str, str]) -> str:
+    """IF NOT EXISTS alone checks only the first schema of the path, and would hide a table in a later one."""
+    return "\n\n".join(
+        f"IF NOT EXISTS (SELECT FROM pg_class WHERE relname = '{name}' AND pg_table_is_visible(oid)) THEN\n"
+        f"{indent(statement.strip(), '    ')};\nEND IF;"
+        for name, statement in tables.items()
+    )
+
+
+def _guard_sql() -> str:
+    """A `regclass` constant makes the view depend on a table without reading it, or preventing ALTER TABLE.
+
+    The view gets the schema and the owner of the tables, so whoever can dump and restore them can do so with it.
+    """
+    return f"""\
+-- Make DROP TABLE fail.
+FOR item IN
+    SELECT relnamespace::regnamespace || '.{GUARD}' AS guard,
+        min(relowner)::regrole AS owner,
+        string_agg('(' || quote_literal(relname) || '::regclass)', ', ' ORDER BY relname) AS tables
+    FROM pg_class
+    WHERE pg_table_is_visible(oid) AND relname = ANY {_array(_table_names(ALL_TABLES))}
+    GROUP BY relnamespace
+LOOP
+    EXECUTE 'CREATE OR REPLACE VIEW ' || item.guard || ' (guarded) AS VALUES ' || item.tables;
+    EXECUTE 'ALTER VIEW ' || item.guard || ' OWNER TO ' || item.owner;
+END LOOP;"""
+
+
+def _revoke_sql(names: Iterable[str]) -> str:
+    """PUBLIC includes the API's roles. On a server without them, nothing is revoked."""
+    return f"""\
+-- Deny access through Supabase's API.
+FOR item IN
+    SELECT pg_class.oid::regclass AS relation, rolname
+    FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
+        JOIN pg_roles ON {_IS_API_ROLE}
+    WHERE nspname = ANY (current_schemas(false)) AND relname = ANY {_array(names)}
+LOOP
+    EXECUTE 'REVOKE ALL ON ' || item.relation || ' FROM PUBLIC, ' || item.rolname;
+END LOOP;"""
+
+
+def _array(names: Iterable[str]) -> str:
+    lines = ",".join(f"\n        '{name}'" for name in names)
+    return f"(ARRAY[{lines}\n    ]::name[])"
+
+
+def _table_names(tables: Mapping[str, str]) -> list[str]:
+    """Leave out the indexes."""
+    return [name for name, statement in tables.items() if "CREATE TABLE" in statement]
