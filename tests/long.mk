@@ -66,7 +66,7 @@ registries: $(VENV)/.dev  ## test providers on real Consul and Kubernetes server
 reminders: $(VENV)/.dev  ## run 100,000 reminders through a killed member, a Redis outage and a shutdown; ARGS="--count 1000"
 	$(BIN)/python -m tests.multiprocess.reminder_night $(ARGS)
 
-rolling: $(VENV)/.dev  ## count failed calls in 20 rolling restarts under load; ARGS="--runs 2 --released 0.3.0 --contracts"
+rolling: $(VENV)/.dev  ## count failed calls in 20 rolling restarts under load; ARGS="--runs 2 --released 0.4.0 --contracts"
 	$(BIN)/python -m tests.multiprocess.rolling_restart $(ARGS)
 
 sim: $(VENV)/.dev  ## simulate 140,000 fault schedules and 5,000 workflows; ARGS="--first 20000 --seeds 1000"
