@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import inspect
 import uuid
 from collections.abc import Iterator
+from contextlib import asynccontextmanager
 from datetime import datetime, timedelta
 
 import pytest
 
 from dbgrains import Cluster, ConfigError, Grain, PostgresStateStore, Reminders, State, atomic
 from dbgrains.testing.postgres_server import PostgresServer, binaries
+from tests.architecture.pages import examples
+from tests.architecture.source import ROOT
 
 DAY = timedelta(days=1)
 
@@ -91,8 +95,53 @@ async def test_time_passes_for_no_other_cluster_in_the_database(postgres: Postgr
         assert await other.grain(Bill, "all").billed() == []
 
 
-async def test_time_cannot_pass_for_one_of_several_members(postgres: PostgresServer):
+async def test_time_cannot_pass_before_the_members_are_known(postgres: PostgresServer):
     cluster = in_postgres(postgres.dsn, "redis://127.0.0.1:1")  # is never started
 
-    with pytest.raises(ConfigError, match=r"has its own clock; expected a Cluster without `redis=`"):
+    with pytest.raises(ConfigError, match="has not started; expected its only running member"):
         await cluster.reminders.pass_time(DAY)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("client", "found"), [(False, "has 2 members"), (True, "is a client")])
+async def test_time_cannot_pass_in_a_second_process(postgres: PostgresServer, client, found):
+    name = uuid.uuid4().hex
+    async with Cluster(name, postgres=postgres.dsn), Cluster(name, postgres=postgres.dsn, client=client) as second:
+        with pytest.raises(ConfigError, match=found):
+            await second.reminders.pass_time(DAY)
+
+
+@pytest.mark.parametrize("in_memory", [True, pytest.param(False, marks=pytest.mark.thorough)])
+async def test_always_running_grains_start_first(postgres: PostgresServer, in_memory):
+    class SmartMeter(Grain):
+        days = 0
+
+        async def on_started(self) -> None:
+            if self.context.identity == "broken":
+                raise OSError("no signal")
+            await self.reminders.set("read", self.read, every=DAY)
+
+        async def read(self) -> None:
+            SmartMeter.days += 1
+
+    kinds = [SmartMeter.kind(always=["broken", "cellar"])]
+    async with Cluster(uuid.uuid4().hex, kinds=kinds, postgres=None if in_memory else postgres.dsn) as cluster:
+        await cluster.reminders.pass_time(3.5 * DAY)
+
+    assert SmartMeter.days == 3
+
+
+@pytest.mark.thorough
+async def test_the_guides_fixture_isolates_tests(postgres: PostgresServer, monkeypatch):
+    monkeypatch.setenv("TEST_DATABASE_URL", postgres.dsn)
+    grains, recipe, *_ = examples(ROOT / "docs/guides/testing.md")
+    guide = {"__name__": __name__}
+    exec(grains.text.partition("async with")[0] + recipe.text, guide)
+    fixture = asynccontextmanager(inspect.unwrap(guide["library"]))
+
+    async with Cluster("library", kinds=[guide["Book"]], postgres=postgres.dsn) as development:
+        for _ in range(2):
+            async with fixture() as library:
+                await guide["test_a_book_becomes_overdue"](library)
+
+        assert await development.grain(guide["Book"], "dune").get_status() == "available"
