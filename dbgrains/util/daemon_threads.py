@@ -41,7 +41,7 @@ class DaemonThreads:
 
     def _work(self) -> None:
         while True:
-            _run(*self._next_call())
+            run_into(*self._next_call())
 
     def _next_call(self) -> _Call:
         with self._changed:
@@ -51,7 +51,8 @@ class DaemonThreads:
             return self._queued.popleft()
 
 
-def _run(function: Callable[[], object], result: Future[object]) -> None:
+def run_into(function: Callable[[], object], result: Future[object]) -> None:
+    """Call `function`, unless `result` is cancelled, and complete `result` with its outcome."""
     if not result.set_running_or_notify_cancel():
         return
     try:

@@ -235,6 +235,17 @@ class WorkerPool:
         for worker in self._parked:
             worker.runner.renew()
 
+    def end_check(self, task: asyncio.Task[Any]) -> Callable[[], bool]:
+        """A thread-safe check for the end of `task`, or of its current turn if it is a worker.
+
+        The turn must have a context variable, because only then is its context replaced at its end.
+        """
+        worker = self._workers.get(task)
+        if worker is None:
+            return task.done
+        runner, context = worker.runner, worker.runner.context
+        return lambda: runner.context is not context
+
     def is_worker(self, task: asyncio.Task[Any] | None) -> bool:
         return task in self._workers
 
