@@ -1,7 +1,7 @@
 """Failover: how long grains are unavailable after their member fails.
 
 One of three members is killed (SIGKILL) or frozen (SIGSTOP), and each of its grains is called until it responds. The
-baseline is the default lease duration. With process locks, which `dbgrains run` uses by default, another member on the
+baseline is the default lease duration. With process locks, which members use by default, another member on the
 same host detects the kill. The last two rows show how long Redis is blocked while the grains of a large member are
 taken over.
 """

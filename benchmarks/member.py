@@ -77,7 +77,7 @@ def cluster_of(
             node_name=node,
             lease=LEASES[lease](),
             shutdown_timeout_s=CROWD_ENDS_WITHIN_S if crowd else 15.0,
-            process_lock_folder=lock_folder,
+            process_lock_folder=lock_folder or "",
         ),
         client=client,
         extensions=[*([LoopProbe()] if crowd else []), *([] if traces is None else [tracing(traces)])],

@@ -178,7 +178,7 @@ class _Story:
         self._screen.tell(f"Killed {self._killed} with SIGKILL. It hosted {len(self._orphaned)} counters.")
 
     async def _wait_for_failover(self) -> None:
-        """Step 3: wait until the killed member's lease has expired and its counters respond from other members."""
+        """Step 3: wait until the killed member's counters respond from other members."""
         deadline = self._loop.time() + RETURN_TIMEOUT_S
         while self._orphaned and self._loop.time() < deadline:
             await asyncio.sleep(0.05)

@@ -21,7 +21,6 @@ from dbgrains.errors import ConfigError
 from dbgrains.interfaces.plugins import ClusterServices
 from dbgrains.logger import get_logger
 from dbgrains.util.clock import SystemClock
-from dbgrains.util.web_worker import server_id
 
 FOLDER_VARIABLE: Final = "DBGRAINS_PROCESS_LOCK_FOLDER"
 
@@ -85,7 +84,7 @@ class ProcessLock:
         self._cluster = cluster
         self._boot = _boot_id()
         _check_folder(self._folder)
-        self._descriptor = self._lock_free_file()
+        self._path, self._descriptor = self._lock_free_file()
         try:
             self._predecessor = self._owner_of(self._descriptor)
             status = os.fstat(self._descriptor)
@@ -101,22 +100,28 @@ class ProcessLock:
         return {owner for owner in (self._predecessor, *map(self._dead_owner, self._paths())) if owner is not None}
 
     def release(self) -> None:
-        """Empty and unlock the file. Call it once."""
+        """Delete, empty and unlock the file. Call it once."""
+        with suppress(OSError):
+            if os.path.samestat(self._path.lstat(), os.fstat(self._descriptor)):
+                self._path.unlink()
         with suppress(OSError):  # a file that still names this process must stay locked
             os.ftruncate(self._descriptor, 0)
             os.close(self._descriptor)
 
-    def _lock_free_file(self) -> int:
+    def _lock_free_file(self) -> tuple[Path, int]:
         import fcntl  # Windows lacks it, and must still import this module
 
         for slot in range(PROCESSES_MAX):
             path = self._folder / f"{self._cluster}.{slot}.lock"
             try:
-                return _open_locked(path, os.O_RDWR | os.O_CREAT, fcntl.LOCK_EX)
+                descriptor = _open_locked(path, os.O_RDWR | os.O_CREAT, fcntl.LOCK_EX)
             except BlockingIOError:
                 continue
             except OSError as error:
                 raise ConfigError(f"process_lock_folder: cannot open {path}: {error.strerror}") from error
+            if os.fstat(descriptor).st_nlink:
+                return path, descriptor
+            os.close(descriptor)  # its owner released it between our `open` and `flock`
         raise ConfigError(f"process_lock_folder: all {PROCESSES_MAX} locks in {self._folder} are taken")
 
     def _dead_owner(self, path: Path) -> LockOwner | None:
@@ -156,7 +161,7 @@ def lock_process(services: ClusterServices, nonce: str) -> ProcessLock | None:
         return ProcessLock(folder, services.cluster_name, owner)
     if folder is None and isinstance(services.clock, SystemClock):  # a simulation must not depend on real files
         folder = os.environ.get(FOLDER_VARIABLE)
-        if folder is None and server_id() is not None:
+        if folder is None:
             folder = default_folder()
     try:
         return ProcessLock(folder, services.cluster_name, owner) if folder else None

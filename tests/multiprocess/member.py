@@ -142,6 +142,7 @@ def cluster_of(
     else:
         lease_config = LeaseConfig() if lease in ("patient", "default") else getattr(LeaseConfig, lease)()
     profile = ClusterConfig.for_wan() if patient else ClusterConfig()
+    profile = replace(profile, process_lock_folder="")  # as on separate hosts, where no lock proves a death
     return Cluster(
         name=name,
         provider=RedisProvider(redis_url),

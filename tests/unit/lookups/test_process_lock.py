@@ -95,7 +95,7 @@ def test_a_file_of_version_0_3_is_reused_and_proves_nothing(tmp_path):
     path.write_text(json.dumps({"member": "old.1", "nonce": "n", "boot": process_lock._boot_id()}))
 
     assert found_by_newcomer(tmp_path) == set()
-    assert path.read_text() == ""
+    assert not path.exists()
 
 
 @pytest.mark.parametrize(("module", "name", "value"), [(process_lock, "_boot_id", "other"), (os, "geteuid", -1)])
@@ -134,13 +134,15 @@ def test_the_default_folder_must_be_private(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(("variables", "locks"), [({}, 1), ({"DBGRAINS_PROCESS_LOCK_FOLDER": ""}, 0)])
-async def test_a_web_worker_takes_a_lock_unless_that_is_turned_off(tmp_path, monkeypatch, variables, locks):
+async def test_a_member_takes_a_lock_unless_that_is_turned_off(tmp_path, monkeypatch, variables, locks):
     monkeypatch.setattr(process_lock, "_SHARED_MEMORY", tmp_path)
-    for name, value in {"SERVER_SOFTWARE": "gunicorn/23", **variables}.items():
+    for name, value in variables.items():
         monkeypatch.setenv(name, value)
 
     async with EmbeddedRedis(skip_quarantine=True) as redis, Cluster("shop", redis=redis.url):
         assert len(list(tmp_path.glob("*/shop.0.lock"))) == locks
+
+    assert list(tmp_path.glob("*/*.lock")) == []
 
 
 async def test_a_member_starts_although_the_folder_of_the_environment_is_unusable(tmp_path, monkeypatch, caplog):
