@@ -5,7 +5,8 @@ types them into `python -m asyncio`: `await` works at the top level. A block tha
 (`asyncio.run(...)`) runs as one. `redis://localhost:6379` in a block is the embedded server, and
 `postgresql://localhost/shop` a server of this machine's PostgreSQL. What isn't meant to run is fenced with another word
 (console, toml, ...). A ```text block right below is what the one above it prints. A block fenced as
-```protobuf title="NAME.proto" is compiled first, so that the examples can import its generated modules.
+```protobuf title="NAME.proto" is compiled first, so that the examples can import its generated modules. After
+```python title="NAME.py", they can import from NAME.
 """
 
 from __future__ import annotations
@@ -104,6 +105,8 @@ def run_examples(page: Path, request: pytest.FixtureRequest) -> None:
     python = examples(page)
     module = empty_module(f"documentation_{page.stem.replace('-', '_')}")
     monkeypatch.setitem(sys.modules, module.__name__, module)  # what looks up a class's annotations finds them here
+    for name in re.findall(r'^```python title="(\w+)\.py"', page.read_text(encoding="utf-8"), re.MULTILINE):
+        monkeypatch.setitem(sys.modules, name, module)
     servers = {REDIS_URL: "redis_url", POSTGRES_URL: "postgres_url"}
     shown = "".join(block.text for block in python)
     urls = {url: request.getfixturevalue(fixture) for url, fixture in servers.items() if url in shown}

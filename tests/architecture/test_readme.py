@@ -1,41 +1,105 @@
-"""The saga on the README's first screen survives `kill -9`."""
+"""The README's files and commands work as shown, and survive `kill -9`."""
 
+import os
+import re
+import signal
 import subprocess
 import sys
+from contextlib import contextmanager
+from pathlib import Path
 from uuid import uuid4
 
 import pytest
 
-from tests.matrix.packages import first_program
+from dbgrains.testing.redis_server import free_port
+from tests.architecture.pages import REDIS_URL, blocks
+from tests.architecture.source import ROOT
+from tests.matrix.packages import first_program, readme_files
 
 SHIPMENT = "await asyncio.sleep(3)"
 
+CLI_ON_ANOTHER_PORT = """#!/usr/bin/env python
+from dbgrains.cli import main, observer
+observer.DEFAULT_REDIS_URL = {url!r}
+main()
+"""
 
-def saga(name, *, shipment):
-    """The command that runs the README's program, in the cluster `name` and with another shipment."""
-    program, _ = first_program()
-    assert SHIPMENT in program
-    return [sys.executable, "-u", "-c", program.replace(SHIPMENT, shipment).replace('"shop"', repr(name))]
+
+class Terminal:
+    """A shell in a directory with the README's files. A free port replaces 6379."""
+
+    def __init__(self, directory):
+        for name, source in readme_files().items():
+            (directory / name).write_text(source)
+        cli = directory / "dbgrains"
+        cli.write_text(CLI_ON_ANOTHER_PORT.format(url=f"redis://127.0.0.1:{free_port()}"))
+        cli.chmod(0o700)
+        env = {"PATH": f"{directory}:{Path(sys.executable).parent}:{os.defpath}", "PYTHONUNBUFFERED": "1"}
+        self._options = {"shell": True, "cwd": directory, "env": env, "text": True, "stdout": subprocess.PIPE}
+
+    def run(self, commands):
+        return subprocess.run(commands, timeout=90, check=False, **self._options).stdout
+
+    @contextmanager
+    def running(self, command, *, until, stop):
+        """Run `command` until it has printed the strings in `until`. Afterwards, send it the signal `stop`."""
+        with subprocess.Popen(f"exec {command}", stderr=subprocess.STDOUT, **self._options) as process:
+            try:
+                for expected in until:
+                    assert any(expected in line for line in process.stdout), f"{command} never printed {expected!r}"
+                yield
+            finally:
+                process.send_signal(stop)
+                sys.stdout.write(process.communicate()[0])
+
+
+def transcript(containing):
+    """The commands of a console block, and their output."""
+    [text] = [
+        each.text for each in blocks(ROOT / "README.md") if each.language == "console" and containing in each.text
+    ]
+    command = re.compile(r"^\$ (.*)\n", re.MULTILINE)
+    return command.findall(text), command.sub("", text)
+
+
+def test_the_first_program_needs_no_server(tmp_path):
+    _, output = first_program()
+
+    assert Terminal(tmp_path).run("python bank.py") == output
+
+
+@pytest.mark.thorough
+@pytest.mark.timeout(180)
+def test_the_balance_survives_a_kill_and_a_restart(tmp_path):
+    terminal = Terminal(tmp_path)
+    [start], _ = transcript("dbgrains run")
+    commands, output = transcript("kill -9")
+
+    with terminal.running(start, until=[" joined cluster="] * 2, stop=signal.SIGINT):
+        assert terminal.run("\n".join(["set -e", *commands])) == output
+
+    with terminal.running(start, until=[" joined cluster="] * 2, stop=signal.SIGINT):
+        assert terminal.run("\n".join(commands[:2]) + " --timeout 60") == "115\n"
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(
-    ("shipment", "last_line"),
-    [(SHIPMENT, "shipped"), ("from dbgrains import GrainError; raise GrainError('sold out')", "balance 100")],
+    ("database", "shipment", "ending"),
+    [
+        ("redis", SHIPMENT, "shipped 70"),
+        ("postgres", "from dbgrains import GrainError; raise GrainError('sold out')", "refunded 100"),
+    ],
     ids=["ships", "refunds"],
 )
-def test_the_saga_resumes_after_a_kill(postgres_url, shipment, last_line):
-    name = uuid4().hex
-    env = {"SHOP_DB": postgres_url}
-    stuck = saga(name, shipment="await asyncio.Event().wait()")
-    with subprocess.Popen(stuck, env=env, stdout=subprocess.PIPE, text=True) as first:
-        try:
-            assert [first.stdout.readline() for _ in range(2)] == ["balance 70\n", "shipping\n"]
-        finally:
-            first.kill()
+def test_the_saga_resumes_after_a_kill(tmp_path, request, database, shipment, ending):
+    terminal = Terminal(tmp_path)
+    url = request.getfixturevalue(f"{database}_url")
+    saga = readme_files()["shop.py"].replace(REDIS_URL, url).replace("redis=", f"{database}=")
+    saga = saga.replace('"shop"', repr(uuid4().hex))
+    assert SHIPMENT in saga
+    (tmp_path / "shop.py").write_text(saga.replace(SHIPMENT, "await asyncio.Event().wait()"))
 
-    second = subprocess.run(
-        saga(name, shipment=shipment), env=env, capture_output=True, text=True, timeout=90, check=False
-    )
+    with terminal.running("python shop.py", until=["shipping"], stop=signal.SIGKILL):
+        (tmp_path / "shop.py").write_text(saga.replace(SHIPMENT, shipment))
 
-    assert second.stdout.splitlines() == ["shipping", last_line], second.stderr
+    assert terminal.run("python shop.py").splitlines() == ["shipping", ending]

@@ -17,6 +17,7 @@ from pathlib import Path
 from tests.matrix.interpreters import VERSIONS, interpreters
 
 ROOT = Path(__file__).parents[2]
+README = ROOT / "README.md"
 PROGRAM_TIMEOUT_S = 120
 
 
@@ -50,11 +51,16 @@ def main(wanted: list[str], packages: Path | None = None) -> int:
     return 1 if failed or not found else 0
 
 
+def readme_files() -> dict[str, str]:
+    """The Python files that README.md shows, by name."""
+    page = README.read_text(encoding="utf-8")
+    return dict(re.findall(r'```python title="(.*?)"\n(.*?)```', page, flags=re.DOTALL))
+
+
 def first_program() -> tuple[str, str]:
-    """The first Python of README.md, and the output that follows it."""
-    page = (ROOT / "README.md").read_text(encoding="utf-8")
-    [(program, output), *_] = re.findall(r"```python\n(.*?)```\n+```text\n(.*?)```", page, flags=re.DOTALL)
-    return program, output
+    """The first file that README.md runs with `python`, and its output."""
+    [(name, output), *_] = re.findall(r"\$ python (\w+\.py).*\n([^$`]*)", README.read_text(encoding="utf-8"))
+    return readme_files()[name], output
 
 
 def build(checkout: Path, folder: Path) -> Path:
