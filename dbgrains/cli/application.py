@@ -38,6 +38,7 @@ COMMANDS: Final = {
     "import": "export_commands:import_",
     "drain": "drain_command:drain",
     "index": "find_command:index",
+    "schema": "schema_command:schema",
     "bench": "bench_command:bench",
     "doctor": "doctor.command:doctor",
 }

@@ -1,10 +1,13 @@
-"""Check the server of `--postgres`: its version, latency, durability and free connections. Creates no tables."""
+"""Check the server of `--postgres`: its version, latency, durability, free connections and tables. Changes nothing."""
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
+from dbgrains.api.cluster import Cluster
 from dbgrains.backends.postgres.pool import PostgresPool
+from dbgrains.backends.postgres.schema import GUARD_ADVICE, exposed_tables, unguarded_tables
+from dbgrains.backends.postgres.state import PostgresStateStore
 from dbgrains.backends.postgres.url import parse_url
 from dbgrains.cli.doctor.finding import Finding
 from dbgrains.cli.doctor.latency import examine_latency
@@ -48,11 +51,34 @@ async def examine_postgres(url: str, timeout_s: float) -> list[Finding]:
                 await examine_latency("PostgreSQL latency", lambda: connection.execute("SELECT"), "PostgreSQL"),
                 _persistence([name for (name,) in await connection.fetch(_DISABLED)]),
                 _connections(*await connection.fetchrow(_TIGHTEST_LIMIT)),
+                *await _examine_tables(connection),
             ]
     except (StorageError, StateError) as error:
         return [Finding("PostgreSQL", "problem", str(error), "check the server, or correct --postgres")]
     finally:
         await pool.close()
+
+
+async def examine_program_tables(program: Cluster) -> list[Finding]:
+    """Check the tables of an application that has not started."""
+    if not isinstance(program.states, PostgresStateStore):
+        return []
+    try:
+        async with program.states.pool.inspecting() as connection:
+            return await _examine_tables(connection)
+    except (StorageError, StateError):  # `examine_stores` reports an unavailable database
+        return []
+
+
+async def _examine_tables(connection: Any) -> list[Finding]:
+    findings = []
+    if unguarded := await unguarded_tables(connection):
+        found = f"a generated migration can drop {', '.join(unguarded)}"
+        findings.append(Finding("PostgreSQL guard", "warning", found, GUARD_ADVICE))
+    for role, tables in (await exposed_tables(connection)).items():
+        found = f"Supabase's API role {role} has privileges on {', '.join(tables)}"
+        findings.append(Finding("PostgreSQL grants", "warning", found, GUARD_ADVICE))
+    return findings
 
 
 def _version(major: int) -> Finding:
