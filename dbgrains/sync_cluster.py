@@ -22,11 +22,12 @@ from functools import partial
 from inspect import isawaitable
 from multiprocessing.util import Finalize, is_exiting
 from traceback import walk_stack
-from types import TracebackType
+from types import MethodType, TracebackType
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast, overload
 
 from dbgrains.actor.scheduler.turn_context import StartContext
 from dbgrains.api.cluster import Cluster
+from dbgrains.api.sync_outbox import SyncOutbox
 from dbgrains.errors import ClusterNotRunningError, ConfigError, DbgrainsError, Outcome, StreamLostError, WrongLoopError
 from dbgrains.grains.kind import HasClusterKind
 from dbgrains.grains.reference import GrainReference, attribute_of, contract_of
@@ -319,7 +320,7 @@ class SyncCluster:
     `attach` method of an extension, which runs for each new cluster.
 
     Grain references in results, also in lists, tuples, sets and dicts, are blocking too. A reference in a field of an
-    object stays asynchronous. Pass its calls to `run`. The outbox accepts only methods of asynchronous references.
+    object stays asynchronous. Pass its calls to `run`.
 
     Turns start with the context variables that were set when the `SyncCluster` was created. Threads cannot start during
     interpreter shutdown, so call `close` earlier if your grains use `asyncio.to_thread`.
@@ -352,6 +353,11 @@ class SyncCluster:
     def cluster(self) -> Cluster:
         """The underlying asynchronous `Cluster`. Pass its coroutines to `run`."""
         return self._current_thread().cluster
+
+    @property
+    def outbox(self) -> SyncOutbox:
+        """Stores jobs. It has the methods of `Outbox`, which block, and accepts methods of blocking references."""
+        return SyncOutbox(self)
 
     def grain(
         self, cls: type[G], identity: str, *, timeout: float | None = None, idempotency_key: str | None = None
@@ -426,6 +432,17 @@ class SyncCluster:
         if type(value) is dict:
             return {self._to_sync(key): self._to_sync(item) for key, item in value.items()}
         return value
+
+    def _to_async(self, method: object, cluster: Cluster) -> Any:
+        """Convert a method or workflow of a `SyncGrain`, with its bound arguments. Other values stay as they are."""
+        match method:
+            case SyncWorkflow():
+                return method._bind(cluster)
+            case partial(func=MethodType(__self__=SyncGrain() as grain), args=(str(name), *args), keywords=kwargs):
+                bound = getattr(grain._reference(cluster), name)
+                return partial(bound, *args, **kwargs) if args or kwargs else bound
+            case _:
+                return method
 
     def _started(self) -> ClusterThread:
         thread = self._current_thread(starts=True)
