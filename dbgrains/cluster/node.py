@@ -33,6 +33,7 @@ from dbgrains.cluster.phase import MEMBER_PHASES, JoinPolicy, Phase
 from dbgrains.cluster.reachability import ReachabilityCheck
 from dbgrains.cluster.service import Service
 from dbgrains.cluster.topology import TopologyListener
+from dbgrains.compat.members import with_old_members
 from dbgrains.errors import ClusterNotRunningError, UnreachableError
 from dbgrains.interfaces.plugins import OrderedProvider
 from dbgrains.logger import get_logger
@@ -48,7 +49,6 @@ from dbgrains.model.contract import Fingerprints
 from dbgrains.model.topology import NO_VIEW, Member, Topology, View
 from dbgrains.remote.events import EndpointRejected
 from dbgrains.remote.handshake import HandshakeRefusedError, Lane
-from dbgrains.renamed import renamed_attribute
 
 if TYPE_CHECKING:
     import random
@@ -66,6 +66,7 @@ P = TypeVar("P", bound="NodePlugin")
 log = get_logger(__name__)
 
 
+@with_old_members
 class Node:
     """One incarnation, and its components. Only `start`, `stop` and `lost` change `phase`. An eviction calls `lost`
     during any await, so code that has waited reads `phase` again. A lost node runs no grains, but still needs `stop`.
@@ -341,8 +342,6 @@ class Node:
 
     def drop(self, activation: Activation, reason: str) -> None:
         self.activator.drop(activation, reason)
-
-    refuse_requests = renamed_attribute("refuse_requests", "reject_requests")
 
     def reject_requests(self, fence: Fence, rejection: Callable[[], DbgrainsError]) -> None:
         fence.reject_requests(rejection)

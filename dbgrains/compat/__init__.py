@@ -3,5 +3,8 @@
     atomic               replaced by `transaction`
     redis_grain_state    replaced by `State`
 
-`dbgrains` still exports them, but `dir(dbgrains)` omits them. No other package imports this one.
+`dbgrains` still exports them, but `dir(dbgrains)` omits them. Other packages import only these two modules:
+
+    members              methods and attributes that were renamed or became internal
+    search_restart       a second loop over a finished search
 """

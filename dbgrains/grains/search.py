@@ -6,6 +6,7 @@ A search is a range of index entries. A cursor is the last entry of a page, so t
 
 from __future__ import annotations
 
+import sys
 from base64 import b64decode, urlsafe_b64encode
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import suppress
@@ -16,6 +17,7 @@ from urllib.parse import unquote
 
 from msgspec.structs import replace
 
+from dbgrains.compat.search_restart import SearchRestart
 from dbgrains.config import check_count
 from dbgrains.errors import ConfigError
 from dbgrains.grains.page_reader import PageReader
@@ -45,8 +47,8 @@ class Page(Generic[G]):
 class Search(AsyncIterator[G]):
     """The grains that `cluster.find` matches. Iterate with `async for`, or call `page` or `count`.
 
-    After a single loop has read all results, the next loop runs the search again. Otherwise loops share one position:
-    they resume after a `break` or a timeout, and concurrent loops divide the results. `aiter(search)` never restarts.
+    A search is an iterator, so loops share one position: they resume after a `break` or a timeout, and concurrent loops
+    divide the results. To read the results again, call `find` again.
     """
 
     def __init__(
@@ -61,17 +63,15 @@ class Search(AsyncIterator[G]):
         self._run = run
         self._grain_at = partial(_grain_at, grain)
         self._reader = self._new_reader()
-        self._reads = 0
-        """The loops and `anext` calls that have used `_reader`."""
+        self._restart = SearchRestart()
 
     def __aiter__(self) -> AsyncIterator[G]:
-        if self._reader._is_exhausted and self._reads == 1:
-            self._reader, self._reads = self._new_reader(), 0
-        self._reads += 1
+        if self._restart.begin_loop(sys._getframe(1), is_finished=self._reader._is_exhausted):
+            self._reader = self._new_reader()
         return self._reader
 
     async def __anext__(self) -> G:
-        self._reads += 1
+        self._restart.record_anext()
         return await anext(self._reader)
 
     async def aclose(self) -> None:

@@ -228,13 +228,52 @@ async def test_a_grain_that_cannot_be_upgraded_is_named_by_the_search():
             await cluster.find(Broken, Broken.active > 0).count()
 
 
-async def test_each_full_loop_runs_the_search():
+async def test_another_loop_restarts_a_search_and_warns():
     async with Cluster("chats", kinds=[Chat]) as cluster:
         search = cluster.find(Chat, Chat.active > 0)
+        assert [chat async for chat in search] == []
+        await touch_all(cluster, {"a": 1})
 
-        for count, name in enumerate("abc", 1):
-            await touch_all(cluster, {name: count})
-            assert names([chat async for chat in search]) == list("abc"[:count])
+        with pytest.deprecated_call(match="second loop") as warned:
+            found = [chat async for chat in search], [chat async for chat in search]
+
+    assert [names(chats) for chats in found] == [["a"], ["a"]]
+    assert [warning.filename for warning in warned] == [__file__] * 2
+
+
+async def test_a_repeated_loop_finds_nothing_and_logs_once():
+    async with Cluster("chats", kinds=[Chat]) as cluster:
+        await touch_all(cluster, {"a": 1})
+        search = cluster.find(Chat, Chat.active > 0)
+
+        with capture_logs() as logs:
+            found = [names([chat async for chat in search]) for _ in range(3)]
+
+    assert found == [["a"], [], []]
+    [line] = [line for line in logs if "finished search" in line["event"]]
+    assert line["loop"].startswith(__file__)
+
+
+async def test_a_loop_in_a_while_condition_reads_a_search_once():
+    async with Cluster("chats", kinds=[Chat]) as cluster:
+        await touch_all(cluster, {"a": 1})
+        search, found = cluster.find(Chat, Chat.active > 0), []
+
+        while len(found) < 3 and (batch := [chat async for chat in search]):
+            found += batch
+
+    assert names(found) == ["a"]
+
+
+async def test_alternating_loops_restart_a_search_only_once():
+    async with Cluster("chats", kinds=[Chat]) as cluster:
+        await touch_all(cluster, {"a": 1})
+        search = cluster.find(Chat, Chat.active > 0)
+
+        with pytest.deprecated_call():
+            found = [[chat async for chat in search] + [chat async for chat in search] for _ in range(2)]
+
+    assert [names(chats) for chats in found] == [["a", "a"], []]
 
 
 async def test_a_search_that_is_read_in_parts_ends():

@@ -1,0 +1,165 @@
+"""Keeps the methods and attributes of earlier releases working, with a DeprecationWarning.
+
+When you rename or hide a member that a release had, add it to `OLD_MEMBERS`, and decorate its class with
+`with_old_members`. Type checkers, the API reference and an object's `dir()` do not show these members.
+
+Every layer imports this module, so it imports nothing of dbgrains when it loads.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Awaitable, Callable, Mapping
+from functools import wraps
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+if TYPE_CHECKING:
+    from dbgrains.cluster.cluster import CoreCluster
+
+C = TypeVar("C", bound=type)
+
+
+class OldMember:
+    """A descriptor for a deprecated member. A `__getattr__` on the class would slow down all its other attributes.
+
+    `source` is the attribute path that has the value now, or a function of the object. `use` names the public
+    replacement. `keywords` maps a method's old parameter names to the new ones. There is no `__set__`, so a subclass
+    can use the name for an attribute of its own.
+    """
+
+    def __init__(self, source: str | Callable[[Any], object], *, use: str = "", **keywords: str) -> None:
+        self._read: Callable[[Any], Any] = attrgetter(source) if isinstance(source, str) else source
+        self._successor = f"`{use}`" if use else "internal"
+        self.keywords = keywords
+
+    def install(self, cls: type, name: str) -> None:
+        self._warning = f"`{cls.__name__}.{name}` is {self._successor} now"
+        setattr(cls, name, self)
+
+    def __get__(self, instance: object, owner: type | None = None) -> object:
+        if instance is None:
+            return self
+        warnings.warn(self._warning, DeprecationWarning, stacklevel=2)
+        member = self._read(instance)
+        if not self.keywords:
+            return member
+
+        @wraps(member)
+        def call(*args: object, **kwargs: object) -> object:
+            return member(*args, **_renamed(kwargs, self.keywords))
+
+        return call
+
+
+class OldKeywords:
+    """The old parameter names of an async method that has kept its own name, each given as `old="new"`."""
+
+    def __init__(self, **keywords: str) -> None:
+        self.keywords = keywords
+
+    def install(self, cls: type, name: str) -> None:
+        method: Callable[..., Awaitable[object]] = vars(cls)[name]
+
+        @wraps(method)
+        async def call(*args: object, **kwargs: object) -> object:
+            for old in kwargs.keys() & self.keywords.keys():
+                warning = f"{cls.__name__}.{name}: `{old}` is `{self.keywords[old]}` now"
+                warnings.warn(warning, DeprecationWarning, stacklevel=2)
+            return await method(*args, **_renamed(kwargs, self.keywords))
+
+        setattr(cls, name, call)
+
+
+def _renamed(arguments: Mapping[str, object], keywords: Mapping[str, str]) -> dict[str, object]:
+    for old, new in keywords.items():
+        if old in arguments and new in arguments:
+            raise TypeError(f"got both {old}= and {new}=; pass only {new}=")
+    return {keywords.get(name, name): value for name, value in arguments.items()}
+
+
+def _gave_up(cluster: CoreCluster) -> bool:
+    from dbgrains.cluster.lifecycle import StopReason
+
+    return cluster._lifecycle.stop_reason is StopReason.REJOIN_FAILED
+
+
+def _misfit(cluster: CoreCluster) -> str:
+    from dbgrains.cluster.lifecycle import StopReason
+
+    lifecycle = cluster._lifecycle
+    return lifecycle.stop_description if lifecycle.stop_reason is StopReason.INCOMPATIBLE else ""
+
+
+def _on_leave_command(cluster: CoreCluster) -> object:
+    from dbgrains.cluster.lifecycle import LeaveHandler
+
+    def register(begin: Callable[[], None], within_s: float) -> None:
+        cluster._lifecycle.leave_handler = LeaveHandler(begin, within_s)
+
+    return register
+
+
+OLD_MEMBERS: Final[Mapping[str, Mapping[str, OldMember | OldKeywords]]] = {
+    "Cluster": {
+        "abandon": OldMember("_abandon"),
+        "begin_request": OldMember("_begin_request"),
+        "forget_place": OldMember("_forget_location"),
+        "gave_up": OldMember(_gave_up),
+        "hosted_kinds": OldMember("_hosted_kinds"),
+        "hosting_hints": OldMember("_hosting_hints"),
+        "is_away": OldMember("_is_away"),
+        "leaves_within_s": OldMember("_lifecycle.leaves_within_s"),
+        "misfit": OldMember(_misfit),
+        "on_leave_command": OldMember(_on_leave_command),
+        "other_versions": OldMember("_other_versions"),
+        "pid_cache_statistics": OldMember("_pid_cache_statistics"),
+        "send_request": OldMember("_send_request", use="request"),
+        "shutdown_began_at": OldMember("_lifecycle.shutdown_began_at"),
+    },
+    "DbIdentityLookup": {"confirm": OldKeywords(gate="fence")},
+    "Declaration": {"attribute": OldMember("_attribute"), "types": OldMember("_types")},
+    "Fence": {
+        "refusal": OldMember("rejection", use="rejection"),
+        "refuse_requests": OldMember("reject_requests", use="reject_requests", refusal="rejection"),
+    },
+    "GrainCell": {
+        "change_gate": OldMember("change_fence", use="change_fence", gate="fence"),
+        "check_gate": OldMember("check_fence", use="check_fence"),
+        "gate": OldMember("fence", use="fence"),
+    },
+    "GrainCluster": {
+        "request_apart": OldMember("_request_detached"),
+        "send_request": OldMember("_send_request", use="request"),
+        "tell": OldMember("_send_oneway"),
+    },
+    "Node": {"refuse_requests": OldMember("reject_requests", use="reject_requests", gate="fence", refusal="rejection")},
+    "Reminders": {
+        "call_timeout_s": OldMember("_call_timeout_s"),
+        "calls_max": OldMember("_calls_max"),
+        "cancel_job": OldMember("_attached.cancel_job", use="cluster.outbox.cancel"),
+        "cluster": OldMember("_attached.cluster"),
+        "job_status": OldMember("_attached.job_status", use="cluster.outbox.status"),
+        "of": OldMember("_attached.of", use="Grain.reminders"),
+        "outbox": OldMember("_attached.outbox", use="cluster.outbox"),
+        "outbox_of": OldMember("_attached.outbox_of", use="context.outbox"),
+    },
+    "SavedValue": {"has_unsaved_changes": OldMember("_memory.has_unsaved_changes"), "name": OldMember("_memory.name")},
+    "StateReader": {"gate": OldMember("fence", use="fence")},
+    "Topics": {
+        "publish_waiting": OldMember("_publish_waiting"),
+        "topics_of_functions": OldMember("_topics_of_functions"),
+    },
+}
+
+
+def with_old_members(cls: C) -> C:
+    """Add the members that `OLD_MEMBERS` lists under the name of this class."""
+    for name, member in OLD_MEMBERS[cls.__name__].items():
+        member.install(cls, name)
+    cls.__dir__ = _current_names  # type: ignore[method-assign, assignment]
+    return cls
+
+
+def _current_names(self: object) -> list[str]:
+    return [name for name in object.__dir__(self) if not isinstance(getattr(type(self), name, None), OldMember)]
