@@ -44,7 +44,7 @@ WHERE relkind = 'r' AND NOT EXISTS (
 """
 
 _IS_API_ROLE: Final = "rolname IN ('anon', 'authenticated') AND pg_roles.oid <> relowner"
-"""Anyone with a Supabase project's public key is `anon`, and becomes `authenticated` by signing up."""
+"""A client with a Supabase project's public key is `anon`, and becomes `authenticated` by signing up."""
 
 _EXPOSED: Final = f"""
 SELECT rolname, array_agg(name ORDER BY name)
@@ -175,7 +175,7 @@ def _create_sql(tables: Mapping[str, str]) -> str:
 def _guard_sql() -> str:
     """A `regclass` constant makes the view depend on a table without reading it, or preventing ALTER TABLE.
 
-    The view gets the schema and the owner of the tables, so whoever can dump and restore them can do so with it.
+    The view gets the schema and the owner of the tables, so the same role can dump and restore both.
     """
     return f"""\
 -- Make DROP TABLE fail.
