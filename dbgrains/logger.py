@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from types import FunctionType
@@ -65,6 +65,18 @@ class Logger:
         """Log a problem that needs an engineer's attention."""
         return self._method(logging.ERROR)
 
+    def bug(self, event: str, error: BaseException, /, **fields: object) -> None:
+        """Log an error whose record carries the exception, for error trackers. `fields` include `failure_fields`.
+
+        structlog gets only the fields, because its renderers show an exception's local variables by default.
+        """
+        if not _is_structlog_configured():
+            if self._standard.isEnabledFor(logging.ERROR):
+                _log_safely(lambda: partial(self._write_bug, self._standard, error), event, **fields)
+        elif self._level_set() <= logging.ERROR:
+            _log_safely(lambda: partial(self._write_bug, _TRACKERS_ONLY, error), event, **fields)
+            self.error(event, **fields)
+
     def _method(self, level: int) -> LogMethod:
         if not _is_structlog_configured():
             if not self._standard.isEnabledFor(level):
@@ -80,10 +92,20 @@ class Logger:
         if not fields:
             self._standard.log(level, event, stacklevel=3)
             return
-        # Put the traceback last, on its own lines.
-        parts = [f"\n%({name})s" if name == "stack" else f" {name}=%({name})r" for name in fields]
-        text = event + "".join(sorted(parts, key=lambda part: part[0] == "\n"))
-        self._standard.log(level, text, fields, extra={"dbgrains": {"event": event, **fields}}, stacklevel=3)
+        extra = {"dbgrains": {"event": event, **fields}}
+        self._standard.log(level, _template(event, fields), fields, extra=extra, stacklevel=3)
+
+    def _write_bug(self, target: logging.Logger, error: BaseException, event: str, /, **fields: object) -> None:
+        fields = {**self._fields, **fields}
+        template = _template(event, (name for name in fields if name != "stack"))
+        path, line, function, _ = target.findCaller(stacklevel=4)
+        exc_info, extra = (type(error), error, error.__traceback__), {"dbgrains": {"event": event, **fields}}
+        record = target.makeRecord(
+            self._standard.name, logging.ERROR, path, line, template, (fields,), exc_info, function, extra
+        )
+        # Formatters print this instead of their own traceback, which has no size limit and escapes nothing.
+        record.exc_text = str(fields["stack"])
+        target.handle(record)
 
     def _structured(self) -> BindableLogger:
         import structlog
@@ -109,6 +131,12 @@ class Logger:
 def get_logger(module: str) -> Logger:
     """Return the logger of a module: `log = get_logger(__name__)`."""
     return Logger(logging.getLogger(module), {})
+
+
+def _template(event: str, names: Iterable[str]) -> str:
+    """The format string for an event with these fields. The traceback comes last, on its own lines."""
+    parts = [f"\n%({name})s" if name == "stack" else f" {name}=%({name})r" for name in names]
+    return event + "".join(sorted(parts, key=lambda part: part[0] == "\n"))
 
 
 def _is_structlog_configured() -> bool:
@@ -139,6 +167,10 @@ _log_safely: Final = FunctionType(_log.__code__, {**globals(), "__name__": "stru
 def _discard(event: str, /, **fields: object) -> None:
     """Log nothing."""
 
+
+_TRACKERS_ONLY: Final = logging.Logger("dbgrains")
+"""A logger that prints nothing. Sentry still sees its records, because it instruments the class."""
+_TRACKERS_ONLY.addHandler(logging.NullHandler())
 
 _METHODS: Final = {
     logging.DEBUG: "debug",

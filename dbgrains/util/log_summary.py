@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, TypeAlias
 
+from dbgrains.util.bugs import RecentBugs, is_bug
 from dbgrains.util.failure_text import failure_fields, headline_of
 
 if TYPE_CHECKING:
@@ -43,12 +44,13 @@ class _Occurrences:
 class LogSummary:
     """The aggregated events of one component, which must `close` this object when it stops."""
 
-    __slots__ = ("_log", "_logged", "_repeats")
+    __slots__ = ("_bugs", "_log", "_logged", "_repeats")
 
     def __init__(self, log: Logger) -> None:
         self._log = log
         self._repeats: dict[_Key, _Occurrences] = {}
         self._logged: set[_Key] = set()
+        self._bugs = RecentBugs()
 
     def info(
         self, event: str, about: Mapping[str, object], failure: BaseException | None = None, /, **same: object
@@ -76,6 +78,20 @@ class LogSummary:
     ) -> None:
         self._add("error", event, about, failure, same)
 
+    def failure(self, event: str, about: Mapping[str, object], error: BaseException, /, **same: object) -> None:
+        """Log an exception of application code: a new bug as an error, and anything else as a warning."""
+        if self.report_bug(event, about, error, **same):
+            self._count_repeats("warning", event, same)
+        else:
+            self._add("warning", event, about, error, same)
+
+    def report_bug(self, event: str, about: Mapping[str, object], error: BaseException, /, **same: object) -> bool:
+        """If `error` is a new bug, log it for error trackers and return True."""
+        is_new = is_bug(error) and self._bugs.add((event, *same.values()), error, asyncio.get_running_loop().time())
+        if is_new:
+            self._log.bug(event, error, **same, **about, **failure_fields(error))
+        return is_new
+
     def close(self) -> None:
         """Log the remaining counts, and cancel the timers."""
         for repeats in self._repeats.values():
@@ -91,16 +107,20 @@ class LogSummary:
         failure: BaseException | None,
         same: Mapping[str, object],
     ) -> None:
-        key = (level, event, *same.values())
-        repeats = self._repeats.get(key)
+        repeats = self._repeats.get((level, event, *same.values()))
         if repeats is None:
-            self._repeats[key] = _Occurrences(level, event, same, INTERVAL_MIN_S, self._timer(key, INTERVAL_MIN_S))
+            self._count_repeats(level, event, same)
             described = {} if failure is None else failure_fields(failure)
             getattr(self._log, level)(event, **same, **about, **described)
             return
         repeats.count += 1
         if len(repeats.examples) < EXAMPLES_MAX:
             repeats.examples.append(about if failure is None else {**about, "error": headline_of(failure)})
+
+    def _count_repeats(self, level: str, event: str, same: Mapping[str, object]) -> None:
+        key = (level, event, *same.values())
+        if key not in self._repeats:
+            self._repeats[key] = _Occurrences(level, event, same, INTERVAL_MIN_S, self._timer(key, INTERVAL_MIN_S))
 
     def _timer(self, key: _Key, interval_s: float) -> asyncio.TimerHandle:
         return asyncio.get_running_loop().call_later(interval_s, self._interval_over, key)

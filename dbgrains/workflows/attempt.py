@@ -43,7 +43,7 @@ class Attempt:
         return AttemptEnded(self.id, "done", payload=payload)
 
     def failed(self, error: Exception, *, attempts: int) -> AttemptEnded:
-        if self.failures + 1 >= attempts or _is_deliberate(error):
+        if self.failures + 1 >= attempts or is_deliberate(error):
             return AttemptEnded(self.id, "failed", headline_of(error), payload=encode_failure(error))
         return AttemptEnded(self.id, "retry", headline_of(error), self._backoff_s)
 
@@ -60,7 +60,7 @@ class Attempt:
         return backoff_s(self.id.attempt - 1, first_s=PAUSE_MIN_S, max_s=PAUSE_MAX_S, jitter=0.25, random=fraction)
 
 
-def _is_deliberate(error: Exception) -> bool:
+def is_deliberate(error: BaseException) -> bool:
     """True for a GrainError that does not wrap another exception."""
     if not isinstance(error, GrainError) or error.retryable:
         return False

@@ -224,7 +224,7 @@ async def test_a_strategy_that_answers_instead_of_deciding_stops_the_child(
         await fail(system, a)
         await until(lambda: system.registry.get(a.id) is None)
 
-    assert [line["actor"] for line in lines if line["log_level"] == "error"] == ["actor parent/a"]
+    assert [line["actor"] for line in lines if "strategy failed" in line["event"]] == ["actor parent/a"]
 
 
 async def test_a_parent_may_ask_a_child_again_in_the_turn_in_which_it_failed(system: ActorSystem) -> None:

@@ -1,0 +1,61 @@
+"""Tells bugs in application code from expected failures, and new bugs from repeats."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from traceback import walk_tb
+from typing import Final
+
+from dbgrains.errors import (
+    CallCycleError,
+    ConfigError,
+    DbgrainsError,
+    MessageTooLargeError,
+    SerializationError,
+    WrongLoopError,
+)
+
+REPORT_INTERVAL_S: Final = 3600.0
+"""A bug that persists is reported again after this time, so that an error tracker shows it as unresolved."""
+
+BUGS_MAX: Final = 1000
+
+_MISUSES: Final = (CallCycleError, ConfigError, MessageTooLargeError, SerializationError, WrongLoopError)
+
+
+def is_bug(error: BaseException) -> bool:
+    """False for a cancellation, an outage, and a `GrainError`, which is deliberate or was reported at its origin."""
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(is_bug, error.exceptions))
+    if isinstance(error, DbgrainsError):
+        return isinstance(error, _MISUSES)
+    return isinstance(error, Exception)
+
+
+class RecentBugs:
+    """The bugs that were reported recently. Beyond BUGS_MAX, the oldest is evicted."""
+
+    def __init__(self) -> None:
+        self._expiries: dict[Hashable, float] = {}
+
+    def add(self, origin: Hashable, error: BaseException, now: float) -> bool:
+        """Record an occurrence. Returns True if it should be reported."""
+        key = origin, _fingerprint(error)
+        if now < self._expiries.get(key, now):
+            return False
+        self._expiries.pop(key, None)
+        self._expiries[key] = now + REPORT_INTERVAL_S
+        if len(self._expiries) > BUGS_MAX:
+            del self._expiries[next(iter(self._expiries))]
+        return True
+
+
+def _fingerprint(error: BaseException) -> Hashable:
+    """The type and the application's lines. The message varies with the data, and our frames with the call path."""
+    if isinstance(error, BaseExceptionGroup):
+        return frozenset(map(_fingerprint, error.exceptions))
+    return type(error), frozenset(
+        (frame.f_code.co_filename, line)
+        for frame, line in walk_tb(error.__traceback__)
+        if not str(frame.f_globals.get("__name__")).startswith("dbgrains.")
+    )
