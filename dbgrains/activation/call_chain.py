@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, Self
 
 import msgspec
@@ -25,6 +26,7 @@ import msgspec
 from dbgrains.activation.effects import record_failure
 from dbgrains.actor.fence import FencedHeaders
 from dbgrains.actor.process import CHAIN_HEADER, Headers
+from dbgrains.config.checks import in_seconds
 from dbgrains.errors import Outcome, RequestTimeoutError
 
 if TYPE_CHECKING:
@@ -101,7 +103,7 @@ class AwaitedCall(msgspec.Struct, eq=False):
 
 def begin_call(
     turn: Turn,
-    timeout: float | None,
+    timeout: float | timedelta | None,
     headers: Headers | None,
     receiver: object,
     *,
@@ -112,6 +114,7 @@ def begin_call(
 
     `receiver` is shown to operators who inspect the turn: a PID, or a tuple of kind, identity and message.
     """
+    timeout = None if timeout is None else in_seconds(timeout)
     is_shortened = is_late = False
     until = None if has_own_time else turn.waits_until
     if until is not None:

@@ -7,6 +7,7 @@ their methods. `messaging.grain_client` implements the interfaces for sending ca
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 if TYPE_CHECKING:
@@ -70,11 +71,16 @@ class ActivationClient(Protocol):
     """The part of `context.cluster` that the activation itself uses."""
 
     def grain(
-        self, cls: type[G], identity: str, *, timeout: float | None = None, idempotency_key: str | None = None
+        self,
+        cls: type[G],
+        identity: str,
+        *,
+        timeout: float | timedelta | None = None,
+        idempotency_key: str | None = None,
     ) -> G: ...
 
     def request(
-        self, identity: str, kind: str, message: object, timeout: float | None = None
+        self, identity: str, kind: str, message: object, timeout: float | timedelta | None = None
     ) -> Coroutine[Any, Any, Any]: ...
 
     def _own_outbox(self) -> object: ...

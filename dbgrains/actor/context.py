@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from dbgrains.actor.process import Headers, ReplyTo, Sender
@@ -133,7 +134,9 @@ class Context(Protocol):
         letter. One that is in flight when the connection breaks or closes may be lost without a dead letter.
         """
 
-    def send_wait(self, target: PID, message: object, *, timeout: float | None = None) -> Coroutine[Any, Any, None]:
+    def send_wait(
+        self, target: PID, message: object, *, timeout: float | timedelta | None = None
+    ) -> Coroutine[Any, Any, None]:
         """Send a message. If the mailbox is full and has `Overflow.WAIT`, wait until it has capacity.
 
         For a remote actor or a `Broadcast` router, it returns immediately, as `send` does.
@@ -146,12 +149,12 @@ class Context(Protocol):
         """
 
     def request_future(
-        self, target: PID, message: object, timeout: float | None = None, *, headers: Headers | None = None
+        self, target: PID, message: object, timeout: float | timedelta | None = None, *, headers: Headers | None = None
     ) -> Future:
         """Send a request now, and return a future of its response."""
 
     def request_async(
-        self, target: PID, message: object, timeout: float | None = None, *, headers: Headers | None = None
+        self, target: PID, message: object, timeout: float | timedelta | None = None, *, headers: Headers | None = None
     ) -> Coroutine[Any, Any, Any]:
         """Send a request and await the response. The actor handles no other message until then: see `reenter_after`."""
 
@@ -169,10 +172,10 @@ class Context(Protocol):
     def poison(self, target: PID) -> None:
         """Stop an actor after the messages that are already queued."""
 
-    async def stop_and_wait(self, target: PID, timeout: float | None = None) -> None:
+    async def stop_and_wait(self, target: PID, timeout: float | timedelta | None = None) -> None:
         """Stop an actor, and wait until it has stopped."""
 
-    async def poison_and_wait(self, target: PID, timeout: float | None = None) -> None:
+    async def poison_and_wait(self, target: PID, timeout: float | timedelta | None = None) -> None:
         """Poison an actor, and wait until it has stopped."""
 
     def watch(self, target: PID) -> None:

@@ -6,6 +6,7 @@ import inspect
 import json
 import math
 from collections.abc import Callable
+from datetime import timedelta
 from http import HTTPStatus
 from typing import Any, Final, TypeVar
 
@@ -36,7 +37,7 @@ from dbgrains.json_api.public_text import encodable, is_for_callers, public_text
 G = TypeVar("G", bound=Grain | ServiceClient)
 
 
-def grain(cls: type[G], parameter: str, *, timeout: float | None = None) -> Callable[..., G]:
+def grain(cls: type[G], parameter: str, *, timeout: float | timedelta | None = None) -> Callable[..., G]:
     """Create a FastAPI dependency that returns a grain whose identity is the path or query parameter `parameter`.
 
     `cls` is a grain class, or a client class generated from a .proto. The grain is not activated until the endpoint

@@ -165,7 +165,7 @@ def _client(service: ProtoService) -> Iterator[str]:
         returned = _returned(method) if method.stream else f"_grains.Call[{_returned(method)}]"
         yield ""
         yield from _signature(
-            f"def {method.attribute}", ["self", *request, "*", "timeout: float | None = None"], returned
+            f"def {method.attribute}", ["self", *request, "*", "timeout: _grains.Timeout = None"], returned
         )
         yield from _docstring(method.comment or f"rpc {method.name}", 2)
         yield f"        return self.{'_stream' if method.stream else '_call'}({constant}, {args}, timeout)"
@@ -186,7 +186,7 @@ def _signature(function: str, parameters: list[str], returned: str) -> Iterator[
 
 
 def _getter(service: ProtoService) -> Iterator[str]:
-    parameters = "caller: _grains.Caller, identity: str, *, timeout: float | None = None"
+    parameters = "caller: _grains.Caller, identity: str, *, timeout: _grains.Timeout = None"
     line = f"def {service.getter}({parameters}) -> {service.name}Client:"
     if len(line) <= WIDTH:
         yield line

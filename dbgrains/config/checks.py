@@ -6,16 +6,25 @@ import inspect
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import fields, is_dataclass
+from datetime import timedelta
 from difflib import get_close_matches
 from functools import wraps
 from importlib.util import find_spec
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar, runtime_checkable
 
+from dbgrains.config.passwords import without_passwords
 from dbgrains.errors import ConfigError
 
 REQUEST_TIMEOUT_S_MAX: Final = 3600.0
 
 T = TypeVar("T")
+
+
+@runtime_checkable
+class UrlObject(Protocol):
+    """One of pydantic's URL types, such as `PostgresDsn` and `RedisDsn`."""
+
+    def unicode_string(self) -> str: ...
 
 
 def names_its_settings(cls: type[T]) -> type[T]:
@@ -47,6 +56,16 @@ def check_positive(name: str, value: object, *, maximum: float = math.inf) -> fl
         limit = f" and <= {maximum:g}" if maximum != math.inf else ""
         raise ConfigError(f"{name}: got {value!r}; expected a number > 0{limit}")
     return float(value)
+
+
+def in_seconds(duration: float | timedelta) -> float:
+    """Convert a timedelta. Any other value is returned as it is, for the caller to validate."""
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
+def check_timeout(timeout: float | timedelta, name: str = "timeout") -> float:
+    """Return the timeout of a request in seconds. Raise ConfigError if it is out of range."""
+    return check_positive(name, in_seconds(timeout), maximum=REQUEST_TIMEOUT_S_MAX)
 
 
 def check_count(name: str, value: object, *, minimum: int = 1, maximum: float = math.inf) -> int:
@@ -115,22 +134,31 @@ def described(value: object) -> str:
     """Format `value` for an error message: classes and functions by name, anything else as a truncated repr."""
     if isinstance(value, type):
         return f"the class {value.__qualname__}"
-    if inspect.isroutine(value):
+    if inspect.isroutine(value) and hasattr(value, "__qualname__"):  # any method descriptor counts as a routine
         return f"the function {value.__qualname__}"
-    return f"{value!r:.80}"
+    return without_passwords(repr(value))[:80]
 
 
 def check_text(name: str, value: object) -> str:
     """Return `value` if it is a string of valid Unicode. Raise ConfigError otherwise."""
     if not isinstance(value, str):
-        raise ConfigError(f"{name}: got {value!r:.80} ({type(value).__name__}); expected text")
+        raise ConfigError(f"{name}: got {described(value)} ({type(value).__name__}); expected text")
     try:
         value.encode()
     except UnicodeEncodeError as error:
         raise ConfigError(
-            f"{name}: got {value!r:.80}; not valid Unicode (lone surrogate at character {error.start})"
+            f"{name}: got {described(value)}; not valid Unicode (lone surrogate at character {error.start})"
         ) from None
     return value
+
+
+def check_url(name: str, url: str | UrlObject) -> str:
+    """Return a database URL as text. The error omits the value, which may hold a password in any format."""
+    if isinstance(url, UrlObject):
+        return url.unicode_string()
+    if not isinstance(url, str):
+        raise ConfigError(f"{name}: got an object of type {type(url).__name__}; expected text, or a pydantic URL")
+    return url
 
 
 def check_installed(user: str, module: str, *, extra: str) -> None:

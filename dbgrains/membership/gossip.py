@@ -12,9 +12,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from dbgrains.config import check_function, check_positive
+from dbgrains.config.checks import in_seconds
 from dbgrains.errors import ConfigError, MessageTooLargeError
 from dbgrains.logger import get_logger
 from dbgrains.membership.codec import Value
@@ -229,12 +231,12 @@ class ConsensusCheck:
         """The agreed value of the first key, or None without consensus."""
         return None if self.agreement is None else self.agreement.values[0]
 
-    async def wait_for_consensus(self, timeout: float) -> Any:
+    async def wait_for_consensus(self, timeout: float | timedelta) -> Any:
         """Wait for consensus and return the value of the first key. Raises TimeoutError."""
         await self._wait(lambda: self.is_reached, timeout)
         return self.value
 
-    async def wait_for_loss(self, timeout: float) -> None:
+    async def wait_for_loss(self, timeout: float | timedelta) -> None:
         """Wait until the members no longer agree. Raises TimeoutError."""
         await self._wait(lambda: not self.is_reached, timeout)
 
@@ -272,8 +274,8 @@ class ConsensusCheck:
         # Equal values can differ in encoding (dict order), so compare decoded values where decoding succeeds.
         return agreement(state, members, self.keys, decoded_or_raw)
 
-    async def _wait(self, condition: Callable[[], bool], timeout: float) -> None:
-        async with asyncio.timeout(check_positive("timeout", timeout)):
+    async def _wait(self, condition: Callable[[], bool], timeout: float | timedelta) -> None:
+        async with asyncio.timeout(check_positive("timeout", in_seconds(timeout))):
             while not condition():
                 changed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
                 self._waiting.add(changed)

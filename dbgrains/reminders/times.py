@@ -5,6 +5,7 @@ Each function raises a ConfigError that starts with `what` and names the argumen
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
@@ -31,6 +32,20 @@ def checked_delay(after: Any, what: str, name: str = "after") -> int:
     if after < timedelta(0) or after > LATEST - datetime.now(UTC):
         raise ConfigError(f"{what}: {name} is {after}; expected a time from now until {LATEST.year}")
     return round(after.total_seconds() * SECOND_US)
+
+
+def as_timedelta(timeout: object, what: str) -> timedelta:
+    """A `timeout=` argument, which may be a number of seconds."""
+    if isinstance(timeout, timedelta):
+        return timeout
+    if isinstance(timeout, int | float) and not isinstance(timeout, bool):
+        with suppress(OverflowError, ValueError):  # infinity and nan
+            return timedelta(seconds=timeout)
+    raise ConfigError(f"{what}: timeout is {timeout!r:.80}; expected a timedelta, or a finite number of seconds")
+
+
+def checked_timeout_us(timeout: float | timedelta, what: str) -> int:
+    return checked_delay(as_timedelta(timeout, what), what, "timeout")
 
 
 def checked_timestamp(name: str, moment: Any, zone: str | None, what: str) -> int:

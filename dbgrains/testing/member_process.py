@@ -25,7 +25,7 @@ from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
 from typing import IO, Any, Final, Self
 
-from dbgrains.backends.redis.client.url import without_passwords
+from dbgrains.config.passwords import without_passwords
 from dbgrains.errors import DbgrainsError
 
 OUTPUT_LINES_MAX: Final = 200

@@ -5,18 +5,22 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable
+from datetime import timedelta
 from typing import Any, Final
+
+from dbgrains.config.checks import in_seconds
 
 WAIT_S: Final = 10.0
 POLL_S: Final = 0.005
 
 
-async def until(condition: Callable[[], Any | Awaitable[Any]], timeout: float = WAIT_S) -> Any:
+async def until(condition: Callable[[], Any | Awaitable[Any]], timeout: float | timedelta = WAIT_S) -> Any:
     """Poll `condition` (sync or async) until it is truthy, and return its value.
 
     Raises AssertionError after `timeout` seconds.
     """
     loop = asyncio.get_running_loop()
+    timeout = in_seconds(timeout)
     deadline = loop.time() + timeout
     while True:
         found = condition()

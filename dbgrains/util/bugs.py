@@ -50,7 +50,7 @@ class RecentBugs:
         return True
 
 
-def _fingerprint(error: BaseException) -> Hashable:
+def _fingerprint(error: BaseException) -> object:
     """The type and the application's lines. The message varies with the data, and our frames with the call path."""
     if isinstance(error, BaseExceptionGroup):
         return frozenset(map(_fingerprint, error.exceptions))

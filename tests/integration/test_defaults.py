@@ -117,7 +117,7 @@ def test_parts_that_are_passed_stay_as_they_are():
 @pytest.mark.parametrize(
     ("wrong", "told"),
     [
-        ({"redis": 6379}, "redis: got 6379 \\(int\\); expected text"),
+        ({"redis": 6379}, "redis: got an object of type int; expected text"),
         ({"redis": "localhost"}, "expected redis://"),
         ({"provider": InMemoryProvider()}, "got a provider and no lookup.*PartitionIdentityLookup\\(\\)"),
         ({"client": True}, "a client needs a provider"),

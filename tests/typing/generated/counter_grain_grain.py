@@ -79,19 +79,19 @@ class CounterGrainClient(_grains.ServiceClient):
     __slots__ = ()
     CONTRACT = CounterGrainActor.CONTRACT
 
-    def increment(self, *, timeout: float | None = None) -> _grains.Call[None]:
+    def increment(self, *, timeout: _grains.Timeout = None) -> _grains.Call[None]:
         """Adds one."""
         return self._call(_COUNTER_GRAIN__INCREMENT, (), timeout)
 
     def get_current_value(
         self,
         *,
-        timeout: float | None = None,
+        timeout: _grains.Timeout = None,
     ) -> _grains.Call[counter__grain__messages__pb2.CounterValue]:
         """rpc GetCurrentValue"""
         return self._call(_COUNTER_GRAIN__GET_CURRENT_VALUE, (), timeout)
 
 
-def get_counter_grain(caller: _grains.Caller, identity: str, *, timeout: float | None = None) -> CounterGrainClient:
+def get_counter_grain(caller: _grains.Caller, identity: str, *, timeout: _grains.Timeout = None) -> CounterGrainClient:
     """The CounterGrain grain `identity`, called through a cluster or a context."""
     return CounterGrainClient(caller, identity, timeout=timeout)

@@ -152,7 +152,7 @@ async def test_an_attempt_that_exceeds_its_timeout_is_cancelled_and_counts(clust
 
 @pytest.mark.parametrize(
     "options",
-    [{"key": ""}, {"attempts": 0}, {"timeout": 5}, {"timeout": timedelta(0)}, {"on_failure": print}, {"on_failure": 5}],
+    [{"key": ""}, {"attempts": 0}, {"timeout": 0}, {"timeout": timedelta(0)}, {"on_failure": print}, {"on_failure": 5}],
 )
 async def test_invalid_options_are_rejected(cluster, options):
     with pytest.raises(ConfigError):

@@ -44,10 +44,6 @@ _CLUSTER: Final = "+cluster"
 _SECRET_LENGTH_MIN: Final = 4
 """Shortest password that is redacted. A shorter one also matches ordinary text, and the gaps would reveal it."""
 
-_PASSWORD_IN_URL: Final = re.compile(r"(://(?:[^\s/@:]*:)?)\S*@")
-
-_PASSWORD_IN_QUERY: Final = re.compile(r"([?&]\w*password=)\S*")
-
 Password: TypeAlias = str | Callable[[], str]
 """A password, or a function that is called for each new connection, which allows rotation."""
 
@@ -361,11 +357,6 @@ def _port(parts: SplitResult) -> int:
             "redis url: the port is not a number from 1 to 65535 (an IPv6 address needs brackets: redis://[::1]:6379)"
         )
     return 6379 if port is None else port
-
-
-def without_passwords(text: str) -> str:
-    """`text` without the passwords of the URLs in it."""
-    return _PASSWORD_IN_URL.sub(r"\1***@", _PASSWORD_IN_QUERY.sub(r"\1***", text))
 
 
 def _several(targets: tuple[RedisTarget, ...]) -> str:

@@ -175,11 +175,11 @@ class StallClient(_grains.ServiceClient):
     __slots__ = ()
     CONTRACT = StallActor.CONTRACT
 
-    def offer(self, request: shop_dot_market__pb2.Offer, *, timeout: float | None = None) -> _grains.Call[None]:
+    def offer(self, request: shop_dot_market__pb2.Offer, *, timeout: _grains.Timeout = None) -> _grains.Call[None]:
         """Puts something on the table; "price" is in cents."""
         return self._call(_STALL__OFFER, (request,), timeout)
 
-    def offers(self, *, timeout: float | None = None) -> AsyncIterator[shop_dot_goods__pb2.Good]:
+    def offers(self, *, timeout: _grains.Timeout = None) -> AsyncIterator[shop_dot_goods__pb2.Good]:
         """rpc Offers"""
         return self._stream(_STALL__OFFERS, (), timeout)
 
@@ -187,7 +187,7 @@ class StallClient(_grains.ServiceClient):
         self,
         request: shop_dot_goods__pb2.Good.Origin,
         *,
-        timeout: float | None = None,
+        timeout: _grains.Timeout = None,
     ) -> _grains.Call[shop_dot_goods__pb2.Good]:
         """rpc Import"""
         return self._call(_STALL__IMPORT_, (request,), timeout)
@@ -196,7 +196,7 @@ class StallClient(_grains.ServiceClient):
         self,
         request: google_dot_protobuf_dot_wrappers__pb2.StringValue,
         *,
-        timeout: float | None = None,
+        timeout: _grains.Timeout = None,
     ) -> _grains.Call[None]:
         """rpc Ring"""
         return self._call(_STALL__RING, (request,), timeout)
@@ -204,7 +204,7 @@ class StallClient(_grains.ServiceClient):
     def closes_at(
         self,
         *,
-        timeout: float | None = None,
+        timeout: _grains.Timeout = None,
     ) -> _grains.Call[google_dot_protobuf_dot_timestamp__pb2.Timestamp]:
         """When it closes today."""
         return self._call(_STALL__CLOSES_AT, (), timeout)
@@ -213,13 +213,13 @@ class StallClient(_grains.ServiceClient):
         self,
         request: shop_dot_goods__pb2.Good.Origin,
         *,
-        timeout: float | None = None,
+        timeout: _grains.Timeout = None,
     ) -> _grains.Call[google_dot_protobuf_dot_timestamp__pb2.Timestamp]:
         """rpc PriceOfAnythingThatHasAVeryLongNameIndeed"""
         return self._call(_STALL__PRICE_OF_ANYTHING_THAT_HAS_A_VERY_LONG_NAME_INDEED, (request,), timeout)
 
 
-def get_stall(caller: _grains.Caller, identity: str, *, timeout: float | None = None) -> StallClient:
+def get_stall(caller: _grains.Caller, identity: str, *, timeout: _grains.Timeout = None) -> StallClient:
     """The Stall grain `identity`, called through a cluster or a context."""
     return StallClient(caller, identity, timeout=timeout)
 
@@ -276,12 +276,12 @@ class HTTPGateClient(_grains.ServiceClient):
         self,
         request: google_dot_protobuf_dot_wrappers__pb2.Int32Value,
         *,
-        timeout: float | None = None,
+        timeout: _grains.Timeout = None,
     ) -> _grains.Call[google_dot_protobuf_dot_wrappers__pb2.Int32Value]:
         """rpc GetHTTPStatus"""
         return self._call(_HTTP_GATE__GET_HTTP_STATUS, (request,), timeout)
 
 
-def get_http_gate(caller: _grains.Caller, identity: str, *, timeout: float | None = None) -> HTTPGateClient:
+def get_http_gate(caller: _grains.Caller, identity: str, *, timeout: _grains.Timeout = None) -> HTTPGateClient:
     """The HTTPGate grain `identity`, called through a cluster or a context."""
     return HTTPGateClient(caller, identity, timeout=timeout)

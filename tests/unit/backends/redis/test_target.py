@@ -6,7 +6,8 @@ import ssl
 
 import pytest
 
-from dbgrains.backends.redis.client.url import RedisTarget, RedisTls, parse_deployment, without_passwords
+from dbgrains.backends.redis.client.url import RedisTarget, RedisTls, parse_deployment
+from dbgrains.config.passwords import without_passwords
 from dbgrains.errors import ConfigError, StorageAuthError
 
 
