@@ -36,6 +36,7 @@ from dbgrains.logger import get_logger
 from dbgrains.member_process import loop_factory
 from dbgrains.model.identity import ClusterIdentity, check_name
 from dbgrains.pubsub.topics import Topics
+from dbgrains.util.request_scope import is_in_request, lasting_context
 from dbgrains.util.tasks import new_task
 from dbgrains.util.thread_call import ThreadCall
 from dbgrains.workflows.method import Workflow
@@ -97,10 +98,8 @@ def _is_exiting() -> bool:
 class ClusterThread:
     """Runs one `Cluster` on an event loop in a background thread. Cannot be restarted."""
 
-    def __init__(self, cluster: Cluster, context: Context) -> None:
-        """`context` holds the context variables that turns inherit."""
+    def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self._context = context
         self.process: int | None = None
         """ID of the process that started the thread, or None before the start."""
         self.is_over = False
@@ -120,13 +119,13 @@ class ClusterThread:
         self._loop: asyncio.AbstractEventLoop
         self._thread: threading.Thread
 
-    def start(self) -> None:
-        """Start the thread and join in the background. `wait_until_joined` reports the result."""
+    def start(self, context: Context) -> None:
+        """Start the thread and join in the background, which `wait_until_joined` awaits. Turns inherit `context`."""
         if reason := _why_no_threads():
             raise ConfigError(f"SyncCluster {self.cluster.name!r} needs a real thread, and {reason}")
         self._loop = loop_factory()()
         self._thread = threading.Thread(
-            target=self._context.run, args=(self._serve,), name=f"cluster {self.cluster.name}", daemon=True
+            target=context.run, args=(self._serve,), name=f"cluster {self.cluster.name}", daemon=True
         )
         self._at_exit = _AtExit(self.close)
         with self._lock:
@@ -322,8 +321,10 @@ class SyncCluster:
     Grain references in results, also in lists, tuples, sets and dicts, are blocking too. A reference in a field of an
     object stays asynchronous. Pass its calls to `run`.
 
-    Turns start with the context variables that were set when the `SyncCluster` was created. Threads cannot start during
-    interpreter shutdown, so call `close` earlier if your grains use `asyncio.to_thread`.
+    Turns start with the context variables that were set when the `SyncCluster` was created. If that was during a
+    Django or Flask request or a Celery task, they start with none, or with those of the `with` block that starts it.
+
+    Threads cannot start during interpreter shutdown, so call `close` earlier if your grains use `asyncio.to_thread`.
     """
 
     def __init__(
@@ -338,14 +339,15 @@ class SyncCluster:
     ) -> None:
         # Materialize iterators, because a restart after `close` reads the options again.
         options = {name: tuple(value) if isinstance(value, Iterator) else value for name, value in options.items()}
-        self._make: Callable[[], Cluster] = partial(
+        self._make: Callable[..., Cluster] = partial(
             Cluster, name, kinds=tuple(kinds), redis=redis, postgres=postgres, client=client, **options
         )
         self._is_client = client
         self._shares_backends = options.get("lookup") is not None or options.get("provider") is not None
         """True if successive clusters share a lookup or provider instance, which can serve only one at a time."""
-        self._start_context = StartContext()
-        self._thread = ClusterThread(self._make(), self._start_context.new())  # eager, to validate the arguments
+        self._is_from_request = is_in_request()
+        self._start_context = lasting_context().run(StartContext)
+        self._thread = ClusterThread(self._make())  # eager, to validate the arguments
         self._locks: dict[int, threading.Lock] = {}
         """Locks that guard `_thread`, by process ID. Another thread may have held the parent's lock during a fork."""
 
@@ -419,6 +421,13 @@ class SyncCluster:
     def __exit__(self, _: type[BaseException] | None, __: BaseException | None, ___: TracebackType | None) -> None:
         self.close()
 
+    def _new_member(self) -> Cluster:
+        """A separate member with the same arguments, for the command line. Steps can still call through `self`."""
+        try:
+            return self._make(client=False)
+        except ConfigError as error:
+            raise ConfigError(f"cannot copy {self!r}: {error}. Name a function that returns a Cluster") from error
+
     def _run_with(self, work: Callable[[Cluster], Awaitable[T]]) -> T:
         result: T = self._started().run_with(work)
         return result
@@ -472,7 +481,7 @@ class SyncCluster:
                 # when the old cluster closes them.
                 raise ClusterNotRunningError(f"cluster {thread.cluster.name!r} is leaving; call again when it has left")
             if is_inherited or thread.is_over:
-                thread = self._thread = ClusterThread(self._recreate(is_inherited), self._start_context.new())
+                thread = self._thread = ClusterThread(self._recreate(is_inherited))
             if starts and thread.process is None:
                 is_late = _is_exiting()
                 if is_late and not (self._is_client or will_be_closed):
@@ -481,7 +490,8 @@ class SyncCluster:
                         "its grains. Make these calls within `with cluster:`"
                     )
                 thread.started_at_exit = is_late and not will_be_closed
-                thread.start()
+                ends_with_request = will_be_closed and self._is_from_request
+                thread.start((StartContext() if ends_with_request else self._start_context).new())
             return thread
 
     def _recreate(self, is_inherited: bool) -> Cluster:

@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import importlib
+import os
 import sys
 from difflib import get_close_matches
+from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
 
 from dbgrains.api.cluster import Cluster
 from dbgrains.config import described
 from dbgrains.errors import ConfigError
+from dbgrains.logger import get_logger
+from dbgrains.sync_cluster import SyncCluster
+
+log = get_logger(__name__)
 
 
 def load_cluster(program: str) -> Cluster:
@@ -18,10 +24,35 @@ def load_cluster(program: str) -> Cluster:
 
     The name after the colon defaults to `cluster`, or to the module's only cluster. If it names a function, the
     function is called. Exceptions raised during the import propagate.
+
+    Django is set up only if the application does not do that, because it may have to prepare the environment first.
     """
+    try:
+        cluster = _find_cluster(program)
+    except Exception as error:
+        django_errors = sys.modules.get("django.core.exceptions")
+        if django_errors is None or not isinstance(error, django_errors.AppRegistryNotReady):
+            raise
+    else:
+        if os.environ.get("DJANGO_SETTINGS_MODULE") and find_spec("django") is not None:
+            try:
+                _set_up_django()  # for grains that import their models later
+            except Exception as error:  # noqa: BLE001  the variable may be meant for another application
+                log.warning("failed to set up Django, check DJANGO_SETTINGS_MODULE", error=repr(error))
+        return cluster
+    _set_up_django()
+    return _find_cluster(program)
+
+
+def _set_up_django() -> None:
+    if not importlib.import_module("django.apps").apps.ready:
+        importlib.import_module("django").setup()
+
+
+def _find_cluster(program: str) -> Cluster:
     path, _, name = program.partition(":")
     module = _imported(path)
-    clusters = sorted(one for one, value in vars(module).items() if isinstance(value, Cluster))
+    clusters = _names_of(Cluster, module) or _names_of(SyncCluster, module)
     if not name:
         if "cluster" not in clusters and len(clusters) != 1:
             found = f"has the clusters {', '.join(clusters)}" if clusters else "has no cluster at its top level"
@@ -33,9 +64,15 @@ def load_cluster(program: str) -> Cluster:
     cluster = getattr(module, name)
     if not isinstance(cluster, Cluster) and callable(cluster):
         cluster = cluster()
+    if isinstance(cluster, SyncCluster):
+        return cluster._new_member()
     if not isinstance(cluster, Cluster):
         raise ConfigError(f"{program} is {described(cluster)}; expected a Cluster, or a function that returns one")
     return cluster
+
+
+def _names_of(cls: type, module: ModuleType) -> list[str]:
+    return sorted(name for name, value in vars(module).items() if isinstance(value, cls))
 
 
 def _imported(path: str) -> ModuleType:

@@ -1,0 +1,36 @@
+"""Detects code that runs for a web request or a Celery task.
+
+Django imports its views during the first request, so even module-level code can see that request's context variables.
+The frameworks have no common flag for this, but their handlers are on the stack.
+"""
+
+from __future__ import annotations
+
+import decimal
+import sys
+from contextvars import Context, copy_context
+from traceback import walk_stack
+from typing import Final
+
+_HANDLERS: Final = frozenset(
+    {
+        ("django.core.handlers.exception", "inner"),  # wraps each middleware and view
+        ("asgiref.sync", "thread_handler"),  # a synchronous view under ASGI
+        ("flask.app", "wsgi_app"),
+        ("celery.app.trace", "trace_task"),
+    }
+)
+
+
+def is_in_request() -> bool:
+    frames = walk_stack(sys._getframe())
+    return any((frame.f_globals.get("__name__"), frame.f_code.co_name) in _HANDLERS for frame, _ in frames)
+
+
+def lasting_context() -> Context:
+    """The context variables that may outlive the caller. In a request, these are only the settings of `decimal`."""
+    if not is_in_request():
+        return copy_context()
+    context = Context()
+    context.run(decimal.setcontext, decimal.getcontext())
+    return context
