@@ -18,6 +18,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from contextvars import Context
+from datetime import timedelta
 from functools import partial
 from inspect import isawaitable
 from multiprocessing.util import Finalize, is_exiting
@@ -28,6 +29,7 @@ from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, c
 from dbgrains.actor.scheduler.turn_context import StartContext
 from dbgrains.api.cluster import Cluster
 from dbgrains.api.sync_outbox import SyncOutbox
+from dbgrains.config.checks import UrlObject
 from dbgrains.errors import ClusterNotRunningError, ConfigError, DbgrainsError, Outcome, StreamLostError, WrongLoopError
 from dbgrains.grains.kind import HasClusterKind
 from dbgrains.grains.reference import GrainReference, attribute_of, contract_of
@@ -332,8 +334,8 @@ class SyncCluster:
         name: str,
         *,
         kinds: Iterable[HasClusterKind] = (),
-        redis: str | None = None,
-        postgres: str | None = None,
+        redis: str | UrlObject | None = None,
+        postgres: str | UrlObject | None = None,
         client: bool = False,
         **options: Any,
     ) -> None:
@@ -362,7 +364,12 @@ class SyncCluster:
         return SyncOutbox(self)
 
     def grain(
-        self, cls: type[G], identity: str, *, timeout: float | None = None, idempotency_key: str | None = None
+        self,
+        cls: type[G],
+        identity: str,
+        *,
+        timeout: float | timedelta | None = None,
+        idempotency_key: str | None = None,
     ) -> SyncGrain[G]:
         """Return a blocking reference to a grain. Nothing is sent until a method is called. See `Cluster.grain`."""
         return SyncGrain(self, cls, identity, {"timeout": timeout, "idempotency_key": idempotency_key})

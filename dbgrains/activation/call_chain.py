@@ -26,7 +26,7 @@ import msgspec
 from dbgrains.activation.effects import record_failure
 from dbgrains.actor.fence import FencedHeaders
 from dbgrains.actor.process import CHAIN_HEADER, Headers
-from dbgrains.config.checks import in_seconds
+from dbgrains.config.timeouts import in_seconds
 from dbgrains.errors import Outcome, RequestTimeoutError
 
 if TYPE_CHECKING:

@@ -6,7 +6,6 @@ import inspect
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import fields, is_dataclass
-from datetime import timedelta
 from difflib import get_close_matches
 from functools import wraps
 from importlib.util import find_spec
@@ -56,16 +55,6 @@ def check_positive(name: str, value: object, *, maximum: float = math.inf) -> fl
         limit = f" and <= {maximum:g}" if maximum != math.inf else ""
         raise ConfigError(f"{name}: got {value!r}; expected a number > 0{limit}")
     return float(value)
-
-
-def in_seconds(duration: float | timedelta) -> float:
-    """Convert a timedelta. Any other value is returned as it is, for the caller to validate."""
-    return duration.total_seconds() if isinstance(duration, timedelta) else duration
-
-
-def check_timeout(timeout: float | timedelta, name: str = "timeout") -> float:
-    """Return the timeout of a request in seconds. Raise ConfigError if it is out of range."""
-    return check_positive(name, in_seconds(timeout), maximum=REQUEST_TIMEOUT_S_MAX)
 
 
 def check_count(name: str, value: object, *, minimum: int = 1, maximum: float = math.inf) -> int:

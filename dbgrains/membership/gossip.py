@@ -16,7 +16,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from dbgrains.config import check_function, check_positive
-from dbgrains.config.checks import in_seconds
+from dbgrains.config.timeouts import in_seconds
 from dbgrains.errors import ConfigError, MessageTooLargeError
 from dbgrains.logger import get_logger
 from dbgrains.membership.codec import Value

@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import uuid
 from contextlib import suppress
 from datetime import timedelta
 
@@ -109,22 +108,17 @@ def events():
     client.close()
 
 
-@pytest.fixture(scope="module")
-def server():
+@pytest.fixture
+def postgres():
     if binaries() is None:
         pytest.skip("PostgreSQL is not installed")
     with PostgresServer() as server:
-        yield server
+        yield server.dsn
 
 
 @pytest.fixture
-def postgres(request):
-    return request.getfixturevalue("server").dsn if getattr(request, "param", False) else None
-
-
-@pytest.fixture
-async def cluster(postgres):
-    async with Cluster(f"shop-{uuid.uuid4().hex}", kinds=[Shop], postgres=postgres) as cluster:
+async def cluster():
+    async with Cluster("shop", kinds=[Shop]) as cluster:
         yield cluster
 
 
@@ -158,15 +152,24 @@ PLACES = [
 
 
 @pytest.mark.parametrize("place", PLACES)
-@pytest.mark.parametrize(
-    "postgres", [False, pytest.param(True, marks=pytest.mark.thorough)], ids=["memory", "postgres"], indirect=True
-)
 async def test_a_bug_is_one_event_with_its_stack(events, cluster, place):
     await provoke(cluster, place)
     await until(lambda: events)
 
     assert raised_in(events) == ["rate"]
     assert events[0]["level"] == "error"
+
+
+@pytest.mark.thorough
+async def test_bugs_are_reported_on_postgres(events, postgres):
+    async def run(place):
+        async with Cluster(place, kinds=[Shop], postgres=postgres, postgres_connections=3) as cluster:
+            await provoke(cluster, place)
+            await until(lambda: len(events) >= len(PLACES), timeout=timedelta(seconds=40))
+
+    await asyncio.gather(*map(run, PLACES))  # concurrently, because each new cluster has a quarantine
+
+    assert raised_in(events) == ["rate"] * len(PLACES)
 
 
 @pytest.mark.parametrize("place", ["job", "reminder", "step"])

@@ -1,0 +1,17 @@
+"""Converts `timeout=` arguments, which are seconds or a timedelta."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+from dbgrains.config.checks import REQUEST_TIMEOUT_S_MAX, check_positive
+
+
+def in_seconds(duration: float | timedelta) -> float:
+    """Convert a timedelta. Any other value is returned as it is, for the caller to validate."""
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
+def check_timeout(timeout: float | timedelta, name: str = "timeout") -> float:
+    """Return the timeout of a request in seconds. Raise ConfigError if it is out of range."""
+    return check_positive(name, in_seconds(timeout), maximum=REQUEST_TIMEOUT_S_MAX)
