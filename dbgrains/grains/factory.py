@@ -9,6 +9,7 @@ that need none of this are constructed synchronously.
 from __future__ import annotations
 
 import inspect
+import types
 import typing
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
@@ -115,7 +116,7 @@ class _ConstructorParameter:
         self.name = name
         self.annotation = annotation
         self.has_default = has_default
-        self.expected = annotation if isinstance(annotation, type) else object
+        self.expected = _checkable_type(annotation)
         self.source: Callable[[ActivationContext], Any] | None = None
         """Reads the value from the context; None if the provider supplies it."""
         if annotation is ClusterIdentity:
@@ -146,6 +147,23 @@ class _ConstructorParameter:
         if self.expected is not object:
             return isinstance(value, self.expected) or not _must_be_resolved(value)
         return not _must_be_resolved(value)
+
+
+def _checkable_type(annotation: Any) -> type:
+    """The class that `isinstance` can check in place of `annotation`. `object` means unknown.
+
+    A protocol is checked by its members. If it counted as unknown, a shared client that is also a context manager
+    would be closed when the first grain is deactivated.
+    """
+    if not isinstance(annotation, type):
+        return object
+    try:
+        isinstance(None, annotation)
+    except TypeError:  # Any, a TypedDict, or a protocol without @runtime_checkable
+        if not getattr(annotation, "_is_protocol", False):  # typing.is_protocol needs Python 3.13
+            return object
+        return typing.runtime_checkable(types.new_class(annotation.__name__, (annotation, Protocol)))
+    return annotation
 
 
 def _is_context(annotation: Any) -> bool:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, Protocol, TypedDict
 
 import anyio
 import pytest
@@ -120,6 +120,34 @@ async def test_what_a_provider_returns_may_be_awaited_or_entered():
     assert (await ask(awaited, Shop))[0] == "awaited"
     assert (await ask(entered, Shop, leave=True))[0] == "entered"
     assert log == ["opened", "closed"]
+
+
+class Logged(Protocol):
+    log: list[str]
+
+
+class Settings(TypedDict):
+    region: str
+
+
+class Audit(Grain):
+    def __init__(self, connection: Logged, settings: Settings, extra: Any) -> None:
+        self.made_of = [*connection.log, settings["region"], extra]
+
+    async def ask(self) -> list[str]:
+        return self.made_of
+
+
+async def test_a_value_that_fits_a_protocol_is_not_entered():
+    provider = {Logged: Connection(["shared"]), Settings: {"region": "eu"}, Any: "extra"}
+
+    assert await ask(Audit.kind(provider=provider), Audit) == ["shared", "eu", "extra"]
+
+
+async def test_a_context_manager_may_supply_a_protocol():
+    provider = {Logged: nullcontext(Connection(["entered"])), Settings: {"region": "eu"}, Any: "extra"}
+
+    assert await ask(Audit.kind(provider=provider), Audit) == ["entered", "eu", "extra"]
 
 
 async def test_factories_get_what_they_take():
