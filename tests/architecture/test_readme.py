@@ -1,4 +1,4 @@
-"""The README's files and commands work as shown, and survive `kill -9`."""
+"""The README's commands and the quickstart's saga work as shown, and survive `kill -9`."""
 
 import os
 import re
@@ -14,8 +14,9 @@ import pytest
 from dbgrains.testing.redis_server import free_port
 from tests.architecture.pages import REDIS_URL, blocks
 from tests.architecture.source import ROOT
-from tests.matrix.packages import first_program, readme_files
+from tests.matrix.packages import README, first_program, titled_files
 
+QUICKSTART = ROOT / "docs" / "tutorial" / "quickstart.md"
 SHIPMENT = "await asyncio.sleep(3)"
 
 CLI_ON_ANOTHER_PORT = """#!/usr/bin/env python
@@ -26,10 +27,10 @@ main()
 
 
 class Terminal:
-    """A shell in a directory with the README's files. A free port replaces 6379."""
+    """A shell in a directory with a page's files. A free port replaces 6379."""
 
-    def __init__(self, directory):
-        for name, source in readme_files().items():
+    def __init__(self, directory, page=README):
+        for name, source in titled_files(page).items():
             (directory / name).write_text(source)
         cli = directory / "dbgrains"
         cli.write_text(CLI_ON_ANOTHER_PORT.format(url=f"redis://127.0.0.1:{free_port()}"))
@@ -55,9 +56,7 @@ class Terminal:
 
 def transcript(containing):
     """The commands of a console block, and their output."""
-    [text] = [
-        each.text for each in blocks(ROOT / "README.md") if each.language == "console" and containing in each.text
-    ]
+    [text] = [each.text for each in blocks(README) if each.language == "console" and containing in each.text]
     command = re.compile(r"^\$ (.*)\n", re.MULTILINE)
     return command.findall(text), command.sub("", text)
 
@@ -72,7 +71,7 @@ def test_the_first_program_needs_no_server(tmp_path):
 @pytest.mark.timeout(180)
 def test_the_balance_survives_a_kill_and_a_restart(tmp_path):
     terminal = Terminal(tmp_path)
-    [start], _ = transcript("dbgrains run")
+    [*_, start], _ = transcript("dbgrains run")
     commands, output = transcript("kill -9")
 
     with terminal.running(start, until=[" joined cluster="] * 2, stop=signal.SIGINT):
@@ -92,9 +91,9 @@ def test_the_balance_survives_a_kill_and_a_restart(tmp_path):
     ids=["ships", "refunds"],
 )
 def test_the_saga_resumes_after_a_kill(tmp_path, request, database, shipment, ending):
-    terminal = Terminal(tmp_path)
+    terminal = Terminal(tmp_path, QUICKSTART)
     url = request.getfixturevalue(f"{database}_url")
-    saga = readme_files()["shop.py"].replace(REDIS_URL, url).replace("redis=", f"{database}=")
+    saga = titled_files(QUICKSTART)["shop.py"].replace(REDIS_URL, url).replace("redis=", f"{database}=")
     saga = saga.replace('"shop"', repr(uuid4().hex))
     assert SHIPMENT in saga
     (tmp_path / "shop.py").write_text(saga.replace(SHIPMENT, "await asyncio.Event().wait()"))

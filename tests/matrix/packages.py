@@ -51,16 +51,16 @@ def main(wanted: list[str], packages: Path | None = None) -> int:
     return 1 if failed or not found else 0
 
 
-def readme_files() -> dict[str, str]:
-    """The Python files that README.md shows, by name."""
-    page = README.read_text(encoding="utf-8")
+def titled_files(path: Path) -> dict[str, str]:
+    """The Python files that a page shows, by name."""
+    page = path.read_text(encoding="utf-8")
     return dict(re.findall(r'```python title="(.*?)"\n(.*?)```', page, flags=re.DOTALL))
 
 
 def first_program() -> tuple[str, str]:
     """The first file that README.md runs with `python`, and its output."""
     [(name, output), *_] = re.findall(r"\$ python (\w+\.py).*\n([^$`]*)", README.read_text(encoding="utf-8"))
-    return readme_files()[name], output
+    return titled_files(README)[name], output
 
 
 def build(checkout: Path, folder: Path) -> Path:
