@@ -11,7 +11,7 @@ import structlog
 from sentry_sdk.integrations.logging import LoggingIntegration
 from sentry_sdk.transport import Transport
 
-from dbgrains import Cluster, DbgrainsError, Grain, GrainError, NonRetryableError, workflow
+from dbgrains import Cluster, DbgrainsError, Grain, GrainError, NonRetryableError, SerializationError, workflow
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from tests.waiting import until
 
@@ -61,6 +61,12 @@ class Shop(Grain):
 
     async def stop(self) -> None:
         self.context.poison(self.context.self)
+
+    async def total(self) -> int:
+        return object()
+
+    async def save(self) -> None:
+        return 1
 
     async def reject(self) -> None:
         raise NonRetryableError("no credit")
@@ -186,6 +192,23 @@ async def test_a_frequent_bug_does_not_hide_another(events, cluster):
     await asyncio.gather(*(cluster.grain(Shop, one).call(one) for one in countries), return_exceptions=True)
 
     assert sorted(raised_in(events)) == ["call", "rate"]
+
+
+@pytest.mark.parametrize("method", ["total", "save"])
+async def test_an_invalid_result_is_reported_once(events, cluster, method):
+    for identity in "ab":
+        with pytest.raises(SerializationError):
+            await getattr(cluster.grain(Shop, identity), method)()
+
+    [event] = events
+    assert f"shop.{method}" in event["exception"]["values"][-1]["value"]
+
+
+async def test_an_invalid_argument_is_not_reported(events, cluster):
+    with pytest.raises(SerializationError):
+        await cluster.grain(Shop, "a").call(5)
+
+    assert not events
 
 
 async def test_a_deliberate_error_is_reported_only_if_a_job_gives_up(events, cluster):
