@@ -18,8 +18,8 @@ from dbgrains.testing.redis_deployments import SentinelServers
 from tests.chaos import bank
 from tests.chaos.judge import Call
 from tests.chaos.member import POSTGRES_ALONE, WITH_THE_LOOKUP, parser, serve
-from tests.chaos.postgres_pair import PostgresPair
 from tests.chaos.world import NODES, World, lease_named
+from tests.postgres_standby import PostgresPair
 
 PAUSE_S = 1.0
 """The mean time between the requests of one customer."""
