@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import pytest
+from fastapi.testclient import TestClient
 
 from dbgrains.testing.waiting import until
 from tests.architecture.pages import empty_module, examples
@@ -56,6 +57,16 @@ async def test_a_booking_cancelled_during_a_successful_charge_is_sold(tickets):
         cancelled.set()
 
         assert await until(cluster.grain(tickets.Sales, "all").total) == 2
+
+
+def test_users_do_not_share_keys(tickets):
+    def book_as(user_id):
+        tickets.app.dependency_overrides[tickets.current_user_id] = lambda: user_id
+        booking, headers = {"card": "visa", "seats": 2}, {"Idempotency-Key": "b1"}
+        return client.post("/concerts/mahler/bookings", json=booking, headers=headers).json()["seats_left"]
+
+    with TestClient(tickets.app) as client:
+        assert [book_as(user_id) for user_id in (1, 2, 1, 2)] == [98, 96, 98, 96]
 
 
 async def test_the_service_works_in_two_members(database, tickets):
