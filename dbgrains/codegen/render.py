@@ -186,16 +186,12 @@ def _signature(function: str, parameters: list[str], returned: str) -> Iterator[
 
 
 def _getter(service: ProtoService) -> Iterator[str]:
-    parameters = "caller: _grains.Caller, identity: str, *, timeout: _grains.Timeout = None"
-    line = f"def {service.getter}({parameters}) -> {service.name}Client:"
-    if len(line) <= WIDTH:
-        yield line
-    else:
-        yield f"def {service.getter}("
-        yield f"    {parameters}"
-        yield f") -> {service.name}Client:"
+    options = "timeout: _grains.Timeout = None, idempotency_key: str | None = None"
+    yield f"def {service.getter}("
+    yield f"    caller: _grains.Caller, identity: str, *, {options}"
+    yield f") -> {service.name}Client:"
     yield from _docstring(f"The {service.name} grain `identity`, called through a cluster or a context.", 1)
-    yield f"    return {service.name}Client(caller, identity, timeout=timeout)"
+    yield f"    return {service.name}Client(caller, identity, timeout=timeout, idempotency_key=idempotency_key)"
 
 
 def _options(service: ProtoService) -> dict[str, object]:

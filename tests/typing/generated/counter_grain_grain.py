@@ -92,6 +92,8 @@ class CounterGrainClient(_grains.ServiceClient):
         return self._call(_COUNTER_GRAIN__GET_CURRENT_VALUE, (), timeout)
 
 
-def get_counter_grain(caller: _grains.Caller, identity: str, *, timeout: _grains.Timeout = None) -> CounterGrainClient:
+def get_counter_grain(
+    caller: _grains.Caller, identity: str, *, timeout: _grains.Timeout = None, idempotency_key: str | None = None
+) -> CounterGrainClient:
     """The CounterGrain grain `identity`, called through a cluster or a context."""
-    return CounterGrainClient(caller, identity, timeout=timeout)
+    return CounterGrainClient(caller, identity, timeout=timeout, idempotency_key=idempotency_key)

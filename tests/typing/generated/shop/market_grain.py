@@ -219,9 +219,11 @@ class StallClient(_grains.ServiceClient):
         return self._call(_STALL__PRICE_OF_ANYTHING_THAT_HAS_A_VERY_LONG_NAME_INDEED, (request,), timeout)
 
 
-def get_stall(caller: _grains.Caller, identity: str, *, timeout: _grains.Timeout = None) -> StallClient:
+def get_stall(
+    caller: _grains.Caller, identity: str, *, timeout: _grains.Timeout = None, idempotency_key: str | None = None
+) -> StallClient:
     """The Stall grain `identity`, called through a cluster or a context."""
-    return StallClient(caller, identity, timeout=timeout)
+    return StallClient(caller, identity, timeout=timeout, idempotency_key=idempotency_key)
 
 
 _HTTP_GATE__GET_HTTP_STATUS: Final = _grains.rpc(
@@ -282,6 +284,8 @@ class HTTPGateClient(_grains.ServiceClient):
         return self._call(_HTTP_GATE__GET_HTTP_STATUS, (request,), timeout)
 
 
-def get_http_gate(caller: _grains.Caller, identity: str, *, timeout: _grains.Timeout = None) -> HTTPGateClient:
+def get_http_gate(
+    caller: _grains.Caller, identity: str, *, timeout: _grains.Timeout = None, idempotency_key: str | None = None
+) -> HTTPGateClient:
     """The HTTPGate grain `identity`, called through a cluster or a context."""
-    return HTTPGateClient(caller, identity, timeout=timeout)
+    return HTTPGateClient(caller, identity, timeout=timeout, idempotency_key=idempotency_key)
