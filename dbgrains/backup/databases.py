@@ -14,7 +14,9 @@ from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any, Final, Protocol
 
+from dbgrains.backends.postgres.schema import has_tables
 from dbgrains.backends.postgres.state import PostgresStateStore
+from dbgrains.backends.postgres.tables import REMINDER_TABLES, STATE_TABLES
 from dbgrains.backends.postgres.topics import PostgresTopics
 from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.backends.topic_database import TopicDatabase
@@ -242,7 +244,7 @@ class PostgresExportBackend:
         self.has_snapshots = states.keeps(self.reminders)
 
     async def open(self, *, is_new: bool) -> None:
-        await self.states.pool.open()
+        await (self.states.pool.open() if is_new else self._open_for_reading())
         await self.reminders.start(self.states.cluster)
         if is_new:
             return
@@ -253,6 +255,14 @@ class PostgresExportBackend:
                 if await self.topics.names():
                     return
         raise ConfigError(f"PostgreSQL has no data for cluster {self.states.cluster!r}. Check the cluster name")
+
+    async def _open_for_reading(self) -> None:
+        """Change the database only if it lacks a table to read, as when it has nothing but topics."""
+        pool, tables = self.states.pool, STATE_TABLES | REMINDER_TABLES
+        await pool.open_for_reading()
+        async with pool.connection() as connection:
+            if not await has_tables(connection, tables):
+                await pool.schema.prepare(connection, tables)
 
     async def close(self) -> None:
         await self.reminders.stop()

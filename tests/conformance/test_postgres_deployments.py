@@ -8,6 +8,7 @@ import subprocess
 import sys
 import uuid
 from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -326,8 +327,8 @@ async def test_a_connection_to_a_former_primary_is_given_up(database: Any):
     async with store.pool.connection() as connection:
         await connection.execute("SET SESSION CHARACTERISTICS AS TRANSACTION READ ONLY")
 
-    with pytest.raises(StorageUnavailableError, match="read-only"):
-        await store.write(Activation(1), version, Write({"total": b"5"}))
+    with suppress(StorageUnavailableError):  # before PostgreSQL 14, only a failed write reveals it
+        await store.open(Activation(1))
 
     assert (await store.write(Activation(1), version, Write({"total": b"5"}))).version == version + 1
     await store.detach()

@@ -142,6 +142,11 @@ class Schema:
             )
 
 
+async def has_tables(connection: Any, tables: Mapping[str, str]) -> bool:
+    """True if all tables exist, with or without their indexes."""
+    return not await connection.fetch(_MISSING, _table_names(tables))
+
+
 async def unguarded_tables(connection: Any, names: Iterable[str] = ALL_TABLES) -> list[str]:
     """Return those of the tables that exist, and that the guard does not protect."""
     return [name for (name,) in await connection.fetch(_UNGUARDED, list(names))]

@@ -9,13 +9,13 @@ shared lock, and `open` needs an exclusive lock to raise it. So no write commits
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import asynccontextmanager
 from typing import Any, Final, NamedTuple
 
 from dbgrains.backends.postgres.pool import PostgresPool, may_be_committed
 from dbgrains.backends.postgres.tables import TOPIC_TABLES
 from dbgrains.backends.postgres.url import parse_url
-from dbgrains.backends.topic_database import SubscriberList, started
+from dbgrains.backends.topic_database import SubscriberList
 from dbgrains.config import check_count, check_positive
 from dbgrains.config.checks import check_installed
 from dbgrains.errors import ConfigError, StorageCorruptError, StorageUnavailableError
@@ -436,7 +436,7 @@ class PostgresMessageLog:
 class PostgresTopics:
     """The TopicDatabase of a PostgresSubscriberStore.
 
-    If `state_pool` is for the same database, reads use it. They are then part of its snapshot, and create no tables.
+    If `state_pool` is for the same database, reads use it. They are then part of its snapshot.
     """
 
     def __init__(self, cluster: str, store: PostgresSubscriberStore, state_pool: PostgresPool | None) -> None:
@@ -444,18 +444,18 @@ class PostgresTopics:
         self.store = store
         self._state_pool = state_pool
 
-    def reading(self) -> AbstractAsyncContextManager[None]:
-        if self._state_pool is not None and self._state_pool.connects_like(self.store._new_pool()):
-            return self._borrowing(self._state_pool)
-        return started(self.store, self.cluster)
-
     @asynccontextmanager
-    async def _borrowing(self, pool: PostgresPool) -> AsyncIterator[None]:
+    async def reading(self) -> AsyncIterator[None]:
+        pool = own_pool = self.store._new_pool()
+        if self._state_pool is not None and self._state_pool.connects_like(own_pool):
+            pool = self._state_pool
+        await pool.open_for_reading()
         self.store._cluster, self.store._pool = self.cluster, pool
         try:
             yield
         finally:
             self.store._pool = None
+            await own_pool.close()
 
     async def names(self) -> Sequence[str]:
         async with self.store.pool.connection() as connection:

@@ -56,6 +56,9 @@ class PostgresUrl:
     dsn: str = field(repr=False)
     """The URL for asyncpg."""
 
+    host_dsns: tuple[str, ...] = field(repr=False)
+    """The same URL for each of its hosts alone."""
+
     options: Mapping[str, Any] = field(repr=False)
     """Parameters that asyncpg accepts only as keyword arguments."""
 
@@ -105,14 +108,30 @@ def _parse(text: object) -> PostgresUrl:
         place += f"/{database}"
     if not hosts and "port" in parameters:
         place = f"{parameters.get('host', '')}:{parameters['port']}/{database}"
-    query = urlencode(parameters, quote_via=quote)
+
+    def dsn(hosts: str, parameters: Mapping[str, str]) -> str:
+        return f"postgresql://{credentials}{hosts}{quote(unquote(path))}?{urlencode(parameters, quote_via=quote)}"
+
     return PostgresUrl(
         location="address not shown; write any @ in the URL's password as %40" if is_ambiguous else place,
-        dsn=f"postgresql://{credentials}{hosts}{quote(unquote(path))}?{query}",
+        dsn=dsn(hosts, parameters),
+        host_dsns=tuple(dsn(*one) for one in _split_hosts(hosts, parameters)),
         options=options,
         files={key: parameters[key] for key in _FILES if key in parameters},
         sslmode=parameters.get("sslmode"),
     )
+
+
+def _split_hosts(hosts: str, parameters: Mapping[str, str]) -> list[tuple[str, Mapping[str, str]]]:
+    """Return `hosts` and `parameters` for each single host. Either of them may have the list."""
+    if hosts or "host" not in parameters:
+        return [(host, parameters) for host in hosts.split(",")]
+    names, ports = parameters["host"].split(","), parameters.get("port", "").split(",")
+    if len(ports) == 1:
+        return [("", {**parameters, "host": name}) for name in names]
+    if len(ports) != len(names):
+        raise StorageConfigError("expected one port, or one for each host")
+    return [("", {**parameters, "host": name, "port": port}) for name, port in zip(names, ports, strict=True)]
 
 
 def _split_credentials(rest: str) -> tuple[str, re.Match[str]]:

@@ -98,3 +98,21 @@ def test_a_bad_connection_string_is_rejected_without_quoting_it(store: type, tex
 
 def test_sslmode_may_have_an_underscore_as_in_asyncpg():
     assert parse_url("postgresql://db/shop?sslmode=verify_full").sslmode == "verify-full"
+
+
+@pytest.mark.parametrize(
+    ("both", "first", "second"),
+    [
+        ("postgres://a:p,w@h:1,[::1]/d?ssl=1", "postgres://a:p,w@h:1/d?ssl=1", "postgres://a:p,w@[::1]/d?ssl=1"),
+        ("postgres:///d?host=g:1&host=h:2", "postgres:///d?host=g:1", "postgres:///d?host=h:2"),
+        ("host=g,/run port=1,2", "host=g port=1", "host=/run port=2"),
+        ("host=g,h port=1", "host=g port=1", "host=h port=1"),
+    ],
+)
+def test_each_host_gets_its_own_url(both, first, second):
+    assert parse_url(both).host_dsns == (parse_url(first).dsn, parse_url(second).dsn)
+
+
+def test_ports_must_match_hosts():
+    with pytest.raises(StorageConfigError, match="one for each host"):
+        parse_url("host=f,g,h port=1,2")

@@ -1,0 +1,62 @@
+"""Finds the primary among the hosts of a URL, and tells the pools when to leave it. Start with `primary_of`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+from weakref import WeakValueDictionary
+
+from dbgrains.backends.postgres.url import PostgresUrl
+
+
+class Primary:
+    """The host of a URL that last accepted writes.
+
+    An old primary may still answer reads. If some connections stayed there, a transaction could read an outdated value
+    and commit its result to the new primary. So each sign of a failover starts a new `generation`, and pools do not
+    reuse the connections of an earlier one.
+    """
+
+    def __init__(self, host_dsns: Sequence[str]) -> None:
+        self._host_dsns = host_dsns
+        self._current = host_dsns[0]
+        self.generation = 0
+
+    def expire_connections(self) -> None:
+        self.generation += 1
+
+    async def connect(self, _dsn: str, **options: Any) -> Any:
+        """Like `asyncpg.connect`, but `timeout` applies to each host, as in libpq. A refused login ends the search.
+
+        The current host is tried first, so that a silent one does not delay every connection, and an old primary that
+        comes back is not used again.
+        """
+        import asyncpg
+
+        errors: list[Exception] = []
+        for dsn in dict.fromkeys([self._current, *self._host_dsns]):
+            try:
+                connection = await asyncpg.connect(dsn, **options)
+            except asyncpg.TargetServerAttributeNotMatched as error:
+                errors.append(error)
+            except (OSError, asyncpg.CannotConnectNowError, asyncpg.ConnectionDoesNotExistError) as error:
+                errors.insert(0, error)  # this explains more than that another host is a standby
+            else:
+                if dsn != self._current:
+                    self._current = dsn
+                    self.expire_connections()
+                return connection
+        raise errors[0]
+
+
+_PRIMARIES: Final[WeakValueDictionary[str, Primary]] = WeakValueDictionary()
+
+
+def primary_of(url: PostgresUrl) -> Primary:
+    """All pools of a process share one `Primary` for each URL, so an idle pool follows a failover that it missed."""
+    return _PRIMARIES.setdefault(url.dsn, Primary(url.host_dsns))
+
+
+def reports_read_only(connection: Any) -> bool:
+    """True if the server's last reply said that it has been made read-only. It does so since PostgreSQL 14."""
+    return getattr(connection.get_settings(), "default_transaction_read_only", "off") == "on"
