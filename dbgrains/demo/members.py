@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from datetime import timedelta
 from typing import Final, Literal
 
 from dbgrains.api.cluster import Cluster, Extension
@@ -62,10 +63,10 @@ def member_cluster(
 ) -> Cluster:
     """Create the `Cluster` of a process that hosts counters. `lookup` applies only to Redis alone."""
     config = ClusterConfig(node_name=node_name, lease=LEASE, hard_fence=hard_fence)
+    counters = Counter.kind(keep_keys=timedelta(minutes=1))
     if redis_url is None or postgres_url is not None:
-        return Cluster(name, kinds=[Counter], redis=redis_url, postgres=postgres_url, remote=remote, config=config)
+        return Cluster(name, kinds=[counters], redis=redis_url, postgres=postgres_url, remote=remote, config=config)
     extensions: list[Extension] = [Topics(RedisSubscriberStore(redis_url))]
-    counters = Counter.kind()
     if lookup != "db":
         states = TokenStates(redis_url, name)
         extensions.append(states)

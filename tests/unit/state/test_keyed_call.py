@@ -1,0 +1,177 @@
+"""How stored idempotency keys combine with the cache, deadlines and `on_receive`, and their warnings."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+from structlog.testing import capture_logs
+
+from dbgrains import Cluster, ClusterConfig, Grain, GrainError, Outcome, State, idempotent, transaction
+from dbgrains.errors import StorageUnavailableError
+from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER, KEEP_HEADER, UNSURE_HEADER
+from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
+
+DAY = timedelta(days=1)
+
+
+class Auditor(Grain):
+    calls = 0
+
+    async def count(self) -> int:
+        self.calls += 1
+        return self.calls
+
+
+class Till(Grain):
+    total = State(int, default=0)
+
+    @transaction
+    async def add(self, amount: int) -> int:
+        await self.context.grain(Auditor, "main").count()
+        if amount < 0:
+            raise GrainError("negative")
+        self.total.value += amount
+        return self.total.value
+
+    @transaction
+    async def report(self, length: int) -> str:
+        self.total.value += 1
+        return "x" * length
+
+    async def add_indirectly(self, amount: int) -> int:
+        return await self.add(amount)
+
+    @idempotent
+    async def fill(self, amount: int) -> int:
+        return await self.add(amount - self.total.value)
+
+    @transaction
+    async def on_receive(self, how: str) -> int | None:
+        self.total.value += 1
+        if how == "respond":
+            self.context.respond(self.total.value)
+            return None
+        return self.total.value
+
+    async def leave(self) -> int:
+        self.context.deactivate()
+        return self.total.value
+
+
+def till(cluster, key=None, **options):
+    return cluster.grain(Till, "main", idempotency_key=key, **options)
+
+
+async def runs(cluster):
+    return await cluster.grain(Auditor, "main").count() - 1
+
+
+async def add_with_headers(cluster, headers, timeout_s=None):
+    call = Till.contract().methods["add"].shared_calls[1](5)
+    return await cluster._send_request("main", "till", call, timeout_s, {IDEMPOTENCY_HEADER: "a", **headers})
+
+
+def failing_one_write():
+    errors = [StorageUnavailableError("lost")]
+
+    async def fail(verb):
+        if verb == "write" and errors:
+            raise errors.pop()
+
+    return fail
+
+
+@pytest.fixture
+async def shop():
+    async with Cluster("shop", kinds=[Till, Auditor]) as cluster:
+        yield cluster
+
+
+async def test_a_stored_result_wins_over_a_cached_error():
+    site = MemorySite()
+    async with cluster_of(1, kinds=[Till, Auditor], site=site) as cluster:
+        (shop,) = cluster.members
+        site.database.on_reply = failing_one_write()
+        with pytest.raises(GrainError, match="lost"):
+            await till(shop, "a").add(5)
+
+        assert [await till(shop, "a").add(5) for _ in range(2)] == [5, 5]
+        assert await runs(shop) == 1
+
+
+@pytest.mark.parametrize(("headers", "outcome"), [({}, Outcome.MAY_HAVE_RUN), ({KEEP_HEADER: "600"}, Outcome.RAN)])
+async def test_a_lost_commit_does_not_repeat_side_effects(headers, outcome):
+    site, outcomes = MemorySite(), []
+    async with cluster_of(1, kinds=[Till, Auditor], site=site) as cluster:
+        (shop,) = cluster.members
+        site.database.on_request = failing_one_write()
+        for _ in range(3):
+            with pytest.raises(GrainError, match="lost") as caught:
+                await add_with_headers(shop, headers)
+            outcomes.append(caught.value.outcome)
+
+        assert outcomes == [Outcome.MAY_HAVE_RUN, outcome, outcome]
+        assert await runs(shop) == 1
+
+
+async def test_a_raised_refusal_is_cached(shop):
+    for _ in range(2):
+        with pytest.raises(GrainError, match="negative"):
+            await till(shop, "a").add(-1)
+
+    assert await runs(shop) == 1
+
+
+async def test_a_result_too_large_to_store_is_cached(shop):
+    assert await till(shop, "a").report(1_000_001) == await till(shop, "a").report(1_000_001)
+    assert await till(shop).leave() == 1
+
+
+async def test_the_cache_does_not_outlive_a_stored_key(shop):
+    await till(shop, "a").add(5)
+    await shop.reminders.pass_time(timedelta(minutes=2))  # only in the database
+
+    assert await till(shop, "a").add(5) == 10
+
+
+@pytest.mark.parametrize(("headers", "total"), [({UNSURE_HEADER: "600"}, 5), ({}, 10)], ids=["resent", "new"])
+async def test_only_a_resent_call_matches_after_the_retention(shop, headers, total):
+    await add_with_headers(shop, {}, 600)
+    await till(shop).leave()
+    await shop.reminders.pass_time(timedelta(seconds=500))
+
+    assert [await add_with_headers(shop, headers, 100) for _ in range(2)] == [total, total]
+
+
+@pytest.mark.parametrize("how", ["return", "respond"])
+async def test_on_receive_stores_its_key(shop, how):
+    for _ in range(2):
+        assert await shop.request("main", "till", how, idempotency_key="a") == 1
+        assert await till(shop).leave() == 1
+
+    with pytest.raises(GrainError) as caught:
+        await shop.request("main", "till", "other", idempotency_key="a")
+    assert caught.value.code == "idempotency_key_reused"
+
+
+@pytest.mark.parametrize(
+    ("options", "config", "method", "warning"),
+    [
+        ({}, {}, "add", "expire after one minute"),
+        ({}, {"idempotency_ttl_s": 30}, "add", None),
+        ({"keep_keys": DAY, "forget_after": DAY}, {}, "add", None),
+        ({"keep_keys": 2 * DAY, "forget_after": DAY}, {}, "add", "forget_after deletes"),
+        ({}, {}, "add_indirectly", "committed without"),
+        ({}, {}, "fill", None),
+    ],
+)
+async def test_a_weakened_guarantee_warns_once(options, config, method, warning):
+    with capture_logs() as logs:
+        async with Cluster("shop", kinds=[Till.kind(**options), Auditor], config=ClusterConfig(**config)) as shop:
+            for key in "ab":
+                await getattr(till(shop, key), method)(5)
+
+    events = [line["event"] for line in logs if "idempotency" in line["event"]]
+    assert len(events) == (warning is not None)
+    assert all(warning in event for event in events)
