@@ -249,6 +249,13 @@ class Clingy:
         return "ok"
 
 
+@pytest.fixture
+def no_log_records(caplog):
+    """pytest stores log records, and the exception in a record refers to the actor that raised it."""
+    caplog.set_level("CRITICAL", "dbgrains")
+
+
+@pytest.mark.usefixtures("no_log_records")
 @pytest.mark.parametrize("ending", ["stop", "poison", "fail", "wait"])
 async def test_an_actor_that_is_gone_is_not_kept_in_memory(system: ActorSystem, ending: str) -> None:
     alive: weakref.WeakSet[Clingy] = weakref.WeakSet()
@@ -279,6 +286,7 @@ async def test_an_actor_that_is_gone_is_not_kept_in_memory(system: ActorSystem, 
     assert others == []
 
 
+@pytest.mark.usefixtures("no_log_records")
 async def test_an_instance_that_was_restarted_away_is_not_kept_in_memory(system: ActorSystem) -> None:
     alive: weakref.WeakSet[Clingy] = weakref.WeakSet()
     pid = system.root.spawn(Props.from_producer(lambda context: Clingy(context, alive)))

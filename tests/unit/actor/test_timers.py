@@ -46,11 +46,14 @@ def spawn(system: ActorSystem, on_start: Any = None) -> tuple[Ticking, PID]:
     return actor, system.root.spawn(Props.from_producer(lambda: actor))
 
 
-async def test_a_message_can_be_sent_later_once(system: ActorSystem) -> None:
-    actor, _ = spawn(system, lambda context: context.timers.send_once(0.02, context.self, "later"))
-    await asyncio.sleep(0)
-    assert actor.seen == []
-    await until(lambda: actor.seen == ["later"])
+def test_a_message_can_be_sent_later_once() -> None:
+    async def story(system: ActorSystem) -> None:
+        actor, _ = spawn(system, lambda context: context.timers.send_once(0.02, context.self, "later"))
+        await asyncio.sleep(0)
+        assert actor.seen == []
+        await until(lambda: actor.seen == ["later"])
+
+    in_virtual_time(story)
 
 
 def test_a_message_can_be_sent_again_and_again_until_the_timer_is_cancelled() -> None:
