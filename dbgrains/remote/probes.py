@@ -27,7 +27,7 @@ async def probe(parts: RemoteParts, key: PeerKey) -> tuple[HandshakeRefusedError
     async with asyncio.timeout(TIMEOUT_S):
         connection = await parts.transport.connect(address)
         try:
-            await greet(connection, parts.hello(Lane.SYSTEM, member_id), TIMEOUT_S)
+            await greet(connection, parts.verified.harmless(parts.hello(Lane.SYSTEM, member_id)), TIMEOUT_S)
         except HandshakeRefusedError as error:
             return error, connection.peer_names
         else:
@@ -65,6 +65,8 @@ async def successor_of(parts: RemoteParts, key: PeerKey) -> str | None:
 
 async def greet_blocked(parts: RemoteParts, key: PeerKey) -> None:
     """Probe a blocked member and publish the rejection, so that both sides find out who has blocked whom."""
+    if key[1] not in parts.verified:
+        return
     try:
         error, names = await probe(parts, key)
     except NO_RESPONSE:

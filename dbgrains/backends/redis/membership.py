@@ -27,7 +27,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from pathlib import Path
 from types import MappingProxyType
@@ -39,7 +39,14 @@ from dbgrains.backends.discovery.kv_rules import UNREAD_TTLS, MemberData, Standi
 from dbgrains.backends.discovery.refresh_loop import RefreshLoop, log_fields
 from dbgrains.backends.redis.client.client import ClientFactory, ScriptClient, load_scripts
 from dbgrains.backends.redis.client.opening import RedisAccess
-from dbgrains.backends.redis.client.url import Deployment, Password, RedisTls, is_loopback, parse_deployment
+from dbgrains.backends.redis.client.url import (
+    Deployment,
+    Password,
+    RedisTls,
+    database_of,
+    is_loopback,
+    parse_deployment,
+)
 from dbgrains.errors import (
     AlreadyStartedError,
     ClusterNotRunningError,
@@ -47,10 +54,12 @@ from dbgrains.errors import (
     StorageConfigError,
     StorageCorruptError,
     StorageError,
+    StorageUnavailableError,
 )
 from dbgrains.interfaces.plugins import ClusterServices
 from dbgrains.logger import get_logger
 from dbgrains.model.topology import Member
+from dbgrains.remote.verified_peers import Renewal
 
 _SCRIPTS: Final = load_scripts(Path(__file__).parent / "lua" / "membership")
 
@@ -171,6 +180,15 @@ class RedisProvider:
         left_us = await self._redis.client.run(_SCRIPTS["entry"], self._keys, (member_id,), lease=True)
         return 0.0 if left_us is None else int(left_us) / 1_000_000
 
+    async def _read_renewals(self) -> Mapping[str, Renewal]:
+        """Implements `RenewalSource`."""
+        if self._redis.client is None:
+            raise StorageUnavailableError("the provider is not started")
+        rows = await self._run(self._redis.client, "renewals", (database_of(self.deployment),))
+        return {
+            id.decode(errors="replace"): Renewal(int(number), bool(is_original)) for id, number, is_original in rows
+        }
+
     async def _wait_until_reached(self, services: ClusterServices, client: ScriptClient) -> None:
         """Wait until the majority can reach this process. If listed earlier, it would own unreachable grains."""
         lease = services.config.lease
@@ -214,6 +232,7 @@ class RedisProvider:
         arguments = (
             member.id, ttl_us, self._generation, member.address, data, self._yields_to, strict, block_votes,
             gap_us, _microseconds(lease.quarantine_s), self._view, int(is_loopback(self.deployment)),
+            database_of(self.deployment),
         )  # fmt: skip
         return await self._run(client, "beat", arguments)
 

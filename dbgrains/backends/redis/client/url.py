@@ -278,6 +278,15 @@ def is_loopback(deployment: Deployment) -> bool:
     return isinstance(deployment, SingleServer) and deployment.target.is_loopback
 
 
+def database_of(deployment: Deployment) -> int:
+    """The number of the database."""
+    match deployment:
+        case SingleServer(target=target) | WatchedPrimary(primary=target):
+            return target.db
+        case ClusterNodes():
+            return 0
+
+
 def split_url(url: str) -> tuple[str, str, str]:
     """Scheme, credentials with hosts, and the rest. Errors show nothing that may be part of a password."""
     scheme, mark, after = url.lstrip().partition("://")

@@ -34,7 +34,7 @@ def test_a_script_names_its_keys_by_their_place_and_builds_none(script: Script):
 def test_scripts_that_only_read_say_so():
     reading = {script.name for script in SCRIPTS if script.reads_only}
 
-    assert reading == {"entry", "expired", "find", "list", "lookup", "not_indexed", "probe", "read", "scan"}
+    assert reading == {"entry", "expired", "find", "list", "lookup", "not_indexed", "probe", "read", "renewals", "scan"}
 
 
 def test_a_loaded_script_is_whole_and_named_by_its_hash():

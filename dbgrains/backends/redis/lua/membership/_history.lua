@@ -42,6 +42,9 @@ local function history(rows, ttl, gap, quarantine, known, seen, is_local)
   end
 
   local silence = last > 0 and now - last or 0
+  if silence > gap then -- so that renewals.lua does not take the extension below for a renewal
+    redis.call('HSET', KEYS[1], 'extended', dec(int(redis.call('HGET', KEYS[1], 'extended')) + silence - gap))
+  end
   for id, row in pairs(rows) do
     if silence > gap and row.ends > last then
       row.ends = row.ends + silence - gap

@@ -1,5 +1,5 @@
 -- Register or renew a member, and list all members.
--- KEYS M R   ARGV member ttl generation address data yields_to uses_views unwanted gap quarantine seen is_local
+-- KEYS M R   ARGV member ttl generation address data yields_to uses_views unwanted gap quarantine seen is_local db
 -- `is_local` is 1 for a single server on loopback.
 -- `generation` and `seen` are the generation and number of the member's last list; '' and 0 at first. If the generation
 -- changed, the member re-registers. If it did not and the row is missing, other members removed it.
@@ -13,6 +13,7 @@
 -- with this address or ''}, {TAKEN, generation, by} or {REVOKED, generation}.
 -- include _members.lua
 -- include _history.lua
+-- include _origin.lua
 -- include _votes.lua
 
 -- Let this script write when the server is out of memory: see ../identity/_full_memory.lua.
@@ -56,6 +57,7 @@ for id, row in pairs(rows) do
 end
 rows[member] = { ends = now + ttl, address = address, data = data }
 write_row(member, rows[member])
+record_origin(member, rows, int(ARGV[13]))
 
 -- Do not vote during a quarantine: the members that have re-registered so far may be a minority.
 if uses_views and is_open(generation, ttl) and (voted[1] or voted[2] or unwanted ~= '') then
