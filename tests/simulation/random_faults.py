@@ -32,5 +32,15 @@ async def strike(sim: Simulation, draw: Random, faults: Sequence[str]) -> None:
             member.link.deaf_to = {"write", "set reminder", "change reminders"}
             await sim.sleep(draw.uniform(0.5, 3))
             member.link.heal()
+        case "lost writes":
+            member.link.losing = {"write"}
+            await sim.sleep(draw.uniform(0.5, 3))
+            member.link.heal()
+        case "outage":
+            sim.primary.is_refusing = True
+            await sim.sleep(draw.uniform(0.1, 3))
+            sim.primary.resume()
+        case "reset":
+            sim.network.break_streams(member.name)
         case other:
             raise ValueError(f"no fault is called {other!r}")

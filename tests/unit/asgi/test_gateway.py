@@ -790,6 +790,14 @@ async def test_the_description_has_the_types_of_all_methods():
     assert "gateway.js" in page.text
 
 
+def test_the_description_has_the_key_header_except_for_streams():
+    for path, item in gateway(kinds=[Shop]).openapi["paths"].items():
+        headers = {one["name"]: one["required"] for one in item["post"]["parameters"] if one["in"] == "header"}
+        is_stream = "text/event-stream" in item["post"]["responses"]["200"]["content"]
+
+        assert headers == ({} if is_stream else {"Idempotency-Key": False}), path
+
+
 @pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed: apt-get install chromium")
 @pytest.mark.timeout(120)
 async def test_the_page_calls_a_method_and_loads_nothing_from_elsewhere():
