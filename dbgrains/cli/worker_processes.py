@@ -3,7 +3,7 @@
 A worker that exits is restarted with exponential backoff, unless an operator drained it. An application that fails to
 load or is misconfigured stops all workers, unless that occurs in a replacement while others are serving: the code or a
 password may be changing, so that worker is retried. Workers exit when their stdin closes, so they never outlive the
-supervisor.
+supervisor. The processes that a crashed worker has started end with it, unless they left its process group.
 """
 
 from __future__ import annotations
@@ -39,6 +39,9 @@ BACKOFF_MAX_S: Final = 10.0
 
 BACKOFF_RESET_S: Final = 30.0
 """Uptime after which a worker's restart backoff is reset."""
+
+GROUP_EXIT_S: Final = 0.5
+"""Time for the processes of a crashed worker to exit after each signal."""
 
 
 class WorkerProcesses:
@@ -109,13 +112,15 @@ class WorkerProcesses:
             code = await process.wait()
             self._running.discard(process)
             self.query_ports[number] = None
+            self._changed.clear()
+            if code not in (EXIT_LEFT, EXIT_DRAINED):
+                await _end_process_group(process.pid)
             if self._stopping.is_set():
                 self._exit_code = self._exit_code or _code_of_command(code)
             elif process in self._reloading:
                 self._reloading.discard(process)
             elif reloads:
                 print("The member exited. It restarts when a file changes.", file=sys.stderr)
-                self._changed.clear()
                 await self._wait_unless_stopping(self._changed)
             elif code in (EXIT_NOT_LOADED, EXIT_MISCONFIGURED) and not (is_replacement and self._running):
                 self._exit_code = _code_of_command(code)
@@ -157,6 +162,25 @@ def _code_of_command(worker_code: int) -> int:
     if worker_code < 0:  # killed by signal N: asyncio reports -N, and a shell 128 + N
         return 128 - worker_code
     return {EXIT_NOT_LOADED: EXIT_STOPPED, EXIT_DRAINED: EXIT_LEFT}.get(worker_code, worker_code)
+
+
+async def _end_process_group(group: int) -> None:
+    """End what a crashed worker has left behind, such as a process pool, which may hold its port and its lock file.
+
+    SIGTERM comes first, because the resource tracker of `multiprocessing` survives it, and frees shared memory.
+    """
+    with suppress(ProcessLookupError, PermissionError):  # no process is left that we may signal
+        for number in (signal.SIGTERM, signal.SIGKILL):
+            os.killpg(group, number)
+            await asyncio.sleep(GROUP_EXIT_S)
+            _reap(group)
+
+
+def _reap(group: int) -> None:
+    """Remove the group's zombies. The supervisor inherits them if it is a container's PID 1."""
+    with suppress(ChildProcessError):
+        while os.waitpid(-group, os.WNOHANG) != (0, 0):
+            pass
 
 
 def _send(process: Process, number: signal.Signals) -> None:
