@@ -162,10 +162,14 @@ async def test_inspecting_an_empty_database_creates_no_tables(sql):
     assert await sql.fetch("SELECT FROM pg_tables WHERE schemaname = 'public'") == []
 
 
-async def test_doctor_warns_about_durability_and_a_connection_limit(postgres, sql):
+@pytest.mark.parametrize("option", ["--postgres", "--program"])
+async def test_doctor_warns_about_durability_and_a_connection_limit(postgres, sql, option, tmp_path, monkeypatch):
     await sql.execute("CREATE ROLE shop LOGIN CONNECTION LIMIT 4")
+    url = postgres.replace("postgres@", "shop@")
+    (tmp_path / "limited.py").write_text(f"from dbgrains import Cluster\ncluster = Cluster('shop', postgres={url!r})")
+    monkeypatch.syspath_prepend(tmp_path)
 
-    found = await findings("--postgres", postgres.replace("postgres@", "shop@"))
+    found = await findings(option, url if option == "--postgres" else "limited:cluster")
 
     assert found["PostgreSQL persistence"]["advice"] == "turn on fsync"
     assert "CONNECTION LIMIT of the role" in found["PostgreSQL connections"]["advice"]

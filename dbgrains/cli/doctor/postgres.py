@@ -1,4 +1,4 @@
-"""Check the server of `--postgres`: its version, latency, durability, free connections and tables. Changes nothing."""
+"""Check a PostgreSQL server: its version, latency, durability, free connections and tables. Changes nothing."""
 
 from __future__ import annotations
 
@@ -46,28 +46,32 @@ async def examine_postgres(url: str, timeout_s: float) -> list[Finding]:
     pool = PostgresPool(parsed, {}, timeout_s=timeout_s, connections=1, options={}, name="database")
     try:
         async with pool.connection() as connection:
-            return [
-                _version(await connection.fetchval(_VERSION)),
-                await examine_latency("PostgreSQL latency", lambda: connection.execute("SELECT"), "PostgreSQL"),
-                _persistence([name for (name,) in await connection.fetch(_DISABLED)]),
-                _connections(*await connection.fetchrow(_TIGHTEST_LIMIT)),
-                *await _examine_tables(connection),
-            ]
+            return await _examine_server(connection)
     except (StorageError, StateError) as error:
         return [Finding("PostgreSQL", "problem", str(error), "check the server, or correct --postgres")]
     finally:
         await pool.close()
 
 
-async def examine_program_tables(program: Cluster) -> list[Finding]:
-    """Check the tables of an application that has not started."""
+async def examine_program_postgres(program: Cluster) -> list[Finding]:
+    """Check the server that stores the state of an application that has not started."""
     if not isinstance(program.states, PostgresStateStore):
         return []
     try:
         async with program.states.pool.inspecting() as connection:
-            return await _examine_tables(connection)
+            return await _examine_server(connection)
     except (StorageError, StateError):  # `examine_stores` reports an unavailable database
         return []
+
+
+async def _examine_server(connection: Any) -> list[Finding]:
+    return [
+        _version(await connection.fetchval(_VERSION)),
+        await examine_latency("PostgreSQL latency", lambda: connection.execute("SELECT"), "PostgreSQL"),
+        _persistence([name for (name,) in await connection.fetch(_DISABLED)]),
+        _connections(*await connection.fetchrow(_TIGHTEST_LIMIT)),
+        *await _examine_tables(connection),
+    ]
 
 
 async def _examine_tables(connection: Any) -> list[Finding]:
