@@ -15,7 +15,7 @@ _CALLER: ContextVar[Any] = ContextVar("dbgrains_caller")
 
 
 @dataclasses.dataclass(frozen=True)
-class _CheckedReference:
+class CheckedReference:
     """A placeholder for a reference in a value that is decoded only to check it."""
 
     grain_class: type
@@ -23,8 +23,8 @@ class _CheckedReference:
 
 
 class _NoCaller:
-    def grain(self, cls: Any, identity: str) -> _CheckedReference:
-        return _CheckedReference(cls, ClusterIdentity(cls.contract().kind, check_name("identity", identity)))
+    def grain(self, cls: Any, identity: str) -> CheckedReference:
+        return CheckedReference(cls, ClusterIdentity(cls.contract().kind, check_name("identity", identity)))
 
 
 NO_CALLER: Final = _NoCaller()
