@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from datetime import timedelta
 from functools import partial
 from random import Random
@@ -23,6 +25,8 @@ from tests.multiprocess.workflow_orders import Sale, Sales, decision_of
 ACCOUNTS = 10
 RETENTION = timedelta(days=1)
 TIMEOUT_S = 10.0
+PLAY_MONEY = 10**9
+"""More than any real request moves."""
 
 
 class Book(Grain):
@@ -87,6 +91,8 @@ class Customers(Sales):
         self._draw, self._pause_s = draw, pause_s
         self._audit = Audit()
         self._is_open = True
+        self._requests = [[] for _ in range(ACCOUNTS)]
+        """For each customer, the requests that it has begun, with their numbers."""
         self.calls: list[Call] = []
 
     async def run(self) -> None:
@@ -98,6 +104,27 @@ class Customers(Sales):
 
     def close(self) -> None:
         self._is_open = False
+
+    @asynccontextmanager
+    async def repeating_requests(self) -> AsyncIterator[None]:
+        """The database may lose the writes of this block. Afterwards, send its requests again with the same keys.
+
+        That restores a request that was lost entirely, and changes nothing else, so the audit stays exact.
+        """
+        in_flight = [max(0, len(requests) - 1) for requests in self._requests]
+
+        async def repeat(customer: int) -> None:
+            for request, number in self._requests[customer][in_flight[customer] :]:
+                self._audit.deposits.pop(number + 1, None)  # a deposit that runs again returns another balance
+                await self._retried(partial(self._logged, request, number))
+
+        with self._audit.allowing_lost_runs():
+            yield
+            await asyncio.gather(*map(repeat, range(ACCOUNTS)))
+
+    async def deposit_play_money(self) -> None:
+        """Change every account of a staging bank. Production's audit fails if it gets any of this money."""
+        await self._each(range(PLAY_MONEY, PLAY_MONEY + ACCOUNTS), self._deposit)
 
     async def check(self, timeout_s: float) -> list[str]:
         """Return the violations that remain when jobs, runs and messages have made no progress for `timeout_s`."""
@@ -127,6 +154,7 @@ class Customers(Sales):
     async def _make_requests(self, first: int) -> None:
         for number in itertools.takewhile(lambda _: self._is_open, itertools.count(first, ACCOUNTS)):
             for request in self._draw.choice([[self._deposit], [self._transfer], [self._place, self._decide]]):
+                self._requests[first].append((request, number))
                 await self._retried(partial(self._logged, request, number))
                 if request != self._place or "early" not in decision_of(number):
                     await asyncio.sleep(self._draw.uniform(0, 2 * self._pause_s))

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 import msgspec
 
-from dbgrains import Outcome, RequestError
+from dbgrains import GrainError, Outcome, RequestError
 from tests.multiprocess.workflow_orders import ENDINGS
 
 
@@ -47,9 +48,20 @@ class Audit:
         """The debit and the credit, or nothing for a transfer that was declined."""
         self.sales: dict[int, Saga] = {}
         self._final_errors: list[str] = []
+        self._allows_lost_runs = False
+
+    @contextmanager
+    def allowing_lost_runs(self) -> Iterator[None]:
+        self._allows_lost_runs = True
+        try:
+            yield
+        finally:
+            self._allows_lost_runs = False
 
     def failed(self, error: RequestError) -> None:
         """Every request is valid and has a key, so no error may tell its customer to give up."""
+        if self._allows_lost_runs and isinstance(error, GrainError) and error.code == "run_not_found":
+            return
         if not error.retryable and error.outcome is not Outcome.MAY_HAVE_RUN:
             self._final_errors.append(repr(error))
 

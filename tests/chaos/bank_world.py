@@ -1,6 +1,6 @@
 """The bank on three member processes, with a replicated database. The members run this module.
 
-The databases are set up as the manual requires for a failover that loses nothing, so no fault excuses a violation.
+No fault excuses a violation: after the only one that loses acknowledged writes, the customers repeat their requests.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 
 from dbgrains import Cluster, ClusterConfig, RemoteConfig
-from dbgrains.testing.redis_deployments import SentinelServers
+from dbgrains.testing.member_process import MemberProcess
 from tests.chaos import bank
+from tests.chaos.bank_databases import BankPostgres, BankRedis
 from tests.chaos.judge import Call
 from tests.chaos.member import POSTGRES_ALONE, WITH_THE_LOOKUP, parser, serve
-from tests.chaos.world import NODES, World, lease_named
-from tests.postgres_standby import PostgresPair
+from tests.chaos.world import NODES, STARTING_S, World, lease_named
 
 PAUSE_S = 1.0
 """The mean time between the requests of one customer."""
@@ -38,6 +38,16 @@ class BankWorld(World):
         self._load = asyncio.create_task(self.customers.run())
         self._stack.callback(self._load.cancel)
 
+    @asynccontextmanager
+    async def staging(self, url: str) -> AsyncIterator[Cluster]:
+        """Start a member and a client that differ from production's only in their database. Yield the client."""
+        arguments = [*self.arguments("staging"), "--redis", url, "--provider", url]
+        async with (
+            cluster_of(parser().parse_args(arguments), client=True) as client,
+            await MemberProcess.start(self.member_module, *arguments, ready_timeout_s=STARTING_S),
+        ):
+            yield client
+
     async def stop_calling(self) -> None:
         self.customers.close()
         await self._load
@@ -51,13 +61,11 @@ class BankWorld(World):
 @asynccontextmanager
 async def a_bank(store: str, *, lease: str, seed: int) -> AsyncIterator[BankWorld]:
     async with AsyncExitStack() as stack:
-        if store == "Redis":
-            servers = await stack.enter_async_context(SentinelServers(down_after_s=2))
-            ports, accounts = [one.port for one in (*servers.sentinels, *servers.servers)], WITH_THE_LOOKUP
-        else:
-            servers = stack.enter_context(PostgresPair())
-            ports, accounts = servers.ports, POSTGRES_ALONE
-        world = BankWorld(servers.url, redis_ports=ports, lease=lease, accounts=accounts, seed=seed, nodes=NODES[:3])
+        database, accounts = (BankRedis, WITH_THE_LOOKUP) if store == "Redis" else (BankPostgres, POSTGRES_ALONE)
+        servers = stack.enter_context(database())
+        world = BankWorld(
+            servers.url, redis_ports=servers.ports, lease=lease, accounts=accounts, seed=seed, nodes=NODES[:3]
+        )
         world.servers = servers
         stack.callback(shutil.rmtree, world.folder, ignore_errors=True)
         yield await stack.enter_async_context(world)

@@ -46,6 +46,7 @@ from tests.chaos.drawn_faults import (
     Fault,
     RedisWithAClock,
 )
+from tests.chaos.faults_of_copies import LAGGING_REPLICA, STAGING_COPY
 from tests.chaos.history import Judgement, build_porcupine, histories, judge
 from tests.chaos.judge import Call, double_activations
 from tests.chaos.member import DATABASE, LOOKUPS, POSTGRES_ALONE, WITH_THE_LOOKUP, now
@@ -86,6 +87,9 @@ class BankSetting(Setting):
     def __str__(self) -> str:
         return f"the bank in {self.store}, {self.redis}"
 
+    def faults_named(self, text: str) -> list[Fault]:
+        return [fault for fault in (*BANK_MEMBER_FAULTS, *self.faults) if text in fault.name]
+
 
 class WorkersSetting(Setting):
     def __str__(self) -> str:
@@ -97,9 +101,11 @@ WORKERS = [
     WorkersSetting("partition", "PostgreSQL", "no Redis", RESTARTING),
 ]
 
+_OF_COPIES = (LAGGING_REPLICA, STAGING_COPY)
+
 BANKS = {
-    "redis": BankSetting(DATABASE, "Redis", "with Sentinels and replicated writes", BANK_REDIS_FAULTS),
-    "postgres": BankSetting("partition", "PostgreSQL", "no Redis", BANK_POSTGRES_FAULTS),
+    "redis": BankSetting(DATABASE, "Redis", "with Sentinels and replicated writes", BANK_REDIS_FAULTS + _OF_COPIES),
+    "postgres": BankSetting("partition", "PostgreSQL", "no Redis", BANK_POSTGRES_FAULTS + _OF_COPIES),
 }
 
 WITHOUT_REDIS = Setting("partition", "PostgreSQL", "no Redis", RESTARTING)
@@ -211,14 +217,14 @@ async def run(
     return done
 
 
-async def run_bank(setting: BankSetting, *, lease: str, seed: int, minutes: float) -> Run:
-    """Inject each fault at least once, and audit the bank."""
+async def run_bank(setting: BankSetting, *, lease: str, seed: int, minutes: float, only: str = "") -> Run:
+    """Inject each fault at least once, and audit the bank. `only` selects faults by name, and injects them alone."""
     draw = random.Random(f"{seed} {setting}")
     async with a_bank(setting.store, lease=lease, seed=seed) as world:
         done, world.minutes = Run(setting, now()), minutes
-        for fault in rounds(world, [*BANK_MEMBER_FAULTS, *setting.faults], draw):
+        for fault in rounds(world, setting.faults_named(only), draw):
             other = draw.choice(BANK_MEMBER_FAULTS if fault.is_of_database else setting.faults)
-            await _one_round(world, [fault] if draw.random() < 0.5 else [fault, other], draw, done)
+            await _one_round(world, [fault] if only or draw.random() < 0.5 else [fault, other], draw, done)
         await world.stop_calling()
         done.broken += await world.customers.check(SETTLED_S)
         done.calls, done.audited, done.ended = world.calls(), str(world.customers), now()
@@ -309,7 +315,7 @@ async def prove(options: argparse.Namespace) -> bool:
             say(f"{setting}: {60 * minutes:.0f} s")
             seed = options.seed + number
             if isinstance(setting, BankSetting):
-                done = await run_bank(setting, lease=options.lease, seed=seed, minutes=minutes)
+                done = await run_bank(setting, lease=options.lease, seed=seed, minutes=minutes, only=options.fault)
             else:
                 done = await run(setting, postgres.dsn, options.lease, seed, minutes, porcupine, options.pause)
             say(f"  {len(done.faults)} faults, {len(done.calls):,} calls, {'right' if done.is_right else 'WRONG'}")
@@ -331,12 +337,15 @@ def main() -> int:
     only.add_argument("--bank", choices=BANKS, help="run only the bank, on this database")
     only.add_argument("--postgres-alone", action="store_true", help="run only the cluster without Redis")
     only.add_argument("--workers", action="store_true", help="run only `dbgrains run --workers`, with fast failover")
+    made.add_argument("--fault", default="", help="with --bank: only the faults with this text in their name")
     made.add_argument("--lease", default="default", choices=["fast", "default"])
     made.add_argument("--pause", type=float, default=PAUSE_S, help="seconds between a client's calls to one grain")
     made.add_argument("--folder", type=Path, default=FOLDER)
     options = made.parse_args()
     if unknown := set(options.lookup.split(",")) - set(LOOKUPS):
         made.error(f"--lookup: {', '.join(sorted(unknown))} is none of {', '.join(LOOKUPS)}")
+    if options.fault and not (options.bank and BANKS[options.bank].faults_named(options.fault)):
+        made.error("--fault: needs --bank, and a part of a fault's name, such as 'lagging' or 'staging'")
     if options.minutes <= 0:
         made.error(f"--minutes: got {options.minutes:g}, expected a number above 0")
     if binaries() is None:

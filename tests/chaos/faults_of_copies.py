@@ -1,0 +1,39 @@
+"""Faults in which an older copy of the bank's data comes into use: as the new primary, or for staging.
+
+Each leaves the bank as it found it, so any scenario can repeat them. The bank's audit finds the damage.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from contextlib import ExitStack
+
+from tests.chaos.bank import Customers
+from tests.chaos.bank_world import BankWorld
+from tests.chaos.drawn_faults import Fault
+
+
+async def _lagging_replica_promoted(world: BankWorld, draw: random.Random) -> str:
+    seconds = draw.uniform(2, 5)
+    async with world.customers.repeating_requests():
+        await asyncio.to_thread(world.servers.start_lagging)
+        await world.quiet(seconds)
+        await asyncio.to_thread(world.servers.promote_lagging)
+        await world.quiet(world.lease.ttl_s)  # by then, a member has seen the new primary or has stopped serving
+    return f"the acknowledged writes of {seconds:.1f} s are lost"
+
+
+async def _staging_started(world: BankWorld, draw: random.Random) -> str:
+    stack = ExitStack()
+    try:
+        url = await asyncio.to_thread(stack.enter_context, world.servers.copy())
+        async with world.staging(url) as client:
+            await Customers(client, draw, pause_s=0).deposit_play_money()
+    finally:
+        await asyncio.to_thread(stack.close)
+    return ""
+
+
+LAGGING_REPLICA = Fault("a lagging replica is promoted", _lagging_replica_promoted, is_of_database=True)
+STAGING_COPY = Fault("staging runs on a copy of the database", _staging_started, is_of_database=True)
