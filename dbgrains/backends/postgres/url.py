@@ -57,7 +57,7 @@ class PostgresUrl:
     """The URL for asyncpg."""
 
     host_dsns: tuple[str, ...] = field(repr=False)
-    """The same URL for each of its hosts alone."""
+    """One single-host URL for each host of `dsn`."""
 
     options: Mapping[str, Any] = field(repr=False)
     """Parameters that asyncpg accepts only as keyword arguments."""
