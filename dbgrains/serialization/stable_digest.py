@@ -148,8 +148,8 @@ def _declared_fields(cls: Any) -> Iterator[_Field]:
             yield _Field(name, info.default, info.default_factory)
     elif dataclasses.is_dataclass(cls):
         for field in dataclasses.fields(cls):
-            info = field.default if is_field_info(field.default) else field
-            yield _Field(field.name, info.default, info.default_factory)
+            declared: Any = field.default if is_field_info(field.default) else field
+            yield _Field(field.name, declared.default, declared.default_factory)
     elif issubclass(cls, msgspec.Struct):
         for name, default in zip(reversed(cls.__struct_fields__), reversed(cls.__struct_defaults__), strict=False):
             yield _Field(name, default, getattr(default, "factory", None))
