@@ -27,7 +27,7 @@ class Action(Protocol):
         ...
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class Attempt:
     id: AttemptId
     action: Action
@@ -38,6 +38,8 @@ class Attempt:
     started_us: int
     may_have_run: bool
     """True if an earlier execution has started it."""
+    last_error: str = ""
+    """Set by a call while it is being resent."""
 
     def done(self, payload: bytes) -> AttemptEnded:
         return AttemptEnded(self.id, "done", payload=payload)
@@ -50,8 +52,8 @@ class Attempt:
     def unsent(self, error: Exception) -> AttemptEnded:
         return AttemptEnded(self.id, "unsent", headline_of(error), self._backoff_s)
 
-    def unusable(self, error: Exception) -> AttemptEnded:
-        return AttemptEnded(self.id, "unusable", headline_of(error))
+    def unusable(self, error: Exception, *, has_failed: bool = False) -> AttemptEnded:
+        return AttemptEnded(self.id, "unusable", headline_of(error), has_failed=has_failed)
 
     @property
     def _backoff_s(self) -> float:

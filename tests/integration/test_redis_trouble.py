@@ -10,7 +10,7 @@ import pytest
 import redis
 from redis.asyncio import Redis
 
-from dbgrains.errors import StorageAuthError, StorageUnavailableError
+from dbgrains.errors import StorageUnavailableError
 from dbgrains.interfaces.state_store import Write
 from dbgrains.lookups.db.storage import Claimed, LeaseCode
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
@@ -170,9 +170,11 @@ async def test_a_password_may_change_while_members_run():
             server.reply_to("ACL", "SETUSER", "default", "resetpass", ">other-secret")
             with redis.Redis(port=server.port, password="other-secret") as operator:
                 operator.client_kill_filter(_type="normal", skipme=True)
-            with pytest.raises(StorageAuthError):
-                while True:  # the connections that were cut fail first
-                    await once_available(lambda: storage.lookup(0, ["k/a"]))
+            reason = ""
+            while "refused the user or the password" not in reason:  # the connections that were cut fail first
+                with pytest.raises(StorageUnavailableError) as raised:
+                    await storage.lookup(0, ["k/a"])
+                reason = str(raised.value)
             present[0] = "other-secret"
 
             assert await once_available(lambda: storage.lookup(0, ["k/a"])) == [None]

@@ -6,13 +6,14 @@ neither a lease renewal nor a message that it waits for.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
 
 from dbgrains.backends.postgres.reminders import PostgresReminderStore
-from dbgrains.backends.postgres.state import PostgresStateStore
+from dbgrains.backends.postgres.state import PostgresStateStore, check_options
 from dbgrains.backends.postgres.topics import PostgresSubscriberStore
 from dbgrains.backends.postgres.url import parse_url
-from dbgrains.config import check_count, check_text
+from dbgrains.config import check_count, check_positive, check_text
 from dbgrains.config.checks import check_installed
 from dbgrains.errors import ConfigError
 from dbgrains.pubsub.topics import Topics
@@ -25,15 +26,18 @@ if TYPE_CHECKING:
 class PostgresStores:
     """The stores of one member. One of its `connections` is left for the member list."""
 
-    def __init__(self, url: str, connections: int) -> None:
+    def __init__(self, url: str, connections: int, options: Mapping[str, Any] | None) -> None:
         if not check_text("postgres", url).strip():  # libpq's format would take it for the local server
             raise ConfigError("postgres: got an empty string; expected a URL, or None")
         check_installed("Cluster(postgres=...)", "asyncpg", extra="postgres")
         parse_url(url, "postgres")
         for_topics = max(1, check_count("postgres_connections", connections, minimum=3) // 5)
         self.url = url
-        self.states: PostgresStateStore = _MemberStateStore(url, connections=connections - for_topics - 1)
-        self._subscribers = PostgresSubscriberStore(url, connections=for_topics)
+        self.options = {} if options is None else _checked_options(options)
+        self.states: PostgresStateStore = _MemberStateStore(
+            url, connections=connections - for_topics - 1, **self.options
+        )
+        self._subscribers = PostgresSubscriberStore(url, connections=for_topics, **self.options)
 
     def supply(self, extension: object) -> None:
         """Give a store to `extension` if it needs one."""
@@ -51,6 +55,17 @@ class _MemberStateStore(PostgresStateStore):
     async def start(self, cluster: CoreCluster) -> None:
         if not cluster.is_client:
             await super().start(cluster)
+
+
+def _checked_options(options: object) -> dict[str, Any]:
+    if not isinstance(options, Mapping):  # the value is not shown, because it may contain a password
+        raise ConfigError(f"postgres_options: got a value of type {type(options).__name__}; expected a dict")
+    check_options("postgres_options", options)
+    if taken := sorted(options.keys() & {"dsn", "min_size", "max_size"}):
+        raise ConfigError(f"postgres_options: got {', '.join(taken)}; use postgres= and postgres_connections= instead")
+    if "command_timeout" in options:
+        check_positive("postgres_options: command_timeout", options["command_timeout"])
+    return dict(options)
 
 
 def _needs_store(reminders: Reminders) -> bool:
