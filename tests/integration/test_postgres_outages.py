@@ -70,6 +70,13 @@ def server():
         yield server
 
 
+@pytest.fixture
+async def admin(server):
+    connection = await asyncpg.connect(server.dsn)
+    yield connection
+    await connection.close()
+
+
 @pytest.fixture(autouse=True)
 def no_faults():
     faults.clear()
@@ -225,8 +232,7 @@ async def test_an_outage_after_an_effect_blocks_the_run_until_a_retry(cluster):
 
 
 @pytest.mark.thorough
-async def test_a_refused_login_is_an_outage_only_after_startup(server):
-    admin = await asyncpg.connect(server.dsn)
+async def test_a_refused_login_is_an_outage_only_after_startup(server, admin):
     await admin.execute("CREATE ROLE shop SUPERUSER LOGIN PASSWORD 'old'")
     rules = Path(await admin.fetchval("SHOW hba_file"))
     rules.write_text(f"local all shop md5\n{rules.read_text()}")
@@ -239,22 +245,20 @@ async def test_a_refused_login_is_an_outage_only_after_startup(server):
         ledger = cluster.grain(Ledger, "a", timeout=30, idempotency_key="one")
         await admin.execute("ALTER ROLE shop PASSWORD 'new'")
         await admin.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'shop'")
-        await until_disconnected(admin)
-        with pytest.raises(GrainError, match=r"StorageUnavailableError.*password authentication failed"):
-            await ledger.add()
+        while await admin.fetchval("SELECT count(*) FROM pg_stat_activity WHERE usename = 'shop'"):
+            await asyncio.sleep(0.02)
+        reason = ""
+        while "password authentication failed" not in reason:  # the connections that were cut may fail first
+            with pytest.raises(GrainError, match="StorageUnavailableError") as raised:
+                await ledger.add()
+            reason = str(raised.value)
         passwords.append("new")
 
         assert await ledger.add() == 2
-    await admin.close()
     async with Cluster("with-member-list", postgres=url, postgres_options=options) as cluster:
         assert len(cluster.members) == 1
     with pytest.raises(StorageAuthError):
         await member(url, password="old").start_member()
-
-
-async def until_disconnected(admin):
-    while await admin.fetchval("SELECT count(*) FROM pg_stat_activity WHERE usename = 'shop'"):
-        await asyncio.sleep(0.02)
 
 
 @pytest.mark.parametrize("options", ["password=x", {"pasword": "x"}, {"max_size": 3}, {"command_timeout": 0}])
