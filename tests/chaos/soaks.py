@@ -182,7 +182,7 @@ CALLERS = 2
 
 
 def not_told(calls: list[Call], outages: list[Outage], told: list[Effect]) -> list[str]:
-    """Activations that had saved before a loss and saved after it, and got no StateLostError in between.
+    """Activations that had saved before a loss and saved after it, and were not recreated in between.
 
     A counter that another error restarts around the loss is exempt, because it loads whatever is stored.
     """

@@ -1,0 +1,83 @@
+"""CursorHistory: how far back a topic's cursors must go if its database has lost writes.
+
+A subscriber saves its state, and the topic then stores its cursor. So a cursor that survives a failover is never ahead
+of that state. But a topic learns of the failover late, and may by then have overwritten the surviving cursor with the
+one from its memory. It therefore reads the cursors before it writes them, and remembers those that it may have to
+return to:
+
+    the cursor is older than was confirmed     writes were lost
+    its write has failed or was slow           it may cover messages whose handling was lost just before
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from math import inf
+from typing import Final
+
+from dbgrains.pubsub.rules import Position
+
+FEW_CURSORS: Final = 1_000
+"""With more cursors, only the first write after a pause or an error reads them all."""
+
+PAUSE_S: Final = 0.5
+"""A write or a pause that takes longer may have spanned a failover."""
+
+DOUBT_S: Final = 30.0
+"""An outage has lost nothing if no signal follows it within this time."""
+
+
+class CursorHistory:
+    """What the store has confirmed to one activation of a topic."""
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now = now
+        self._confirmed: dict[str, Position] = {}
+        self._confirmed_at = self._doubted_at = -inf
+        self._safe: dict[str, Position] = {}
+        """The position to return to, for each cursor in doubt."""
+        self._has_lost = False
+
+    @property
+    def needs_comparison(self) -> bool:
+        return len(self._confirmed) <= FEW_CURSORS or self._now() - self._confirmed_at > PAUSE_S
+
+    def confirm(self, positions: Mapping[str, Position | None], started_at: float) -> None:
+        """Record a successful write, whose first attempt began at `started_at`."""
+        now = self._now()
+        if now - started_at > PAUSE_S:
+            self.doubt(positions)
+        self._confirmed_at = now
+        for key, position in positions.items():
+            if position is None:
+                self._confirmed.pop(key, None)
+                self._safe.pop(key, None)
+            else:
+                self._confirmed[key] = position
+
+    def doubt(self, keys: Iterable[str]) -> None:
+        """Record that the progress of these cursors since their last write may be lost."""
+        self._expire()
+        self._confirmed_at, self._doubted_at = -inf, self._now()
+        self._safe = {key: self._confirmed[key] for key in keys if key in self._confirmed} | self._safe
+
+    def compare(self, stored: Mapping[str, Position]) -> bool:
+        """Record the cursors that the store has. Returns whether one is older than was confirmed."""
+        self._expire()
+        older = {key: position for key, position in stored.items() if position < self._confirmed.get(key, position)}
+        for key, position in older.items():
+            self._safe[key] = min(position, self._safe.get(key, position))
+            self._has_lost = True
+        return bool(older)
+
+    def corrections(self, at_least_once: Collection[str]) -> dict[str, Position]:
+        """The cursors to store after possible data loss. Those that are not `at_least_once` must never go back."""
+        return {
+            key: position if key in at_least_once else self._confirmed[key]
+            for key, position in self._safe.items()
+            if key in at_least_once or self._has_lost
+        }
+
+    def _expire(self) -> None:
+        if not self._has_lost and self._now() - self._doubted_at > DOUBT_S:
+            self._safe.clear()

@@ -1,0 +1,55 @@
+"""LossCheck: after possible data loss, recreates the active grains whose stored state has changed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from typing import TYPE_CHECKING, Final
+
+from dbgrains.activation.hosted_grain import grain_in
+from dbgrains.cluster.data_loss import on_possible_data_loss
+from dbgrains.cluster.extensions import NodePlugin
+from dbgrains.errors import DbgrainsError
+from dbgrains.state.session import session_of
+
+if TYPE_CHECKING:
+    from dbgrains.activation.activation import GrainCell
+    from dbgrains.cluster.node import Node
+
+CONCURRENCY: Final = 4
+"""Reads at a time. They share the connections with the calls that an outage has delayed."""
+
+RETRY_S: Final = 0.25
+
+
+class LossCheck(NodePlugin):
+    """Reads the record of each grain that has loaded state. Recently used grains go first."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._is_due = asyncio.Event()
+        self._listener = on_possible_data_loss(node.system, self._is_due.set)
+
+    def joined(self) -> None:
+        self._node.activator.run_until_closed(self._run(), "dbgrains loss check")
+
+    async def stop(self) -> None:
+        self._listener.unsubscribe()
+
+    async def _run(self) -> None:
+        while True:
+            await self._is_due.wait()
+            self._is_due.clear()
+            cells = deque(sorted(self._node.activator.cells(), key=lambda cell: -cell.last_used))
+            await asyncio.gather(*(self._check_each(cells) for _ in range(CONCURRENCY)))
+
+    async def _check_each(self, cells: deque[GrainCell]) -> None:
+        while cells and not self._is_due.is_set():  # another signal restarts the pass
+            cell = cells.popleft()
+            if cell.is_stopped or (session := session_of(grain_in(cell))) is None:
+                continue
+            try:
+                await session.writer.check_version()
+            except DbgrainsError:
+                cells.append(cell)
+                await asyncio.sleep(RETRY_S)
