@@ -3,11 +3,14 @@
 import asyncio
 from uuid import UUID, uuid4
 
+import msgspec
 from pydantic import Field, create_model
 
 from dbgrains import Grain, workflow
+from dbgrains.state.encoding.renamed_fields import renamed_fields
 from dbgrains.testing.cluster_fixture import cluster_of
 from dbgrains.testing.waiting import until
+from dbgrains.workflows.records import Record
 from tests.unit.workflows.shop import code_of, effects, reaches
 
 
@@ -50,3 +53,10 @@ async def test_a_run_survives_a_new_field():
         await reaches(run, "done")
         assert (await run.result(), effects.count(1)) == ([0, 1, 0, 1], 1)
         assert await code_of(drive.start(new_tour(stops=2, note=""))) == "run_key_reused"
+
+
+def test_the_stable_digest_is_no_rename_to_an_older_record():
+    older = msgspec.defstruct("Record", [("seed", str, ""), ("parent", str, "")])
+    stored = msgspec.msgpack.encode(Record(seed="1", stable_digest=b"digest"))
+
+    assert renamed_fields(stored, msgspec.msgpack.decode(stored, type=older)) is None
