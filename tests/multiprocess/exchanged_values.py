@@ -40,6 +40,7 @@ class Update(pydantic.BaseModel):
     price: Decimal = Decimal("1.50")
     address: Address | None = None
     tags: list[str] = pydantic.Field(default_factory=list)
+    generated: int = pydantic.Field(default_factory=lambda: 7)
 
 
 class Entry(pydantic.BaseModel):

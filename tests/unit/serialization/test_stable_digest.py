@@ -47,7 +47,19 @@ class Unlock(BaseModel):
     action: Literal["unlock"] = "unlock"
 
 
+class Comment(Trace, extra="forbid"):
+    text: str
+
+
+class Annotation(Comment, extra="allow"):
+    pass
+
+
 class Page(Grain):
+    async def comment(self, comment: Comment, annotation: Annotation) -> UUID:
+        assert not annotation.model_extra
+        return comment.id
+
     async def apply(self, change: Edit) -> UUID:
         return change.id
 
@@ -141,3 +153,13 @@ async def test_a_key_ignores_only_generated_values():
         for other in (Edit(title=None), Edit(id=uuid4()), appended, cleared, nested):
             with pytest.raises(GrainError, match="other arguments"):
                 await page.apply(other)
+
+
+async def test_generated_ids_are_ignored_with_any_extra_setting():
+    async with Cluster("digests", kinds=[Page]) as cluster:
+        page = cluster.grain(Page, "home", idempotency_key="comment-1")
+        first = await page.comment(Comment(text="a"), Annotation(text="b"))
+
+        assert await page.comment(Comment(text="a"), Annotation(text="b")) == first
+        with pytest.raises(GrainError, match="other arguments"):
+            await page.comment(Comment(text="a", id=uuid4()), Annotation(text="b"))
