@@ -44,6 +44,8 @@ class Branches:
     def __init__(self) -> None:
         self.absorbing = WeakSet[Future]()
         """The tasks and gathers in which a step has absorbed a cancellation that has not been repeated."""
+        self.has_orphans = False
+        """True once a `gather` has failed while some of its branches were running."""
         self._cancelled = WeakKeyDictionary[Future, _Cancelled]()
 
     def report_end(self, gather: Gather, report: Callable[[Future], object], branch: Future) -> None:
@@ -52,7 +54,9 @@ class Branches:
         cancelled = self._cancelled.get(gather)
         is_delay_over = cancelled is not None and not cancelled.running
         if not gather._cancel_requested or is_delay_over:
+            was_done = gather.done()
             report(branch)
+            self.has_orphans |= gather.done() and not was_done and not all(one.done() for one in branches)
             return
         if cancelled is None:
             cancelled = self._cancelled[gather] = _Cancelled({one for one in branches if not one.done()}, [])
