@@ -10,27 +10,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from types import FunctionType
 from typing import NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
-Future = asyncio.Future[object]
-
-
-class Gather(Future):
-    """For type checkers: the private class of the future that `asyncio.gather` returns."""
-
-    _children: list[Future]
-    _cancel_requested: bool
-
-
-def gather_of(callback: object) -> Gather | None:
-    """The `gather` to which this callback reports the end of a branch. None for any other callback."""
-    if not isinstance(callback, FunctionType) or callback.__qualname__ != "gather.<locals>._done_callback":
-        return None
-    cells = dict(zip(callback.__code__.co_freevars, callback.__closure__ or (), strict=True))
-    gather: Gather | None = cells["outer"].cell_contents
-    return gather
+from dbgrains.workflows import cpython
+from dbgrains.workflows.cpython import Future
 
 
 class _Cancelled(NamedTuple):
@@ -48,12 +32,12 @@ class Branches:
         """True once a `gather` has failed while some of its branches were running."""
         self._cancelled = WeakKeyDictionary[Future, _Cancelled]()
 
-    def report_end(self, gather: Gather, report: Callable[[Future], object], branch: Future) -> None:
+    def report_end(self, gather: Future, report: Callable[[Future], object], branch: Future) -> None:
         """Call `report(branch)`. If `gather` is cancelled, delay that until all of its branches have ended."""
-        branches = gather._children
+        branches = cpython.branches_of(gather)
         cancelled = self._cancelled.get(gather)
         is_delay_over = cancelled is not None and not cancelled.running
-        if not gather._cancel_requested or is_delay_over:
+        if not cpython.is_cancel_requested(gather) or is_delay_over:
             was_done = gather.done()
             report(branch)
             self.has_orphans |= gather.done() and not was_done and not all(one.done() for one in branches)
@@ -67,7 +51,7 @@ class Branches:
         if any(one in self.absorbing for one in branches) and not any(map(ended_by_cancellation, branches)):
             # No branch was interrupted, so `gather` must return their results. The task that awaits it finds it in
             # `absorbing`, and repeats the cancellation.
-            gather._cancel_requested = False
+            cpython.withdraw_cancel_request(gather)
             self.absorbing.add(gather)
         for one in cancelled.unreported:
             report(one)

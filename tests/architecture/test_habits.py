@@ -44,7 +44,8 @@ def test_nothing_forbidden_is_used():
         for source in sources(PACKAGE, ROOT / "benchmarks", ROOT / "tests", ROOT / "protos")
         if SUSPECT.search(source.path.read_text(encoding="utf-8"))  # much faster than to parse each file
         for line, name, why in _forbidden(source.tree)
-        if name != "asyncio.wait_for" or not source.name.startswith("tests/")  # tests wait as users do
+        # Tests and probes wait as users do.
+        if name != "asyncio.wait_for" or not source.name.startswith(("tests/", "dbgrains/workflows/probe.py"))
     ]
 
     assert not used, listed("use something else:", used)
