@@ -7,6 +7,7 @@ return to:
 
     the cursor is older than was confirmed     writes were lost
     its write has failed or was slow           it may cover messages whose handling was lost just before
+    it was written just before the signal      the same, after a failover that was too quick to cause an error
 """
 
 from __future__ import annotations
@@ -23,6 +24,9 @@ FEW_CURSORS: Final = 1_000
 PAUSE_S: Final = 0.5
 """A write or a pause that takes longer may have spanned a failover."""
 
+SIGNAL_DELAY_S: Final = 3
+"""The usual upper limit of the time from a failover to its signal."""
+
 DOUBT_S: Final = 30.0
 """An outage has lost nothing if no signal follows it within this time."""
 
@@ -36,7 +40,9 @@ class CursorHistory:
         self._confirmed_at = self._doubted_at = -inf
         self._safe: dict[str, Position] = {}
         """The position to return to, for each cursor in doubt."""
-        self._has_lost = False
+        self._replaced: dict[int, dict[str, Position]] = {}
+        """For each recent second, the cursors that were overwritten in it, as they were at its start."""
+        self.has_lost = False
 
     @property
     def needs_comparison(self) -> bool:
@@ -48,11 +54,16 @@ class CursorHistory:
         if now - started_at > PAUSE_S:
             self.doubt(positions)
         self._confirmed_at = now
+        self._expire()
+        replaced = self._replaced.setdefault(int(now), {})
         for key, position in positions.items():
             if position is None:
                 self._confirmed.pop(key, None)
-                self._safe.pop(key, None)
+                for earlier in (self._safe, *self._replaced.values()):
+                    earlier.pop(key, None)
             else:
+                if key in self._confirmed:
+                    replaced.setdefault(key, self._confirmed[key])
                 self._confirmed[key] = position
 
     def doubt(self, keys: Iterable[str]) -> None:
@@ -61,23 +72,37 @@ class CursorHistory:
         self._confirmed_at, self._doubted_at = -inf, self._now()
         self._safe = {key: self._confirmed[key] for key in keys if key in self._confirmed} | self._safe
 
+    def doubt_recent(self) -> None:
+        """Record that the latest writes may have come after a failover."""
+        self._expire()
+        for replaced in self._replaced.values():
+            self._return_to(replaced)
+
     def compare(self, stored: Mapping[str, Position]) -> bool:
         """Record the cursors that the store has. Returns whether one is older than was confirmed."""
         self._expire()
         older = {key: position for key, position in stored.items() if position < self._confirmed.get(key, position)}
-        for key, position in older.items():
-            self._safe[key] = min(position, self._safe.get(key, position))
-            self._has_lost = True
+        self._return_to(older)
+        self.has_lost |= bool(older)
         return bool(older)
+
+    def in_doubt(self, keys: Iterable[str]) -> set[str]:
+        return self._safe.keys() & keys
 
     def corrections(self, at_least_once: Collection[str]) -> dict[str, Position]:
         """The cursors to store after possible data loss. Those that are not `at_least_once` must never go back."""
         return {
             key: position if key in at_least_once else self._confirmed[key]
             for key, position in self._safe.items()
-            if key in at_least_once or self._has_lost
+            if key in at_least_once or self.has_lost
         }
 
+    def _return_to(self, positions: Mapping[str, Position]) -> None:
+        for key, position in positions.items():
+            self._safe[key] = min(position, self._safe.get(key, position))
+
     def _expire(self) -> None:
-        if not self._has_lost and self._now() - self._doubted_at > DOUBT_S:
+        oldest = int(self._now()) - SIGNAL_DELAY_S
+        self._replaced = {second: one for second, one in self._replaced.items() if second >= oldest}
+        if not self.has_lost and self._now() - self._doubted_at > DOUBT_S:
             self._safe.clear()
