@@ -159,13 +159,15 @@ async def test_lost_connections_are_made_anew_while_all_worker_threads_are_busy(
     assert found.token == claimed.token  # type: ignore[union-attr]
 
 
-async def test_a_password_may_change_while_members_run():
+@pytest.mark.parametrize("permission", ["+info", "-info"])
+async def test_a_password_may_change_while_members_run(permission):
     present = ["one-secret"]
 
     def password() -> str:
         return present[0]
 
     with EmbeddedRedis(password="one-secret") as server:
+        server.reply_to("ACL", "SETUSER", "default", permission)
         async with storage_on(f"redis://127.0.0.1:{server.port}", password=password) as storage:
             server.reply_to("ACL", "SETUSER", "default", "resetpass", ">other-secret")
             with redis.Redis(port=server.port, password="other-secret") as operator:
