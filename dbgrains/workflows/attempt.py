@@ -40,6 +40,8 @@ class Attempt:
     """True if an earlier execution has started it."""
     last_error: str = ""
     """Set by a call while it is being resent."""
+    has_committed: bool = False
+    """Set by a call when a transaction has replied."""
 
     def done(self, payload: bytes) -> AttemptEnded:
         return AttemptEnded(self.id, "done", payload=payload)

@@ -6,10 +6,10 @@ from datetime import timedelta
 
 import pytest
 
-from dbgrains import Cluster, DbgrainsError, Grain, State, Topics, transaction
+from dbgrains import Cluster, DbgrainsError, Grain, State, Topics, transaction, workflow
 from dbgrains.reminders import queue
 from dbgrains.testing.redis_server import EmbeddedRedis
-from tests.postgres_standby import PostgresPair
+from tests.postgres_standby import PostgresPair, Server
 from tests.waiting import until
 
 pytestmark = [pytest.mark.thorough, pytest.mark.timeout(180)]
@@ -100,3 +100,59 @@ async def test_lost_work_is_done_again(database, monkeypatch):
         await has(busy, "a", "b")
         await has(keyed, "a")
         assert await intact.visit() == 2
+
+
+class Payee(Grain):
+    payments = State(int, default=0)
+
+    def __init__(self, barrier: asyncio.Barrier):
+        self.barrier = barrier
+
+    @transaction
+    async def credit(self) -> None:
+        with suppress(asyncio.BrokenBarrierError):
+            await self.barrier.wait()
+        self.payments.value += 1
+
+    @workflow
+    async def pay(self) -> None:
+        await self.credit()
+
+    async def count(self) -> int:
+        return self.payments.value
+
+
+async def test_a_backlog_does_not_record_lost_steps():
+    """The credits commit on the old primary, and the writes to the journals wait for a connection behind them."""
+    barrier = asyncio.Barrier(100)
+    with EmbeddedRedis(skip_quarantine=True) as redis, PostgresPair(synchronous=False) as pair:
+        options = {"redis": redis.url, "postgres": f"{pair.url}?connect_timeout=2", "postgres_connections": 3}
+        async with Cluster("shop", kinds=[Payee.kind(lambda: Payee(barrier))], **options) as shop:
+            payees = [shop.grain(Payee, str(number), timeout=60) for number in range(20)]
+            runs = [await payee.pay.start() for payee in payees]
+            await until(lambda: barrier.n_waiting == len(payees), 40)
+            await asyncio.to_thread(pair.pause_replication)
+            await barrier.abort()
+            await payees[5].count()
+            with pair.primary.frozen():
+                await asyncio.to_thread(pair.promote)
+                await asyncio.gather(*(run.result() for run in runs))
+            await asyncio.to_thread(pair.standby.stop, crashes=True)
+
+        async with Cluster("shop", kinds=[Payee.kind(lambda: Payee(barrier))], **options) as shop:
+            assert [await shop.grain(Payee, str(number), timeout=60).count() for number in range(20)] == [1] * 20
+
+
+async def test_a_keyed_call_that_finds_the_loss_can_be_retried():
+    barrier = asyncio.Barrier(2)
+    with EmbeddedRedis(skip_quarantine=True) as redis, Server() as server:
+        kinds = [Payee.kind(lambda: Payee(barrier), keep_keys=timedelta(days=1))]
+        async with Cluster("shop", kinds=kinds, redis=redis.url, postgres=server.url) as shop:
+            await barrier.abort()
+            await shop.grain(Payee, "ada", timeout=30).credit()
+            await asyncio.to_thread(server.sql, "UPDATE dbgrains_grains SET version = version - 1")
+            keyed = shop.grain(Payee, "ada", idempotency_key="rent", timeout=30)
+
+            with pytest.raises(DbgrainsError, match="StateLostError"):
+                await keyed.credit()
+            await keyed.credit()
