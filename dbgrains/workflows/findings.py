@@ -11,7 +11,7 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 
 from dbgrains.workflows.unwinding import await_chain
 
-FindingKind: TypeAlias = Literal["changed_arguments", "unordered_loop", "failed_gather"]
+FindingKind: TypeAlias = Literal["changed_arguments", "changed_wait", "unordered_loop", "failed_gather"]
 
 FINDINGS_MAX: Final = 100
 """Further findings of one execution are dropped."""
@@ -20,6 +20,10 @@ _MESSAGES: Final[dict[FindingKind, str]] = {
     "changed_arguments": (
         "a replay gave a workflow step other values than it ran with. Compute ids, times, prices and the order of a "
         "set in a step"
+    ),
+    "changed_wait": (
+        "a replay may have changed the outcome of a wait that dbgrains 0.4.0 has recorded. Check the run, and restore "
+        "any duration or signal that you have edited"
     ),
     "unordered_loop": "a workflow starts steps in a loop over a set, whose order differs between processes. Sort it",
     "failed_gather": (

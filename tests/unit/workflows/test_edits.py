@@ -65,7 +65,9 @@ async def test_a_taken_signal_of_another_type_blocks_until_a_rollback(cluster):
     assert await run.result() == 70
 
 
-@pytest.mark.parametrize(("edit", "warns"), [({}, False), ({"days": 9}, False), ({"days": 1}, True), ({"type": str}, True)])
+@pytest.mark.parametrize(
+    ("edit", "warns"), [({}, False), ({"days": 9}, False), ({"days": 1}, True), ({"type": str}, True)]
+)
 async def test_an_entry_of_0_4_0_warns_instead_of_blocking(cluster, monkeypatch, caplog, edit, warns):
     def append_as_0_4_0(change, entry, append=Change.append):
         decision = replace(entry.decision, is_exact=False, fired_before=[], fired_after=[], taken=[])
