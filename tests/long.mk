@@ -69,11 +69,12 @@ reminders: $(VENV)/.dev  ## run 100,000 reminders through a killed member, a Red
 rolling: $(VENV)/.dev  ## count failed calls in 20 rolling restarts under load; ARGS="--runs 2 --released 0.4.0 --contracts"
 	$(BIN)/python -m tests.multiprocess.rolling_restart $(ARGS)
 
-sim: $(VENV)/.dev  ## simulate 142,000 fault schedules and 5,000 workflows; ARGS="--first 20000 --seeds 1000"
+sim: $(VENV)/.dev  ## simulate 142,000 fault schedules and 15,000 workflows; ARGS="--first 20000 --seeds 1000"
 	nice $(BIN)/python -m tests.simulation.clusters $(ARGS)
 	nice $(BIN)/python -m tests.simulation.wrong_members $(ARGS)
 	nice $(BIN)/python -m tests.simulation.lookups $(ARGS)
 	nice $(BIN)/python -m tests.simulation.generated_workflows $(ARGS)
+	nice $(BIN)/python -m tests.simulation.edited_workflows $(ARGS)
 	nice $(BIN)/python -m tests.simulation.keyed_calls $(ARGS)
 
 soak: $(VENV)/.dev  ## look for leaks in a monitored deployment under load, for 30 minutes; ARGS="--store redis"
