@@ -1,0 +1,145 @@
+"""The results of children that have expired, and runs that start themselves."""
+
+import asyncio
+
+import pytest
+
+from dbgrains import workflow
+from tests.unit.workflows.shop import DAY, Order, code_of, deployed, effects, note, reaches
+
+
+def child_of(cluster):
+    return cluster.grain(Order, "child").part.options(key="a")
+
+
+async def reads_later(self):
+    child = await child_of(self.context).start(1)
+    await workflow.wait("read")
+    return await child.result()
+
+
+async def start_parent(cluster, script=reads_later, identity="17"):
+    deployed["script"] = script
+    run = await cluster.grain(Order, identity).script.options(key="own").start()
+    await cluster.reminders.pass_time(DAY / 100)
+    return run
+
+
+async def read_by(parent):
+    await parent.signal("read")
+    return await parent.result()
+
+
+async def jobs_of_child(cluster):
+    return await cluster.reminders.store.of_grain(child_of(cluster).run._name.key_form)
+
+
+@pytest.mark.parametrize("days", [8, 30])
+async def test_only_parents_read_an_expired_child(cluster, days):
+    parents = [await start_parent(cluster, identity=name) for name in ("first", "second")]
+
+    await cluster.reminders.pass_time(days * DAY)
+
+    assert await code_of(child_of(cluster).run.result()) == "run_not_found"
+    assert await cluster.runs(Order.part).count() == await cluster.runs(Order.part, identity="child").count() == 0
+    assert [await read_by(parent) for parent in parents] == [1, 1]
+    assert effects == [1]
+
+
+@pytest.mark.parametrize("successor_is", ["stored", "expired", "deleted"])
+async def test_a_reused_key_does_not_change_the_result(cluster, successor_is):
+    parent = await start_parent(cluster)
+    await cluster.reminders.pass_time(8 * DAY)
+
+    assert await child_of(cluster)(0) == 0
+    if successor_is == "expired":
+        await cluster.reminders.pass_time(8 * DAY)
+    elif successor_is == "deleted":
+        assert await child_of(cluster).run.delete()
+
+    assert await read_by(parent) == 1
+
+
+@pytest.mark.parametrize("days", [9, 17])
+async def test_a_parent_that_reuses_a_key_reads_its_latest_child(cluster, days):
+    async def script(self):
+        await child_of(self.context).start(2)
+        await asyncio.sleep(8 * 86_400)
+        return await reads_later(self)
+
+    parent = await start_parent(cluster, script)
+    await cluster.reminders.pass_time(days * DAY)
+
+    assert await read_by(parent) == 1
+
+
+async def test_the_successor_of_a_parent_inherits_no_result(cluster):
+    parent = await start_parent(cluster)
+    await cluster.reminders.pass_time(8 * DAY)
+    await parent.terminate()
+    await parent.delete()
+    await child_of(cluster)(0)
+
+    successor = await start_parent(cluster, lambda self: child_of(self.context).run.result())
+
+    assert await successor.result() == 0
+
+
+async def test_a_result_is_deleted_after_its_parent_ends(cluster):
+    parent = await start_parent(cluster)
+    await cluster.reminders.pass_time(8 * DAY)
+    assert await jobs_of_child(cluster)
+
+    await parent.terminate()
+    await cluster.reminders.pass_time(7 * DAY)
+
+    assert not await jobs_of_child(cluster)
+
+
+async def test_an_awaited_child_leaves_nothing(cluster):
+    async def script(self):
+        await child_of(self.context)(1)
+        await workflow.wait("read")
+
+    await start_parent(cluster, script)
+    await cluster.reminders.pass_time(8 * DAY)
+
+    assert not await jobs_of_child(cluster)
+
+
+@pytest.mark.parametrize("days", [1, 8])
+async def test_delete_erases_the_result_for_the_parent_too(cluster, days):
+    parent = await start_parent(cluster)
+    await cluster.reminders.pass_time(days * DAY)
+
+    await child_of(cluster).run.delete()
+
+    assert await code_of(read_by(parent)) == "run_not_found"
+
+
+@pytest.mark.parametrize("is_awaited", [False, True])
+async def test_a_run_that_starts_itself_blocks_until_it_is_fixed(cluster, is_awaited):
+    async def script(self):
+        successor = self.script.options(key="own")
+        try:
+            await (successor() if is_awaited else successor.start())
+        finally:
+            await workflow.step("refund", note, "refund")
+
+    run = await start_parent(cluster, script)
+    await reaches(run, "blocked")
+    assert "starts its own run" in (await run.status()).problem
+    assert effects == []
+
+    deployed["script"] = lambda self: self.part.options(key="own")(0)
+    await run.retry()
+    assert await run.result() == 0
+
+
+async def test_a_step_that_starts_its_run_gets_that_run(cluster):
+    async def start_again() -> str:
+        return (await cluster.grain(Order, "17").script.options(key="own").start()).id
+
+    run = await start_parent(cluster, lambda _: workflow.step("start", start_again))
+
+    assert await run.result() == run.id
