@@ -1,36 +1,21 @@
 """Upgrades of a cluster that has only Redis or only PostgreSQL: its keys, runs, indexes and topics."""
 
 import asyncio
-from contextlib import AsyncExitStack, aclosing, contextmanager
+from contextlib import AsyncExitStack, aclosing
 
 import pytest
 
 from dbgrains import GrainError, __version__
 from dbgrains.backup.file_format import check_export
 from dbgrains.testing.member_process import MemberProcess
-from dbgrains.testing.postgres_server import PostgresServer, binaries
-from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess import bank_member
 from tests.multiprocess.bank_member import Account, Payment, bank, deposit, payment, start_payment, wait_for_run
 from tests.multiprocess.commands import run
+from tests.multiprocess.databases import DATABASES, server_url
 from tests.released.packages import PREVIOUS, environment_of, unpack
 from tests.waiting import until
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(300)]
-
-DATABASES = ["redis", "postgres"]
-
-
-@contextmanager
-def server_url(database):
-    if database == "redis":
-        with EmbeddedRedis(skip_quarantine=True) as redis:
-            yield redis.url
-    elif binaries() is None:
-        pytest.skip("PostgreSQL is not installed")
-    else:
-        with PostgresServer() as postgres:
-            yield postgres.dsn
 
 
 async def start_member(environment, *arguments):

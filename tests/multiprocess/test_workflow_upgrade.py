@@ -1,71 +1,150 @@
-"""Runs in a cluster with a member of 0.3.0, whose queues hold their jobs although it has no workflows."""
+"""Runs that members of the previous release have started finish correctly during and after a rolling upgrade."""
 
 import asyncio
+from contextlib import AsyncExitStack, suppress
+from datetime import date
+from decimal import Decimal
 
 import pytest
 
-from dbgrains import Grain, workflow
-from dbgrains.model.identity import key_form
+from dbgrains import GrainError, __version__
 from dbgrains.testing.member_process import MemberProcess
-from dbgrains.testing.redis_server import EmbeddedRedis
-from tests.multiprocess.job_member import Parcel, parcels
-from tests.multiprocess.workflow_orders import Account, Sale, Sales
-from tests.released.packages import environment_of, unpack
+from tests.multiprocess import travel_member
+from tests.multiprocess.databases import DATABASES, server_url
+from tests.multiprocess.travel_member import Leg, Trip, agency
+from tests.released.packages import PREVIOUS, environment_of, unpack
 from tests.waiting import until
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(300)]
 
-COUNT = 18
-"""Enough runs to have some in the queues of each member."""
+LEGS = [Leg(city=city, day=date(2030, 5, 1), price=Decimal("99.90")) for city in ("Oslo", "Rome")]
+HELD = ["hold Oslo", "hold Rome"]
+FREED = ["free Oslo", "free Rome"]
+
+DEPLOYMENTS = [
+    (PREVIOUS, PREVIOUS),
+    (PREVIOUS, __version__),
+    (PREVIOUS, PREVIOUS),  # the canary is rolled back, so old members replay its entries
+    (PREVIOUS, __version__),
+    (__version__, __version__),
+]
 
 
-class Courier(Grain):
-    @workflow
-    async def collect(self, seconds: int) -> list[str]:
-        await asyncio.sleep(seconds)
-        return await self.context.grain(Parcel, self.context.identity).results()
+async def wait_for_effects(trip, effects):
+    async def noted():
+        return sorted(await trip.noted()) == sorted(effects)
+
+    await until(noted, timeout=60)
 
 
-@pytest.fixture
-async def url():
-    async with EmbeddedRedis(skip_quarantine=True) as redis:
-        yield redis.url
+# Each scenario gets the releases of the next deployment from `yield`.
 
 
-@pytest.fixture
-async def old(url, tmp_path):
-    released, module = environment_of(unpack("0.3.0", tmp_path)), "tests.multiprocess.job_member"
-    async with await MemberProcess.start(module, "serve", url, environment=released, ready_timeout_s=90) as member:
-        yield member
+async def booked(trip, releases):
+    run = await trip.book.start(LEGS)
+    await wait_for_effects(trip, HELD)
+    await run.signal("coupon", "too late")
+    yield
+    await trip.hold.options(key="Oslo").run.signal("ticket", "first")
+    await wait_for_effects(trip, [*HELD, "first", "free Oslo"])
+    last_releases = yield
+    await trip.hold.options(key="Rome").run.signal("ticket", "second")
+
+    quotes, (first, last) = await run.result()
+    assert quotes == LEGS
+    assert first in releases
+    assert last in last_releases
+    assert (await trip.noted())[2:] == ["first", "free Oslo", "second", "free Rome"]
 
 
-async def test_runs_finish_while_the_old_member_stays(url, old):
-    async with parcels(url, [Account, Sale]) as new:
-        await until(lambda: len(new.members) == 2, timeout=30)
-        sales = Sales(new, COUNT)
+async def cancelled(trip, _, *, at_once=False):
+    run = await trip.book.start(LEGS)
+    await wait_for_effects(trip, HELD)
+    if not at_once:
+        yield
+    assert await run.cancel()
+    await wait_for_effects(trip, [*HELD, *FREED, "refund"])
+    yield
+    await run.signal("apology", "voucher")
 
-        await sales.run()
+    with pytest.raises(GrainError, match="was cancelled"):
+        await run.result()
+    assert (await trip.noted())[4:] == ["refund", "voucher"]
 
-        assert await sales.check(90) == []
-        assert old.exit_code is None
+
+def cancelled_at_once(trip, releases):
+    return cancelled(trip, releases, at_once=True)
 
 
-async def test_runs_survive_a_rollback_and_call_a_shared_kind_after_the_upgrade(url, old):
-    async with parcels(url, [Parcel, Courier]) as new:
-        await until(lambda: len(new.members) == 2, timeout=30)
-        runs = [await new.grain(Courier, str(n)).collect.options(key="a").start(n % 6) for n in range(COUNT)]
+async def tracked(trip, _):
+    async def has_polled_again():
+        return len(await trip.noted()) > polls + 1
 
-    async with parcels(url) as observer:
+    run = await trip.track.start()
+    for _ in range(2):
+        releases = yield
+        polls = len(await trip.noted())
+        await until(has_polled_again, timeout=60)
+    await run.signal("landed", True)
 
-        async def all_jobs_lack_a_host():
-            store = observer.reminders.store
-            jobs = [await store.of_grain(key_form("courier.collect", f"{n}/a")) for n in range(COUNT)]
-            return all(job.read()[1].error for [job] in jobs)
+    polled = await run.result()
+    assert polled == await trip.noted()
+    assert polled[-1] in releases
 
-        await until(all_jobs_lack_a_host, timeout=120)
 
-    async with parcels(url, [Parcel, Courier]) as new:
-        assert await new.runs(Courier.collect, state="done").count() == 0
-        await old.terminate()
+async def renewed(client):
+    async def has_child_expired():
+        return await client.runs(Trip.price).count() == 0
 
-        assert [await new.workflow(run.id).result() for run in runs] == [[]] * COUNT
+    trip = client.grain(Trip, "renewed")
+    run = await trip.renew.options(key="current").start()
+    await wait_for_effects(trip, ["asked"])
+    while PREVIOUS in (yield):
+        pass
+    await trip.price.options(key="current").run.signal("price", "cheap")
+    await until(has_child_expired, timeout=60)
+    await run.signal("read", True)
+
+    assert await run.result() == "cheap"
+
+
+async def advance(scenario, releases):
+    with suppress(StopAsyncIteration):
+        await scenario.asend(releases)
+
+
+@pytest.mark.parametrize("database", DATABASES)
+async def test_runs_finish_through_a_rolling_upgrade(database, tmp_path):
+    environments = {PREVIOUS: environment_of(unpack(PREVIOUS, tmp_path)), __version__: None}
+    async with AsyncExitStack() as stack:
+        url = stack.enter_context(server_url(database))
+
+        async def start(release):
+            member = await MemberProcess.start(
+                travel_member.__name__, database, url, environment=environments[release], ready_timeout_s=120
+            )
+            await stack.enter_async_context(member)
+            assert member.announcement["release"] == release
+            return member
+
+        members = [await start(release) for release in DEPLOYMENTS[0]]
+        client = await stack.enter_async_context(agency(database, url, client=True))
+        scenarios = [renewed(client)]
+        await anext(scenarios[0])
+
+        for stage, releases in enumerate(DEPLOYMENTS):
+            for index, release in enumerate(releases):
+                if members[index].announcement["release"] != release:
+                    assert await members[index].terminate() == 0
+                    members[index] = await start(release)
+            await asyncio.gather(*(advance(scenario, releases) for scenario in scenarios))
+            added = [
+                scenario(client.grain(Trip, f"{scenario.__name__}-{stage}-{number}"), releases)
+                for scenario in (booked, cancelled, cancelled_at_once, tracked)
+                for number in range(2 if PREVIOUS in releases else 0)
+            ]
+            await asyncio.gather(*map(anext, added))
+            scenarios += added
+        await asyncio.gather(*(advance(scenario, DEPLOYMENTS[-1]) for scenario in scenarios))
+
+        assert [scenario for scenario in scenarios if scenario.ag_frame is not None] == []
