@@ -49,6 +49,8 @@ class CleanupTimeout(NamedTuple):
     opened_at: Shield
     cancelling_before: int
     """The task's `cancelling()` at that time."""
+    raised_before: int
+    """That count without the cancellations that were still postponed."""
 
 
 class TaskShields:

@@ -44,6 +44,8 @@ class WorkflowTask(asyncio.Task[Any]):
         self._workflow_loop, self._number = loop, number
         self._held = 0
         """The cancellations that `cancelling` counts, but that asyncio has not seen."""
+        self._postponed: list[int] = []
+        """For each cancellation that will be repeated: the value of `cancelling()` before it arrived."""
         self._inherited_error: BaseException | None = None
         inherited, creator = None, asyncio.current_task()
         if isinstance(creator, WorkflowTask) and (here := creator.shield()).is_in_cleanup:
@@ -80,7 +82,7 @@ class WorkflowTask(asyncio.Task[Any]):
 
     def watch_timeout(self, timeout: asyncio.Timeout, expire: Callable[[], object]) -> Callable[[], object]:
         """Wrap the callback of a timeout that is opened here, so that it can interrupt the steps of its own cleanup."""
-        opened = CleanupTimeout(self.shield(), self.cancelling())
+        opened = CleanupTimeout(self.shield(), self.cancelling(), self._count_raised())
 
         def give_up_and_expire() -> None:
             if self._workflow_loop.is_scoped:
@@ -102,6 +104,7 @@ class WorkflowTask(asyncio.Task[Any]):
         loop = self._workflow_loop
 
         def repeat() -> None:
+            self._postponed.remove(cancelling_before)
             if self.done():
                 return
             loop.branches.absorbing.discard(self)
@@ -110,6 +113,7 @@ class WorkflowTask(asyncio.Task[Any]):
                 self.uncancel()
                 self.cancel()
 
+        self._postponed.append(cancelling_before)
         loop.branches.absorbing.add(self)
         loop.call_when_idle(repeat, not_while=lambda: self.shields.delays(cancelling_before))
 
@@ -138,6 +142,12 @@ class WorkflowTask(asyncio.Task[Any]):
         return super().cancel(msg)
 
     def cancelling(self) -> int:
+        """A timeout calls this at the start of its block, and later assumes that none of these is raised inside it.
+
+        A postponed cancellation is hidden from it, because the timeout could otherwise turn it into TimeoutError.
+        """
+        if self._postponed and self._workflow_loop.is_scoped and cpython.timeout_in(cpython.caller()):
+            return self._count_raised()
         return super().cancelling() + self._held
 
     def uncancel(self) -> int:
@@ -152,9 +162,12 @@ class WorkflowTask(asyncio.Task[Any]):
         timeout = cpython.timeout_in(cpython.caller())
         if timeout is None or (ended := self.shields.expired.pop(timeout, None)) is None:
             return self.cancelling()
-        if self.cancelling() > ended.cancelling_before:
-            self.repeat_cancellation(ended.cancelling_before)
+        if self.cancelling() > ended.raised_before and ended.raised_before not in self._postponed:
+            self.repeat_cancellation(ended.raised_before)
         return 0
+
+    def _count_raised(self) -> int:
+        return min([self.cancelling(), *self._postponed])
 
     def _joins_shielded_tasks(self, cancelling_group: asyncio.TaskGroup | None) -> bool:
         """True if the task awaits a `gather` or `TaskGroup` whose unfinished tasks are all shielded."""
