@@ -75,6 +75,7 @@ sim: $(VENV)/.dev  ## simulate 142,000 fault schedules and 15,000 workflows; ARG
 	nice $(BIN)/python -m tests.simulation.lookups $(ARGS)
 	nice $(BIN)/python -m tests.simulation.generated_workflows $(ARGS)
 	nice $(BIN)/python -m tests.simulation.edited_workflows $(ARGS)
+	nice $(BIN)/python -m tests.simulation.cancelled_workflows $(ARGS)
 	nice $(BIN)/python -m tests.simulation.keyed_calls $(ARGS)
 
 soak: $(VENV)/.dev  ## look for leaks in a monitored deployment under load, for 30 minutes; ARGS="--store redis"

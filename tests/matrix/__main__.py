@@ -34,6 +34,7 @@ SUITES = [
 SMOKE_SUITES = [
     DOCUMENTATION,
     "tests/integration/test_workflow_export.py",
+    "tests/simulation/test_cancelled_workflows.py",
     "tests/simulation/test_timeline.py",
     "tests/simulation/test_workflow_runs.py",
     "tests/unit/test_introspection.py",

@@ -44,10 +44,15 @@ class Result:
 
 def execute(source, draw, journal=(), *, inputs=0) -> Result:
     """Replay `journal`, or start a run if it is empty. Then add up to `inputs` random inputs."""
+    return OfflineRun(source, draw).execute(journal, inputs)
+
+
+@contextmanager
+def _running_loop():
     with closing(asyncio.new_event_loop()) as loop:
         asyncio._set_running_loop(loop)  # an execution needs a running loop, but no running task
         try:
-            return OfflineRun(source, draw).execute(journal, inputs)
+            yield
         finally:
             asyncio._set_running_loop(None)
 
@@ -65,8 +70,8 @@ class OfflineRun:
         """By the token of each awaited child: the states in which it may end."""
         self._outcomes = defaultdict(list)
 
-    def execute(self, journal, inputs):
-        with closing(self._execution) as execution:
+    def execute(self, journal=(), inputs=0):
+        with _running_loop(), closing(self._execution) as execution:
             for entry in [msgpack.decode(one, type=Entry) for one in journal] or [Entry(self._now_us, Start())]:
                 self._deliver(entry)
             for _ in range(inputs):

@@ -22,15 +22,15 @@ def test_cleanup_finishes(first):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(
-    ("mechanism", "violation"),
+    ("mechanism", "finds", "violation"),
     [
-        ("task.cleanup_depth", "cleanup skipped"),
-        ("task.WorkflowTask._joins_shielded_tasks", "cleanup skipped"),
-        ("cpython.timeout_of", "never ends"),
+        ("task.cleanup_depth", 0, "cleanup skipped"),
+        ("task.WorkflowTask._joins_shielded_tasks", False, "cleanup skipped"),
+        ("cpython.timeout_of", None, "never ends"),
     ],
 )
-def test_a_check_fails_without_its_mechanism(mechanism, violation, monkeypatch):
-    monkeypatch.setattr(f"dbgrains.workflows.{mechanism}", lambda *_: None if "timeout" in mechanism else 0)
+def test_a_check_fails_without_its_mechanism(mechanism, finds, violation, monkeypatch):
+    monkeypatch.setattr(f"dbgrains.workflows.{mechanism}", lambda *_: finds)
 
     assert any(str(violation_of(seed)).startswith(violation) for seed in range(500))
 
