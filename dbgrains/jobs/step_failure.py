@@ -76,7 +76,7 @@ def has_recorded_class(error: Exception, record: bytes) -> bool:
     return _name_of(type(error)) == msgspec.msgpack.decode(record, type=_Failure).classes[0]
 
 
-def _printable_copy(cls: type[Exception], failure: _Failure) -> Exception:
+def _printable_copy(cls: type, failure: _Failure) -> Exception:
     """A copy whose text merely differs keeps it, because a journal may have steps with that text as an argument."""
     error = _copy(cls, failure)
     try:
