@@ -89,6 +89,7 @@ def test_no_task_of_a_member_depends_on_the_task_factory():
         f"{source.name}:{node.lineno} {ast.unparse(node)[:80]}"
         for source in sources(PACKAGE)
         if not re.search("/(cli|demo|testing)/|/util/tasks.py", source.name)
+        if source.name != "dbgrains/workflows/probe.py"  # a WorkflowLoop has no task factory
         for node in source.nodes
         if isinstance(node, ast.Call) and ast.unparse(node.func).endswith(".create_task")
     ]
