@@ -58,7 +58,7 @@ class Findings:
             self.all.append(finding)
 
     def take_new(self) -> list[Finding]:
-        """Those that no earlier call has returned."""
+        """The findings that no earlier call has returned."""
         new, self._taken = self.all[self._taken :], len(self.all)
         return new
 
