@@ -108,3 +108,32 @@ async def test_an_added_timeout_cannot_take_the_place_of_an_equal_one(cluster):
     await run.signal("close")
 
     await reaches(run, "blocked")
+
+
+async def remind_all(_):
+    async def remind(name, days):
+        await asyncio.sleep(days * 86_400)
+        await workflow.step("remind", note, name)
+
+    await asyncio.gather(*(remind(name, days) for name, days in deployed["days"].items()))
+    await workflow.wait("close")
+
+
+@pytest.mark.parametrize(
+    "days",
+    [
+        pytest.param({"ada": 4, "bob": 2, "eve": 4}, id="same sum"),
+        pytest.param({"ada": 1, "bob": 5, "eve": 3}, id="last two exchanged"),
+        pytest.param({"eve": 5, "ada": 2, "bob": 3}, id="reordered branches"),
+    ],
+)
+async def test_coinciding_durations_wake_the_recorded_branches(cluster, days):
+    deployed["days"] = {"ada": 2, "bob": 3, "eve": 5}
+    run = await start(cluster, remind_all)
+    await cluster.reminders.pass_time(6 * DAY)
+    deployed["days"] = days
+    await evict(cluster)
+    await run.signal("close")
+
+    await run.result()
+    assert effects == ["ada", "bob", "eve"]
