@@ -40,8 +40,10 @@ class Attempt:
     """True if an earlier execution has started it."""
     last_error: str = ""
     """Set by a call while it is being resent."""
+    epoch: int | None = None
+    """Set by a call: the store's epoch when it was last sent."""
     has_committed: bool = False
-    """Set by a call when a transaction has replied."""
+    """Set by a call when a transaction or a run has replied, if the store has no epochs."""
 
     def done(self, payload: bytes) -> AttemptEnded:
         return AttemptEnded(self.id, "done", payload=payload)

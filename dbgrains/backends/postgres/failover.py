@@ -7,6 +7,16 @@ from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from dbgrains.backends.postgres.url import PostgresUrl
+from dbgrains.cluster.timeline import Timeline
+
+_START_TIME: Final = "SELECT pg_postmaster_start_time()"
+
+_TIMELINE: Final = """
+SELECT concat_ws(' ', system_identifier, left(pg_walfile_name(pg_current_wal_lsn()), 8),
+    CASE current_setting('synchronous_commit') WHEN 'off' THEN extract(epoch FROM pg_postmaster_start_time()) END)
+FROM pg_control_system()
+"""
+"""Changes with a promotion. A restart changes it only if commits are acknowledged before they are written."""
 
 
 class Primary:
@@ -21,6 +31,19 @@ class Primary:
         self._host_dsns = host_dsns
         self._current = host_dsns[0]
         self.generation = 0
+        self.timeline = Timeline()
+        self._timeline_query = _TIMELINE
+
+    async def read_timeline(self, connection: Any) -> None:
+        """If a managed server hides its WAL, every restart counts as a failover."""
+        from asyncpg import FeatureNotSupportedError, ObjectNotInPrerequisiteStateError, SyntaxOrAccessError
+
+        try:
+            found = await connection.fetchval(self._timeline_query)
+        except (FeatureNotSupportedError, ObjectNotInPrerequisiteStateError, SyntaxOrAccessError):
+            self._timeline_query = _START_TIME
+            found = await connection.fetchval(_START_TIME)
+        self.timeline.observe(found)
 
     def expire_connections(self) -> None:
         self.generation += 1

@@ -45,4 +45,4 @@ class ServerWatch:
 
     async def _start_time(self) -> object:
         async with self._pool.connection() as connection:
-            return await self._pool.identify_server(connection)
+            return await connection.fetchval("SELECT pg_postmaster_start_time()")

@@ -1,0 +1,63 @@
+"""Timeline: keeps the outcome of a call from being recorded on a server that may lack the call's commit.
+
+A step or job commits on the primary. A lagging replica is promoted. If the run or queue now recorded the outcome there,
+the work would count as done, and never be repeated. So a caller notes the epoch before it sends, and writes the
+outcome within `pinned`. The store checks the pin once it has a connection, and so knows the server.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Final
+
+
+@dataclass(slots=True)
+class Pin:
+    epoch: int | None
+
+
+_PIN: Final[ContextVar[Pin | None]] = ContextVar("dbgrains_timeline_pin", default=None)
+
+
+class Timeline:
+    """Counts the failovers that this process has seen. No commit is lost within one epoch."""
+
+    def __init__(self) -> None:
+        self.epoch = 0
+        self._id: object = None
+
+    def observe(self, timeline_id: object) -> None:
+        """Record what a server reports, before anything is written to it."""
+        if timeline_id != self._id:
+            self._id = timeline_id
+            self.epoch += 1
+
+
+class TracksTimeline:
+    """Base of the stores that check pins."""
+
+    _timeline: Timeline
+
+
+def epoch_of(store: object) -> int | None:
+    """None if the store cannot tell a failover from another outage."""
+    return store._timeline.epoch if isinstance(store, TracksTimeline) else None
+
+
+@contextmanager
+def pinned(epoch: int | None) -> Iterator[None]:
+    """Make the block's requests fail with StorageUnavailableError in any other epoch. None allows all."""
+    pin = Pin(epoch)
+    token = _PIN.set(pin)
+    try:
+        yield
+    finally:
+        pin.epoch = None  # for the tasks that have copied the context, and outlive the block
+        _PIN.reset(token)
+
+
+def pinned_epoch() -> int | None:
+    return None if (pin := _PIN.get()) is None else pin.epoch
