@@ -34,18 +34,18 @@ def checked_delay(after: Any, what: str, name: str = "after") -> int:
     return round(after.total_seconds() * SECOND_US)
 
 
-def as_timedelta(timeout: object, what: str) -> timedelta:
+def as_timedelta(timeout: object, what: str, name: str = "timeout") -> timedelta:
     """A `timeout=` argument, which may be a number of seconds."""
     if isinstance(timeout, timedelta):
         return timeout
     if isinstance(timeout, int | float) and not isinstance(timeout, bool):
         with suppress(OverflowError, ValueError):  # infinity and nan
             return timedelta(seconds=timeout)
-    raise ConfigError(f"{what}: timeout is {timeout!r:.80}; expected a timedelta, or a finite number of seconds")
+    raise ConfigError(f"{what}: {name} is {timeout!r:.80}; expected a timedelta, or a finite number of seconds")
 
 
-def checked_timeout_us(timeout: float | timedelta, what: str) -> int:
-    return checked_delay(as_timedelta(timeout, what), what, "timeout")
+def checked_timeout_us(timeout: float | timedelta, what: str, name: str = "timeout") -> int:
+    return checked_delay(as_timedelta(timeout, what, name), what, name)
 
 
 def checked_timestamp(name: str, moment: Any, zone: str | None, what: str) -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from dbgrains.errors import GrainError
 from dbgrains.jobs.step_failure import encode_failure, subclasses_of
@@ -14,6 +14,16 @@ from dbgrains.workflows.records import AttemptEnded, AttemptId
 
 if TYPE_CHECKING:
     from dbgrains.workflows.matching import Signature
+
+
+@dataclass(frozen=True, slots=True)
+class RetryPolicy:
+    attempts: int
+    interval_s: float | None = None
+    """The delay after each failed attempt. None for exponential backoff."""
+
+
+NO_RETRIES: Final = RetryPolicy(attempts=1)
 
 
 class Action(Protocol):
@@ -48,10 +58,10 @@ class Attempt:
     def done(self, payload: bytes) -> AttemptEnded:
         return AttemptEnded(self.id, "done", payload=payload)
 
-    def failed(self, error: Exception, *, attempts: int) -> AttemptEnded:
-        if self.failures + 1 >= attempts or is_deliberate(error):
+    def failed(self, error: Exception, policy: RetryPolicy) -> AttemptEnded:
+        if self.failures + 1 >= policy.attempts or is_deliberate(error):
             return AttemptEnded(self.id, "failed", headline_of(error), payload=encode_failure(error))
-        return AttemptEnded(self.id, "retry", headline_of(error), self._backoff_s)
+        return AttemptEnded(self.id, "retry", headline_of(error), policy.interval_s or self._backoff_s)
 
     def unsent(self, error: Exception) -> AttemptEnded:
         return AttemptEnded(self.id, "unsent", headline_of(error), self._backoff_s)
