@@ -44,7 +44,9 @@ class Attempt:
     call_id: str
     """A hexadecimal hash of the run, and of the step's name and count."""
     failures: int
-    """The earlier attempts that count against the step's limit."""
+    """The earlier attempts that have raised."""
+    renewed: int = 0
+    """The `failures` before the latest `retry(failed=True)`. Only the others count against the step's limit."""
     started_us: int
     may_have_run: bool
     """True if an earlier execution has started it."""
@@ -59,7 +61,7 @@ class Attempt:
         return AttemptEnded(self.id, "done", payload=payload)
 
     def failed(self, error: Exception, policy: RetryPolicy) -> AttemptEnded:
-        if self.failures + 1 >= policy.attempts or is_deliberate(error):
+        if self.failures - self.renewed + 1 >= policy.attempts or is_deliberate(error):
             return AttemptEnded(self.id, "failed", headline_of(error), payload=encode_failure(error))
         return AttemptEnded(self.id, "retry", headline_of(error), policy.interval_s or self._backoff_s)
 
@@ -73,7 +75,8 @@ class Attempt:
     def _backoff_s(self) -> float:
         # The hash, scaled to [0, 1), serves as the random number: steps that fail together retry at different times.
         fraction = int(self.call_id, 16) / (1 << 4 * len(self.call_id))
-        return backoff_s(self.id.attempt - 1, first_s=PAUSE_MIN_S, max_s=PAUSE_MAX_S, jitter=0.25, random=fraction)
+        retries = self.id.attempt - 1 - self.renewed
+        return backoff_s(retries, first_s=PAUSE_MIN_S, max_s=PAUSE_MAX_S, jitter=0.25, random=fraction)
 
 
 def is_deliberate(error: BaseException) -> bool:

@@ -85,9 +85,12 @@ class SyncRun(Generic[R]):
         """End the run without its cleanup steps. False if it has ended."""
         return self._call(WorkflowRun.terminate)
 
-    def retry(self) -> bool:
-        """Replay a blocked or paused run. False for any other run."""
-        return self._call(WorkflowRun.retry)
+    def retry(self, *, failed: bool = False) -> bool:
+        """Replay a blocked or paused run. False for any other run.
+
+        With `failed`, also resume a failed run at its failed step, as `WorkflowRun.retry` does.
+        """
+        return self._call(lambda run: run.retry(failed=failed))
 
     def delete(self) -> bool:
         """Delete a run that has ended. False if it does not exist."""

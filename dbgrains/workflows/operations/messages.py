@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 PAGE_RUNS: Final = 50
 """The most runs in one reply. Reading a run's status activates its grain."""
 
-Command: TypeAlias = Literal["retry", "cancel", "terminate", "delete"]
+Command: TypeAlias = Literal["retry", "retry_failed", "cancel", "terminate", "delete"]
 
 
 class CountRuns(msgspec.Struct, frozen=True):

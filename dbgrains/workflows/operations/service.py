@@ -68,6 +68,8 @@ class RunService:
 
     async def _change(self, request: ChangeRun) -> RunChanged:
         run = self._admit(request, request.command)
+        if request.command == "retry_failed":
+            return RunChanged(await run.retry(failed=True))
         commands = {"retry": run.retry, "cancel": run.cancel, "terminate": run.terminate, "delete": run.delete}
         return RunChanged(await commands[request.command]())
 
