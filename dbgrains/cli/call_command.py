@@ -28,7 +28,7 @@ def call(
     """Call a grain method and print its result as JSON. Activates the grain if needed.
 
     `@internal` methods can be called too. A stream is printed as a list of its first 1,000 items. --timeout applies to
-    the whole call.
+    the whole call. For a workflow, starts a run and prints its id.
 
     Exits with 1 if the method raised an error, and with 2 if the call was rejected or timed out.
     """

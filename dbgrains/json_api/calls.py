@@ -20,6 +20,7 @@ from dbgrains.serialization.references import in_name_of
 
 if TYPE_CHECKING:
     from dbgrains.cluster.cluster import CoreCluster
+    from dbgrains.grains.contract import GrainContract
     from dbgrains.json_api.method import JsonMethod
 
 ITEMS_MAX: Final = 1_000
@@ -36,7 +37,7 @@ class CallWithJson(msgspec.Struct, frozen=True):
 
 
 class JsonAnswer(msgspec.Struct, frozen=True):
-    """The result as JSON. For a stream it is a list of the items."""
+    """The result as JSON. For a stream it is a list of the items, and for a workflow the id of its run."""
 
     result: bytes
     is_cut: bool = False
@@ -63,6 +64,12 @@ class JsonCalls:
         cluster = self._cluster
         method = self._method(request.kind, request.method)
         message = await read_call(method, request.arguments, cluster)
+        if request.method in self._contract(request.kind).workflows:
+            assert cluster._hooks.start_run is not None
+            run_id = await cluster._hooks.start_run(
+                request.identity, message, key=cluster.system.draw_ulid(), timeout_s=request.timeout_s, headers=None
+            )
+            return JsonAnswer(msgspec.json.encode(run_id))
         if not method.method.is_stream:
             reply = await cluster.request(request.identity, request.kind, message, request.timeout_s)
             return JsonAnswer(await write_response(method, as_shown(in_name_of, cluster, method.method.value, reply)))
@@ -75,18 +82,23 @@ class JsonCalls:
                 items.append(await write_response(method, item))
         return JsonAnswer(_listed(items))
 
-    def _method(self, kind: str, name: str) -> JsonMethod:
-        found = self._methods.get((kind, name))
-        if found is not None:
-            return found
+    def _contract(self, kind: str) -> GrainContract:
         hosted = self._cluster.kinds.get(kind)
         if hosted is None:
             raise NotHereError(f"member {self._cluster.member_id} does not host kind {kind!r:.80}")
         if hosted.contract is None:
             raise ClusterStateError(f"kind {kind!r} has no typed methods: it is an actor that receives plain messages")
-        method = hosted.contract.methods.get(name)
+        return hosted.contract
+
+    def _method(self, kind: str, name: str) -> JsonMethod:
+        found = self._methods.get((kind, name))
+        if found is not None:
+            return found
+        contract = self._contract(kind)
+        methods = {**contract.methods, **contract.workflows}
+        method = methods.get(name)
         if method is None:
-            names = ", ".join(sorted(hosted.contract.methods)) or "none"
+            names = ", ".join(sorted(methods)) or "none"
             raise ClusterStateError(f"kind {kind!r} has no method {name!r:.80}; it has {names}")
         from dbgrains.json_api.method import json_method
 

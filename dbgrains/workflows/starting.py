@@ -1,0 +1,46 @@
+"""Turns the call message of a workflow's method into the start of a run."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from dbgrains.model.identity import check_name
+from dbgrains.reminders.calls import names_of_parameters
+from dbgrains.workflows.matching import digest_of
+from dbgrains.workflows.names import RunName
+from dbgrains.workflows.records import StartRequest
+from dbgrains.workflows.run import check_size
+from dbgrains.workflows.run_grain import run_class
+
+if TYPE_CHECKING:
+    from dbgrains.actor.process import Headers
+    from dbgrains.cluster.cluster import CoreCluster
+    from dbgrains.grains.method import CallMessage, GrainMethod
+
+
+def start_request(method: GrainMethod, message: CallMessage) -> StartRequest:
+    payload = method.payload_of(message)
+    check_size(f"the arguments of {method.full_name}", payload)
+    method.arguments.check(payload)
+    return StartRequest(
+        payload,
+        names_of_parameters(method),
+        digest_of(method.arguments.in_order(payload)),
+        stable_digest=method.arguments.stable_digest(payload, ignores_generated=True),
+    )
+
+
+def checked_run_name(method: GrainMethod, identity: str, key: str) -> RunName:
+    name = RunName.of(method.full_name, check_name("identity", identity), key)
+    check_name("the identity of a grain with the key of its run", name.identity)
+    return name
+
+
+async def start_run(
+    cluster: CoreCluster, identity: str, message: CallMessage, *, key: str, timeout_s: float, headers: Headers | None
+) -> str:
+    """See `StartRun`."""
+    name = checked_run_name(message.method, identity, key)
+    start = run_class(name.kind).contract().methods["start"].call((start_request(message.method, message),))
+    await cluster._send_request(name.identity, name.kind, start, timeout_s, headers)
+    return name.id
