@@ -27,12 +27,12 @@ from dbgrains.cli.output import (
     table,
 )
 from dbgrains.errors import ClusterStateError
-from dbgrains.workflows.operations.client import PROBLEM_STATES, RunInspector
+from dbgrains.workflows.operations.client import ALARMS, RunInspector
 from dbgrains.workflows.operations.messages import PAGE_RUNS, Command, ListRuns, RunRow, Timeline
-from dbgrains.workflows.search import STATES, state_named
+from dbgrains.workflows.search import CAUSES, FILTERS, STATES, state_named
 
 _REPLIES: Final[dict[Command, tuple[str, str]]] = {
-    "retry": ("Retrying {}.", "{} is neither blocked nor paused."),
+    "retry": ("Retrying {}.", "{} is not blocked, paused or in a backoff."),
     "cancel": ("Requested the cancellation of {}.", "{} has already ended."),
     "terminate": ("Terminated {}.", "{} has already ended."),
     "delete": ("Deleted {}.", "{} does not exist."),
@@ -60,14 +60,14 @@ def workflows(
             metavar="[WORKFLOW | RUN]", help="A workflow, such as order.fulfil, or the id of a run.", show_default=False
         ),
     ] = "",
-    state: Annotated[str, typer.Option(help=f"List only runs in one state: {', '.join(STATES)}.")] = "",
+    state: Annotated[str, typer.Option(help=f"List only runs in one state: {', '.join(FILTERS)}.")] = "",
     identity: Annotated[str, typer.Option(help="List only the runs of the grain with this identity.")] = "",
     limit: Annotated[int, typer.Option(min=0, help="Maximum number of runs to list; 0 for all.")] = PAGE_RUNS,
     values: Annotated[bool, typer.Option("--values", help="Show the run's arguments, signals and results.")] = False,
     signal: Annotated[str, typer.Option(metavar="NAME", help="Send this signal to the run.")] = "",
     data: Annotated[str, typer.Option(metavar="JSON", help="The value of the signal.")] = "",
     key: Annotated[str, typer.Option(help="An idempotency key for the signal.")] = "",
-    retry: Annotated[bool, typer.Option("--retry", help="Replay a blocked or paused run now.")] = False,
+    retry: Annotated[bool, typer.Option("--retry", help="Resume a blocked, paused or failing run.")] = False,
     cancel: Annotated[bool, typer.Option("--cancel", help="Cancel the run, and let it clean up.")] = False,
     terminate: Annotated[bool, typer.Option("--terminate", help="End the run without its cleanup steps.")] = False,
     delete: Annotated[bool, typer.Option("--delete", help="Permanently delete a run that has ended.")] = False,
@@ -78,7 +78,7 @@ def workflows(
     Without an argument, counts the runs of each workflow. With a workflow, lists its runs. With the id of a run, shows
     its history or changes it. Times are in UTC.
 
-    Exits with 1 if the output has a blocked, paused or failed run, or if a change does not apply to the run.
+    Exits with 1 if the output has a run that needs repair, or if a change does not apply to the run.
     """
     flags: dict[Command, bool] = {"retry": retry, "cancel": cancel, "terminate": terminate, "delete": delete}
     commands: list[Command] = [command for command, is_given in flags.items() if is_given]
@@ -138,7 +138,14 @@ async def _count(runs: RunInspector) -> _Report:
     shown = table(counted(len(counts), "workflow"), "workflow", *(f">{state}" for state in STATES))
     for name, by_state in counts.items():
         shown.add_row(name, *(f"{by_state[state]:,}" for state in STATES))
-    return _Report(counts, [shown], has_problem=any(one[state] for one in counts.values() for state in PROBLEM_STATES))
+    notes = [
+        f"{counted(by_state[cause], f'{cause} run')} of {name}"
+        for name, by_state in counts.items()
+        for cause in (*CAUSES, "unhosted")
+        if by_state[cause]
+    ]
+    has_problem = any(one.get(alarm) for one in counts.values() for alarm in ALARMS)
+    return _Report(counts, [shown, *notes], has_problem=has_problem)
 
 
 async def _list(runs: RunInspector, *, workflow: str, state: str, identity: str | None, limit: int) -> _Report:
@@ -153,12 +160,12 @@ async def _list(runs: RunInspector, *, workflow: str, state: str, identity: str 
     # A table would wrap the ids, which operators need to copy.
     text: list[str | FittingTable] = [f"{counted(len(rows), 'run')} of {workflow}"]
     for row in rows:
-        text.append(f"{row.state:<10} {_time(row.started_at):<19}  {row.id}")
+        text.append(f"{row.cause or row.state:<10} {_time(row.started_at):<19}  {row.id}")
         if row.problem:
             text.append(f"{'':<10} {row.problem.splitlines()[0]}")
     if page.next is not None:
         text.append("There are more runs. Use --state, --identity or --limit.")
-    return _Report(rows, text, has_problem=any(row.state in (*PROBLEM_STATES, "unreadable") for row in rows))
+    return _Report(rows, text, has_problem=any((row.cause or row.state) in ALARMS for row in rows))
 
 
 async def _show(runs: RunInspector, *, run_id: str, with_values: bool) -> _Report:
@@ -166,7 +173,7 @@ async def _show(runs: RunInspector, *, run_id: str, with_values: bool) -> _Repor
     run = timeline.run
     facts = {
         "Run": run.id,
-        "State": run.state,
+        "State": f"{run.state} ({run.cause})" if run.cause else run.state,
         "Problem": run.problem,
         "Parent": timeline.parent,
         "Started": _time(run.started_at),
@@ -179,7 +186,7 @@ async def _show(runs: RunInspector, *, run_id: str, with_values: bool) -> _Repor
         for index, line in enumerate(fact.splitlines()):
             label = f"{title}:" if index == 0 else ""
             lines.append(f"{label:<12}{line}")
-    return _Report(timeline, [*lines, _history(timeline)], has_problem=run.state in PROBLEM_STATES)
+    return _Report(timeline, [*lines, _history(timeline)], has_problem=(run.cause or run.state) in ALARMS)
 
 
 def _history(timeline: Timeline) -> FittingTable:

@@ -273,9 +273,9 @@ def _workflows(cluster: Cluster) -> list[Workflows]:
 
 def _runs(cluster: Cluster) -> Iterable[Sample]:
     for workflows in _workflows(cluster):
-        for name in workflows.hosts:
-            for state, count in workflows.latest_counts(cluster, name).items():
-                yield {"workflow": name, "state": state}, count
+        for hosted in workflows.hosts:
+            for name, counts in workflows.latest_counts(cluster, hosted).items():
+                yield from (({"workflow": name, "state": state}, count) for state, count in counts.items())
 
 
 def _ended_runs(cluster: Cluster) -> Iterable[Sample]:
@@ -541,11 +541,12 @@ METRICS: Final = (
     Metric(
         "dbgrains_workflow_runs",
         Type.GAUGE,
-        "Runs in the whole cluster that are `running`, `waiting`, `paused`, `blocked` or `failed`. One host of each "
-        "workflow reports the count that an earlier scrape started",
+        "Runs in the whole cluster that are `running`, `waiting`, `paused`, `blocked`, `failed`, `declined` or "
+        "`unhosted`. Those that are `failing` also count as running or waiting. One host of each workflow reports the "
+        "count that an earlier scrape started",
         _runs,
         labels="workflow, state",
-        alert="any `paused`, `blocked` or `failed`: `dbgrains workflows` shows why",
+        alert="any `paused`, `blocked` or `failed`; any `failing` or `unhosted` for ten minutes",
     ),
     Metric(
         "dbgrains_workflow_runs_ended",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -9,11 +10,15 @@ from dbgrains.errors import GrainError
 from dbgrains.jobs.step_failure import encode_failure, subclasses_of
 from dbgrains.reminders.rules import PAUSE_MAX_S, PAUSE_MIN_S
 from dbgrains.util.backoff import backoff_s
-from dbgrains.util.failure_text import headline_of
-from dbgrains.workflows.records import AttemptEnded, AttemptId
+from dbgrains.util.bugs import is_bug
+from dbgrains.util.failure_text import headline_of, traceback_of
+from dbgrains.workflows.records import FAILING_ATTEMPTS, AttemptEnded, AttemptId
 
 if TYPE_CHECKING:
     from dbgrains.workflows.matching import Signature
+
+TRACEBACK_LENGTH_MAX: Final = 2000
+"""Short enough that a journal of failures reaches its limit of entries before its limit of bytes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +57,8 @@ class Attempt:
     """True if an earlier execution has started it."""
     last_error: str = ""
     """Set by a call while it is being resent."""
+    report_failing: Callable[[], None] = lambda: None
+    """Invoked by a call that has been resent many times."""
     epoch: int | None = None
     """Set by a call: the store's epoch when it was last sent."""
     has_committed: bool = False
@@ -63,7 +70,11 @@ class Attempt:
     def failed(self, error: Exception, policy: RetryPolicy) -> AttemptEnded:
         if self.failures - self.renewed + 1 >= policy.attempts or is_deliberate(error):
             return AttemptEnded(self.id, "failed", headline_of(error), payload=encode_failure(error))
-        return AttemptEnded(self.id, "retry", headline_of(error), policy.interval_s or self._backoff_s)
+        is_traced = self.id.attempt >= FAILING_ATTEMPTS and is_bug(error)
+        traceback = traceback_of(error)[-TRACEBACK_LENGTH_MAX:] if is_traced else ""
+        return AttemptEnded(
+            self.id, "retry", headline_of(error), policy.interval_s or self._backoff_s, traceback=traceback
+        )
 
     def unsent(self, error: Exception) -> AttemptEnded:
         return AttemptEnded(self.id, "unsent", headline_of(error), self._backoff_s)

@@ -76,6 +76,7 @@ class History:
 
     run_id: str
     status: WorkflowStatus
+    cause: str
     parent: str
     due_at: datetime | None
     """The next timer of a waiting run, the end of a pause, or the deletion of a run that has ended."""
@@ -95,7 +96,7 @@ async def read_history(caller: Caller, run_id: str, *, with_values: bool = False
     read = grain.history_with_values if with_values else grain.history
     due_us = None if record.state == "running" else record.due_us
     due_at = None if due_us is None or due_us >= NEVER_US else from_us(due_us)
-    history = History(run_id=run_id, status=status_of(record), parent=record.parent, due_at=due_at)
+    history = History(run_id=run_id, status=status_of(record), cause=record.cause, parent=record.parent, due_at=due_at)
     reader = _Reader(history, record.parameters)
     first = 0
     while first < record.entries:

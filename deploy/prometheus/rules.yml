@@ -112,6 +112,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} {{ $labels.state }} runs of {{ $labels.workflow }}: see dbgrains workflows"
+      - alert: DbgrainsWorkflowRunsStuck
+        expr: max by (cluster, namespace, workflow, state) (dbgrains_workflow_runs{state=~"failing|unhosted"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} {{ $labels.state }} runs of {{ $labels.workflow }}: see dbgrains workflows"
       - alert: DbgrainsDeadLetters
         expr: increase(dbgrains_topic_dead_lettered_total[5m]) > 0
         labels: {severity: warning}

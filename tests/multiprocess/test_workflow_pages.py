@@ -6,6 +6,7 @@ import pytest
 
 from dbgrains import Cluster
 from tests.browser import CHROMIUM, a_page
+from tests.invoices_workflow import Invoice, invoice, rates
 from tests.multiprocess.test_dashboard_page import served
 from tests.orders_workflow import MARKUP, Order, run_in
 
@@ -23,13 +24,38 @@ async def click(page, text):
     )
 
 
-async def test_the_first_page_leads_to_a_failed_step_and_its_run_can_be_deleted():
+async def test_the_first_page_leads_to_the_repair_of_a_failing_step(tmp_path):
+    cluster = Cluster("shop", kinds=[Invoice])
+    async with served({}, cluster=cluster, actions=True) as url, a_page() as page:
+        await invoice(cluster, "declined")
+        run = await invoice(cluster, "failing")
+        await page.looks_like(1200, 900)
+        await page.open(url)
+        await page.shows("1 failing run of invoice.send")
+        assert "failed run" not in await page.text()
+        await page.picture(tmp_path / "front.png")
+
+        await click(page, "1 failing run")
+        await click(page, run.id)
+        await page.shows("return rates[country]")
+        await page.picture(tmp_path / "run.png")
+
+        rates["fr"] = 20
+        await page.evaluate("window.confirm = () => true")
+        await click(page, "Retry")
+        assert await run.result() == 20
+        await page.evaluate("location.hash = '#/'")
+        await page.shows("All members are healthy")
+        assert not page.errors
+
+
+async def test_a_declined_run_shows_its_step_and_can_be_deleted():
     cluster = Cluster("shop", kinds=[Order])
     async with served({}, cluster=cluster, actions=True) as url, a_page() as page:
         run = await run_in(cluster, "failed", f"{MARKUP}/%2F#?")
         await page.looks_like(320, 700, phone=True)
-        await page.open(url)
-        await click(page, "1 failed run of order.fulfil")
+        await page.open(f"{url}#/workflows")
+        await click(page, "1 declined")
         await click(page, run.id)
         await page.shows("Timeline")
 

@@ -4,19 +4,19 @@ import { h } from "./elements.js";
 import { block, duration, grain, heading, nameOf, number, when } from "./texts.js";
 import { axisOf, seconds, track } from "./timeline.js";
 
-const STATES = ["running", "waiting", "paused", "blocked", "failed", "done", "cancelled"];
-const PROBLEMS = ["paused", "blocked", "failed"];
+const STATES = ["running", "waiting", "failing", "unhosted", "paused", "blocked", "failed", "declined", "done", "cancelled"];
+const PROBLEMS = ["failing", "unhosted", "paused", "blocked", "failed"];
 const UNFINISHED = ["running", "waiting", "paused", "blocked"];
 const DUE = { waiting: "next timer", paused: "resumes" };
 
 const COMMANDS = [
-  { title: "Retry", states: ["paused", "blocked"], effect: "A step without a usable result runs again.", reply: "Retrying" },
+  { title: "Retry", states: ["failing", "paused", "blocked"], effect: "A step that keeps failing or has no usable result runs again now.", reply: "Retrying" },
   { title: "Cancel", states: UNFINISHED, effect: "Its cleanup steps still run.", reply: "Requested the cancellation of" },
   { title: "Terminate", states: UNFINISHED, effect: "Its cleanup steps do not run, and its children continue.", reply: "Terminated" },
   { title: "Delete", states: ["failed", "done", "cancelled"], effect: "Its history and result are lost.", reply: "Deleted" },
 ];
 
-const listUrl = (workflow, state = "", cursor = "") => `#/workflows/${encodeURIComponent(nameOf(workflow, `${state}/${cursor}`))}`;
+const listUrl = (workflow, state = "", cursor = "") => `#/workflows/${encodeURIComponent(nameOf(workflow, `${state === "unhosted" ? "" : state}/${cursor}`))}`;
 const runLink = (id) => h("a", { class: "name", href: `#/run/${encodeURIComponent(id)}`, title: id }, id);
 const badge = (state) => (state ? h("span", { class: `badge is-${state}` }, state) : null);
 const date = (timestamp) => (timestamp ? when(seconds(timestamp) * 1e6) : "");
@@ -47,10 +47,10 @@ function runList({ workflow, state, page }, table) {
     h("h2", {}, `Runs of ${workflow}${state ? `: ${state}` : ""}`),
     page.runs.length ? table([
       ["run", (run) => runLink(run.id)],
-      ["state", (run) => badge(run.state)],
+      ["state", (run) => badge(run.cause || run.state)],
       ["started", (run) => date(run.started_at), { number: true, extra: true }],
       ["updated", (run) => date(run.updated_at), { number: true }],
-    ], page.runs, (run) => (run.problem ? h("span", { class: "bad" }, run.problem.split("\n")[0]) : null)) : h("p", { class: "quiet" }, "None."),
+    ], page.runs, (run) => (run.problem ? h("span", { class: run.cause === "declined" ? "quiet" : "bad" }, run.problem.split("\n")[0]) : null)) : h("p", { class: "quiet" }, "None."),
     page.next ? h("p", {}, h("a", { href: listUrl(workflow, state, page.next) }, "Next page")) : null,
   ];
 }
@@ -62,15 +62,15 @@ export function runPage(view, { table, act }) {
     "aria-label": `${title} ${run.id}`,
     onclick: () => act("change-run", { id: run.id, command: title.toLowerCase() }, `${title} ${run.id}? ${effect}`, `${reply} ${run.id}.`, title === "Delete" ? listUrl(view.workflow) : null),
   }, title);
-  const figures = [[run.state, "state", `is-${run.state}`], [date(run.started_at), "started"], [between(run.started_at, view.until), "duration"]];
+  const figures = [[run.cause || run.state, "state", `is-${run.cause || run.state}`], [date(run.started_at), "started"], [between(run.started_at, view.until), "duration"]];
   if (view.due_at) figures.push([date(view.due_at), DUE[run.state] ?? "kept until"]);
   const value = (title, data) => (data === null ? null : [h("h2", {}, title), block(title, JSON.stringify(data, null, 2))]);
   return [
     heading(run.id, { class: "name" }),
     h("div", { class: "row" },
       h("p", { class: "quiet" }, "A run of ", h("a", { href: listUrl(view.workflow) }, view.workflow), " for ", grain(view.kind, view.identity), view.parent ? [", started by ", runLink(view.parent)] : null),
-      view.has_actions ? COMMANDS.filter((one) => one.states.includes(run.state)).map(button) : null),
-    run.problem ? h("ul", { class: "news", "aria-label": "Problem" }, h("li", {}, problem)) : null,
+      view.has_actions ? COMMANDS.filter((one) => one.states.includes(run.state) || one.states.includes(run.cause)).map(button) : null),
+    run.problem ? h("ul", { class: run.cause === "declined" ? "news good" : "news", "aria-label": "Problem" }, h("li", {}, problem)) : null,
     traceback.length ? block("Traceback", traceback.join("\n")) : null,
     h("ul", { class: "figures" }, figures.map(([text, name, style]) => h("li", {}, h("b", { class: style }, text), h("span", {}, name)))),
     h("h2", {}, "Timeline"),

@@ -1,4 +1,4 @@
-"""Check for workflow runs that are blocked, paused or have failed."""
+"""Check for workflow runs that need an operator."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ _ADVICE: Final = {
     "blocked": "deploy a fix, or use --retry or --terminate",
     "paused": "check whether a step crashes its member",
     "failed": "handle each failure, then use --delete",
+    "failing": "fix the cause of the step's error, then use --retry",
+    "unhosted": "restore the workflow under this name until its runs have ended",
 }
 
 
@@ -25,9 +27,10 @@ async def examine_workflows(runs: RunInspector) -> list[Finding]:
     findings = []
     for name, by_state in counts.items():
         for state, count in by_state.items():
-            if count:
-                advice = f"see `dbgrains workflows {shlex.quote(name)} --state {state}`; {_ADVICE[state]}"
+            if count and state in _ADVICE:
+                option = "" if state == "unhosted" else f" --state {state}"
+                advice = f"see `dbgrains workflows {shlex.quote(name)}{option}`; {_ADVICE[state]}"
                 findings.append(Finding("workflows", "warning", f"{counted(count, f'{state} run')} of {name}", advice))
     if counts and not findings:
-        findings.append(Finding("workflows", "ok", "no run is blocked, paused or failed"))
+        findings.append(Finding("workflows", "ok", "no run needs repair"))
     return findings

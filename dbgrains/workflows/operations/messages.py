@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 import msgspec
 
 from dbgrains.workflows.records import RunState
+from dbgrains.workflows.search import Counts, Filter
 
 if TYPE_CHECKING:
     from dbgrains.cluster.cluster import CoreCluster
@@ -24,15 +25,27 @@ class CountRuns(msgspec.Struct, frozen=True):
 
 
 class RunCounts(msgspec.Struct, frozen=True):
-    by_state: dict[RunState, int]
+    by_state: Counts
+    by_cause: Counts = {}
+
+
+class CountUnhosted(msgspec.Struct, frozen=True):
+    kind: str
+    """Any workflow that has a host."""
+
+
+class UnhostedCounts(msgspec.Struct, frozen=True):
+    by_workflow: dict[str, Counts]
 
 
 class ListRuns(msgspec.Struct, frozen=True):
     kind: str
-    state: RunState | None = None
+    state: Filter | None = None
     identity: str | None = None
     count: int = PAGE_RUNS
     after: str | None = None
+    unhosted: str = ""
+    """A workflow without a host, whose runs are listed instead."""
 
 
 class RunRow(msgspec.Struct, frozen=True):
@@ -41,6 +54,7 @@ class RunRow(msgspec.Struct, frozen=True):
     problem: str
     started_at: datetime | None = None
     updated_at: datetime | None = None
+    cause: str = ""
 
 
 class RunPage(msgspec.Struct, frozen=True):
@@ -113,7 +127,7 @@ class RunChanged(msgspec.Struct, frozen=True):
 
 
 def register_messages(cluster: CoreCluster) -> None:
-    requests = CountRuns, ListRuns, ShowRun, ShowRunWithValues, ChangeRun, SignalRun
+    requests = CountRuns, CountUnhosted, ListRuns, ShowRun, ShowRunWithValues, ChangeRun, SignalRun
     if cluster.remote is not None:
-        for cls in (*requests, RunCounts, RunPage, Timeline, RunChanged):
+        for cls in (*requests, RunCounts, UnhostedCounts, RunPage, Timeline, RunChanged):
             cluster.remote.serializers.register(cls, f"dbgrains.workflows.{cls.__name__}")

@@ -17,6 +17,7 @@ from dbgrains.workflows.operations.messages import (
     PAGE_RUNS,
     ChangeRun,
     CountRuns,
+    CountUnhosted,
     ListRuns,
     RunChanged,
     RunCounts,
@@ -26,10 +27,12 @@ from dbgrains.workflows.operations.messages import (
     ShowRunWithValues,
     SignalRun,
     Timeline,
+    UnhostedCounts,
 )
 from dbgrains.workflows.operations.timeline import row_of, timeline_of
-from dbgrains.workflows.run import WorkflowRun, run_with_id
-from dbgrains.workflows.search import count_runs, find_runs
+from dbgrains.workflows.run import WorkflowRun, run_with_id, status_of
+from dbgrains.workflows.search import CAUSES, count_runs, find_runs
+from dbgrains.workflows.unhosted import UNHOSTED, unhosted_workflows
 
 if TYPE_CHECKING:
     from dbgrains.cluster.cluster import CoreCluster
@@ -44,6 +47,7 @@ class RunService:
     def install(self) -> None:
         service = host_service(self._cluster)
         service.handlers[CountRuns] = Action.LOOK, self._count
+        service.handlers[CountUnhosted] = Action.LOOK, self._count_unhosted
         service.handlers[ListRuns] = Action.LOOK, self._list
         service.handlers[ShowRun] = Action.LOOK, self._show
         service.handlers[ShowRunWithValues] = Action.OPERATE, self._show
@@ -51,11 +55,18 @@ class RunService:
         service.handlers[SignalRun] = Action.OPERATE, self._signal
 
     async def _count(self, request: CountRuns) -> RunCounts:
-        return RunCounts(await count_runs(self._cluster, request.kind, request.states))
+        by_state = await count_runs(self._cluster, request.kind, request.states)
+        return RunCounts(by_state, await count_runs(self._cluster, request.kind, CAUSES))
+
+    async def _count_unhosted(self, request: CountUnhosted) -> UnhostedCounts:
+        return UnhostedCounts(await unhosted_workflows(self._cluster, request.kind))
 
     async def _list(self, request: ListRuns) -> RunPage:
-        search = find_runs(self._cluster, request.kind, state=request.state, identity=request.identity)
+        workflow = request.unhosted or request.kind
+        search = find_runs(self._cluster, workflow, state=request.state, identity=request.identity, via=request.kind)
         page = await search.page(min(request.count, PAGE_RUNS), after=request.after)
+        if request.unhosted:
+            return RunPage([RunRow(run.id, "unreadable", UNHOSTED) for run in page.items], page.next)
         rows = await asyncio.gather(*map(_read_row, page.items))
         return RunPage([row for row in rows if row is not None], page.next)
 
@@ -98,7 +109,8 @@ def host_service(cluster: CoreCluster) -> HostService:
 async def _read_row(run: WorkflowRun[object]) -> RunRow | None:
     """None if the run was deleted since the search. An unreadable run must not hide the others."""
     try:
-        return row_of(run.id, await run.status())
+        record = await run._grain.status()
+        return row_of(run.id, status_of(record), record.cause)
     except DbgrainsError as error:
         is_deleted = isinstance(error, GrainError) and error.code == "run_not_found"
         return None if is_deleted else RunRow(run.id, "unreadable", str(error))

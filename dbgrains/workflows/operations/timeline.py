@@ -27,7 +27,7 @@ def timeline_of(history: History, now: datetime) -> Timeline:
         row.value = form.of(row.value)
         del row.periods[1 : 1 - ATTEMPTS_MAX]  # the first attempt and the latest ones remain
     return Timeline(
-        run=row_of(history.run_id, status),
+        run=row_of(history.run_id, status, history.cause),
         parent=history.parent,
         due_at=history.due_at,
         until=status.updated_at if _has_ended(status) else max(now, status.updated_at),
@@ -38,8 +38,8 @@ def timeline_of(history: History, now: datetime) -> Timeline:
     )
 
 
-def row_of(run_id: str, status: WorkflowStatus) -> RunRow:
-    return RunRow(run_id, status.state, status.problem, status.started_at, status.updated_at)
+def row_of(run_id: str, status: WorkflowStatus, cause: str) -> RunRow:
+    return RunRow(run_id, status.state, status.problem, status.started_at, status.updated_at, cause)
 
 
 def _rows(history: History) -> Iterator[TimelineRow]:

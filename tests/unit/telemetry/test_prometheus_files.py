@@ -80,6 +80,8 @@ def test_the_alerts_tell_what_they_are_meant_to_tell(tmp_path: Path):
         ),
         series('dbgrains_workflow_runs{cluster="shop", workflow="order.fulfil", state="waiting"}', "9x9"),
         series('dbgrains_workflow_runs{cluster="shop", workflow="order.fulfil", state="blocked"}', "0 0 2x7"),
+        series('dbgrains_workflow_runs{cluster="shop", workflow="order.fulfil", state="declined"}', "5x15"),
+        series('dbgrains_workflow_runs{cluster="shop", workflow="order.fulfil", state="failing"}', "0 3x15"),
     ]
     running = series('dbgrains_cluster_state{cluster="shop", instance="a", state="running"}', "1x4 _x20")
     expected = [
@@ -116,6 +118,15 @@ def test_the_alerts_tell_what_they_are_meant_to_tell(tmp_path: Path):
             severity="warning",
             workflow="order.fulfil",
             state="blocked",
+        ),
+        alert("DbgrainsWorkflowRunsStuck", 9),
+        alert(
+            "DbgrainsWorkflowRunsStuck",
+            12,
+            "3 failing runs of order.fulfil: see dbgrains workflows",
+            severity="warning",
+            workflow="order.fulfil",
+            state="failing",
         ),
         alert("DbgrainsMembersDisagree", 4),
         alert("DbgrainsMembersDisagree", 9, "Processes of shop see different numbers of members", severity="warning"),

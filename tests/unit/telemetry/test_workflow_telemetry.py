@@ -90,6 +90,6 @@ async def test_metrics_count_runs_and_attempts():
         await run_in(cluster, "failed")
         await until(lambda: bool(values("dbgrains_workflow_runs")))
 
-        assert values("dbgrains_workflow_runs") == {"order.fulfil blocked": 1, "order.fulfil failed": 1}
+        assert values("dbgrains_workflow_runs") == {"order.fulfil blocked": 1, "order.fulfil declined": 1}
         assert values("dbgrains_workflow_runs_ended") == {"order.fulfil failed": 1}
         assert values("dbgrains_workflow_attempts") == {"order.fulfil done": 2, "order.fulfil failed": 1}

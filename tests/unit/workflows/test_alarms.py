@@ -1,0 +1,102 @@
+"""Which runs need an operator, and how `retry()` repairs a failing step."""
+
+import asyncio
+from contextlib import suppress
+from datetime import timedelta
+
+import pytest
+
+from dbgrains import Cluster, Grain, State, workflow
+from dbgrains.cli.doctor.workflows import examine_workflows
+from dbgrains.workflows.operations.client import RunInspector
+from dbgrains.workflows.operations.messages import ListRuns
+from tests.invoices_workflow import Invoice, invoice, rates, tax
+
+
+class Quote(Grain):
+    @workflow
+    async def compare(self) -> list[int]:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(7200):
+                await asyncio.gather(*(workflow.step("tax", tax, country) for country in ("fr", "de", "it")))
+        return await workflow.wait("prices", list[int])
+
+
+@pytest.fixture
+async def cluster():
+    rates.clear()
+    async with Cluster("shop", kinds=[Invoice, Quote]) as started:
+        yield started
+
+
+async def counts(cluster, name="invoice.send"):
+    return {state: count for state, count in (await RunInspector(cluster, 60).counts())[name].items() if count}
+
+
+async def test_a_failing_step_is_reported_until_it_succeeds(cluster):
+    run = await invoice(cluster, "failing")
+
+    assert (await run.status()).problem.startswith("step 'tax' has failed 11 times: KeyError: 'fr'\n")
+    assert await counts(cluster) == {"waiting": 1, "failing": 1}
+    assert "1 failing run of invoice.send" in str(await examine_workflows(RunInspector(cluster, 60)))
+
+    rates["fr"] = 20
+    assert await run.retry()
+    assert await run.result() == 20
+    assert await counts(cluster) == {"done": 1}
+    assert not await run.retry()
+
+
+async def test_retry_ends_concurrent_backoffs_and_no_other_timer(cluster):
+    run = await cluster.grain(Quote, "1").compare.start()
+    await cluster.reminders.pass_time(timedelta(minutes=20))
+
+    for country in ("de", "it", "fr"):
+        assert "KeyError" in (await run.status()).problem
+        rates[country] = 20
+        assert await run.retry()
+        await cluster.reminders.pass_time(timedelta(seconds=5))
+
+    assert await counts(cluster, "quote.compare") == {"waiting": 1}
+    assert not await run.retry()
+
+
+async def test_an_abandoned_step_is_no_problem(cluster):
+    run = await cluster.grain(Quote, "1").compare.start()
+    await cluster.reminders.pass_time(timedelta(hours=3))
+
+    assert (await run.status()).problem == ""
+
+
+@pytest.mark.parametrize("outcome", ["declined", "failed"])
+async def test_a_decline_alarms_only_if_its_cleanup_failed(cluster, outcome):
+    run = await invoice(cluster, outcome)
+
+    assert await counts(cluster) == {outcome: 1}
+    assert ("warning" in str(await examine_workflows(RunInspector(cluster, 60)))) == (outcome == "failed")
+    assert [one async for one in cluster.runs(Invoice.send, state="failed", identity="17")] == [run]
+
+
+async def test_pages_list_failures_before_declines(cluster):
+    declined, failed = await invoice(cluster, "declined", "a"), await invoice(cluster, "failed", "b")
+    runs = RunInspector(cluster, 60)
+
+    first = await runs.page(ListRuns("invoice.send", "failed", count=1))
+    second = await runs.page(ListRuns("invoice.send", "failed", count=1, after=first.next))
+
+    assert [row.id for row in first.runs + second.runs] == [failed.id, declined.id]
+    assert (await runs.page(ListRuns("invoice.send", "declined", "a"))).runs == second.runs
+
+
+async def test_a_search_of_0_4_0_finds_runs_with_a_cause(cluster):
+    class OldRun(Grain, kind="invoice.send"):
+        run_state = State(str, default="", index=True)
+        run_owner = State(str, default="", index=True)
+
+        async def resume_if_fixed(self) -> None: ...
+
+    run = await invoice(cluster, "declined")
+
+    [found] = [one async for one in cluster.find(OldRun, OldRun.run_state == "failed")]
+    assert str(found.cluster_identity) == run.id
+    assert OldRun.kind().index_versions == cluster.kinds["invoice.send"].index_versions
