@@ -19,6 +19,7 @@ from dbgrains import (
 )
 from dbgrains.testing.redis_server import EmbeddedRedis
 from dbgrains.workflows.history import read_history
+from tests import orders_workflow
 from tests.certificates import tls, write
 from tests.waiting import until
 
@@ -66,6 +67,16 @@ def test_a_sync_client_controls_a_run_also_after_it_has_rejoined(redis_url):
         assert list(client.runs(Order.fulfil, state="done")) == client.runs(Order.fulfil).page(5).items == [run]
 
 
+def test_sync_code_retries_a_failed_run():
+    with SyncCluster("shop", kinds=[orders_workflow.Order]) as cluster:
+        run = cluster.grain(orders_workflow.Order, "17").fulfil.start("failed")
+        with pytest.raises(GrainError, match="declined"):
+            run.result()
+
+        assert not run.retry()
+        assert run.retry(failed=True)
+
+
 @pytest.mark.parametrize("end", ["cancel", "terminate"])
 def test_sync_code_ends_and_deletes_a_run(end):
     with SyncCluster("shop", kinds=[Order]) as cluster:
@@ -106,7 +117,7 @@ async def join(tmp_path, redis_url):
 
 
 VIEW = {"list", "status", "history"}
-OPERATE = VIEW | {"values", "signal", "result", "cancel", "terminate", "retry", "delete"}
+OPERATE = VIEW | {"values", "signal", "result", "cancel", "terminate", "retry", "retry failed", "delete"}
 USE = OPERATE | {"start", "start by a job"}
 
 
@@ -134,6 +145,7 @@ async def test_an_access_policy_covers_runs(join, name, expected):
         "list": client.runs(Order.fulfil).count,
         "history": lambda: read_history(client, run.id, with_values=False),
         "values": lambda: read_history(client, run.id, with_values=True),
+        "retry failed": lambda: run.retry(failed=True),
         "signal": lambda: run.signal("tip", 5),
         **{one: getattr(run, one) for one in ("status", "result", "cancel", "terminate", "retry", "delete")},
     }

@@ -8,6 +8,7 @@ from decimal import Decimal
 import pytest
 
 from dbgrains import GrainError, __version__
+from dbgrains.errors import FeatureUnavailableError
 from dbgrains.testing.member_process import MemberProcess
 from tests.multiprocess import travel_member
 from tests.multiprocess.databases import DATABASES, server_url
@@ -108,6 +109,20 @@ async def renewed(client):
     assert await run.result() == "cheap"
 
 
+async def retried(client):
+    trip = client.grain(Trip, "retried")
+    run = await trip.insure.start(PREVIOUS)
+    with pytest.raises(GrainError, match="insurer is down"):
+        await run.result()
+    while PREVIOUS in (yield):
+        with pytest.raises(FeatureUnavailableError):
+            await run.retry(failed=True)
+    yield
+
+    assert await run.retry(failed=True)
+    assert (await run.result(), await trip.noted()) == ("insured", ["paid"])
+
+
 async def advance(scenario, releases):
     with suppress(StopAsyncIteration):
         await scenario.asend(releases)
@@ -129,8 +144,8 @@ async def test_runs_finish_through_a_rolling_upgrade(database, tmp_path):
 
         members = [await start(release) for release in DEPLOYMENTS[0]]
         client = await stack.enter_async_context(agency(database, url, client=True))
-        scenarios = [renewed(client)]
-        await anext(scenarios[0])
+        scenarios = [renewed(client), retried(client)]
+        await asyncio.gather(*map(anext, scenarios))
 
         for stage, releases in enumerate(DEPLOYMENTS):
             for index, release in enumerate(releases):

@@ -27,6 +27,12 @@ async def release() -> str:
     return dbgrains.__version__
 
 
+async def insurer(broken_in: str) -> str:
+    if dbgrains.__version__ == broken_in:
+        raise ConnectionError("the insurer is down")
+    return "insured"
+
+
 class Trip(Grain):
     effects = State(list[str], default=[])
 
@@ -87,6 +93,11 @@ class Trip(Grain):
         child = await self.price.options(key="current").start()
         await workflow.wait("read", bool)
         return await child.result()
+
+    @workflow
+    async def insure(self, broken_in: str) -> str:
+        await self.note("paid")
+        return await workflow.options(attempts=2).step("insure", insurer, broken_in)
 
     @workflow(keep=timedelta(seconds=1))
     async def price(self) -> str:

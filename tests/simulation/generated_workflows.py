@@ -26,6 +26,7 @@ PROGRAMS = 25
 FAULTS = ("crash", "crash", "pause", "leave", "stall", "lost replies")
 FAULTS_S = 15
 PATIENCE_S = 200
+RETRIES = 3
 IMPORTS = {"asyncio": asyncio, "suppress": suppress, "timedelta": timedelta, "GrainError": GrainError}
 
 
@@ -88,6 +89,9 @@ class Trace:
         self.note(is_heads := await workflow.options(attempts=attempts).step("toss", self._program.toss))
         return is_heads
 
+    async def flake(self) -> None:
+        self.note(await workflow.options(attempts=2).step("flake", self._program.toss, 0.7))
+
     async def child(self, function: str) -> None:
         name = f"{self.ledger.cluster_identity.identity}-{self.note(function)}"
         await self._runner.execute(function, self._runner.context.grain(Ledger, name))
@@ -114,7 +118,7 @@ class Trace:
 
 
 class Program:
-    """A generated workflow, with the client that starts, signals, cancels and checks it."""
+    """A generated workflow, with the client that starts, signals, cancels, retries and checks it."""
 
     def __init__(self, sim: Simulation, name: str) -> None:
         self._name, self._draw = name, sim.random(f"program {name}")
@@ -125,9 +129,9 @@ class Program:
         self.traces = defaultdict[str, list[Trace]](list)
         """The executions of its run and of each child, by the name of their ledger."""
 
-    async def toss(self) -> bool:
+    async def toss(self, failure_rate: float = 0.2) -> bool:
         await asyncio.sleep(self._draw.random())
-        if self._draw.random() < 0.2:
+        if self._draw.random() < failure_rate:
             raise ConnectionError("the coin is unreachable")
         return self._draw.random() < 0.5
 
@@ -142,6 +146,7 @@ class Program:
         for request in requests:
             await asyncio.sleep(self._draw.uniform(0, 2))
             await insist(request)
+        await retry_failures(run)
         found = await self._check(cluster, self._name)
         for child in list(self.traces)[1:]:
             found += await self._check(cluster, child)
@@ -163,14 +168,27 @@ class Program:
 programs: dict[str, Program] = {}
 
 
+async def retry_failures(run) -> None:
+    """Retry a run as soon as it fails, so that the faults hit its retries too."""
+    retries = 0
+    for _ in range(PATIENCE_S):
+        state = (await insist(run.status)).state
+        if state in ("done", "cancelled", "blocked") or retries == RETRIES:
+            return
+        if state == "failed":
+            retries += 1
+            await insist(partial(run.retry, failed=True))
+        await asyncio.sleep(1)
+
+
 async def insist(call):
-    """Retry `call` through outages. A signal may come after the end of its run."""
+    """Retry `call` through outages. A signal may come after the end of its run, and a retry may be refused."""
     async with asyncio.timeout(PATIENCE_S):
         while True:
             try:
                 return await call()
             except DbgrainsError as error:
-                if isinstance(error, GrainError) and error.code == "run_ended":
+                if isinstance(error, GrainError) and error.code in ("run_ended", "run_not_retryable"):
                     return None
             await asyncio.sleep(0.5)
 

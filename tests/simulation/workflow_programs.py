@@ -25,6 +25,7 @@ FAILING = ("raise GrainError('declined')", "await run.ledger.decline()", "await 
 FOREVER = "await workflow.wait('never')"
 COMPOUND = (
     "if await run.toss():\n{block}\nelse:\n{block}",
+    "{fallible}\nrun.receive(await run.book())",
     "for _ in range(2):\n{block}",
     "try:\n{block}\nexcept Exception as error:\n    run.note(type(error))\n{cleanup}",
     "try:\n{block}\nexcept BaseException:\n    await run.repay(run.owe())\n    raise",
@@ -54,6 +55,7 @@ class Scope:
         timed = replace(inner, is_interrupted=True)
         return {
             "seconds": lambda: str(self.draw.choice([0.1, 0.5, 1, 2, 5])),
+            "fallible": lambda: "await run.flake()" if self.may_fail else "pass",
             "block": inner.block,
             "function": inner.function,
             "cleanup": replace(inner, is_cleanup=True).block,
