@@ -7,11 +7,10 @@ import sys
 from collections.abc import Awaitable, Callable
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Annotated, Final, NamedTuple, TypeAlias
+from typing import Annotated, Final, NamedTuple, TypeAlias, TypeVar
 
 import msgspec
 import typer
-from msgspec.structs import replace
 
 from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.options import AsJson, inspects_cluster, who_asks
@@ -26,13 +25,18 @@ from dbgrains.cli.output import (
     show_json,
     table,
 )
-from dbgrains.errors import ClusterStateError
+from dbgrains.cli.workflows_repair import DEFAULT_STATES, change_all, confirm, time_before
+from dbgrains.errors import ClusterStateError, ConfigError
 from dbgrains.workflows.operations.client import ALARMS, RunInspector
 from dbgrains.workflows.operations.messages import PAGE_RUNS, Command, ListRuns, RunRow, Timeline
+from dbgrains.workflows.operations.selection import Selection
 from dbgrains.workflows.search import CAUSES, FILTERS, STATES, state_named
+
+T = TypeVar("T")
 
 _REPLIES: Final[dict[Command, tuple[str, str]]] = {
     "retry": ("Retrying {}.", "{} is not blocked, paused or in a backoff."),
+    "retry_failed": ("Retrying {}.", "{} has not failed."),
     "cancel": ("Requested the cancellation of {}.", "{} has already ended."),
     "terminate": ("Terminated {}.", "{} has already ended."),
     "delete": ("Deleted {}.", "{} does not exist."),
@@ -60,9 +64,14 @@ def workflows(
             metavar="[WORKFLOW | RUN]", help="A workflow, such as order.fulfil, or the id of a run.", show_default=False
         ),
     ] = "",
-    state: Annotated[str, typer.Option(help=f"List only runs in one state: {', '.join(FILTERS)}.")] = "",
-    identity: Annotated[str, typer.Option(help="List only the runs of the grain with this identity.")] = "",
-    limit: Annotated[int, typer.Option(min=0, help="Maximum number of runs to list; 0 for all.")] = PAGE_RUNS,
+    state: Annotated[str | None, typer.Option(help=f"Select runs in one state: {', '.join(FILTERS)}.")] = None,
+    identity: Annotated[str | None, typer.Option(help="Select the runs of the grain with this identity.")] = None,
+    older_than: Annotated[
+        str | None, typer.Option(metavar="AGE", help="Select runs that started longer ago than this, such as 12h.")
+    ] = None,
+    limit: Annotated[
+        int | None, typer.Option(min=0, help=f"Maximum number of runs; 0 for all. A list has {PAGE_RUNS} by default.")
+    ] = None,
     values: Annotated[bool, typer.Option("--values", help="Show the run's arguments, signals and results.")] = False,
     signal: Annotated[str, typer.Option(metavar="NAME", help="Send this signal to the run.")] = "",
     data: Annotated[str, typer.Option(metavar="JSON", help="The value of the signal.")] = "",
@@ -71,6 +80,7 @@ def workflows(
     cancel: Annotated[bool, typer.Option("--cancel", help="Cancel the run, and let it clean up.")] = False,
     terminate: Annotated[bool, typer.Option("--terminate", help="End the run without its cleanup steps.")] = False,
     delete: Annotated[bool, typer.Option("--delete", help="Permanently delete a run that has ended.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Change the selected runs without confirmation.")] = False,
     as_json: AsJson = False,
 ) -> None:
     """List, show and repair workflow runs.
@@ -78,33 +88,65 @@ def workflows(
     Without an argument, counts the runs of each workflow. With a workflow, lists its runs. With the id of a run, shows
     its history or changes it. Times are in UTC.
 
+    With a workflow, --retry, --cancel and --delete change all selected runs, once you have confirmed their number.
+    --retry resumes failed runs only with --state failed, and declined ones with --state declined.
+
     Exits with 1 if the output has a run that needs repair, or if a change does not apply to the run.
     """
     flags: dict[Command, bool] = {"retry": retry, "cancel": cancel, "terminate": terminate, "delete": delete}
-    commands: list[Command] = [command for command, is_given in flags.items() if is_given]
+    command: Command | None = next((command for command, is_given in flags.items() if is_given), None)
     for_run = [f"--{option}" for option, given in (*flags.items(), ("signal", signal), ("values", values)) if given]
     is_run = "/" in name
     if len(for_run) > 1:
         raise typer.BadParameter(f"give only one of {', '.join(for_run)}")
-    if for_run and not is_run:
+    if for_run and not is_run and not (name and command in DEFAULT_STATES):
         raise typer.BadParameter(f"{for_run[0]} needs the id of a run; `dbgrains workflows WORKFLOW` lists them")
-    if (state or identity) and (is_run or not name):
-        raise typer.BadParameter("--state and --identity need a workflow; `dbgrains workflows` lists them")
+    if retry and state in ("failed", "declined"):
+        command = "retry_failed"
+    if (identity or older_than or (state and command != "retry_failed")) and (is_run or not name):
+        raise typer.BadParameter(
+            "--state, --identity and --older-than need a workflow; `dbgrains workflows` lists them"
+        )
     if (data or key) and not signal:
         raise typer.BadParameter("--data and --key need --signal NAME")
 
     work: _Work = _count
-    if commands:
-        work = partial(_change, run_id=name, command=commands[0])
+    if command and is_run:
+        work = partial(_change, run_id=name, command=command)
+    elif command:
+        selection = _selection(name, state, identity, older_than, command)
+        select = partial(selection.rows, limit=limit or sys.maxsize)
+        confirmed = None
+        if not yes:
+            confirmed = {row.id for row in carry_out(lambda: _connected(address, select), as_json=as_json)}
+        if confirmed:
+            confirm(f"{for_run[0].removeprefix('--')} {counted(len(confirmed), 'run')} of {name}", as_json=as_json)
+        work = partial(_change_selected, select=select, confirmed=confirmed, command=command)
     elif signal:
         work = partial(_signal, run_id=name, name=signal, value=_parse_data(data), key=key or None)
     elif is_run:
         work = partial(_show, run_id=name, with_values=values)
     elif name:
-        work = partial(_list, workflow=name, state=state, identity=identity or None, limit=limit or sys.maxsize)
+        limit = PAGE_RUNS if limit is None else limit or sys.maxsize
+        work = partial(_list, workflow=name, selection=_selection(name, state, identity, older_than), limit=limit)
     report = carry_out(lambda: _connected(address, work), as_json=as_json)
     _print(report, as_json=as_json)
     sys.exit(EXIT_PROBLEM_FOUND if report.has_problem else EXIT_GOOD)
+
+
+def _selection(
+    workflow: str, state: str | None, identity: str | None, age: str | None, command: Command | None = None
+) -> Selection:
+    if command and "" in (state, identity):  # such as an unset shell variable
+        raise typer.BadParameter("--state or --identity is empty; to select all runs, omit it")
+    try:
+        states = DEFAULT_STATES[command] if command and not state else (state_named(state or ""),)
+    except ConfigError as error:
+        raise typer.BadParameter(str(error)) from None
+    searches = tuple(ListRuns(workflow, one, identity or None) for one in states)
+    # Repairing an outage must not charge the cards that were declined.
+    skips_declined = command == "retry_failed" and state == "failed"
+    return Selection(searches, None if age is None else time_before(age), skips_declined)
 
 
 def _parse_data(data: str) -> object:
@@ -115,7 +157,7 @@ def _parse_data(data: str) -> object:
         raise typer.BadParameter(f"""--data: {error}; expected JSON, such as true or '"text"'""") from None
 
 
-async def _connected(address: Address, work: _Work) -> _Report:
+async def _connected(address: Address, work: Callable[[RunInspector], Awaitable[T]]) -> T:
     async with observing(address) as observer:
         if not observer.members:
             raise ClusterStateError(f"cluster {address.cluster!r} has no members: is its name right?")
@@ -148,22 +190,16 @@ async def _count(runs: RunInspector) -> _Report:
     return _Report(counts, [shown, *notes], has_problem=has_problem)
 
 
-async def _list(runs: RunInspector, *, workflow: str, state: str, identity: str | None, limit: int) -> _Report:
-    request = ListRuns(workflow, state_named(state), identity)
-    rows: list[RunRow] = []
-    while True:
-        page = await runs.page(replace(request, count=min(limit - len(rows), PAGE_RUNS)))
-        rows += page.runs
-        if page.next is None or len(rows) >= limit:
-            break
-        request = replace(request, after=page.next)
+async def _list(runs: RunInspector, *, workflow: str, selection: Selection, limit: int) -> _Report:
+    found = await selection.rows(runs, limit + 1)
+    rows = found[:limit]
     # A table would wrap the ids, which operators need to copy.
     text: list[str | FittingTable] = [f"{counted(len(rows), 'run')} of {workflow}"]
     for row in rows:
         text.append(f"{row.cause or row.state:<10} {_time(row.started_at):<19}  {row.id}")
         if row.problem:
             text.append(f"{'':<10} {row.problem.splitlines()[0]}")
-    if page.next is not None:
+    if len(found) > limit:
         text.append("There are more runs. Use --state, --identity or --limit.")
     return _Report(rows, text, has_problem=any((row.cause or row.state) in ALARMS for row in rows))
 
@@ -208,6 +244,19 @@ async def _change(runs: RunInspector, *, run_id: str, command: Command) -> _Repo
     done, skipped = _REPLIES[command]
     text = (done if changed else skipped).format(run_id)
     return _Report({"id": run_id, "changed": changed}, [text], has_problem=not changed)
+
+
+async def _change_selected(
+    runs: RunInspector,
+    *,
+    select: Callable[[RunInspector], Awaitable[list[RunRow]]],
+    confirmed: set[str] | None,
+    command: Command,
+) -> _Report:
+    """Runs may have entered or left the selection during the prompt. Those are not changed."""
+    run_ids = [row.id for row in await select(runs) if confirmed is None or row.id in confirmed]
+    repair = await change_all(runs, run_ids, command)
+    return _Report(repair, [*repair.lines()], has_problem=bool(repair.problems))
 
 
 async def _signal(runs: RunInspector, *, run_id: str, name: str, value: object, key: str | None) -> _Report:
