@@ -101,7 +101,7 @@ async def read_history(caller: Caller, run_id: str, *, with_values: bool = False
     first = 0
     while first < record.entries:
         entries = await read(first)
-        if not entries:  # the run was deleted meanwhile
+        if not entries or (first and (await grain.status()).seed != record.seed):  # it was deleted, or has restarted
             break
         for entry in entries[: record.entries - first]:  # later entries are newer than the status
             reader.add(entry)

@@ -71,7 +71,7 @@ class Retention:
         return {parent: seed for parent, seed in zip(parents, seeds, strict=True) if seed is not None}
 
     async def _live_seed(self, parent: str, known_seed: str) -> str | None:
-        """The parent's seed, or None if the parent has ended. An unreachable parent counts as live."""
+        """The parent's seed, or None if it has ended or restarted. An unreachable parent counts as live."""
         try:
             record = await self._status_of(parent)
         except DbgrainsError as error:

@@ -99,6 +99,11 @@ class WorkflowTask(asyncio.Task[Any]):
             self.cancel, not_while=lambda: not self.done() and bool(self.shields.cleanup_steps or not_while())
         )
 
+    @property
+    def has_seen_cancellation(self) -> bool:
+        """False if no cancellation was sent, or it is still postponed."""
+        return self._count_raised() > 0
+
     def repeat_cancellation(self, cancelling_before: int) -> None:
         """Repeat a cancellation that was absorbed or held, unless the `asyncio.timeout` that sent it ends first."""
         loop = self._workflow_loop
