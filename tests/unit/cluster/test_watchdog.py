@@ -11,6 +11,7 @@ import weakref
 
 import pytest
 import structlog
+from django.utils.functional import SimpleLazyObject
 
 from dbgrains.cluster.health import LoopStalled, Watchdog
 from tests.waiting import until
@@ -53,6 +54,24 @@ async def test_a_loop_that_stands_still_is_logged_before_it_runs_again_and_repor
     assert first.for_s >= STALLED_AFTER_S
     assert first.for_s <= blocked_s + 30.0
     assert (first.kind, first.identity) == ("", ""), "no grain's turn is on the stack"
+
+
+async def test_lazy_objects_on_the_stack_are_not_evaluated(caplog):
+    evaluated = []
+
+    def block_the_loop(user):
+        deadline = time.monotonic() + 30
+        while "event loop stalled" not in caplog.text:
+            assert time.monotonic() < deadline
+
+    watchdog = Watchdog(STALLED_AFTER_S, lambda _: None)
+    watchdog.start()
+    try:
+        block_the_loop(SimpleLazyObject(lambda: evaluated.append("user")))
+    finally:
+        watchdog.stop()
+
+    assert evaluated == []
 
 
 async def test_every_block_over_the_limit_is_reported_and_nothing_of_its_turn_is_kept():
