@@ -1,4 +1,4 @@
-"""Checks that this Python behaves as `cpython` and `cleanup` assume, before a member hosts workflows.
+"""Checks that this Python behaves as `cpython`, `cleanup` and `findings` assume, before a member hosts workflows.
 
 Otherwise a change in asyncio or in the compiler would silently skip refunds. Each probe is a small program for a
 `WorkflowLoop`, and returns whether it saw the expected behavior.
@@ -18,6 +18,7 @@ from dbgrains.errors import ConfigError
 from dbgrains.util.failure_text import headline_of
 from dbgrains.workflows import legacy_cleanup
 from dbgrains.workflows.cleanup import cleanup_depth
+from dbgrains.workflows.findings import is_in_unordered_loop
 from dbgrains.workflows.loop import WorkflowLoop
 from dbgrains.workflows.task import current_task
 
@@ -124,6 +125,18 @@ async def _refuses_as_completed() -> bool:
     return False
 
 
+async def _finds_loop_over_set() -> bool:
+    async def iterate() -> None:
+        for _ in set("ab"):
+            await asyncio.sleep(1)
+
+    task = asyncio.create_task(iterate())
+    await asyncio.sleep(0)
+    is_found = is_in_unordered_loop(task.get_coro())
+    await task
+    return is_found
+
+
 _PROBES: Final[dict[str, _Probe]] = {
     "`finally`": _finds_finally,
     "`gather`": lambda: _postpones_timeout(lambda: asyncio.gather(_step(), _step())),
@@ -131,4 +144,5 @@ _PROBES: Final[dict[str, _Probe]] = {
     "`TaskGroup`": lambda: _postpones_timeout(_group_in_cleanup),
     "`timeout`": _timeout_ends_shield,
     "`as_completed`": _refuses_as_completed,
+    "`for`": _finds_loop_over_set,
 }
