@@ -412,8 +412,8 @@ def test_the_event_loop_of_asyncio_serves_as_well(tmp_path: Path, is_secure: boo
 
 @pytest.mark.parametrize("way", ["member to member", "client to member", "member to client"])
 async def test_what_was_sent_before_a_shutdown_arrives_although_the_receiver_is_behind(peers: Peers, way: str):
-    member = await peers.start("a")
-    other = await (peers.start("b") if way == "member to member" else peers.start_client("b"))
+    member = await peers.start("a", drain_timeout_s=60)
+    other = await (peers.start if way == "member to member" else peers.start_client)("b", drain_timeout_s=60)
     await other.ask(member.echo(), "connect").answer()
     sender, receiver = (member, other) if way == "member to client" else (other, member)
     sizes: list[int] = []
