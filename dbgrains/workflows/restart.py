@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from dbgrains.reminders.schedule import SECOND_US
 from dbgrains.workflows.execution import Execution, require_execution
-from dbgrains.workflows.records import Decision, Entry, KeyGeneration, Record, Start, StartRequest
+from dbgrains.workflows.records import Decision, Entry, KeyGeneration, Start, StartRequest
 from dbgrains.workflows.store import Change, RunStore
 
 KEYS_MIN: Final = 1000
@@ -37,11 +37,12 @@ class Restart:
         return require_execution("workflow.restart").block(NOT_RETURNED).__await__()
 
 
-def next_round(store: RunStore, record: Record, execution: Execution, request: StartRequest) -> Change:
-    """The write that replaces the journal. Its `Start` has no decision yet, so a replay begins the round.
+def next_round(store: RunStore, last: Change, execution: Execution, request: StartRequest) -> Change:
+    """Replaces the `last` write of a round. The new `Start` has no decision yet, so a replay begins the next round.
 
     The new seed gives steps new idempotency keys. The digests stay, so that the original start can still be retried.
     """
+    record = last.record
     now_us = max(store.now_us, record.updated_us)
     record = replace(
         record,
@@ -54,7 +55,7 @@ def next_round(store: RunStore, record: Record, execution: Execution, request: S
         timer_us=None,
         losses=0,
     )
-    change = Change(record, replaces_journal=True)
+    change = Change(record, input_key=last.input_key, replaces_journal=True)
     for carried in execution.take_unconsumed():
         change.append(Entry(now_us, carried, Decision(now_us, is_exact=True)))
     change.append(Entry(now_us, Start(payload=request.arguments)))

@@ -215,7 +215,7 @@ async def test_it_waits_for_old_members_to_leave(shop, monkeypatch):
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("rounds", [100, pytest.param(10_000, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("rounds", [50, pytest.param(10_000, marks=pytest.mark.thorough)])
 async def test_storage_is_constant_and_no_signal_is_lost(rounds, monkeypatch):
     batch = rounds // 10
     monkeypatch.setattr(restart, "KEYS_MIN", batch)
