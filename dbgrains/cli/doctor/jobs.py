@@ -17,7 +17,7 @@ _TEXTS: Final = {
     JobProblem.FAILED: ("failed permanently", "fix the cause, then run `dbgrains reminders --retry-failed`"),
     JobProblem.NO_METHOD: (
         "waiting for a method that no member has",
-        "deploy the method, or remove the jobs with `dbgrains reminders --give-up`",
+        "deploy the method or workflow. Remove jobs that no workflow run needs with `dbgrains reminders --give-up`",
     ),
     JobProblem.OVERDUE: ("overdue", "`dbgrains reminders` shows their errors, and `dbgrains top` the busy grains"),
 }

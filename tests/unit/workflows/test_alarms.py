@@ -6,11 +6,12 @@ from datetime import timedelta
 
 import pytest
 
-from dbgrains import Cluster, Grain, State, workflow
+from dbgrains import Cluster, FencedError, Grain, State, workflow
 from dbgrains.cli.doctor.workflows import examine_workflows
 from dbgrains.workflows.operations.client import RunInspector
 from dbgrains.workflows.operations.messages import ListRuns
 from tests.invoices_workflow import Invoice, invoice, rates, tax
+from tests.waiting import until
 
 
 class Quote(Grain):
@@ -100,3 +101,28 @@ async def test_a_search_of_0_4_0_finds_runs_with_a_cause(cluster):
     [found] = [one async for one in cluster.find(OldRun, OldRun.run_state == "failed")]
     assert str(found.cluster_identity) == run.id
     assert OldRun.kind().index_versions == cluster.kinds["invoice.send"].index_versions
+
+
+class Ledger(Grain):
+    async def rate(self) -> int:
+        if not rates:
+            raise FencedError("the ledger is moving")
+        return rates["fr"]
+
+    @workflow
+    async def book(self) -> int:
+        return await self.rate()
+
+
+async def test_a_call_that_is_resent_for_long_is_failing(monkeypatch):
+    async def is_failing():
+        return await counts(cluster, "ledger.book") == {"running": 1, "failing": 1}
+
+    monkeypatch.setattr("dbgrains.workflows.call_step.FAILING_AFTER", timedelta(0))
+    rates.clear()
+    async with Cluster("shop", kinds=[Ledger]) as cluster:
+        run = await cluster.grain(Ledger, "1").book.start()
+        await until(is_failing, 30)
+
+        await run.terminate()
+        assert await counts(cluster, "ledger.book") == {"cancelled": 1}
