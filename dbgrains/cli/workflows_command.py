@@ -26,6 +26,7 @@ from dbgrains.cli.output import (
     table,
 )
 from dbgrains.cli.workflows_repair import DEFAULT_STATES, change_all, confirm, time_before
+from dbgrains.cli.workflows_check import check_runs
 from dbgrains.errors import ClusterStateError, ConfigError
 from dbgrains.workflows.operations.client import ALARMS, RunInspector
 from dbgrains.workflows.operations.messages import PAGE_RUNS, Command, ListRuns, RunRow, Timeline
@@ -81,6 +82,7 @@ def workflows(
     terminate: Annotated[bool, typer.Option("--terminate", help="End the run without its cleanup steps.")] = False,
     delete: Annotated[bool, typer.Option("--delete", help="Permanently delete a run that has ended.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Change the selected runs without confirmation.")] = False,
+    check: Annotated[bool, typer.Option("--check", help="Replay unfinished runs against --program.")] = False,
     as_json: AsJson = False,
 ) -> None:
     """List, show and repair workflow runs.
@@ -92,10 +94,17 @@ def workflows(
     --retry resumes failed runs only with --state failed, and declined ones with --state declined.
 
     Exits with 1 if the output has a run that needs repair, or if a change does not apply to the run.
+
+    --check replays the unfinished runs of the cluster, or of the workflow or export file in the argument, against the
+    code of --program. It runs no step and changes no run. It exits with 1 if runs would block or have no workflow.
     """
     flags: dict[Command, bool] = {"retry": retry, "cancel": cancel, "terminate": terminate, "delete": delete}
     command: Command | None = next((command for command, is_given in flags.items() if is_given), None)
     for_run = [f"--{option}" for option, given in (*flags.items(), ("signal", signal), ("values", values)) if given]
+    if check:
+        if any((for_run, state, identity, older_than, limit, data, key)):
+            raise typer.BadParameter("--check takes only a workflow or an export file; remove the other options")
+        check_runs(address, name, as_json=as_json)
     is_run = "/" in name
     if len(for_run) > 1:
         raise typer.BadParameter(f"give only one of {', '.join(for_run)}")

@@ -121,6 +121,8 @@ def _outcome_of(execution: Execution, record: Record, *, fires_timer: bool) -> t
         return "stays_blocked" if was_blocked else "blocks", execution.problem
     if (ending := execution.ending) is not None:
         return "ends", f"{ending.state}: {ending.error}" if ending.error else ending.state
+    if execution.restart is not None:
+        return "ends", "it restarts, and its next round is not checked"
     if record.fullness >= 1:
         return "stays_blocked", record.problem
     if fires_timer:

@@ -115,3 +115,13 @@ async def test_a_damaged_run_does_not_hide_the_others(tmp_path, maps):
         "unreadable",
         "continues",
     ]
+
+
+async def test_an_immediate_restart_is_listed(cluster):
+    async def restart(_):
+        return workflow.restart()
+
+    run = await start(cluster, lambda _: asyncio.sleep(3600))
+    deployed["script"] = restart
+
+    assert "restarts" in (await predict(cluster, run)).detail
