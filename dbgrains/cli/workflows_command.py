@@ -25,8 +25,8 @@ from dbgrains.cli.output import (
     show_json,
     table,
 )
-from dbgrains.cli.workflows_repair import DEFAULT_STATES, change_all, confirm, time_before
 from dbgrains.cli.workflows_check import check_runs
+from dbgrains.cli.workflows_repair import DEFAULT_STATES, change_all, confirm, time_before
 from dbgrains.errors import ClusterStateError, ConfigError
 from dbgrains.workflows.operations.client import ALARMS, RunInspector
 from dbgrains.workflows.operations.messages import PAGE_RUNS, Command, ListRuns, RunRow, Timeline
