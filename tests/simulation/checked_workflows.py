@@ -82,9 +82,10 @@ async def send_inputs(run, draw):
 
 
 async def check_and_deploy(cluster, run, program):
-    """The predicted and the actual outcome, each with its detail. None if the run has ended.
+    """The predicted and the actual outcome, each with its detail.
 
-    The driver's lock keeps other inputs from arriving between the two.
+    The driver's lock keeps other inputs from arriving between the two, but it cannot stop the clock. Returns None if a
+    timer of the old code has expired meanwhile, or if the run had ended.
     """
     name = RunName.parse(run.id)
     await run.status()
@@ -102,6 +103,8 @@ async def check_and_deploy(cluster, run, program):
         copy = await read_run(declared_state_store(cluster), name)
         predicted = await RunChecker(Cluster("local", kinds=[Edited])).predict(copy, store.now_us)
         await driver.resume()
+        if not before.problem and before.timer_us is not None and before.timer_us <= store.now_us:
+            return None
 
         added = [entry.input for entry in await store.batch(before.entries)]
         return (predicted.outcome, predicted.detail), outcome_of(before, store.record, added)
