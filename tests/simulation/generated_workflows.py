@@ -50,11 +50,17 @@ class Ledger(Grain):
 
 class Runner(Grain):
     @workflow
-    async def execute(self, function: str, ledger: Ledger) -> None:
+    async def execute(self, function: str, ledger: Ledger, restarts: int = 0) -> None:
+        """Each round has its own ledger. A lost or repeated countdown signal makes the run hang or block."""
         program = programs[self.context.identity]
         trace = Trace(program, self, ledger)
         program.traces[ledger.cluster_identity.identity].append(trace)
         await program.functions[function](trace)
+        if not restarts:
+            return None
+        assert await workflow.wait("countdown") == restarts
+        next_ledger = self.context.grain(Ledger, f"{ledger.cluster_identity.identity}+{trace.note('restart')}")
+        return workflow.restart(function, next_ledger, restarts - 1)
 
 
 class Trace:
@@ -127,7 +133,7 @@ class Program:
         self.functions = {**IMPORTS, "workflow": workflow}
         exec(self._source, self.functions)
         self.traces = defaultdict[str, list[Trace]](list)
-        """The executions of its run and of each child, by the name of their ledger."""
+        """The executions of each round and each child, by the name of their ledger."""
 
     async def toss(self, failure_rate: float = 0.2) -> bool:
         await asyncio.sleep(self._draw.random())
@@ -139,10 +145,13 @@ class Program:
         """Returns the violations, each with the program's source."""
         execute = cluster.grain(Runner, self._name).execute.options(key="once")
         await asyncio.sleep(self._draw.uniform(0, FAULTS_S / 2))
-        run = await insist(partial(execute.start, "main", cluster.grain(Ledger, self._name)))
+        restarts = self._draw.choice([0, 0, 1, 3])
+        run = await insist(partial(execute.start, "main", cluster.grain(Ledger, self._name), restarts))
         requests = [partial(run.signal, "go", number, key=str(number)) for number in range(2)]
+        for number in range(restarts, 0, -1):
+            requests += [partial(run.signal, "countdown", number, key=str(number))] * 2
         if self._is_cancelled:
-            requests.insert(self._draw.randrange(3), run.cancel)
+            requests.insert(self._draw.randrange(len(requests) + 1), run.cancel)
         for request in requests:
             await asyncio.sleep(self._draw.uniform(0, 2))
             await insist(request)
