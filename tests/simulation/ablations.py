@@ -40,6 +40,8 @@ from dbgrains.lookups.db.storage import LeaseTerms, SaveCode, SaveReply
 from dbgrains.messaging import dispatcher, route
 from dbgrains.model import token_floor
 from dbgrains.remote import send_queue as outbox
+from dbgrains.remote.verified_peers import VerifiedPeers
+from dbgrains.state.loss_check import LossCheck
 from dbgrains.state.memory import StateRecord
 from dbgrains.testing.simulation.database import SimulatedDatabase
 from tests.simulation.redis_members import LuaServer
@@ -75,7 +77,7 @@ def no_history_id(patch: pytest.MonkeyPatch) -> None:
 
 
 def no_history_of_the_list(patch: pytest.MonkeyPatch) -> None:
-    """The list of members in Redis takes older data for the present ones."""
+    """The list of members in Redis takes older data for the present ones, and members trust it unverified."""
     server, run = LuaServer(), LuaServer.run
 
     def forgetful(_: LuaServer, script: Script, *rest: Any) -> Any:
@@ -83,6 +85,7 @@ def no_history_of_the_list(patch: pytest.MonkeyPatch) -> None:
         return run(server, replace(script, text=text), *rest)
 
     patch.setattr(LuaServer, "run", forgetful)
+    patch.setattr(VerifiedPeers, "require_evidence", lambda *_: None)
 
 
 def _with_terms(change: Callable[[LeaseTerms], LeaseTerms]) -> Ablation:
@@ -237,6 +240,7 @@ def no_versions(patch: pytest.MonkeyPatch) -> None:
         return write(self, at, reminders, key, member, token, self.open(key).version, change)
 
     patch.setattr(MemoryShard, "write", written)
+    patch.setattr(LossCheck, "joined", lambda _: None)  # it compares versions too
 
 
 def writes_that_are_not_kept(patch: pytest.MonkeyPatch) -> None:
