@@ -77,6 +77,7 @@ sim: $(VENV)/.dev  ## simulate 142,000 fault schedules and 15,000 workflows; ARG
 	nice $(BIN)/python -m tests.simulation.edited_workflows $(ARGS)
 	nice $(BIN)/python -m tests.simulation.cancelled_workflows $(ARGS)
 	nice $(BIN)/python -m tests.simulation.keyed_calls $(ARGS)
+	DBGRAINS_RESTART_ROUNDS=10000 nice $(BIN)/python -m pytest -q tests/unit/workflows/test_restart.py -k storage
 
 soak: $(VENV)/.dev  ## look for leaks in a monitored deployment under load, for 30 minutes; ARGS="--store redis"
 	$(BIN)/python -m tests.soak $(ARGS)

@@ -1,9 +1,10 @@
 """`return workflow.restart(...)`."""
 
 import asyncio
-import pickle
+import os
 from contextlib import suppress
 
+import msgspec
 import pytest
 
 from dbgrains import Cluster, Grain, WorkflowBlockedError, workflow
@@ -214,8 +215,16 @@ async def test_it_waits_for_old_members_to_leave(shop, monkeypatch):
     assert await expected_by(shop, run) == 2
 
 
+def stored_bytes(cluster):
+    records = list(cluster._own_states._records.values())
+    return len(msgspec.msgpack.encode(records, enc_hook=lambda stored_map: stored_map.entries))
+
+
+ROUNDS = int(os.environ.get("DBGRAINS_RESTART_ROUNDS", "1000"))
+
+
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("rounds", [50, pytest.param(10_000, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("rounds", [50, pytest.param(ROUNDS, marks=pytest.mark.thorough)])
 async def test_storage_is_constant_and_no_signal_is_lost(rounds, monkeypatch):
     batch = rounds // 10
     monkeypatch.setattr(restart, "KEYS_MIN", batch)
@@ -227,6 +236,6 @@ async def test_storage_is_constant_and_no_signal_is_lost(rounds, monkeypatch):
                 for sent in (number, max(number - batch + 1, 0)):  # the oldest key that must still be known
                     await run.signal("usage", sent, key=f"{sent:05}")
             assert await expected_by(cluster, run) == first + batch
-            sizes.append(len(pickle.dumps(list(cluster._own_states._records.values()))))
+            sizes.append(stored_bytes(cluster))
 
     assert max(sizes) < 1.1 * max(sizes[:3]), sizes
