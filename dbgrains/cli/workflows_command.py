@@ -36,7 +36,7 @@ from dbgrains.workflows.search import CAUSES, FILTERS, STATES, state_named
 T = TypeVar("T")
 
 _REPLIES: Final[dict[Command, tuple[str, str]]] = {
-    "retry": ("Retrying {}.", "{} is not blocked, paused or in a backoff."),
+    "retry": ("Retrying {}.", "{} is not blocked, paused or in a backoff. For a failed run, add --state failed."),
     "retry_failed": ("Retrying {}.", "{} has not failed."),
     "cancel": ("Requested the cancellation of {}.", "{} has already ended."),
     "terminate": ("Terminated {}.", "{} has already ended."),

@@ -12,7 +12,7 @@ from dbgrains.reminders.rules import PAUSE_MAX_S, PAUSE_MIN_S
 from dbgrains.util.backoff import backoff_s
 from dbgrains.util.bugs import is_bug
 from dbgrains.util.failure_text import headline_of, traceback_of
-from dbgrains.workflows.records import FAILING_ATTEMPTS, AttemptEnded, AttemptId
+from dbgrains.workflows.records import FAILING_ATTEMPTS, FAILING_BACKOFF_S, AttemptEnded, AttemptId
 
 if TYPE_CHECKING:
     from dbgrains.workflows.matching import Signature
@@ -70,11 +70,10 @@ class Attempt:
     def failed(self, error: Exception, policy: RetryPolicy) -> AttemptEnded:
         if self.failures - self.renewed + 1 >= policy.attempts or is_deliberate(error):
             return AttemptEnded(self.id, "failed", headline_of(error), payload=encode_failure(error))
-        is_traced = self.id.attempt >= FAILING_ATTEMPTS and is_bug(error)
+        delay_s = policy.interval_s or self._backoff_s
+        is_traced = keeps_failing(self.id, delay_s) and is_bug(error)
         traceback = traceback_of(error)[-TRACEBACK_LENGTH_MAX:] if is_traced else ""
-        return AttemptEnded(
-            self.id, "retry", headline_of(error), policy.interval_s or self._backoff_s, traceback=traceback
-        )
+        return AttemptEnded(self.id, "retry", headline_of(error), delay_s, traceback=traceback)
 
     def unsent(self, error: Exception) -> AttemptEnded:
         return AttemptEnded(self.id, "unsent", headline_of(error), self._backoff_s)
@@ -88,6 +87,10 @@ class Attempt:
         fraction = int(self.call_id, 16) / (1 << 4 * len(self.call_id))
         retries = self.id.attempt - 1 - self.renewed
         return backoff_s(retries, first_s=PAUSE_MIN_S, max_s=PAUSE_MAX_S, jitter=0.25, random=fraction)
+
+
+def keeps_failing(attempt: AttemptId, delay_s: float) -> bool:
+    return attempt.attempt >= FAILING_ATTEMPTS or delay_s >= FAILING_BACKOFF_S
 
 
 def is_deliberate(error: BaseException) -> bool:

@@ -114,6 +114,7 @@ async def test_failed_and_declined_runs_are_retried_only_on_request(redis, cli):
         retry = "workflows", "card.pay", "--retry", "--yes", "--json"
 
         assert (await cli(*retry))["changed"] == []
+        assert "add --state failed" in await cli("workflows", failed.id, "--retry", code=1)
         assert (await cli(*retry, "--state", "failed"))["changed"] == [failed.id]
         await cli("workflows", declined.id, "--state", "declined", "--retry")
         assert await asyncio.gather(failed.result(), declined.result()) == [None, None]

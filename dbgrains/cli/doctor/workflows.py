@@ -13,7 +13,7 @@ from dbgrains.workflows.operations.client import PROBLEM_STATES, RunInspector
 _ADVICE: Final = {
     "blocked": "deploy a fix, or use --retry or --terminate",
     "paused": "check whether a step crashes its member",
-    "failed": "handle each failure, then use --delete",
+    "failed": "fix the cause and add --retry, or handle each failure and add --delete",
     "failing": "fix the cause of the step's error, then use --retry",
     "unhosted": "restore the workflow under this name until its runs have ended",
 }

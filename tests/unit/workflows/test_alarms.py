@@ -22,6 +22,10 @@ class Quote(Grain):
                 await asyncio.gather(*(workflow.step("tax", tax, country) for country in ("fr", "de", "it")))
         return await workflow.wait("prices", list[int])
 
+    @workflow
+    async def daily(self) -> int:
+        return await workflow.options(retry_interval=timedelta(days=1)).step("tax", tax, "fr")
+
 
 @pytest.fixture
 async def cluster():
@@ -37,7 +41,7 @@ async def counts(cluster, name="invoice.send"):
 async def test_a_failing_step_is_reported_until_it_succeeds(cluster):
     run = await invoice(cluster, "failing")
 
-    assert (await run.status()).problem.startswith("step 'tax' has failed 11 times: KeyError: 'fr'\n")
+    assert (await run.status()).problem == "step 'tax' has failed 11 times: KeyError: 'fr'"
     assert await counts(cluster) == {"waiting": 1, "failing": 1}
     assert "1 failing run of invoice.send" in str(await examine_workflows(RunInspector(cluster, 60)))
 
@@ -46,6 +50,15 @@ async def test_a_failing_step_is_reported_until_it_succeeds(cluster):
     assert await run.result() == 20
     assert await counts(cluster) == {"done": 1}
     assert not await run.retry()
+
+
+async def test_a_long_retry_interval_does_not_hide_a_failure(cluster):
+    run = await cluster.grain(Quote, "1").daily.start()
+    await cluster.reminders.pass_time(timedelta(hours=3))
+
+    assert (await run.status()).problem == "step 'tax' has failed once: KeyError: 'fr'"
+    [row] = (await RunInspector(cluster, 60).page(ListRuns("quote.daily", "failing"))).runs
+    assert "in tax" in row.problem
 
 
 async def test_retry_ends_concurrent_backoffs_and_no_other_timer(cluster):
