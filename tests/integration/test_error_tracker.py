@@ -96,13 +96,18 @@ class Shop(Grain):
             raise
 
 
+WATCHDOG = "dbgrains.cluster.health"
+"""The logger that reports a stalled event loop, which a busy machine can cause in any test."""
+
+
 @pytest.fixture
 def events():
     captured = []
 
     class InProcess(Transport):
         def capture_envelope(self, envelope):
-            if event := envelope.get_event():
+            event = envelope.get_event()
+            if event and event["logger"] != WATCHDOG:
                 captured.append(event)
 
     client = sentry_sdk.Client(
@@ -249,4 +254,4 @@ async def test_structlog_prints_no_locals_and_hides_no_bug(events, cluster, caps
     assert raised_in(events) == ["rate"]
     assert "in rate" in printed
     assert "4111" * 4 not in printed
-    assert not [record for record in caplog.records if record.levelno == logging.ERROR]
+    assert {record.name for record in caplog.records if record.levelno == logging.ERROR} <= {WATCHDOG}

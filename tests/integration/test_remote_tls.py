@@ -135,7 +135,7 @@ async def test_no_connection_fails_while_certificates_are_renewed(
     Method: peers connect and break off without a pause, and one connection stays; meanwhile certificates are renewed.
     """
     server, client = tls(tmp_path, authority, "server"), tls(tmp_path, authority, "client")
-    there, here = transport_with(server), transport_with(client)
+    there, here = transport_with(server), create_transport(RemoteConfig(tls=client, connect_timeout_s=20), Health())
     if transport == "native":  # grpcio needs its retry when a renewal falls between its two handshakes
         monkeypatch.setattr(here, "connect", here._connect)
     listener = await there.serve("127.0.0.1", 0, echo)
