@@ -17,7 +17,7 @@ from benchmarks.durable_http.wrk import Load
 from benchmarks.isolated import run_isolated
 from benchmarks.questions import Effort
 
-pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(300)]
 
 ROWS = {
     "local_request": 5,

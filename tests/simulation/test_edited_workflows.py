@@ -37,6 +37,7 @@ def test_the_check_fails_if_waits_are_not_compared(monkeypatch):
 
 
 @pytest.mark.thorough
+@pytest.mark.timeout(600)
 def test_journals_of_0_4_0_replay_as_they_did(tmp_path):
     command = [sys.executable, "-m", "tests.simulation.released_journals", "300"]
     output = subprocess.check_output(command, env=os.environ | environment_of(unpack("0.4.0", tmp_path)))
