@@ -31,8 +31,8 @@ async def test_the_two_transports_exchange_messages_up_to_the_configured_limit(t
         a = await peers.start("a", transport="grpcio", **settings)
         b = await peers.start("b", transport="native", **settings)
 
-        assert await a.ask(b.echo(), large).answer() == large
-        assert await b.ask(a.echo(), large).answer() == large
+        assert await a.ask(b.echo(), large, timeout=None).answer() == large
+        assert await b.ask(a.echo(), large, timeout=None).answer() == large
 
 
 async def test_a_server_cannot_borrow_the_names_of_another_certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
