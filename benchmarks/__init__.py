@@ -5,5 +5,6 @@ and `page` publishes both. Most results have a baseline: the same work done by s
 alternating rounds. The speed of a shared machine varies from minute to minute, but that ratio is stable. The code and
 the JSON output call the baseline `floor`.
 
-To add a benchmark, read `runner` (measuring), `report` (output) and `local_request`, and list it in `questions`.
+To add a benchmark, read `runner` (measuring), `figure` (spread), `report` (output) and `local_request`, and list it in
+`questions`.
 """

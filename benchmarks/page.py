@@ -1,4 +1,4 @@
-"""Generates docs/reference/benchmarks.md. Every figure on the page comes from one run: `make bench-page`."""
+"""Generates docs/reference/benchmarks.md. `make bench-page` writes all of it, or with ARGS=NAME one section."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from typing import Final
 import psutil
 
 from benchmarks.questions import NAMES, Effort, describe
-from benchmarks.report import Row, quantity
+from benchmarks.report import LEGEND, Row, figure_columns
 from dbgrains.testing import postgres_server
 from dbgrains.testing.redis_server import embedded_binary
 
@@ -40,7 +40,6 @@ SELECTION: Final = (
     "scaling",
     "states",
     "pubsub",
-    "mutual_tls",
     "transports",
 )
 """The benchmarks on the page, most important first. With peers and three rounds, they should fit into `TOTAL_S`."""
@@ -54,14 +53,18 @@ TOTAL_S: Final = 790.0
 LIBRARIES: Final = ("uvloop", "hiredis", "grpcio", "asyncpg", "fastapi", "uvicorn")
 PEERS: Final = ("casty", "celery", "dbos", "granian", "lapinbeam", "restate-sdk", "thespian", "xoscar")
 
-_INTRODUCTION: Final = """\
+_INTRODUCTION: Final = f"""\
 # Benchmarks
 
-Every figure on this page comes from one run, which `make bench-page` repeats on your machine. Callers, members and
-databases share that machine and communicate over loopback, so expect higher latencies on a real network.
+`make bench` gives an overview of your machine in a few minutes. `make bench-page` installs the other systems and
+repeats this page, or with `ARGS=workflows` one section. Callers, members and databases share one machine and
+communicate over loopback, so expect higher latencies on a real network.
 
-Most results have a *baseline*, which each section defines. The *ratio* is the result divided by the baseline. Where the
-two are measured in alternating rounds, it is the median of the rounds' ratios, and varies less than either figure."""
+{textwrap.fill(f"Most results have a *baseline*, which each section defines. {LEGEND}", 120)}
+
+Compare figures only within a table, because the speed of a shared machine changes from minute to minute."""
+
+_OTHERS: Final = "Other benchmarks"
 
 _QUICK: Final = """\
 !!! warning
@@ -76,7 +79,8 @@ def environment(command: str, effort: Effort) -> dict[str, str]:
         "Date": f"{datetime.now(UTC):%Y-%m-%d}",
         "Commit": f"`{commit}`",
         "Command": f"`{command}`",
-        "CPU": f"{_cpu_model()}, {os.cpu_count()} logical cores, load average {os.getloadavg()[0]:.1f} at the start",
+        "CPU": f"{_cpu_model()}, {os.cpu_count()} logical cores",
+        "Load average": f"{os.getloadavg()[0]:.1f} at the start",
         "Memory": f"{psutil.virtual_memory().total / 2**30:.1f} GiB",
         "Python": _python(),
         "Libraries": _installed(LIBRARIES),
@@ -90,17 +94,42 @@ def environment(command: str, effort: Effort) -> dict[str, str]:
 
 def render(results: Mapping[str, Sequence[Row] | None], facts: Mapping[str, str], *, quick: bool = False) -> str:
     """The whole page. In `results`, None is a benchmark that failed, and no rows is one that was skipped."""
-    parts = [_INTRODUCTION, *([_QUICK] if quick else [])]
-    parts += ["## Environment", _table(["Item", "Value"], list(facts.items()))]
+    sections = {"Environment": _table(["Item", "Value"], list(facts.items()))}
+    sections |= {describe(name).title: _section(name, rows, quick=quick) for name, rows in results.items()}
+    return _joined(sections)
+
+
+def update(
+    text: str, results: Mapping[str, Sequence[Row] | None], facts: Mapping[str, str], *, quick: bool = False
+) -> str:
+    """Replace or add the sections that have new rows. Each lists the `facts` that differ from the page's."""
+    sections = sections_of(text)
+    own = [f"{name}: {value}." for name, value in facts.items() if f"| {name} | {value} |" not in text]
+    origin = _wrapped(" ".join(["Measured separately.", *own]))
     for name, rows in results.items():
-        about = describe(name)
-        parts += [f"## {about.title}", _wrapped(f"{about.summary} {about.method} Benchmark: `{name}`.")]
         if rows:
-            parts.append(_results(rows))
-        else:
-            parts.append(f"This benchmark {'failed' if rows is None else 'was skipped'} in this run.")
-    if others := [name for name in NAMES if name not in results]:
-        parts += ["## Other benchmarks", "Run any benchmark by name, as in `make bench ARGS=reminders`."]
+            sections[describe(name).title] = f"{_section(name, rows, quick=quick)}\n\n{origin}"
+    return _joined(sections)
+
+
+def sections_of(text: str) -> dict[str, str]:
+    """The sections of a page by title, without the list of other benchmarks."""
+    parts = (part.partition("\n") for part in text.split("\n## ")[1:])
+    return {title: body.strip() for title, _, body in parts if title != _OTHERS}
+
+
+def _section(name: str, rows: Sequence[Row] | None, *, quick: bool) -> str:
+    about = describe(name)
+    method = _wrapped(f"{about.summary} {about.method} Benchmark: `{name}`.")
+    outcome = _results(rows) if rows else f"This benchmark {'failed' if rows is None else 'was skipped'} in this run."
+    return "\n\n".join([method, *([_QUICK] if quick else []), outcome])
+
+
+def _joined(sections: Mapping[str, str]) -> str:
+    titles = dict.fromkeys(["Environment", *(describe(name).title for name in SELECTION), *sections])
+    parts = [_INTRODUCTION, *(f"## {title}\n\n{sections[title]}" for title in titles if title in sections)]
+    if others := [name for name in NAMES if describe(name).title not in sections]:
+        parts += [f"## {_OTHERS}", "Run any benchmark by name, as in `make bench ARGS=reminders`."]
         parts.append(_table(["Name", "Measures"], [(f"`{name}`", describe(name).summary) for name in others]))
     return "\n\n".join(parts) + "\n"
 
@@ -114,13 +143,7 @@ def _wrapped(text: str) -> str:
 
 def _results(rows: Sequence[Row]) -> str:
     """A table of the rows, without the columns that are empty."""
-    columns = {
-        "Scenario": [row.name for row in rows],
-        "Result": [quantity(row.value, row.unit) for row in rows],
-        "Baseline": ["" if row.floor is None else quantity(row.floor, row.unit) for row in rows],
-        "Ratio": ["" if row.ratio is None else f"{row.ratio:.2f}" for row in rows],
-        "Notes": [row.note for row in rows],
-    }
+    columns = {"Scenario": [row.name for row in rows], **figure_columns(rows), "Notes": [row.note for row in rows]}
     used = {heading: cells for heading, cells in columns.items() if any(cells)}
     return _table(list(used), zip(*used.values(), strict=True))
 

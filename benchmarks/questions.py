@@ -15,7 +15,6 @@ NAMES: Final = (
     "local_request",
     "many_calls",
     "remote_request",
-    "mutual_tls",
     "transports",
     "remote_peers",
     "gateway",

@@ -8,11 +8,20 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from rich import box
 from rich.console import Console
 from rich.table import Table
 
+from benchmarks.figure import Figure, Ratio, rounds_of
+
 HIGHER_IS_BETTER = frozenset({"/s"})
 JSON_FIELDS = ("name", "value", "unit", "floor", "ratio", "target", "met")
+
+LEGEND = (
+    "A figure is the median of alternating rounds, and ± is half their range; without ±, its spread is unknown. "
+    "A ratio is the result divided by the baseline in the same round, as a median and a range. "
+    "It is a tie if the ranges of the two figures overlap."
+)
 
 
 @dataclass(frozen=True)
@@ -87,11 +96,40 @@ class Row:
     ) -> Row:
         """A row with its verdict. `ratio` defaults to value ÷ baseline."""
         if ratio is None and floor:
-            ratio = value / floor
+            ratio = _ratio(value, floor)
         return cls(name, value, unit, floor, ratio, target.text(unit), target.met(value, ratio), note)
 
 
+def _ratio(value: float, floor: float) -> float:
+    if isinstance(value, Figure) and isinstance(floor, Figure) and all(floor.rounds):
+        return value.ratio_to(floor)
+    return value / floor
+
+
 def quantity(value: float, unit: str) -> str:
+    """A figure, with its spread if it has rounds: 1,234 /s ±5%."""
+    spread = f" ±{value.spread:.0%}" if isinstance(value, Figure) and rounds_of(value) else ""
+    return _rounded(value, unit) + spread
+
+
+def ratio_text(ratio: float) -> str:
+    """A ratio with the range of its rounds. A difference that lies within the spread is shown as a tie."""
+    if not (rounds := rounds_of(ratio)):
+        return f"{ratio:.2f}"
+    verdict = "tie" if isinstance(ratio, Ratio) and ratio.is_tie else f"{ratio:.2f}"
+    return f"{verdict} ({min(rounds):.2f} to {max(rounds):.2f})"
+
+
+def figure_columns(rows: Sequence[Row]) -> dict[str, list[str]]:
+    """The cells that the terminal and the page have in common, by heading."""
+    return {
+        "Result": [quantity(row.value, row.unit) for row in rows],
+        "Baseline": ["" if row.floor is None else quantity(row.floor, row.unit) for row in rows],
+        "Ratio": ["" if row.ratio is None else ratio_text(row.ratio) for row in rows],
+    }
+
+
+def _rounded(value: float, unit: str) -> str:
     """A figure with three or four digits that mean something: 1,234 /s, 12.3 k/s, 0.87 s."""
     if unit == "/s" and value >= 1e6:
         return f"{value / 1e6:.2f} M/s"
@@ -109,7 +147,7 @@ def report_skipped(name: str, reason: str) -> None:
 def write_json(path: Path, rows: Sequence[Row]) -> None:
     """The rows as a list of objects; the file appears whole or not at all."""
     partial = path.with_name(path.name + ".partial")
-    entries = [{name: getattr(row, name) for name in JSON_FIELDS} for row in rows]
+    entries = [{name: getattr(row, name) for name in JSON_FIELDS} | {"rounds": rounds_of(row.value)} for row in rows]
     partial.write_text(json.dumps(entries, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
     partial.replace(path)
 
@@ -121,28 +159,25 @@ def read_baseline(path: Path) -> dict[str, float]:
 
 def print_table(console: Console, title: str, rows: Sequence[Row], previous: dict[str, float] | None = None) -> None:
     """Print the rows of one benchmark. With the values of a `previous` run, also print the change."""
-    table = Table(title=title, title_justify="left", title_style="bold")
-    table.add_column("Scenario")
-    for heading in ("Result", "Baseline", "Ratio"):
-        table.add_column(heading, justify="right")
-    table.add_column("Target")
-    table.add_column("Met", justify="center")
+    columns = {heading: cells for heading, cells in figure_columns(rows).items() if any(cells)}
     if previous is not None:
-        table.add_column("Change", justify="right")
-    table.add_column("Notes", style="dim")
-    for row in rows:
-        cells = [
-            row.name,
-            quantity(row.value, row.unit),
-            quantity(row.floor, row.unit) if row.floor is not None else "",
-            f"{row.ratio:.2f}" if row.ratio is not None else "",
-            row.target,
-            ("[green]yes[/]" if row.met else "[red]no[/]") if row.target else "",
-        ]
-        if previous is not None:
-            cells.append(_change(row, previous.get(row.name)))
-        table.add_row(*cells, row.note)
+        columns["Change"] = [_change(row, previous.get(row.name)) for row in rows]
+    table = Table("Scenario", title=title, title_justify="left", title_style="bold", box=box.SIMPLE_HEAD, padding=0)
+    for heading in columns:
+        table.add_column(heading, justify="right", no_wrap=True)
+    for row, *cells in zip(rows, *columns.values(), strict=True):
+        table.add_row(_scenario(row), *(f" {cell}" for cell in cells))
     console.print(table)
+
+
+def _scenario(row: Row) -> str:
+    """The name, with the note and the target below it, so that the table fits a narrow terminal."""
+    lines = [row.name]
+    if row.note:
+        lines.append(f"  [dim]{row.note}[/]")
+    if row.target:
+        lines.append(f"  [dim]target {row.target}:[/] {'[green]met[/]' if row.met else '[red]not met[/]'}")
+    return "\n".join(lines)
 
 
 def _change(row: Row, before: float | None) -> str:
@@ -150,5 +185,6 @@ def _change(row: Row, before: float | None) -> str:
         return "new"
     change = row.value / before - 1
     better = (change >= 0) == (row.unit in HIGHER_IS_BETTER)
-    colour = "dim" if abs(change) < 0.05 else "green" if better else "red"
+    noise = max(0.05, row.value.spread if isinstance(row.value, Figure) else 0.0)
+    colour = "dim" if abs(change) < noise else "green" if better else "red"
     return f"[{colour}]{change:+.0%}[/]"

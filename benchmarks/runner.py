@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import statistics
 import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
+
+from benchmarks.figure import Figure, Ratio
 
 
 @dataclass(frozen=True)
@@ -52,29 +53,28 @@ class Result:
         self.samples = samples
 
     @property
-    def rate(self) -> float:
+    def rate(self) -> Figure:
         """Operations per second."""
-        return statistics.median(sample.rate for sample in self.samples)
+        return Figure(sample.rate for sample in self.samples)
 
     @property
-    def cpu_us(self) -> float:
+    def cpu_us(self) -> Figure:
         """Microseconds of CPU time per operation, this process."""
-        return statistics.median(1e6 * sample.cpu_s / sample.operations for sample in self.samples)
+        return Figure(1e6 * sample.cpu_s / sample.operations for sample in self.samples)
 
     @property
-    def peer_cpu_us(self) -> float:
+    def peer_cpu_us(self) -> Figure:
         """Microseconds of CPU time per operation, the process at the other end."""
-        return statistics.median(1e6 * sample.peer_cpu_s / sample.operations for sample in self.samples)
+        return Figure(1e6 * sample.peer_cpu_s / sample.operations for sample in self.samples)
 
-    def latency_s(self, fraction: float) -> float:
-        """The latency that `fraction` of all operations stayed below; rounds are pooled."""
-        ordered = sorted(latency for sample in self.samples for latency in sample.latencies_s)
-        return ordered[min(len(ordered) - 1, int(fraction * len(ordered)))]
+    def latency_s(self, fraction: float) -> Figure:
+        """The latency that `fraction` of the operations stayed below."""
+        rounds = [sorted(sample.latencies_s) for sample in self.samples if sample.latencies_s]
+        return Figure(ordered[min(len(ordered) - 1, int(fraction * len(ordered)))] for ordered in rounds)
 
-    def ratio_to(self, other: Result) -> float:
+    def ratio_to(self, other: Result) -> Ratio:
         """Median over the rounds of this rate ÷ the other's in the same round."""
-        pairs = zip(self.samples, other.samples, strict=True)
-        return statistics.median(mine.rate / theirs.rate for mine, theirs in pairs)
+        return self.rate.ratio_to(other.rate)
 
     def __repr__(self) -> str:
         return f"Result({self.name!r}, {self.rate:,.0f}/s, {self.cpu_us:.1f} us CPU)"
@@ -110,10 +110,10 @@ def one_by_one(name: str, operations: int, operation: Callable[[int], Awaitable[
     return Case(name, run)
 
 
-async def interleave(cases: Sequence[Case], *, rounds: int) -> dict[str, Result]:
-    """Run all cases `rounds` times in alternating rounds, after one round that doesn't count."""
+async def interleave(cases: Sequence[Case], *, rounds: int, warm_up: bool = True) -> dict[str, Result]:
+    """Run all cases `rounds` times in alternating rounds, by default after one round that doesn't count."""
     samples: dict[str, list[Sample]] = {case.name: [] for case in cases}
-    for number in range(rounds + 1):
+    for number in range(0 if warm_up else 1, rounds + 1):
         shift = number % len(cases)
         for case in (*cases[shift:], *cases[:shift]):
             sample = await case.run()

@@ -50,12 +50,12 @@ async def test_a_benchmark_gives_a_row_for_each_of_its_budgets(name: str, tmp_pa
     assert done.returncode == 0, done.stderr
     rows = json.loads((tmp_path / "out.json").read_text())
     assert len(rows) == ROWS[name]
-    assert all(set(row) == {"name", "value", "unit", "floor", "ratio", "target", "met"} for row in rows)
+    assert all(set(row) == {"name", "value", "unit", "floor", "ratio", "target", "met", "rounds"} for row in rows)
     assert all(row["value"] > 0 for row in rows)
     floors = [(row["floor"], row["ratio"]) for row in rows if row["floor"] is not None]
     assert len(floors) == FLOORS.get(name, len(rows))
     assert all(floor > 0 and ratio > 0 for floor, ratio in floors)
-    assert all(row["name"][:20] in done.stdout for row in rows)
+    assert all(row["name"].removeprefix(f"{name}: ")[:20] in done.stdout for row in rows)
 
 
 async def test_an_unknown_benchmark_is_refused_with_those_that_there_are():

@@ -1,4 +1,4 @@
-"""The benchmark page is generated from one run, and a failing benchmark does not lose the others."""
+"""The benchmark page is generated from the results, and a failing benchmark does not lose the others."""
 
 from __future__ import annotations
 
@@ -46,7 +46,29 @@ def test_the_results_before_and_after_a_failure_are_saved(tmp_path, monkeypatch)
     ]
     text = page.PAGE.read_text(encoding="utf-8")
     assert text.count("| calls | 5 /s |") == 2
-    assert text.count("This benchmark failed") == 1
+    assert "| `gateway` |" in text
+
+
+def test_an_update_replaces_only_sections_with_new_rows():
+    old, new = [Row.of("old", 1, "B", Target())], [Row.of("new", 2, "B", Target())]
+    before = page.render({"memory": old, "gateway": old, "states": None}, {"CPU": "Z80", "Commit": "a"})
+
+    after = page.update(before, {"memory": new, "gateway": None, "gossip": new}, {"CPU": "Z80", "Commit": "b"})
+
+    changed = dict(page.sections_of(after).items() - page.sections_of(before).items())
+    assert set(changed) == {"Memory", describe("gossip").title}
+    assert changed["Memory"].endswith("| new | 2 B |\n\nMeasured separately. Commit: b.")
+    assert (after.count("| old |"), after.count("This benchmark failed")) == (1, 1)
+    assert "| `gossip` |" not in after
+
+
+def test_the_default_is_an_overview_with_a_time_limit(monkeypatch):
+    limits = {}
+    monkeypatch.setattr(command, "run_isolated", lambda name, _, limit_s: limits.update({name: limit_s}) or [])
+
+    assert command.main([]) == 0
+    assert tuple(limits) == command.OVERVIEW
+    assert max(limits.values()) <= command.OVERVIEW_S
 
 
 def test_the_page_retries_a_failed_benchmark(tmp_path, monkeypatch):

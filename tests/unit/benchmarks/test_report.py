@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import copy
 import io
 import json
 
 import pytest
 from rich.console import Console
 
-from benchmarks.report import Row, Target, print_table, quantity, read_baseline, write_json
+from benchmarks.figure import Figure
+from benchmarks.report import Row, Target, figure_columns, print_table, quantity, read_baseline, write_json
 
 
 @pytest.mark.parametrize(
@@ -51,12 +53,21 @@ def test_a_quantity_shows_the_digits_that_mean_something(value, unit, text):
 
 
 def test_the_json_holds_one_object_per_row_with_the_agreed_fields(tmp_path):
-    row = Row.of("calls", 50.0, "/s", Target(at_least=40), floor=100.0, note="beside it")
+    row = Row.of("calls", Figure([40, 60]), "/s", Target(at_least=40), floor=100.0, note="beside it")
 
     write_json(tmp_path / "out.json", [row])
 
     assert json.loads((tmp_path / "out.json").read_text()) == [
-        {"name": "calls", "value": 50.0, "unit": "/s", "floor": 100.0, "ratio": 0.5, "target": "≥ 40 /s", "met": True}
+        {
+            "name": "calls",
+            "value": 50.0,
+            "unit": "/s",
+            "floor": 100.0,
+            "ratio": 0.5,
+            "target": "≥ 40 /s",
+            "met": True,
+            "rounds": [40, 60],
+        }
     ]
     assert read_baseline(tmp_path / "out.json") == {"calls": 50.0}
 
@@ -70,4 +81,25 @@ def test_the_table_says_how_far_a_figure_moved_since_the_baseline():
     text = console.file.getvalue()
     assert "+25%" in text
     assert "new" in text
-    assert "no" in text
+    assert "not met" in text
+
+
+@pytest.mark.parametrize(
+    ("baseline", "ratio"),
+    [
+        ([45, 50, 44], "2.00 (2.00 to 2.50)"),
+        ([180, 200, 440], "0.50 (0.25 to 0.50)"),
+        ([100, 80, 100], "tie (0.90 to 1.25)"),
+        ([75, 80, 100], "tie (1.10 to 1.25)"),
+    ],
+)
+def test_no_lead_is_shown_within_the_spread(baseline, ratio):
+    row = Row.of("calls", Figure([90, 100, 110]), "/s", Target(), floor=Figure(baseline))
+
+    columns = figure_columns([copy.deepcopy(row)])  # as if it came from the benchmark's process
+
+    assert (columns["Result"], columns["Ratio"]) == (["100 /s ±10%"], [ratio])
+
+
+def test_one_round_has_no_spread():
+    assert quantity(Figure([5]), "s") == "5 s"
