@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from dbgrains.workflows.matching import Signature
 
 TRACEBACK_LENGTH_MAX: Final = 2000
-"""Short enough that a journal of failures reaches its limit of entries before its limit of bytes."""
 
 
 @dataclass(frozen=True, slots=True)

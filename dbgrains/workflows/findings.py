@@ -11,7 +11,7 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 
 from dbgrains.workflows.unwinding import await_chain
 
-FindingKind: TypeAlias = Literal["changed_arguments", "changed_wait", "unordered_loop", "failed_gather"]
+FindingKind: TypeAlias = Literal["changed_arguments", "changed_wait", "unordered_loop", "failed_gather", "long_journal"]
 
 FINDINGS_MAX: Final = 100
 """Further findings of one execution are dropped."""
@@ -29,6 +29,10 @@ _MESSAGES: Final[dict[FindingKind, str]] = {
     "failed_gather": (
         "a `gather` in a workflow has failed while other branches continue, so cleanup may miss their steps. Use "
         "`asyncio.TaskGroup`"
+    ),
+    "long_journal": (
+        "a workflow's journal is half full, and its run blocks when it is full. Return less data from steps, or "
+        "continue with `workflow.restart`"
     ),
 }
 
