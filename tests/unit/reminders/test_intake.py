@@ -1,0 +1,54 @@
+"""A backlog of jobs starts only as fast as the store serves it."""
+
+import asyncio
+from datetime import timedelta
+
+from dbgrains import Cluster, Grain, Reminders
+from dbgrains.reminders.intake import BATCH_MIN
+from dbgrains.reminders.memory import MemoryReminderStore
+from dbgrains.testing import virtual_clock
+
+HOUR = timedelta(hours=1)
+
+
+class OneConnection(MemoryReminderStore):
+    def __init__(self):
+        super().__init__()
+        self.connection = asyncio.Lock()
+
+    async def used(self, queues):
+        async with self.connection:
+            return await super().used(queues)
+
+
+def peak_of_jobs(count, work):
+    store, running, peaks = OneConnection(), set(), []
+
+    class Account(Grain):
+        async def bill(self) -> None:
+            running.add(self)
+            peaks.append(len(running))
+            await work(store)
+            running.remove(self)
+
+    async def main():
+        async with Cluster("bank", kinds=[Account], extensions=[Reminders(store)]) as cluster:
+            for number in range(count):
+                await cluster.outbox.call_later(HOUR, cluster.grain(Account, str(number)).bill)
+            await cluster.reminders.pass_time(2 * HOUR)
+
+    virtual_clock.run(main())
+    assert len(peaks) == count
+    return max(peaks)
+
+
+def test_jobs_do_not_pile_up_at_a_slow_store():
+    async def write(store):
+        async with store.connection:
+            await asyncio.sleep(0.005)
+
+    assert peak_of_jobs(400, write) <= 8 * BATCH_MIN
+
+
+def test_jobs_that_only_wait_all_start():
+    assert peak_of_jobs(400, lambda _: asyncio.sleep(5)) == 400
