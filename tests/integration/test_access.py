@@ -33,10 +33,12 @@ from dbgrains import (
 )
 from dbgrains.actor.future import Future
 from dbgrains.actor.messages import Lifecycle, Stop
+from dbgrains.interfaces.state_index import FindGrains
 from dbgrains.json_api.calls import CallWithJson, call_with_json
 from dbgrains.management.member.operator import DescribeMember, DrainBegun, DrainMember, MemberDescription, ask_member
 from dbgrains.messaging.relay import relay_name
 from dbgrains.remote.handshake import Lane
+from dbgrains.state.search.find import find_entries
 from tests.certificates import tls, write
 from tests.waiting import until
 
@@ -185,6 +187,15 @@ async def test_who_may_use_topics_publishes_and_subscribes_and_others_do_not(sho
     await until(lambda: heard == ["tea is cheap"])
     with pytest.raises(AccessDeniedError, match=r"'dbgrains.topic'"):
         await web.publisher().publish("prices", "coffee too")
+
+
+@pytest.mark.parametrize(("first", "until"), [(b"", b"cart/total0"), (b"cart/total/", b"price0")])
+async def test_a_search_cannot_leave_its_index(shop: Shop, first, until):
+    await shop.start("a.members.shop")
+    web = await shop.client("web.shop")
+
+    with pytest.raises(AccessDeniedError):
+        await find_entries(web, FindGrains("cart", "total", "", first, until, count=10))
 
 
 async def test_a_client_reaches_no_other_kinds_by_way_of_a_relay(shop: Shop):
