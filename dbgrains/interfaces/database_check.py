@@ -16,6 +16,9 @@ class DatabaseCheck:
     run: Callable[[], Awaitable[str | None]]
     """Raises if writes would fail, and otherwise returns a warning or None. It writes nothing."""
 
+    memory_ratio: Callable[[], Awaitable[float]] | None = None
+    """Reads the used fraction of the database's memory limit."""
+
 
 @runtime_checkable
 class CheckedStore(Protocol):

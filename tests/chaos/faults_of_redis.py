@@ -211,7 +211,9 @@ async def refuses_writes(world: World, outcome: Outcome) -> None:
         await world.quiet(world.unnoticed_s / 2)
         server.reply_to("CONFIG", "SET", *whole)
         await world.answers(now())
-        if world.lookup == DATABASE:  # others write nothing down for a grain
+        if what == "full memory":
+            outcome.is_so(f"new grains start ({what})", not refused)
+        elif world.lookup == DATABASE:  # others write nothing down for a grain
             outcome.is_so(f"new grains are refused ({what})", refused)
         undisturbed(world, outcome, at, f"grains that run ({what})")
 

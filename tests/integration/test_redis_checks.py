@@ -250,23 +250,14 @@ async def test_a_good_server_is_not_commented_on(server: RedisServer):
     assert logs == []
 
 
-async def test_a_full_memory_is_said_at_start_and_later():
-    async with EmbeddedRedis() as server, storage_on(server) as storage:
+async def test_a_full_memory_is_logged_at_start():
+    async with EmbeddedRedis() as server, storage_on(server):
         assert server.reply_to("CONFIG", "SET", "maxmemory", "1") == "OK"
 
-        with pytest.raises(StorageUnavailableError, match=r"memory is full .*maxmemory"):
-            await claim(storage, ("k/a", 1))
-        with pytest.raises(StorageUnavailableError, match="maxmemory 1 bytes"):
+        with capture_logs() as logs:
             await start_on(server.url)
-        assert server.reply_to("CONFIG", "SET", "maxmemory", "0") == "OK"
-        async with asyncio.timeout(5):
-            while True:
-                try:
-                    [reply] = await claim(storage, ("k/a", 1))
-                    break
-                except StorageUnavailableError:
-                    await asyncio.sleep(0.01)
-        assert isinstance(reply, Claimed)
+
+    assert "redis is full, so saves will fail" in [one["event"] for one in logs]
 
 
 @pytest.mark.parametrize(

@@ -64,7 +64,7 @@ async def lose_the_disk(server: RedisServer) -> None:
     await until(lambda: "rdb_last_bgsave_status:err" in server.reply_to("INFO", "persistence"))
 
 
-@pytest.mark.parametrize("refuse", [become_a_replica, fill_the_memory, miss_a_replica, lose_the_disk])
+@pytest.mark.parametrize("refuse", [become_a_replica, miss_a_replica, lose_the_disk])
 async def test_a_server_that_refuses_to_write_counts_as_away_for_now(
     server: RedisServer, refuse: Callable[[RedisServer], Awaitable[None]]
 ):
@@ -100,6 +100,8 @@ async def test_members_keep_what_they_have_while_the_memory_is_full(server: Redi
         assert (await storage.renew(0, "a", "n", token_seen=0, generation=generation, more=False)).code is LeaseCode.OK
         mine = await storage.reassert(0, "a", "n", 3, tokens, generation=generation, restore=False)
         assert mine == [ReassertCode.MINE] * 2
+        with pytest.raises(StorageUnavailableError, match=r"memory is full .*maxmemory"):
+            await storage.write(0, "k/a", "a", token, 1, Write({"": b"y"}))
         assert (await storage.open(0, "k/a")).values == {"": b"x"}
         assert (await storage.write(0, "k/a", "a", token, 1, Write({"": None}))).code is SaveCode.OK
         assert (await storage.join(0, "b", "n", "b:1", 0)).code is LeaseCode.OK

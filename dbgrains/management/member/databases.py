@@ -87,14 +87,16 @@ def checks_of(cluster: CoreCluster) -> list[DatabaseCheck]:
 async def run_checks(checks: Sequence[DatabaseCheck], timeout_s: float) -> list[DatabaseStatus]:
     """Return one status per database: the worst among its stores."""
     statuses = await asyncio.gather(*(_run(check, timeout_s) for check in checks))
-    worst_last = sorted(statuses, key=lambda status: (status.error, status.warning))
+    worst_last = sorted(statuses, key=lambda status: (status.error, status.warning, status.memory_ratio))
     return list({status.database: status for status in worst_last}.values())
 
 
 async def _run(check: DatabaseCheck, timeout_s: float) -> DatabaseStatus:
     try:
         async with ReadingTimeout(asyncio.get_running_loop().time() + timeout_s):
-            return DatabaseStatus(check.database, warning=await check.run() or "")
+            warning = await check.run() or ""
+            ratio = 0.0 if check.memory_ratio is None else await check.memory_ratio()
+            return DatabaseStatus(check.database, warning=warning, memory_ratio=ratio)
     except DbgrainsError as error:
         return DatabaseStatus(check.database, error=str(error))
     except TimeoutError:

@@ -276,6 +276,8 @@ class DatabaseStatus(msgspec.Struct, frozen=True):
     error: str = ""
     """The reason why writes fail. Empty if the database is available."""
     warning: str = ""
+    memory_ratio: float = 0.0
+    """The used fraction of its memory limit. 0 if it has none."""
 
 
 class DatabaseReport(msgspec.Struct, frozen=True):

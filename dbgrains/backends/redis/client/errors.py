@@ -23,6 +23,7 @@ from dbgrains.errors import (
     StorageError,
     StorageUnavailableError,
 )
+from dbgrains.util.full_database import MEMORY_IS_FULL
 
 FAILURES: Final = (redis_errors.RedisError, OSError, TimeoutError, RuntimeError)
 """Exceptions that redis-py raises. RuntimeError is what uvloop raises for a transport that was just closed."""
@@ -53,7 +54,7 @@ _TRANSIENT_PREFIXES: Final = (
 """Prefixes of transient errors that have no error code."""
 
 _TRANSIENT_HINTS: Final = (
-    (redis_errors.OutOfMemoryError, "its memory is full (OOM; raise maxmemory or free some): "),
+    (redis_errors.OutOfMemoryError, f"{MEMORY_IS_FULL}: "),
     (redis_errors.ReadOnlyError, "it is a read-only replica (READONLY; connect to the primary): "),
     (redis_errors.BusyLoadingError, "it is loading its data (LOADING): "),
     (redis_errors.TryAgainError, "a slot is being moved to another node (TRYAGAIN): "),
@@ -113,7 +114,8 @@ def translated(
         unavailable = StorageUnavailableError(
             f"redis: {where} is not usable now: {reason}{text}", retry_after_s=retry_after_s
         )
-        unavailable.was_sent = not isinstance(error, redis_errors.TryAgainError)  # refused before anything is run
+        # The server rejects these before anything is written.
+        unavailable.was_sent = not isinstance(error, redis_errors.TryAgainError | redis_errors.OutOfMemoryError)
         return unavailable
     if _first_word(text) == "WRONGTYPE":
         return StorageCorruptError(f"redis: a key of ours at {where} has the wrong type: {text}")

@@ -1,3 +1,3 @@
--- Let this script write when the server is out of memory: it writes little, and active grains depend on it. Redis
+-- Let this script write when the server is out of memory: it writes little, and leases or cleanup depend on it. Redis
 -- rejects a script only if its first write can allocate, so start by deleting a field that does not exist.
 redis.call('HDEL', KEYS[1], '')

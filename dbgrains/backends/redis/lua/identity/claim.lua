@@ -6,6 +6,7 @@
 --   {QUAR, microseconds}          {STALE, token}             {BAD, text}
 -- Returns only {NOLEASE} if the member has no valid lease here, or sent another generation. In the second case it may
 -- be connected to both an old and a new primary, and a grant on one would be missing on the server that has its lease.
+-- include _full_memory.lua
 -- include _shard.lua
 -- include _history.lua
 local member = ARGV[1]

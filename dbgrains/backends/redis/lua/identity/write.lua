@@ -23,8 +23,6 @@ if reminder_count > 0 then
     return { 'OUTDATED', version }
   end
   write_reminders()
-elseif count == 0 and #KEYS < 4 then
-  redis.call('HDEL', KEYS[2], '') -- allow deletes when the server is out of memory: see _full_memory.lua
 end
 
 local known_maps = maps
