@@ -42,6 +42,9 @@ NAMES: Final = (
     "find",
     "reminders",
     "outbox",
+    "backlog",
+    "heavy_steps",
+    "storage",
 )
 
 
