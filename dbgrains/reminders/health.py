@@ -3,13 +3,14 @@
 Each member reports on its own queues, so the reports of all members add up. A report is made only on demand, is cached,
 and reads a bounded number of pages however many jobs are stored. A queue is ordered by the next attempt, so everything
 that is late or being retried is near its head. Counts are lower bounds if the pages do not cover that part.
+The report also has the age of the backlog, in whole seconds, which the head of a queue shows however long it is.
 """
 
 from __future__ import annotations
 
 import asyncio
 import re
-from collections import Counter
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from math import inf
@@ -77,19 +78,38 @@ class JobHealth:
             await self.report()
 
     async def _collect(self) -> JobProblems:
-        report = JobProblems({one.value: 0 for one in JobProblem}, {one.value: [] for one in JobProblem})
-        running = Counter[str]()
-        for queue in range(self._reminders.store.queues):
-            if not await self._owns(queue):
-                continue
-            async for stored, row in self._entries(queue):
-                problem = self._problem_of(row)
-                if problem is None or (problem is JobProblem.OVERDUE and self._is_running(queue, stored, running)):
-                    continue
+        report = JobProblems({one.value: 0 for one in JobProblem}, {one.value: [] for one in JobProblem}, 0.0)
+        async for row in self._not_running():
+            problem = self._problem_of(row)
+            if problem in (None, JobProblem.OVERDUE) and not row.failures:
+                report.include_backlog((self._reminders.store.now_us - row.due_us) // SECOND_US)
+            if problem is not None:
                 report.counts[problem] += 1
                 if report.counts[problem] <= EXAMPLES_MAX:
                     report.examples[problem].append(row)
         return report
+
+    async def _not_running(self) -> AsyncIterator[ReminderRow]:
+        """The entries of this member's queues, except for running jobs, which may take long.
+
+        A kind may have more calls in flight than its `jobs_max` lets run. The youngest are taken to wait for a slot.
+        """
+        cluster = self._reminders.cluster
+        in_flight: defaultdict[str, list[ReminderRow]] = defaultdict(list)
+        for queue in range(self._reminders.store.queues):
+            if not await self._owns(queue):
+                continue
+            actor = self._actor_of(queue)
+            async for stored, row in self._entries(queue):
+                if actor is not None and actor.is_running(stored) and not _NO_METHOD.match(row.error):
+                    in_flight[receiver_of(stored, stored.read()[0]).kind].append(row)
+                else:
+                    yield row
+        for kind, rows in in_flight.items():
+            if (limit := jobs_max_of(cluster, kind)) is not None:
+                slots = limit * len(cluster.member_list.select(kind))
+                for row in sorted(rows, key=lambda row: row.due_us)[slots:]:
+                    yield row
 
     async def _owns(self, queue: int) -> bool:
         """True if the queue is active on this member, or is inactive and would be activated here."""
@@ -123,16 +143,6 @@ class JobHealth:
             return JobProblem.NO_METHOD
         # The due time of a job that waits or sleeps is its deadline.
         return JobProblem.OVERDUE if row.due_us < self._reminders.store.now_us - OVERDUE_S * SECOND_US else None
-
-    def _is_running(self, queue: int, stored: StoredReminder, running: Counter[str]) -> bool:
-        """True for a long job. `running` counts them by kind: those beyond the kind's limit wait for a slot."""
-        actor, cluster = self._actor_of(queue), self._reminders.cluster
-        if actor is None or not actor.is_running(stored):
-            return False
-        kind = receiver_of(stored, stored.read()[0]).kind
-        running[kind] += 1
-        limit = jobs_max_of(cluster, kind)
-        return limit is None or running[kind] <= limit * len(cluster.member_list.select(kind))
 
     def _actor_of(self, queue: int) -> QueueActor | None:
         cell = self._reminders.cluster._hosted_kinds[QUEUE_KIND].active.get(str(queue))

@@ -24,7 +24,7 @@ from dbgrains.management.member.messages import TurnRow
 from dbgrains.membership.heartbeat import GossipKeys, MemberHeartbeat
 from dbgrains.pubsub.topics import Topics
 from dbgrains.reminders.extension import Reminders
-from dbgrains.reminders.messages import JobProblem
+from dbgrains.reminders.messages import JobProblem, JobProblems
 from dbgrains.telemetry.call_metrics import CallMetrics, DurationHistogram
 from dbgrains.workflows.hosting import Workflows
 
@@ -250,8 +250,8 @@ def _topics(field: str) -> Callable[[Cluster], Iterable[Sample]]:
     return read
 
 
-def _jobs(problem: JobProblem) -> Callable[[Cluster], Iterable[Sample]]:
-    """Return a reader for a count in the cached health report of this member's reminder queues."""
+def _jobs(value_of: Callable[[JobProblems], float]) -> Callable[[Cluster], Iterable[Sample]]:
+    """Return a reader for a value in the cached health report of this member's reminder queues."""
 
     def read(cluster: Cluster) -> Iterable[Sample]:
         if cluster.is_client or cluster.state is not ClusterState.RUNNING:
@@ -261,7 +261,7 @@ def _jobs(problem: JobProblem) -> Callable[[Cluster], Iterable[Sample]]:
                 continue
             report = extension._attached.health.latest()
             if report is not None:
-                yield {}, report.counts[problem]
+                yield {}, value_of(report)
 
     return read
 
@@ -521,22 +521,31 @@ METRICS: Final = (
         "dbgrains_jobs_failed",
         Type.GAUGE,
         "Jobs and reminders in this member's queues that have no attempts left",
-        _jobs(JobProblem.FAILED),
+        _jobs(lambda report: report.counts[JobProblem.FAILED]),
         alert="any: `dbgrains reminders --failed` shows their errors",
     ),
     Metric(
         "dbgrains_jobs_without_method",
         Type.GAUGE,
         "Due jobs and reminders in this member's queues whose method or kind no member has",
-        _jobs(JobProblem.NO_METHOD),
+        _jobs(lambda report: report.counts[JobProblem.NO_METHOD]),
         alert="any, after a deployment has finished: `dbgrains doctor` names them",
     ),
     Metric(
         "dbgrains_jobs_overdue",
         Type.GAUGE,
         "Jobs and reminders in this member's queues that were due over a minute ago, and are queued or in backoff",
-        _jobs(JobProblem.OVERDUE),
+        _jobs(lambda report: report.counts[JobProblem.OVERDUE]),
         alert="any for ten minutes: `dbgrains doctor` names them",
+    ),
+    Metric(
+        "dbgrains_jobs_backlog_age_seconds",
+        Type.GAUGE,
+        "Longest time that a due job, reminder or workflow run in this member's queues has been waiting to start. "
+        "Retries do not count",
+        _jobs(lambda report: report.backlog_age_s or 0.0),
+        unit="s",
+        alert="above five minutes: add members, or raise `jobs_max` or `steps_max`",
     ),
     Metric(
         "dbgrains_workflow_runs",

@@ -107,6 +107,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} jobs of {{ $labels.cluster }} are overdue: see dbgrains doctor"
+      - alert: DbgrainsBacklogOld
+        expr: max by (cluster, namespace) (dbgrains_jobs_backlog_age_seconds) > 300
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Due work of {{ $labels.cluster }} has waited for {{ $value | humanizeDuration }}: see dbgrains doctor"
       - alert: DbgrainsWorkflowRunsNeedRepair
         expr: max by (cluster, namespace, workflow, state) (dbgrains_workflow_runs{state=~"blocked|paused|failed"}) > 0
         labels: {severity: warning}

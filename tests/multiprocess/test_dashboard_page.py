@@ -15,6 +15,7 @@ import uvicorn
 
 from dbgrains import Cluster, Grain, State, Topics
 from dbgrains.asgi import dashboard
+from dbgrains.management.client.history import Point
 from dbgrains.management.client.reminders import RemindersView
 from dbgrains.management.client.survey import merged, shared_events
 from dbgrains.management.member.messages import ActivityReport, AwaitedRow, EventRow, KindRow, MethodRow, TurnRow
@@ -60,7 +61,7 @@ def view_of(*reports: ActivityReport, **more: Any) -> dict[str, Any]:
     }
     events = shared_events({one.member_id: one.events for one in reports})
     view = merged("shop", time.time(), answers, events)
-    return {**msgspec.structs.asdict(view), "has_actions": False, "failed_reminders": 0, **more}
+    return {**msgspec.structs.asdict(view), "has_actions": False, "failed_reminders": 0, "history": [], **more}
 
 
 @asynccontextmanager
@@ -128,6 +129,30 @@ async def test_a_lost_member_and_the_cause_of_a_jam_come_first_and_refusals_are_
     assert "12 reminders have failed permanently" in lines
     assert not any("take" in line for line in lines)
     assert first_row.startswith("bank/nordea")
+
+
+async def test_plots_show_gaps_and_have_text_alternatives():
+    view = view_of(report_of("vm-a.01JG5ZZZZZZZZZZZZZZZZZAAAA"))
+    calls = {200: 100, 198: 400, 2: 200, 0: 300}
+    view["history"] = [Point(view["at"] - ago_s, rate, 0, None) for ago_s, rate in calls.items()]
+
+    async with served({"cluster": view}) as url, a_page() as page:
+        await page.open(url)
+        await page.shows("recorded only while this page is open")
+        line = await page.evaluate("document.querySelector('.plot .line').getAttribute('d')")
+        latest = await page.evaluate("[...document.querySelectorAll('.plot b')].map((one) => one.innerText)")
+        labels = await page.evaluate("[...document.querySelectorAll('.plot svg')].map((one) => one.ariaLabel)")
+
+    assert line == "M100.0,75.0L102.0,0.0h0M298.0,50.0L300.0,25.0h0"
+    assert latest == ["300", "0", "…"]
+    assert labels[0].startswith("Calls per second in the last 5 minutes: peak of 400 at ")
+    assert [label.split(": ")[1] for label in labels[1:]] == ["zero", "no data"]
+
+
+async def test_the_backlog_of_a_real_cluster_is_plotted():
+    async with served({}) as url, a_page() as page:
+        await page.open(url)
+        await page.shows("Age of the backlog\nnone")
 
 
 async def test_a_member_that_others_do_not_reach_is_named_and_they_are_not():

@@ -3,6 +3,7 @@
 // All data from the cluster goes through `h`, which creates text nodes and attributes, never HTML.
 
 import { h } from "./elements.js";
+import { plots } from "./plots.js";
 import { block, duration, grain, grains, heading, member, nameOf, number, rate, time, when } from "./texts.js";
 import { runPage, runProblems, workflowsPage } from "./workflows.js";
 
@@ -168,13 +169,10 @@ function attention(view) {
 
 function figures(view) {
   const sum = (field) => view.members.reduce((total, one) => total + (one[field] ?? 0), 0);
-  const rates = view.measured_s > 0;
   const lost = view.lost.filter((one) => !one.is_replaced).length;
   const rows = [
     [number(view.members.length), `${view.members.length === 1 ? "member" : "members"}${lost ? `, ${lost} failed` : ""}`, lost],
     [number(sum("activations")), "active grains"],
-    [rates ? rate(sum("calls_per_s")) : "…", "calls/s"],
-    [rates ? rate(sum("errors_per_s")) : "…", "errors/s"],
     [number(view.running_count), "turns in progress"],
   ];
   return h("ul", { class: "figures" }, rows.map(([value, name, isBad]) => h("li", {}, h("b", {}, value), h("span", { class: isBad ? "bad" : undefined }, name))));
@@ -224,6 +222,7 @@ function clusterPage(view) {
     heading(`Cluster ${view.cluster}`, { class: "unseen" }),
     attention(view),
     figures(view),
+    plots(view),
     h("h2", {}, "Turns in progress"), runningTable(view.running),
     h("h2", {}, "Members"), membersTable(view),
     h("h2", {}, "Recent events"), eventsTable(view.events),

@@ -5,8 +5,11 @@ from __future__ import annotations
 import asyncio
 from datetime import timedelta
 
+import pytest
+
 from dbgrains import Cluster, Grain, GrainError, MemoryReminderStore, Reminders, State
 from dbgrains.cli.doctor.jobs import examine_jobs
+from dbgrains.management.client.reminders import read_job_problems
 from dbgrains.reminders.health import CACHE_S, PAGES_MAX
 from dbgrains.telemetry import metrics
 from dbgrains.testing import virtual_clock
@@ -44,6 +47,13 @@ async def scraped(cluster):
     job_metrics(cluster)
     await asyncio.sleep(1)
     return job_metrics(cluster)
+
+
+async def backlog_age_s(cluster):
+    await scraped(cluster)
+    found = {metric.name: samples for metric, samples in metrics.read(cluster)}
+    [(_, age_s)] = found["dbgrains_jobs_backlog_age_seconds"]
+    return age_s
 
 
 def test_each_problem_is_counted_and_named():
@@ -91,6 +101,36 @@ def test_jobs_that_wait_for_a_slot_are_overdue():
                 await cluster.outbox.call(cluster.grain(Order, str(number)).work)
             await asyncio.sleep(100)
             assert await scraped(cluster) == NONE | {"overdue": 3}
+
+    virtual_clock.run(scenario())
+
+
+def test_jobs_that_run_wait_or_retry_are_no_backlog():
+    async def scenario():
+        async with Cluster("shop", kinds=[Order]) as cluster:
+            for method in ("wait", "sleep", "work", "fail"):
+                await cluster.outbox.call(getattr(cluster.grain(Order, method), method))
+            await asyncio.sleep(100)
+            assert await backlog_age_s(cluster) == 0
+
+    virtual_clock.run(scenario())
+
+
+@pytest.mark.parametrize(("identities", "jobs_max"), [("aaa", None), ("abc", 1)], ids=["mailbox", "slot"])
+def test_the_backlog_is_as_old_as_its_oldest_queued_job(identities, jobs_max):
+    async def scenario():
+        async with Cluster("shop", kinds=[Order.kind(jobs_max=jobs_max)]) as cluster:
+            for identity in identities:
+                await cluster.outbox.call(cluster.grain(Order, identity).work)
+                await asyncio.sleep(10.1)
+            total, _ = await read_job_problems(cluster)
+            assert await backlog_age_s(cluster) == total.backlog_age_s == 20
+
+            await asyncio.sleep(799)
+            assert await backlog_age_s(cluster) == 820
+
+            await asyncio.sleep(5000)
+            assert await backlog_age_s(cluster) == 0
 
     virtual_clock.run(scenario())
 

@@ -78,6 +78,8 @@ def test_the_alerts_tell_what_they_are_meant_to_tell(tmp_path: Path):
             for problem in ("failed", "without_method", "overdue")
             for instance in "ab"
         ),
+        series('dbgrains_jobs_backlog_age_seconds{cluster="shop", instance="a"}', "0+60x15"),
+        series('dbgrains_jobs_backlog_age_seconds{cluster="shop", instance="b"}', "200x15"),
         series('dbgrains_workflow_runs{cluster="shop", workflow="order.fulfil", state="waiting"}', "9x9"),
         series('dbgrains_workflow_runs{cluster="shop", workflow="order.fulfil", state="blocked"}', "0 0 2x7"),
         series('dbgrains_workflow_runs{cluster="shop", workflow="order.fulfil", state="declined"}', "5x15"),
@@ -107,6 +109,10 @@ def test_the_alerts_tell_what_they_are_meant_to_tell(tmp_path: Path):
             12,
             "4 jobs of shop name a method that no member has: see dbgrains doctor",
             severity="warning",
+        ),
+        alert("DbgrainsBacklogOld", 7),
+        alert(
+            "DbgrainsBacklogOld", 9, "Due work of shop has waited for 9m 0s: see dbgrains doctor", severity="warning"
         ),
         alert("DbgrainsJobsOverdue", 9),
         alert("DbgrainsJobsOverdue", 12, "4 jobs of shop are overdue: see dbgrains doctor", severity="warning"),
