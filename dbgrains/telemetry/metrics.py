@@ -154,6 +154,11 @@ def _databases(cluster: Cluster) -> Iterable[Sample]:
     return [({"database": one.database}, float(not one.error)) for one in DATABASES.require(cluster).latest()]
 
 
+def _database_memory(cluster: Cluster) -> Iterable[Sample]:
+    statuses = DATABASES.require(cluster).latest()
+    return [({"database": one.database}, one.memory_ratio) for one in statuses if one.memory_ratio]
+
+
 def _hosted(cluster: Cluster) -> Iterable[HostedKind]:
     return [] if cluster.is_client or cluster.state is ClusterState.NEW else cluster._hosted_kinds.values()
 
@@ -396,6 +401,14 @@ METRICS: Final = (
         _databases,
         labels="database",
         alert="0 for longer than a failover takes",
+    ),
+    Metric(
+        "dbgrains_database_memory_ratio",
+        Type.GAUGE,
+        "Used fraction of `maxmemory` on the fullest Redis primary. Absent without `maxmemory`",
+        _database_memory,
+        labels="database",
+        alert="above 0.8",
     ),
     Metric(
         "dbgrains_state_writes_failed",

@@ -26,6 +26,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot write to {{ $labels.database }}: see dbgrains doctor"
+      - alert: DbgrainsRedisAlmostFull
+        expr: max by (cluster, namespace) (dbgrains_database_memory_ratio) > 0.8
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Redis of {{ $labels.cluster }} uses {{ $value | humanizePercentage }} of maxmemory: raise it, or delete data"
       - alert: DbgrainsWritesFail
         expr: sum without (kind) (increase(dbgrains_state_writes_failed_total{reason="error"}[2m])) > 0
         for: 3m  # longer than the range, so that one failover does not fire it

@@ -273,3 +273,13 @@ async def test_a_grain_that_lost_writes_is_named_in_an_error(redis):
         [log] = [log for log in logs if log["event"] == "acknowledged writes were lost"]
         assert (log["log_level"], log["identity"], log["error"]) == ("error", "ada", "StateLostError")
         assert metric(shop, "dbgrains_state_writes_failed_total", kind="wallet", reason="lost") == 1
+
+
+async def test_the_used_memory_of_redis_is_a_metric(redis):
+    async with Cluster("shop", kinds=[Wallet], redis=redis.url) as cluster:
+        redis.reply_to("SETRANGE", "ballast", str(30 * 2**20), "x")
+        redis.reply_to("CONFIG", "SET", "maxmemory", "50mb")
+
+        await until(lambda: metric(cluster, "dbgrains_database_memory_ratio"), timeout=30)
+
+        assert 0.6 < metric(cluster, "dbgrains_database_memory_ratio", database="redis") < 1

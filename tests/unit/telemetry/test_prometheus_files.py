@@ -72,6 +72,7 @@ def test_the_alerts_tell_what_they_are_meant_to_tell(tmp_path: Path):
         series('dbgrains_members{cluster="shop", instance="b", state="active"}', "3x4 2x5"),
         series('dbgrains_event_loop_lag_seconds{cluster="shop", instance="a"}', "0.1x10"),
         series('dbgrains_event_loop_lag_seconds{cluster="shop", instance="b"}', "0.4x10"),
+        series('dbgrains_database_memory_ratio{cluster="shop", instance="a"}', "0.7x4 0.85x5"),
         series('dbgrains_storage_available{cluster="shop", instance="a"}', "1 0x9"),
         *(
             series(f'dbgrains_jobs_{problem}{{cluster="shop", instance="{instance}"}}', "0 2x15")
@@ -113,6 +114,13 @@ def test_the_alerts_tell_what_they_are_meant_to_tell(tmp_path: Path):
         alert("DbgrainsBacklogOld", 7),
         alert(
             "DbgrainsBacklogOld", 9, "Due work of shop has waited for 9m 0s: see dbgrains doctor", severity="warning"
+        ),
+        alert("DbgrainsRedisAlmostFull", 4),
+        alert(
+            "DbgrainsRedisAlmostFull",
+            7,
+            "Redis of shop uses 85% of maxmemory: raise it, or delete data",
+            severity="warning",
         ),
         alert("DbgrainsJobsOverdue", 9),
         alert("DbgrainsJobsOverdue", 12, "4 jobs of shop are overdue: see dbgrains doctor", severity="warning"),
