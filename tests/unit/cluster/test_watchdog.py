@@ -56,6 +56,28 @@ async def test_a_loop_that_stands_still_is_logged_before_it_runs_again_and_repor
     assert (first.kind, first.identity) == ("", ""), "no grain's turn is on the stack"
 
 
+async def test_the_thread_survives_an_unreadable_stack(monkeypatch, caplog):
+    def fail(frame):
+        raise RecursionError
+
+    def block_until_logged(text):
+        deadline = time.monotonic() + 30
+        while text not in caplog.text:
+            assert time.monotonic() < deadline
+
+    reports = []
+    watchdog = Watchdog(STALLED_AFTER_S, reports.append)
+    try:
+        with monkeypatch.context() as patch:
+            patch.setattr("dbgrains.cluster.health._turn_of", fail)
+            watchdog.start()
+            block_until_logged("unavailable: RecursionError")
+            await until(lambda: reports)
+        block_until_logged("in block_until_logged")
+    finally:
+        watchdog.stop()
+
+
 async def test_lazy_objects_on_the_stack_are_not_evaluated(caplog):
     evaluated = []
 
