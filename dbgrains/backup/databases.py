@@ -14,7 +14,9 @@ from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any, Final, Protocol
 
+from dbgrains.backends.postgres.reminders import PostgresReminderStore
 from dbgrains.backends.postgres.schema import has_tables
+from dbgrains.backends.postgres.small_grains import SmallGrain, read_small_grains
 from dbgrains.backends.postgres.state import PostgresStateStore
 from dbgrains.backends.postgres.tables import REMINDER_TABLES, STATE_TABLES
 from dbgrains.backends.postgres.topics import PostgresTopics
@@ -71,6 +73,9 @@ class ExportBackend(Protocol):
 
     async def maps_of(self, grain: str) -> Sequence[str]:
         """Names of maps and lists that the grain may have."""
+
+    async def small_grains(self, grains: Sequence[str]) -> Mapping[str, SmallGrain]:
+        """Read many grains together, inside `snapshot`. The caller reads the omitted grains one by one."""
 
     async def claim(self, grains: Sequence[str]) -> Mapping[str, int]:
         """Claim the grains that are not active, and return their fencing tokens.
@@ -155,6 +160,9 @@ class RedisExportBackend:
     async def maps_of(self, grain: str) -> Sequence[str]:
         recorded = await self._storage.maps_of(shard_of(grain, self._storage.shards), grain)
         return sorted(self._maps.get(grain.partition("/")[0], set()).union(recorded))
+
+    async def small_grains(self, grains: Sequence[str]) -> Mapping[str, SmallGrain]:
+        return {}  # without a snapshot, each grain needs its own check for concurrent writes
 
     async def claim(self, grains: Sequence[str]) -> Mapping[str, int]:
         shards = defaultdict(list)
@@ -276,6 +284,15 @@ class PostgresExportBackend:
 
     async def maps_of(self, grain: str) -> Sequence[str]:
         return await self.states.maps_of(grain)
+
+    async def small_grains(self, grains: Sequence[str]) -> Mapping[str, SmallGrain]:
+        if not (self.has_snapshots and isinstance(self.reminders, PostgresReminderStore)):
+            return {}
+        async with self.states.pool.connection() as connection:
+            found = await read_small_grains(connection, self.states.cluster, grains)
+        for entry in await self.reminders._of_grains(list(found)):
+            found[entry.grain].reminders.append(entry)
+        return found
 
     async def claim(self, grains: Sequence[str]) -> Mapping[str, int]:
         await self._invalidate_indexes(grains)

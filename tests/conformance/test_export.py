@@ -332,6 +332,29 @@ async def test_an_export_has_a_grain_without_states_whose_reminders_never_rest(
         assert await exported(place, path, name) == Exported(grains=1)
 
 
+async def test_postgres_exports_small_grains_together(tmp_path, postgres):  # noqa: F811
+    name = f"pages-{uuid.uuid4().hex[:8]}"
+    async with in_postgres(name, postgres.dsn) as cluster:
+        for count in (0, 1, 12, 199, 200):
+            await cluster.grain(Cart, str(count)).fill(count)
+        await cluster.grain(Cart, "only a reminder").expect()
+        await cluster.grain(Cart, "1").clear()
+    together, singly = postgres_place(name, postgres.dsn), postgres_place(name, postgres.dsn)
+    singly.has_snapshots = False
+    look, looked_at = together.states.look, set()
+
+    async def record_look(reader):
+        looked_at.add(reader.cluster_identity.identity)
+        return await look(reader)
+
+    together.states.look = record_look
+    assert await exported(together, tmp_path / "together.jsonl", name) == Exported(grains=5)
+    await exported(singly, tmp_path / "singly.jsonl", name)
+
+    assert list(read_export(tmp_path / "together.jsonl")) == list(read_export(tmp_path / "singly.jsonl"))
+    assert looked_at == {"200"}
+
+
 async def test_an_export_from_postgres_is_one_snapshot(tmp_path, postgres):  # noqa: F811
     name = f"snapshot-{uuid.uuid4().hex[:8]}"
     async with in_postgres(name, postgres.dsn) as cluster:
