@@ -346,7 +346,8 @@ function remindersPage(view) {
       h("h2", {}, `${title}: ${number(view.problems.counts[problem])}`),
       list(problem, view.problems.examples[problem], view.has_actions)]),
     h("h2", {}, "Upcoming"),
-    view.next.length ? list("next", view.next, false) : h("p", { class: "quiet" }, "Nothing is scheduled."),
+    view.is_partial ? h("p", { class: "quiet" }, "Later entries may be missing. The command dbgrains reminders searches them all.") : null,
+    view.next.length ? list("next", view.next, false) : h("p", { class: "quiet" }, view.is_partial ? "None found." : "Nothing is scheduled."),
   ];
 }
 
