@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from dbgrains.errors import DbgrainsError, GrainError
 from dbgrains.reminders.schedule import SECOND_US
+from dbgrains.util.full_database import freeing_memory
 from dbgrains.workflows.records import Ending, Record, Retained
 from dbgrains.workflows.store import Change, RunStore
 
@@ -62,7 +63,8 @@ class Retention:
             if (parents := await self._live(result.parents))
         }
         if needed:
-            await self._store.delete_except(needed, check_us=self._store.now_us + CHECK_US)
+            with freeing_memory():
+                await self._store.delete_except(needed, check_us=self._store.now_us + CHECK_US)
         else:
             await self._store.delete()
 
