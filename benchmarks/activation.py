@@ -18,7 +18,7 @@ from benchmarks.counter import QUICK, SUSPENDING, Increment, ProcessorTime, Quic
 from benchmarks.member import Site, a_site, cluster_of
 from benchmarks.questions import Effort
 from benchmarks.redis_floor import BareClaims
-from benchmarks.report import Row, Target
+from benchmarks.report import Row, Target, quantity
 from benchmarks.runner import Case, Result, Sample, callers, interleave, measured
 from dbgrains.api.cluster import Cluster
 from dbgrains.errors import DbgrainsError
@@ -54,7 +54,8 @@ async def rows(effort: Effort) -> list[Row]:
             Target(at_least=20_000, also=(("1 Redis round trip", trips == 1),)),
             floor=bare.rate,
             ratio=cold.ratio_to(bare),
-            note=f"Redis round trips: {trips:g}; CPU: caller {cold.cpu_us:.0f} µs, member {cold.peer_cpu_us:.0f} µs",
+            note=f"Redis round trips: {trips:g}; "
+            f"CPU: caller {quantity(cold.cpu_us, 'µs')}, member {quantity(cold.peer_cpu_us, 'µs')}",
         ),
         Row.of(
             "local, without a database",
@@ -72,7 +73,7 @@ async def rows(effort: Effort) -> list[Row]:
             Target(at_least=60_000),
             floor=bare.rate,
             ratio=records.ratio_to(bare),
-            note=f"CPU {records.cpu_us:.0f} µs, baseline {bare.cpu_us:.0f} µs",
+            note=f"CPU {quantity(records.cpu_us, 'µs')}, baseline {quantity(bare.cpu_us, 'µs')}",
         ),
     ]
 

@@ -1,7 +1,9 @@
 """Local calls: throughput of calls to an active grain in the same process.
 
 The grain increments a counter in memory. The baseline is a minimal asyncio worker pool without deadlines or
-supervision; in the first row it is a plain `await`.
+supervision; in the first row it is a plain `await`. Other libraries run on the same uvloop with their default
+settings. They are called through method proxies, and dbgrains through `Cluster.request`; `typed_calls` has the
+difference.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from benchmarks import peers
 from benchmarks.counter import QUICK, SUSPENDING, WAITING, Increment, kinds
 from benchmarks.floors import BareActors, await_in_a_loop, nothing
 from benchmarks.questions import Effort
-from benchmarks.report import Row, Target
+from benchmarks.report import Row, Target, quantity, ratio_text
 from benchmarks.runner import Case, Result, Sample, callers, interleave, measured
 from dbgrains.api.cluster import Cluster
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
@@ -72,7 +74,7 @@ async def rows(effort: Effort) -> list[Row]:
             Target(),
             floor=pool_many.rate,
             ratio=many.ratio_to(pool_many),
-            note=f"{results['many callers, waiting'].rate / 1000:.0f} k/s with a non-suspending await",
+            note=f"{quantity(results['many callers, waiting'].rate, '/s')} with a non-suspending await",
         ),
         Row.of(
             f"{CONTENDERS:,} callers, 1 grain, no await",
@@ -81,7 +83,7 @@ async def rows(effort: Effort) -> list[Row]:
             Target(),
             floor=pool_contended.rate,
             ratio=contended.ratio_to(pool_contended),
-            note=f"{contended.cpu_us:.1f} µs CPU per call",
+            note=f"{quantity(contended.cpu_us, 'µs')} CPU per call",
         ),
     ]
 
@@ -147,5 +149,5 @@ async def measure(effort: Effort) -> dict[str, Result]:
 def _peer_note(fastest: str, others: dict[str, Result], ratio: float | None) -> str:
     if ratio is None:
         return ""
-    rates = ", ".join(f"{name.removeprefix('peer: ')} {result.rate / 1000:.0f} k/s" for name, result in others.items())
-    return f"{ratio:.1f} × {fastest.removeprefix('peer: ')} ({rates})"
+    rates = ", ".join(f"{name.removeprefix('peer: ')} {quantity(result.rate, '/s')}" for name, result in others.items())
+    return f"÷ {fastest.removeprefix('peer: ')}: {ratio_text(ratio)}; {rates}"

@@ -11,7 +11,7 @@ from typing import Final
 
 from benchmarks.counter import Chain
 from benchmarks.questions import Effort
-from benchmarks.report import Row, Target
+from benchmarks.report import Row, Target, quantity
 from benchmarks.runner import Case, Sample, interleave, measured
 from dbgrains import Cluster
 from dbgrains.testing.redis_server import EmbeddedRedis
@@ -30,12 +30,11 @@ async def rows(effort: Effort) -> list[Row]:
     return [
         Row.of(
             result.name,
-            1e6 / result.rate,
+            result.rate.map(lambda rate: 1e6 / rate),
             "µs",
-            Target(ratio_at_most=1.1),
-            floor=1e6 / short.rate,
-            ratio=short.ratio_to(result),
-            note=f"{result.cpu_us:.0f} µs CPU per step",
+            Target() if result is short else Target(ratio_at_most=1.1),
+            floor=None if result is short else short.rate.map(lambda rate: 1e6 / rate),
+            note=f"{quantity(result.cpu_us, 'µs')} CPU per step",
         )
         for result in (short, long)
     ]

@@ -1,8 +1,9 @@
 """Jobs and outbox: throughput of background jobs and of transfers between grains.
 
-200 callers enqueue empty jobs for 1,000 grains on one member, in a single round. A transfer is two transactions, linked
-by an outbox call. The baseline sends the minimal Redis commands and runs nothing. Celery has Redis as the broker, no
-result backend, one synchronous producer and one `solo` worker that prefetches 128 jobs.
+In each round, 200 callers enqueue 2,000 empty jobs for 1,000 grains on one member, with Redis and without fsync.
+Completion includes the enqueueing. A transfer is two transactions, linked by an outbox call. The baseline sends the
+minimal Redis commands and runs nothing. Celery has Redis as the broker, no result backend, one synchronous producer
+that holds its connection, and one `solo` worker that prefetches 128 jobs, without gossip or heartbeats.
 """
 
 from __future__ import annotations
@@ -11,21 +12,26 @@ import asyncio
 import importlib
 import importlib.util
 import time
-from collections.abc import Callable, Coroutine, Iterator
-from typing import Any, Final
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
 
+from benchmarks.figure import Figure
 from benchmarks.questions import Effort
 from benchmarks.redis_floor import BareReminders
-from benchmarks.report import Row, Target
-from benchmarks.runner import callers
+from benchmarks.report import Row, Target, ratio_text
+from benchmarks.runner import Case, Sample, callers, interleave
 from dbgrains import Cluster, ClusterConfig, Grain, State, transaction
 from dbgrains.reminders.rules import Plan
 from dbgrains.testing.redis_server import EmbeddedRedis
 
-CALLS: Final = 10_000
+CALLS: Final = 2_000
 GRAINS: Final = 1_000
 CALLERS: Final = 200
 TIMEOUT_S: Final = 300.0
+CELERY: Final = "Celery"
 
 
 class Worker(Grain):
@@ -52,23 +58,60 @@ class Worker(Grain):
         Worker.done += 1
 
 
+@dataclass
+class JobQueue:
+    """A way to enqueue a number of jobs, and to wait until that many have completed."""
+
+    enqueue: Callable[[int], Awaitable[object]]
+    drain: Callable[[int], Awaitable[object]]
+    enqueue_rates: list[float] = field(default_factory=list)
+    """Jobs enqueued per second in each round, starting with the warm-up."""
+
+    async def run(self, count: int) -> Sample:
+        """Run one round, from the first job enqueued to the last one completed."""
+        started = time.perf_counter()
+        async with asyncio.timeout(TIMEOUT_S):
+            await self.enqueue(count)
+            self.enqueue_rates.append(count / (time.perf_counter() - started))
+            await self.drain(count)
+        return Sample(count, time.perf_counter() - started)
+
+
 async def rows(effort: Effort) -> list[Row]:
-    """Calls stored and made per second."""
-    count = effort.operations(CALLS)
+    """Jobs enqueued and completed per second."""
+    async with AsyncExitStack() as stack:
+        queues: dict[str, JobQueue] = {}
+        if effort.peers and importlib.util.find_spec("celery"):  # before the member starts: imports block the loop
+            queues[CELERY] = await stack.enter_async_context(importlib.import_module("benchmarks.celery_jobs").start())
+        queues |= await stack.enter_async_context(_own_queues())
+        cases = [Case(name, partial(queue.run, effort.operations(CALLS))) for name, queue in queues.items()]
+        results = await interleave(cases, rounds=effort.rounds)
+    return [
+        *_compare("jobs enqueued", {name: Figure(queue.enqueue_rates[1:]) for name, queue in queues.items()}),
+        *_compare("jobs completed", {name: result.rate for name, result in results.items()}),
+        Row.of("transfers completed", results["transfers"].rate, "/s", Target()),
+    ]
+
+
+def _compare(title: str, rates: Mapping[str, Figure]) -> Iterator[Row]:
+    note = f"÷ Celery: {ratio_text(rates['jobs'].ratio_to(rates[CELERY]))}" if CELERY in rates else ""
+    yield Row.of(f"{title}: dbgrains on Redis", rates["jobs"], "/s", Target(), floor=rates["floor"], note=note)
+    if CELERY in rates:
+        yield Row.of(f"{title}: Celery", rates[CELERY], "/s", Target(), floor=rates["floor"])
+
+
+@asynccontextmanager
+async def _own_queues() -> AsyncIterator[dict[str, JobQueue]]:
     config = ClusterConfig(request_timeout_s=TIMEOUT_S)
     async with (
         EmbeddedRedis(skip_quarantine=True) as server,
         Cluster("outbox", kinds=[Worker], redis=server.url, config=config) as cluster,
     ):
         bare = BareReminders(server.url)
-        began = time.perf_counter()
-        await bare.set([str(number) for number in range(count)], 1, Plan("work").as_text())
-        middle = time.perf_counter()
-        await bare.call(2)
-        floor_set, floor_called = count / (middle - began), count / (time.perf_counter() - middle)
-        await bare.close()
         workers = [cluster.grain(Worker, str(number)) for number in range(GRAINS)]
-        await asyncio.gather(*(worker.work(0) for worker in workers))
+
+        async def store_bare(count: int) -> None:
+            await bare.set([str(number) for number in range(count)], 1, Plan("work").as_text())
 
         async def store(numbers: Iterator[int]) -> None:
             for number in numbers:
@@ -78,23 +121,15 @@ async def rows(effort: Effort) -> list[Row]:
             for number in numbers:
                 await workers[number % GRAINS].pay(workers[(number + 7) % GRAINS], 5)
 
-        stored_per_s, made_per_s = await _measure(count, store)
-        _, paid_per_s = await _measure(count, pay)
-    has_celery = effort.peers and importlib.util.find_spec("celery") is not None
-    return [
-        Row.of(f"{count:,} jobs: enqueued", stored_per_s, "/s", Target(), floor=floor_set),
-        Row.of(f"{count:,} jobs: completed", made_per_s, "/s", Target(), floor=floor_called),
-        Row.of(f"{count:,} transfers: completed", paid_per_s, "/s", Target()),
-        *(await importlib.import_module("benchmarks.celery_jobs").rows(count) if has_celery else ()),
-    ]
+        yield {
+            "floor": JobQueue(store_bare, lambda _: bare.call(2)),
+            "jobs": JobQueue(partial(callers, CALLERS, caller=store), _drain),
+            "transfers": JobQueue(partial(callers, CALLERS, caller=pay), _drain),
+        }
+        await bare.close()
 
 
-async def _measure(count: int, caller: Callable[[Iterator[int]], Coroutine[Any, Any, None]]) -> tuple[float, float]:
-    """Calls stored per second, and made per second from the first one stored to the last one made."""
-    Worker.done, began = 0, time.perf_counter()
-    await callers(CALLERS, count, caller)
-    stored_s = time.perf_counter() - began
-    async with asyncio.timeout(TIMEOUT_S):
-        while Worker.done < count:
-            await asyncio.sleep(0.01)
-    return count / stored_s, count / (time.perf_counter() - began)
+async def _drain(count: int) -> None:
+    while Worker.done < count:
+        await asyncio.sleep(0.01)
+    Worker.done = 0

@@ -31,6 +31,7 @@ SELECTION: Final = (
     "remote_peers",
     "durable_http",
     "workflows",
+    "steady_state",
     "long_workflows",
     "outbox",
     "failover",
@@ -42,12 +43,12 @@ SELECTION: Final = (
     "pubsub",
     "transports",
 )
-"""The benchmarks on the page, most important first. With peers and three rounds, they should fit into `TOTAL_S`."""
+"""The benchmarks on the page, most important first. With peers and five rounds, they should fit into `TOTAL_S`."""
 
-TIMEOUT_S: Final = 300.0
+TIMEOUT_S: Final = 600.0
 """The time limit for each benchmark of the selection."""
 
-TOTAL_S: Final = 790.0
+TOTAL_S: Final = 1740.0
 """The time limit for the whole selection. A benchmark that it cuts off is listed without results."""
 
 LIBRARIES: Final = ("uvloop", "hiredis", "grpcio", "asyncpg", "fastapi", "uvicorn")

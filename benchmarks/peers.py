@@ -56,11 +56,7 @@ async def _nigrains(count: int) -> AsyncIterator[Increment]:
     runtime.register(PeerCounter)
     async with runtime:
         counters = [runtime.reference(PeerCounter, str(number)) for number in range(count)]
-
-        async def increment(number: int) -> object:
-            return await counters[number % count].increment()
-
-        yield increment
+        yield lambda number: counters[number].increment()
 
 
 @asynccontextmanager
@@ -81,8 +77,4 @@ async def _xoscar(count: int) -> AsyncIterator[Increment]:
             await library.create_actor(PeerCounter, address=pool.external_address, uid=str(number))
             for number in range(count)
         ]
-
-        async def increment(number: int) -> object:
-            return await counters[number % count].increment()
-
-        yield increment
+        yield lambda number: counters[number].increment()

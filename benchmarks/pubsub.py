@@ -14,6 +14,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Final
 
+from benchmarks.figure import Figure
 from benchmarks.questions import Effort
 from benchmarks.report import Row, Target
 from benchmarks.runner import Case, Result, Sample, interleave, measured
@@ -116,8 +117,8 @@ async def rows(effort: Effort) -> list[Row]:
 def _per_extra_us(results: dict[str, Result], name: str) -> float:
     """The cost per message of an additional subscriber, from the two largest sizes."""
     few, many = SIZES[-2], SIZES[-1]
-    seconds = {size: size / results[f"{name} {size}"].rate for size in (few, many)}
-    return 1e6 * (seconds[many] - seconds[few]) / (many - few)
+    rates = zip(results[f"{name} {few}"].rate.rounds, results[f"{name} {many}"].rate.rounds, strict=True)
+    return Figure(1e6 * (many / many_rate - few / few_rate) / (many - few) for few_rate, many_rate in rates)
 
 
 async def measure(effort: Effort) -> dict[str, Result]:

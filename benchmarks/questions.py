@@ -20,6 +20,7 @@ NAMES: Final = (
     "gateway",
     "durable_http",
     "workflows",
+    "steady_state",
     "long_workflows",
     "activation",
     "memory",

@@ -16,7 +16,7 @@ from benchmarks.bare_link import BareLink, start_server
 from benchmarks.counter import QUICK, SUSPENDING, Increment, ProcessorTime
 from benchmarks.member import a_site
 from benchmarks.questions import Effort
-from benchmarks.report import Row, Target
+from benchmarks.report import Row, Target, quantity
 from benchmarks.runner import Case, Result, Sample, callers, interleave, measured
 from dbgrains.api.cluster import Cluster
 
@@ -33,7 +33,7 @@ async def rows(effort: Effort) -> list[Row]:
     results = await measure(effort)
     one, many, large, spread = results["one"], results["many"], results["large"], results["spread"]
     bare_one, bare_many, bare_large = results["floor: one"], results["floor: many"], results["floor: large"]
-    p50, bare_p50 = one.latency_s(0.5), bare_one.latency_s(0.5)
+    p50, bare_p50 = one.latency_us(0.5), bare_one.latency_us(0.5)
     return [
         Row.of(
             "1 caller",
@@ -42,7 +42,7 @@ async def rows(effort: Effort) -> list[Row]:
             Target(ratio_at_least=0.9, also=(("p50 ≤ 1.15 × baseline", p50 <= 1.15 * bare_p50),)),
             floor=bare_one.rate,
             ratio=one.ratio_to(bare_one),
-            note=f"p50 {1e6 * p50:.0f} µs, baseline {1e6 * bare_p50:.0f} µs",
+            note=f"p50 {quantity(p50, 'µs')}, baseline {quantity(bare_p50, 'µs')}",
         ),
         Row.of(
             f"{CALLERS} callers, {GRAINS:,} grains",
@@ -75,7 +75,7 @@ async def rows(effort: Effort) -> list[Row]:
             "µs",
             Target(),
             floor=bare_many.cpu_us,
-            note=f"caller {many.cpu_us:.1f} µs, callee {many.peer_cpu_us:.1f} µs",
+            note=f"caller {quantity(many.cpu_us, 'µs')}, callee {quantity(many.peer_cpu_us, 'µs')}",
         ),
     ]
 

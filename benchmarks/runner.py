@@ -72,6 +72,10 @@ class Result:
         rounds = [sorted(sample.latencies_s) for sample in self.samples if sample.latencies_s]
         return Figure(ordered[min(len(ordered) - 1, int(fraction * len(ordered)))] for ordered in rounds)
 
+    def latency_us(self, fraction: float) -> Figure:
+        """`latency_s` in microseconds."""
+        return self.latency_s(fraction).map(lambda seconds: 1e6 * seconds)
+
     def ratio_to(self, other: Result) -> Ratio:
         """Median over the rounds of this rate ÷ the other's in the same round."""
         return self.rate.ratio_to(other.rate)

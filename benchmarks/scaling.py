@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final
 
 from benchmarks.questions import Effort
-from benchmarks.report import Row, Target
+from benchmarks.report import Row, Target, quantity
 from benchmarks.runner import Case, Sample, callers, interleave, measured
 from dbgrains import Cluster, ClusterConfig, Grain, State, transaction
 from dbgrains.testing.redis_server import EmbeddedRedis
@@ -67,9 +67,8 @@ async def rows(effort: Effort) -> list[Row]:
             result.rate,
             "/s",
             Target(),
-            floor=base.rate,
-            ratio=result.ratio_to(base),
-            note=f"{result.cpu_us:.0f} µs CPU per call",
+            floor=None if result is base else base.rate,
+            note=f"{quantity(result.cpu_us, 'µs')} CPU per call",
         )
         for name, result in results.items()
     ]

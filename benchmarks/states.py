@@ -10,7 +10,7 @@ from typing import Final
 from redis.asyncio import Redis
 
 from benchmarks.questions import Effort
-from benchmarks.report import Row, Target
+from benchmarks.report import Row, Target, quantity
 from benchmarks.runner import interleave, one_by_one
 from dbgrains import Cluster, ClusterConfig, DbIdentityLookup, Grain, RedisIdentityStorage, StateMap
 from dbgrains.testing.redis_server import EmbeddedRedis
@@ -86,7 +86,7 @@ async def rows(effort: Effort) -> list[Row]:
             Target(),
             floor=floor.rate,
             ratio=results[name].ratio_to(floor),
-            note=f"p50 {1e3 * results[name].latency_s(0.5):.2f} ms, p99 {1e3 * results[name].latency_s(0.99):.2f} ms",
+            note=", ".join(f"p{rank} {quantity(results[name].latency_us(rank / 100), 'µs')}" for rank in (50, 99)),
         )
         for name, text in names.items()
     ]

@@ -51,10 +51,10 @@ def latency_rows(results: dict[str, Result]) -> list[Row]:
                 found.append(
                     Row.of(
                         f"{name}, {place} topic, {subscribers}",
-                        1e6 * result.latency_s(fraction),
+                        result.latency_us(fraction),
                         "µs",
                         Target(),
-                        floor=1e6 * bare.latency_s(fraction),
+                        floor=bare.latency_us(fraction),
                     )
                 )
     return found

@@ -1,46 +1,58 @@
-"""Workflows: completed three-step workflows per second, compared with DBOS and Restate.
+"""Workflows: completed three-step workflows per second, compared with Restate and DBOS.
 
 Each HTTP request starts a new run and waits for its result, which is checked. A step is a function that adds one, and
-is recorded with fsync. The systems are configured as in `durable_http`; Restate runs the steps in a service handler.
-The baseline is DBOS.
+is recorded with fsync. The systems are configured as in `durable_http`. The baseline is Restate, which runs the steps
+in a service handler and retains nothing of a completed run.
+
+A run *with a signal* waits for it after the first step, and takes three requests: a round starts 256 runs, then signals
+each, then reads each result. Here, Restate uses a workflow with a durable promise, and DBOS an async workflow with
+`recv`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
-from benchmarks.durable_http.service import STEPS, WORKFLOW_PATH
-from benchmarks.durable_http.systems import DBOS, ON_POSTGRES, ON_REDIS, RESTATE, available, running
-from benchmarks.durable_http.wrk import Load
+from benchmarks.durable_http.comparison import compare
+from benchmarks.durable_http.service import READY_S, STEPS, WORKFLOW_PATH, Service
+from benchmarks.durable_http.systems import RESTATE, available, running
+from benchmarks.durable_http.wrk import Load, alternate
 from benchmarks.questions import Effort
-from benchmarks.report import Row, Target
-from benchmarks.runner import Case, Result, interleave
+from benchmarks.report import Row
+from benchmarks.runner import Case, Sample, interleave, measured
 
 CONNECTIONS: Final = {"1 connection": 1, "64 connections": 64}
-ROUND_S: Final = 1.5
+WAITING_RUNS: Final = 256
 
 
 async def rows(effort: Effort) -> list[Row]:
-    """Runs per second of each system, at each number of connections."""
+    """Runs per second of each system, in each scenario."""
     if not (systems := available(peers=effort.peers)):
         return []
     found: list[Row] = []
-    seconds = ROUND_S * effort.scale
     async with running(systems) as services:
         loads = {name: Load(one.port, WORKFLOW_PATH, expected_body=str(STEPS)) for name, one in services.items()}
         for title, connections in CONNECTIONS.items():
-            cases = [Case(name, partial(load.run, connections, seconds=seconds)) for name, load in loads.items()]
-            results = await interleave(cases, rounds=effort.rounds)
-            found += [_row(f"{title}: {name}", results[name], results) for name in loads]
-    return found
+            results = await alternate(loads, effort, connections)
+            found += compare(title, results, RESTATE, connections=connections, ratio_target=0.7)
+        runs = effort.operations(WAITING_RUNS)
+        cases = [Case(name, partial(_signal_round, _phases(one), runs)) for name, one in services.items()]
+        results = await interleave(cases, rounds=effort.rounds)
+    return found + compare("64 connections, with a signal", results, RESTATE, connections=64)
 
 
-def _row(title: str, result: Result, results: Mapping[str, Result]) -> Row:
-    is_ours, dbos = result.name in (ON_REDIS, ON_POSTGRES), results.get(DBOS)
-    note = f"{result.ratio_to(results[RESTATE]):.2f} × Restate" if is_ours and RESTATE in results else ""
-    if dbos is None or dbos is result:
-        return Row.of(title, result.rate, "/s", Target(), note=note)
-    target = Target(ratio_at_least=2 if is_ours else None)
-    return Row.of(title, result.rate, "/s", target, floor=dbos.rate, ratio=result.ratio_to(dbos), note=note)
+def _phases(service: Service) -> list[Load]:
+    return [
+        Load(service.port, service.approval.start),
+        Load(service.port, service.approval.signal),
+        Load(service.port, service.approval.result, method="GET", expected_body=str(STEPS)),
+    ]
+
+
+async def _signal_round(phases: list[Load], runs: int) -> Sample:
+    async def run_all() -> None:
+        for load in phases:  # each numbers its requests alike, so they address the same runs
+            await load.run(64, seconds=READY_S, requests_max=runs)
+
+    return await measured(run_all(), runs)

@@ -3,9 +3,10 @@
 wrk sends requests that each increment one of 1,000 counters. A *keyed* request has a new `Idempotency-Key`, which is
 stored with its result. The run fails unless the stored counters add up to the number of responses, with a retried key
 counted once. Each application is one Python process on uvloop, with FastAPI, uvicorn and httptools unless noted.
+No key expires during the run; `steady_state` measures that.
 
-- **dbgrains:** a `@transaction` method behind the gateway, with default settings.
-- **asyncpg**, the baseline: one SQL statement through a default pool. *Tuned* turns off the pool's reset query.
+- **dbgrains:** a `@transaction` method behind the gateway, with default settings and keys retained for a day.
+- **asyncpg**, the baseline: one SQL statement through a pool of ten connections, without the default reset query.
 - **Restate:** a virtual object on granian, behind a server with one partition that retains no completed journals.
 - **DBOS:** a synchronous workflow with one `READ COMMITTED` transaction.
 
@@ -14,21 +15,16 @@ Restate and DBOS also record each invocation so that they can resume it, which a
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from benchmarks.durable_http.comparison import compare
 from benchmarks.durable_http.service import COUNTERS
-from benchmarks.durable_http.systems import ON_POSTGRES, ON_REDIS, RESTATE, available, running
-from benchmarks.durable_http.wrk import Load
+from benchmarks.durable_http.systems import ASYNCPG, ASYNCPG_DEFAULT, available, running
+from benchmarks.durable_http.wrk import Load, alternate
 from benchmarks.questions import Effort
-from benchmarks.report import Row, Target
-from benchmarks.runner import Case, Result, interleave
-
-ROUND_S: Final = 1.5
-
-FLOOR: Final = "asyncpg"
+from benchmarks.report import Row
 
 
 @dataclass(frozen=True)
@@ -43,8 +39,9 @@ class Scenario:
 
 SCENARIOS: Final = (
     Scenario("1 connection", 1, ratio_target=0.9),
+    Scenario("1 connection, keyed", 1, keyed=True),
     Scenario("64 connections", 64, ratio_target=1.1),
-    Scenario("64 connections, keyed", 64, keyed=True),
+    Scenario("64 connections, keyed", 64, keyed=True, ratio_target=0.7),
 )
 
 
@@ -54,30 +51,18 @@ async def rows(effort: Effort) -> list[Row]:
 
     if not (systems := available(peers=effort.peers)):
         return []
-    systems |= {FLOOR: partial(upsert.start, "default"), "asyncpg, tuned": partial(upsert.start, "tuned")}
+    systems |= {ASYNCPG: partial(upsert.start, "tuned"), ASYNCPG_DEFAULT: partial(upsert.start, "default")}
     found: list[Row] = []
     async with running(systems) as services:
         loads = {name: Load(service.port, service.path) for name, service in services.items()}
         for load in loads.values():
             await load.run(64, seconds=60.0, requests_max=effort.operations(COUNTERS))  # creates the counters
             await load.send_one_key_twice()
-        for scenario in SCENARIOS:
-            run = partial(Load.run, connections=scenario.connections, keyed=scenario.keyed)
-            cases = [Case(name, partial(run, load, seconds=ROUND_S * effort.scale)) for name, load in loads.items()]
-            results = await interleave(cases, rounds=effort.rounds)
-            found += [_row(results, name, scenario) for name in loads]
+        for one in SCENARIOS:
+            results = await alternate(loads, effort, one.connections, keyed=one.keyed)
+            found += compare(one.title, results, ASYNCPG, connections=one.connections, ratio_target=one.ratio_target)
         totals = [await service.stored_total() for service in services.values()]
     for (name, load), total in zip(loads.items(), totals, strict=True):
         if total != load.acknowledged:
             raise RuntimeError(f"{name}: acknowledged {load.acknowledged} requests, but its counters add up to {total}")
     return found
-
-
-def _row(results: Mapping[str, Result], name: str, scenario: Scenario) -> Row:
-    title, result, floor = f"{scenario.title}: {name}", results[name], results[FLOOR]
-    if name == FLOOR:
-        return Row.of(title, result.rate, "/s", Target(), note="the baseline")
-    is_ours = name in (ON_REDIS, ON_POSTGRES)
-    target = Target(ratio_at_least=scenario.ratio_target if is_ours else None)
-    note = f"{result.ratio_to(results[RESTATE]):.2f} × Restate" if is_ours and RESTATE in results else ""
-    return Row.of(title, result.rate, "/s", target, floor=floor.rate, ratio=result.ratio_to(floor), note=note)

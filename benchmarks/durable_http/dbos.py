@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Final
 
@@ -13,7 +14,18 @@ from dbos import DBOS, SetWorkflowID, SQLAlchemyDatasource
 from fastapi import FastAPI, Request
 from sqlalchemy import text
 
-from benchmarks.durable_http.service import READY_S, STEPS, WORKFLOW_PATH, Databases, Service, serve
+from benchmarks import counter
+from benchmarks.durable_http.service import (
+    EXPIRING,
+    READY_S,
+    RETENTION_S,
+    STEPS,
+    WORKFLOW_PATH,
+    Databases,
+    Service,
+    serve,
+    serve_and_sweep,
+)
 from benchmarks.durable_http.upsert import query
 from dbgrains.testing.member_process import MemberProcess
 
@@ -23,9 +35,44 @@ UPSERT: Final = text("INSERT INTO tally VALUES (:id, 1) ON CONFLICT (id) DO UPDA
 @asynccontextmanager
 async def start(databases: Databases) -> AsyncIterator[Service]:
     await query(databases.postgres, "CREATE TABLE tally (id int PRIMARY KEY, n bigint NOT NULL)")
-    async with await MemberProcess.start(__name__, databases.postgres, ready_timeout_s=READY_S) as process:
+    arguments = [databases.postgres, *databases.flags]
+    async with await MemberProcess.start(__name__, *arguments, ready_timeout_s=READY_S) as process:
         stored_total = partial(query, databases.postgres, "SELECT sum(n) FROM tally")
-        yield Service(process.announcement["port"], "/workflows/%d/increment", stored_total)
+        has_retained = partial(query, databases.postgres, "SELECT 1 FROM dbos.workflow_status LIMIT 1")
+        yield Service(process.announcement["port"], "/workflows/%d/increment", stored_total, has_retained)
+
+
+def _add_approvals(app: FastAPI) -> None:
+    """Add the workflow that waits for a signal. It is async, because a synchronous one holds a thread as it waits."""
+    add_one = DBOS.step()(counter.add_one)
+
+    @DBOS.workflow()
+    async def count_if_approved() -> int:
+        value: int = await add_one(0)
+        await DBOS.recv_async("approval", READY_S)
+        for _ in range(STEPS - 1):
+            value = await add_one(value)
+        return value
+
+    @app.post("/approvals/{key}")
+    async def start_run(key: str) -> None:
+        with SetWorkflowID(key):
+            await DBOS.start_workflow_async(count_if_approved)
+
+    @app.post("/approvals/{key}/approve")
+    async def approve(key: str) -> None:
+        await DBOS.send_async(key, True, "approval")
+
+    @app.get("/approvals/{key}")
+    async def result(key: str) -> int:
+        run = await DBOS.retrieve_workflow_async(key, existing_workflow=False)
+        return int(await run.get_result(polling_interval_sec=0.1))  # the default would add up to a second
+
+
+async def _sweep() -> None:
+    cutoff = (datetime.now(UTC) - timedelta(seconds=RETENTION_S)).isoformat()
+    if expired := await DBOS.list_workflows_async(completed_before=cutoff, load_input=False, load_output=False):
+        await DBOS.delete_workflows_async([run.workflow_id for run in expired])
 
 
 def main() -> None:
@@ -60,9 +107,10 @@ def main() -> None:
             value = add_one(value)
         return value
 
+    _add_approvals(app)
     DBOS.launch()
     try:
-        uvloop.run(serve(app))
+        uvloop.run(serve_and_sweep(app, _sweep) if EXPIRING in sys.argv else serve(app))
     finally:
         DBOS.destroy()
 

@@ -21,7 +21,7 @@ local sent, acknowledged = -1, 0 -- wrk calls request() once to validate it, and
 function init(args)
   local headers = { ["Content-Length"] = "0", ["Idempotency-Key"] = args[6] == "True" and "key-%d" or nil }
   for number = 0, tonumber(args[2]) - 1 do
-    requests[number + 1] = wrk.format("POST", args[1]:format(number), headers)
+    requests[number + 1] = wrk.format(args[8], args[1]:format(number), headers)
   end
   first, seconds, requests_max = tonumber(args[3]), tonumber(args[4]), tonumber(args[5])
   expected_body = args[7]
@@ -45,11 +45,11 @@ function request()
   end
   if sent == 0 then started = now() end
   sent = sent + 1
-  return requests[(first + sent) % #requests + 1]:format(first + sent) -- fills in the key
+  return requests[(first + sent) % #requests + 1]:format(first + sent) -- numbers the key or the run
 end
 
 function response(status, headers, body)
-  if status ~= 200 or (expected_body ~= "" and body ~= expected_body) then
+  if status >= 300 or (expected_body ~= "" and body ~= expected_body) then
     print("status " .. status .. ": " .. body)
     os.exit(1)
   end

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import subprocess
 import sys
 import tempfile
 import time
-import urllib.request
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import restate
 import uvloop
@@ -23,18 +21,30 @@ from granian.constants import Interfaces
 from granian.server.embed import Server
 
 from benchmarks.counter import add_one
-from benchmarks.durable_http.service import COUNTERS, READY_S, STEPS, Databases, Service
+from benchmarks.durable_http.service import (
+    COUNTERS,
+    READY_S,
+    RETENTION_S,
+    STEPS,
+    ApprovalPaths,
+    Databases,
+    Service,
+    post,
+)
 from dbgrains.testing.member_process import MemberProcess, announce, parent_gone
 from dbgrains.testing.redis_server import DIES_WITH_US, free_port
 
 SETTINGS: Final = """\
 default-num-partitions = 1
 default-journal-retention = "0s"
+default-idempotency-retention = "{retention}"
 disable-telemetry = true
 listen-mode = "tcp"
 bind-ip = "127.0.0.1"
 advertised-host = "127.0.0.1"
 bind-port = {fabric}
+[worker]
+cleanup-interval = "{retention}"
 [admin]
 bind-address = "127.0.0.1:{admin}"
 [ingress]
@@ -42,10 +52,13 @@ bind-address = "127.0.0.1:{ingress}"
 """
 """The first two settings about halve the CPU time per request at 64 connections."""
 
-_NO_PROXY: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+APPROVAL: Final = ApprovalPaths(
+    "/Approval/%%d/run/send", "/Approval/%%d/approve", "/restate/workflow/Approval/%%d/attach"
+)
 
 counter = restate.VirtualObject("Counter")
 chain = restate.Service("Chain")
+approval = restate.Workflow("Approval")
 
 
 @counter.handler()
@@ -69,14 +82,31 @@ async def run(context: restate.Context) -> int:
     return value
 
 
+@approval.main(name="run")
+async def count_if_approved(context: restate.WorkflowContext) -> int:
+    value: int = await context.run_typed("add", add_one, value=0)
+    await context.promise("approval").value()
+    for _ in range(STEPS - 1):
+        value = await context.run_typed("add", add_one, value=value)
+    return value
+
+
+@approval.handler()
+async def approve(context: restate.WorkflowSharedContext) -> None:
+    await context.promise("approval").resolve(True)
+
+
 @asynccontextmanager
-async def start(_: Databases) -> AsyncIterator[Service]:
+async def start(databases: Databases) -> AsyncIterator[Service]:
     port, admin, ingress = free_port(), free_port(), free_port()
-    with _server(SETTINGS.format(fabric=free_port(), admin=admin, ingress=ingress)):
+    retention = f"{RETENTION_S}s" if databases.expiring else "1d"
+    with _server(SETTINGS.format(fabric=free_port(), admin=admin, ingress=ingress, retention=retention)):
         async with await MemberProcess.start(__name__, str(port), ready_timeout_s=READY_S):
             await asyncio.to_thread(_post_when_ready, admin, "/deployments", {"uri": f"http://127.0.0.1:{port}"})
             await asyncio.to_thread(_post_when_ready, ingress, "/Counter/0/get")
-            yield Service(ingress, "/Counter/%d/increment", partial(asyncio.to_thread, _stored_total, ingress))
+            stored_total = partial(asyncio.to_thread, _stored_total, ingress)
+            has_retained = partial(asyncio.to_thread, _has_retained, admin)
+            yield Service(ingress, "/Counter/%d/increment", stored_total, has_retained, approval=APPROVAL)
 
 
 @contextmanager
@@ -102,14 +132,14 @@ def _server(settings: str) -> Iterator[None]:
 
 def _stored_total(ingress: int) -> int:
     with ThreadPoolExecutor(16) as pool:
-        return sum(pool.map(partial(_post, ingress), (f"/Counter/{number}/get" for number in range(COUNTERS))))
+        return sum(pool.map(partial(post, ingress), (f"/Counter/{number}/get" for number in range(COUNTERS))))
 
 
 def _post_when_ready(port: int, path: str, body: object = None) -> None:
     deadline = time.monotonic() + READY_S
     while True:
         try:
-            _post(port, path, body)
+            post(port, path, body)
         except OSError:
             if time.monotonic() > deadline:
                 raise
@@ -118,17 +148,12 @@ def _post_when_ready(port: int, path: str, body: object = None) -> None:
             return
 
 
-def _post(port: int, path: str, body: object = None) -> Any:
-    request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", method="POST")
-    if body is not None:
-        request.data = json.dumps(body).encode()
-        request.add_header("Content-Type", "application/json")
-    with _NO_PROXY.open(request, timeout=30) as response:
-        return json.load(response)
+def _has_retained(admin: int) -> bool:
+    return bool(post(admin, "/query", {"query": "SELECT id FROM sys_invocation_status LIMIT 1"})["rows"])
 
 
 async def main() -> None:
-    server = Server(restate.app([counter, chain]), port=int(sys.argv[1]), interface=Interfaces.ASGINL)
+    server = Server(restate.app([counter, chain, approval]), port=int(sys.argv[1]), interface=Interfaces.ASGINL)
     serving = asyncio.create_task(server.serve())
     announce()
     await parent_gone()

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import socket
+import urllib.request
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass
-from typing import Any, Final, TypeAlias
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import structlog
 import uvicorn
@@ -22,6 +24,22 @@ STEPS: Final = 3
 WORKFLOW_PATH: Final = "/Chain/run"
 """A POST to this path runs a new workflow of `STEPS` steps, in every system that has workflows."""
 
+RETENTION_S: Final = 1
+"""How long an expiring system retains keys and completed runs, and the interval at which it deletes them."""
+
+LIFETIME_S: Final = 2 * RETENTION_S
+EXPIRING: Final = "--expiring"
+
+_NO_PROXY: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+
+class ApprovalPaths(NamedTuple):
+    """The routes of a workflow that waits for a signal. `%%d` stands for the run's number."""
+
+    start: str = "/approvals/%%d"
+    signal: str = "/approvals/%%d/approve"
+    result: str = "/approvals/%%d"
+
 
 @dataclass(frozen=True)
 class Databases:
@@ -29,6 +47,13 @@ class Databases:
 
     redis: str
     postgres: str
+    expiring: bool = False
+    """Whether the systems delete keys and runs after `RETENTION_S`. Otherwise these outlast the benchmark."""
+
+    @property
+    def flags(self) -> list[str]:
+        """The last arguments of a system's process."""
+        return [EXPIRING] if self.expiring else []
 
 
 @dataclass(frozen=True)
@@ -42,8 +67,35 @@ class Service:
     stored_total: Callable[[], Awaitable[int]]
     """Reads the sum of all counters from storage. It may stop the service."""
 
+    has_retained: Callable[[], Awaitable[object]]
+    """Returns a true value while any key or run remains to be deleted."""
+
+    key_lifetime_s: float = LIFETIME_S
+    """The age by which an expiring system deletes a key."""
+
+    approval: ApprovalPaths = field(default_factory=ApprovalPaths)
+
 
 Start: TypeAlias = Callable[[Databases], AbstractAsyncContextManager[Service]]
+
+
+def post(port: int, path: str, body: object = None) -> Any:
+    """Send one blocking request to loopback, and decode its JSON response."""
+    request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", method="POST")
+    request.add_header("Accept", "application/json")
+    if body is not None:
+        request.data = json.dumps(body).encode()
+        request.add_header("Content-Type", "application/json")
+    with _NO_PROXY.open(request, timeout=30) as response:
+        return json.load(response)
+
+
+async def serve_and_sweep(app: Any, sweep: Callable[[], Awaitable[object]]) -> None:
+    """Serve `app`, and call `sweep` every `RETENTION_S`. For systems that delete nothing automatically."""
+    serving = asyncio.create_task(serve(app))
+    while not serving.done():
+        await asyncio.gather(sweep(), asyncio.wait([serving], timeout=RETENTION_S))
+    await serving
 
 
 async def serve(app: Any) -> None:

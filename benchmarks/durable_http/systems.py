@@ -1,4 +1,4 @@
-"""Starts the systems that `durable_http` and `workflows` compare, and their databases."""
+"""Starts the systems that `durable_http`, `workflows` and `steady_state` compare, and their databases."""
 
 from __future__ import annotations
 
@@ -18,6 +18,8 @@ ON_REDIS: Final = "dbgrains on Redis"
 ON_POSTGRES: Final = "dbgrains on PostgreSQL"
 RESTATE: Final = "Restate"
 DBOS: Final = "DBOS"
+ASYNCPG: Final = "asyncpg"
+ASYNCPG_DEFAULT: Final = "asyncpg, default pool"
 
 
 def available(*, peers: bool) -> dict[str, Start]:
@@ -42,10 +44,11 @@ def available(*, peers: bool) -> dict[str, Start]:
 
 
 @asynccontextmanager
-async def running(systems: Mapping[str, Start]) -> AsyncIterator[dict[str, Service]]:
+async def running(systems: Mapping[str, Start], *, expiring: bool = False) -> AsyncIterator[dict[str, Service]]:
     """Run the systems on new databases. These are in the temporary directory, so TMPDIR must be on a real disk."""
     async with AsyncExitStack() as stack:
         redis = EmbeddedRedis(persistent=True, options={"appendfsync": "always"}, skip_quarantine=True)
         postgres = postgres_server.PostgresServer(settings=("fsync=on", "max_connections=200", "shared_buffers=128MB"))
-        databases = Databases((await stack.enter_async_context(redis)).url, stack.enter_context(postgres).dsn)
+        await stack.enter_async_context(redis)
+        databases = Databases(redis.url, stack.enter_context(postgres).dsn, expiring)
         yield {name: await stack.enter_async_context(start(databases)) for name, start in systems.items()}

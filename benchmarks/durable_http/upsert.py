@@ -12,13 +12,15 @@ import asyncpg
 import uvloop
 from fastapi import FastAPI, Request
 
-from benchmarks.durable_http.service import READY_S, Databases, Service, serve
+from benchmarks.durable_http.service import EXPIRING, READY_S, RETENTION_S, Databases, Service, serve, serve_and_sweep
 from dbgrains.testing.member_process import MemberProcess
 
 UPSERT: Final = "INSERT INTO counters VALUES ($1, 1) ON CONFLICT (id) DO UPDATE SET n = counters.n + 1 RETURNING n"
 
 KEYED_UPSERT: Final = f"WITH counter AS ({UPSERT}) INSERT INTO keys SELECT $2, n FROM counter RETURNING n"
 """A duplicate key fails the whole statement, which rolls back the increment."""
+
+SWEEP: Final = f"DELETE FROM keys WHERE created < now() - interval '{RETENTION_S} s'"
 
 
 @asynccontextmanager
@@ -27,9 +29,13 @@ async def start(pool: Literal["default", "tuned"], databases: Databases) -> Asyn
     await query(url, f"CREATE SCHEMA {pool}_pool")
     await query(url, "CREATE TABLE counters (id int PRIMARY KEY, n bigint NOT NULL)")
     await query(url, "CREATE TABLE keys (key text PRIMARY KEY, n bigint NOT NULL)")
-    async with await MemberProcess.start(__name__, url, pool, ready_timeout_s=READY_S) as process:
+    if databases.expiring:
+        await query(url, "ALTER TABLE keys ADD created timestamptz NOT NULL DEFAULT now()")
+        await query(url, "CREATE INDEX ON keys (created)")
+    async with await MemberProcess.start(__name__, url, pool, *databases.flags, ready_timeout_s=READY_S) as process:
         stored_total = partial(query, url, "SELECT sum(n) FROM counters")
-        yield Service(process.announcement["port"], "/counters/%d/increment", stored_total)
+        has_retained = partial(query, url, "SELECT 1 FROM keys LIMIT 1")
+        yield Service(process.announcement["port"], "/counters/%d/increment", stored_total, has_retained)
 
 
 async def query(url: str, statement: str) -> int:
@@ -58,7 +64,7 @@ async def main() -> None:
             except asyncpg.UniqueViolationError:
                 return int(await pool.fetchval("SELECT n FROM keys WHERE key = $1", key))
 
-        await serve(app)
+        await (serve_and_sweep(app, partial(pool.execute, SWEEP)) if EXPIRING in sys.argv else serve(app))
 
 
 if __name__ == "__main__":

@@ -30,8 +30,9 @@ ROWS = {
     "gateway": 4,
     "scaling": 3,
     "long_workflows": 2,
+    "outbox": 3,
 }
-FLOORS = {"identity": 3}
+FLOORS = {"identity": 3, "scaling": 2, "long_workflows": 1, "outbox": 2}
 """How many rows have one, where that isn't all."""
 
 
@@ -97,6 +98,11 @@ async def test_the_http_load_counts_every_response_and_fails_on_an_error():
         await load.send_one_key_twice()
         await load.run(8, seconds=60, requests_max=1500, keyed=True)
         assert (len(keys), len(set(keys)), load.acknowledged) == (1502, 1501, len(paths) - 1)
+
+        runs = Load(port, "/runs/%%d")
+        for _ in range(2):
+            await runs.run(8, seconds=60, requests_max=600)
+        assert set(paths[-1200:]) == {b"/runs/%d" % number for number in range(1, 1201)}
 
         with pytest.raises(RuntimeError, match="status 200: 1"):
             await Load(port, "/", expected_body="3").run(1, seconds=0.1)
