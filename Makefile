@@ -51,7 +51,7 @@ api: $(VENV)/.dev  ## record additions to the public API; fails if a recorded en
 protos: $(VENV)/.dev  ## generate dbgrains/wire from protos/
 	$(BIN)/python protos/generate.py
 
-bench: $(VENV)/.dev  ## run the benchmarks; ARGS="local_request --json out.json"
+bench: $(VENV)/.dev  ## run the main benchmarks in a few minutes; ARGS="local_request --json out.json", or ARGS=--help
 	$(BIN)/python -m benchmarks $(ARGS)
 
 include tests/long.mk

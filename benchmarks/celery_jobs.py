@@ -38,7 +38,7 @@ async def start() -> AsyncIterator[JobQueue]:
             stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.DEVNULL,
         )  # fmt: skip
         try:
-            yield JobQueue(partial(asyncio.to_thread, _enqueue), partial(_drain, server))
+            yield JobQueue(lambda count: asyncio.to_thread(_enqueue, count), partial(_drain, server))
         finally:
             worker.terminate()
             await worker.wait()

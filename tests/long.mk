@@ -2,7 +2,7 @@
 
 LONG_RUNS := bench-page chaos collector compose-test deposits fuzz matrix mutants orders packages peers proof registries \
     reminders rolling sim soak states twins workflows
-PEERS ?= remote_peers durable_http workflows outbox
+PEERS ?= remote_peers durable_http workflows steady_state outbox
 PEERS_ENV ?= .matrix/peers
 OPTIMIZED := .matrix/optimized
 PEERS_PYTHON ?= $(if $(shell command -v micromamba),$(OPTIMIZED)/bin/python,python3.12)
@@ -10,8 +10,9 @@ BENCH_WITH_PEERS = PATH="$(abspath $(PEERS_ENV))/bin:$$PATH" $(PEERS_ENV)/bin/py
 
 .PHONY: $(LONG_RUNS) peers-env
 
-bench-page: peers-env  ## write docs/reference/benchmarks.md from one run with peers, in at most 14 minutes; needs an idle machine
-	$(BENCH_WITH_PEERS) --page --peers --rounds 3 $(ARGS)
+bench-page: peers-env  ## write docs/reference/benchmarks.md and the README's figures on an idle machine, in at most 30 minutes; ARGS=workflows
+	$(BENCH_WITH_PEERS) --page --peers $(ARGS)
+	$(PEERS_ENV)/bin/python -m benchmarks.readme
 
 chaos: $(VENV)/.dev  ## inject faults into real processes and servers, and print a table; ARGS="--rows 1,11 --lease default"
 	$(BIN)/python -m tests.chaos $(ARGS)

@@ -60,12 +60,14 @@ async def rows(effort: Effort) -> list[Row]:
             report_skipped(name, "it is not installed")
         else:
             names.append(name)
+    # Import before any client starts, because imports block the loop.
+    modules = {name: importlib.import_module(f"benchmarks.remote_peers.{name}") for name in names}
     async with AsyncExitStack() as stack:
         cases: list[Case] = []
         for name in names:
             port = free_port()
             await stack.enter_async_context(await MemberProcess.start(f"benchmarks.remote_peers.{name}", str(port)))
-            connect: Connect = importlib.import_module(f"benchmarks.remote_peers.{name}").connect
+            connect: Connect = modules[name].connect
             increment = await stack.enter_async_context(connect(port))
             measure = call_in_thread if name in BLOCKING else call
             await measure(increment, 1, COUNTERS)  # warm up
