@@ -26,11 +26,11 @@ class Branches:
     """Delays the end of a cancelled `gather` until all its branches have ended, so that none outlives it."""
 
     def __init__(self) -> None:
-        self.absorbing = WeakSet[Future]()
+        self.absorbing: WeakSet[Future] = WeakSet()
         """The tasks and gathers in which a step has absorbed a cancellation that has not been repeated."""
         self.has_orphans = False
         """True once a `gather` has failed while some of its branches were running."""
-        self._cancelled = WeakKeyDictionary[Future, _Cancelled]()
+        self._cancelled: WeakKeyDictionary[Future, _Cancelled] = WeakKeyDictionary()
 
     def report_end(self, gather: Future, report: Callable[[Future], object], branch: Future) -> None:
         """Call `report(branch)`. If `gather` is cancelled, delay that until all of its branches have ended."""

@@ -75,9 +75,11 @@ def is_in_unordered_loop(coroutine: object) -> bool:
     holders: Iterable[object] = await_chain(coroutine)
     for _ in range(_ADAPTERS_MAX):
         held = gc.get_referents(*holders)
-        if any(map(_is_unordered, gc.get_referents(*(one for one in held if type(one) is _SET_ITERATOR)))):
+        iterators = [one for one in held if type(one) is _SET_ITERATOR]
+        if iterators and any(map(_is_unordered, gc.get_referents(*iterators))):
             return True
-        holders = [one for one in held if type(one) in _ADAPTERS]
+        if not (holders := [one for one in held if type(one) in _ADAPTERS]):
+            break
     return False
 
 

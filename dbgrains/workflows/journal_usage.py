@@ -49,7 +49,7 @@ class JournalUsage:
         self.counted = self.exempt = NO_ENTRIES
         self._retry_bytes = 0
         self._is_cancelled = False
-        self._started_before_cleanup = frozenset[AttemptId]()
+        self._started_before_cleanup: frozenset[AttemptId] = frozenset()
 
     def add(self, entry: Entry, unfinished: Iterable[AttemptId]) -> None:
         """Count the next entry, with its decision. `unfinished` are the attempts without an outcome after it."""

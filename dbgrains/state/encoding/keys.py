@@ -57,15 +57,18 @@ def _as(cls: Callable[[Any], Any], decode: Callable[[bytes], Any]) -> Callable[[
     return lambda data: cls(decode(data))
 
 
+def _class_of(annotation: Any) -> Any:
+    cls = meaning(annotation)
+    return meaning(typing.get_args(cls)[0]) if typing.get_origin(cls) is typing.Annotated else cls
+
+
 class KeyCodec:
     """Encodes and decodes the keys of one map. `what` names the map in errors."""
 
     __slots__ = ("_cls", "_decode", "_encode", "_what")
 
     def __init__(self, what: str, annotation: Any) -> None:
-        cls = meaning(annotation)
-        if typing.get_origin(cls) is typing.Annotated:
-            cls = meaning(typing.get_args(cls)[0])
+        cls = annotation if type(annotation) is type else _class_of(annotation)
         base = cls
         if cls not in _FORMS and isinstance(cls, type) and cls is not bool:
             base = next((known for known in _EXTENDED if issubclass(cls, known)), cls)
