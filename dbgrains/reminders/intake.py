@@ -10,12 +10,16 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from math import ceil
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.errors import DbgrainsError
+from dbgrains.reminders.calls import RUN_JOB
+from dbgrains.reminders.queue_cursor import Lane
 
 if TYPE_CHECKING:
-    from dbgrains.reminders.store import ReminderStore
+    from dbgrains.reminders.rules import Plan
+    from dbgrains.reminders.store import ReminderStore, StoredReminder
 
 BATCH_MIN: Final = 16
 BATCH_MAX: Final = 256
@@ -24,6 +28,19 @@ BATCH_S: Final = 0.03
 
 ROUND_TRIP_MAX_S: Final = 1.0
 """A shard that is down must not block the queues of other shards."""
+
+RUNNING_MAX: Final = 1000
+"""The runs of one workflow that have a step in flight on a member. `workflows/limits` enforces it."""
+
+
+def resumes_run(reminder: StoredReminder, plan: Plan) -> bool:
+    """True for the job of a run that has not ended. An expiry must not wait for those: they may need its space."""
+    return plan.call is not None and reminder.name == RUN_JOB and not plan.is_expiry
+
+
+def lane_of_runs(workflow: str, *, hosts: int, queues: int) -> Lane:
+    """The lane of the jobs that resume runs. It has twice its share of the running runs, as it refills only at half."""
+    return Lane(workflow, ceil(2 * RUNNING_MAX * max(1, hosts) / queues))
 
 
 class Intake:

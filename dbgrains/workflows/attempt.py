@@ -77,6 +77,10 @@ class Attempt:
     def unsent(self, error: Exception) -> AttemptEnded:
         return AttemptEnded(self.id, "unsent", headline_of(error), self._backoff_s)
 
+    def withdrawn(self) -> AttemptEnded:
+        """The backoff lets a cancellation reach the step, or its run leave memory with no attempt in doubt."""
+        return AttemptEnded(self.id, "unsent", "withdrawn while it waited to start", PAUSE_MIN_S)
+
     def unusable(self, error: Exception, *, has_failed: bool = False) -> AttemptEnded:
         return AttemptEnded(self.id, "unusable", headline_of(error), has_failed=has_failed)
 

@@ -1,0 +1,207 @@
+"""The limits on the runs that one member executes concurrently.
+
+Each attempt of a function or grain call needs a `StepSlot`, however its run woke. The run's job stays in flight while
+it waits for one, and the queues limit those jobs (`reminders/intake`). So the rest of a backlog stays in the database.
+
+A step that waits for another run *lends* its slot, and its run releases the job. The other run may need both.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from contextvars import ContextVar
+from math import ceil, inf
+from typing import Final
+
+from dbgrains.errors import OverloadedError
+from dbgrains.reminders.intake import RUNNING_MAX
+
+START_BACKOFF_S: Final = 0.25
+
+RUNNING_MIN: Final = 10
+"""Crashes do not lower the limit on running runs below this number."""
+
+LOWERING: Final = 0.8
+RECOVERY: Final = 1.1
+
+REPLAYS_MAX: Final = 4
+SHORT_ENTRIES: Final = 20
+"""Longer journals queue for their replay. Together they would block the event loop until the lease expired."""
+
+STEP_SLOT: Final = ContextVar["StepSlot | None"]("dbgrains_step_slot", default=None)
+
+
+class MemberLimits:
+    """Shared by all workflows of a member."""
+
+    def __init__(self) -> None:
+        self._replays = asyncio.Semaphore(REPLAYS_MAX)
+        self.has_waiting_grain = False
+        """True if a grain's method has waited for a run since the latest check of the runs."""
+
+    def replaying(self, entries: int) -> AbstractAsyncContextManager[None]:
+        return self._replays if entries > SHORT_ENTRIES else nullcontext()
+
+
+class WorkflowLimits:
+    """The limits of one workflow on a member."""
+
+    def __init__(self, workflow: str, steps_max: int | None) -> None:
+        self._workflow = workflow
+        self.runs = Permits(RUNNING_MAX)
+        self.steps = None if steps_max is None else Permits(steps_max)
+        self.new_runs: set[object] = set()
+        """The runs that have been running since their start. Only they delay further starts; a backlog does not."""
+
+    def admit(self, run: object) -> None:
+        """Count a new run. Raises OverloadedError, which callers retry until their deadline."""
+        if len(self.new_runs) >= RUNNING_MAX:
+            raise OverloadedError(
+                f"{RUNNING_MAX:,} runs of {self._workflow} are running steps on this member, so this one was not "
+                "started. Retry later, add members, or queue the start with `outbox.call`",
+                retry_after_s=START_BACKOFF_S,
+            )
+        self.new_runs.add(run)
+
+    def note_losses(self, losses: int) -> bool:
+        """Lower the limit for a run that has lost its member repeatedly, perhaps to a lack of memory. True if it did.
+
+        Each loss after the first leaves a quarter. It takes several runs to get there, because a single one says
+        nothing about their number.
+        """
+        floor = max(RUNNING_MIN, RUNNING_MAX >> 2 * max(0, losses - 1))
+        if self.runs.limit <= floor:
+            return False
+        self.runs.resize(max(floor, int(self.runs.limit * LOWERING)))
+        return True
+
+    def recover(self) -> None:
+        """Called periodically. A lowered limit rises only slowly while the backlog lasts."""
+        limit = self.runs.limit
+        self.runs.resize(min(RUNNING_MAX, limit + 1 if self.runs.is_full else ceil(limit * RECOVERY)))
+
+
+class Permits:
+    """A resizable first-in, first-out semaphore, in which the slots of one owner share a permit.
+
+    An owner is in `_holders` or in `_waiters`, never in both. There are waiters only while it is full.
+    """
+
+    def __init__(self, limit: int) -> None:
+        self.limit = limit
+        self._holders: dict[object, set[StepSlot]] = {}
+        self._waiters = OrderedDict[object, dict[StepSlot, asyncio.Event]]()
+
+    @property
+    def is_full(self) -> bool:
+        return len(self._holders) >= self.limit
+
+    def request(self, owner: object, slot: StepSlot, *, is_urgent: bool) -> asyncio.Event | None:
+        """Take a permit, or return an event that is set when the request is granted or released."""
+        if owner in self._holders or not self.is_full:
+            self._holders.setdefault(owner, set()).add(slot)
+            return None
+        event = self._waiters.setdefault(owner, {}).setdefault(slot, asyncio.Event())
+        if is_urgent:
+            self._waiters.move_to_end(owner, last=False)
+        return event
+
+    def release(self, owner: object, slot: StepSlot) -> None:
+        """End the request of `slot`, if it has one."""
+        if slot in (waiting := self._waiters.get(owner, {})):
+            waiting.pop(slot).set()
+            if not waiting:
+                del self._waiters[owner]
+        elif (holding := self._holders.get(owner)) is not None:
+            holding.discard(slot)
+            if not holding:
+                del self._holders[owner]
+                self._grant()
+
+    def resize(self, limit: int) -> None:
+        self.limit = limit
+        self._grant()
+
+    def _grant(self) -> None:
+        while self._waiters and not self.is_full:
+            owner, waiting = self._waiters.popitem(last=False)
+            self._holders[owner] = set(waiting)
+            for event in waiting.values():
+                event.set()
+
+
+class StepSlot:
+    """The permits of one attempt: its own under `steps_max`, and then that of its run."""
+
+    def __init__(self, limits: WorkflowLimits, run: object, *, is_function: bool) -> None:
+        self._limits, self._run, self._is_function = limits, run, is_function
+        self._needs: list[tuple[Permits, object]] = [(limits.runs, run)]
+        if is_function and limits.steps is not None:
+            self._needs.insert(0, (limits.steps, object()))
+        self.loop = asyncio.get_running_loop()
+        self.is_queued = False
+        """True while the attempt waits to start."""
+        self._started_at = inf
+        self._loans = 0
+        self._is_closed = False
+
+    @property
+    def is_lent(self) -> bool:
+        return self._loans > 0
+
+    async def acquire(self) -> bool:
+        """Wait until the attempt may start. False if the slot was closed first."""
+        self.is_queued = True
+        await self._take_permits(is_urgent=False)
+        self.is_queued, self._started_at = False, self.loop.time()
+        return not self._is_closed
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._release()
+
+    def lend_if_slow_call(self, started_before: float) -> None:
+        """Stop counting a grain call, whose receiver may be waiting for a run."""
+        if not self._is_function and self._started_at < started_before:
+            self._lend()
+
+    @asynccontextmanager
+    async def lent(self) -> AsyncIterator[None]:
+        """The step continues ahead of those that have not started. A cancellation does not wait for that."""
+        self._lend()
+        is_cancelled = False
+        try:
+            yield
+        except (asyncio.CancelledError, GeneratorExit):
+            is_cancelled = True
+            raise
+        finally:
+            self._loans -= 1
+            if not is_cancelled:
+                await self._take_permits(is_urgent=True)
+
+    def _lend(self) -> None:
+        self._loans += 1
+        self._limits.new_runs.discard(self._run)
+        self._release()
+
+    async def _take_permits(self, *, is_urgent: bool) -> None:
+        for permits, owner in self._needs:
+            if self._is_closed or self.is_lent:
+                return
+            if (granted := permits.request(owner, self, is_urgent=is_urgent)) is not None:
+                self._limits.new_runs.discard(self._run)
+                await granted.wait()
+
+    def _release(self) -> None:
+        for permits, owner in self._needs:
+            permits.release(owner, self)
+
+
+def waiting_for_run() -> AbstractAsyncContextManager[None]:
+    """Lend the slot of the calling step, if there is one, and it belongs to this event loop."""
+    slot = STEP_SLOT.get()
+    return slot.lent() if slot is not None and slot.loop is asyncio.get_running_loop() else nullcontext()

@@ -1,0 +1,312 @@
+"""The limits on running runs, steps, replays and the starts of children."""
+
+import asyncio
+from contextlib import suppress
+from datetime import timedelta
+from functools import wraps
+
+import pytest
+
+from dbgrains import Cluster, ConfigError, Grain, workflow
+from dbgrains.reminders import intake
+from dbgrains.testing import virtual_clock
+from dbgrains.workflows import host, limits
+from tests.unit.workflows.shop import code_of, crash, deployed, effects, gates, note
+
+LIMIT = 4
+
+
+async def work(seconds: float = 20) -> None:
+    """Records the number of steps in flight."""
+    deployed["working"] = deployed.get("working", 0) + 1
+    effects.append(deployed["working"])
+    try:
+        await asyncio.sleep(seconds)
+    finally:
+        deployed["working"] -= 1
+
+
+class Bill(Grain):
+    @workflow
+    async def run(self, script: str) -> None:
+        await deployed[script](self)
+
+    @workflow(steps_max=1, keep=timedelta(minutes=5))
+    async def narrow(self, script: str) -> None:
+        await deployed[script](self)
+
+    async def charge(self) -> None:
+        await work()
+
+    async def await_run(self) -> None:
+        await self.context.cluster.grain(Bill, "other").run("sleeper")
+
+
+def in_cluster(test):
+    """Runs a test on a virtual clock, with its cluster in `deployed`."""
+
+    async def main(arguments):
+        async with Cluster("shop", kinds=[Bill]) as deployed["cluster"], asyncio.timeout(3000):
+            await test(**arguments)
+
+    return wraps(test)(lambda **arguments: virtual_clock.run(main(arguments)))
+
+
+@pytest.fixture(autouse=True)
+def _low_limit(monkeypatch):
+    monkeypatch.setattr(limits, "RUNNING_MAX", LIMIT)
+    monkeypatch.setattr(intake, "RUNNING_MAX", LIMIT)
+
+
+def bill(identity="1"):
+    return deployed["cluster"].grain(Bill, str(identity))
+
+
+async def start_many(count, script, method="run"):
+    deployed[script.__name__] = script
+    return [await getattr(bill(number), method).start(script.__name__) for number in range(count)]
+
+
+async def finish(runs):
+    for run in runs:
+        await run.result()
+
+
+def in_memory():
+    return len(deployed["cluster"]._hosted["bill.run"].active)
+
+
+async def worker(_):
+    await workflow.step("work", work)
+
+
+async def sleeper(_):
+    await asyncio.sleep(60)
+    await workflow.step("work", work)
+
+
+async def caller(self):
+    await asyncio.sleep(60)
+    await self.charge()
+
+
+async def approver(_):
+    await workflow.wait("go")
+    await workflow.step("work", work)
+
+
+@pytest.mark.parametrize("script", [sleeper, caller, approver])
+@in_cluster
+async def test_woken_runs_keep_to_the_limit(script):
+    runs = await start_many(20, script)
+    for run in runs if script is approver else ():
+        await run.signal("go")
+    await finish(runs)
+
+    assert (len(effects), max(effects)) == (20, LIMIT)
+
+
+@in_cluster
+async def test_children_keep_to_the_limit():
+    async def parent(self):
+        await asyncio.gather(*(self.run("worker") for _ in range(5)))
+
+    deployed["worker"] = worker
+    await finish(await start_many(LIMIT, parent))
+
+    assert (len(effects), max(effects)) == (5 * LIMIT, LIMIT)
+
+
+@pytest.mark.parametrize(("method", "peak"), [("run", 20), ("narrow", 1)])
+@in_cluster
+async def test_only_steps_max_limits_a_fan_out(method, peak):
+    async def fan_out(_):
+        await asyncio.gather(*(workflow.options(timeout=30).step("work", work) for _ in range(10)))
+
+    await finish(await start_many(2, fan_out, method))
+
+    assert (len(effects), max(effects)) == (20, peak)
+
+
+@pytest.mark.parametrize("value", [0, 1.5, "3", True])
+def test_steps_max_is_a_count(value):
+    with pytest.raises(ConfigError, match="steps_max"):
+        workflow(steps_max=value)
+
+
+@pytest.mark.parametrize("script", [sleeper, approver])
+@in_cluster
+async def test_a_backlog_stays_stored_and_rejects_no_start(script, monkeypatch):
+    monkeypatch.setattr(host, "RESIDENT_MAX", 2 * LIMIT)
+    runs = await start_many(30, script)
+    await asyncio.sleep(60)
+    for run in runs if script is approver else ():
+        await run.signal("go")
+    await asyncio.sleep(25)
+    assert in_memory() <= 3 * LIMIT
+
+    await finish(await start_many(2 * LIMIT, worker) + runs)
+    assert (len(effects), max(effects)) == (30 + 2 * LIMIT, LIMIT)
+
+
+@pytest.mark.parametrize(("method", "peak"), [("run", LIMIT), ("narrow", 1)])
+@in_cluster
+async def test_steps_can_await_runs_of_their_workflow(method, peak):
+    async def await_run():
+        await getattr(bill("other"), method)("sleeper")
+        await work()
+
+    async def waiter(_):
+        await asyncio.sleep(60)
+        await workflow.options(attempts=1, timeout=2000).step("await", await_run)
+
+    deployed["sleeper"] = sleeper
+    await finish(await start_many(10, waiter, method))
+
+    assert (len(effects), max(effects)) == (20, peak)
+
+
+@in_cluster
+async def test_called_grains_can_await_runs_of_the_workflow():
+    async def waiter(self):
+        await asyncio.sleep(60)
+        await self.await_run()
+
+    deployed["sleeper"] = sleeper
+    await finish(await start_many(10, waiter))
+
+    assert len(effects) == 10
+
+
+async def occupy_the_slot():
+    async def holder(_):
+        await workflow.step("hold", note, "hold")
+
+    gates["hold"] = asyncio.Event()
+    await start_many(1, holder, "narrow")
+
+
+@pytest.mark.parametrize("how", ["cancel", "terminate"])
+@in_cluster
+async def test_ending_a_run_withdraws_its_queued_step(how):
+    await occupy_the_slot()
+    ended, other = await start_many(2, worker, "narrow")
+    await getattr(ended, how)()
+    assert await code_of(ended.result()) == "run_cancelled"
+
+    gates["hold"].set()
+    await other.result()
+    assert effects == ["hold", 1]
+
+
+@in_cluster
+async def test_a_backlog_does_not_delay_expiry():
+    (ended,) = await start_many(1, worker, "narrow")
+    await ended.result()
+    await occupy_the_slot()
+    await start_many(3 * LIMIT, worker, "narrow")
+    await asyncio.sleep(6 * 60)
+
+    assert await code_of(ended.status()) == "run_not_found"
+    gates["hold"].set()
+
+
+@in_cluster
+async def test_a_timeout_withdraws_a_queued_step():
+    async def impatient(_):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(5):
+                await workflow.step("work", work)
+
+    await occupy_the_slot()
+    await finish(await start_many(1, impatient, "narrow"))
+
+    assert effects == ["hold"]
+    gates["hold"].set()
+
+
+@in_cluster
+async def test_a_queued_cleanup_step_survives_a_cancellation():
+    async def tidy(_):
+        try:
+            await asyncio.sleep(1)
+        finally:
+            await workflow.options(attempts=1).step("refund", note, "refund")
+
+    await occupy_the_slot()
+    (run,) = await start_many(1, tidy, "narrow")
+    await asyncio.sleep(5)
+    await run.cancel()
+    gates["hold"].set()
+    await asyncio.sleep(5)
+
+    assert effects == ["hold", "refund"]
+
+
+@in_cluster
+async def test_a_step_that_may_have_run_is_not_withdrawn():
+    (run,) = await start_many(1, worker, "narrow")
+    await asyncio.sleep(1)
+    crash(deployed["cluster"], "bill.narrow")
+    await occupy_the_slot()
+    await run.cancel()
+    await asyncio.sleep(30)
+    assert effects == [1, "hold"]
+
+    gates["hold"].set()
+    await run.result()
+    assert effects == [1, "hold", 1]
+
+
+def test_a_shutdown_starts_no_queued_step(caplog):
+    async def brief(_):
+        await workflow.step("work", work, 4)
+
+    async def main():
+        async with Cluster("shop", kinds=[Bill]) as deployed["cluster"]:
+            await start_many(10, brief, "narrow")
+            await asyncio.sleep(3)
+            began = asyncio.get_running_loop().time()
+        return asyncio.get_running_loop().time() - began
+
+    assert virtual_clock.run(main()) < 2
+    assert effects == [1]
+    assert "timed out" not in caplog.text
+
+
+@in_cluster
+async def test_repeated_crashes_lower_the_limit_for_a_while(monkeypatch):
+    monkeypatch.setattr(limits, "RUNNING_MIN", 1)
+    runs = await start_many(LIMIT, worker)
+    for _ in range(2):
+        await asyncio.sleep(5)
+        crash(deployed["cluster"], "bill.run")
+        effects.clear()
+        while not effects:
+            await asyncio.sleep(0.1)
+    await asyncio.sleep(2)
+    assert max(effects) < LIMIT
+
+    await finish(runs)
+    effects.clear()
+    await finish(await start_many(LIMIT, worker))
+    assert max(effects) == LIMIT
+
+
+@in_cluster
+async def test_long_journals_replay_a_few_at_a_time():
+    async def long(_):
+        await asyncio.gather(*(workflow.step("work", work, 0) for _ in range(limits.SHORT_ENTRIES)))
+        effects.append("replayed")
+        await workflow.wait("go")
+
+    runs = await start_many(12, long)
+    await asyncio.sleep(60)
+    signals, per_iteration = asyncio.gather(*(run.signal("go") for run in runs)), []
+    while not signals.done():
+        effects.clear()
+        await asyncio.sleep(0)
+        per_iteration.append(len(effects))
+
+    assert sum(per_iteration) == 12
+    assert max(per_iteration) <= limits.REPLAYS_MAX
