@@ -44,6 +44,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--page", action="store_true", help="write the results to docs/reference/benchmarks.md")
     parser.add_argument("--peers", action="store_true", help="also measure other libraries, if they are installed")
     parser.add_argument("--rounds", type=int, help="the number of rounds (default: 5, or 3 in the overview)")
+    parser.add_argument("--scale", type=float, default=1.0, help="multiply the work per round by this factor")
     parser.add_argument("--quick", action="store_true", help="two short rounds, to check that a benchmark works")
     options = parser.parse_args(arguments)
     if unknown := [name for name in options.names if name not in NAMES]:
@@ -52,6 +53,8 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         options.names = NAMES
     if options.rounds is not None and options.rounds < 1:
         parser.error(f"--rounds must be at least 1, got {options.rounds}")
+    if not options.scale > 0:
+        parser.error(f"--scale must be more than 0, got {options.scale}")
     return options
 
 
@@ -94,7 +97,7 @@ def _effort(options: argparse.Namespace) -> Effort:
     if options.quick:
         return Effort(rounds=2, scale=0.05, peers=options.peers)
     usual = Effort() if options.names or options.page else OVERVIEW_EFFORT
-    return replace(usual, rounds=options.rounds or usual.rounds, peers=options.peers)
+    return Effort(rounds=options.rounds or usual.rounds, scale=options.scale * usual.scale, peers=options.peers)
 
 
 def _with_retries(names: Sequence[str], results: Mapping[str, list[Row] | None]) -> Iterator[str]:

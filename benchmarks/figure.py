@@ -33,14 +33,14 @@ class Figure(float):
     def ratio_to(self, other: Figure) -> Ratio:
         """Divide each round by the same round of `other`."""
         ratio = Ratio(mine / theirs for mine, theirs in zip(self.rounds, other.rounds, strict=True))
-        ratio.is_tie = min(self.rounds) <= max(other.rounds) and min(other.rounds) <= max(self.rounds)
+        ratio.overlaps = min(self.rounds) <= max(other.rounds) and min(other.rounds) <= max(self.rounds)
         return ratio
 
 
 class Ratio(Figure):
     """The median of the ratios of two figures, round by round."""
 
-    is_tie: bool
+    overlaps: bool
     """Whether the ranges of the two figures overlap.
 
     Equal systems have disjoint ranges by chance in 10% of runs with three independent rounds, and in 0.8% with five.

@@ -1,8 +1,8 @@
 """Jobs and outbox: throughput of background jobs and of transfers between grains.
 
-In each round, 200 callers enqueue 2,000 empty jobs for 1,000 grains on one member, with Redis and without fsync.
-Completion includes the enqueueing. A transfer is two transactions, linked by an outbox call. The baseline sends the
-minimal Redis commands and runs nothing. Celery has Redis as the broker, no result backend, one synchronous producer
+In each round, 200 callers enqueue a burst of empty jobs for 1,000 grains on one member, with Redis and without
+fsync. Completion includes the enqueueing. A transfer is two transactions, linked by an outbox call. The baseline sends
+the minimal Redis commands and runs nothing. Celery has Redis as the broker, no result backend, one synchronous producer
 that holds its connection, and one `solo` worker that prefetches 128 jobs, without gossip or heartbeats.
 """
 

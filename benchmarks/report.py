@@ -20,7 +20,8 @@ JSON_FIELDS = ("name", "value", "unit", "floor", "ratio", "target", "met")
 LEGEND = (
     "A figure is the median of alternating rounds, and ± is half their range; without ±, its spread is unknown. "
     "A ratio is the result divided by the baseline in the same round, as a median and a range. "
-    "It is a tie if the ranges of the two figures overlap."
+    "It is a tie if that range includes 1. A question mark means that the ranges of the two figures overlap, "
+    "so the difference may be noise."
 )
 
 
@@ -113,10 +114,11 @@ def quantity(value: float, unit: str) -> str:
 
 
 def ratio_text(ratio: float) -> str:
-    """A ratio with the range of its rounds. A difference that lies within the spread is shown as a tie."""
+    """A ratio with the range of its rounds. A difference within the spread is marked, as `LEGEND` describes."""
     if not (rounds := rounds_of(ratio)):
         return f"{ratio:.2f}"
-    verdict = "tie" if isinstance(ratio, Ratio) and ratio.is_tie else f"{ratio:.2f}"
+    doubt = "?" if isinstance(ratio, Ratio) and ratio.overlaps else ""
+    verdict = "tie" if min(rounds) <= 1 <= max(rounds) else f"{ratio:.2f}{doubt}"
     return f"{verdict} ({min(rounds):.2f} to {max(rounds):.2f})"
 
 

@@ -56,7 +56,7 @@ async def rows(effort: Effort) -> list[Row]:
     async with running(systems) as services:
         loads = {name: Load(service.port, service.path) for name, service in services.items()}
         for load in loads.values():
-            await load.run(64, seconds=60.0, requests_max=effort.operations(COUNTERS))  # creates the counters
+            await load.run(64, seconds=5.0, requests_max=effort.operations(COUNTERS))  # creates the counters
             await load.send_one_key_twice()
         for one in SCENARIOS:
             results = await alternate(loads, effort, one.connections, keyed=one.keyed)

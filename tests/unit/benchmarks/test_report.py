@@ -90,7 +90,7 @@ def test_the_table_says_how_far_a_figure_moved_since_the_baseline():
         ([45, 50, 44], "2.00 (2.00 to 2.50)"),
         ([180, 200, 440], "0.50 (0.25 to 0.50)"),
         ([100, 80, 100], "tie (0.90 to 1.25)"),
-        ([75, 80, 100], "tie (1.10 to 1.25)"),
+        ([75, 80, 100], "1.20? (1.10 to 1.25)"),
     ],
 )
 def test_no_lead_is_shown_within_the_spread(baseline, ratio):
