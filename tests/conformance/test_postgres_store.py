@@ -266,19 +266,19 @@ class Till(Grain):
 
 
 async def test_a_save_without_an_answer_may_have_run(server: PostgresServer, monkeypatch: pytest.MonkeyPatch):
-    execute = asyncpg.Connection.execute
+    fetch = asyncpg.Connection.fetch
 
-    async def lose_answer(connection: Any, query: str, *arguments: Any, **options: Any) -> str:
-        status = await execute(connection, query, *arguments, **options)
+    async def lose_answer(connection: Any, query: str, *arguments: Any, **options: Any) -> Any:
+        rows = await fetch(connection, query, *arguments, **options)
         if "dbgrains_values" in query:
             raise asyncpg.ConnectionDoesNotExistError("lost")
-        return status
+        return rows
 
     async with cluster_on(server.dsn) as cluster:
         till = cluster.grain(Till, uuid.uuid4().hex)
         assert await till.pay_in(5) == 5
         with monkeypatch.context() as lost, pytest.raises(GrainError) as error:
-            lost.setattr(asyncpg.Connection, "execute", lose_answer)
+            lost.setattr(asyncpg.Connection, "fetch", lose_answer)
             await till.pay_in(10)
 
         assert (error.value.outcome, error.value.retryable) == (Outcome.MAY_HAVE_RUN, False)

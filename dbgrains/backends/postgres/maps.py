@@ -1,4 +1,4 @@
-"""The entries of a grain's maps and lists in PostgreSQL. `state` provides the connection, and fences the writes.
+"""Reads and range deletions of a grain's maps and lists. `write_statement` puts and removes single entries.
 
 Most maps are small, so the planner expects every map to be, and sees no harm in reading all of one. The statements
 leave it no such choice: they look up each key separately, not with `= ANY(...)`, and use `ORDER BY ... LIMIT`, not
@@ -30,13 +30,6 @@ _READ_ONE: Final = f"SELECT value FROM dbgrains_entries WHERE {_MAP} AND key = $
 _READ_MANY: Final = f"""
 SELECT wanted, (SELECT value FROM dbgrains_entries WHERE {_MAP} AND key = wanted) FROM unnest($4::bytea[]) AS wanted
 """
-
-_PUT: Final = """
-INSERT INTO dbgrains_entries SELECT $1, $2, $3, * FROM unnest($4::bytea[], $5::bytea[])
-ON CONFLICT (cluster, grain, name, key) DO UPDATE SET value = excluded.value
-"""
-
-_REMOVE: Final = f"DELETE FROM dbgrains_entries WHERE {_MAP} AND key = $4"
 
 _DROP_OLDEST: Final = f"""
 DELETE FROM dbgrains_entries WHERE {_MAP} AND key >= '' AND key < coalesce(
@@ -86,17 +79,11 @@ class StoredMap:
         query = f"SELECT count(*) FROM dbgrains_entries WHERE {within}"
         return len(full) * PIECE + int(await self._connection.fetchval(query, *self._map, *bounds))
 
-    async def change(self, change: MapWrite) -> None:
+    async def delete_range(self, change: MapWrite) -> None:
         if change.clears:
             await self.clear()
         if change.drops_before is not None:
             await self._connection.execute(_DROP_OLDEST, *self._map, change.drops_before, change.drops_max)
-        if kept := {key: value for key, value in change.entries.items() if value is not None}:
-            await self._connection.execute(_PUT, *self._map, list(kept), list(kept.values()))
-        removed = [(*self._map, key) for key, value in change.entries.items() if value is None]
-        for first in range(0, len(removed), SCAN_MAX):  # each batch has its own timeout
-            statement = await self._connection.prepare(_REMOVE, name="")
-            await statement.executemany(removed[first : first + SCAN_MAX])
 
     async def clear(self) -> None:
         async for piece in self._pieces(KeyRange()):
