@@ -28,6 +28,7 @@ NAMES: Final = (
     "large_topic",
     "large_database",
     "failover",
+    "overload",
     "pubsub",
     "many_subscribers",
     "identity",

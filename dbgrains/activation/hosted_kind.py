@@ -88,6 +88,7 @@ class HostedKind:
         self.parked = QueueLimit(system, config, f"for activations of kind {kind.name!r}")
         self.empty_queue: RequestQueue[Queued] = RequestQueue(self.parked)
         """Shared by the pending identities that have never had a parked request. Nothing is added to it."""
+        self.shed_count = 0
         self.started_count = 0
         self.failed_count = 0
         self.failed_writes = {"error": 0, "fenced": 0, "conflict": 0, "lost": 0}
@@ -341,6 +342,8 @@ class PendingActivation:
         item = next((item for item in self.parked if item[1] is sender), None)
         if item is None:
             return False
+        if is_abandoned(sender, item[3], self.hosted.activator.system.now()):
+            self.hosted.activator.shedder.missed(self.identity, item[0])
         self._notify_capacity()
         return self.parked.remove(item)
 
@@ -385,6 +388,7 @@ class PendingActivation:
             if not is_abandoned(sender, deadline, now):
                 unexpired.append(item)
             elif isinstance(sender, ReplyTo):  # an idempotency cache, for one, records which requests ran
+                self.hosted.activator.shedder.missed(self.identity, message)
                 sender.fail(turn_not_reached(type(message).__name__, f"{self.hosted.name}/{self.identity:.80}"))
         return unexpired
 

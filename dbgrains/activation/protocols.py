@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from dbgrains.activation.activation import GrainCell
+    from dbgrains.activation.shedding import LoadShedder
     from dbgrains.activation.turn import Turn
     from dbgrains.actor.mailbox import Queued
     from dbgrains.actor.process import Headers, Sender
@@ -34,6 +35,7 @@ class ActivationHost(Protocol):
     system: ActorSystem
     config: ClusterConfig
     outbound: Outbound
+    shedder: LoadShedder
     around_job: AroundJob | None
     may_be_last: Callable[[str], bool]
 

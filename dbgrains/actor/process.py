@@ -203,6 +203,10 @@ class Process:
         """
         raise NotImplementedError
 
+    def try_shed(self, item: tuple[object, Sender, Headers | None, float | None], waited_s: float = 0.0) -> bool:
+        """Fail a request and return True if it would not finish in time. `waited_s` is its time in a link's buffer."""
+        return False
+
     def right_for(self, message: object) -> Right | None:
         """The permission that a cluster client needs to send `message` here, or None if it needs none.
 

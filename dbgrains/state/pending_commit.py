@@ -11,10 +11,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from dbgrains.activation.job_attempt import OUTBOX_HEADER
+from dbgrains.activation.job_attempt import OUTBOX_HEADER, REMINDER_HEADER
 from dbgrains.activation.turn import RunningTurns
 from dbgrains.actor.process import CHAIN_HEADER, Headers
-from dbgrains.reminders.calls import REMINDER_HEADER
 
 
 class PendingCommit:

@@ -130,6 +130,10 @@ def _started(cluster: Cluster) -> Iterable[Sample]:
     return [({"kind": kind.name}, kind.started_count) for kind in _hosted(cluster)]
 
 
+def _shed(cluster: Cluster) -> Iterable[Sample]:
+    return [({"kind": kind.name}, kind.shed_count) for kind in _hosted(cluster)]
+
+
 def _failed(cluster: Cluster) -> Iterable[Sample]:
     return [({"kind": kind.name}, kind.failed_count) for kind in _hosted(cluster)]
 
@@ -342,6 +346,14 @@ METRICS: Final = (
         "Active grains on this member",
         _activations,
         labels="kind",
+    ),
+    Metric(
+        "dbgrains_calls_shed",
+        Type.COUNTER,
+        "Calls rejected before they started because this member was overloaded",
+        _shed,
+        labels="kind",
+        alert="any increase",
     ),
     Metric(
         "dbgrains_activations_started",

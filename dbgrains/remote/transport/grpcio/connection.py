@@ -16,6 +16,15 @@ from dbgrains.util.tasks import new_task
 
 _EOF: Final[Any] = vars(aio)["EOF"]  # missing from the type stubs
 
+READ_AHEAD_S: Final = 0.25
+"""The time between two read-aheads, and the longest that one may take."""
+
+READ_AHEAD_BYTES: Final = 4 * 1024 * 1024
+
+READ_S: Final = 0.002
+READ_ITERATIONS: Final = 4
+"""A read that takes longer than both this time and these event-loop iterations is waiting for the peer."""
+
 
 class _StreamEnd(Arrivals):
     """One end of a stream.
@@ -57,14 +66,43 @@ class _StreamEnd(Arrivals):
         self.end(reason)
 
     async def _read_all(self) -> None:
+        now = asyncio.get_running_loop().time
+        read_ahead_at = now() + READ_AHEAD_S
         try:
-            while (frame := await self._stream.read()) is not _EOF:
+            frame = await self._stream.read()
+            while frame is not _EOF:
                 self.arrived(frame)
                 await self._resumed.wait()
+                if now() < read_ahead_at:
+                    frame = await self._stream.read()
+                else:
+                    frame = await self._read_ahead()
+                    read_ahead_at = now() + READ_AHEAD_S
         except Exception as error:  # noqa: BLE001  grpcio's exceptions have no common base class
             self.fail(self._broke(error))
         else:
             self.end(None)
+
+    async def _read_ahead(self) -> Any:
+        """Take all frames that wait inside grpcio, and only then deliver them. Returns the result of the next read.
+
+        A read takes several event-loop iterations, so a busy member reads more slowly than its peer writes. The backlog
+        would stay inside grpcio, where its age is unknown and its deadlines do not run.
+        """
+        now = asyncio.get_running_loop().time
+        until, size = now() + READ_AHEAD_S, 0
+        frames: list[bytes] = []
+        read = new_task(self._stream.read(), name="dbgrains-grpc-read")
+        try:
+            while size < READ_AHEAD_BYTES and now() < until and await _has_frame_soon(read):
+                frames.append(read.result())
+                size += len(frames[-1])
+                read = new_task(self._stream.read(), name="dbgrains-grpc-read")
+            for frame in frames:
+                self.arrived(frame)
+            return await read
+        finally:
+            read.cancel()
 
     async def _write(self, frame: bytes, previous: asyncio.Task[None] | None) -> None:
         if previous is not None:  # a link sends its last frame without waiting for `on_capacity`
@@ -145,6 +183,15 @@ class ServerConnection(_StreamEnd):
             await self._flush()
         finally:
             await self._cancel_tasks()
+
+
+async def _has_frame_soon(read: asyncio.Task[Any]) -> bool:
+    await asyncio.wait({read}, timeout=READ_S)
+    for _ in range(READ_ITERATIONS):
+        if read.done():
+            return read.exception() is None and read.result() is not _EOF
+        await asyncio.sleep(0)
+    return False
 
 
 def _describe(error: Exception) -> str:
