@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import signal
 import statistics
 import sys
 import tempfile
@@ -103,7 +104,7 @@ class _Drain:
             await self._call_during(tasks.create_task(self._watch_progress()))
             for member in members:
                 member.cancel()
-        self._outcome.lapses = len(self._lapses.read_bytes().splitlines())
+        self._outcome.lapses += len(self._lapses.read_bytes().splitlines())
         return self._outcome
 
     async def _seed(self) -> None:
@@ -133,9 +134,13 @@ class _Drain:
             async with member:
                 try:
                     await self._until_out_of_memory(psutil.Process(member.pid))
+                    self._outcome.kills += 1
+                except psutil.NoSuchProcess:
+                    if await member.wait(START_S) != -signal.SIGALRM:
+                        raise
+                    self._outcome.lapses += 1  # the hard fence ends a member that is blocked beyond its lease
                 finally:
                     member.kill()
-            self._outcome.kills += 1
 
     async def _until_out_of_memory(self, process: psutil.Process) -> None:
         resident_mb = 0.0

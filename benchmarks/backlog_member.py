@@ -39,7 +39,7 @@ class Subscription(Grain):
         await asyncio.sleep(delay_s)
         return await workflow.step("charge", charge, held_bytes, step_s)
 
-    @workflow
+    @workflow(steps_max=STEPS_MAX)
     async def renew_limited(self, delay_s: float, held_bytes: int, step_s: float) -> int:
         await asyncio.sleep(delay_s)
         return await workflow.step("charge", charge, held_bytes, step_s)

@@ -44,6 +44,7 @@ NAMES: Final = (
     "find",
     "reminders",
     "outbox",
+    "cheap_jobs",
     "backlog",
     "heavy_steps",
     "storage",

@@ -24,8 +24,8 @@ class Order(Grain):
     async def fail(self) -> None:
         raise GrainError("declined")
 
-    async def work(self) -> None:
-        await asyncio.sleep(1000)
+    async def work(self, seconds: float = 1000) -> None:
+        await asyncio.sleep(seconds)
 
     async def wait(self) -> None:
         await self.outbox.wait("approval", timeout=timedelta(minutes=30))
@@ -119,17 +119,18 @@ def test_jobs_that_run_wait_or_retry_are_no_backlog():
 @pytest.mark.parametrize(("identities", "jobs_max"), [("aaa", None), ("abc", 1)], ids=["mailbox", "slot"])
 def test_the_backlog_is_as_old_as_its_oldest_queued_job(identities, jobs_max):
     async def scenario():
-        async with Cluster("shop", kinds=[Order.kind(jobs_max=jobs_max)]) as cluster:
+        reminders = Reminders(MemoryReminderStore(), call_timeout_s=25)
+        async with Cluster("shop", kinds=[Order.kind(jobs_max=jobs_max)], extensions=[reminders]) as cluster:
             for identity in identities:
-                await cluster.outbox.call(cluster.grain(Order, identity).work)
+                await cluster.outbox.call(cluster.grain(Order, identity).work, 60)
                 await asyncio.sleep(10.1)
             total, _ = await read_job_problems(cluster)
             assert await backlog_age_s(cluster) == total.backlog_age_s == 20
 
-            await asyncio.sleep(799)
-            assert await backlog_age_s(cluster) == 820
+            await asyncio.sleep(19)  # a job that timed out in the mailbox still counts
+            assert await backlog_age_s(cluster) == 40
 
-            await asyncio.sleep(5000)
+            await asyncio.sleep(150)
             assert await backlog_age_s(cluster) == 0
 
     virtual_clock.run(scenario())
