@@ -39,8 +39,8 @@ from dbgrains import (
 from dbgrains.backends.postgres import maps as postgres_maps
 from dbgrains.backends.postgres import pool as postgres_pool
 from dbgrains.backends.postgres import reminders as postgres_reminders
-from dbgrains.interfaces.state_store import KeyRange, MapWrite, Write
-from dbgrains.model.identity import shard_of
+from dbgrains.interfaces.state_store import KeyRange, MapWrite, ReminderWrite, Write
+from dbgrains.model.identity import ClusterIdentity, shard_of
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.waiting import until
 from tests.conformance.test_state_store import Activation
@@ -230,6 +230,20 @@ async def test_maps_work_behind_pgbouncer(database: Any, pgbouncer: str):
     found = await asyncio.gather(*(store.read(Activation(1), "prices", [b"pot", b"tea"]) for _ in range(200)))
 
     assert found == [[None, b"3"]] * 200
+    await store.detach()
+
+
+async def test_batches_work_behind_pgbouncer(database: Any, pgbouncer: str):
+    store = store_on(database.dsn + pgbouncer, timeout_s=20)
+    grains = [Activation(1, cluster_identity=ClusterIdentity("k", str(number))) for number in range(300)]
+    put = Write({"v": b"1"}, reminders={"job": ReminderWrite(due_us=1, at_us=1)})
+    forget = Write(reminders={"job": ReminderWrite()}, forgets=True)
+    await store.pool.open()
+
+    for version, write in enumerate([put, forget]):
+        await asyncio.gather(*(store.write(grain, version, write) for grain in grains))
+
+        assert [one.values for one in await asyncio.gather(*map(store.open, grains))] == [write.values] * 300
     await store.detach()
 
 
