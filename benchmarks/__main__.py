@@ -20,10 +20,10 @@ from benchmarks.isolated import run_isolated
 from benchmarks.questions import NAMES, Effort, describe
 from benchmarks.report import LEGEND, Row, print_table, read_baseline, write_json
 
-OVERVIEW: Final = ("local_request", "remote_request", "durable_http", "workflows", "outbox", "long_workflows", "memory")
+OVERVIEW: Final = ("local_request", "remote_request", "outbox", "durable_http", "workflows")
 """The benchmarks that run if none is named."""
 
-OVERVIEW_EFFORT: Final = Effort(rounds=3, scale=0.5)
+OVERVIEW_EFFORT: Final = Effort(rounds=3, scale=0.2)
 
 OVERVIEW_S: Final = 200.0
 """The time limit for the overview. It leaves `make bench` time to install a fresh clone within five minutes."""

@@ -47,8 +47,13 @@ def _child(name: str, effort: Effort, timeout_s: float | None, results: Connecti
     )
 
     async def measure() -> list[Row]:
-        async with asyncio.timeout(timeout_s):
-            return await question(name)(effort)
+        try:
+            async with asyncio.timeout(timeout_s) as limit:
+                return await question(name)(effort)
+        except TimeoutError:
+            if limit.expired():
+                sys.exit(f"{name} timed out after {timeout_s:.0f} s")
+            raise
 
     with results:
         results.send(uvloop.run(measure()))

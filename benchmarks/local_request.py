@@ -20,6 +20,8 @@ from benchmarks.questions import Effort
 from benchmarks.report import Row, Target, quantity, ratio_text
 from benchmarks.runner import Case, Result, Sample, callers, interleave, measured
 from dbgrains.api.cluster import Cluster
+from dbgrains.config.cluster import ClusterConfig
+from dbgrains.config.membership import FailureDetectionConfig
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 
 CALLERS: Final = 256
@@ -91,7 +93,9 @@ async def rows(effort: Effort) -> list[Row]:
 async def measure(effort: Effort) -> dict[str, Result]:
     """Ours, the baselines and the peers, in alternating rounds."""
     others = peers.installed_peers() if effort.peers else []  # before the member starts: imports block the loop
-    cluster = Cluster(name="bench", lookup=SingleNodeIdentityLookup(), kinds=kinds())
+    detection = FailureDetectionConfig(stalled_after_s=TIMEOUT_S)  # the callers saturate the loop
+    config = ClusterConfig(failure_detection=detection)
+    cluster = Cluster(name="bench", config=config, lookup=SingleNodeIdentityLookup(), kinds=kinds())
     actors = BareActors(nothing)
     message = Increment()
     identities = [f"counter-{number}" for number in range(GRAINS)]

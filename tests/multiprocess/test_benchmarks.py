@@ -69,7 +69,7 @@ async def test_an_unknown_benchmark_is_refused_with_those_that_there_are():
 
 def test_a_benchmark_that_times_out_is_reported_as_failed(capfd):
     assert run_isolated("gateway", Effort(), timeout_s=0) is None
-    assert "TimeoutError" in capfd.readouterr().err
+    assert capfd.readouterr().err.startswith("gateway timed out after 0 s\ngateway failed")
 
 
 @pytest.mark.skipif(shutil.which("wrk") is None, reason="wrk is not installed")
