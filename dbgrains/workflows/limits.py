@@ -79,9 +79,9 @@ class WorkflowLimits:
         return True
 
     def recover(self) -> None:
-        """Called periodically. A lowered limit rises only slowly while the backlog lasts."""
+        """Called periodically. A lowered limit rises only slowly while much of it is in use."""
         limit = self.runs.limit
-        self.runs.resize(min(RUNNING_MAX, limit + 1 if self.runs.is_full else ceil(limit * RECOVERY)))
+        self.runs.resize(min(RUNNING_MAX, limit + 1 if 2 * self.runs.in_use >= limit else ceil(limit * RECOVERY)))
 
 
 class Permits:
@@ -96,12 +96,12 @@ class Permits:
         self._waiters = OrderedDict[object, dict[StepSlot, asyncio.Event]]()
 
     @property
-    def is_full(self) -> bool:
-        return len(self._holders) >= self.limit
+    def in_use(self) -> int:
+        return len(self._holders)
 
     def request(self, owner: object, slot: StepSlot, *, is_urgent: bool) -> asyncio.Event | None:
         """Take a permit, or return an event that is set when the request is granted or released."""
-        if owner in self._holders or not self.is_full:
+        if owner in self._holders or self.in_use < self.limit:
             self._holders.setdefault(owner, set()).add(slot)
             return None
         event = self._waiters.setdefault(owner, {}).setdefault(slot, asyncio.Event())
@@ -126,7 +126,7 @@ class Permits:
         self._grant()
 
     def _grant(self) -> None:
-        while self._waiters and not self.is_full:
+        while self._waiters and self.in_use < self.limit:
             owner, waiting = self._waiters.popitem(last=False)
             self._holders[owner] = set(waiting)
             for event in waiting.values():

@@ -1,6 +1,8 @@
 """The limits on running runs, steps, replays and the starts of children."""
 
 import asyncio
+import gc
+import weakref
 from contextlib import suppress
 from datetime import timedelta
 from functools import wraps
@@ -8,6 +10,7 @@ from functools import wraps
 import pytest
 
 from dbgrains import Cluster, ConfigError, Grain, workflow
+from dbgrains.activation.hosted_grain import grain_in
 from dbgrains.reminders import intake
 from dbgrains.testing import virtual_clock
 from dbgrains.workflows import host, limits
@@ -176,6 +179,22 @@ async def test_called_grains_can_await_runs_of_the_workflow():
     await finish(await start_many(10, waiter))
 
     assert len(effects) == 10
+
+
+@in_cluster
+async def test_a_woken_run_is_freed_without_a_collection():
+    await start_many(1, sleeper)
+    await asyncio.sleep(70)
+    (grain,) = map(grain_in, deployed["cluster"]._hosted["bill.run"].active.values())
+    parts = [weakref.ref(grain), weakref.ref(grain._driver)]
+    del grain
+    gc.disable()
+    try:
+        await asyncio.sleep(60)
+        await finish(await start_many(1, sleeper))  # workers and queues refer to their latest call
+        assert [part() for part in parts] == [None, None]
+    finally:
+        gc.enable()
 
 
 async def occupy_the_slot():
