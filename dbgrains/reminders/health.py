@@ -79,6 +79,8 @@ class JobHealth:
 
     async def _collect(self) -> JobProblems:
         report = JobProblems({one.value: 0 for one in JobProblem}, {one.value: [] for one in JobProblem}, 0.0)
+        for longest_wait_s in self._reminders.intake.longest_waits.values():
+            report.include_backlog(int(longest_wait_s()))
         async for row in self._not_running():
             problem = self._problem_of(row)
             if problem in (None, JobProblem.OVERDUE) and not row.failures:

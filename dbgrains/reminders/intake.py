@@ -9,6 +9,7 @@ calls in flight, a method that only waits delays nothing.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from math import ceil
 from typing import TYPE_CHECKING, Final
@@ -48,6 +49,8 @@ class Intake:
 
     def __init__(self, store: ReminderStore) -> None:
         self._store = store
+        self.longest_waits: dict[str, Callable[[], float]] = {}
+        """By workflow, the seconds for which a step has been waiting for a slot. To its queue, the run seems busy."""
         self._lock = asyncio.Lock()
         self._batch_size = self._left = BATCH_MIN
         self._batch_began_at = 0.0

@@ -566,7 +566,7 @@ METRICS: Final = (
     Metric(
         "dbgrains_jobs_backlog_age_seconds",
         Type.GAUGE,
-        "Longest time that a due job, reminder or workflow run in this member's queues has been waiting to start. "
+        "Longest time that a due job, reminder, workflow run or step of this member has been waiting to start. "
         "Retries do not count",
         _jobs(lambda report: report.backlog_age_s or 0.0),
         unit="s",

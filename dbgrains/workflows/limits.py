@@ -66,6 +66,11 @@ class WorkflowLimits:
             )
         self.new_runs.add(run)
 
+    def longest_wait_s(self) -> float:
+        """The time for which the oldest queued attempt has been waiting for its slot."""
+        slots = [*self.runs.waiting, *(self.steps.waiting if self.steps else ())]
+        return max((slot.loop.time() - slot.created_at for slot in slots if slot.is_queued), default=0.0)
+
     def note_losses(self, losses: int) -> bool:
         """Lower the limit for a run that has lost its member repeatedly, perhaps to a lack of memory. True if it did.
 
@@ -98,6 +103,10 @@ class Permits:
     @property
     def in_use(self) -> int:
         return len(self._holders)
+
+    @property
+    def waiting(self) -> list[StepSlot]:
+        return [slot for slots in self._waiters.values() for slot in slots]
 
     def request(self, owner: object, slot: StepSlot, *, is_urgent: bool) -> asyncio.Event | None:
         """Take a permit, or return an event that is set when the request is granted or released."""
@@ -142,6 +151,7 @@ class StepSlot:
         if is_function and limits.steps is not None:
             self._needs.insert(0, (limits.steps, object()))
         self.loop = asyncio.get_running_loop()
+        self.created_at = self.loop.time()
         self.is_queued = False
         """True while the attempt waits to start."""
         self._started_at = inf

@@ -7,7 +7,7 @@ from datetime import timedelta
 
 import pytest
 
-from dbgrains import Cluster, Grain, GrainError, MemoryReminderStore, Reminders, State
+from dbgrains import Cluster, Grain, GrainError, MemoryReminderStore, Reminders, State, workflow
 from dbgrains.cli.doctor.jobs import examine_jobs
 from dbgrains.management.client.reminders import read_job_problems
 from dbgrains.reminders.health import CACHE_S, PAGES_MAX
@@ -36,6 +36,17 @@ class Order(Grain):
 
 class OldOrder(Grain, kind="order"):
     async def renamed(self) -> None: ...
+
+
+async def charge() -> None:
+    await asyncio.sleep(50)
+
+
+class Plan(Grain):
+    @workflow(steps_max=1)
+    async def renew(self) -> None:
+        await asyncio.sleep(30)
+        await workflow.step("charge", charge)
 
 
 def job_metrics(cluster):
@@ -132,6 +143,17 @@ def test_the_backlog_is_as_old_as_its_oldest_queued_job(identities, jobs_max):
 
             await asyncio.sleep(150)
             assert await backlog_age_s(cluster) == 0
+
+    virtual_clock.run(scenario())
+
+
+def test_due_runs_beyond_the_limit_are_a_backlog():
+    async def scenario():
+        async with Cluster("shop", kinds=[Plan]) as cluster:
+            for number in range(10):
+                await cluster.grain(Plan, str(number)).renew.start()
+            await asyncio.sleep(70.5)
+            assert await backlog_age_s(cluster) == 40
 
     virtual_clock.run(scenario())
 
