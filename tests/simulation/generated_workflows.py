@@ -150,12 +150,13 @@ class Program:
         requests = [partial(run.signal, "go", number, key=str(number)) for number in range(2)]
         for number in range(restarts, 0, -1):
             requests += [partial(run.signal, "countdown", number, key=str(number))] * 2
+        signals = list(requests)
         if self._is_cancelled:
             requests.insert(self._draw.randrange(len(requests) + 1), run.cancel)
         for request in requests:
             await asyncio.sleep(self._draw.uniform(0, 2))
             await insist(request)
-        await retry_failures(run)
+        await retry_failures(run, signals)
         found = await self._check(cluster, self._name)
         for child in list(self.traces)[1:]:
             found += await self._check(cluster, child)
@@ -177,7 +178,7 @@ class Program:
 programs: dict[str, Program] = {}
 
 
-async def retry_failures(run) -> None:
+async def retry_failures(run, signals) -> None:
     """Retry a run as soon as it fails, so that the faults hit its retries too."""
     retries = 0
     for _ in range(PATIENCE_S):
@@ -187,6 +188,8 @@ async def retry_failures(run) -> None:
         if state == "failed":
             retries += 1
             await insist(partial(run.retry, failed=True))
+            for signal in signals:  # the run has rejected those that arrived while it was failed
+                await insist(signal)
         await asyncio.sleep(1)
 
 
