@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
@@ -214,6 +215,14 @@ def test_a_command_that_waits_while_nothing_is_answered_is_not_sent():
         assert [client.sent for client in world.clients] == [[[(0,)]]]
 
     virtual_clock.run(story())
+
+
+async def test_a_blocked_event_loop_fails_no_unsent_command():
+    async with World(lambda words: "done").queue() as queue:
+        await queue.send(Command(("first",)))
+        asyncio.get_running_loop().call_soon(time.sleep, 1.5 * TIMEOUT_S)
+
+        assert await queue.send(Command(("second",))) == "done"
 
 
 def test_commands_that_come_later_give_no_time_to_one_that_is_not_answered():
