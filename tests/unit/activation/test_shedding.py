@@ -16,7 +16,7 @@ from dbgrains import DbgrainsError, Grain, Outcome, State, idempotent, oneway, w
 from dbgrains.asgi import gateway
 from dbgrains.backends.memory.database import MemoryDatabase
 from dbgrains.config import ClusterConfig
-from dbgrains.errors import OverloadedError
+from dbgrains.errors import OverloadedError, StorageUnavailableError
 from dbgrains.telemetry.metrics import METRICS
 from dbgrains.testing import virtual_clock
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
@@ -80,11 +80,15 @@ class BusyDatabase(MemoryDatabase):
     def __init__(self):
         super().__init__(virtual_clock.VirtualClock().wall)
         self.disks, self.write_s = asyncio.Semaphore(1), 1 / CAPACITY
+        self.failing_writes = 0
 
     async def perform(self, verb, step, timeout_s):
         if verb == "write":
             async with self.disks:
                 await asyncio.sleep(self.write_s)
+            if self.failing_writes:
+                self.failing_writes -= 1
+                raise StorageUnavailableError("no answer")
         return await super().perform(verb, step, timeout_s)
 
 
@@ -148,6 +152,16 @@ async def test_an_overloaded_member_serves_its_capacity(is_local):
 
         await asyncio.sleep(3)
         assert await burst(lambda name: caller.grain(Till, name, timeout=2).add(), 90) == {"ok": 90}
+
+
+@in_virtual_time
+async def test_a_brief_outage_does_not_shed_a_burst():
+    async with a_shop() as shop:
+        shop.site.database.failing_writes = CAPACITY
+        calls = (shop.client.grain(Till, str(number % GRAINS), timeout=60).add() for number in range(3 * GRAINS))
+        outcomes = Counter(await asyncio.gather(*map(outcome_of, calls)))
+
+        assert outcomes == {"ok": 3 * GRAINS - CAPACITY, Outcome.MAY_HAVE_RUN: CAPACITY}
 
 
 @in_virtual_time
