@@ -27,6 +27,9 @@ RUNNING_MIN: Final = 10
 LOWERING: Final = 0.8
 RECOVERY: Final = 1.1
 
+STALL_S: Final = 60.0
+"""If no queued run starts for this long, the calls in flight may be waiting for one, such as the holder of a lock."""
+
 REPLAYS_MAX: Final = 4
 SHORT_ENTRIES: Final = 20
 """Longer journals queue for their replay. Together they would block the event loop until the lease expired."""
@@ -55,6 +58,8 @@ class WorkflowLimits:
         self.steps = None if steps_max is None else Permits(steps_max)
         self.new_runs: set[object] = set()
         """The runs that have been running since their start. Only they delay further starts; a backlog does not."""
+        self._first_queued: StepSlot | None = None
+        self._first_since = 0.0
 
     def admit(self, run: object) -> None:
         """Count a new run. Raises OverloadedError, which callers retry until their deadline."""
@@ -70,6 +75,12 @@ class WorkflowLimits:
         """The time for which the oldest queued attempt has been waiting for its slot."""
         slots = [*self.runs.waiting, *(self.steps.waiting if self.steps else ())]
         return max((slot.loop.time() - slot.created_at for slot in slots if slot.is_queued), default=0.0)
+
+    def check_stalled(self, now: float) -> bool:
+        """Called periodically. True if the queue of runs has not moved for `STALL_S`."""
+        if (first := self.runs.first_waiting) is not self._first_queued:
+            self._first_queued, self._first_since = first, now
+        return first is not None and now - self._first_since >= STALL_S
 
     def note_losses(self, losses: int) -> bool:
         """Lower the limit for a run that has lost its member repeatedly, perhaps to a lack of memory. True if it did.
@@ -107,6 +118,10 @@ class Permits:
     @property
     def waiting(self) -> list[StepSlot]:
         return [slot for slots in self._waiters.values() for slot in slots]
+
+    @property
+    def first_waiting(self) -> StepSlot | None:
+        return next((slot for slots in self._waiters.values() for slot in slots), None)
 
     def request(self, owner: object, slot: StepSlot, *, is_urgent: bool) -> asyncio.Event | None:
         """Take a permit, or return an event that is set when the request is granted or released."""

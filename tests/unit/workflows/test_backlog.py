@@ -9,7 +9,7 @@ from functools import wraps
 
 import pytest
 
-from dbgrains import Cluster, ConfigError, Grain, workflow
+from dbgrains import Cluster, ConfigError, Grain, reentrant, workflow
 from dbgrains.activation.hosted_grain import grain_in
 from dbgrains.reminders import intake
 from dbgrains.testing import virtual_clock
@@ -40,6 +40,14 @@ class Bill(Grain):
 
     async def charge(self) -> None:
         await work()
+
+    @reentrant
+    async def lock(self) -> None:
+        await deployed["lock"].acquire()
+
+    @reentrant
+    async def unlock(self) -> None:
+        deployed["lock"].release()
 
     async def await_run(self) -> None:
         await self.context.cluster.grain(Bill, "other").run("sleeper")
@@ -179,6 +187,21 @@ async def test_called_grains_can_await_runs_of_the_workflow():
     await finish(await start_many(10, waiter))
 
     assert len(effects) == 10
+
+
+@pytest.mark.parametrize("script", [worker, sleeper])
+@in_cluster
+async def test_calls_that_await_a_lock_let_its_holder_finish(script):
+    async def exclusive(self):
+        await asyncio.sleep(60)
+        await self.lock()
+        await script(self)
+        await self.unlock()
+
+    deployed["lock"] = asyncio.Lock()
+    await finish(await start_many(3 * LIMIT, exclusive))
+
+    assert effects == [1] * 3 * LIMIT
 
 
 @in_cluster
