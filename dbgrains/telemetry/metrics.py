@@ -193,6 +193,14 @@ def _lookup(name: str) -> Callable[[Cluster], Iterable[Sample]]:
     return read
 
 
+def _lease_left(cluster: Cluster) -> Iterable[Sample]:
+    """With a lookup that is based on views, the member's registration is its lease."""
+    node = cluster._node
+    if node is None or node.registration is None or not node.uses_views:
+        return _lookup("lease_left_s")(cluster)
+    return [({}, max(0.0, node.registration.valid_until - node.registration.boottime()))]
+
+
 def _shards(cluster: Cluster) -> Iterable[Sample]:
     states = {} if cluster.is_client else getattr(cluster.lookup, "shard_states", {})
     return [({"state": state}, count) for state, count in states.items()]
@@ -466,7 +474,7 @@ METRICS: Final = (
         "dbgrains_lease_left_seconds",
         Type.GAUGE,
         "Remaining validity of this member's lease",
-        _lookup("lease_left_s"),
+        _lease_left,
         unit="s",
         alert="0: its grains are suspended",
     ),

@@ -113,6 +113,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} jobs of {{ $labels.cluster }} are overdue: see dbgrains doctor"
+      - alert: DbgrainsCallsShed
+        expr: sum by (cluster, namespace) (rate(dbgrains_calls_shed_total[3m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.cluster }} keeps shedding calls: add members or database capacity"
       - alert: DbgrainsBacklogOld
         expr: max by (cluster, namespace) (dbgrains_jobs_backlog_age_seconds) > 300
         for: 2m

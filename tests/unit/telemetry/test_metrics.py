@@ -23,6 +23,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from dbgrains import ActivationFailedError, Cluster, ClusterConfig, ConfigError, Grain
 from dbgrains.asgi import health_app
+from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
 from dbgrains.telemetry import metrics
 from dbgrains.telemetry.opentelemetry import observe
 from dbgrains.telemetry.prometheus import ClusterCollector, MetricsServer, page
@@ -102,6 +103,15 @@ async def test_metrics_show_a_turn_that_hangs_and_the_messages_behind_it():
     assert found["dbgrains_shards/open"] == 1
     assert found["dbgrains_lease_left_seconds"] > 0
     assert samples(page(member), "test")["dbgrains_activations_ended_total/till/member left"] == 1
+
+
+async def test_a_registration_is_reported_as_the_lease():
+    config = ClusterConfig()
+    async with (
+        EmbeddedRedis(skip_quarantine=True) as redis,
+        Cluster("shop", kinds=[Cart], redis=redis.url, lookup=PartitionIdentityLookup(), config=config) as cluster,
+    ):
+        await until(lambda: 0 < samples(page(cluster), "shop")["dbgrains_lease_left_seconds"] <= config.lease.ttl_s)
 
 
 async def test_redis_is_measured_by_operation():

@@ -81,6 +81,7 @@ def test_the_alerts_tell_what_they_are_meant_to_tell(tmp_path: Path):
         ),
         series('dbgrains_jobs_backlog_age_seconds{cluster="shop", instance="a"}', "0+60x15"),
         series('dbgrains_jobs_backlog_age_seconds{cluster="shop", instance="b"}', "200x15"),
+        series('dbgrains_calls_shed_total{cluster="shop", instance="a", kind="cart"}', "0+60x15"),
         series('dbgrains_workflow_runs{cluster="shop", workflow="order.fulfil", state="waiting"}', "9x9"),
         series('dbgrains_workflow_runs{cluster="shop", workflow="order.fulfil", state="blocked"}', "0 0 2x7"),
         series('dbgrains_workflow_runs{cluster="shop", workflow="order.fulfil", state="declined"}', "5x15"),
@@ -110,6 +111,10 @@ def test_the_alerts_tell_what_they_are_meant_to_tell(tmp_path: Path):
             12,
             "4 jobs of shop name a method that no member has: see dbgrains doctor",
             severity="warning",
+        ),
+        alert("DbgrainsCallsShed", 4),
+        alert(
+            "DbgrainsCallsShed", 9, "shop keeps shedding calls: add members or database capacity", severity="warning"
         ),
         alert("DbgrainsBacklogOld", 7),
         alert(
