@@ -6,6 +6,7 @@ For empty jobs, one `solo` worker with a large prefetch uses a third less CPU th
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import sys
 from collections.abc import AsyncIterator
@@ -15,8 +16,10 @@ from functools import partial
 from celery import Celery
 
 from benchmarks.outbox import JobQueue
+from dbgrains.cluster.garbage_collection import THRESHOLD
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
 
+gc.set_threshold(*THRESHOLD)  # for the worker, as a cluster does for its process
 app = Celery("jobs", broker=os.environ.get("CELERY_BROKER_URL"))
 
 

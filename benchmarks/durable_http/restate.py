@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import subprocess
 import sys
@@ -31,6 +32,7 @@ from benchmarks.durable_http.service import (
     Service,
     post,
 )
+from dbgrains.cluster.garbage_collection import THRESHOLD
 from dbgrains.testing.member_process import MemberProcess, announce, parent_gone
 from dbgrains.testing.redis_server import DIES_WITH_US, free_port
 
@@ -162,4 +164,5 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
+    gc.set_threshold(*THRESHOLD)
     uvloop.run(main())

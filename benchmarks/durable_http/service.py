@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import logging
 import socket
@@ -15,6 +16,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import structlog
 import uvicorn
 
+from dbgrains.cluster.garbage_collection import THRESHOLD
 from dbgrains.testing.member_process import announce, parent_gone
 
 COUNTERS: Final = 1000
@@ -100,6 +102,7 @@ async def serve_and_sweep(app: Any, sweep: Callable[[], Awaitable[object]]) -> N
 
 async def serve(app: Any) -> None:
     """Serve `app` with uvicorn in a child process. Announce the port, and stop when the parent exits."""
+    gc.set_threshold(*THRESHOLD)
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
     server = uvicorn.Server(uvicorn.Config(app, http="httptools", log_level="warning", access_log=False))
     with socket.create_server(("127.0.0.1", 0)) as listener:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -11,6 +12,7 @@ import uvloop
 from lapinbeam import Node, Supervisor, actor, current_message
 
 from benchmarks.remote_peers import COUNTERS, Increment
+from dbgrains.cluster.garbage_collection import THRESHOLD
 from dbgrains.testing.member_process import announce, parent_gone
 from dbgrains.testing.redis_server import free_port
 
@@ -48,4 +50,5 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
+    gc.set_threshold(*THRESHOLD)
     uvloop.run(main())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import signal
 import sys
@@ -12,6 +13,7 @@ from contextlib import asynccontextmanager
 from thespian.actors import Actor, ActorSystem
 
 from benchmarks.remote_peers import Increment
+from dbgrains.cluster.garbage_collection import THRESHOLD
 from dbgrains.testing.member_process import announce, parent_gone
 
 # Use loopback like the other libraries. By default, thespian looks for the route to a public address.
@@ -52,4 +54,5 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
+    gc.set_threshold(*THRESHOLD)
     asyncio.run(main())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -11,6 +12,7 @@ import uvloop
 import xoscar
 
 from benchmarks.remote_peers import COUNTERS, Increment
+from dbgrains.cluster.garbage_collection import THRESHOLD
 from dbgrains.testing.member_process import announce, parent_gone
 
 
@@ -46,4 +48,5 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
+    gc.set_threshold(*THRESHOLD)
     uvloop.run(main())
