@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import json
+import subprocess
+import sys
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+import msgspec
 import pytest
 from google.protobuf.struct_pb2 import Struct
 from google.protobuf.wrappers_pb2 import Int64Value, StringValue
@@ -14,6 +18,8 @@ from dbgrains import Grain, oneway
 from dbgrains.grains.codec import shape_of
 from dbgrains.grains.protobuf import message_shape
 from dbgrains.model.contract import ContractShape, differences, mismatch
+from dbgrains.workflows.run_grain import run_class
+from tests.released.packages import PREVIOUS, environment_of, unpack
 
 
 def shape(*methods: Any) -> ContractShape:
@@ -182,3 +188,26 @@ def test_messages_are_compared_by_the_numbers_and_types_of_their_fields():
     assert mismatch(number, text) == "at .1 is int64 here and string there"
     assert mismatch(message_shape(Struct), message_shape(Struct)) == ""
     assert mismatch("google.protobuf.Empty", "google.protobuf.Any") != ""
+
+
+def test_an_array_like_struct_may_gain_optional_fields():
+    def row(*added, **options):
+        return shape_of(msgspec.defstruct("Row", [("id", int), *added], array_like=True, **options))
+
+    optional = ("note", str, "")
+
+    assert mismatch(row(), row(optional)) == mismatch(row(optional), row()) == ""
+    assert mismatch(row(), row(("note", str)))
+    assert mismatch(row(forbid_unknown_fields=True), row(optional, forbid_unknown_fields=True))
+    assert mismatch(shape_of(tuple[int]), shape_of(tuple[int, str]))
+
+
+@pytest.mark.thorough
+def test_runs_are_compatible_with_the_previous_release(tmp_path):
+    program = (
+        "import json; from dbgrains.workflows.run_grain import run_class;"
+        "print(json.dumps(run_class('order.fulfil').contract().shape.plain()))"
+    )
+    printed = subprocess.check_output([sys.executable, "-c", program], env=environment_of(unpack(PREVIOUS, tmp_path)))
+
+    assert differences(run_class("order.fulfil").contract().shape, ContractShape.from_plain(json.loads(printed))) == ()
