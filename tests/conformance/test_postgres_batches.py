@@ -242,7 +242,7 @@ GROW = """
 CREATE TEMPORARY VIEW made AS SELECT 'shop'::text, 'a/' || n % {grains}, n::text FROM generate_series(1, 20000) AS n;
 INSERT INTO dbgrains_grains SELECT 'shop', 'a/' || n, 1, 1 FROM made;
 INSERT INTO dbgrains_values SELECT 'shop', 'a/' || n, 'v', '' FROM made;
-INSERT INTO dbgrains_index_entries SELECT 'shop', 'a/' || n, 'i', '' FROM made;
+INSERT INTO dbgrains_index_entries SELECT 'shop', 'a/' || n, 'i', ('a/i/1..' || n)::bytea FROM made;
 INSERT INTO dbgrains_entries SELECT *, '', '' FROM made;
 INSERT INTO dbgrains_reminders SELECT *, 0, 1, 1, 1, false, '', '' FROM made;
 """
@@ -273,7 +273,7 @@ async def test_batches_scan_no_table(store, admin, before, grains, after):
             assert set(await write_all(store, numbers, version, write)) == {OK}
 
     store._opener._in_flight = 1  # so that no open runs alone, with a cached plan
-    await write_all(store, "abcdefgh", 0, PUT)
+    await write_all(store, "a", 0, PUT)
     await pages_after(before)
     for number in range(10, 24, 2):  # PostgreSQL caches a plan after five runs
         await life_cycle(number, number + 1)
@@ -284,6 +284,28 @@ async def test_batches_scan_no_table(store, admin, before, grains, after):
     read = {table: pages - start[table] for table, pages in (await pages_after()).items()}
     assert read.pop("dbgrains_grains") < 300
     assert max(read.values()) < 120, read  # each table has more pages
+
+
+@pytest.mark.parametrize("store", [1], indirect=True, ids=["one connection"])
+@pytest.mark.parametrize("numbers", [[0], [0, 1]], ids=["alone", "batch"])
+async def test_removals_reuse_their_plan(store, admin, numbers):
+    if admin.get_server_version().major < 14:
+        pytest.skip("counting plans needs PostgreSQL 14")
+    for version in range(10):
+        await write_all(store, numbers, version, REMOVE)
+
+    async with store.pool.connection() as connection:
+        statements = await connection.fetch("SELECT statement, generic_plans FROM pg_prepared_statements")
+    assert sum(reuses for sql, reuses in statements if "saved AS" in sql) >= 4
+
+
+async def test_a_transaction_writes_once_after_a_table_has_grown(store, admin):
+    await store.write(grain(0), 0, PUT)
+    await admin.execute("INSERT INTO dbgrains_grains SELECT 'shop', n, 1, 1 FROM generate_series(1, 2000) AS n")
+
+    assert await write_all(store, [0], 1, replace(REMOVE, maps=FORGET.maps)) == [OK]
+    assert (await store.look(grain(0))).version == 2
+    assert await grains_by_table(admin) == [set()] * 4
 
 
 COUNTING_MEMBER = """

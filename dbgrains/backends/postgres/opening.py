@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from dbgrains.backends.group_commit import Batch, GroupCommit
-from dbgrains.backends.postgres.write_statement import IS_UNCHANGED, fetch
+from dbgrains.backends.postgres.write_statement import IS_UNCHANGED
 from dbgrains.cluster.timeline import pinned_epoch
 from dbgrains.interfaces.state_index import split_write_id
 from dbgrains.interfaces.state_store import StoredValues
@@ -98,7 +98,10 @@ class Opener:
             asked = batch.seal()
             tokens = dict(sorted(asked))  # the highest for each grain
             arguments = self._states.cluster, list(tokens), list(tokens.values())
-            rows = await fetch(connection, _OPEN_BATCH, arguments, reuses_plan=len(tokens) <= 1)
+            if len(tokens) > 1:  # planned each time: a plan for a small table would scan it once per grain
+                rows = await (await connection.prepare(_OPEN_BATCH, name="")).fetch(*arguments)
+            else:
+                rows = await connection.fetch(_OPEN_BATCH, *arguments)
         by_grain: dict[str, list[Any]] = defaultdict(list)
         for row in rows:
             by_grain[row["grain"]].append(row)

@@ -1,0 +1,49 @@
+"""Lets PostgreSQL reuse the plan of a statement only while its tables keep about the same size.
+
+A plan from when a table was small scans all of it for each key, and PostgreSQL keeps it until the next ANALYZE. So the
+statement checks the sizes itself, and does nothing if they have changed. It is then retried with another comment in
+its text, which gives it a new plan on every connection.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Sequence
+from functools import cache
+from typing import Any, Final
+
+PLAN_IS_CURRENT: Final = "(SELECT is_current FROM sizes)"
+"""The condition on which every search and every change in the statement must depend."""
+
+_SIZE_CLASSES: Final = [2**power for power in range(16, 41, 2)]
+"""The bytes at which each class starts: 64 KiB, and then four times the previous."""
+
+
+class PlanGuard:
+    """The size class of each table, as the statements of one store last saw it."""
+
+    def __init__(self) -> None:
+        self._classes: dict[str, int] = defaultdict(int)
+        self._generation = 0
+        """Never repeats: a text for a large table may have been planned again after VACUUM had shrunk it."""
+
+    async def fetch_array(self, connection: Any, steps: str, query: str, arguments: Sequence[object]) -> Any:
+        """Run `WITH steps query`, and return the values of its only column."""
+        sql, tables = _guarded(steps, query, len(arguments) + 1)
+        while True:
+            expected = [self._classes[table] for table in tables]
+            values, found = await connection.fetchrow(f"{sql} /* {self._generation} */", *arguments, expected)
+            if found == expected:
+                return values
+            self._classes.update(zip(tables, found, strict=True))
+            self._generation += 1
+
+
+@cache
+def _guarded(steps: str, query: str, parameter: int) -> tuple[str, list[str]]:
+    """The statement, and the tables that it searches. `parameter` is the number of their expected size classes."""
+    tables = sorted(set(re.findall(r"FROM (dbgrains_\w+)", steps)))
+    classes = ", ".join(f"width_bucket(pg_relation_size('{table}'), ARRAY{_SIZE_CLASSES})" for table in tables)
+    sizes = f"SELECT classes, classes = ${parameter} AS is_current FROM (SELECT ARRAY[{classes}] AS classes) AS found"
+    return f"WITH sizes AS MATERIALIZED ({sizes}), {steps} SELECT ARRAY({query}), classes FROM sizes", tables
