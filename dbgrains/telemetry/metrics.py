@@ -18,12 +18,12 @@ from dbgrains.api.cluster import Cluster
 from dbgrains.backends.redis.client.operations import OperationCounts
 from dbgrains.cluster.lifecycle import ClusterState
 from dbgrains.interfaces.plugins import StoredLookup
+from dbgrains.jobs.extension import Reminders
 from dbgrains.management.member.activity import longest_turns
 from dbgrains.management.member.databases import DATABASES
 from dbgrains.management.member.messages import TurnRow
 from dbgrains.membership.heartbeat import GossipKeys, MemberHeartbeat
 from dbgrains.pubsub.topics import Topics
-from dbgrains.reminders.extension import Reminders
 from dbgrains.reminders.messages import JobProblem, JobProblems
 from dbgrains.telemetry.call_metrics import CallMetrics, DurationHistogram
 from dbgrains.workflows.hosting import Workflows

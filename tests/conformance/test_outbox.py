@@ -28,8 +28,8 @@ from dbgrains import (
     atomic,
 )
 from dbgrains.config import RemoteConfig
-from dbgrains.jobs.entries import ended_jobs
 from dbgrains.reminders.calls import CallId
+from dbgrains.reminders.job_entries import ended_jobs
 from dbgrains.testing.cluster_fixture import open_storage
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_deployments import ClusterServers

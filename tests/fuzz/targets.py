@@ -22,8 +22,6 @@ from dbgrains.backends.postgres.url import parse_url
 from dbgrains.backends.redis.client.url import parse_deployment
 from dbgrains.backup.file_format import End, check_export, read_export, read_topics
 from dbgrains.errors import ConfigError, GrainError, StorageConfigError, StorageCorruptError, StorageUnavailableError
-from dbgrains.jobs.journal import OpenWait
-from dbgrains.jobs.signal_inbox import Signal
 from dbgrains.jobs.step_failure import decode_failure, encode_failure
 from dbgrains.json_api.method import ArgumentsError, json_method, to_json
 from dbgrains.reminders import rules
@@ -31,6 +29,8 @@ from dbgrains.reminders.store import StoredReminder
 from dbgrains.remote.frame import Delivery, FrameDecoder, FrameEncoder, MalformedFrameError
 from dbgrains.remote.transport.http2 import connection as h2
 from dbgrains.state.encoding.versioned import TypeHistory, VersionedCodec
+from dbgrains.state.job_steps.records import OpenWait
+from dbgrains.state.job_steps.signal_inbox import Signal
 from dbgrains.workflows import records
 from dbgrains.workflows.store import decode_entry
 from tests.fuzz.shop import Cart, Customer, Line, Order

@@ -129,7 +129,7 @@ class Booking(Grain):
 
 
 async def test_a_job_in_a_queue_of_0_3_0_keeps_its_journal_and_runs_out_of_attempts(tmp_path, monkeypatch):
-    monkeypatch.setattr("dbgrains.jobs.cleanup.DELAY_US", 1_000_000)
+    monkeypatch.setattr("dbgrains.reminders.job_steps.cleanup.DELAY_US", 1_000_000)
     released = environment_of(unpack("0.3.0", tmp_path))
     async with AsyncExitStack() as stack:
         url = (await stack.enter_async_context(EmbeddedRedis())).url

@@ -18,6 +18,8 @@ TESTED_ELSEWHERE = {
         "simulation/test_transactions_*.py",
         "conformance/test_batched_writes.py",
         "integration/test_keys_after_errors.py",
+        "unit/reminders",
+        "*/test_outbox*.py",
     ),
     "jobs": (
         "unit/reminders",
@@ -25,6 +27,7 @@ TESTED_ELSEWHERE = {
         "simulation/test_job_attempts.py",
         "simulation/test_transactions_*.py",
     ),
+    "reminders": ("*/test_outbox*.py", "simulation/test_job_attempts.py"),
     "workflows": ("simulation/test_*workflow*.py", "unit/*/test_*workflow*.py"),
 }
 """Patterns below `tests` for the tests of a package that neither their folder nor their name gives away."""

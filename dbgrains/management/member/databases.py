@@ -18,7 +18,8 @@ from dbgrains.interfaces.database_check import CheckedStore, DatabaseCheck
 from dbgrains.logger import get_logger
 from dbgrains.management.member.messages import DatabaseStatus
 from dbgrains.pubsub.topics import Topics
-from dbgrains.reminders.extension import Reminders
+from dbgrains.reminders.runtime import ReminderRuntime
+from dbgrains.reminders.slot import REMINDERS
 from dbgrains.util.reading_timeout import ReadingTimeout
 from dbgrains.util.tasks import TaskSet
 
@@ -80,7 +81,9 @@ class DatabaseHealth:
 
 def checks_of(cluster: CoreCluster) -> list[DatabaseCheck]:
     stores: list[object] = [getattr(cluster.lookup, "storage", None), cluster.states]
-    stores += [extension._store for extension in cluster.extensions if isinstance(extension, Topics | Reminders)]
+    stores += [extension._store for extension in cluster.extensions if isinstance(extension, Topics)]
+    if isinstance(reminders := REMINDERS.get(cluster), ReminderRuntime):
+        stores.append(reminders._store)
     return [store._database_check() for store in stores if isinstance(store, CheckedStore)]
 
 

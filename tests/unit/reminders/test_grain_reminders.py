@@ -13,8 +13,8 @@ from dbgrains.api.cluster import Cluster
 from dbgrains.api.grain import Grain
 from dbgrains.errors import ConfigError, GrainError
 from dbgrains.grains.grain import oneway, reentrant
+from dbgrains.jobs.extension import Reminders
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
-from dbgrains.reminders.extension import Reminders
 from dbgrains.reminders.memory import MemoryReminderStore
 from dbgrains.reminders.messages import GiveUpReminder, ListReminders, RetryReminder
 from dbgrains.reminders.service import ReminderService

@@ -122,7 +122,7 @@ async def test_a_replay_that_awaits_a_cancelled_step_fails(driver, monkeypatch):
             await (flow.outbox.step("slow", see, "again") if SEEN else timed_out_step(flow))
         await flow.outbox.sleep(HOUR)
 
-    monkeypatch.setattr("dbgrains.jobs.step.CANCEL_GRACE_S", 0)
+    monkeypatch.setattr("dbgrains.jobs.steps.step.CANCEL_GRACE_S", 0)
     job = await driver.start(body)
     await driver.pass_time(DAY)
 

@@ -25,8 +25,9 @@ from dbgrains import (
     reentrant,
     transaction,
 )
-from dbgrains.jobs import replay, signal_inbox
+from dbgrains.jobs.steps import replay
 from dbgrains.reminders.messages import REMINDERS_ID, RetryReminder
+from dbgrains.state.job_steps import signal_inbox
 from tests.waiting import until
 
 SECOND, HOUR, DAY = timedelta(seconds=1), timedelta(hours=1), timedelta(days=1)

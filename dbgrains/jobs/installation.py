@@ -9,19 +9,19 @@ from dbgrains.reminders.slot import REMINDERS
 
 if TYPE_CHECKING:
     from dbgrains.cluster.cluster import CoreCluster
-    from dbgrains.reminders.extension import Reminders
-    from dbgrains.reminders.runtime import ReminderRuntime
+    from dbgrains.jobs.extension import Reminders
+    from dbgrains.jobs.runtime import JobRuntime
 
 REMINDERS_EXTENSION: Final[Slot[Reminders]] = Slot(REMINDERS.name, REMINDERS.missing)
 """The object that applications see as `cluster.reminders`."""
 
-REMINDERS_RUNTIME: Final[Slot[ReminderRuntime]] = Slot(REMINDERS.name, REMINDERS.missing)
+REMINDERS_RUNTIME: Final[Slot[JobRuntime]] = Slot(REMINDERS.name, REMINDERS.missing)
 """The object in `REMINDERS` with its full type, which includes the outboxes."""
 
 
-def install_reminders(cluster: CoreCluster, extension: Reminders, runtime: ReminderRuntime | None = None) -> None:
+def install_reminders(cluster: CoreCluster, extension: Reminders, runtime: JobRuntime | None = None) -> None:
     """Fill the slots. A custom extension that sets `cluster.reminders` serves as its own runtime."""
-    runtime = runtime or cast("ReminderRuntime", extension)
+    runtime = runtime or cast("JobRuntime", extension)
     REMINDERS_EXTENSION.fill(cluster, extension)
     REMINDERS_RUNTIME.fill(cluster, runtime)
     REMINDERS.fill(cluster, runtime)

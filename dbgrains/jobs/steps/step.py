@@ -9,36 +9,27 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
-from datetime import date, datetime, time, timedelta
-from decimal import Decimal
 from functools import partial
 from typing import Any, Final, NoReturn, TypeVar
-from uuid import UUID
 
 from dbgrains.activation.job_attempt import IN_STEP
 from dbgrains.errors import GrainError, NonRetryableError
-from dbgrains.jobs.caught_failures import Failure
-from dbgrains.jobs.journal import NO_RESULT, RESULT
-from dbgrains.jobs.replay import Replay
 from dbgrains.jobs.step_failure import decode_failure, encode_failure
-from dbgrains.jobs.step_function import StepFunction
+from dbgrains.jobs.step_function import RESULT_BYTES_MAX, SCALARS, StepFunction
+from dbgrains.jobs.steps.caught_failures import Failure
+from dbgrains.jobs.steps.replay import Replay
 from dbgrains.state.encoding.codec import StateCodec
+from dbgrains.state.job_steps.records import NO_RESULT, RESULT
 from dbgrains.util.tasks import new_task
 
 T = TypeVar("T")
 
-RESULT_BYTES_MAX: Final = 1_000_000
-"""Largest result of a step. All results are loaded when the grain is activated."""
-
 CANCEL_GRACE_S: Final = 60.0
 """How much longer than the original attempt a replay may take to cancel a step."""
 
-SCALARS: Final = {cls.__name__.encode(): cls for cls in (UUID, Decimal, date, datetime, time, timedelta)}
-"""Results that need no annotation, because their type is recorded."""
-
 
 class Step:
-    """One step in one attempt of a job. `Journal.running_steps` keeps two attempts from running it concurrently."""
+    """One step in one attempt of a job. `StepState.running` keeps two attempts from running it concurrently."""
 
     def __init__(self, replay: Replay, name: str, call: partial[Any]) -> None:
         self._replay, self._journal, self._job = replay, replay.journal, replay.job
@@ -71,11 +62,11 @@ class Step:
         """Wait for an earlier attempt's run of this step, then claim it. `_replay_or_run` releases the claim."""
         if (record := await self._journal.read(self._job, self._key.cancelled)) is not None:
             await self._replay_cancellation(float(record))
-        while (earlier_run := self._journal.running_steps.get((self._job, self._key))) is not None:
+        while (earlier_run := self._replay.steps.running.get((self._job, self._key))) is not None:
             await earlier_run.wait()
             if self._replay.turn.is_over:
                 raise GrainError(f"{self._what} was not run: its attempt ended while it waited for an earlier run")
-        self._journal.running_steps[self._job, self._key] = asyncio.Event()
+        self._replay.steps.running[self._job, self._key] = asyncio.Event()
         if not self._function.needs_thread:
             return await self._replay_or_run()
         # A thread cannot be cancelled. So the step outlives a cancelled attempt and records its result, and the next
@@ -107,7 +98,7 @@ class Step:
                     await self._replay.save(records)
                 return result
         finally:
-            self._journal.running_steps.pop((self._job, self._key)).set()
+            self._replay.steps.running.pop((self._job, self._key)).set()
 
     async def _run_without_transaction(self) -> object:
         is_after_forget = self._replay.is_forgotten

@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from dbgrains.errors import NonRetryableError
-from dbgrains.jobs.journal import StepKey
 from dbgrains.jobs.step_failure import has_recorded_class
+from dbgrains.state.job_steps.records import StepKey
 
 
 @dataclass(frozen=True, slots=True, eq=False)

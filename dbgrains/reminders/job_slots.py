@@ -13,9 +13,9 @@ from contextvars import Context
 from weakref import WeakValueDictionary
 
 from dbgrains.errors import Outcome, RequestCancelledError
-from dbgrains.jobs.entries import status_of
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.reminders.calls import CallId, may_still_run
+from dbgrains.reminders.job_entries import status_of
 from dbgrains.reminders.store import ReminderStore
 from dbgrains.util.tasks import new_task
 
