@@ -3,7 +3,7 @@
 When you rename or hide a member that a release had, add it to `OLD_MEMBERS`, and decorate its class with
 `with_old_members`. Type checkers, the API reference and an object's `dir()` do not show these members.
 
-Every layer imports this module, so it imports nothing of dbgrains when it loads.
+Every layer imports this module, so it imports nothing of dbgrains: any such import would close a cycle.
 """
 
 from __future__ import annotations
@@ -12,10 +12,7 @@ import warnings
 from collections.abc import Awaitable, Callable, Mapping
 from functools import wraps
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, TypeVar
-
-if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import CoreCluster
+from typing import Final, TypeVar
 
 C = TypeVar("C", bound=type)
 
@@ -23,13 +20,13 @@ C = TypeVar("C", bound=type)
 class OldMember:
     """A descriptor for a deprecated member. A `__getattr__` on the class would slow down all its other attributes.
 
-    `source` is the attribute path that has the value now, or a function of the object. `use` names the public
-    replacement. `keywords` maps a method's old parameter names to the new ones. There is no `__set__`, so a subclass
-    can use the name for an attribute of its own.
+    `source` is the attribute path that has the value now. `use` names the public replacement. `keywords` maps a
+    method's old parameter names to the new ones. There is no `__set__`, so a subclass can use the name for an attribute
+    of its own.
     """
 
-    def __init__(self, source: str | Callable[[Any], object], *, use: str = "", **keywords: str) -> None:
-        self._read: Callable[[Any], Any] = attrgetter(source) if isinstance(source, str) else source
+    def __init__(self, source: str, *, use: str = "", **keywords: str) -> None:
+        self._read = attrgetter(source)
         self._successor = f"`{use}`" if use else "internal"
         self.keywords = keywords
 
@@ -78,40 +75,18 @@ def _renamed(arguments: Mapping[str, object], keywords: Mapping[str, str]) -> di
     return {keywords.get(name, name): value for name, value in arguments.items()}
 
 
-def _gave_up(cluster: CoreCluster) -> bool:
-    from dbgrains.cluster.lifecycle import StopReason
-
-    return cluster._lifecycle.stop_reason is StopReason.REJOIN_FAILED
-
-
-def _misfit(cluster: CoreCluster) -> str:
-    from dbgrains.cluster.lifecycle import StopReason
-
-    lifecycle = cluster._lifecycle
-    return lifecycle.stop_description if lifecycle.stop_reason is StopReason.INCOMPATIBLE else ""
-
-
-def _on_leave_command(cluster: CoreCluster) -> object:
-    from dbgrains.cluster.lifecycle import LeaveHandler
-
-    def register(begin: Callable[[], None], within_s: float) -> None:
-        cluster._lifecycle.leave_handler = LeaveHandler(begin, within_s)
-
-    return register
-
-
 OLD_MEMBERS: Final[Mapping[str, Mapping[str, OldMember | OldKeywords]]] = {
     "Cluster": {
         "abandon": OldMember("_abandon"),
         "begin_request": OldMember("_begin_request"),
         "forget_place": OldMember("_forget_location"),
-        "gave_up": OldMember(_gave_up),
+        "gave_up": OldMember("_lifecycle.has_failed_to_rejoin"),
         "hosted_kinds": OldMember("_hosted_kinds"),
         "hosting_hints": OldMember("_hosting_hints"),
         "is_away": OldMember("_is_away"),
         "leaves_within_s": OldMember("_lifecycle.leaves_within_s"),
-        "misfit": OldMember(_misfit),
-        "on_leave_command": OldMember(_on_leave_command),
+        "misfit": OldMember("_lifecycle.incompatibility"),
+        "on_leave_command": OldMember("_lifecycle.on_leave_command"),
         "other_versions": OldMember("_other_versions"),
         "pid_cache_statistics": OldMember("_pid_cache_statistics"),
         "send_request": OldMember("_send_request", use="request"),
