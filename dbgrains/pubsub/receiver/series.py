@@ -30,10 +30,10 @@ _NEEDS_NEW_CONTEXT: Final = object()
 class Series(Generic[SenderT]):
     """Runs many messages of one sender in one context and one Task, because entering these costs more than a turn.
 
-    It can be reused for the next actor while `has_last_turn` is False.
+    It can be reused for the next actor while `last_turn_needs_ack` is False.
     """
 
-    __slots__ = ("_context", "_count", "_messages", "has_last_turn", "sender")
+    __slots__ = ("_context", "_count", "_messages", "last_turn_needs_ack", "sender")
 
     _context: Context
     """The context in which `_turns` runs. It is empty unless a turn has set a variable."""
@@ -42,13 +42,13 @@ class Series(Generic[SenderT]):
 
     def __init__(self, sender: SenderT) -> None:
         self.sender = sender
-        self.has_last_turn = False
+        self.last_turn_needs_ack = False
         """True if a turn has awaited, failed, replied or kept the sender. `sender` gets that turn's outcome."""
 
     def run(self, cell: TurnCell, messages: Iterator[tuple[object, Headers]]) -> int:
         """Run messages while `cell` is idle and each turn finishes inline, returns None and ignores the sender.
 
-        Returns the number of such turns. A last turn may follow them (`has_last_turn`). Later messages have not
+        Returns the number of such turns. One more turn may follow them (`last_turn_needs_ack`). Later messages have not
         started.
         """
         status = cell._status
@@ -79,15 +79,15 @@ class Series(Generic[SenderT]):
         except BaseException as error:  # noqa: BLE001 - every failure is reported and supervised
             runner.reset()
             system.in_turn = False
-            self.has_last_turn = True
+            self.last_turn_needs_ack = True
             cell._turn_failed(error)
             cell._end_turn()
             return self._count
         system.in_turn = False
         if result is WAITS:
-            self.has_last_turn = True
+            self.last_turn_needs_ack = True
         else:
-            if self.has_last_turn:
+            if self.last_turn_needs_ack:
                 cell._settle(result)
             cell._end_turn()
         return self._count
@@ -109,8 +109,8 @@ class Series(Generic[SenderT]):
                 if running == RUNNING:
                     raise returned_awaitable(cell._actor, result)
                 result = await result
-            if self.has_last_turn or result is not None or cell._status != running or cell._sender is not sender:
-                self.has_last_turn = True
+            if self.last_turn_needs_ack or result is not None or cell._status != running or cell._sender is not sender:
+                self.last_turn_needs_ack = True
                 return result
             self._count += 1
             if cell._message_turn is not None:
