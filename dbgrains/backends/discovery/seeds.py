@@ -26,8 +26,9 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -46,6 +47,9 @@ from dbgrains.remote.transport.dialing import addresses_of
 
 SERVICE: Final = "@introduction"
 """The service through which a member returns its id and the members it knows."""
+
+ANY_ID: Final = ""
+"""The member id that addresses whichever process listens at an address."""
 
 TIMEOUT_S: Final = 1.0
 """Timeout for a poll, and for a DNS lookup."""
@@ -81,34 +85,10 @@ class SeedProvider:
                     f"SeedProvider: got {address!r:.200}; expected one argument per address: *addresses.split(',')"
                 )
             split(address)
-        self._seeds = tuple(dict.fromkeys(addresses))
+        self._addresses = _AddressBook(seeds=tuple(dict.fromkeys(addresses)))
         self._interval_s = check_positive("SeedProvider: poll_interval_s", poll_interval_s, maximum=60)
-        self._services: ClusterServices | None = None
-        self._addresses: list[str] = []
-        """The addresses of current peers, then of former ones, newest first. Survives a rejoin."""
-        self._reset()
-
-    def _reset(self) -> None:
         self._refreshing = RefreshLoop()
-        self._responded: dict[str, tuple[Member, float]] = {}
-        """The other members by id, each with the time of its last response."""
-        self._met: dict[str, Member] = {}
-        """For view-based lookups: members that have contacted this one or responded, until a poll of them fails."""
-        self._seed_ids: dict[str, str] = {}
-        """The member id behind each seed address. The member may advertise a different address."""
-        self._failures: dict[str, str] = {}
-        """The error for each address that failed in the last poll."""
-        self._gone: set[str] = set()
-        """Listed members that refused the last poll. A new process may have taken over their address."""
-        self._other_clusters: dict[str, str] = {}
-        """The rejection from each seed that belonged to another cluster in the last poll."""
-        self._seed_addresses: set[str] = set()
-        """The addresses to which the seeds last resolved."""
-        self._alone_until = math.inf
-        """The time after which finding no other member is logged."""
-        self._reported: frozenset[Member] | None = None
-        self._discovery_ends_at = math.inf
-        """The end of the discovery period. A response from an established member ends it early."""
+        self._poller: _Poller | None = None
 
     async def start(self, services: ClusterServices) -> None:
         """Poll the seeds, report the members, and continue in the background.
@@ -116,154 +96,246 @@ class SeedProvider:
         With a view-based lookup, the first member of a cluster waits for the discovery period. Raises HandshakeError if
         the only seeds that respond belong to another cluster.
         """
-        if self._services is not None:
+        if self._poller is not None:
             raise AlreadyStartedError(f"the provider of cluster {services.cluster_name!r} is already started")
-        self._reset()
-        self._services = services
-        self._alone_until = services.clock.now() + services.config.lease.ttl_s
+        self._refreshing = RefreshLoop()
+        # A process that rejoins keeps only the addresses of its peers, in case the seeds are down.
+        self._addresses = _AddressBook(self._addresses.seeds, peers=self._addresses.peers)
+        poller = self._poller = _Poller(services, self._addresses)
         if not services.is_client:
-            services.serve(SERVICE, lambda request, asker: self._introduce(services, request, asker))
+            services.serve(SERVICE, poller.respond)
         try:
-            await self._poll(services)
-            is_seed = services.member.address in self._seed_addresses or services.member.id in self._seed_ids.values()
-            if self._other_clusters and not self._responded and not is_seed:
-                reason = "; ".join(self._other_clusters.values())
-                raise HandshakeError(f"this process cannot join cluster {services.cluster_name!r}: {reason}")
-            if not services.is_client and self._is_discovering(services):
-                await self._wait_to_be_found(services)
+            await poller.poll()
+            poller.raise_if_wrong_cluster()
+            if not services.is_client and poller.is_discovering:
+                await poller.wait_to_be_found(self._interval_s)
         except BaseException:
-            self._services = None
+            self._poller = None
             raise
-        self._refreshing.start(services, lambda: self._poll(services), interval_s=self._interval_s)
+        self._refreshing.start(services, poller.poll, interval_s=self._interval_s)
 
     async def stop(self, *, graceful: bool) -> None:
-        self._services = None
+        self._poller = None
         await self._refreshing.stop()
 
-    async def _wait_to_be_found(self, services: ClusterServices) -> None:
-        """Run the discovery period. Existing members that this process has not found may be running grains."""
-        lease = services.config.lease
-        wait_s = lease.ttl_s + FOUND_WITHIN_POLLS * self._interval_s
+    def __repr__(self) -> str:
+        seen = "not started" if self._poller is None else f"{len(self._poller.reported or ())} members"
+        return f"SeedProvider({', '.join(self._addresses.seeds)}, {seen})"
+
+
+class _Poller:
+    """Finds the members of a cluster by asking seed addresses and peers which members they know. A peer is listed only
+    if it has itself responded within one TTL. If `services.uses_views`, the member list alone assigns the grains, so
+    overlooking a member could activate a grain twice."""
+
+    def __init__(self, services: ClusterServices, addresses: _AddressBook) -> None:
+        self._services = services
+        self._addresses = addresses
+        self._failures = _Failures()
+        self._peers: dict[str, _Peer] = {}
+        self._contacts: dict[str, Member] = {}
+        """For view-based lookups: members that have polled this one or responded, until a poll of them fails. Unlike
+        the topology, this includes joining and leaving members."""
+        self.reported: frozenset[Member] | None = None
+        self._warn_if_alone_at = services.clock.now() + services.config.lease.ttl_s
+        self._discovery_ends_at = math.inf
+
+    @property
+    def is_discovering(self) -> bool:
+        """True until an established member has responded, or the discovery period has ended."""
+        return self._services.clock.now() < self._discovery_ends_at
+
+    def raise_if_wrong_cluster(self) -> None:
+        """Raise HandshakeError if the last poll found only other clusters. A seed may still start its own cluster."""
+        if self._failures.other_clusters and not self._peers and not self._addresses.is_seed(self._services.member):
+            reason = "; ".join(self._failures.other_clusters.values())
+            raise HandshakeError(f"this process cannot join cluster {self._services.cluster_name!r}: {reason}")
+
+    async def wait_to_be_found(self, poll_interval_s: float) -> None:
+        """Give existing members time to find this process, which has found no established member.
+
+        A restarted seed cannot tell whether the cluster is new. If it is not, its members will soon poll this address.
+        """
+        services, lease = self._services, self._services.config.lease
+        wait_s = lease.ttl_s + FOUND_WITHIN_POLLS * poll_interval_s
         self._discovery_ends_at = services.clock.now() + wait_s
-        if not services.uses_views:  # leases prevent duplicate activations, so there is no need to wait
-            services.expect_members(wait_s + self._interval_s)
+        if not services.uses_views:
+            # Leases prevent duplicate activations, so we join now. We stop later if the members have other settings.
+            services.expect_members(wait_s + poll_interval_s)
             return
         log.warning("no member found, waits to be found by one", **log_fields(services), for_s=wait_s)
-        while self._is_discovering(services):
-            await asyncio.sleep(min(self._interval_s, lease.renew_interval_s))
-            await self._poll(services)
+        while self.is_discovering:  # a response from an established member ends this early
+            await asyncio.sleep(min(poll_interval_s, lease.renew_interval_s))
+            await self.poll()
 
-    def _is_discovering(self, services: ClusterServices) -> bool:
-        return services.clock.now() < self._discovery_ends_at
+    async def poll(self) -> bool:
+        """Poll all members and unidentified seeds, and report the result. Returns True, so that polling continues."""
+        me = self._services.member
+        listed = {member.id: member for member in self._services.topology.members if member.id != me.id}
+        known = self._contacts | listed
+        # If a member refused the last poll, a new process may have its address. That address counts as unidentified.
+        identified = [member for member in listed.values() if member.id not in self._failures.refused_ids]
+        self._failures = _Failures()
+        await self._addresses.resolve_seeds(self._failures)
+        unidentified = [Member(ANY_ID, address) for address in self._addresses.unidentified(me, identified)]
 
-    async def _poll(self, services: ClusterServices) -> bool:
-        """Poll all members and unidentified seeds, and report the members that have responded recently."""
-        me = services.member.id
-        ttl_s = services.config.lease.ttl_s
-        others = [member for member in services.topology.members if member.id != me]
-        self._failures = {}
-        self._other_clusters = {}
-        known = self._met | {member.id: member for member in others}
-        gone, self._gone = self._gone, set()
-        seeds = await self._unknown_seeds(services, [member for member in others if member.id not in gone])
-        pending = [*known.values(), *seeds]
-        polled = {me}
-        while pending:
-            responses = await asyncio.gather(*(self._poll_one(services, one) for one in pending))
-            named: dict[str, Member] = {}
-            for one, response in zip(pending, responses, strict=True):
-                polled.add(one.id)
-                if isinstance(response, str):
-                    self._failures[one.address] = response
-                    self._met.pop(one.id, None)
-                    continue
-                id, members = response
-                polled.add(id)
-                if not one.id:
-                    self._seed_ids[one.address] = id
-                if id != me:
-                    self._responded[id] = (members[id], services.clock.now())
-                    if services.uses_views:
-                        self._met[id] = members[id]
-                named |= members
-            # Poll members known only second-hand as well: our peers may merely be repeating what we sent them.
-            pending = [member for id, member in named.items() if id not in polled]
-        now = services.clock.now()
-        self._responded = {id: (member, at) for id, (member, at) in self._responded.items() if now - at < ttl_s}
-        found = frozenset(member for member, _ in self._responded.values())
-        present = {member.address for member in found}
-        former = [address for address in self._addresses if address not in present]
-        self._addresses = [*sorted(present), *former[:FORMER_MAX]]
-        if not services.is_client:
-            found |= {services.member}
-        if found != self._reported:
-            self._reported = found
-            services.members_seen(sorted(found, key=lambda member: member.id))
-        if self._responded:
-            self._alone_until = now + ttl_s
-        elif self._failures and now >= self._alone_until:
-            self._alone_until = math.inf  # log once, until another member has been seen
-            log.warning("no other member at the seeds", **log_fields(services), seeds=self._failures)
+        await self._poll_transitively([*known.values(), *unidentified])
+        self._report_members()
+        self._warn_if_alone()
         return True
 
-    async def _unknown_seeds(self, services: ClusterServices, others: Sequence[Member]) -> list[Member]:
-        """The addresses to poll that belong to no known member, as members with an empty id."""
-        known = {services.member.id, *(member.id for member in others)}
-        known_addresses = {services.member.address, *(member.address for member in others)}
-        resolved = await asyncio.gather(*map(self._resolve, self._seeds))
-        addresses = self._seed_addresses = {address for some in resolved for address in some}
-        self._seed_ids = {address: id for address, id in self._seed_ids.items() if address in addresses and id in known}
-        knows_a_seed = bool(self._seed_ids or addresses & known_addresses)
-        if not others or not knows_a_seed:  # this may be a partition, so poll former members too
-            addresses = addresses.union(self._addresses)
-        return [Member("", address) for address in sorted(addresses - known_addresses - self._seed_ids.keys())]
+    async def _poll_transitively(self, targets: Sequence[Member]) -> None:
+        """Poll `targets`, then the members that their responses name, and so on.
 
-    async def _resolve(self, seed: str) -> list[str]:
-        """Resolve a seed to the addresses to poll.
-
-        A name with a single address is returned unresolved, because the member's certificate may be issued for that
-        name.
+        Being named does not prove a member alive: two peers could repeat a dead member to each other forever.
         """
-        host, port = split(seed)
-        try:
-            resolved = await addresses_of(host, port, timeout_s=TIMEOUT_S)
-        except OSError as error:  # TimeoutError is one
-            self._failures[seed] = f"no address of {host}: {error.strerror or 'the DNS lookup timed out'}"
-            return []
-        found = sorted({join(address[0], port) for _, address in resolved})
-        return found if len(found) > 1 else [seed]
+        polled_ids = {self._services.member.id}
+        while targets:
+            responses = await asyncio.gather(*map(self._poll_one, targets))
+            named: dict[str, Member] = {}
+            for target, response in zip(targets, responses, strict=True):
+                polled_ids.add(target.id)
+                if isinstance(response, _Response):
+                    polled_ids.add(response.sender.id)  # differs from `target.id` if we only had an address
+                    self._record_response(target, response.sender)
+                    named |= response.members
+                else:
+                    self._failures.errors[target.address] = response
+                    self._contacts.pop(target.id, None)
+            targets = [member for member in named.values() if member.id not in polled_ids]
 
-    async def _poll_one(self, services: ClusterServices, member: Member) -> tuple[str, dict[str, Member]] | str:
-        """Return the id of the process at the member's address and the members it knows, or an error message."""
+    async def _poll_one(self, target: Member) -> _Response | str:
+        """Ask one process for its identity and the members that it knows. Returns an error message on failure."""
+        services = self._services
+        # Introduce ourselves, so that the target can name us to others even while it does not list us.
         request = {"member": _to_json(services.member)} if services.uses_views and not services.is_client else {}
         try:
-            response = msgspec.convert(await services.ask(member, SERVICE, request, TIMEOUT_S), _Introduction)
+            response = msgspec.convert(await services.ask(target, SERVICE, request, TIMEOUT_S), _Introduction)
         except (DbgrainsError, msgspec.ValidationError) as error:
-            is_other_cluster = isinstance(error, HandshakeRefusedError) and error.code is RejectionCode.CLUSTER
-            if is_other_cluster and member.address in self._seed_addresses:
-                self._other_clusters[member.address] = str(error)
-            if isinstance(error, DbgrainsError) and contact_of(error) is Contact.REFUSED:
-                self._gone.add(member.id)
+            self._failures.classify(target, error, is_seed=target.address in self._addresses.resolved_seeds)
             return str(error) or type(error).__name__
         members, unreadable = read_members({id: msgspec.Raw(data.encode()) for id, data in response.members.items()})
         if response.id not in members:
             return f"its member data is unreadable: {unreadable}"
-        if not response.waits:
+        is_established = not response.waits
+        if is_established:  # it knows the members that run grains, so we need not wait for them to find us
             self._discovery_ends_at = -math.inf
-        return response.id, members
+        return _Response(sender=members[response.id], members=members)
 
-    def _introduce(self, services: ClusterServices, request: object, asker: str | None) -> object:
-        """Respond to a poll, and record the member that sent it."""
-        text = request.get("member") if isinstance(request, dict) else None
-        if asker is not None and asker != services.member.id and isinstance(text, str):
-            self._met |= read_members({asker: msgspec.Raw(text.encode())})[0]
-        members = self._met | {one.id: one for one in (*services.topology.members, services.member)}
+    def _record_response(self, target: Member, sender: Member) -> None:
+        if target.id == ANY_ID:
+            self._addresses.seed_ids[target.address] = sender.id
+        if sender.id != self._services.member.id:  # a seed address may lead to this process
+            self._peers[sender.id] = _Peer(sender, responded_at=self._services.clock.now())
+            if self._services.uses_views:
+                self._contacts[sender.id] = sender
+
+    def _report_members(self) -> None:
+        """Drop the peers that have not responded for one TTL, and pass the member list to the cluster if it changed."""
+        services = self._services
+        now, ttl_s = services.clock.now(), services.config.lease.ttl_s
+        self._peers = {id: peer for id, peer in self._peers.items() if now - peer.responded_at < ttl_s}
+        members = frozenset(peer.member for peer in self._peers.values())
+        self._addresses.update_peers({member.address for member in members})
+        if not services.is_client:
+            members |= {services.member}
+        if members != self.reported:
+            self.reported = members
+            services.members_seen(sorted(members, key=lambda member: member.id))
+
+    def _warn_if_alone(self) -> None:
+        now = self._services.clock.now()
+        if self._peers:
+            self._warn_if_alone_at = now + self._services.config.lease.ttl_s
+        elif self._failures.errors and now >= self._warn_if_alone_at:
+            self._warn_if_alone_at = math.inf  # log once, until another member has been seen
+            log.warning("no other member at the seeds", **log_fields(self._services), seeds=self._failures.errors)
+
+    def respond(self, request: object, sender_id: str | None) -> object:
+        """Respond to a poll with all members that this one knows, and record the sender if it has introduced itself."""
+        me = self._services.member
+        sender_json = request.get("member") if isinstance(request, dict) else None
+        if sender_id is not None and sender_id != me.id and isinstance(sender_json, str):
+            introduced, _unreadable = read_members({sender_id: msgspec.Raw(sender_json.encode())})
+            self._contacts |= introduced
+        members = self._contacts | {member.id: member for member in (*self._services.topology.members, me)}
         described = {id: _to_json(member) for id, member in members.items()}
-        return msgspec.to_builtins(_Introduction(services.member.id, described, self._is_discovering(services)))
+        return msgspec.to_builtins(_Introduction(me.id, described, waits=self.is_discovering))
 
-    def __repr__(self) -> str:
-        seen = "not started" if self._services is None else f"{len(self._reported or ())} members"
-        return f"SeedProvider({', '.join(self._seeds)}, {seen})"
+
+@dataclass(slots=True)
+class _AddressBook:
+    """The addresses at which unknown members may be found: those of the configured seeds, and of former peers."""
+
+    seeds: tuple[str, ...]
+    resolved_seeds: set[str] = field(default_factory=set)
+    seed_ids: dict[str, str] = field(default_factory=dict)
+    """The id of the member that responded at each seed address. The member may advertise a different address."""
+    peers: list[str] = field(default_factory=list)
+    """The addresses of current peers, then of former ones, newest first."""
+
+    def is_seed(self, member: Member) -> bool:
+        return member.address in self.resolved_seeds or member.id in self.seed_ids.values()
+
+    def update_peers(self, current: Collection[str]) -> None:
+        former = [address for address in self.peers if address not in current]
+        self.peers = [*sorted(current), *former[:FORMER_MAX]]
+
+    def unidentified(self, me: Member, others: Sequence[Member]) -> list[str]:
+        """Return the addresses to poll that belong neither to this process nor to one of the `others`."""
+        seeds, known = self.resolved_seeds, [me, *others]
+        known_ids = {member.id for member in known}
+        # Once the member at a seed address is gone, that address must be polled again to find its successor.
+        self.seed_ids = {address: id for address, id in self.seed_ids.items() if address in seeds and id in known_ids}
+        identified = {member.address for member in known} | self.seed_ids.keys()
+        # The sides of a partition normally find each other at a seed. Former peers serve if the seeds are down.
+        may_be_partitioned = not others or seeds.isdisjoint(identified)
+        candidates = seeds.union(self.peers) if may_be_partitioned else seeds
+        return sorted(candidates - identified)
+
+    async def resolve_seeds(self, failures: _Failures) -> None:
+        per_seed = await asyncio.gather(*(_resolve(seed, failures) for seed in self.seeds))
+        self.resolved_seeds = {address for addresses in per_seed for address in addresses}
+
+
+async def _resolve(seed: str, failures: _Failures) -> list[str]:
+    """Resolve a seed such as "shop:8090" to the addresses to poll. If that fails, record the error and return none."""
+    host, port = split(seed)
+    try:
+        resolved = await addresses_of(host, port, timeout_s=TIMEOUT_S)
+    except OSError as error:  # includes TimeoutError
+        failures.errors[seed] = f"no address of {host}: {error.strerror or 'the DNS lookup timed out'}"
+        return []
+    addresses = sorted({join(socket_address[0], port) for _, socket_address in resolved})
+    # A name with a single address stays unresolved, because the member's certificate may be issued for that name.
+    return addresses if len(addresses) > 1 else [seed]
+
+
+@dataclass(slots=True)
+class _Failures:
+    """The failures of one round of polls."""
+
+    errors: dict[str, str] = field(default_factory=dict)
+    """The error message for each address."""
+    other_clusters: dict[str, str] = field(default_factory=dict)
+    """The rejection from each seed address that belongs to another cluster."""
+    refused_ids: set[str] = field(default_factory=set)
+
+    def classify(self, target: Member, error: Exception, *, is_seed: bool) -> None:
+        if is_seed and isinstance(error, HandshakeRefusedError) and error.code is RejectionCode.CLUSTER:
+            self.other_clusters[target.address] = str(error)
+        if isinstance(error, DbgrainsError) and contact_of(error) is Contact.REFUSED:
+            self.refused_ids.add(target.id)
+
+
+class _Peer(NamedTuple):
+    member: Member
+    responded_at: float
+
+
+class _Response(NamedTuple):
+    sender: Member
+    members: dict[str, Member]
 
 
 class _Introduction(msgspec.Struct, frozen=True):
