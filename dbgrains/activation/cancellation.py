@@ -15,7 +15,7 @@ from dbgrains.activation.turn import CURRENT_TURN
 from dbgrains.errors import CallAbandonedError, GrainError
 
 if TYPE_CHECKING:
-    from dbgrains.activation.invoker import MethodHandler
+    from dbgrains.activation.method_handler import MethodHandler
 
 CHECK_INTERVAL_S: Final = 0.05
 """How often the caller is checked at first. The interval grows by this much per second, so long methods cost little."""

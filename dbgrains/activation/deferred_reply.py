@@ -10,7 +10,7 @@ from dbgrains.errors import ActorFailedError, DbgrainsError
 from dbgrains.grains.method import GrainMethod, InvalidValue
 
 if TYPE_CHECKING:
-    from dbgrains.activation.activation import TypedCell
+    from dbgrains.activation.typed_cell import TypedCell
 
 
 class DeferredReply:

@@ -12,12 +12,12 @@ from contextlib import AbstractContextManager, aclosing, nullcontext
 from functools import partial, reduce
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, runtime_checkable
 
-from dbgrains.activation.invoker import MethodHandler
+from dbgrains.activation.method_handler import MethodHandler
 from dbgrains.actor.mailbox import NO_HEADERS
 from dbgrains.actor.process import Headers
 
 if TYPE_CHECKING:
-    from dbgrains.activation.activation import TypedCell
+    from dbgrains.activation.typed_cell import TypedCell
     from dbgrains.grains.method import GrainMethod
 
 
@@ -85,7 +85,7 @@ def end_around(handler: MethodHandler, around: Around) -> None:
 
 def _wrapped(handler: MethodHandler, around: Around, *, is_for_all: bool) -> MethodHandler:
     invoke = _wrap(handler, handler.invoke, around, is_for_all=is_for_all)
-    return MethodHandler(handler.method, invoke, later=handler.responds_later, waits=handler.waits)
+    return MethodHandler(handler.method, invoke, responds_later=handler.responds_later, waits=handler.waits)
 
 
 def _wrap(

@@ -13,7 +13,9 @@ from typing import TYPE_CHECKING
 
 from dbgrains.activation.cancellation import add_cancellation
 from dbgrains.activation.interceptor import Interceptor, intercepted
-from dbgrains.activation.invoker import GrainActor, InlineGrainActor, MethodHandler, WaitingGrainActor, handlers_of
+from dbgrains.activation.invoker import GrainActor, InlineGrainActor
+from dbgrains.activation.method_handler import MethodHandler, handlers_of
+from dbgrains.activation.waiting_invoker import WaitingGrainActor
 from dbgrains.actor.propagation import Propagation, Propagator
 from dbgrains.grains.context import GrainBase
 from dbgrains.grains.factory import MakeLater, ResourceStack
@@ -22,7 +24,7 @@ from dbgrains.grains.kind import ClusterKind, GrainKind
 from dbgrains.util.can_wait import Handling, handling_of
 
 if TYPE_CHECKING:
-    from dbgrains.activation.activation import TypedCell
+    from dbgrains.activation.typed_cell import TypedCell
 
 
 def prepare_kind(kind: ClusterKind, interceptors: Sequence[Interceptor]) -> ClusterKind:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from dbgrains.activation.deduplication import Stored
+from dbgrains.activation.keyed_run import Stored
 from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER
 
 if TYPE_CHECKING:

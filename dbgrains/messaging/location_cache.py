@@ -195,7 +195,7 @@ class CachedLocation:
 def target_name(kind: str, identity: str, host_id: str = "", *, via_activator: bool = False) -> str:
     """The target name under which a member accepts requests for a grain, or relays them to `host_id`.
 
-    `activator.serve_grain_names` describes the forms of the name.
+    `activation/grain_names` describes the forms of the name.
     """
     name = f"{'@enter' if via_activator else '@place'}/{key_form(kind, identity)}"
     return relay_name(host_id, name) if host_id else name

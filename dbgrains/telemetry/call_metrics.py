@@ -21,8 +21,8 @@ from dbgrains.grains.method import InvalidValue
 from dbgrains.management.member.call_meter import Measured
 
 if TYPE_CHECKING:
-    from dbgrains.activation.activation import TypedCell
     from dbgrains.activation.interceptor import Around, Request
+    from dbgrains.activation.typed_cell import TypedCell
     from dbgrains.actor.process import Headers
     from dbgrains.api.cluster import Cluster
     from dbgrains.grains.method import GrainMethod

@@ -26,8 +26,8 @@ from dbgrains.config import check_text
 from dbgrains.errors import ConfigError
 
 if TYPE_CHECKING:
-    from dbgrains.activation.activation import TypedCell
     from dbgrains.activation.interceptor import Around, Request
+    from dbgrains.activation.typed_cell import TypedCell
     from dbgrains.actor.process import Headers
     from dbgrains.api.cluster import Cluster
     from dbgrains.grains.method import GrainMethod

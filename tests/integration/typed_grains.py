@@ -19,7 +19,7 @@ import msgspec
 import pydantic
 
 from dbgrains import Cluster, ClusterConfig, Grain, GrainContext, GrainError, oneway, readonly, reentrant
-from dbgrains.activation.activation import TypedCell
+from dbgrains.activation.typed_cell import TypedCell
 from dbgrains.grains.kind import HasClusterKind
 from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
 from tests.integration.worlds import LEASE, AloneSite

@@ -23,9 +23,10 @@ import inspect
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Protocol
 
-from dbgrains.activation.activation import GrainCell, TypedCell
+from dbgrains.activation.activation import GrainCell
 from dbgrains.activation.delivery import deliver, reject
 from dbgrains.activation.hosted_kind import ACTIVE_WARNED, Phase
+from dbgrains.activation.typed_cell import TypedCell
 from dbgrains.actor.process import ReplyTo, is_abandoned
 from dbgrains.errors import (
     ActivationFailedError,

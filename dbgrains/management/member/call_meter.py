@@ -25,9 +25,9 @@ from dbgrains.management.member.messages import METHODS_MAX, ROWS_MAX, GrainRow,
 if TYPE_CHECKING:
     from types import TracebackType
 
-    from dbgrains.activation.activation import TypedCell
     from dbgrains.activation.interceptor import Around
-    from dbgrains.activation.invoker import MethodHandler
+    from dbgrains.activation.method_handler import MethodHandler
+    from dbgrains.activation.typed_cell import TypedCell
     from dbgrains.actor.process import Headers
     from dbgrains.actor.system import ActorSystem
 

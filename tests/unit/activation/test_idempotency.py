@@ -21,7 +21,8 @@ from google.protobuf.descriptor_pb2 import UninterpretedOption
 from structlog.testing import capture_logs
 
 from dbgrains.activation import deduplication as idempotency
-from dbgrains.activation.deduplication import WHILE_RUNNING, IdempotencyCache
+from dbgrains.activation.deduplication import IdempotencyCache
+from dbgrains.activation.keyed_run import WHILE_RUNNING
 from dbgrains.actor.process import ReplyTo, is_abandoned
 from dbgrains.errors import (
     ActorFailedError,

@@ -1,0 +1,297 @@
+"""One execution of a call with an idempotency key. `deduplication.py` finds it by that key, and caches it."""
+
+from __future__ import annotations
+
+import asyncio
+from enum import Enum, auto
+from math import inf
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from dbgrains.actor.future import Future
+from dbgrains.actor.pid import PID
+from dbgrains.actor.process import Headers, ReplyTo, comes_from_a_turn, has_changed_nothing
+from dbgrains.errors import (
+    DbgrainsError,
+    FencedError,
+    GrainError,
+    NoReplyError,
+    Outcome,
+    RequestError,
+    StorageUnavailableError,
+)
+
+if TYPE_CHECKING:
+    from dbgrains.activation.deduplication import IdempotencyCache
+
+WHILE_RUNNING: Final = "dbgrains-while-running "
+"""Prefix of keys whose reply is not cached. Only duplicates that arrive during the run share its reply."""
+
+Digest: TypeAlias = tuple[bytes | str, ...] | str | None
+"""A method call has several digests, of which one must match: see `CallMessage.digest`. None matches anything."""
+
+
+class _Progress(Enum):
+    """What the receiver has last reported about a run. An inline turn may report nothing."""
+
+    UNREPORTED = auto()
+    QUEUED = auto()
+    STARTED = auto()
+
+
+class Stored(Enum):
+    """What the state store has for the key of a run."""
+
+    UNKNOWN = auto()
+    NOTHING = auto()
+    REPLY = auto()
+
+
+class KeyedRun(ReplyTo):
+    """One execution of a call with an idempotency key. The grain sees it as the call's sender. It passes the first
+    reply or error to all callers that have sent the key, and stays in the cache to replay that outcome to later
+    duplicates.
+    """
+
+    __slots__ = (
+        "_cache",
+        "_callers",
+        "_error",
+        "_failed_run",
+        "_has_ended",
+        "_headers",
+        "_is_dropped",
+        "_pid_future",
+        "_progress",
+        "_receiver_deduplicates",
+        "_reply",
+        "digest",
+        "ended_at",
+        "key",
+        "last_deadline",
+        "reply_bytes",
+        "sent_at",
+        "stored",
+    )
+
+    def __init__(
+        self,
+        cache: IdempotencyCache,
+        key: str,
+        sender: ReplyTo,
+        deadline: float | None,
+        digest: Digest,
+        failed_run: KeyedRun | None,
+    ) -> None:
+        self._cache = cache
+        self.key = key
+        self.digest = digest
+        """Identifies the arguments, to detect a key that is reused for another call."""
+        self._callers = [(sender, deadline)]
+        self.last_deadline = deadline or cache.now()
+        """The latest deadline of any caller. For a caller without one, its arrival time."""
+        self.sent_at = cache.now()
+        """When the call arrived, or when it was first sent if it may already have run."""
+        self._progress = _Progress.UNREPORTED
+        self._pid_future: Future | None = None
+        """Receives a reply that is sent to `pid()`."""
+
+        # The outcome, which is set when the run ends.
+        self._has_ended = False
+        self.ended_at = inf
+        self._reply: object = None
+        self._headers: Headers | None = None
+        self.reply_bytes = 0
+        self._error: DbgrainsError | None = None
+        self._is_dropped = False
+        """True if a new run has replaced this one. It may still be in the mailbox, and must not start."""
+
+        # For receivers that also detect duplicates themselves, as a `@transaction` does by storing its key.
+        self.stored = Stored.UNKNOWN
+        self._receiver_deduplicates = False
+        """True if the receiver has reported that a retry is safe, so that an error need not be cached."""
+        self._failed_run = failed_run
+        """An earlier run whose error is cached. If set, this run only looks for a stored reply."""
+
+    def try_move_to(self, cache: IdempotencyCache, key: str) -> bool:
+        """Move to the cache of the next activation, if the previous one left this run of `key` queued."""
+        if self.key != key or self._has_ended or not self._cache.is_closed:
+            return False
+        self._cache = cache
+        return True
+
+    def drop_if_abandoned(self) -> bool:
+        """Fail this run if it is still queued and all its callers have gone. Returns whether it did."""
+        if self._progress is not _Progress.QUEUED or not self.abandoned:
+            return False
+        self._is_dropped = True
+        self.fail(RequestError("the call was cancelled, and a retry has replaced it", outcome=Outcome.NOT_STARTED))
+        return True
+
+    def join(self, sender: ReplyTo, deadline: float | None, *, has_lease: bool) -> None:
+        """Add the caller of a duplicate. It waits for this run, or gets the outcome now if the run has ended."""
+        if self._has_ended:
+            self._replay_outcome(sender, has_lease=has_lease)
+            return
+        self._callers.append((sender, deadline))
+        self.last_deadline = max(self.last_deadline, deadline or self._cache.now())
+        # A caller that times out must know whether its call may have run. Assume so unless it is known to be queued.
+        if self._progress is _Progress.QUEUED:
+            sender.queued()
+        else:
+            sender.begins()
+
+    def _replay_outcome(self, sender: ReplyTo, *, has_lease: bool) -> None:
+        """Send a copy of the cached reply or error. `has_lease` is True if the activation's lease is valid now."""
+        if self._error is None:
+            sender.reply(self._cache.copy(self._reply), self._headers)
+        elif has_lease and isinstance(self._error, FencedError):
+            # A FencedError makes the caller retry, in order to reach the next activation. But the lease was renewed, so
+            # each retry would get the same error from this cache. Send a final error instead.
+            text = "this call ran while its grain had no valid lease, so its reply was withheld; it was not run again"
+            sender.fail(RequestError(text, outcome=Outcome.MAY_HAVE_RUN))
+        else:
+            sender.fail(self._error.again())
+
+    def reply(self, message: object, headers: Headers | None = None) -> None:
+        if not self._has_ended:
+            self._reply = self._cache.copy(message)
+            self._headers = headers
+            self.reply_bytes = _size_of(message)
+            for sender in self._end(may_cache=True):
+                sender.reply(self._cache.copy(message), headers)
+
+    def fail(self, error: DbgrainsError) -> None:
+        """End the run, and send each caller its own copy of `error`. Does nothing if the run has already ended."""
+        if self._has_ended:
+            return
+        self._error = error
+        # Cache the error unless a second run is known to be safe. After a lost lease, for example, the effects of this
+        # run are unknown, and the caller's automatic retry would apply them twice.
+        may_run_again = has_changed_nothing(error) or self._receiver_deduplicates
+        for sender in self._end(may_cache=not may_run_again):
+            sender.fail(error.again())
+        if self.key.startswith(WHILE_RUNNING):
+            # The outcome of such a key is never replayed, so keep a copy without the cause. The cause's traceback
+            # refers to this run, and that cycle would stay in memory until the next garbage collection.
+            self._error = error.again()
+            self._error.__cause__ = None
+
+    def knows_key(self) -> None:
+        self._receiver_deduplicates = True
+
+    def found_no_key(self, *, settles_outcome: bool) -> bool:
+        """Called by a transaction that has not found this key in the state store. Returns whether its method may run.
+
+        It may not if an earlier run with the key has failed. This run then only had to check whether that run committed
+        despite its error. It did not, so the callers get the cached error.
+
+        With `settles_outcome`, a storage error also changes from "may have run" to a definite failure. A workflow would
+        otherwise retry until the cached error expires, and then repeat the side effects of the failed run.
+        """
+        self.stored = Stored.NOTHING
+        failed_run = self._failed_run
+        if failed_run is None:
+            return True
+        failed_run.stored = Stored.NOTHING  # later duplicates need not check the store again
+        error = failed_run._error
+        if settles_outcome and isinstance(error, GrainError) and error.raised is StorageUnavailableError:
+            error.outcome = Outcome.RAN
+        failed_run._replay_outcome(sender=self, has_lease=True)
+        return False
+
+    def queued(self) -> None:
+        if self._progress is _Progress.UNREPORTED:
+            self._progress = _Progress.QUEUED
+            for sender, _ in self._callers:
+                sender.queued()
+
+    def begins(self) -> None:
+        self._progress = _Progress.STARTED
+        for sender, _ in self._callers:
+            sender.begins()
+
+    def waits_again(self) -> None:
+        self._progress = _Progress.QUEUED
+        for sender, _ in self._callers:
+            sender.waits_again()
+
+    def discard_reply(self) -> None:
+        """Free the reply, and record only that the call ran."""
+        if self.reply_bytes:
+            self._reply, self.reply_bytes = None, 0
+            self._error = NoReplyError("the call has run, but its reply was too large to be cached")
+
+    def pid(self) -> PID:
+        """An address for the reply, for a receiver that passes the request on. It is created on first use."""
+        if self._pid_future is None:
+            waits_s = (self.waits_until or 0.0) - self._cache.now()
+            self._pid_future = self._cache.new_future()
+            self._pid_future.expire_after(max(waits_s, self._cache.ttl_s))
+            self._pid_future.begins()
+            self._pid_future.asyncio_future.add_done_callback(self._on_pid_response)
+            if self._has_ended:
+                self._pid_future.cancel()
+        return self._pid_future.pid()
+
+    def _on_pid_response(self, response: asyncio.Future[Any]) -> None:
+        if self._pid_future is None or response.cancelled():
+            return
+        if isinstance(error := response.exception(), DbgrainsError):
+            self.fail(error)
+        else:
+            self.reply(response.result(), self._pid_future.headers)
+
+    @property
+    def may_have_committed_despite_error(self) -> bool:
+        """True if the run has failed, and the store has not been checked for its key since."""
+        return self._error is not None and self.stored is Stored.UNKNOWN
+
+    @property
+    def sent_reply(self) -> object:
+        return self._reply
+
+    @property
+    def abandoned(self) -> bool:
+        if self._has_ended:
+            return self._is_dropped
+        now = self._cache.now()
+        return all(sender.abandoned or (deadline is not None and deadline <= now) for sender, deadline in self._callers)
+
+    @property
+    def has_response(self) -> bool:
+        return self._has_ended and (self._error is None or comes_from_a_turn(self._error))
+
+    @property
+    def waits_until(self) -> float | None:
+        if self._has_ended:
+            return None
+        ends = [sender.waits_until for sender, _ in self._callers]
+        return None if None in ends else max(end for end in ends if end is not None)
+
+    def _end(self, *, may_cache: bool) -> list[ReplyTo]:
+        """Mark the run as ended, and return its callers. The cache is updated first, in case one of them retries."""
+        self._has_ended = True
+        self.ended_at = self._cache.now()
+        if self.stored is Stored.REPLY:
+            # Duplicates must read the reply from the state store, because a database failover may undo the commit.
+            is_cached = False
+            self._cache.forget(self.key)  # the error of an earlier run, which has committed after all
+        elif self._failed_run is not None:
+            is_cached = False  # this run has only checked the store, and the earlier run's error remains the outcome
+        else:
+            is_cached = may_cache and not self.key.startswith(WHILE_RUNNING)
+        self._cache.ended(self, is_cached=is_cached)
+
+        if self._pid_future is not None:
+            self._pid_future.cancel()  # stop listening for a reply to `pid()`
+        callers, self._callers = self._callers, []
+        return [sender for sender, _ in callers]
+
+
+def _size_of(reply: Any) -> int:
+    """The size of an encoded or string reply, in bytes. Other replies count as 0."""
+    try:
+        payload = getattr(reply, "payload", reply)
+    except Exception:  # noqa: BLE001  a property of a custom reply class
+        return 0
+    return len(payload) if isinstance(payload, bytes | str) else 0
