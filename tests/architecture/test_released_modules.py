@@ -69,6 +69,23 @@ def test_a_grain_class_that_moved_to_the_facade_is_still_in_its_released_module(
     assert found is getattr(dbgrains, name)
 
 
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [
+        ("activation.activation", "TypedCell"),
+        ("activation.activator", "serve_grain_names"),
+        ("activation.deduplication", "Stored"),
+        ("activation.invoker", "MethodHandler"),
+        ("activation.invoker", "WaitingGrainActor"),
+    ],
+)
+def test_a_split_module_still_has_its_definitions(module, name):
+    with pytest.warns(DeprecationWarning, match=rf"\.{name} now"):
+        found = getattr(importlib.import_module(f"dbgrains.{module}"), name)
+
+    assert found.__name__ == name
+
+
 async def test_a_custom_lookup_or_store_can_still_call_a_fence_a_gate():
     with pytest.warns(DeprecationWarning, match="fence"):
         gate = importlib.import_module("dbgrains.actor.gate").Gate(lambda: 0.0, 1.0)
