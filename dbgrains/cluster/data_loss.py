@@ -3,7 +3,7 @@
 What remains is consistent, but memory is now ahead of it, and would skip the work that has to be done again. So each
 part that mirrors stored data compares itself with its store. Most signals are false alarms, such as a clean restart.
 
-    sent by     `lookups/db/shard` for Redis, and `backends/postgres/server_watch`
+    sent by     `lookups/db/lease_loop` for Redis, and `backends/postgres/server_watch`
     handled by  `state/loss_check`, `reminders/queue` and `pubsub/topic`
 
 The signal arrives a little late, and at different times on different members. Code that acknowledges a duplicate

@@ -31,11 +31,12 @@ from dbgrains.lookups.db.lease import (
     Step,
     Unconfirmed,
     Unverified,
+    after_renewal,
+    may_run_until,
     mode_of,
-    permission,
-    refreshed,
     renewed,
 )
+from dbgrains.lookups.db.orphans import Orphans, PageResult
 from dbgrains.lookups.db.storage import LeaseTerms, SaveCode, SaveReply
 from dbgrains.messaging import dispatcher, route
 from dbgrains.model import token_floor
@@ -53,11 +54,11 @@ def no_soft_fence(patch: pytest.MonkeyPatch) -> None:
     """A lease that was taken once permits for ever."""
 
     def permits(lease: ShardLease, era: Era) -> float:
-        if lease.phase is Phase.LEASED and isinstance(era.standing, Confirmed):
+        if lease.phase is Phase.LEASED and isinstance(era.ownership, Confirmed):
             return float("inf")
-        return permission(lease, era)
+        return may_run_until(lease, era)
 
-    patch.setattr(decide, "permission", permits)
+    patch.setattr(decide, "may_run_until", permits)
 
 
 def no_effect_gate(patch: pytest.MonkeyPatch) -> None:
@@ -126,7 +127,7 @@ def restore_what_lapsed(patch: pytest.MonkeyPatch) -> None:
     """
 
     def mode(era: Era, now: float, config: Any) -> Mode:
-        return Mode.RESTORE if isinstance(era.standing, Unverified) else mode_of(era, now, config)
+        return Mode.RESTORE if isinstance(era.ownership, Unverified) else mode_of(era, now, config)
 
     reassert = MemoryShard.reassert
 
@@ -147,13 +148,15 @@ def restore_what_lapsed(patch: pytest.MonkeyPatch) -> None:
 def keep_what_lapsed(patch: pytest.MonkeyPatch) -> None:
     """R2: after a lapse a record that matches counts, also in another history."""
 
-    def taken(lease: ShardLease, sent_at: float, reply: Any, now: float, config: Any, *, more: bool = False) -> Step:
+    def taken(
+        lease: ShardLease, sent_at: float, reply: Any, now: float, config: Any, *, extends_quarantine: bool = False
+    ) -> Step:
         lapsed = lease.phase is Phase.LEASED and now >= lease.valid_until
         if lapsed and reply.code in (LeaseCode.OK, LeaseCode.REGEN, LeaseCode.REVIVED):
             same = replace(reply, generation=lease.generation)
-            step = renewed(lease, sent_at, same, now, config, more=more)
+            step = renewed(lease, sent_at, same, now, config, extends_quarantine=extends_quarantine)
             return replace(step, lease=replace(step.lease, generation=reply.generation))
-        return renewed(lease, sent_at, reply, now, config, more=more)
+        return renewed(lease, sent_at, reply, now, config, extends_quarantine=extends_quarantine)
 
     patch.setattr(decide, "renewed", taken)
 
@@ -181,22 +184,22 @@ def no_confirm_by(patch: pytest.MonkeyPatch) -> None:
     """R4: what history forgot goes on as long as the lease does, confirmed or not."""
 
     def permits(lease: ShardLease, era: Era) -> float:
-        return lease.valid_until if isinstance(era.standing, Unconfirmed) else permission(lease, era)
+        return lease.valid_until if isinstance(era.ownership, Unconfirmed) else may_run_until(lease, era)
 
     def stays(era: Era, *args: Any) -> Era:
-        return era if isinstance(era.standing, Unconfirmed) else refreshed(era, *args)
+        return era if isinstance(era.ownership, Unconfirmed) else after_renewal(era, *args)
 
-    patch.setattr(decide, "permission", permits)
-    patch.setattr(decide, "refreshed", stays)
+    patch.setattr(decide, "may_run_until", permits)
+    patch.setattr(decide, "after_renewal", stays)
 
 
 def no_orphan_release(patch: pytest.MonkeyPatch) -> None:
     """R6: records under a member's name stay, though nothing there stands for them."""
 
-    async def nothing(self: Any, cursor: int) -> tuple[int, bool]:
-        return 0, True
+    async def nothing(self: Any, cursor: int) -> PageResult:
+        return PageResult(next_cursor=0, is_settled=True)
 
-    patch.setattr(reconcile.Reconciler, "release_orphans", nothing)
+    patch.setattr(Orphans, "release_page", nothing)
 
 
 def no_token_floor(patch: pytest.MonkeyPatch) -> None:

@@ -102,7 +102,7 @@ class Member(Struct, frozen=True):
         """True if the activation would begin a turn now."""
         if self.active is None or (era := self.era(self.active.era)) is None:
             return False
-        return now < decide.permission(self.lease, era)
+        return now < decide.may_run_until(self.lease, era)
 
 
 class Replaced(Struct, frozen=True):
@@ -287,7 +287,7 @@ def _asking(world: World, member: Member) -> Events:
         event = f"the question of {name} about {GRAIN} arrives, and {name} reads the answer"
         yield event, world.with_member(_with_answer(member, world.now), shard)
     elif active is None:
-        if decide.rejection(lease, world.now) is None:
+        if decide.reason_not_to_claim(lease, world.now) is None:
             yield from _claiming(world, member)
         if lease.reconciling and not lease.past:
             yield _without_orphans(world, member)
@@ -352,7 +352,7 @@ def _renewed(member: Member, shard: MemoryShard, at: Moment, now: int) -> Member
 
 def _with_renewal(member: Member, asked: Question, shard: MemoryShard, at: Moment, now: int) -> Member:
     """The member after it has read the answer to a renewal, and joined again if the database has forgotten it."""
-    step = decide.renewed(member.lease, asked.sent_at, asked.answer, now, CONFIG, more=asked.more)
+    step = decide.renewed(member.lease, asked.sent_at, asked.answer, now, CONFIG, extends_quarantine=asked.more)
     if step.actions == (Rejoin(),):
         again = Question("joins", now, asked.era, asked.generation)
         return _with_renewal(member, _answered(again, member, shard, at), shard, at, now)
@@ -384,7 +384,7 @@ def _with_answer(member: Member, now: int) -> Member:
     if asked.verb == "claims":
         member = replace(member, lease=decide.observed(member.lease, getattr(asked.answer, "token", 0)))
         era = member.era(asked.era)
-        if isinstance(asked.answer, Claimed) and era is not None and now < decide.permission(member.lease, era):
+        if isinstance(asked.answer, Claimed) and era is not None and now < decide.may_run_until(member.lease, era):
             member = replace(member, active=Active(asked.answer.token, asked.era))
     elif asked.answer is not None and active is not None and active.token == asked.token:
         match decide.verdict(asked.answer):
@@ -394,8 +394,8 @@ def _with_answer(member: Member, now: int) -> Member:
                 member = replace(member, active=None)
             case Verdict.WAIT:
                 era = member.era(active.era)
-                if era is not None and isinstance(era.standing, Unconfirmed):
-                    lease, busy = decide.busy_era(member.lease, era.standing, now)
+                if era is not None and isinstance(era.ownership, Unconfirmed):
+                    lease, busy = decide.busy_era(member.lease, era.ownership, now)
                     member = replace(member, lease=lease, active=Active(active.token, busy.number))
     return _tidied(member)
 
@@ -536,13 +536,13 @@ def _of_member(member: Member, now: int, ahead_us: int, token: Any, generation: 
         member.is_behind,
         now - lease.sent_at if runs else lease.sent_at == now,
         lease.valid_until - now if runs else 0,
-        ahead_us / SECOND - lease.responded_at + lease.sent_at if lease.past else 0,
+        ahead_us / SECOND - lease.database_time + lease.sent_at if lease.past else 0,
         generation[lease.generation],
         token[lease.token_seen],
         lease.reconciling,
         *[
             (
-                *_of_standing(era.standing, now),
+                *_of_ownership(era.ownership, now),
                 active is not None and active.era == era.number,
                 member.question is not None and member.question.era == era.number,
             )
@@ -554,16 +554,16 @@ def _of_member(member: Member, now: int, ahead_us: int, token: Any, generation: 
     )
 
 
-def _of_standing(standing: Any, now: int) -> tuple[Any, ...]:
-    match standing:
-        case Unconfirmed(confirm_by, stretch_until):
-            return "unconfirmed", max(confirm_by - now, 0), max(stretch_until - now, 0)
-        case Busy(confirm_by, stretch_until, since):
-            return "busy", max(confirm_by - now, 0), max(stretch_until - now, 0), min(now - since, FORGOTTEN_S)
+def _of_ownership(ownership: Any, now: int) -> tuple[Any, ...]:
+    match ownership:
+        case Unconfirmed(confirm_by, confirm_by_max):
+            return "unconfirmed", max(confirm_by - now, 0), max(confirm_by_max - now, 0)
+        case Busy(confirm_by, confirm_by_max, since):
+            return "busy", max(confirm_by - now, 0), max(confirm_by_max - now, 0), min(now - since, FORGOTTEN_S)
         case Unverified(since):
             return "unverified", min(now - since, FORGOTTEN_S)
         case _:
-            return (type(standing).__name__,)
+            return (type(ownership).__name__,)
 
 
 def _of_question(asked: Question, now: int, token: Any, generation: Any) -> Any:

@@ -1,6 +1,6 @@
 """The database-backed identity lookup: leases, activation records and fencing tokens.
 
-Start with `lookup`, which explains the protocol and connects the modules below.
+Start with `lookup`, which explains the protocol. `incarnation` connects the modules below.
 
 Where fencing happens:
 
@@ -15,9 +15,13 @@ Decisions, without I/O:
 
 I/O:
 
-    shard         renews the lease of one shard and updates its fences
+    lease_loop    renews the lease of one shard
+    shard         holds that lease and updates its fences
     claims        claims, releases and reads records in batches
-    reconcile     compares activations with records after a lapse or data loss, and in a periodic audit
+    reconcile     confirms or drops activations after a lapse or data loss; `local_activations` finds them
+    orphans       releases records that have no activation
+    audit         periodically compares activations with records
+    grant_status  reports whether new activations can start
     cleanup       deletes the records of dead members and revokes the leases of blocked members
     token_floor   gossips the highest fencing tokens, so that they keep increasing after data loss
     storage       the protocol that a database implements

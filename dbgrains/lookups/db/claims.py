@@ -27,7 +27,14 @@ from dbgrains.lookups.db.claim_rules import (
     SendElsewhere,
     next_step,
 )
-from dbgrains.lookups.db.lease import Claimed, ClaimReply, Held, StaleRequest, may_be_new, rejection
+from dbgrains.lookups.db.lease import (
+    Claimed,
+    ClaimReply,
+    Held,
+    StaleRequest,
+    may_be_of_this_generation,
+    reason_not_to_claim,
+)
 from dbgrains.lookups.db.shard import Shard
 from dbgrains.lookups.db.storage import Corrupt, IdentityStorage, Record
 from dbgrains.util.failure_text import failure_fields
@@ -42,7 +49,7 @@ RELEASES_WAITING_MAX: Final = 1_000_000
 RELEASE_ATTEMPTS_MAX: Final = 5
 
 FAILED_RELEASES_MAX: Final = 10_000
-_WITH_TOKEN: Final = (Claimed, Held, StaleRequest)
+_REPLIES_WITH_TOKEN: Final = (Claimed, Held, StaleRequest)
 
 _LEAVING: Final = "it is leaving the cluster"
 
@@ -50,15 +57,15 @@ log = get_logger(__name__)
 
 
 class Claims:
-    """The in-flight claims of this member on one shard.
+    """Asks one database shard, in batches, for the right to activate grains on this member. A granted claim is usable
+    only while the *fence* that was current when it was sent is open. An interruption of the lease replaces that fence.
 
     Concurrent callers for an identity share one `_Claim`. No step runs in a caller's task, so cancellation cannot leave
     an identity half claimed: the claim completes, and a grant that no caller waits for is released.
 
     A grant belongs to the era (see `lease`) in which its claim was *sent*. If the lease lapses while the reply is in
     flight, another member may own the record by the time it arrives. That era's fence is then shut, so the grant is
-    released unused. Request numbers are also valid for one era only. The database deduplicates claims by them, and
-    after a rollback it could match a claim whose record has since belonged to another member (R2).
+    released unused.
     """
 
     def __init__(
@@ -67,7 +74,7 @@ class Claims:
         storage: IdentityStorage,
         tasks: TaskSet,
         releases: Releases,
-        requests: Iterator[int],
+        request_numbers: Iterator[int],
         config: LeaseConfig,
         *,
         waiting_max: int,
@@ -75,30 +82,32 @@ class Claims:
         self._shard = shard
         self._storage = storage
         self._releases = releases
-        self._requests = requests
+        self._request_numbers = request_numbers
         self._config = config
         self._limits = ClaimLimits.of(config)
-        self._claims: dict[str, _Claim] = {}
-        self._closed = False
+        self._in_flight: dict[str, _Claim] = {}
+        """The unfinished claim of each identity: queued, sent, or waiting for a retry."""
+        self._is_closed = False
         self._batcher: Batcher[_Claim, ClaimReply] = Batcher(
             "claims",
             tasks,
-            self._perform,
-            self._handle_outcome,
-            self._handle_outcome,
+            perform=self._send_batch,
+            on_response=self._handle_outcome,
+            failed=self._handle_outcome,
             batch_max=storage.batch_max,
             waiting_max=waiting_max,
-            is_wanted=self._is_wanted,
+            is_wanted=self._keep_or_fail,
         )
 
     def ask(self, key: str, asker: Asker) -> None:
-        """Claim `key` for `asker`, joining the in-flight claim for `key` if there is one."""
-        claim = self._claims.get(key)
+        """Claim the identity `key`, and call `asker.admitted` or `asker.refused`, possibly before returning."""
+        claim = self._in_flight.get(key)
         if claim is not None:
+            # Share the claim. A second one would be granted a new token, which would invalidate the first grant.
             claim.askers.append(asker)
             return
         now = self._shard.boottime()
-        if (reason := self._rejection(now)) is not None:
+        if (reason := self._reason_not_to_claim(now)) is not None:
             asker.refused(self._unavailable(reason))
             return
         claim = _Claim(key, now, asker)
@@ -107,95 +116,105 @@ class Claims:
         except OverloadedError as error:
             asker.refused(error)
         else:
-            self._claims[key] = claim
+            self._in_flight[key] = claim
 
     async def claim(self, key: str) -> Admission:
+        """Claim the identity `key` and wait for the result. If the caller is cancelled, a grant is released."""
         waiter = AwaitedAdmission()
         self.ask(key, waiter)
         response = waiter.response
         try:
             return await response
         except asyncio.CancelledError:
-            if response.done() and not response.cancelled() and response.exception() is None:
-                # Cancelled after the grant arrived but before it was returned, so only this code can release it.
-                self._release_if_granted(key, response.result())
+            # A task can be cancelled after its result has arrived, but before it resumes. The grant then counts as
+            # delivered although the caller never sees it, so it must be released here.
+            has_result = response.done() and not response.cancelled() and response.exception() is None
+            if has_result and isinstance(admission := response.result(), Granted):
+                self._releases.add(key, admission.token)
             raise
 
     def close(self) -> None:
         """Reject new claims. In-flight claims complete, and their grants are released."""
-        self._closed = True
-        for claim in list(self._claims.values()):
+        self._is_closed = True
+        for claim in list(self._in_flight.values()):
             if claim.awaits_retry:
                 self._fail(claim, self._unavailable(_LEAVING))
 
-    def may_have_made(self, key: str, token: int) -> bool:
+    def may_have_created(self, key: str, token: int) -> bool:
         """Return True if an in-flight claim may have created the record of `key` with this token."""
-        claim = self._claims.get(key)
-        if claim is None or claim.fence is None:
+        claim = self._in_flight.get(key)
+        if claim is None or claim.fence_at_send is None:
             return False  # there is no claim, or it has yet to be sent
-        return claim.fence is not self._shard.fence or may_be_new(self._shard.lease, token)
+        if claim.fence_at_send is not self._shard.fence:
+            return True  # it was sent in an earlier era, so possibly in an earlier generation
+        return may_be_of_this_generation(self._shard.lease, token)
 
     def __len__(self) -> int:
-        return len(self._claims)
+        return len(self._in_flight)
 
-    def _is_wanted(self, claim: _Claim) -> bool:
+    def _keep_or_fail(self, claim: _Claim) -> bool:
         """Fail the claim and return False if it has never been sent and no caller is still waiting."""
-        if claim.fence is not None or any(asker.is_waiting for asker in claim.askers):
+        if claim.fence_at_send is not None or any(asker.is_waiting for asker in claim.askers):
             return True
         self._fail(claim, self._unavailable("no caller waits any more"))
         return False
 
-    async def _perform(self, batch: list[_Claim]) -> Sequence[ClaimReply]:
-        """Send a batch of claims. Within one era, a retry keeps its request number, so the database recognizes it."""
+    async def _send_batch(self, batch: list[_Claim]) -> Sequence[ClaimReply]:
+        """Send the claims in one database call, and return a reply for each."""
         shard = self._shard
-        fence = shard.fence
+        current_fence = shard.fence
         for claim in batch:
-            if claim.fence is not fence:
-                claim.request = next(self._requests)
-                claim.fence = fence
+            # A retry keeps its request number, so that the database recognizes a claim whose reply was lost. After an
+            # interruption of the lease it needs a new one: the old number could match a rolled-back record of an
+            # identity that another member has owned since (R2).
+            if claim.fence_at_send is not current_fence:
+                claim.request_number = next(self._request_numbers)
+                claim.fence_at_send = current_fence
         replies = await self._storage.claim(
             shard.number,
             shard.member_id,
             shard.nonce,
-            [(claim.key, claim.request) for claim in batch],
+            [(claim.key, claim.request_number) for claim in batch],
             generation=shard.lease.generation,
         )
-        tokens = [reply.token for reply in replies if isinstance(reply, _WITH_TOKEN)]
+        # Remember the highest fencing token, so that tokens keep increasing even if the database loses its data.
+        tokens = [reply.token for reply in replies if isinstance(reply, _REPLIES_WITH_TOKEN)]
         shard.observe(max(tokens, default=0))
         return replies
 
     def _handle_outcome(self, claim: _Claim, outcome: ClaimReply | StorageError) -> None:
-        """Carry out what `next_step` decides about the outcome of one attempt."""
+        """Complete, retry or fail a claim after one attempt. `next_step` decides, and limits the retries."""
         if type(outcome) is Claimed:  # fast path: `next_step` would return Grant
-            self._granted(claim, outcome.token)
+            self._handle_grant(claim, outcome.token)
             return
         elapsed_s = self._shard.boottime() - claim.started_at
         match next_step(outcome, claim.attempt, elapsed_s, self._limits, self._shard.lease.waits_for):
             case Grant(token):
-                self._granted(claim, token)
+                self._handle_grant(claim, token)
             case SendElsewhere(member_id, address, lease_left_s):
                 self._deliver(claim, Elsewhere(member_id, address, lease_left_s))
             case AskLater(retry_after_s, reason, at_most_s):
                 self._deliver(claim, Later(retry_after_s, reason, at_most_s=at_most_s))
-            case RenewFirst():
+            case RenewFirst():  # the database has no valid lease for this member
                 claim.awaits_retry = True
                 self._shard.next_renewal().add_done_callback(lambda _: self._retry(claim))
-                self._shard.wake.set()
-            case ClaimAgain(after_s):
+                self._shard.renew_now()
+            case ClaimAgain(after_s):  # the database did not respond
                 claim.awaits_retry = True
                 asyncio.get_running_loop().call_later(after_s, self._retry, claim)
-            case ClaimWithNewRequest():
-                claim.request = next(self._requests)
+            case ClaimWithNewRequest():  # the record already has a later request number of this member
+                claim.request_number = next(self._request_numbers)
                 self._retry(claim)
             case FailCallers(error):
                 self._fail(claim, error)
 
     def _retry(self, claim: _Claim) -> None:
-        if self._claims.get(claim.key) is not claim:
+        """Queue the next attempt, or fail the claim if this member may no longer claim or the queue is full."""
+        if self._in_flight.get(claim.key) is not claim:
             return  # `close` failed the claim during its backoff
         claim.awaits_retry = False
         claim.attempt += 1
-        if (reason := self._rejection(self._shard.boottime())) is not None:
+        if (reason := self._reason_not_to_claim(self._shard.boottime())) is not None:
             self._fail(claim, self._unavailable(reason))
             return
         try:
@@ -203,42 +222,44 @@ class Claims:
         except OverloadedError as error:
             self._fail(claim, error)
 
-    def _granted(self, claim: _Claim, token: int) -> None:
-        """Pass a grant to the callers, or release it if it can no longer be used or no caller takes it."""
-        granted = Granted(token, claim.fence)
-        if self._closed or claim.fence is None or not claim.fence.is_open:
-            self._release_if_granted(claim.key, granted)
-            reason = self._rejection(self._shard.boottime()) or "its lease lapsed while it claimed the identity"
-            self._fail(claim, self._unavailable(reason))
-        elif not self._deliver(claim, granted):
-            self._release_if_granted(claim.key, granted)
+    def _handle_grant(self, claim: _Claim, token: int) -> None:
+        """Pass a grant to the callers. An unused grant is released, or it would pin the identity to this member."""
+        fence = claim.fence_at_send
+        if self._is_closed or fence is None or not fence.is_open:
+            # The member started to leave while the reply was in flight, or its lease lapsed. After a lapse, another
+            # member may already own the identity, so activating the grain could create a duplicate.
+            self._releases.add(claim.key, token)
+            reason = self._reason_not_to_claim(self._shard.boottime())
+            self._fail(claim, self._unavailable(reason or "its lease lapsed while it claimed the identity"))
+            return
+        is_accepted = self._deliver(claim, Granted(token, fence))
+        if not is_accepted:
+            self._releases.add(claim.key, token)
 
     def _deliver(self, claim: _Claim, admission: Admission) -> bool:
-        """Pass the result to the callers. Return False if none of them is still waiting."""
-        del self._claims[claim.key]
-        taken = False
+        """Complete the claim and pass its result to every caller. Return False if none of them is still waiting."""
+        del self._in_flight[claim.key]
+        is_accepted = False
         for asker in claim.askers:
             try:
-                taken |= asker.admitted(admission)
+                is_accepted |= asker.admitted(admission)
             except Exception as error:  # noqa: BLE001 - the other claims in the batch still need their results
                 log.error("claim result handler failed", key=claim.key, **failure_fields(error))
-                taken = True  # an activation may have been started; if not, the audit releases the record
-        return taken
+                # The handler may have activated the grain before it raised, so releasing the record would be unsafe.
+                # If it did not, the periodic audit releases the record.
+                is_accepted = True
+        return is_accepted
 
     def _fail(self, claim: _Claim, error: DbgrainsError) -> None:
-        del self._claims[claim.key]
+        del self._in_flight[claim.key]
         for asker in claim.askers:
             try:
                 asker.refused(error)
-            except Exception as defect:  # noqa: BLE001 - as in `_deliver`
+            except Exception as defect:  # noqa: BLE001 - the other callers still need their errors
                 log.error("claim error handler failed", key=claim.key, **failure_fields(defect))
 
-    def _release_if_granted(self, key: str, admission: Admission) -> None:
-        if isinstance(admission, Granted):
-            self._releases.add(key, admission.token)
-
-    def _rejection(self, now: float) -> str | None:
-        return _LEAVING if self._closed else rejection(self._shard.lease, now)
+    def _reason_not_to_claim(self, now: float) -> str | None:
+        return _LEAVING if self._is_closed else reason_not_to_claim(self._shard.lease, now)
 
     def _unavailable(self, reason: str) -> StorageUnavailableError:
         return StorageUnavailableError(
@@ -255,15 +276,15 @@ def queued_requests_max(config: ClusterConfig) -> int:
 class _Claim:
     """An in-flight claim and the callers waiting for it."""
 
-    __slots__ = ("askers", "attempt", "awaits_retry", "fence", "key", "request", "started_at")
+    __slots__ = ("askers", "attempt", "awaits_retry", "fence_at_send", "key", "request_number", "started_at")
 
-    fence: Fence | None
-    """The fence of the era in which the claim was last sent."""
+    fence_at_send: Fence | None
+    """The fence of the era in which the claim was last sent, or None before the first attempt."""
 
     def __init__(self, key: str, started_at: float, asker: Asker) -> None:
         self.key = key
-        self.fence = None
-        self.request = 0
+        self.fence_at_send = None
+        self.request_number = 0
         self.started_at = started_at
         self.attempt = 1
         self.awaits_retry = False
@@ -271,7 +292,8 @@ class _Claim:
 
 
 class Releases:
-    """Releases the records of one shard in the background, on a best-effort basis.
+    """Deletes this member's activation records on one shard, so that other members can claim the identities. Releases
+    are sent in batches in the background, on a best-effort basis.
 
     A lost release is harmless. The record still names this member, so the next request is routed here and the member
     claims it again. A release is therefore abandoned after `RELEASE_ATTEMPTS_MAX` attempts, or when
@@ -282,19 +304,20 @@ class Releases:
         self._shard = shard
         self._storage = storage
         self._to_retry: list[_Release] = []
+        """Failed releases, which wait for the next successful lease renewal."""
         self._batcher: Batcher[_Release, None] = Batcher(
             "releases",
             tasks,
-            self._perform,
-            self._released,
-            self._failed,
+            perform=self._send_batch,
+            on_response=self._released,
+            failed=self._failed,
             batch_max=storage.batch_max,
             waiting_max=RELEASES_WAITING_MAX,
         )
 
-    def add(self, key: str, token: int, attempted: Callable[[], None] | None = None) -> None:
-        """Release the record in the background. `attempted` is called after the first attempt."""
-        self._add(_Release(key, token, attempted))
+    def add(self, key: str, token: int, on_attempted: Callable[[], None] | None = None) -> None:
+        """Release the record in the background. `on_attempted` is called after the first attempt."""
+        self._add(_Release(key, token, on_attempted))
 
     async def release(self, key: str, token: int) -> None:
         """Release the record and wait for the first attempt. Cancelling the caller does not cancel the release."""
@@ -319,7 +342,7 @@ class Releases:
         except OverloadedError:
             self._notify_attempted(release)
 
-    async def _perform(self, batch: list[_Release]) -> list[None]:
+    async def _send_batch(self, batch: list[_Release]) -> list[None]:
         shard = self._shard
         tokens: dict[str, int] = {}
         for release in batch:  # two tokens of one identity: the later grant overwrote the record of the earlier
@@ -331,32 +354,32 @@ class Releases:
         self._notify_attempted(release)
 
     def _failed(self, release: _Release, _: StorageError) -> None:
-        release.attempt += 1
-        if release.attempt < RELEASE_ATTEMPTS_MAX and len(self._to_retry) < FAILED_RELEASES_MAX:
+        release.failures += 1
+        if release.failures < RELEASE_ATTEMPTS_MAX and len(self._to_retry) < FAILED_RELEASES_MAX:
             self._to_retry.append(release)
         self._notify_attempted(release)
 
     def _notify_attempted(self, release: _Release) -> None:
-        attempted, release.attempted = release.attempted, None
-        if attempted is not None:
+        on_attempted, release.on_attempted = release.on_attempted, None
+        if on_attempted is not None:
             try:
-                attempted()
-            except Exception as error:  # noqa: BLE001 - as in `Claims._deliver`
+                on_attempted()
+            except Exception as error:  # noqa: BLE001 - the other releases in the batch still need their callbacks
                 log.error("release callback failed", key=release.key, **failure_fields(error))
 
 
 class _Release:
-    __slots__ = ("attempt", "attempted", "key", "token")
+    __slots__ = ("failures", "key", "on_attempted", "token")
 
-    def __init__(self, key: str, token: int, attempted: Callable[[], None] | None) -> None:
+    def __init__(self, key: str, token: int, on_attempted: Callable[[], None] | None) -> None:
         self.key = key
         self.token = token
-        self.attempted = attempted
-        self.attempt = 0
+        self.on_attempted = on_attempted
+        self.failures = 0
 
 
 class RecordReads:
-    """Reads records of one shard. Needs no lease and changes nothing."""
+    """Reads activation records of one shard in batches. Needs no lease and changes nothing."""
 
     def __init__(self, shard: int, storage: IdentityStorage, tasks: TaskSet, *, waiting_max: int) -> None:
         self._shard = shard
@@ -364,9 +387,9 @@ class RecordReads:
         self._batcher: Batcher[_Read, Record | Corrupt | None] = Batcher(
             "lookups",
             tasks,
-            self._perform,
-            self._on_response,
-            self._failed,
+            perform=self._send_batch,
+            on_response=self._on_response,
+            failed=self._failed,
             batch_max=storage.batch_max,
             waiting_max=waiting_max,
         )
@@ -376,8 +399,8 @@ class RecordReads:
         self._batcher.add(read)
         return await read.response
 
-    async def _perform(self, batch: list[_Read]) -> Sequence[Record | Corrupt | None]:
-        keys = list({read.key: None for read in batch})
+    async def _send_batch(self, batch: list[_Read]) -> Sequence[Record | Corrupt | None]:
+        keys = list(dict.fromkeys(read.key for read in batch))  # a batch must not contain a key twice
         records = dict(zip(keys, await self._storage.lookup(self._shard, keys), strict=True))
         return [records[read.key] for read in batch]
 

@@ -16,7 +16,7 @@ from typing import Final
 from dbgrains.errors import StorageError
 from dbgrains.interfaces.plugins import ClusterServices
 from dbgrains.logger import get_logger
-from dbgrains.lookups.db.lease import rejection
+from dbgrains.lookups.db.lease import reason_not_to_claim
 from dbgrains.lookups.db.shard import Shard
 from dbgrains.lookups.db.storage import IdentityStorage, SweepCode
 from dbgrains.lookups.process_lock import LockOwner, ProcessLock
@@ -122,7 +122,7 @@ class LeaseRevoker:
 
     async def _try_revoke(self, shard: Shard, members: list[str]) -> bool:
         """Revoke leases on one shard. Return False if the call failed or this member has no valid lease."""
-        if rejection(shard.lease, shard.boottime()) is not None:
+        if reason_not_to_claim(shard.lease, shard.boottime()) is not None:
             return False
         try:
             left_s = await self._storage.kill(shard.number, members, None)

@@ -1,4 +1,7 @@
-"""The lease state machine: decides which activations of this member may run. Pure functions, no I/O.
+"""The lease state machine: pure functions that decide which activations of this member may run, and until when.
+Activations are grouped in *eras*. An era ends when the lease *lapses* (expires before it is renewed) or the database
+may have lost data. After data loss the database grants nothing during a *quarantine*, so that owners can restore their
+records.
 
 A member holds and renews one lease per database shard. The expiry time is stored in a fence (`actor/fence.py`). When
 the lease expires:
@@ -19,7 +22,7 @@ Two events put the ownership of existing activations in doubt:
                 new *generation* and a *quarantine*: it stays closed to new grants until the old leases have expired
 
 An *era* is the set of activations granted or confirmed between two such events. An event ends the current era and sets
-its *standing*, which applies until the database has confirmed each activation and so moved it to a newer era. `Shard`
+its *ownership*, which applies until the database has confirmed each activation and so moved it to a newer era. `Shard`
 has one fence per era, so an event costs the same for any number of activations, and covers those still starting.
 
     Confirmed     run while the lease is valid
@@ -37,12 +40,12 @@ The code cites these safety and liveness rules by number:
     R3  Records can be restored only during the quarantine. A record that is missing afterwards is lost.
     R4  Unconfirmed activations stop at `confirm_by`, even if the lease is renewed.
     R5  Suspended activations are re-asserted after every renewal, and dropped after twice the quarantine.
-    R6  A record that names this member but has no activation is released (`Reconciler.release_orphans`).
+    R6  A record that names this member but has no activation is released (`orphans`).
     R7  renew_interval_s < gap_s <= margin_s, checked by `LeaseConfig`. An undetected jump of the database's clock is
         then smaller than the margin.
     R8  While re-assertion is unfinished, renewals extend the quarantine, up to three quarantines after the data loss.
         It is also unfinished while a record without an activation may belong to an in-flight claim. Records from an
-        earlier generation cannot (`may_be_new`); otherwise callers waiting for the quarantine to end would prolong it.
+        earlier generation cannot; otherwise callers waiting for the quarantine to end would prolong it.
 
 All times are this machine's boottime in seconds, except in `LeaseReply`, which uses the database's clock.
 """
@@ -51,13 +54,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from enum import Enum
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
 from dbgrains.config import LAPSED_WAIT_S, LeaseConfig
 
 NEVER: Final = float("-inf")
+"""A time before all others. An activation that may run until NEVER is suspended."""
 
 RETRY_PAUSE_MAX_S: Final = 0.2
 """Longest delay before a failed JOIN or RENEW is retried."""
@@ -104,6 +108,20 @@ class LeaseReply:
     """Counts joins, leaves and kills."""
     waits_for: str = field(default="", compare=False)
     """A member that stopped renewing, if the shard is closed until its lease expires. There may be others."""
+
+
+class Renewal(NamedTuple):
+    """A successful JOIN or RENEW. The database handled it at an unknown time between `sent_at` and `received_at`."""
+
+    sent_at: float
+    reply: LeaseReply
+    received_at: float
+    extends_quarantine: bool
+
+    @property
+    def quarantine_left_s(self) -> float:
+        """Time until the shard opens, when the database replied. Negative if it is open."""
+        return self.reply.open_at - self.reply.now
 
 
 class Claimed(msgspec.Struct, frozen=True, gc=False):
@@ -180,7 +198,7 @@ class Unconfirmed:
     confirm_by: float
     """One margin before the quarantine can end (R4)."""
 
-    stretch_until: float
+    confirm_by_max: float
     """Upper bound for `confirm_by` when the quarantine is extended (R8)."""
 
 
@@ -189,7 +207,7 @@ class Busy:
     """Like `Unconfirmed`, but suspended, because another live member holds the record."""
 
     confirm_by: float
-    stretch_until: float
+    confirm_by_max: float
     since: float
 
 
@@ -207,7 +225,7 @@ class Forfeited:
     reason: str
 
 
-EraStanding: TypeAlias = Confirmed | Unconfirmed | Busy | Unverified | Forfeited
+Ownership: TypeAlias = Confirmed | Unconfirmed | Busy | Unverified | Forfeited
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,7 +233,7 @@ class Era:
     """The activations of one shard that were granted or confirmed between two events. Numbers are never reused."""
 
     number: int
-    standing: EraStanding
+    ownership: Ownership
     ended_at: float = NEVER
     """Time at which the era stopped taking new activations; NEVER while it is the current one."""
 
@@ -224,21 +242,25 @@ class Mode(Enum):
     """The way to reconcile the activations of an era."""
 
     RESTORE = "restore"
+    """Recreate the records that are missing."""
     VERIFY = "verify"
+    """Keep only the activations whose records still exist."""
     DROP = "drop"
 
 
 def mode_of(era: Era, now: float, config: LeaseConfig) -> Mode:
-    """Choose how to reconcile the era's activations at time `now`."""
-    match era.standing:
+    """Choose how to reconcile the activations of an era with their records in the database."""
+    match era.ownership:
         case Forfeited():
             return Mode.DROP
-        case Busy(since=since) | Unverified(since=since) if now - since > 2 * config.quarantine_s:
-            return Mode.DROP  # R5
+        case Busy(since=suspended_at) | Unverified(since=suspended_at) if now - suspended_at > 2 * config.quarantine_s:
+            return Mode.DROP  # they must not stay suspended forever (R5)
         case Unconfirmed(confirm_by=confirm_by) | Busy(confirm_by=confirm_by) if now < confirm_by:
-            return Mode.RESTORE
+            return Mode.RESTORE  # the quarantine still keeps other members from claiming the identities
         case _:
-            return Mode.VERIFY  # R1, R3
+            # Another member may have claimed an identity, changed its state and released it. Restoring that record
+            # would resume an activation with stale state, so only an existing record proves ownership (R1, R3).
+            return Mode.VERIFY
 
 
 class Verdict(Enum):
@@ -264,73 +286,74 @@ def verdict(code: ReassertCode) -> Verdict:
 
 def forfeited(era: Era, reason: str) -> Era:
     """Mark the era as forfeited, keeping an earlier reason if there is one."""
-    return era if isinstance(era.standing, Forfeited) else replace(era, standing=Forfeited(reason))
+    return era if isinstance(era.ownership, Forfeited) else replace(era, ownership=Forfeited(reason))
 
 
-def broken(era: Era, now: float, confirm_by: float, stretch_until: float) -> Era:
-    """Return the era after data loss under a valid lease."""
-    match era.standing:
+def after_data_loss(era: Era, now: float, deadlines: Unconfirmed) -> Era:
+    """Return the era after data loss under a valid lease. `deadlines` are those of the new quarantine."""
+    match era.ownership:
         case Confirmed():
-            return replace(era, standing=Unconfirmed(confirm_by, stretch_until))
-        case Unconfirmed(confirm_by=until) if now < until:
-            return replace(era, standing=Unconfirmed(confirm_by, stretch_until))
-        case Busy(confirm_by=until, since=since) if now < until:
-            return replace(era, standing=Busy(confirm_by, stretch_until, since))
+            return replace(era, ownership=deadlines)
+        # In the next two cases, data was lost again during a quarantine. The shard has not opened in between, so the
+        # records can still be restored.
+        case Unconfirmed(confirm_by=confirm_by) if now < confirm_by:
+            return replace(era, ownership=deadlines)
+        case Busy(confirm_by=confirm_by, since=suspended_at) if now < confirm_by:
+            return replace(era, ownership=Busy(deadlines.confirm_by, deadlines.confirm_by_max, suspended_at))
         case _:
-            # R2: this era had already lapsed. It is past its `confirm_by`, or still unverified.
+            # Other members may have claimed these identities, and the lost data may have been the only evidence (R2).
             return forfeited(era, "it was still unconfirmed when the database may have lost data")
 
 
-def lapsed(era: Era, now: float) -> Era:
-    """Return the era after a lapse without data loss (R1)."""
-    match era.standing:
+def after_lapse(era: Era, now: float) -> Era:
+    """Return the era after other members had a chance to claim its identities: suspended until verified (R1)."""
+    match era.ownership:
         case Confirmed() | Unconfirmed():
-            return replace(era, standing=Unverified(since=now))
-        case Busy(since=since):
-            return replace(era, standing=Unverified(since))
+            return replace(era, ownership=Unverified(since=now))
+        case Busy(since=suspended_at):
+            return replace(era, ownership=Unverified(since=suspended_at))
         case _:
             return era
 
 
-def refreshed(
-    era: Era, sent_at: float, reply: LeaseReply, now: float, config: LeaseConfig, more: bool, stepped_s: float
-) -> Era:
-    """Return a past era after an ordinary renewal: its `confirm_by` follows the quarantine, or has passed.
+def after_renewal(era: Era, renewal: Renewal, clock_jump_s: float, config: LeaseConfig) -> Era:
+    """Return a past era after an ordinary renewal, with the deadline for restoring its records brought up to date.
 
-    `more` is as in `renewed`. `stepped_s` is how far the database's clock has jumped forward since the last renewal,
-    which can end the quarantine that much sooner.
+    That deadline, `confirm_by`, must stay before the end of the quarantine, when other members can claim the records.
     """
-    match era.standing:
-        case Unconfirmed(confirm_by=until) if now >= until:
-            return replace(era, standing=Unverified(since=now))  # R4, then R1
-        case Busy(confirm_by=until, since=since) if now >= until:
-            return replace(era, standing=Unverified(since))
-        case Unconfirmed(until, stretch_until) | Busy(until, stretch_until):
-            limit = stretch_until - stepped_s
-            confirm_by = _next_confirm_by(until - stepped_s, limit, sent_at, reply, now, config, more)
-            return replace(era, standing=replace(era.standing, confirm_by=confirm_by, stretch_until=limit))
-        case _:
-            return era
+    ownership = era.ownership
+    if not isinstance(ownership, Unconfirmed | Busy):
+        return era  # it has no records to restore
+    if renewal.received_at >= ownership.confirm_by:
+        return after_lapse(era, renewal.received_at)  # missing the deadline is as bad as a lapse (R4)
+
+    # If the database's clock has jumped forward, the quarantine can end that much sooner.
+    confirm_by = ownership.confirm_by - clock_jump_s
+    confirm_by_max = ownership.confirm_by_max - clock_jump_s
+    confirm_by = _follow_quarantine(confirm_by, confirm_by_max, renewal, config)
+    return replace(era, ownership=replace(ownership, confirm_by=confirm_by, confirm_by_max=confirm_by_max))
 
 
-def _next_confirm_by(
-    until: float, stretch_until: float, sent_at: float, reply: LeaseReply, now: float, config: LeaseConfig, more: bool
-) -> float:
-    """Return `confirm_by` after a renewal. The caller has subtracted any forward jump of the database's clock."""
-    closed_s = reply.open_at - reply.now
-    if now + closed_s - config.margin_s < until:
-        return sent_at + closed_s - config.margin_s  # the shard opens earlier than expected
-    if more:  # R8: the renewal extended the quarantine to a full TTL
-        extended = sent_at + min(closed_s, config.ttl_s) - config.margin_s
-        capped = min(extended, stretch_until)
-        return max(until, capped)
-    return until
+def _follow_quarantine(confirm_by: float, confirm_by_max: float, renewal: Renewal, config: LeaseConfig) -> float:
+    """Move the deadline `confirm_by` if the renewal shows that the quarantine ends earlier, or has extended it.
+
+    A new deadline is measured from the request, not from the reply, so that a slow reply cannot make it too late.
+    """
+    left_s = renewal.quarantine_left_s
+    ends_earlier_than_expected = renewal.received_at + left_s - config.margin_s < confirm_by
+    if ends_earlier_than_expected:
+        return renewal.sent_at + left_s - config.margin_s
+    if renewal.extends_quarantine:
+        # An extension covers at most one TTL, even if the reply reports more (R8).
+        extended = renewal.sent_at + min(left_s, config.ttl_s) - config.margin_s
+        return max(confirm_by, min(extended, confirm_by_max))
+    return confirm_by
 
 
 # --- lease transitions ---
 
 
-_FIRST: Final = Era(1, Confirmed())
+_FIRST_ERA: Final = Era(1, Confirmed())
 
 
 class Phase(Enum):
@@ -338,7 +361,7 @@ class Phase(Enum):
 
     NEW = "new"
     LEASED = "leased"
-    """Joined. The lease may have expired since: see `permission`."""
+    """Joined. The lease may have expired since: see `may_run_until`."""
     ENDED = "ended"
 
 
@@ -350,7 +373,7 @@ class ShardLease:
     sent_at: float = NEVER
     """Send time of the last successful renewal. The lease is measured from the request, not the reply."""
 
-    responded_at: float = NEVER
+    database_time: float = NEVER
     """The database's clock at the last successful renewal."""
 
     valid_until: float = NEVER
@@ -364,7 +387,7 @@ class ShardLease:
     token_seen: int = 0
     """The largest token ever observed. The database never grants a token below it."""
 
-    first_token: int = 0
+    token_at_generation_start: int = 0
     """The shard's highest token when this member first saw the current generation. Later grants have higher tokens,
     because claims carry their generation.
     """
@@ -375,11 +398,15 @@ class ShardLease:
     reconciling: bool = False
     """True after data loss, until all of this member's records are accounted for."""
 
-    current: Era = _FIRST
+    current: Era = _FIRST_ERA
     past: tuple[Era, ...] = ()
     """Ended eras that may still have activations."""
 
-    eras_made: int = 1
+    last_era_number: int = 1
+
+    @property
+    def eras(self) -> tuple[Era, ...]:
+        return (*self.past, self.current)
 
 
 @dataclass(frozen=True, slots=True)
@@ -400,7 +427,7 @@ class Verify:
 
 
 @dataclass(frozen=True, slots=True)
-class DropHeld:
+class DropAll:
     """All existing activations must be dropped."""
 
     reason: str
@@ -413,7 +440,7 @@ class Lost:
     reason: str
 
 
-Action: TypeAlias = Rejoin | Restore | Verify | DropHeld | Lost
+Action: TypeAlias = Rejoin | Restore | Verify | DropAll | Lost
 
 
 @dataclass(frozen=True, slots=True)
@@ -424,7 +451,7 @@ class Step:
     actions: tuple[Action, ...] = ()
 
 
-_ENDINGS: Final = {
+_REASONS_FOR_FINAL_CODES: Final = {
     LeaseCode.KILLED: "the cluster evicted this member (its lease row is marked killed)",
     LeaseCode.SWEPT: "its lease expired so long ago that its row was removed",
     LeaseCode.DUPLICATE: "another process uses the same member id",
@@ -432,58 +459,90 @@ _ENDINGS: Final = {
 
 
 def renewed(
-    lease: ShardLease, sent_at: float, reply: LeaseReply, now: float, config: LeaseConfig, *, more: bool = False
+    lease: ShardLease,
+    sent_at: float,
+    reply: LeaseReply,
+    now: float,
+    config: LeaseConfig,
+    *,
+    extends_quarantine: bool = False,
 ) -> Step:
     """Apply the reply to a JOIN or RENEW that was sent at `sent_at` and is processed at `now`.
 
-    `more` is True if the renewal asked to extend the quarantine (R8).
+    Returns the new lease, and the actions that the caller must take. `extends_quarantine` is True if the request asked
+    for more time to restore records.
     """
     if lease.phase is Phase.ENDED:
-        return Step(lease)
-    match reply.code:
-        case LeaseCode.KILLED | LeaseCode.SWEPT | LeaseCode.DUPLICATE:
-            reason = _ENDINGS[reply.code]
-            return Step(ended(lease, reason), (Lost(reason),))
-        case LeaseCode.LOST_DATA:
-            return Step(lease, (Rejoin(),))
-    renewal = replace(
+        return Step(lease)  # a late reply must not revive the lease
+    if reply.code in _REASONS_FOR_FINAL_CODES:
+        reason = _REASONS_FOR_FINAL_CODES[reply.code]
+        return Step(ended(lease, reason), (Lost(reason),))
+    if reply.code is LeaseCode.LOST_DATA:
+        return Step(lease, (Rejoin(),))
+
+    renewal = Renewal(sent_at, reply, now, extends_quarantine)
+    if lease.phase is Phase.NEW:
+        return Step(_extended(lease, renewal, config))
+    may_have_lost_data = reply.generation != lease.generation
+    if may_have_lost_data:
+        return _renewed_after_data_loss(lease, renewal, config)
+    return _renewed_without_data_loss(lease, renewal, config)
+
+
+def _renewed_without_data_loss(lease: ShardLease, renewal: Renewal, config: LeaseConfig) -> Step:
+    """Extend the lease. If it had lapsed, suspend the existing activations until their records are verified."""
+    now = renewal.received_at
+    extended = _extended(lease, renewal, config)
+
+    expired_locally = now >= lease.valid_until
+    expired_in_database = renewal.reply.code is LeaseCode.REVIVED
+    if expired_locally or expired_in_database:
+        # The database may have granted our records to other members since the expiry.
+        past = tuple(after_lapse(era, now) for era in _all_eras_ended(lease, now))
+        return Step(_with_new_era(extended, past), (Verify(),))
+
+    clock_jump_s = _database_clock_jump_s(lease, renewal)
+    past = tuple(after_renewal(era, renewal, clock_jump_s, config) for era in lease.past)
+    return Step(replace(extended, past=past))
+
+
+def _renewed_after_data_loss(lease: ShardLease, renewal: Renewal, config: LeaseConfig) -> Step:
+    """Extend the lease, and decide whether the existing activations may restore their records or must be dropped."""
+    now = renewal.received_at
+    extended = replace(_extended(lease, renewal, config), reconciling=True)
+    eras = _all_eras_ended(lease, now)
+
+    # After a failover, the old primary may serve other members for a while. A lease that is about to expire would
+    # expire there, so it is treated as lapsed. Only our clock decides: the database's lease row may be a stale copy.
+    has_lapsed = now >= lease.valid_until - config.left_after_break_s()
+    if has_lapsed:
+        # Other members may have claimed our identities, and the lost data may have been the only evidence (R2).
+        reason = "the lease had lapsed when the database may have lost data"
+        past = tuple(forfeited(era, reason) for era in eras)
+        return Step(_with_new_era(extended, past), (DropAll(reason),))
+
+    deadlines = _restore_deadlines(lease, renewal, config)
+    past = tuple(after_data_loss(era, now, deadlines) for era in eras)
+    return Step(_with_new_era(extended, past), (Restore(deadlines.confirm_by),))
+
+
+def _extended(lease: ShardLease, renewal: Renewal, config: LeaseConfig) -> ShardLease:
+    """Return the lease with its new expiry, and with the shard's state from the reply. The eras are unchanged."""
+    reply = renewal.reply
+    is_new_generation = lease.phase is Phase.NEW or reply.generation != lease.generation
+    if is_new_generation:
+        lease = replace(lease, generation=reply.generation, token_at_generation_start=reply.token_floor)
+    return replace(
         lease,
         phase=Phase.LEASED,
-        sent_at=sent_at,
-        responded_at=reply.now,
-        valid_until=_valid_until(sent_at, reply, config),
-        opens_at=now + reply.open_at - reply.now,
+        sent_at=renewal.sent_at,
+        database_time=reply.now,
+        valid_until=_valid_until(renewal.sent_at, reply, config),
+        opens_at=renewal.received_at + reply.open_at - reply.now,  # from the database's clock to ours
         waits_for=reply.waits_for,
-        generation=reply.generation,
         token_seen=max(lease.token_seen, reply.token_floor),
         failures=0,
     )
-    if lease.phase is Phase.NEW:
-        return Step(replace(renewal, first_token=reply.token_floor))
-    # Check for a lapse against the old expiry, after which the database may have granted our records to others. REVIVED
-    # proves a lapse only within one generation: after data loss, the row may be a stale copy of a lease that was
-    # renewed in time.
-    may_have_lost_data = reply.generation != lease.generation
-    sure_until = lease.valid_until - (config.left_after_break_s() if may_have_lost_data else 0.0)  # R2
-    has_lapsed = now >= sure_until or (reply.code is LeaseCode.REVIVED and not may_have_lost_data)
-    if may_have_lost_data:
-        renewal = replace(renewal, first_token=reply.token_floor)
-    if has_lapsed and may_have_lost_data:
-        reason = "the lease had lapsed when the database may have lost data"
-        return Step(_next_era(renewal, _forfeit_all(lease, now, reason), reconciling=True), (DropHeld(reason),))
-    if may_have_lost_data:
-        confirm_by, stretch_until = _confirm_window(lease, sent_at, reply, config)
-        past = tuple(broken(era, now, confirm_by, stretch_until) for era in _all_eras_ended(lease, now))
-        return Step(_next_era(renewal, past, reconciling=True), (Restore(confirm_by),))
-    if has_lapsed:
-        past = tuple(lapsed(era, now) for era in _all_eras_ended(lease, now))
-        return Step(_next_era(renewal, past, reconciling=lease.reconciling), (Verify(),))
-    # The local interval encloses both renewals, so any excess on the database's clock counts as a forward jump.
-    database_elapsed_s = reply.now - lease.responded_at
-    local_elapsed_s = now - lease.sent_at
-    stepped_s = max(0.0, database_elapsed_s - local_elapsed_s)
-    past = tuple(refreshed(era, sent_at, reply, now, config, more, stepped_s) for era in lease.past)
-    return Step(replace(renewal, past=past))
 
 
 def failed(lease: ShardLease) -> ShardLease:
@@ -507,24 +566,24 @@ def observed(lease: ShardLease, token: int) -> ShardLease:
     return lease if token <= lease.token_seen else replace(lease, token_seen=token)
 
 
-def permission(lease: ShardLease, era: Era) -> float:
+def may_run_until(lease: ShardLease, era: Era) -> float:
     """Return the time until which the era's activations may run."""
-    match era.standing:
+    match era.ownership:
         case Confirmed():
             return lease.valid_until
         case Unconfirmed(confirm_by=confirm_by):
-            return min(lease.valid_until, confirm_by)  # R4
+            return min(lease.valid_until, confirm_by)  # renewals alone do not keep them running (R4)
         case _:
             return NEVER
 
 
-def lenient_permission(lease: ShardLease, era: Era, available_s: float) -> float:
-    """Return `permission` for kinds with `guarantee="available"`.
+def may_run_leniently_until(lease: ShardLease, era: Era, available_s: float) -> float:
+    """Return `may_run_until` for kinds with `guarantee="available"`.
 
     They keep running for up to `available_s` while ownership is unknown, at the risk of a duplicate activation. They
     stop immediately once the record is known to be lost or owned by another member.
     """
-    match era.standing:
+    match era.ownership:
         case Confirmed():
             return lease.valid_until + available_s
         case Unconfirmed(confirm_by=confirm_by):
@@ -535,7 +594,7 @@ def lenient_permission(lease: ShardLease, era: Era, available_s: float) -> float
             return NEVER
 
 
-def rejection(lease: ShardLease, now: float) -> str | None:
+def reason_not_to_claim(lease: ShardLease, now: float) -> str | None:
     """Return the reason why this member must not claim now, or None if it may."""
     if lease.phase is Phase.NEW:
         return "the member has no lease yet"
@@ -562,18 +621,22 @@ def next_attempt_at(lease: ShardLease, now: float, config: LeaseConfig) -> float
     """Return the time of the next renewal: a fixed interval between sends, shortened after a failure."""
     if lease.failures == 0:
         return lease.sent_at + config.renew_interval_s
-    return now + min(RETRY_PAUSE_MAX_S, config.renew_interval_s / 4)
+    return now + retry_delay_s(config)
 
 
-def busy_era(lease: ShardLease, window: Unconfirmed, now: float) -> tuple[ShardLease, Era]:
-    """Get or create the `Busy` era of this quarantine."""
-    confirm_by, stretch_until = window.confirm_by, window.stretch_until
+def retry_delay_s(config: LeaseConfig) -> float:
+    """Return the delay before a failed JOIN or RENEW is retried."""
+    return min(RETRY_PAUSE_MAX_S, config.renew_interval_s / 4)
+
+
+def busy_era(lease: ShardLease, deadlines: Unconfirmed, now: float) -> tuple[ShardLease, Era]:
+    """Get or create the `Busy` era with these deadlines. Returns the lease that contains it, and the era."""
     for era in lease.past:
-        if isinstance(era.standing, Busy) and era.standing.confirm_by == confirm_by:
+        if isinstance(era.ownership, Busy) and era.ownership.confirm_by == deadlines.confirm_by:
             return lease, era
-    made = lease.eras_made + 1
-    era = Era(made, Busy(confirm_by, stretch_until, since=now), ended_at=now)
-    return replace(lease, past=(*lease.past, era), eras_made=made), era
+    number = lease.last_era_number + 1
+    era = Era(number, Busy(deadlines.confirm_by, deadlines.confirm_by_max, since=now), ended_at=now)
+    return replace(lease, past=(*lease.past, era), last_era_number=number), era
 
 
 def retired(lease: ShardLease, number: int) -> ShardLease:
@@ -586,9 +649,9 @@ def reconciled(lease: ShardLease, generation: int) -> ShardLease:
     return replace(lease, reconciling=False) if lease.generation == generation else lease
 
 
-def may_be_new(lease: ShardLease, token: int) -> bool:
+def may_be_of_this_generation(lease: ShardLease, token: int) -> bool:
     """Return True if this member's record with this token may have been granted in the current generation."""
-    return token > lease.first_token
+    return token > lease.token_at_generation_start
 
 
 def is_settled(lease: ShardLease) -> bool:
@@ -601,27 +664,33 @@ def _valid_until(sent_at: float, reply: LeaseReply, config: LeaseConfig) -> floa
     return sent_at + min(config.ttl_s, reply.expires_at - reply.now) - config.margin_s
 
 
-def _confirm_window(lease: ShardLease, sent_at: float, reply: LeaseReply, config: LeaseConfig) -> tuple[float, float]:
+def _database_clock_jump_s(lease: ShardLease, renewal: Renewal) -> float:
+    """Return how far the database's clock has at least jumped forward since the previous renewal.
+
+    If 1 s passed here from the previous request to this reply, but the replies are dated 3 s apart, it jumped by 2 s.
+    """
+    database_elapsed_s = renewal.reply.now - lease.database_time
+    local_elapsed_s = renewal.received_at - lease.sent_at
+    return max(0.0, database_elapsed_s - local_elapsed_s)
+
+
+def _restore_deadlines(lease: ShardLease, renewal: Renewal, config: LeaseConfig) -> Unconfirmed:
     """Return the time at which unconfirmed activations must stop, and the limit for extending it.
 
     The opening time in the reply may be that of a renewal gap, which can end early. The data loss happened after the
     last successful renewal, so the shard stays closed for at least one quarantine from then. Use the earlier time.
     """
-    reported_opening = sent_at + (reply.open_at - reply.now)
+    reported_opening = renewal.sent_at + renewal.quarantine_left_s
     closed_at_least_until = lease.sent_at + config.quarantine_s
     confirm_by = min(reported_opening, closed_at_least_until) - config.margin_s
-    stretch_until = lease.sent_at + 3 * config.quarantine_s - config.margin_s  # R8
-    return confirm_by, stretch_until
+    confirm_by_max = lease.sent_at + 3 * config.quarantine_s - config.margin_s  # R8
+    return Unconfirmed(confirm_by, confirm_by_max)
 
 
 def _all_eras_ended(lease: ShardLease, now: float) -> tuple[Era, ...]:
     return (*lease.past, replace(lease.current, ended_at=now))
 
 
-def _next_era(lease: ShardLease, past: tuple[Era, ...], *, reconciling: bool) -> ShardLease:
-    made = lease.eras_made + 1
-    return replace(lease, past=past, current=Era(made, Confirmed()), eras_made=made, reconciling=reconciling)
-
-
-def _forfeit_all(lease: ShardLease, now: float, reason: str) -> tuple[Era, ...]:
-    return tuple(forfeited(era, reason) for era in _all_eras_ended(lease, now))
+def _with_new_era(lease: ShardLease, past: tuple[Era, ...]) -> ShardLease:
+    number = lease.last_era_number + 1
+    return replace(lease, past=past, current=Era(number, Confirmed()), last_era_number=number)

@@ -148,7 +148,7 @@ def test_a_grant_that_nobody_waits_for_any_more_is_given_back(after_s: float):
 def test_a_caller_that_is_cancelled_as_its_answer_arrives_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch):
     async def story(world: World, member: TestMember) -> None:
         asking = asyncio.create_task(member.lookup.admit(identity("x")))
-        claims = member.lookup._incarnation._parts[0].claims
+        claims = member.lookup._incarnation._sessions[0].claims
         settle = claims._deliver
 
         def settle_and_cancel(*args: Any) -> None:

@@ -11,9 +11,9 @@ from structlog.testing import capture_logs
 from dbgrains.actor.fence import Fence
 from dbgrains.errors import StorageUnavailableError
 from dbgrains.interfaces.plugins import Later
+from dbgrains.lookups.db.audit import AUDIT_PERIOD_S
 from dbgrains.lookups.db.lease import Era
 from dbgrains.lookups.db.lookup import DbIdentityLookup
-from dbgrains.lookups.db.reconcile import AUDIT_PERIOD_S
 from dbgrains.lookups.db.shard import Shard
 from dbgrains.testing import virtual_clock
 from tests.unit.lookups.world import CLUSTER, LEASE, Grain, TestMember, Wire, World, identity

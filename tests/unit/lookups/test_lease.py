@@ -14,14 +14,14 @@ from dbgrains.lookups.db.lease import (
     NEVER,
     Busy,
     Confirmed,
-    DropHeld,
+    DropAll,
     Era,
-    EraStanding,
     Forfeited,
     LeaseCode,
     LeaseReply,
     Lost,
     Mode,
+    Ownership,
     Phase,
     ReassertCode,
     Rejoin,
@@ -31,8 +31,8 @@ from dbgrains.lookups.db.lease import (
     Unverified,
     Verdict,
     Verify,
+    may_run_until,
     mode_of,
-    permission,
     renewed,
     verdict,
 )
@@ -52,8 +52,8 @@ def joined(at: float = 100.0) -> ShardLease:
     return renewed(ShardLease(), at, reply(at), at, CONFIG).lease
 
 
-def standings(lease: ShardLease) -> list[EraStanding]:
-    return [era.standing for era in (*lease.past, lease.current)]
+def ownerships(lease: ShardLease) -> list[Ownership]:
+    return [era.ownership for era in (*lease.past, lease.current)]
 
 
 # --- the lease itself
@@ -62,8 +62,8 @@ def standings(lease: ShardLease) -> list[EraStanding]:
 def test_a_member_without_a_lease_may_neither_act_nor_claim():
     lease = ShardLease()
 
-    assert permission(lease, lease.current) == NEVER
-    assert decide.rejection(lease, 0.0) is not None
+    assert may_run_until(lease, lease.current) == NEVER
+    assert decide.reason_not_to_claim(lease, 0.0) is not None
 
 
 def test_a_lease_counts_from_before_the_request_left():
@@ -93,16 +93,16 @@ def test_a_renewal_in_time_changes_nothing_but_the_end():
 
 def test_missing_renewals_change_nothing_by_themselves_but_stop_claims():
     lease = decide.failed(joined(100.0))
-    assert decide.rejection(lease, 101.0) is None
+    assert decide.reason_not_to_claim(lease, 101.0) is None
 
     lease = decide.failed(lease)
 
-    assert "did not answer" in str(decide.rejection(lease, 101.0))
-    assert permission(lease, lease.current) == 103.75
+    assert "did not answer" in str(decide.reason_not_to_claim(lease, 101.0))
+    assert may_run_until(lease, lease.current) == 103.75
 
 
 def test_a_member_whose_lease_has_lapsed_does_not_claim():
-    assert "in time" in str(decide.rejection(joined(100.0), 103.75))
+    assert "in time" in str(decide.reason_not_to_claim(joined(100.0), 103.75))
 
 
 def test_renewals_keep_their_rhythm_from_send_to_send_and_hurry_after_a_failure():
@@ -133,8 +133,8 @@ def test_an_incarnation_that_others_ended_never_acts_again(code: LeaseCode):
 
     assert isinstance(step.actions[0], Lost)
     assert step.lease.phase is Phase.ENDED
-    assert all(permission(step.lease, era) == NEVER for era in (*step.lease.past, step.lease.current))
-    assert decide.rejection(step.lease, 100.8) is not None
+    assert all(may_run_until(step.lease, era) == NEVER for era in (*step.lease.past, step.lease.current))
+    assert decide.reason_not_to_claim(step.lease, 100.8) is not None
     assert renewed(step.lease, 101.0, reply(101.0), 101.0, CONFIG).lease == step.lease
 
 
@@ -156,10 +156,10 @@ def test_r1_after_a_lapse_everything_waits_to_be_verified(now: float, code: Leas
 
     assert step.actions == (Verify(),)
     ended, current = step.lease.past[0], step.lease.current
-    assert ended.standing == Unverified(since=now)
-    assert permission(step.lease, ended) == NEVER
+    assert ended.ownership == Unverified(since=now)
+    assert may_run_until(step.lease, ended) == NEVER
     assert mode_of(ended, now, CONFIG) is Mode.VERIFY
-    assert permission(step.lease, current) == step.lease.valid_until
+    assert may_run_until(step.lease, current) == step.lease.valid_until
 
 
 def test_a_lapse_within_one_history_needs_no_search_for_orphans():
@@ -178,8 +178,8 @@ def test_r4_after_a_break_everything_goes_on_until_a_margin_before_the_shard_ope
     ended = step.lease.past[0]
     confirm_by = 100.0 + 8.0 - 1.25  # counted from the renewal before: the break came after that
     assert step.actions == (Restore(pytest.approx(confirm_by)),)
-    assert isinstance(ended.standing, Unconfirmed)
-    assert permission(step.lease, ended) == step.lease.valid_until
+    assert isinstance(ended.ownership, Unconfirmed)
+    assert may_run_until(step.lease, ended) == step.lease.valid_until
     assert mode_of(ended, 101.0, CONFIG) is Mode.RESTORE
     assert step.lease.reconciling
 
@@ -198,13 +198,13 @@ def test_r4_renewals_do_not_carry_an_unconfirmed_grain_past_its_time():
     while at < 106.0:
         at += 0.75
         lease = renewed(lease, at, reply(at, generation=2, open_in=108.75 - at), at, CONFIG).lease
-    assert permission(lease, lease.past[0]) == pytest.approx(106.75)
+    assert may_run_until(lease, lease.past[0]) == pytest.approx(106.75)
     assert lease.valid_until > 109
 
     lease = renewed(lease, 107.0, reply(107.0, generation=2, open_in=1.75), 107.0, CONFIG).lease
 
-    assert lease.past[0].standing == Unverified(since=107.0)
-    assert permission(lease, lease.past[0]) == NEVER
+    assert lease.past[0].ownership == Unverified(since=107.0)
+    assert may_run_until(lease, lease.past[0]) == NEVER
 
 
 def test_a_shard_that_opens_earlier_than_believed_shortens_the_time():
@@ -214,23 +214,23 @@ def test_a_shard_that_opens_earlier_than_believed_shortens_the_time():
 
     lease = renewed(lease, 101.5, reply(101.5, generation=2, open_in=3.0), 101.6, CONFIG).lease
 
-    assert permission(lease, lease.past[0]) == pytest.approx(101.5 + 3.0 - 1.25)
+    assert may_run_until(lease, lease.past[0]) == pytest.approx(101.5 + 3.0 - 1.25)
 
 
 def test_a_clock_that_was_set_forward_shortens_the_time_by_as_much():
     lease = renewed(
         joined(100.0), 100.75, reply(100.75, LeaseCode.REGEN, generation=2, open_in=8.0), 100.8, CONFIG
     ).lease
-    before = lease.past[0].standing
+    before = lease.past[0].ownership
     stepped = reply(103.5, generation=2, open_in=8.0)  # two seconds more than passed here, and a gap window since
 
     lease = renewed(lease, 101.5, stepped, 101.5, CONFIG).lease
 
-    after = lease.past[0].standing
+    after = lease.past[0].ownership
     assert isinstance(before, Unconfirmed)
     assert isinstance(after, Unconfirmed)
     assert after.confirm_by == pytest.approx(before.confirm_by - 2.0)
-    assert after.stretch_until == pytest.approx(before.stretch_until - 2.0)
+    assert after.confirm_by_max == pytest.approx(before.confirm_by_max - 2.0)
 
 
 def test_the_end_of_a_gap_window_is_no_promise_for_unconfirmed_grains():
@@ -241,16 +241,16 @@ def test_the_end_of_a_gap_window_is_no_promise_for_unconfirmed_grains():
 
 def test_a_second_break_gives_running_grains_a_new_window_and_keeps_busy_ones_waiting():
     lease = renewed(joined(100.0), 100.75, reply(100.75, generation=2, open_in=8.0), 100.8, CONFIG).lease
-    window = lease.past[0].standing
+    window = lease.past[0].ownership
     assert isinstance(window, Unconfirmed)
     lease, busy = decide.busy_era(lease, window, 101.0)
 
     lease = renewed(lease, 101.5, reply(101.5, generation=3, open_in=8.0), 101.6, CONFIG).lease
 
     confirm_by = pytest.approx(100.75 + 8.0 - 1.25)
-    assert [type(one) for one in standings(lease)] == [Unconfirmed, Busy, Unconfirmed, Confirmed]
-    assert all(one.confirm_by == confirm_by for one in standings(lease)[:3])  # type: ignore[union-attr]
-    assert permission(lease, lease.past[1]) == NEVER
+    assert [type(one) for one in ownerships(lease)] == [Unconfirmed, Busy, Unconfirmed, Confirmed]
+    assert all(one.confirm_by == confirm_by for one in ownerships(lease)[:3])  # type: ignore[union-attr]
+    assert may_run_until(lease, lease.past[1]) == NEVER
     assert lease.past[1].number == busy.number
 
 
@@ -260,8 +260,8 @@ def test_a_second_break_gives_running_grains_a_new_window_and_keeps_busy_ones_wa
 def test_r2_lapsed_and_broken_drops_everything():
     step = renewed(joined(100.0), 110.0, reply(110.0, LeaseCode.REGEN, generation=2, open_in=8.0), 110.0, CONFIG)
 
-    assert isinstance(step.actions[0], DropHeld)
-    assert isinstance(step.lease.past[0].standing, Forfeited)
+    assert isinstance(step.actions[0], DropAll)
+    assert isinstance(step.lease.past[0].ownership, Forfeited)
     assert mode_of(step.lease.past[0], 110.0, CONFIG) is Mode.DROP
     assert step.lease.reconciling
 
@@ -276,8 +276,8 @@ def test_r2_what_had_lapsed_by_itself_is_dropped_at_the_next_break(reason: str):
 
     step = renewed(lease, 102.0, reply(102.0, generation=3, open_in=8.0), 102.0, CONFIG)
 
-    assert isinstance(step.lease.past[0].standing, Forfeited)
-    assert isinstance(step.lease.past[1].standing, Unconfirmed)  # granted since: its lease never lapsed
+    assert isinstance(step.lease.past[0].ownership, Forfeited)
+    assert isinstance(step.lease.past[1].ownership, Unconfirmed)  # granted since: its lease never lapsed
 
 
 # --- R3, R5: how an era is settled
@@ -287,7 +287,7 @@ ENDED_AT = 100.0
 
 
 @pytest.mark.parametrize(
-    ("standing", "now", "mode"),
+    ("ownership", "now", "mode"),
     [
         (Confirmed(), 101.0, Mode.VERIFY),
         (Unconfirmed(105.0, 120.0), 104.9, Mode.RESTORE),
@@ -301,9 +301,9 @@ ENDED_AT = 100.0
     ],
 )
 def test_r3_r5_what_is_asked_about_an_era_depends_on_its_standing_and_the_time(
-    standing: EraStanding, now: float, mode: Mode
+    ownership: Ownership, now: float, mode: Mode
 ):
-    assert mode_of(Era(1, standing, ended_at=ENDED_AT), now, CONFIG) is mode
+    assert mode_of(Era(1, ownership, ended_at=ENDED_AT), now, CONFIG) is mode
 
 
 @pytest.mark.parametrize(
@@ -321,7 +321,7 @@ def test_an_answer_to_a_re_assertion_decides_about_the_activation(code: Reassert
 
 def test_busy_activations_of_one_window_share_an_era():
     lease = renewed(joined(100.0), 100.75, reply(100.75, generation=2, open_in=8.0), 100.8, CONFIG).lease
-    window = lease.past[0].standing
+    window = lease.past[0].ownership
     assert isinstance(window, Unconfirmed)
 
     once, first = decide.busy_era(lease, window, 101.0)
@@ -338,10 +338,12 @@ def test_busy_activations_of_one_window_share_an_era():
 def test_r8_a_renewal_that_said_more_stretches_the_window_to_a_ttl():
     lease = renewed(joined(100.0), 100.75, reply(100.75, generation=2, open_in=8.0), 100.8, CONFIG).lease
 
-    lease = renewed(lease, 104.0, reply(104.0, generation=2, open_in=5.0), 104.0, CONFIG, more=True).lease
-    stretched = renewed(lease, 105.0, reply(105.0, generation=2, open_in=5.0), 105.0, CONFIG, more=True).lease
+    lease = renewed(lease, 104.0, reply(104.0, generation=2, open_in=5.0), 104.0, CONFIG, extends_quarantine=True).lease
+    stretched = renewed(
+        lease, 105.0, reply(105.0, generation=2, open_in=5.0), 105.0, CONFIG, extends_quarantine=True
+    ).lease
 
-    assert permission(stretched, stretched.past[0]) == pytest.approx(105.0 + 5.0 - 1.25)
+    assert may_run_until(stretched, stretched.past[0]) == pytest.approx(105.0 + 5.0 - 1.25)
 
 
 def test_r8_no_stretch_goes_beyond_three_quarantines_of_the_break():
@@ -349,10 +351,10 @@ def test_r8_no_stretch_goes_beyond_three_quarantines_of_the_break():
     at = 100.75
     while at < 130.0:
         at += 0.75
-        lease = renewed(lease, at, reply(at, generation=2, open_in=5.0), at, CONFIG, more=True).lease
+        lease = renewed(lease, at, reply(at, generation=2, open_in=5.0), at, CONFIG, extends_quarantine=True).lease
 
-    assert isinstance(lease.past[0].standing, Unverified)
-    assert lease.past[0].standing.since <= 100.0 + 3 * 8.0
+    assert isinstance(lease.past[0].ownership, Unverified)
+    assert lease.past[0].ownership.since <= 100.0 + 3 * 8.0
 
 
 def test_r8_only_records_that_are_younger_than_the_present_history_may_come_from_a_claim_under_way():
@@ -361,11 +363,11 @@ def test_r8_only_records_that_are_younger_than_the_present_history_may_come_from
     broken = replace(reply(101.6, generation=2), token_floor=1_050)
 
     lease = renewed(lease, 100.8, before, 100.8, CONFIG).lease
-    assert decide.may_be_new(lease, 50)
+    assert decide.may_be_of_this_generation(lease, 50)
     lease = renewed(lease, 101.6, broken, 101.6, CONFIG).lease
 
-    assert not decide.may_be_new(lease, 1_050)
-    assert decide.may_be_new(lease, 1_051)
+    assert not decide.may_be_of_this_generation(lease, 1_050)
+    assert decide.may_be_of_this_generation(lease, 1_051)
 
 
 def test_requests_are_refused_a_second_after_the_lapse_and_only_while_the_storage_is_away():
@@ -446,10 +448,10 @@ def test_a_member_is_suspended_before_any_other_can_win_its_identities(
 
         assert lease.valid_until <= sent_at + CONFIG.ttl_s - CONFIG.margin_s
         for era in (*lease.past, lease.current):
-            until = permission(lease, era)
+            until = may_run_until(lease, era)
             if until > true * rate:
                 assert until / rate < row_ends
-            if isinstance(era.standing, Unconfirmed) and until > true * rate:
+            if isinstance(era.ownership, Unconfirmed) and until > true * rate:
                 assert until / rate < opens
 
 
@@ -469,8 +471,8 @@ def test_what_was_verify_only_never_becomes_restorable_again(rounds: list[tuple[
         for era in lease.past:
             if era.number in doomed:
                 assert mode_of(era, now, CONFIG) is not Mode.RESTORE
-                assert permission(lease, era) == NEVER
-        doomed |= {era.number for era in lease.past if isinstance(era.standing, Unverified | Forfeited)}
+                assert may_run_until(lease, era) == NEVER
+        doomed |= {era.number for era in lease.past if isinstance(era.ownership, Unverified | Forfeited)}
 
 
 @given(rounds=rounds)
@@ -483,28 +485,28 @@ def test_there_is_always_exactly_one_era_that_takes_new_grants(rounds: list[tupl
         now = sent_at + there_s + back_s
         lease = renewed(lease, sent_at, reply(sent_at + there_s, generation=generation, open_in=8.0), now, CONFIG).lease
 
-        assert lease.current.standing == Confirmed()
-        assert all(not isinstance(era.standing, Confirmed) for era in lease.past)
+        assert lease.current.ownership == Confirmed()
+        assert all(not isinstance(era.ownership, Confirmed) for era in lease.past)
         numbers = [era.number for era in (*lease.past, lease.current)]
         assert len(set(numbers)) == len(numbers)
         assert lease.valid_until == sent_at + CONFIG.ttl_s - CONFIG.margin_s
 
 
 @pytest.mark.parametrize(
-    ("standing", "until"),
+    ("ownership", "until"),
     [
         (Confirmed(), 15.0),
-        (Unconfirmed(confirm_by=3.0, stretch_until=9.0), 8.0),
-        (Unconfirmed(confirm_by=30.0, stretch_until=90.0), 15.0),
+        (Unconfirmed(confirm_by=3.0, confirm_by_max=9.0), 8.0),
+        (Unconfirmed(confirm_by=30.0, confirm_by_max=90.0), 15.0),
         (Unverified(since=4.0), 9.0),
-        (Busy(confirm_by=30.0, stretch_until=90.0, since=1.0), NEVER),
+        (Busy(confirm_by=30.0, confirm_by_max=90.0, since=1.0), NEVER),
         (Forfeited("gone"), NEVER),
     ],
     ids=lambda value: type(value).__name__ if not isinstance(value, float) else f"{value:g}",
 )
-def test_leniently_what_is_unknown_goes_on_for_a_while_and_what_is_known_does_not(standing: EraStanding, until: float):
+def test_leniently_what_is_unknown_goes_on_for_a_while_and_what_is_known_does_not(ownership: Ownership, until: float):
     lease = ShardLease(phase=Phase.LEASED, valid_until=10.0)
 
-    assert decide.lenient_permission(lease, Era(1, standing), 5.0) == until
-    assert decide.lenient_permission(lease, Era(1, standing), 0.0) >= permission(lease, Era(1, standing))
-    assert decide.lenient_permission(decide.ended(lease, "over"), Era(1, standing), 5.0) == NEVER
+    assert decide.may_run_leniently_until(lease, Era(1, ownership), 5.0) == until
+    assert decide.may_run_leniently_until(lease, Era(1, ownership), 0.0) >= may_run_until(lease, Era(1, ownership))
+    assert decide.may_run_leniently_until(decide.ended(lease, "over"), Era(1, ownership), 5.0) == NEVER
