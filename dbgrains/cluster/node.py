@@ -148,7 +148,7 @@ class Node:
             self.phase, self.lost_reason = Phase.LOST, reason
             self.gossiper.machine.retire()
             if self.dispatcher is not None:  # before the fence, so that the calls it rejects are held for the rejoin
-                self.dispatcher.lose(ClusterNotRunningError(f"{self.member.id} is no longer a member: {reason}"))
+                self.dispatcher.hold_calls(ClusterNotRunningError(f"{self.member.id} is no longer a member: {reason}"))
             fenced_count = fence_all(self.activator, reason)
             log.error("lost", reason=reason, activations=fenced_count, **self.log_fields)
             self.notify("lost its membership", reason)

@@ -114,7 +114,7 @@ class TopologyListener:
             node.activator.member_lost()
             node.flapping.lost(member, now)
         if node.dispatcher is not None:
-            node.dispatcher.member_leaves(member, is_announced=is_announced)
+            node.dispatcher.leaving_members.add(member, is_announced=is_announced)
         node.cache.forget_member(member.id)
         if node.remote is not None:  # a member leaves the list first, and then finishes its in-flight requests
             self._disconnect_in(node.config.shutdown_timeout_s, member.id)

@@ -3,7 +3,9 @@
 client, grain_client   where a call starts, outside and inside a grain. Start with `MessagingClient._send_request`
 call                   the future that the caller awaits, and its timeout errors
 dispatcher             sends each attempt. `Dispatcher.failed` decides whether a failed call is retried
-route, retry           the retry loop for one grain, and its rules for backoff and redirects
+route                  keeps the calls to one grain in order while it is located and they are retried
+target_search, retry   which member a route tries next, and the rules for backoff and redirects
+leaving_members        opens routes for the calls in flight to a member that leaves
 location_cache         which member hosts each remote grain
 placement              which member should host a new activation
 relay                  reaches a member through a third one

@@ -39,6 +39,7 @@ from dbgrains.errors import (
 )
 from dbgrains.logger import get_logger
 from dbgrains.messaging.call import ClusterCall
+from dbgrains.messaging.leaving_members import LeavingMembers
 from dbgrains.messaging.location_cache import CachedLocation, Target, target_name
 from dbgrains.messaging.retry import WRONG_LOCATION, is_temporary_overload, may_retry
 from dbgrains.messaging.route import Route
@@ -57,14 +58,9 @@ if TYPE_CHECKING:
     from dbgrains.membership.member_list import MemberList
     from dbgrains.messaging.location_cache import LocationCache
     from dbgrains.model.topology import Member
-    from dbgrains.remote.endpoint import Endpoint
     from dbgrains.remote.remote import Remote
 
 _NO_MEMBERS: Final[frozenset[str]] = frozenset()
-
-STALL_S: Final = 3.0
-"""Longest wait of new calls for earlier calls to a member that has left. By default, a link that stalls for longer is
-closed, so the earlier calls have arrived or failed by then."""
 
 RejectionHook: TypeAlias = Callable[[ClusterCall, DbgrainsError, tuple[str, ...]], Coroutine[Any, Any, "Member"] | None]
 """Gets a call that did not start, its error, and the members that have rejected it (the latest last). Returns a
@@ -74,8 +70,11 @@ log = get_logger(__name__)
 
 
 class Dispatcher:
-    """Sends the calls of one incarnation of this process. While a grain's location is unconfirmed, all calls to it go
-    through its `Route`, which keeps them in order."""
+    """Sends this process's calls to the members that host their grains, and retries the calls that fail. A grain whose
+    location is unknown has a `Route`, which locates it, and queues its calls so that they stay in order.
+
+    A process that is evicted from the cluster rejoins as a new incarnation, with a new dispatcher.
+    """
 
     def __init__(
         self,
@@ -99,6 +98,7 @@ class Dispatcher:
         self.activator = activator
         self.remote = remote
         self.hosting_hints = hosting_hints
+        """By kind: the advice in the error message if no member hosts that kind."""
         self.next_number: Callable[[], int] = itertools.count(1).__next__ if remote is None else remote.new_id
         """Returns increasing call numbers. The numbers of `remote` keep increasing in the next incarnation."""
         self.parked = QueueLimit(system, config, "for their grains to be located")
@@ -107,58 +107,64 @@ class Dispatcher:
         """The grains whose location is unconfirmed."""
         self.locates_inline = handling_of(lookup.locate) is Handling.ASYNC_CANNOT_WAIT
         """True if the lookup's `locate` never suspends, so that it needs no task."""
-        self.slices = Slices(system)
-        """The time budget for first calls and lookups, so that thousands of them do not block the event loop."""
-        self.searches = TaskSet(log.bind(member=me.id), "search failed")
+        self.time_budget = Slices(system)
+        """Limits the lookups that start per event-loop iteration, so that a burst does not block the loop."""
+        self.tasks = TaskSet(log.bind(member=me.id), "search failed")
         self.on_rejected: RejectionHook | None = None
         self.rerouting = RequestQueue[ClusterCall](self.parked)
         """Calls for which `on_rejected` is finding a member. Later calls to the same grains do not wait for them."""
-        self._closed: DbgrainsError | None = None
+        self._closed_error: DbgrainsError | None = None
         """The error for calls that would need a route or a retry, once this incarnation has ended."""
-        self._leaves_until = float("-inf")
         self._held: _HeldCalls | None = None
-        """Set when this incarnation has been evicted from the cluster."""
+        """The calls that wait for this process to rejoin. None unless it has been evicted from the cluster."""
+        self.leaving_members = LeavingMembers(self)
         if remote is not None:
-            remote.on_goodbye = self._follow_calls
+            remote.on_goodbye = self.leaving_members.keep_call_order
 
     # --- sending ------------------------------------------------------------------------------------------
 
-    def dispatch(self, call: ClusterCall, *, has_budget: bool = False) -> None:
-        """Send `call` now, or once its grain is located. `has_budget`: it has already waited for the time budget."""
-        if self._held is not None:
+    def dispatch(self, call: ClusterCall, *, was_deferred: bool = False) -> None:
+        """Send `call` now if its grain's location is known, and otherwise once the grain has been located.
+
+        In a burst, locating is deferred to a later event-loop iteration. The call then returns with `was_deferred`.
+        """
+        kind, identity = call.kind, call.identity
+        if self._held is not None:  # this process was evicted from the cluster
             self._held.add(call)
-            return
-        grain = kind, identity = call.kind, call.identity
-        if grain in self.routes:  # it must not overtake the calls that wait there
-            route = self.routes[grain]
-            overloaded = self.parked.rejection(kind, identity) if route.target is None else None
-            if overloaded is not None:
-                call.settle(overloaded)
-            else:
-                route.add(call)
+        elif (kind, identity) in self.routes:
+            # This comes before the shortcuts below, which would let the call overtake those that wait in the route.
+            self._join_route(call, self.routes[kind, identity])
         elif self.activator.has(kind, identity):
-            self._send_here(call)
+            self._send_local(call)
         elif (location := self._cached_location(kind, identity)) is not None:
-            self._send(call, location)
-        elif has_budget or self.slices.has_capacity():
-            self._locate(call)
-        elif (new_route := self._open_route(call)) is not None:
-            new_route.defer(call)
+            self._send_remote(call, location)
+        elif was_deferred or self.time_budget.has_capacity():
+            self._locate_and_send(call)
+        elif (route := self._open_route_or_fail(call)) is not None:
+            route.start_deferred(call)
+
+    def _join_route(self, call: ClusterCall, route: Route) -> None:
+        """Add a new call to `route`. Fail it instead if it must wait for a target, and too many calls wait already."""
+        if route.target is None and (overloaded := self.parked.rejection(call.kind, call.identity)) is not None:
+            call.fail_without_retry(overloaded)
+        else:
+            route.add(call)
 
     def start_here(self, hosted: HostedKind, identity: str) -> GrainCell | None:
         """Activate a grain inline for its first call, if the lookup places it on this member without suspending."""
-        if not (self.locates_inline and self._closed is None and self.slices.has_capacity()):
+        if not (self.locates_inline and self._closed_error is None and self.time_budget.has_capacity()):
             return None
         member = self._locate_inline(ClusterIdentity(hosted.name, check_name("identity", identity)))
         return self.activator.start_here(hosted, identity) if member is not None and member.id == self.me.id else None
 
-    def _locate(self, call: ClusterCall) -> None:
+    def _locate_and_send(self, call: ClusterCall) -> None:
+        """Ask the lookup now if it can respond without suspending. Otherwise the route asks it in a task."""
         member = None
-        if self.locates_inline and self._closed is None:
+        if self.locates_inline and self._closed_error is None:
             member = self._locate_inline(ClusterIdentity(call.kind, call.identity))
         if member is not None and member.id == self.me.id:
-            self._send_here(call)  # if the activator rejects it, `failed` opens a route
-        elif (route := self._open_route(call)) is not None:
+            self._send_local(call)  # if the activator rejects it, `failed` opens a route
+        elif (route := self._open_route_or_fail(call)) is not None:
             route.start(call, target=None if member is None else Target(member.id, member.address))
 
     def _locate_inline(self, grain: ClusterIdentity) -> Member | None:
@@ -170,52 +176,58 @@ class Dispatcher:
         return member
 
     def _cached_location(self, kind: str, identity: str) -> CachedLocation | None:
-        """A relayed location is evicted as soon as its host can be reached directly again."""
-        if self.remote is None:
+        """Return the remote member to which the grain's calls were last sent, or None if the grain must be located."""
+        if self.remote is None:  # only remote locations are cached
             return None
         location = self.cache.get(kind, identity)
         if location is not None and location.host_id:
+            # The calls go through a relay, because the grain's host was unreachable. That costs an extra hop, so stop
+            # as soon as the host is connected again, or has left the cluster.
             host = self.members.topology.get(location.host_id)
             if host is None or self.remote.is_connected(host.address, host.id):
                 self.cache.forget(kind, identity)
                 return None
         return location
 
-    def _send_here(self, call: ClusterCall) -> None:
+    def _send_local(self, call: ClusterCall) -> None:
         call.location = None
-        self.activator.post_request(call.kind, call.identity, call.local_message(), call, call.call_headers, call.due)
+        self.activator.post_request(
+            call.kind, call.identity, call.local_message(), call, call.call_headers, call.deadline
+        )
 
-    def _send(self, call: ClusterCall, location: CachedLocation) -> None:
-        """Send `call` to a cached location, and record it as the latest there, for `last_sent_after`."""
+    def _send_remote(self, call: ClusterCall, location: CachedLocation) -> None:
+        """Send `call` to the member that the location cache names for its grain. Most remote calls take this path."""
         remote = self.remote
         assert remote is not None, "only remote locations are cached"
         call.location = location
-        target = (
-            target_name(call.kind, call.identity, location.host_id, via_activator=True)
-            if call.via_activator
-            else location.target
-        )
+        name = location.target  # such as "@place/cart/7"
+        if call.via_activator:
+            name = target_name(call.kind, call.identity, location.host_id, via_activator=True)
+
+        # The location caches the connection too, which saves looking it up for each call.
         endpoint = location.endpoint
         if endpoint is None or endpoint.down is not None:
             endpoint = location.endpoint = remote.endpoint(location.address, location.member_id)
         if endpoint is not None:
-            call.request_id = endpoint.send_queue.request(target, call.message, call, call.due, call.call_headers)
+            call.request_id = endpoint.send_queue.request(name, call.message, call, call.deadline, call.call_headers)
         else:  # connects first, or fails the call with the reason why the member is unreachable
             call.request_id = remote.post_request(
-                location.address, location.member_id, target, call.message, call, call.due, call.call_headers
+                location.address, location.member_id, name, call.message, call, call.deadline, call.call_headers
             )
-        location.last_id = call.request_id or location.last_id
 
-    def _open_route(self, call: ClusterCall) -> Route | None:
+        if call.request_id:  # 0 if the call has failed immediately
+            location.last_id = call.request_id  # if the location proves stale, retries wait for this request
+
+    def _open_route_or_fail(self, call: ClusterCall) -> Route | None:
         """Create the route of the call's grain. If the call cannot be queued, fail it and return None."""
-        error = self._closed or self.parked.rejection(call.kind, call.identity)
+        error = self._closed_error or self.parked.rejection(call.kind, call.identity)
         if error is not None:
-            call.settle(error.again())
+            call.fail_without_retry(error.again())
             return None
         route = self.routes[call.kind, call.identity] = Route(self, ClusterIdentity(call.kind, call.identity))
         return route
 
-    def remove(self, route: Route) -> None:
+    def remove_route(self, route: Route) -> None:
         """Remove a route that is confirmed or empty, but not a newer route of the same grain."""
         grain = route.grain.kind, route.grain.identity
         if self.routes.get(grain) is route:
@@ -225,8 +237,8 @@ class Dispatcher:
         route = self.routes.get((kind, identity))
         return route is not None and route.is_backing_off
 
-    def has_no_caller(self, call: ClusterCall) -> bool:
-        """True for a buffered one-way call. Its caller has continued, and would never see an error."""
+    def is_buffered_one_way(self, call: ClusterCall) -> bool:
+        """True for a one-way call whose caller has continued without waiting, and so would never see an error."""
         return self.activator.outbound.one_way_calls.has_no_caller((call.kind, call.identity), call.call_headers or {})
 
     # --- results and retries ------------------------------------------------------------------------------
@@ -238,83 +250,104 @@ class Dispatcher:
             route.confirm(call)
 
     def failed(self, call: ClusterCall, error: DbgrainsError) -> None:
-        """Retry a failed call if that is safe and may help. Otherwise pass `error` to its caller."""
-        if error.outcome is Outcome.RAN or isinstance(error, ActorFailedError):
-            self.on_response(call)
-            call.give_up(error)
+        """Handle a failed attempt: retry the call if that is safe and may help, or else pass `error` to its caller."""
+        has_reached_grain = error.outcome is Outcome.RAN or isinstance(error, ActorFailedError)
+        if has_reached_grain:
+            self.on_response(call)  # the grain's own error confirms its location, as a result does
+            call.fail_last_attempt(error)
             return
-        route = self.routes.get((call.kind, call.identity))
-        # A route that has sent the call waits for it to return, so it must be told even if it will not retry it.
-        sent_by = route if route is not None and call in route.in_flight else None
-        if call.host_id and self.try_reroute(call, error, (*call.rejected_by, call.host_id)):
-            if sent_by is not None:
-                sent_by.returned(call, error=None)
+
+        # Later calls may be waiting for this one in the route that sent it. So that route must retry it or release it.
+        route = self.routes.get(call.grain)
+        sending_route = route if route is not None and call in route.in_flight else None
+
+        # During a rolling upgrade, a newer member may accept a call that its host has rejected.
+        if call.host_id and self.try_reroute(call, error, rejected_by=(*call.rejected_by, call.host_id)):
+            if sending_route is not None:
+                sending_route.release(call)
             return
-        if sent_by is None and isinstance(error, WRONG_LOCATION):
-            self._forget_location(call)
-        should_retry = (
-            not isinstance(error, RequestTimeoutError)
-            and may_retry(error, repeatable=call.repeatable, has_no_caller=self.has_no_caller(call))
-            and not (is_temporary_overload(error) and self.config.waiting_line is None)
-        )
+
+        if sending_route is None and isinstance(error, WRONG_LOCATION):
+            self._evict_stale_location(call)
+        should_retry = self._should_retry(call, error)
         if self._held is not None and (should_retry or isinstance(error, ClusterNotRunningError)):
+            # This process was evicted from the cluster. The call is retried once it has rejoined.
             call.last_error = error
-            self._held.add(call)  # until this process has rejoined
+            self._held.add(call)
         elif should_retry:
             self._retry(call, error, route)
         else:
-            if sent_by is not None:
-                sent_by.returned(call, error=None)
-            call.give_up(error)
+            if sending_route is not None:
+                sending_route.release(call)
+            call.fail_last_attempt(error)
 
-    def _forget_location(self, call: ClusterCall) -> None:
+    def _should_retry(self, call: ClusterCall, error: DbgrainsError) -> bool:
+        if isinstance(error, RequestTimeoutError):
+            return False  # all attempts share one deadline
+        if is_temporary_overload(error) and self.config.waiting_line is None:
+            return False  # the application has chosen errors instead of backpressure
+        return may_retry(error, repeatable=call.repeatable, has_no_caller=self.is_buffered_one_way(call))
+
+    def _evict_stale_location(self, call: ClusterCall) -> None:
         """Remove the location at which `call` did not find its grain from the cache."""
-        if call.location is not None:
-            member_id = call.location.member_id
-            if isinstance(call.location, Target):  # its route has ended, and later calls used the cached location
-                call.location = self.cache.peek(call.kind, call.identity, member_id) or call.location
-            self.cache.forget(call.kind, call.identity, member_id)
+        if call.location is None:
+            return
+        member_id = call.location.member_id
+        if isinstance(call.location, Target):
+            # A route sent the call, and has ended since. Later calls used the cache entry, so keep that entry with the
+            # call: its retry must find those calls, and wait for them.
+            call.location = self.cache.peek(call.kind, call.identity, member_id) or call.location
+        self.cache.forget(call.kind, call.identity, member_id)
 
     def _retry(self, call: ClusterCall, error: DbgrainsError, route: Route | None) -> None:
-        """Give `call` to the route of its grain, which decides when and where to resend it."""
-        if self._closed is not None:
-            call.settle(self._closed.again())
+        """Give a failed call to its grain's `route`, or to a new one. The route decides when and where to resend it."""
+        if self._closed_error is not None:
+            call.fail_without_retry(self._closed_error.again())
             return
-        call.last_error = call.reason_after(error)
+        call.last_error = call.reason_for_delay(error)
         if route is None:
-            if (opened := self._open_route(call)) is not None:
-                opened.start(call, error=error)
+            if (new_route := self._open_route_or_fail(call)) is not None:
+                new_route.start(call, error=error)
         elif call in route.in_flight:
-            route.returned(call, error)
+            route.retry(call, error)
         else:
+            # This route did not send the call, so the error is no evidence against the route's current target.
             route.add(call)
 
     def try_reroute(self, call: ClusterCall, error: DbgrainsError, rejected_by: tuple[str, ...]) -> bool:
-        """Offer a rejected call to `on_rejected`. Returns whether the hook has taken it."""
-        if self.on_rejected is None or self._closed is not None or error.outcome is not Outcome.NOT_STARTED:
+        """Look for another member to run a call that the members in `rejected_by` may be too old for.
+
+        The `on_rejected` hook decides whether that can help. Returns False if not: `error` is then still unhandled.
+        """
+        if self.on_rejected is None or self._closed_error is not None or error.outcome is not Outcome.NOT_STARTED:
             return False
-        search = self.on_rejected(call, error, rejected_by)
-        if search is None:
+        find_member = self.on_rejected(call, error, rejected_by)
+        if find_member is None:
             return False
-        if (overloaded := self.parked.rejection(call.kind, call.identity)) is not None:
-            search.close()
-            call.settle(overloaded)
+        if (overloaded := self.parked.rejection(call.kind, call.identity)) is not None:  # too many calls are waiting
+            find_member.close()  # or Python would warn that the coroutine was never awaited
+            call.fail_without_retry(overloaded)
             return True
+
         call.rejected_by = rejected_by
         self.rerouting.add(call, call.message)
-        task = self.searches.spawn(search, f"dbgrains reroute {call.kind}")
-        task.add_done_callback(partial(self._rerouted, call))
-        call.asyncio_future.add_done_callback(lambda _: task.cancel())
+        search = self.tasks.spawn(find_member, f"dbgrains reroute {call.kind}")
+        search.add_done_callback(partial(self._send_rerouted, call))
+        # The search has no timeout of its own. It ends when the call times out or is cancelled.
+        call.asyncio_future.add_done_callback(lambda _: search.cancel())
         return True
 
-    def _rerouted(self, call: ClusterCall, search: asyncio.Task[Member]) -> None:
-        is_found = not search.cancelled() and search.exception() is None
-        if is_found and self._closed is None and self.rerouting.remove(call):
-            member = search.result()
-            if member.id == self.me.id:
-                self._send_here(call)
-            else:
-                self._send(call, self.cache.put(call.kind, call.identity, member.address, member.id))
+    def _send_rerouted(self, call: ClusterCall, search: asyncio.Task[Member]) -> None:
+        """Send `call` to the member that the finished `search` has found for it."""
+        if search.cancelled() or search.exception() is not None or self._closed_error is not None:
+            return  # if the call is still pending, its deadline or the shutdown ends it
+        if not self.rerouting.remove(call):
+            return  # it has timed out or was cancelled
+        member = search.result()
+        if member.id == self.me.id:
+            self._send_local(call)
+        else:
+            self._send_remote(call, self.cache.put(call.kind, call.identity, member.address, member.id))
 
     def last_sent_after(self, call: ClusterCall) -> ClusterCall | None:
         """The latest call that followed `call` to the same cached location, if it is still in flight."""
@@ -325,22 +358,29 @@ class Dispatcher:
 
     # --- timeouts and cancellation ------------------------------------------------------------------------
 
-    def expire_sent(self, call: ClusterCall) -> None:
+    def expire_in_send_queue(self, call: ClusterCall) -> None:
         """Time out a remote call through its send queue, which knows whether the call has left this process."""
         if call.request_id and call.location is not None and self.remote is not None:
             self.remote.expire_request(call.location.address, call.location.member_id, call.request_id)
 
     def discard(self, call: ClusterCall) -> Outcome:
-        """Remove a cancelled or timed-out call from every queue. `NOT_STARTED` means that it will never run."""
-        if (self._held is not None and self._held.queue.remove(call)) or self.rerouting.remove(call):
+        """Remove a cancelled or timed-out call from the queue in which it waits, if any.
+
+        Returns `NOT_STARTED` if its current attempt is certain never to run, and otherwise `MAY_HAVE_RUN`.
+        """
+        if self._held is not None and self._held.queue.remove(call):  # it waited for this process to rejoin
             return Outcome.NOT_STARTED
-        route = self.routes.get((call.kind, call.identity))
-        if route is not None and route.discard(call) is Outcome.NOT_STARTED:
+        if self.rerouting.remove(call):  # it waited for a member with a newer version
             return Outcome.NOT_STARTED
-        # A call in a local mailbox stays there, and is skipped when it is dequeued.
+        route = self.routes.get(call.grain)
+        if route is not None and route.discard(call) is Outcome.NOT_STARTED:  # it waited for its grain to be located
+            return Outcome.NOT_STARTED
         reason = self.activator.withdraw(call.kind, call.identity, call)
-        call.last_error = call.last_error or reason
-        return Outcome.NOT_STARTED if reason is not None or call.has_begun is False else Outcome.MAY_HAVE_RUN
+        if reason is not None:  # it waited for a local grain to activate
+            call.last_error = call.last_error or reason
+            return Outcome.NOT_STARTED
+        # A call in a local mailbox stays there, and is skipped when it is dequeued. A remote call has None here.
+        return Outcome.NOT_STARTED if call.has_begun is False else Outcome.MAY_HAVE_RUN
 
     def cancel(self, call: ClusterCall) -> None:
         """Discard a cancelled call. If another member has it, ask that member not to start it."""
@@ -349,85 +389,46 @@ class Dispatcher:
         if call.request_id and call.location is not None and self.remote is not None:
             self.remote.cancel_request(call.location.address, call.location.member_id, call.request_id)
 
-    # --- other members leave ------------------------------------------------------------------------------
-
-    def member_leaves(self, member: Member, *, is_announced: bool) -> None:
-        """Keep new calls from overtaking the calls in flight to a member that has left the membership list.
-
-        Without an announcement, the member may have crashed, or its link may only be slow. It then gets no new calls.
-        """
-        endpoint = None if self.remote is None else self.remote.endpoint(member.address, member.id)
-        if is_announced or (endpoint is not None and endpoint.send_queue.calls):
-            self._leaves_until = self.system.clock.now() + self.config.shutdown_timeout_s
-        if endpoint is not None:
-            self._follow_calls(endpoint, takes_calls=is_announced)
-
-    @property
-    def is_someone_leaving(self) -> bool:
-        """True while a member that is leaving may still own grains."""
-        return self.system.now() < self._leaves_until
-
-    def _follow_calls(self, endpoint: Endpoint, *, takes_calls: bool = False) -> None:
-        """Open a route for each grain with calls in flight to `endpoint`, so that new calls are ordered after them."""
-        caller_of = endpoint.send_queue.caller_of
-        by_grain: dict[tuple[str, str], list[ClusterCall]] = {}
-        for call in map(caller_of, endpoint.send_queue.calls):
-            if isinstance(call, ClusterCall):
-                by_grain.setdefault((call.kind, call.identity), []).append(call)
-        routes: list[Route] = []
-        for grain, calls in by_grain.items():
-            cached = self.cache.peek(*grain, endpoint.member_id)  # None if later calls have gone elsewhere
-            if cached is None or grain in self.routes:
-                continue
-            # Lazy on purpose: the route may take an earlier call later, and needs one that is still in flight then.
-            in_flight = (one for one in reversed(calls) if not one.done and caller_of(one.request_id) is one)
-            last = next(in_flight, None)
-            if last is not None:
-                route = self.routes[grain] = Route(self, ClusterIdentity(*grain))
-                route.follow(last, in_flight, Target.of(cached), takes_calls=takes_calls)
-                routes.append(route)
-        if routes and not takes_calls:
-            self.searches.spawn(_stop_following_later(routes), "dbgrains calls in flight")
-
     # --- this process leaves or rejoins -------------------------------------------------------------------
 
-    def lose(self, reason: DbgrainsError) -> None:
-        """This incarnation was evicted. Hold new calls, and calls that have not started, until `pass_on` or `end`."""
+    def hold_calls(self, reason: DbgrainsError) -> None:
+        """Hold the queued calls and all new ones, because this process was evicted from the cluster and must rejoin."""
         if self._held is None:
-            self._closed = reason
+            self._closed_error = reason
             self._held = _HeldCalls(reason, QueueLimit(self.system, self.config, "for this process to rejoin"))
             for call in self._take_queued():
                 self._held.add(call)
-            self.searches.cancel()
+            self.tasks.cancel()
 
-    def pass_on(self, successor: Dispatcher) -> None:
+    def resend_held_calls(self, successor: Dispatcher) -> None:
         """Send the held calls, and any that return later, through the dispatcher of the next incarnation."""
 
         def resend(call: ClusterCall) -> None:
-            if (fenced := rejection(call.call_headers)) is not None:  # sent by an activation of the evicted incarnation
-                call.settle(fenced)
-            elif not call.abandoned:
+            # The grains of the evicted incarnation have lost their lease, so their calls must not take effect.
+            if (fenced := rejection(call.call_headers)) is not None:
+                call.fail_without_retry(fenced)
+            elif not call.done:
                 call.resend_through(successor)
 
         if self._held is not None:
             self._held.release(resend)
 
-    def end(self, error: DbgrainsError) -> None:
-        """Fail the held calls, and new calls until `pass_on`: this process will not rejoin soon."""
+    def fail_held_calls(self, error: DbgrainsError) -> None:
+        """Fail the held calls, and new calls until `resend_held_calls`: this process will not rejoin soon."""
         if self._held is not None:
-            self._held.release(lambda call: call.settle(error.again()))
+            self._held.release(lambda call: call.fail_without_retry(error.again()))
 
-    async def let_begin(self, timeout_s: float) -> None:
+    async def wait_for_deferred_calls(self, timeout_s: float) -> None:
         """Wait until the calls that now wait for the time budget have been sent."""
         if self.routes:
-            await asyncio.wait((self.slices.wait_for_capacity(),), timeout=timeout_s)
+            await asyncio.wait((self.time_budget.wait_for_capacity(),), timeout=timeout_s)
 
     async def close(self, error: DbgrainsError) -> None:
-        self._closed = error
-        await self.searches.close()
+        self._closed_error = error
+        await self.tasks.close()
         for call in self._take_queued():
-            call.settle(error.again())
-        self.slices.close()
+            call.fail_without_retry(error.again())
+        self.time_budget.close()
 
     def _take_queued(self) -> list[ClusterCall]:
         calls = [call for route in self.routes.values() for call in route.waiting.take_all()]
@@ -441,25 +442,20 @@ class _HeldCalls:
     def __init__(self, reason: DbgrainsError, limit: QueueLimit) -> None:
         self.queue = RequestQueue[ClusterCall](limit)
         self._reason = reason
-        self._handle: Callable[[ClusterCall], None] | None = None
+        self._forward: Callable[[ClusterCall], None] | None = None
+        """Set by `release`. From then on, calls are passed to it instead of being held."""
 
     def add(self, call: ClusterCall) -> None:
-        if self._handle is not None:
-            self._handle(call)
+        if self._forward is not None:
+            self._forward(call)
         elif (overloaded := self.queue.limit.rejection(call.kind, call.identity)) is not None:
-            call.settle(overloaded)
+            call.fail_without_retry(overloaded)
         else:
             self.queue.add(call, call.message)
             call.last_error = call.last_error or self._reason
 
-    def release(self, handle: Callable[[ClusterCall], None]) -> None:
-        """Pass the held calls, and all later ones, to `handle`."""
-        self._handle = handle
+    def release(self, forward: Callable[[ClusterCall], None]) -> None:
+        """Pass the held calls, and all later ones, to `forward`."""
+        self._forward = forward
         for call in sorted(self.queue.take_all(), key=lambda call: call.number):
-            handle(call)
-
-
-async def _stop_following_later(routes: list[Route]) -> None:
-    await asyncio.sleep(STALL_S)
-    for route in routes:
-        route.stop_waiting_for_followed()
+            forward(call)

@@ -7,7 +7,7 @@ clients, without decoding the messages. A relay that cannot connect fails the re
 can try another. A request is relayed at most once, so it cannot loop.
 
 `open_relay` starts the relaying side. `MemberRequests` is the sending side for lookups and providers; grain calls
-choose their relay in `route`.
+choose their relay in `target_search`.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ A Wait that would pass the deadline is cut to half of the remaining time, and be
 Wait lasts at least `retry_min_s / 2`, so the deadline limits the number of attempts. No Wait lasts much longer than the
 last known owner's lease: if that owner has crashed, another member can activate the grain from then on.
 
-This module only decides. `Dispatcher.failed` applies `may_retry`, and `route` carries out `next_step`.
+This module only decides. `Dispatcher.failed` applies `may_retry`, and `target_search` carries out `next_step`.
 """
 
 from __future__ import annotations

@@ -12,17 +12,16 @@ Three rules keep a call from overtaking an earlier one:
 2. Send a trial. While a crashed owner's lease is valid, or a member is leaving, the grain may become free between two
    calls: the target would reject the first and run the second. A caller that awaits its calls cannot notice that, but
    the caller of a buffered one-way call has continued. So such a call is sent alone, and the rest await its response.
-3. Follow calls to a leaving member. Its cached locations are evicted, so a new call could reach the next owner before
-   an earlier call is bounced by the old one. `Route.follow` orders new calls after the last call in flight.
+3. Await calls to a leaving member. Its cached locations are evicted, so a new call could reach the next owner before
+   an earlier call is rejected by the old one. `Route.start_after` orders new calls after the last call in flight.
 
-`Route._resolve` is the retry loop. It runs in a task, so a route whose first target is right needs no task.
+`Route._find_target` is the retry loop, and `target_search` has its steps. The loop runs in a task, which a route does
+not need if it starts with the right target.
 """
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
-from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dbgrains.activation.delivery import Activate
@@ -32,29 +31,19 @@ from dbgrains.actor.process import CHAIN_HEADER
 from dbgrains.errors import (
     DbgrainsError,
     MovedError,
-    NoMemberForKindError,
     NotHereError,
     Outcome,
     RequestCancelledError,
     RequestError,
     UnreachableError,
 )
-from dbgrains.logger import get_logger
 from dbgrains.messaging.call import ClusterCall
 from dbgrains.messaging.location_cache import Target, target_name
 from dbgrains.messaging.retry import (
-    FIRST_ATTEMPT,
     WRONG_LOCATION,
-    Attempt,
-    Follow,
-    Raise,
-    Relay,
-    Wait,
-    after_step,
     is_temporary_overload,
-    next_step,
 )
-from dbgrains.util.failure_text import failure_fields, summary_of
+from dbgrains.messaging.target_search import TargetSearch
 
 if TYPE_CHECKING:
     from dbgrains.messaging.dispatcher import Dispatcher
@@ -67,416 +56,377 @@ _OVER_BUDGET: Final = RequestError(
     "this process is starting so many calls that they are queued", outcome=Outcome.NOT_STARTED
 )
 
-log = get_logger(__name__)
-
-
-class _Followed(NamedTuple):
-    """The last call in flight to a leaving member. It stands for all of them, because they arrive in order."""
-
-    call: ClusterCall
-    earlier: Iterator[ClusterCall]
-    """The calls in flight before it, latest first."""
-
 
 class Route:
-    """This process's calls to one grain, while its location is unconfirmed. Each is `waiting` or `in_flight`, and none
-    may overtake an earlier one. A *trial* is a call whose response the later calls await. A *followed* call is the last
-    one that was sent to a leaving member before the route existed.
+    """Delivers this process's calls to one grain in order, until a response confirms where the grain is. Each call is
+    either `waiting` here or `in_flight` to the `target`, the member that is being tried. If the target rejects a call,
+    the route waits for all calls in flight to return, finds a new target, and resends them.
 
     What happens to a new call:
 
         target   in flight    the call
         set      no trial     is sent, unless other calls are waiting
-        set      the trial    waits for the trial's response (rule 2)
-        None     some calls   waits until they have returned: the route is draining (rules 1 and 3)
-        None     nothing      waits until `_resolve` has found a target
+        set      a trial      waits for the trial's response
+        None     some calls   waits until they have returned: the route is draining
+        None     nothing      waits until `_find_target` returns
 
-    Waiting calls are sent by one task at a time, `_resolve_and_send`. `_advance` starts it, so every method that takes
-    the last call out of `in_flight` must end with `_advance`. A send can fail inline, and so reenter `returned`.
+    Every method that takes the last call out of `in_flight` must end with `_flush_or_close`, or the waiting calls would
+    never be sent. A send can fail inline, and so reenter `retry` or `release`.
     """
 
-    __slots__ = (
-        "_attempt",
-        "_dispatcher",
-        "_followed",
-        "_is_confirmed",
-        "_is_resolving",
-        "_last_error",
-        "_pending_error",
-        "_rejected_by",
-        "_trial",
-        "_wake_up",
-        "grain",
-        "in_flight",
-        "target",
-        "waiting",
-    )
+    __slots__ = ("_dispatcher", "_is_confirmed", "_is_flushing", "_search", "grain", "in_flight", "target", "waiting")
 
     def __init__(self, dispatcher: Dispatcher, grain: ClusterIdentity) -> None:
         self._dispatcher = dispatcher
         self.grain = grain
         self.target: Target | None = None
-        self.in_flight: dict[ClusterCall, Target] = {}
+        self.in_flight = _CallsInFlight()
         self.waiting: RequestQueue[ClusterCall] = RequestQueue(dispatcher.parked)
-        self._is_resolving = False
-        """True while `_resolve_and_send` runs, or the route waits for the time budget."""
+        self._search = TargetSearch(dispatcher, grain, self.waiting)
+        self._is_flushing = False
+        """True while sending the waiting calls is scheduled or in progress, so that no second task starts on them."""
         self._is_confirmed = False
         """True if a call has run at the target."""
-        self._pending_error: DbgrainsError | None = None
-        """The first error since the last retry decision. It determines the next one."""
-        self._last_error: DbgrainsError | None = None
-        """The error behind the last retry decision, for callers that time out."""
-        self._rejected_by = ""
-        """The member that last rejected a call."""
-        self._attempt = FIRST_ATTEMPT
-        self._wake_up: asyncio.Future[None] | None = None
-        """Set during a backoff. Cancelling it ends the delay."""
-        self._trial: ClusterCall | None = None
-        """Holds back other calls only while it is in `in_flight`."""
-        self._followed: _Followed | None = None
 
     @property
     def is_backing_off(self) -> bool:
-        return self._wake_up is not None
-
-    def _advance(self) -> None:
-        """Arrange for the waiting calls to be sent. If there are none, end the route."""
-        if self._is_resolving:
-            if self._wake_up is not None and not self.waiting:
-                self._wake_up.cancel()  # the task then ends the route
-        elif not self.waiting:
-            self._dispatcher.remove(self)
-        else:
-            self._is_resolving = True
-            if self._dispatcher.slices.has_capacity():
-                self._start_resolving()
-            else:
-                self._dispatcher.slices.let_in(self._start_resolving)
+        return self._search.is_backing_off
 
     # --- the three ways to start --------------------------------------------------------------------------
 
     def start(self, call: ClusterCall, *, target: Target | None = None, error: DbgrainsError | None = None) -> None:
         """Start with a new call, whose `target` may be known, or with a call that has failed with `error`."""
-        self._pending_error = error
         self.target = target
-        if call.location is not None:
-            self._rejected_by = call.location.member_id
-            # Later calls to the same stale location will return too, in order. Drain up to the last one.
-            last = self._dispatcher.last_sent_after(call) if isinstance(error, WRONG_LOCATION) else None
-            if last is not None:
-                self.in_flight[last] = Target.of(call.location)
-        self.add(call)
-        if not self.in_flight and self.waiting:
-            self._advance()
+        self._search.pending_error = error
+        if call.location is not None:  # it has been sent before
+            self._search.failed_member_id = call.location.member_id
+            if isinstance(error, WRONG_LOCATION) and (last_call := self._dispatcher.last_sent_after(call)) is not None:
+                # Later calls went to the same stale location, and will be rejected in order. Wait for the last of them,
+                # or new calls could overtake them.
+                self.in_flight[last_call] = Target.of(call.location)
 
-    def defer(self, call: ClusterCall) -> None:
-        """Start with a call that must wait for the time budget. Its calls are then dispatched as if they were new."""
-        self._last_error = _OVER_BUDGET
+        if target is not None:
+            self._send(call, target)
+        else:
+            self.waiting.add(call, call.message)
+            if not self.in_flight:
+                self._flush_or_close()
+
+    def start_deferred(self, call: ClusterCall) -> None:
+        """Start with a call that must wait for the time budget. All calls are then dispatched as if they were new."""
+        self._search.last_error = _OVER_BUDGET
         self.waiting.add(call, call.message)
-        self._is_resolving = True
-        self._dispatcher.slices.let_in(self._dispatch_deferred)
+        self._is_flushing = True
+        self._dispatcher.time_budget.let_in(self._dispatch_deferred)
 
     def _dispatch_deferred(self) -> None:
-        self._dispatcher.remove(self)  # first, or the calls would join this route again
+        self._dispatcher.remove_route(self)  # first, or the calls would join this route again
         for call in self.waiting.take_all():
-            self._dispatcher.dispatch(call, has_budget=True)
+            self._dispatcher.dispatch(call, was_deferred=True)
 
-    def follow(self, call: ClusterCall, earlier: Iterator[ClusterCall], target: Target, *, takes_calls: bool) -> None:
-        """Start with the last call in flight to a leaving member (rule 3).
+    def start_after(
+        self, last_call: ClusterCall, earlier: Iterator[ClusterCall], leaving: Target, *, accepts_calls: bool
+    ) -> None:
+        """Start with the calls that are already in flight to a `leaving` member.
 
-        If that member still `takes_calls`, new calls are sent to it. Otherwise they wait until `call` has ended.
+        If that member still `accepts_calls`, new calls are sent to it. Otherwise they wait until `last_call` has ended.
         """
-        self._followed = _Followed(call, earlier)
-        self.in_flight[call] = target
-        self.target = target if takes_calls else None
+        self.in_flight.inherit(last_call, earlier, leaving)
+        self.target = leaving if accepts_calls else None
 
-    def stop_waiting_for_followed(self) -> None:
-        if self._followed is not None and self.target is None:
-            self._unfollow()
+    def stop_waiting_for_leaving_member(self) -> None:
+        if self.in_flight.inherited is not None and self.target is None:
+            self.in_flight.drop_inherited()
             if not self.in_flight:
-                self._advance()
+                self._flush_or_close()
 
-    def _unfollow(self) -> None:
-        if self._followed is not None:
-            self.in_flight.pop(self._followed.call, None)
-            self._followed = None
-
-    # --- calls come and go --------------------------------------------------------------------------------
+    # --- new calls, and the results of attempts -----------------------------------------------------------
 
     def add(self, call: ClusterCall) -> None:
         """Send `call` if there is a target and it would overtake no other call. Otherwise queue it."""
-        dispatcher = self._dispatcher
-        has_queue = bool(self.waiting)
-        may_start_trial = not has_queue and self._trial not in self.in_flight and self._may_be_handed_over
-        if may_start_trial and dispatcher.has_no_caller(call):
-            # A leaving member could reject an earlier buffered one-way call and run this one. So await its response.
-            self._trial = next(filter(dispatcher.has_no_caller, self.in_flight), None)
-        must_wait = self._awaits_trial(call) if self._trial in self.in_flight else has_queue
-        if self.target is not None and not must_wait:
-            self._send(call, self.target)
-        else:
+        if not self.waiting and self._may_be_handed_over:
+            self._order_after_one_way_call(call)
+        if self.target is None:
             self.waiting.add(call, call.message)
-            if self.target is not None and self._trial in self.in_flight and CHAIN_HEADER in (call.call_headers or ()):
-                self._trial = None  # the activation may be waiting for this call; only the target can detect the cycle
-                self._advance()
+        elif self.in_flight.has_trial:  # a call was sent ahead, to test whether the target accepts calls
+            self._add_during_trial(call, self.target)
+        elif self.waiting:
+            self.waiting.add(call, call.message)
+        else:
+            self._send(call, self.target)
+
+    def _order_after_one_way_call(self, call: ClusterCall) -> None:
+        """If `call` and a call in flight are both buffered one-way calls, make the earlier one a trial.
+
+        Otherwise the target could reject the earlier call, get the grain from a leaving member, and run this one first.
+        """
+        is_buffered_one_way = self._dispatcher.is_buffered_one_way
+        if not self.in_flight.has_trial and is_buffered_one_way(call):
+            self.in_flight.trial = next(filter(is_buffered_one_way, self.in_flight), None)
+
+    def _add_during_trial(self, call: ClusterCall, target: Target) -> None:
+        """Queue `call` until `target` has responded to the trial call that was sent ahead, unless that may deadlock."""
+        if _is_probe(call):
+            self._send(call, target)
+            return
+        self.waiting.add(call, call.message)
+        if _is_in_call_chain(call):
+            # The trial waits for the grain to activate, and the activation may be waiting for this call. Only the
+            # target can detect such a cycle, so end the trial and send all calls.
+            self.in_flight.trial = None
+            self._flush_or_close()
 
     def confirm(self, call: ClusterCall) -> None:
-        """`call` has run at its target: cache that location."""
-        self.target = target = self.in_flight.pop(call)
-        dispatcher = self._dispatcher
-        has_left = dispatcher.members.topology.get(target.member_id) is None and dispatcher.is_someone_leaving
+        """Record that `call` has run, which proves that the grain is at the member to which it was sent."""
+        self.target = self.in_flight.pop(call)
+        self._is_confirmed = True
+        self._cache_location(self.target)
+        self.in_flight.trial = None  # the target accepts calls, so there is nothing left to test
+        self._search.reset_backoff()
+
+        error = self._search.pending_error
+        if error is not None and self.waiting and is_temporary_overload(error):
+            # The member had no capacity for the waiting calls. Retry them when it has run all that it accepted.
+            if not self.in_flight:
+                self._flush_or_close()
+        else:
+            self._search.pending_error = None  # outdated, now that the grain has been found
+            self._flush_or_close()  # calls in flight need no route: new calls follow them to the cached location
+
+    def _cache_location(self, target: Target) -> None:
+        dispatcher, grain = self._dispatcher, self.grain
+        has_left = target.member_id not in dispatcher.members.topology and dispatcher.leaving_members.may_own_grains
         # A member that has left is still cached while calls are in flight, so that new calls are sent after them.
         if target.member_id != dispatcher.me.id and (self.in_flight or not has_left):
-            dispatcher.cache.put(call.kind, call.identity, target.address, target.member_id, target.host_id)
-        self._trial = None
-        self._is_confirmed = True
-        if self._attempt.waits:
-            self._attempt = replace(self._attempt, waits=0)
-        if self._pending_error is not None and self.waiting and is_temporary_overload(self._pending_error):
-            if not self.in_flight:  # the overloaded member has run the calls that it accepted, so retry the others
-                self._advance()
-        else:
-            self._pending_error = None
-            self._advance()  # the route may end with calls in flight: they were sent before any new call
+            dispatcher.cache.put(grain.kind, grain.identity, target.address, target.member_id, target.host_id)
 
-    def returned(self, call: ClusterCall, error: DbgrainsError | None) -> None:
-        """`call` has come back without running. With an `error`, it is queued for a retry."""
-        if error is None or isinstance(error, UnreachableError):
-            self._stop_tracking(call)
-        else:
-            self.in_flight.pop(call, None)
-        if isinstance(error, MovedError | NotHereError):
-            self._unfollow()  # the followed call was not rejected first, so it has started
-        if call is self._trial:
-            self._trial = None
-        if error is not None:
-            self._pending_error = self._pending_error or error
-            self._rejected_by = call.location.member_id if call.location is not None else ""
-            self.target = None  # new calls are now queued, until those in flight have returned (rule 1)
-            self._is_confirmed = False
-            self.add(call)
+    def retry(self, call: ClusterCall, error: DbgrainsError) -> None:
+        """Queue a call that was in flight and has failed with `error`, to be resent to the next target."""
+        self.in_flight.remove_failed(call, error)
+        # The calls are retried together, and the first error decides how.
+        self._search.pending_error = self._search.pending_error or error
+        self._search.failed_member_id = call.location.member_id if call.location is not None else ""
+
+        # Send nothing until the other calls in flight have returned. They will probably fail too, and a call that was
+        # sent to the next target now would overtake them.
+        self.target = None
+        self._is_confirmed = False
+        self.add(call)
         if not self.in_flight:
-            self._advance()
+            self._flush_or_close()
+
+    def release(self, call: ClusterCall) -> None:
+        """Stop waiting for the response to a call that this route will not retry."""
+        self.in_flight.remove_without_response(call)
+        if not self.in_flight:
+            self._flush_or_close()
 
     def discard(self, call: ClusterCall) -> Outcome:
         """Remove a cancelled or timed-out call. Its outcome is `NOT_STARTED` if it was still waiting here."""
         was_waiting = self.waiting.remove(call)
         if was_waiting:
-            call.last_error = call.last_error or self._last_error
-        else:
-            self._stop_tracking(call)
-        if not self.in_flight:
-            self._advance()
+            call.last_error = call.last_error or self._search.last_error  # for the text of its timeout error
+        self.release(call)
         return Outcome.NOT_STARTED if was_waiting else Outcome.MAY_HAVE_RUN
-
-    def _stop_tracking(self, call: ClusterCall) -> None:
-        """`call` will get no response. If it was followed, follow the call before it."""
-        target = self.in_flight.pop(call, None)
-        followed = self._followed
-        if followed is not None and followed.call is call and target is not None:
-            self._followed = None
-            if (previous := next(followed.earlier, None)) is not None:
-                self._followed = _Followed(previous, followed.earlier)
-                self.in_flight[previous] = target
 
     # --- the retry loop -----------------------------------------------------------------------------------
 
-    def _start_resolving(self) -> None:
-        if self.waiting:
-            self._dispatcher.searches.spawn(self._resolve_and_send(), f"dbgrains route {self.grain.kind}")
-        else:  # the callers timed out, or the dispatcher took the calls, while this waited for the time budget
-            self._is_resolving = False
-            self._advance()
+    def _flush_or_close(self) -> None:
+        """Make sure that a task will send the waiting calls. If there are none, close the route."""
+        if self._is_flushing:
+            if not self.waiting:
+                self._search.interrupt_backoff()  # the running task then finds nothing to send, and closes the route
+        elif not self.waiting:
+            self._dispatcher.remove_route(self)
+        else:
+            self._is_flushing = True
+            # Thousands of routes can get here at once when a member crashes. Spread them over event-loop iterations.
+            if self._dispatcher.time_budget.has_capacity():
+                self._spawn_flush()
+            else:
+                self._dispatcher.time_budget.let_in(self._spawn_flush)
 
-    async def _resolve_and_send(self) -> None:
-        """Find a target, and send the waiting calls there. If this task is cancelled, they fail."""
-        if self.target is None and self.in_flight:  # draining again: the last call to return restarts this task
-            self._is_resolving = False
+    def _spawn_flush(self) -> None:
+        if self.waiting:
+            self._dispatcher.tasks.spawn(self._flush(), f"dbgrains route {self.grain.kind}")
+        else:  # the callers timed out, or the dispatcher took the calls, while this waited for the time budget
+            self._is_flushing = False
+            self._dispatcher.remove_route(self)
+
+    async def _flush(self) -> None:
+        """Find a target, and send the waiting calls there. `_is_flushing` is set before this task starts."""
+        if self.target is None and self.in_flight:
+            # A call was rejected after this task was scheduled. The last call to return schedules a new task.
+            self._is_flushing = False
             return
         try:
-            target = await self._resolve()
-        except BaseException:
-            self._is_resolving = False
+            target = await self._find_target()
+        except BaseException:  # the dispatcher cancels this task when it closes
+            self._is_flushing = False
             for call in self.waiting.take_all():
-                call.settle(RequestCancelledError(f"{self._name}: the cluster stopped before the grain was located"))
-            self._dispatcher.remove(self)
+                call.fail_without_retry(
+                    RequestCancelledError(f"{self._name}: the cluster stopped before the grain was located")
+                )
+            self._dispatcher.remove_route(self)
             raise
         if target is not None:
             self._send_waiting(target)
-        self._is_resolving = False  # only now, or a call that fails inline could remove the route mid-batch
-        if target is None or not self.in_flight:
-            self._advance()
+        self._is_flushing = False  # not earlier, or a call that fails inline could close the route in mid-batch
+        expects_response = target is not None and bool(self.in_flight)
+        if not expects_response:  # otherwise the handler of that response takes the next step
+            self._flush_or_close()
 
-    async def _resolve(self) -> Target | None:
-        """Find the next target, with backoff. Returns None when no call is waiting any more."""
-        slices = self._dispatcher.slices
+    async def _find_target(self) -> Target | None:
+        """Set and return the next target, retrying the lookup with backoff. Returns None once no call is waiting.
+
+        During each await, calls can time out, and the response to an earlier call can set `self.target`.
+        """
+        search, time_budget = self._search, self._dispatcher.time_budget
         while self.waiting:
-            error, self._pending_error = self._pending_error, None
-            if error is not None:
-                if (redirect := await self._take_step(error)) is not None:
+            if search.pending_error is not None:  # from a call, or from the lookup in the previous iteration
+                redirect = await search.handle_error(search.pending_error)  # may back off, or fail the calls
+                if redirect is not None:
                     self.target = redirect
                     return redirect
-                if not slices.has_capacity():  # thousands of routes may have waited for the same event
-                    await slices.wait_for_capacity()
+                if not time_budget.has_capacity():  # one membership change can end the backoff of thousands of routes
+                    await time_budget.wait_for_capacity()
                 if not self.waiting:
                     break
-            if self.target is None:
-                await self._ask_lookup()
+            if self.target is None and (located := await search.ask_lookup()) is not None:
+                self.target = located
             if self.target is not None:
                 return self.target
         return None
 
-    async def _take_step(self, error: DbgrainsError) -> Target | None:
-        """Carry out the retry decision for `error`. Returns the next target if the decision is to follow a redirect."""
-        dispatcher, config = self._dispatcher, self._dispatcher.config
-        self._last_error = error
-        relay = self._relay_to(error.member_id) if isinstance(error, MovedError) else None
-        attempt = self._attempt_after(error, can_relay=relay is not None)
-        step = next_step(error, attempt, retry_min_s=config.retry_min_s, retry_max_s=config.retry_max_s)
-        self._attempt = after_step(attempt, step, self._rejected_by)
-        match step:
-            case Follow(member_id, address):
-                return Target(member_id, address)
-            case Relay():
-                return relay
-            case Wait(until, fails_callers):
-                if fails_callers:
-                    for call in list(self.waiting):
-                        if not dispatcher.has_no_caller(call) and self.waiting.remove(call):
-                            call.settle(error.again())
-                await self._back_off(until - attempt.now)
-            case Raise(out_of_time):
-                for call in self.waiting.take_all():
-                    call.settle(call.out_of_time(error) if out_of_time else error.again())
-        return None
-
-    def _attempt_after(self, error: DbgrainsError, *, can_relay: bool) -> Attempt:
-        """The facts for one retry decision, which covers all waiting calls."""
-        dispatcher = self._dispatcher
-        now = dispatcher.system.clock.now()
-        lease_ends = self._attempt.lease_ends
-        if isinstance(error, MovedError) and error.lease_left_s > 0:
-            lease_ends = now + error.lease_left_s
-        return replace(
-            self._attempt,
-            now=now,
-            deadline=max(call.due for call in self.waiting),
-            jitter=dispatcher.system.random.random(),
-            lease_ends=lease_ends,
-            relays=can_relay,
-            has_no_caller=any(map(dispatcher.has_no_caller, self.waiting)),
-        )
-
-    async def _back_off(self, delay_s: float) -> None:
-        """Sleep for `delay_s`, until the membership changes, or until no call is waiting."""
-        wake_up = self._wake_up = self._dispatcher.members.on_next_change()
-        try:
-            await asyncio.wait((wake_up,), timeout=delay_s)
-        finally:
-            wake_up.cancel()
-            self._wake_up = None
-
-    async def _ask_lookup(self) -> None:
-        """Set the target, or else the error for the next retry decision."""
-        dispatcher, grain = self._dispatcher, self.grain
-        try:
-            member = await dispatcher.lookup.locate(grain, self._attempt.unreachable)
-        except DbgrainsError as error:
-            self._pending_error = error
-        except Exception as error:  # noqa: BLE001  a bug in a custom lookup must reach the callers
-            fields = failure_fields(error)
-            log.error("lookup failed", member=dispatcher.me.id, kind=grain.kind, identity=grain.identity, **fields)
-            self._pending_error = RequestError(f"the identity lookup failed for {self._name}: {summary_of(error)}")
-            self._pending_error.__cause__ = error
-        else:
-            if member is None:
-                self._pending_error = self._no_member_error()
-            else:  # the lookup returns an unreachable member again if no other member can host the grain
-                self.target = self._relay_to(member.id) or Target(member.id, member.address)
-
-    def _relay_to(self, member_id: str) -> Target | None:
-        """A target that goes through a random other member, if `member_id` is unreachable from this process."""
-        dispatcher, unreachable = self._dispatcher, self._attempt.unreachable
-        topology = dispatcher.members.topology
-        if member_id not in unreachable or member_id not in topology:
-            return None
-        relays = [one for one in topology.members if one.id != dispatcher.me.id and one.id not in unreachable]
-        if not relays:
-            return None
-        relay = relays[int(dispatcher.system.random.random() * len(relays))]
-        return Target(relay.id, relay.address, member_id)
-
-    def _no_member_error(self) -> NoMemberForKindError:
-        members, kind = self._dispatcher.members, self.grain.kind
-        hint = "Add its class, or its ClusterKind, to the kinds of at least one member: Cluster(..., kinds=[...])."
-        hint = self._dispatcher.hosting_hints.get(kind, hint)
-        if not members.members:
-            hint = "Start a member first, such as `dbgrains run shop:cluster`: a client hosts no grains."
-        error = NoMemberForKindError(
-            f"No member can host kind {kind!r} ({members.describe()}){members.guess(self.grain)}.\n{hint}"
-        )
-        error.retryable = self._dispatcher.remote is not None  # without remoting, no other member can join
-        return error
-
     # --- sending ------------------------------------------------------------------------------------------
 
     def _send_waiting(self, target: Target) -> None:
-        """Send the waiting calls in the order in which they were made, as far as they may go together."""
-        count_max = RETRY_BATCH_MAX if is_temporary_overload(self._last_error) else len(self.waiting)
-        needs_trial = self._needs_trial()
+        """Send the waiting calls to `target`, oldest first. Calls that may not be sent yet remain waiting.
+
+        If the target may reject one call and accept the next, the first buffered one-way call is sent as a *trial*: the
+        calls after it wait for its response, so that they cannot overtake it.
+        """
+        was_overloaded = is_temporary_overload(self._search.last_error)
+        batch_size = RETRY_BATCH_MAX if was_overloaded else len(self.waiting)
+        needs_trial = self._needs_trial(target)
+        # Rejected calls were queued behind newer ones, so restore the order in which the calls were made.
         for index, call in enumerate(sorted(self.waiting.take_all(), key=lambda call: call.number)):
-            if call.abandoned:
+            if call.done:
                 continue
-            if self.target is target and index < count_max and not self._awaits_trial(call):
-                if needs_trial and self._dispatcher.has_no_caller(call):
-                    self._trial = call
-                self._send(call, target)
-            else:  # an earlier call was rejected inline or is a trial, or the batch is full
+            has_target_failed = self.target is not target  # an earlier `_send` of this loop was rejected inline
+            is_behind_trial = self.in_flight.has_trial and not _is_probe(call)
+            if has_target_failed or is_behind_trial or index >= batch_size:
                 self.waiting.add(call, call.message)
+                continue
+            if needs_trial and self._dispatcher.is_buffered_one_way(call):
+                self.in_flight.trial = call
+            self._send(call, target)
 
     def _send(self, call: ClusterCall, target: Target) -> None:
-        """Record `call` as in flight, then post it. Its response may arrive before this returns."""
+        """Send one attempt of `call` to `target`, which may be this member."""
         dispatcher = self._dispatcher
+        # Record the attempt first, because its response or error can arrive before `post_request` returns.
         self.in_flight[call] = call.location = target
-        call.request_id = 0
-        if (fenced := rejection(call.call_headers)) is not None:  # its sender's lease may have expired while it waited
-            call.settle(fenced)
-            self.discard(call)
+        call.request_id = 0  # it is in no send queue yet
+        if (lease_error := rejection(call.call_headers)) is not None:
+            # The calling grain has lost its lease while the call waited, so the call must not take effect.
+            call.fail_without_retry(lease_error)
+            self.release(call)
         elif target.member_id == dispatcher.me.id:
             dispatcher.activator.post_request(
-                call.kind, call.identity, call.local_message(), call, call.call_headers, call.due
+                call.kind, call.identity, call.local_message(), call, call.call_headers, call.deadline
             )
         elif dispatcher.remote is None:
-            call.settle(RequestError(f"{self._name} is on {target.member_id}, and this cluster opens no connections"))
-            self.discard(call)
+            call.fail_without_retry(
+                RequestError(f"{self._name} is on {target.member_id}, and this cluster opens no connections")
+            )
+            self.release(call)
         else:
             name = target_name(call.kind, call.identity, target.host_id, via_activator=call.via_activator)
             call.request_id = dispatcher.remote.post_request(
-                target.address, target.member_id, name, call.message, call, call.due, call.call_headers
+                target.address, target.member_id, name, call.message, call, call.deadline, call.call_headers
             )
+
+    def _needs_trial(self, target: Target) -> bool:
+        """True if the grain may become free between two calls, because its owner is leaving or has crashed.
+
+        Otherwise all calls are sent together, because an activation needs their deadlines and call chains.
+        """
+        if self._may_be_handed_over and not any(map(_is_in_call_chain, self.waiting)):
+            return True
+        return not self.in_flight and self._search.is_waiting_for_lease(target)
 
     @property
     def _may_be_handed_over(self) -> bool:
         """True if a leaving member may release the grain between two calls."""
-        return not self._is_confirmed and self._dispatcher.is_someone_leaving
-
-    def _needs_trial(self) -> bool:
-        """True while a crashed owner's lease, or a leaving member, is expected to cause rejections (rule 2).
-
-        Otherwise all calls are sent together, because an activation needs their deadlines and call chains.
-        """
-        if self._may_be_handed_over and not any(CHAIN_HEADER in (call.call_headers or ()) for call in self.waiting):
-            return True
-        error = self._last_error
-        if isinstance(error, MovedError) and self.target and self.target.member_id == error.member_id:
-            return False  # the lease is the target's own: another caller may have started the activation there
-        was_unavailable = self._attempt.waits > 0 and isinstance(error, WRONG_LOCATION)
-        return was_unavailable and not self.in_flight and self._dispatcher.system.clock.now() < self._attempt.lease_ends
-
-    def _awaits_trial(self, call: ClusterCall) -> bool:
-        """An `Activate` probe never waits, because a full receiver accepts the trial only after a probe."""
-        return self._trial in self.in_flight and type(call.message) is not Activate
+        return not self._is_confirmed and self._dispatcher.leaving_members.may_own_grains
 
     @property
     def _name(self) -> str:
         return f"{self.grain.kind}/{self.grain.identity:.80}"
+
+
+class _InheritedCalls(NamedTuple):
+    last: ClusterCall
+    earlier: Iterator[ClusterCall]
+    """The calls before `last` that are still in flight, latest first."""
+
+
+class _CallsInFlight(dict[ClusterCall, Target]):
+    """The calls whose responses a route is waiting for, and where each was sent. Calls that were sent to a leaving
+    member before the route existed are *inherited*. They arrive in order, so only the last of them has an entry.
+    """
+
+    __slots__ = ("inherited", "trial")
+
+    def __init__(self) -> None:
+        self.inherited: _InheritedCalls | None = None
+        self.trial: ClusterCall | None = None
+        """A call that tests whether the target accepts calls. While it is in flight, later calls wait."""
+
+    @property
+    def has_trial(self) -> bool:
+        return self.trial in self
+
+    def inherit(self, last: ClusterCall, earlier: Iterator[ClusterCall], target: Target) -> None:
+        self.inherited = _InheritedCalls(last, earlier)
+        self[last] = target
+
+    def drop_inherited(self) -> None:
+        if self.inherited is not None:
+            self.pop(self.inherited.last, None)
+            self.inherited = None
+
+    def remove_failed(self, call: ClusterCall, error: DbgrainsError) -> None:
+        if isinstance(error, UnreachableError):  # it was never sent
+            self.remove_without_response(call)
+            return
+        self._remove(call)
+        if isinstance(error, MovedError | NotHereError):
+            # Rejections arrive in order, so an inherited call that has not been rejected by now has started.
+            self.drop_inherited()
+
+    def remove_without_response(self, call: ClusterCall) -> None:
+        """Remove a call whose end proves nothing about the calls before it, such as a call that has timed out."""
+        target = self._remove(call)
+        if target is not None and self.inherited is not None and call is self.inherited.last:
+            # The earlier inherited calls may still be rejected, so wait for the latest of them instead.
+            earlier = self.inherited.earlier
+            self.inherited = None
+            if (previous := next(earlier, None)) is not None:
+                self.inherit(previous, earlier, target)
+
+    def _remove(self, call: ClusterCall) -> Target | None:
+        if call is self.trial:
+            self.trial = None  # or it would be a trial again when it is resent
+        return self.pop(call, None)
+
+
+def _is_probe(call: ClusterCall) -> bool:
+    """A probe must not wait for a trial, because a full receiver accepts a buffered one-way call only after a probe."""
+    return type(call.message) is Activate
+
+
+def _is_in_call_chain(call: ClusterCall) -> bool:
+    """True if a grain's turn is waiting for `call`."""
+    return CHAIN_HEADER in (call.call_headers or ())
