@@ -14,4 +14,6 @@ def in_seconds(duration: float | timedelta) -> float:
 
 def check_timeout(timeout: float | timedelta, name: str = "timeout") -> float:
     """Return the timeout of a request in seconds. Raise ConfigError if it is out of range."""
+    if (type(timeout) is float or type(timeout) is int) and 0 < timeout <= REQUEST_TIMEOUT_S_MAX:
+        return float(timeout)  # a shortcut, because applications create a grain reference for each call
     return check_positive(name, in_seconds(timeout), maximum=REQUEST_TIMEOUT_S_MAX)
