@@ -1,0 +1,52 @@
+"""Computes the next `Record` of a run. Nothing here does I/O; `driver` stores the results.
+
+A workflow's code may kill its process, and would then kill each member that resumes the run. A dying process cannot
+record that, so `Record.losses` is incremented before the code runs, and reset when the run makes progress.
+"""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Final
+
+from msgspec.structs import replace
+
+from dbgrains.reminders.schedule import SECOND_US
+from dbgrains.workflows.records import Record
+
+LOSSES_MAX: Final = 4
+PAUSE_US: Final = 60 * SECOND_US
+
+
+def must_pause(record: Record) -> bool:
+    """True if the run keeps losing its member. A run that has waited out its pause gets one more try."""
+    return record.losses >= LOSSES_MAX and record.paused_until_us is None
+
+
+def paused(record: Record, now_us: int, random: Random) -> Record:
+    """Pause for 60 to 90 seconds after four losses, and twice as long after each further loss."""
+    pause_us = PAUSE_US << (record.losses - LOSSES_MAX)
+    return replace(record, paused_until_us=now_us + round(pause_us * random.uniform(1, 1.5)))
+
+
+def replaying(record: Record) -> Record:
+    # A blocked or paused run may have unhandled inputs. As a running run, it has a job that resumes it after a crash.
+    is_running = record.state != "waiting"
+    return replace(record, losses=record.losses + 1, paused_until_us=None, problem="", is_running=is_running)
+
+
+def running(record: Record, *, has_progressed: bool) -> Record:
+    """Count this activation as lost in advance, because a step may kill it. Progress clears the earlier losses."""
+    return replace(record, is_running=True, losses=1 if has_progressed else max(record.losses, 1))
+
+
+def waiting(record: Record) -> Record:
+    return replace(record, is_running=False, losses=0)
+
+
+def blocked(record: Record, problem: str, deployment: str) -> Record:
+    return replace(record, problem=problem, blocked_in=deployment, losses=0)
+
+
+def unblocked(record: Record) -> Record:
+    return replace(record, problem="", is_running=True, losses=0, paused_until_us=None)
