@@ -38,6 +38,7 @@ SMOKE_SUITES = [
     "tests/simulation/test_timeline.py",
     "tests/simulation/test_workflow_runs.py",
     "tests/unit/test_introspection.py",
+    "tests/unit/test_private_apis.py",
     "tests/unit/actor/test_can_wait.py",
     "tests/unit/actor/test_workers.py",
     "tests/unit/grains",

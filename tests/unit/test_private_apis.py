@@ -1,0 +1,100 @@
+"""The private APIs of other projects whose removal would raise no error. See docs/design/private-apis.md."""
+
+import asyncio
+import dataclasses
+import inspect
+import pkgutil
+from typing import Generic, Protocol, TypeVar
+
+import pydantic
+import pytest
+import uvicorn
+
+from dbgrains.serialization import pydantic_api
+from dbgrains.state.sharing import shares_objects
+from dbgrains.util.failure import is_failure
+from dbgrains.util.request_scope import _HANDLERS
+
+T = TypeVar("T")
+
+
+async def test_a_task_shows_a_pending_cancellation():
+    task = asyncio.create_task(asyncio.sleep(0))
+    assert not task._must_cancel
+
+    task.cancel()
+
+    assert task._must_cancel
+    await asyncio.wait([task])
+
+
+async def test_a_task_shows_an_unretrieved_exception():
+    async def fail():
+        raise ValueError
+
+    task = asyncio.create_task(fail())
+    await asyncio.wait([task])
+
+    assert task._log_traceback
+    task.exception()
+    assert not task._log_traceback
+
+
+def test_a_protocol_is_marked():
+    class Client(Protocol): ...
+
+    assert Client._is_protocol
+
+
+def test_a_raise_statement_is_recognized():
+    with pytest.raises(KeyboardInterrupt) as raised:
+        raise KeyboardInterrupt
+
+    assert is_failure(raised.value)
+
+
+def test_uvicorn_installs_handlers_in_capture_signals():
+    assert "self.capture_signals()" in inspect.getsource(uvicorn.Server.serve)
+
+
+@pytest.mark.parametrize(("module", "function"), sorted(_HANDLERS))
+def test_a_framework_has_its_request_handler(module, function):
+    pytest.importorskip(module.partition(".")[0])
+
+    assert f"def {function}(" in inspect.getsource(pkgutil.resolve_name(module))
+
+
+def test_pydantic_marks_dataclasses():
+    @pydantic.dataclasses.dataclass
+    class Validated: ...
+
+    @pydantic.with_config(pydantic.ConfigDict(strict=True))
+    @dataclasses.dataclass
+    class Configured: ...
+
+    assert pydantic_api.is_pydantic_dataclass(Validated)
+    assert pydantic_api.config_of(Configured) == {"strict": True}
+
+
+def test_pydantic_marks_models():
+    class Page(pydantic.BaseModel, Generic[T]):
+        items: list[T]
+
+    page = Page(items=[])
+
+    assert pydantic_api.generic_parameters(Page) == (T,)
+    assert shares_objects(page, [page.items])
+    assert pydantic.RootModel.__pydantic_root_model__
+    assert pkgutil.resolve_name("pydantic._internal._forward_ref.PydanticRecursiveRef")
+
+
+@pytest.mark.parametrize("base", [pydantic.BaseModel, object])
+def test_pydantic_lists_decorators(base):
+    class Price(base):
+        cents: int
+
+        @pydantic.field_serializer("cents")
+        def as_text(self, cents):
+            return str(cents)
+
+    assert pydantic_api.decorated(Price).serialized == {"cents"}
