@@ -1,8 +1,9 @@
 """Test tools: in-process clusters, real database servers, fault injection and virtual time.
 
-Applications may use them in their own tests. Start with `cluster_fixture`, which runs several members in one process.
-The other modules are:
+Applications import them from here: `from dbgrains.testing import cluster_of`. `__init__.pyi` lists the exported names.
+Each is imported on first access, because some tools need pytest or an extra. The modules are:
 
+    cluster_fixture                    several members in one process; start here
     redis_server                       a real Redis server
     redis_deployments                  real Sentinel and Redis Cluster deployments
     postgres_server                    a real PostgreSQL server
@@ -16,3 +17,23 @@ The other modules are:
 
 See docs/guides/testing.md for a guide.
 """
+
+from __future__ import annotations
+
+from importlib import import_module
+
+from dbgrains.util.lazy_exports import exports_in_stub
+
+_MODULES = exports_in_stub(__file__)
+
+__all__ = list(_MODULES)
+
+
+def __getattr__(name: str) -> object:
+    if name not in _MODULES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module(_MODULES[name]), name)
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

@@ -26,6 +26,7 @@ class FakeServer:
         self.entries: dict[str, dict[str, Any]] = {}
         """The stored data, in the API's format. Tests may clear, modify, save and restore it."""
         self.url = ""
+        """The server's address, once it has started."""
         self._tls = tls
         self._runner: web.AppRunner | None = None
 

@@ -7,7 +7,7 @@ import pytest
 from agent import APPROVAL_TIMEOUT, Conversation, Wallet
 
 from dbgrains import DbgrainsError, GrainError
-from dbgrains.testing.simulation.simulation import Simulation, Stage
+from dbgrains.testing import Simulation, Stage
 
 UNTIL_APPROVAL = [
     ("user", "Fly me to Lisbon"),

@@ -15,8 +15,7 @@ from fastapi.testclient import TestClient
 from uvicorn.middleware.proxy_headers import ProxyHeadersMiddleware
 
 from dbgrains import Cluster, GrainError, MemorySubscriberStore, Reminders, StorageUnavailableError, Topics
-from dbgrains.testing.cluster_fixture import cluster_of
-from dbgrains.testing.waiting import until
+from dbgrains.testing import cluster_of, until
 
 
 @pytest.fixture
@@ -163,12 +162,13 @@ async def test_two_buyers_do_not_get_one_seat_while_a_member_leaves() -> None:
 
 
 async def test_a_page_that_was_closed_gets_no_more_news(cluster: Cluster) -> None:
-    def open_pages() -> int:
-        return sum(len(topic.subscribers) for topic in cluster.pubsub.busiest(10))
+    async def has_open_pages(count: int) -> bool:
+        published = await cluster.publisher().publish(booking.topic_of("jazz"), booking.SeatChanged(booking.SEATS[0]))
+        return published.subscribers == count
 
     with anyio.CancelScope() as closed:  # as the server does it: each further `await` is cancelled, too
         async for _ in booking._events(cluster, cluster.grain(Concert, "jazz")):
-            assert open_pages() == 1
+            assert await has_open_pages(1)
             closed.cancel()
 
-    await until(lambda: open_pages() == 0)
+    await until(lambda: has_open_pages(0))

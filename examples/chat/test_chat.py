@@ -10,7 +10,7 @@ import pytest
 from fastapi.testclient import TestClient
 
 from dbgrains import MemorySubscriberStore, Props, Reminders, Topics
-from dbgrains.testing.cluster_fixture import cluster_of
+from dbgrains.testing import cluster_of
 
 
 class Browser:

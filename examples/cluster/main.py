@@ -14,7 +14,7 @@ from counter_pb2 import Click
 from member import LOOKUPS, PID_KEY, TOPIC, new_cluster
 
 from dbgrains import BatchingProducerConfig, Cluster
-from dbgrains.testing.redis_server import EmbeddedRedis
+from dbgrains.testing import EmbeddedRedis
 
 MEMBERS = 3
 CLICKS = 100

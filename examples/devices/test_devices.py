@@ -16,8 +16,8 @@ import asyncpg
 import pytest
 
 from dbgrains import Cluster, GrainError, Reminders, StorageUnavailableError
-from dbgrains.testing.cluster_fixture import cluster_of
-from dbgrains.testing.postgres_server import PostgresServer, binaries
+from dbgrains.testing import PostgresServer, cluster_of
+from dbgrains.testing.postgres_server import binaries
 from examples.devices import devices
 from examples.devices.devices import Device
 from tests.waiting import until

@@ -8,14 +8,12 @@ thread: the default executor may be busy for longer than a lease.
 """
 
 import contextlib
+import json
 import os
 import time
 from pathlib import Path
 
-import msgspec
-
 from dbgrains import ClusterServices, Member
-from dbgrains.backends.discovery.kv_rules import describe, read_members
 from dbgrains.backends.discovery.refresh_loop import RefreshLoop
 
 
@@ -33,7 +31,8 @@ class DirectoryProvider:
                 if member.address == services.member.address:
                     self.directory.joinpath(f"{member.id}.json").unlink(missing_ok=True)
             new = self.file.with_suffix(".new")  # readers must not see a partial file
-            new.write_bytes(bytes(describe(services.member)))
+            me = services.member
+            new.write_text(json.dumps({"address": me.address, "kinds": sorted(me.kinds), "labels": dict(me.labels)}))
             new.replace(self.file)
         await self.refresh()
         self.loop.start(services, self.refresh)  # runs at the renewal interval, and retries after errors
@@ -54,10 +53,10 @@ class DirectoryProvider:
         return True
 
     def members(self) -> list[Member]:
-        entries = {}
-        for path in self.directory.glob("*.json"):
-            with contextlib.suppress(FileNotFoundError):  # removed since the listing
+        members = []
+        for path in sorted(self.directory.glob("*.json")):
+            with contextlib.suppress(FileNotFoundError, ValueError, KeyError):  # just removed, or not a member's file
                 if time.time() - path.stat().st_mtime < self.services.config.lease.ttl_s:
-                    entries[path.stem] = msgspec.Raw(path.read_bytes())
-        found, _unreadable = read_members(entries)
-        return list(found.values())
+                    entry = json.loads(path.read_text())
+                    members.append(Member(path.stem, entry["address"], frozenset(entry["kinds"]), entry["labels"]))
+        return members

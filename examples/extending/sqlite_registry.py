@@ -8,8 +8,8 @@ A `Registry` only reads entries and replaces them by compare-and-swap. `Registry
 import sqlite3
 import uuid
 
+from dbgrains import StorageUnavailableError
 from dbgrains.backends.discovery.kv_rules import Entry
-from dbgrains.errors import StorageUnavailableError
 
 
 class SqliteRegistry:

@@ -9,10 +9,12 @@ from one_host_lookup import OneHostLookup
 from sqlite_registry import SqliteRegistry
 
 from dbgrains.backends.discovery.kv_provider import RegistryProvider
-from dbgrains.testing.cluster_fixture import MemorySite
-from dbgrains.testing.conformance.cluster_provider import ClusterProviderConformance
-from dbgrains.testing.conformance.identity_lookup import IdentityLookupConformance
-from dbgrains.testing.conformance.ordered_provider import OrderedProviderConformance
+from dbgrains.testing import (
+    ClusterProviderConformance,
+    IdentityLookupConformance,
+    MemorySite,
+    OrderedProviderConformance,
+)
 
 pytestmark = pytest.mark.thorough  # the suites wait for registrations to expire
 

@@ -16,8 +16,7 @@ from typing import Any
 import pytest
 
 from dbgrains import GrainError
-from dbgrains.codegen.command import Job, write
-from dbgrains.testing.cluster_fixture import cluster_of
+from dbgrains.testing import cluster_of
 
 HERE = Path(__file__).parent
 
@@ -26,7 +25,7 @@ HERE = Path(__file__).parent
 def orders(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     """The program, with modules that are generated as the README says."""
     generated = tmp_path_factory.mktemp("generated")
-    write(Job([HERE / "orders.proto"], [HERE], generated))
+    subprocess.run([sys.executable, "-m", "dbgrains.codegen", "orders.proto", "--out", generated], cwd=HERE, check=True)
     sys.path[:0] = [str(generated), str(HERE)]
     try:
         yield importlib.import_module("orders")

@@ -114,6 +114,7 @@ class Simulation:
         self.history = History(self.timeline)
         self.links: dict[str, DatabaseLink] = {}
         self.network = SimulatedNetwork(self.timeline, str(seed))
+        """The connections between the processes, with fault injection."""
         self.primary = SimulatedDatabase(self.timeline, self.link, seed=seed, states=self.history.states)
         """The database that members connect to."""
         self.registry = stage.registry(self.timeline)
@@ -237,6 +238,7 @@ class _Participant:
         self.process = sim.timeline.process(
             name, rate=rate, offset_s=draw.uniform(0, 1000) if offset_s is None else offset_s
         )
+        """The simulated process. A scenario sends its calls through `process.run`."""
         self.storage = sim.stage.storage(sim.primary, sim.stage.shards)
         self._ids = draw
         stage = sim.stage
@@ -258,6 +260,7 @@ class _Participant:
             extensions=with_store(stage.extensions(sim), sim.topics),
             system=self.system,
         )
+        """The real `Cluster` that runs in `process`."""
 
     @property
     def id(self) -> str:

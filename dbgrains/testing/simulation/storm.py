@@ -89,6 +89,7 @@ class StormReport:
     seed: int
     schedule: list[Fault]
     violations: list[Violation]
+    """The failed checks, earliest first. Empty if the run has passed."""
     history: History
     ended_at: float
 

@@ -1,0 +1,30 @@
+"""The names that `dbgrains.testing` exports, and the module of each. `__init__.py` reads them here, too."""
+
+from dbgrains.testing.cluster_fixture import ClusterFixture as ClusterFixture
+from dbgrains.testing.cluster_fixture import MemorySite as MemorySite
+from dbgrains.testing.cluster_fixture import cluster_of as cluster_of
+from dbgrains.testing.conformance.cluster_provider import ClusterProviderConformance as ClusterProviderConformance
+from dbgrains.testing.conformance.identity_lookup import IdentityLookupConformance as IdentityLookupConformance
+from dbgrains.testing.conformance.identity_storage import IdentityStorageConformance as IdentityStorageConformance
+from dbgrains.testing.conformance.message_log import MessageLogSuite as MessageLogSuite
+from dbgrains.testing.conformance.ordered_provider import OrderedProviderConformance as OrderedProviderConformance
+from dbgrains.testing.conformance.reminder_store import ReminderStoreSuite as ReminderStoreSuite
+from dbgrains.testing.conformance.state_index import IndexedStoreSuite as IndexedStoreSuite
+from dbgrains.testing.conformance.state_store import StateStoreSuite as StateStoreSuite
+from dbgrains.testing.conformance.subscriber_store import SubscriberStoreSuite as SubscriberStoreSuite
+from dbgrains.testing.fake_consul import FakeConsul as FakeConsul
+from dbgrains.testing.member_process import MemberProcess as MemberProcess
+from dbgrains.testing.postgres_server import PostgresServer as PostgresServer
+from dbgrains.testing.pytest_plugin import SeededSimulation as SeededSimulation
+from dbgrains.testing.redis_server import EmbeddedRedis as EmbeddedRedis
+from dbgrains.testing.simulation.checkers import Linearizable as Linearizable
+from dbgrains.testing.simulation.checkers import Totals as Totals
+from dbgrains.testing.simulation.simulation import SimulatedClient as SimulatedClient
+from dbgrains.testing.simulation.simulation import SimulatedMember as SimulatedMember
+from dbgrains.testing.simulation.simulation import Simulation as Simulation
+from dbgrains.testing.simulation.simulation import Stage as Stage
+from dbgrains.testing.simulation.storm import Storm as Storm
+from dbgrains.testing.simulation.storm import StormReport as StormReport
+from dbgrains.testing.simulation.storm import explain as explain
+from dbgrains.testing.simulation.storm import run_storm as run_storm
+from dbgrains.testing.waiting import until as until
