@@ -14,10 +14,10 @@ from dbgrains.activation.turn import mailbox_turn
 from dbgrains.errors import ReminderOutdatedError
 from dbgrains.grains.context import GrainBase
 from dbgrains.grains.reentrancy import TurnMode
-from dbgrains.interfaces.state_store import StateTransaction
 from dbgrains.reminders.calls import is_queue_call
 from dbgrains.state.block import Block, BlockState, in_block
 from dbgrains.state.changes import Changes
+from dbgrains.state.sql_transaction import SqlTransaction
 from dbgrains.state.value_in_memory import ValueInMemory, ValueSave, values_used
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -56,27 +56,27 @@ class AtomicBlock(Block):
         if any(value in block._replaced for block in blocks):
             blocks[0]._read_stale.add(value)
 
-    async def _database_transaction(self) -> StateTransaction:
+    async def _sql_transaction(self) -> SqlTransaction:
         """Give a nested block a savepoint, so that it can fail alone."""
-        if self._transaction is not None and self._state is BlockState.OPEN:
-            return self._transaction
-        transaction = await super()._database_transaction()
+        if self._sql is not None and self._state is BlockState.OPEN:
+            return self._sql
+        sql = await super()._sql_transaction()
         if self._outer is not None:
             await self._outer._connecting.acquire()
             try:
-                self._savepoint = await transaction.begin_part()
+                self._savepoint = await sql.database.begin_part()
             except BaseException:
                 self._outer._connecting.release()
                 raise
-            self._transaction = transaction
-        return transaction
+            self._sql = sql
+        return sql
 
     async def _end_nested(self, error: BaseException | None) -> None:
         """Pass the changes to the outer block, or drop them."""
         assert self._outer is not None
-        if self._transaction is not None:
+        if self._sql is not None:
             try:
-                await self._transaction.end_part(self._savepoint, commits=error is None)
+                await self._sql.database.end_part(self._savepoint, commits=error is None)
             finally:
                 self._outer._connecting.release()
         if error is None and self._changes.size:
@@ -86,7 +86,7 @@ class AtomicBlock(Block):
 
     def _failed(self, error: BaseException, saves: list[ValueSave[Any]]) -> None:
         super()._failed(error, saves)
-        is_message = any(block._message_calls for block in (self, *self._open_blocks()))
+        is_message = any(block._receipt.message_calls for block in (self, *self._open_blocks()))
         self._session.roll_back_after(error, saves, even_outside_methods=is_message and bool(saves))
         if self._outer is not None:
             *_, outermost = self._blocks()

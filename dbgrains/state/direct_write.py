@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, TypeVar
 from dbgrains.interfaces.state_store import MapWrite, ReminderWrite
 from dbgrains.state.changes import Changes
 from dbgrains.state.session import session_of
-from dbgrains.state.value_in_memory import ValueSave
 
 if TYPE_CHECKING:
     from dbgrains.grains.context import GrainBase
@@ -34,7 +33,7 @@ class DirectWrite:
 
     def assign(self, state: SavedValue[V], value: V) -> None:
         memory = state._memory
-        self._add(memory.changes(ValueSave(memory, value), memory.encode(value)))
+        self._add(memory.changes(memory.new_save(value), memory.encode(value)))
 
     def put(self, state: SavedMap[K, V], entries: Mapping[K, V]) -> None:
         """Replace whole entries, including fields that only a newer release has."""
