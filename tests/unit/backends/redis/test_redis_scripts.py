@@ -40,6 +40,20 @@ def test_scripts_that_only_read_say_so():
 def test_a_loaded_script_is_whole_and_named_by_its_hash():
     scripts = load_scripts(FOLDERS[0])
 
-    assert "-- include" not in "".join(script.text for script in scripts.values())
+    assert "@include" not in "".join(script.text for script in scripts.values())
     assert all(not name.startswith("_") for name in scripts)
     assert all(script.sha == hashlib.sha1(script.text.encode()).hexdigest() for script in scripts.values())
+
+
+def test_scripts_that_empty_keys_declare_the_first():
+    declared = {script.name: script.empties_from for script in SCRIPTS if script.empties_from}
+
+    assert declared == {"add_to_indexes": 2, "forget": 2, "write": 3, "write_batch": 3, "write_when_full": 3}
+
+
+@pytest.mark.parametrize("line", ["-- @read_only", "-- @empties_keys_from KEYS[3]", "  --@include other.lua"])
+def test_a_misspelt_directive_is_rejected(tmp_path, line):
+    (tmp_path / "typo.lua").write_text(f"-- A script.\n{line}\nreturn 1")
+
+    with pytest.raises(ValueError, match=r"typo\.lua: got the directive"):
+        load_scripts(tmp_path)

@@ -12,7 +12,7 @@
 -- Without INFO, a failover is detected when a member has `seen` a higher token than this server has granted. New grants
 -- cannot hide that if the failover took at least `gap`, because the shard is then closed until every member has
 -- renewed.
--- include ../../client/_server.lua
+-- @include ../../client/_server.lua
 
 -- Return an upper bound for the tokens granted before a data loss. Acknowledged grants may have been lost, and a
 -- replaced primary may keep granting until this server opens. A grant takes over a microsecond, so the bound adds one

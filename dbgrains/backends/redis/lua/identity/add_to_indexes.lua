@@ -1,8 +1,8 @@
 -- Backfill the index entries of a state that is older than the index. KEYS S X
 -- ARGV expected state version, index versions, then as for X in write.lua
 -- Returns 1, or 0 on a version mismatch. The state and its version are unchanged.
--- may empty and use again KEYS[2] and later ones
--- include _index.lua
+-- @empties_keys_from 2
+-- @include _index.lua
 local stored = redis.call('HMGET', KEYS[1], 'V', 'w', 'v')
 if (stored[1] or stored[3]) ~= ARGV[1] then -- 0.1.0 writes 'v' alone
   return 0

@@ -6,9 +6,9 @@
 --   {QUAR, microseconds}          {STALE, token}             {BAD, text}
 -- Returns only {NOLEASE} if the member has no valid lease here, or sent another generation. In the second case it may
 -- be connected to both an old and a new primary, and a grant on one would be missing on the server that has its lease.
--- include _full_memory.lua
--- include _shard.lua
--- include _history.lua
+-- @include _full_memory.lua
+-- @include _shard.lua
+-- @include _history.lua
 local member = ARGV[1]
 local past = history(int(ARGV[3]), int(ARGV[4]), false)
 if not past or past.generation ~= int(ARGV[5]) or not may_act(member, ARGV[2]) then

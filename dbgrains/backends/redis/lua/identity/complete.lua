@@ -1,8 +1,8 @@
 -- Mark indexes of a kind as complete. KEYS M L N   ARGV number of members, their IDs, then kind/name and version of
 -- each index. Returns '' on success, or an unlisted member with a valid lease, which might write without updating the
 -- indexes. With no indexes, it only checks for such a member.
--- include _full_memory.lua
--- include _shard.lua
+-- @include _full_memory.lua
+-- @include _shard.lua
 local count, members = int(ARGV[1]), {}
 for i = 2, count + 1 do
   members[ARGV[i]] = true

@@ -1,7 +1,7 @@
--- reads only
+-- @reads_only
 -- Find members whose lease expired more than `grace` ago or is unreadable. KEYS M L   ARGV grace
 -- Returns {expired members, unreadable members}; callers treat both as expired.
--- include _shard.lua
+-- @include _shard.lua
 local expired, unreadable = {}, {}
 local all = redis.call('HGETALL', KEYS[2])
 for i = 1, #all, 2 do

@@ -1,4 +1,4 @@
--- reads only
+-- @reads_only
 -- Read or count entries of an index. KEYS M N X   ARGV kind/name version first until count ascending|descending|count
 -- Returns nil while the index is incomplete. That includes after a release without index support has run, which
 -- advances `last` but not `ix`. In an unused shard `ix` is ''.

@@ -1,7 +1,7 @@
 -- Prevent members from renewing. KEYS M L   ARGV expected_view ('' for any) member1..membern
 -- Returns {OK, left1..leftn} in microseconds, or {CONFLICT} if the view changed. A valid lease is never shortened.
--- include _full_memory.lua
--- include _shard.lua
+-- @include _full_memory.lua
+-- @include _shard.lua
 if ARGV[1] ~= '' and int(ARGV[1]) ~= int(redis.call('HGET', KEYS[1], 'vv')) then
   return { 'CONFLICT' }
 end

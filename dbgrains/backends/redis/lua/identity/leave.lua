@@ -1,8 +1,8 @@
 -- End a lease because its member leaves.
 -- KEYS M L I   ARGV member nonce   Returns 1 when the lease was that incarnation's.
 -- Records that could not be released stay listed in I. Then the ended lease stays too, so that a sweep finds it.
--- include _full_memory.lua
--- include _shard.lua
+-- @include _full_memory.lua
+-- @include _shard.lua
 local member = ARGV[1]
 local row = lease(member)
 if not row or row.nonce ~= ARGV[2] then

@@ -1,7 +1,7 @@
--- reads only
+-- @reads_only
 -- Read the owners of records. KEYS M L A1..An   Per record: {} or {BAD, text} or
 -- {owner, token, address, is running, microseconds since its lease was renewed or -1 without a lease}
--- include _shard.lua
+-- @include _shard.lua
 local answers = {}
 for i = 3, #KEYS do
   local record = redis.pcall('HMGET', KEYS[i], 'm', 't')

@@ -1,4 +1,4 @@
--- reads only
+-- @reads_only
 -- Find states whose last writer did not maintain all of these indexes. KEYS S1..Sn   ARGV version1 .. versionn
 -- Returns their positions in KEYS.
 local found = {}

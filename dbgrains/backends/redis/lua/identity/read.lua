@@ -1,4 +1,4 @@
--- reads only
+-- @reads_only
 -- Read entries of a map. KEYS E   ARGV key1 .. keyn
 -- Returns {value1, .. valuen}, with false for a missing key. Stops early after a megabyte of values.
 local found, size = {}, 0

@@ -6,9 +6,9 @@
 -- restoring.
 -- Returns {} if the lease or shard is missing, or the generation differs: after a rollback a record can show a former
 -- owner whose lease has since been renewed.
--- include _full_memory.lua
--- include _shard.lua
--- include _history.lua
+-- @include _full_memory.lua
+-- @include _shard.lua
+-- @include _history.lua
 local member, request, may_restore = ARGV[1], int(ARGV[3]), ARGV[7] == '1'
 local past = history(int(ARGV[4]), int(ARGV[5]), false)
 if not past or past.generation ~= int(ARGV[6]) or not may_act(member, ARGV[2]) then

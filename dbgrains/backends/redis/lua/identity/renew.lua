@@ -1,8 +1,8 @@
 -- Extend a lease. KEYS M L   ARGV member nonce ttl quarantine gap token_seen generation more
 -- `more` is 1 while the member has not yet re-asserted everything that it holds.
--- include _full_memory.lua
--- include _shard.lua
--- include _history.lua
+-- @include _full_memory.lua
+-- @include _shard.lua
+-- @include _history.lua
 local member, nonce, ttl, quarantine = ARGV[1], ARGV[2], int(ARGV[3]), int(ARGV[4])
 local seen, known_generation, more = int(ARGV[6]), int(ARGV[7]), ARGV[8] == '1'
 local past = history(quarantine, int(ARGV[5]), true, seen)

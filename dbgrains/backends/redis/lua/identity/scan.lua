@@ -1,4 +1,4 @@
--- reads only
+-- @reads_only
 -- Read entries of a map in the order of their keys. KEYS E O   ARGV first ('' for the smallest) until ('' for none)
 -- count backwards (1 or 0). Returns {key1, value1, .. keyn, valuen}. Stops early after a megabyte of values.
 local low = ARGV[1] == '' and '-' or '[' .. ARGV[1]

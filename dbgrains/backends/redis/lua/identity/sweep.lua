@@ -1,9 +1,9 @@
 -- Delete the records of a long-dead member. KEYS M L I A1..An   ARGV owner grace quarantine gap
 -- The caller read the IDs from I; a record that has changed owner since is only removed from I. The lease row is
 -- deleted last, so that an interrupted sweep can be resumed. Returns {OK, deleted, left}, {QUAR} or {ALIVE}.
--- include _full_memory.lua
--- include _shard.lua
--- include _history.lua
+-- @include _full_memory.lua
+-- @include _shard.lua
+-- @include _history.lua
 local owner, grace = ARGV[1], int(ARGV[2])
 local past = history(int(ARGV[3]), int(ARGV[4]), false)
 if not past or now < past.opens + grace then

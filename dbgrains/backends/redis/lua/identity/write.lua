@@ -7,8 +7,8 @@
 --   X     as for S: index names and the grain's values in them
 -- The unnamed value '' also has its own version, because 0.1.0 reads and writes only that value.
 -- Returns {OK, version}, {FENCED, owner}, {CONFLICT, version}, or {OUTDATED, version} if a reminder's version differs.
--- may empty and use again KEYS[3] and later ones
--- include _writer.lua
+-- @empties_keys_from 3
+-- @include _writer.lua
 local version, maps = check_writer()
 if not version then
   return maps

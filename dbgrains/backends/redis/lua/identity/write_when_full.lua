@@ -1,3 +1,3 @@
 -- write.lua, for a write that frees memory and that a full server has rejected.
--- include _full_memory.lua
--- include write.lua
+-- @include _full_memory.lua
+-- @include write.lua

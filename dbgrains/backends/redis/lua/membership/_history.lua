@@ -22,8 +22,8 @@
 --
 -- `terms` are the members' ttl, gap and quarantine. A joining process uses them instead of its own settings, which the
 -- members may reject.
--- include ../../client/_server.lua
--- include ../../client/_first_quarantine.lua
+-- @include ../../client/_server.lua
+-- @include ../../client/_first_quarantine.lua
 
 -- `known` and `seen` are the generation and number of the member's last list. Updates `rows`; returns the generation.
 local function history(rows, ttl, gap, quarantine, known, seen, is_local)

@@ -11,10 +11,10 @@
 -- `unwanted` do not check for revocation either.)
 -- Returns {OK, generation, number, highest number before this generation, id, data, ...}, {LOST, generation, member
 -- with this address or ''}, {TAKEN, generation, by} or {REVOKED, generation}.
--- include _members.lua
--- include _history.lua
--- include _origin.lua
--- include _votes.lua
+-- @include _members.lua
+-- @include _history.lua
+-- @include _origin.lua
+-- @include _votes.lua
 
 -- Let this script write when the server is out of memory: see ../identity/_full_memory.lua.
 redis.call('HDEL', KEYS[1], '')

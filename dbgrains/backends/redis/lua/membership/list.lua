@@ -1,9 +1,9 @@
--- reads only
+-- @reads_only
 -- List all members. KEYS M R   ARGV ttl gap strictly   Returns {OK, generation or '', number, id, data, ...}.
 -- The number is 0 if the next renewal will renumber the list (a row has expired) or start a new generation.
 -- With `strictly` (1 or 0), expired rows are omitted even if no member has renewed since.
--- include _members.lua
--- include ../../client/_server.lua
+-- @include _members.lua
+-- @include ../../client/_server.lua
 local past = redis.call('HMGET', KEYS[1], 'gen', 'last', 'view', 'list', 'rid', 'run')
 local ttl, last = int(ARGV[1]), int(past[2])
 local is_numbered = is_open(past[1], ttl) and not (past[5] and compare_server(past[5], past[6]))

@@ -1,4 +1,4 @@
--- reads only
+-- @reads_only
 --
 -- Read a page of the active topics. KEYS: the active topics. ARGV: cursor. Returns {cursor, topic, topic, ...}.
 local found = redis.call('SSCAN', KEYS[1], ARGV[1], 'COUNT', 1000)

@@ -1,4 +1,4 @@
--- reads only
+-- @reads_only
 --
 -- Binary-search for the last batch before a timestamp. Batch timestamps never decrease.
 -- KEYS: the log. ARGV: the timestamp in ms. Returns the batch's position, or '0-0' if there is none.

@@ -1,4 +1,4 @@
--- reads only
+-- @reads_only
 --
 -- Read the positions of a topic's subscribers. KEYS: the positions. Returns {field, position, ...}.
 return redis.call('HGETALL', KEYS[1])

@@ -1,4 +1,4 @@
--- reads only
+-- @reads_only
 --
 -- Read the batches that follow a position.
 -- KEYS: the log. ARGV: the position, largest size in bytes.

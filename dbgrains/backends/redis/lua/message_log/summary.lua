@@ -1,4 +1,4 @@
--- reads only
+-- @reads_only
 --
 -- Summarize a topic's log.
 -- KEYS: the log, the positions. Returns {position of the first batch, its number of messages, position of the last batch,

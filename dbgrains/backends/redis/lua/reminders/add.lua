@@ -1,7 +1,7 @@
 -- Write an entry unless one with its name exists.
 -- KEYS reminders of the grain, queue, failed ones   ARGV field, member, plan, due or '', delay, progress
 -- Returns the entry as stored.
--- include _entry.lua
+-- @include _entry.lua
 local entry = redis.call('HGET', KEYS[1], ARGV[1])
 if not entry then
   local due = ARGV[4] ~= '' and int(ARGV[4]) or now + int(ARGV[5])

@@ -1,11 +1,11 @@
--- reads only
+-- @reads_only
 -- Find due reminders. Those scheduled for the current microsecond wait for the next page, because another one could
 -- still be inserted before them.
 -- KEYS queue   ARGV cursor time, the last member read at that time or '', count
 -- Returns {now, next time or -1, member, time, member, time, ...}. The next time is set only on the last page.
 -- Members with equal times have a fixed order, so reading resumes after the last one. If that member has been
 -- rescheduled, all members with the cursor time are read again.
--- include _entry.lua
+-- @include _entry.lua
 local at, last, count = ARGV[1], ARGV[2], int(ARGV[3])
 local skip = 0
 if last ~= '' and int(redis.call('ZSCORE', KEYS[1], last) or -1) == int(at) then

@@ -1,7 +1,7 @@
 -- Write a reminder and put it in its queue.
 -- KEYS reminders of the grain, queue, failed ones   ARGV field, member, plan, due or '', delay, keep (1 or 0), progress
 -- Returns {now, stored entry}. With `keep`, a queued entry with the same plan is left unchanged.
--- include _entry.lua
+-- @include _entry.lua
 local field, member, plan = ARGV[1], ARGV[2], ARGV[3]
 local stored = redis.call('HGET', KEYS[1], field)
 if stored and string.match(stored, '^%d+\n%d+\n([^\n]*)\n') == plan then
