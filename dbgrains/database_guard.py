@@ -25,6 +25,7 @@ from dbgrains.backends.postgres.cluster_record import ClusterRecord, ClusterReco
 from dbgrains.backends.redis.data_mark import DataMark
 from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.errors import DbgrainsError, StorageConfigError
+from dbgrains.interfaces.capabilities import storage_of
 from dbgrains.logger import get_logger
 from dbgrains.util.tasks import TaskSet
 
@@ -71,7 +72,7 @@ _DATA: Final = (
 
 def install_database_guard(cluster: CoreCluster, postgres: PostgresPool | None) -> None:
     """Check a member at its first join. `postgres` is the database of `postgres=`."""
-    storage = getattr(cluster.lookup, "storage", None)
+    storage = storage_of(cluster.lookup)
     mark = DataMark(storage, cluster.name) if isinstance(storage, RedisIdentityStorage) else None
     is_checked = False
 
@@ -110,7 +111,7 @@ class _PostgresGuard:
         cluster = self._cluster
         await self._records.open()
         if mark is None:
-            coordinator = type(getattr(cluster.lookup, "storage", None) or cluster.provider or cluster.lookup).__name__
+            coordinator = type(storage_of(cluster.lookup) or cluster.provider or cluster.lookup).__name__
             await self._records.claim(coordinator, previous=None)
             await self._read_record(coordinator)
             return

@@ -17,8 +17,9 @@ from copy import deepcopy
 from typing import Any, Final, TypeVar, cast, overload
 
 from dbgrains.config import described
-from dbgrains.config.durability import check_durability, is_replicated
+from dbgrains.config.durability import check_durability
 from dbgrains.errors import ConfigError, StateError, StorageUnavailableError
+from dbgrains.interfaces.capabilities import capabilities_of
 from dbgrains.interfaces.state_store import UNNAMED, FencedContext, SaveCode, SaveReply
 from dbgrains.lookups.db.storage import IdentityStorage
 from dbgrains.state.encoding.versioned import TypeHistory, VersionedCodec
@@ -90,7 +91,11 @@ class RedisGrainState(SavedValue[T]):
                 f"state of {identity}: its class declares a State, which is kept where RedisGrainState keeps its "
                 "value. Declare this one as another State"
             )
-        if session is not None and check_durability(durability) == "replicated" and not is_replicated(session.store):
+        if (
+            session is not None
+            and check_durability(durability) == "replicated"
+            and capabilities_of(session.store).durability != "replicated"
+        ):
             raise ConfigError(
                 f"state of {identity}: got durability={durability!r}, but its class declares states, which are saved "
                 "with it and wait for no replica. Pass `durability` to Cluster(...) instead"

@@ -14,8 +14,3 @@ def check_durability(durability: Durability) -> Durability:
     if durability not in ("primary", "replicated"):
         raise ConfigError(f"durability: got {durability!r:.80}; expected 'primary' or 'replicated'")
     return durability
-
-
-def is_replicated(store: object) -> bool:
-    """True if a store was created with `durability="replicated"`. Custom stores need not have the attribute."""
-    return getattr(store, "durability", None) == "replicated"

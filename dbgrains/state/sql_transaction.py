@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from dbgrains.activation.effects import Operation
 from dbgrains.activation.turn import responsible_turns
 from dbgrains.actor.propagation import around_step
 from dbgrains.errors import ConfigError
+from dbgrains.interfaces.capabilities import capabilities_of
 from dbgrains.interfaces.state_store import SaveCode, StateTransaction, TransactionalStore
 
 if TYPE_CHECKING:
@@ -25,13 +26,13 @@ class SqlTransaction:
 
     def __init__(self, writer: StateWriter, *, is_locked: bool) -> None:
         """`is_locked`: the caller holds the write lock throughout. Otherwise this object takes and releases it."""
-        if not isinstance(writer.store, TransactionalStore):
+        if not capabilities_of(writer.store).shares_transactions:
             raise ConfigError(
-                f"state of {writer.what}: {writer.store!r} has no connection for other data; expected "
-                "PostgresStateStore"
+                f"state of {writer.what}: tx.connection() needs a state store that shares its transactions, and "
+                f"{writer.store!r} has no method `begin`. Use postgres= or a PostgresStateStore"
             )
         self._writer = writer
-        self._store: TransactionalStore = writer.store
+        self._store = cast("TransactionalStore", writer.store)
         self._manages_lock = not is_locked
 
     async def begin(self, corrections: int | None) -> None:

@@ -17,6 +17,7 @@ from dbgrains.activation.hosted_kind import HostedKind
 from dbgrains.api.cluster import Cluster
 from dbgrains.backends.redis.client.operations import OperationCounts
 from dbgrains.cluster.lifecycle import ClusterState
+from dbgrains.interfaces.capabilities import LookupGauge, capabilities_of, gauge_of, storage_of
 from dbgrains.interfaces.plugins import StoredLookup
 from dbgrains.jobs.extension import Reminders
 from dbgrains.management.member.activity import longest_turns
@@ -183,11 +184,11 @@ def _mailboxes(cluster: Cluster) -> Iterable[Sample]:
     return [({}, sum(turn.waiting for turn in _longest(cluster)))]
 
 
-def _lookup(name: str) -> Callable[[Cluster], Iterable[Sample]]:
+def _lookup(name: LookupGauge) -> Callable[[Cluster], Iterable[Sample]]:
     """Return a reader for an attribute that only some lookups have."""
 
     def read(cluster: Cluster) -> Iterable[Sample]:
-        value = None if cluster.is_client else getattr(cluster.lookup, name, None)
+        value = None if cluster.is_client else gauge_of(cluster.lookup, name)
         return [] if value is None else [({}, value)]
 
     return read
@@ -202,7 +203,7 @@ def _lease_left(cluster: Cluster) -> Iterable[Sample]:
 
 
 def _shards(cluster: Cluster) -> Iterable[Sample]:
-    states = {} if cluster.is_client else getattr(cluster.lookup, "shard_states", {})
+    states = {} if cluster.is_client else gauge_of(cluster.lookup, "shard_states") or {}
     return [({"state": state}, count) for state, count in states.items()]
 
 
@@ -217,7 +218,8 @@ def _operation_seconds(cluster: Cluster) -> Iterable[Sample]:
 
 
 def _operation_counts(cluster: Cluster) -> OperationCounts:
-    counts = getattr(getattr(cluster.lookup, "storage", None), "operations", None)
+    storage = storage_of(cluster.lookup)
+    counts = storage.operations if capabilities_of(storage).counts_operations else None
     return OperationCounts(counts) if isinstance(counts, OperationCounts) else OperationCounts()
 
 

@@ -295,8 +295,6 @@ class UnpluggableStorage:
         for name, _ in inspect.getmembers(type(storage), inspect.isfunction):
             if not name.startswith("_"):
                 setattr(self, name, self._wrap_method(name))
-        self.forgets_grains = getattr(storage, "forgets_grains", False)
-        self.drops_ranges = getattr(storage, "drops_ranges", False)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._storage, name)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from dbgrains.activation.activation import GrainCell
 from dbgrains.activation.turn import Turn
 from dbgrains.grains.reentrancy import TurnMode
+from dbgrains.interfaces.capabilities import gauge_of, trouble_of
 from dbgrains.management.member.activation import awaited_by, last_awaited, turn_name, waiting_count
 from dbgrains.management.member.messages import KINDS_MAX, ROWS_MAX, ActivityReport, KindRow, TopicRow, TurnRow
 from dbgrains.version import __version__
@@ -64,7 +65,7 @@ def report_activity(
         members=len(node.members.members),
         unreachable=sorted(node.members.unreachable)[:UNREACHABLE_MAX],
         storage=storage_trouble(cluster),
-        storage_latency_s=getattr(cluster.lookup, "latency_s", None),
+        storage_latency_s=gauge_of(cluster.lookup, "latency_s"),
         figures=_figures(cluster),
         topics=_topics(cluster),
         outdated_kinds=node.plugin(Versioning).contracts.outdated_kinds()[:KINDS_MAX],
@@ -73,7 +74,7 @@ def report_activity(
 
 def storage_trouble(cluster: CoreCluster) -> str:
     """The reason why this member cannot activate grains now. Empty if it can."""
-    return str(getattr(cluster.lookup, "trouble", ""))  # isinstance(..., StoredLookup) takes half of a report's time
+    return trouble_of(cluster.lookup)
 
 
 def longest_turns(system: ActorSystem) -> list[TurnRow]:

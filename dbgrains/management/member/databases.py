@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 from dbgrains.cluster.extensions import Slot
 from dbgrains.cluster.lifecycle import ClusterState
 from dbgrains.errors import DbgrainsError
+from dbgrains.interfaces.capabilities import storage_of
 from dbgrains.interfaces.database_check import CheckedStore, DatabaseCheck
 from dbgrains.logger import get_logger
 from dbgrains.management.member.messages import DatabaseStatus
@@ -80,7 +81,7 @@ class DatabaseHealth:
 
 
 def checks_of(cluster: CoreCluster) -> list[DatabaseCheck]:
-    stores: list[object] = [getattr(cluster.lookup, "storage", None), cluster.states]
+    stores: list[object] = [storage_of(cluster.lookup), cluster.states]
     stores += [extension._store for extension in cluster.extensions if isinstance(extension, Topics)]
     if isinstance(reminders := REMINDERS.get(cluster), ReminderRuntime):
         stores.append(reminders._store)

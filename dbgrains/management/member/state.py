@@ -23,7 +23,7 @@ CHARACTERS_MAX: Final = 60_000
 async def report_state(hosted: HostedKind, identity: str, system: ActorSystem) -> StateReport:
     cell = hosted.cell(identity)
     grain = None if cell is None else getattr(cell.actor, "grain", None)
-    cls = getattr(hosted.kind, "class_with_states", None) if grain is None else type(grain)
+    cls = hosted.kind.class_with_states if grain is None else type(grain)
     loader = getattr(cls, "__dbgrains_states__", None)
     if loader is None:
         return StateReport(is_in_memory=cell is not None)

@@ -19,14 +19,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.config import described
 from dbgrains.errors import ClusterStateError, ConfigError
+from dbgrains.interfaces.capabilities import capabilities_of
 from dbgrains.interfaces.state_index import (
     LISTED,
     FindGrains,
     FoundGrains,
     Index,
-    IndexedStore,
     IndexProgress,
-    PagedIndexStore,
     joined,
 )
 from dbgrains.interfaces.state_store import KeyRange
@@ -127,9 +126,11 @@ class Finder:
 
     def _check_supported(self, indexes: ClassIndexes, search: FindGrains) -> None:
         what = f"grains of kind {search.kind!r}"
-        if not isinstance(self._store, IndexedStore):
+        capabilities = capabilities_of(self._store)
+        if not capabilities.has_indexes:
             raise ConfigError(f"{what}: {self._store!r} has no indexes")
-        if (search.descending or search.counts) and not isinstance(self._store, PagedIndexStore):
+        is_paged_store = capabilities.finds_descending and capabilities.counts_index_entries
+        if (search.descending or search.counts) and not is_paged_store:
             raise ConfigError(
                 f"{what}: descending=True and count() need the methods find_descending and count_entries, which "
                 f"{self._store!r} lacks. See PagedIndexStore in dbgrains/interfaces/state_index.py"
