@@ -36,7 +36,7 @@ def stop_serving_grain_names(registry: ProcessRegistry) -> None:
 
 
 def _activation_finder(activator: Activator, key: str) -> Finder | None:
-    """Resolve `@grain/<key>`, which never activates a grain."""
+    """Return a function that finds the current activation of a key such as "cart/42", and never activates it."""
     if key.count("/") > 1:  # "cart/42/worker" is a child actor of a grain
         return None
     name = from_key_form(key)
@@ -47,7 +47,10 @@ def _activation_finder(activator: Activator, key: str) -> Finder | None:
 
 
 def _identity_finder(activator: Activator, key: str) -> Finder | None:
-    """Resolve `@place/<key>` to the active grain, or else to a process that activates it."""
+    """Return a function that finds the receiver for `@place/<key>`, or None if `key` is not a valid identity.
+
+    The function is called for each message. It returns the active grain, or else a process that activates the grain.
+    """
     name = _parse_identity(key)
     if name is None:
         return None

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from dbgrains.activation.deduplication import IdempotencyCache
 
 WHILE_RUNNING: Final = "dbgrains-while-running "
-"""Prefix of keys whose reply is not cached. Only duplicates that arrive during the run share its reply."""
+"""Prefix of the keys of jobs and reminders. Their outcome is not cached: only duplicates during the run share it."""
 
 Digest: TypeAlias = tuple[bytes | str, ...] | str | None
 """A method call has several digests, of which one must match: see `CallMessage.digest`. None matches anything."""
@@ -153,6 +153,7 @@ class KeyedRun(ReplyTo):
             sender.fail(self._error.again())
 
     def reply(self, message: object, headers: Headers | None = None) -> None:
+        """End the run, and send each caller its own copy of `message`. Does nothing if the run has already ended."""
         if not self._has_ended:
             self._reply = self._cache.copy(message)
             self._headers = headers
@@ -196,7 +197,7 @@ class KeyedRun(ReplyTo):
         error = failed_run._error
         if settles_outcome and isinstance(error, GrainError) and error.raised is StorageUnavailableError:
             error.outcome = Outcome.RAN
-        failed_run._replay_outcome(sender=self, has_lease=True)
+        failed_run._replay_outcome(sender=self, has_lease=True)  # fails this run, and with it all its callers
         return False
 
     def queued(self) -> None:
@@ -222,12 +223,16 @@ class KeyedRun(ReplyTo):
             self._error = NoReplyError("the call has run, but its reply was too large to be cached")
 
     def pid(self) -> PID:
-        """An address for the reply, for a receiver that passes the request on. It is created on first use."""
+        """Return an address to which another actor can send this run's reply, if the grain forwards the request.
+
+        A run has no address of its own, so the first call creates a future that has one and passes its outcome on.
+        """
         if self._pid_future is None:
-            waits_s = (self.waits_until or 0.0) - self._cache.now()
+            callers_wait_s = (self.waits_until or 0.0) - self._cache.now()  # negative if there is no deadline
             self._pid_future = self._cache.new_future()
-            self._pid_future.expire_after(max(waits_s, self._cache.ttl_s))
-            self._pid_future.begins()
+            # A reply is useful even after the callers have timed out, because a retry can get it from the cache.
+            self._pid_future.expire_after(max(callers_wait_s, self._cache.ttl_s))
+            self._pid_future.begins()  # if it expires, the error must report that the call may have run
             self._pid_future.asyncio_future.add_done_callback(self._on_pid_response)
             if self._has_ended:
                 self._pid_future.cancel()
@@ -252,6 +257,7 @@ class KeyedRun(ReplyTo):
 
     @property
     def abandoned(self) -> bool:
+        """True if the grain should skip this run: all its callers have stopped waiting, or a retry has replaced it."""
         if self._has_ended:
             return self._is_dropped
         now = self._cache.now()
@@ -263,10 +269,11 @@ class KeyedRun(ReplyTo):
 
     @property
     def waits_until(self) -> float | None:
+        """The latest deadline of the callers. None if a caller has no deadline, or the run has ended."""
         if self._has_ended:
             return None
-        ends = [sender.waits_until for sender, _ in self._callers]
-        return None if None in ends else max(end for end in ends if end is not None)
+        deadlines = [sender.waits_until for sender, _ in self._callers]
+        return None if None in deadlines else max(deadline for deadline in deadlines if deadline is not None)
 
     def _end(self, *, may_cache: bool) -> list[ReplyTo]:
         """Mark the run as ended, and return its callers. The cache is updated first, in case one of them retries."""
