@@ -79,24 +79,30 @@ class Auditor:
             self._summary.close()
 
     async def _drop_permanently_fenced(self, snapshot: ActivationsByFence) -> None:
-        """Drop the activations whose fence no shard updates any more. They would stay suspended forever."""
+        """Drop the activations that would otherwise stay suspended forever.
+
+        An activation runs only while lease renewals keep its fence open. After a lease expiry or data loss, the
+        reconciler moves activations to a new fence and discards the old one. This finds any that it missed.
+        """
         suspects: list[Activation] = []
         for fence, activations in snapshot.items():
-            if self._is_abandoned(fence):
+            if self._is_shut_permanently(fence):
                 suspects.extend(activations)
         async for activation in paced(suspects, TURNS_PER_STEP):
             # Check again: the activation may have moved to another fence since the snapshot.
-            if activation.fence is not None and self._is_abandoned(activation.fence):
+            if activation.fence is not None and self._is_shut_permanently(activation.fence):
                 self._services.drop(activation, "the lease era in which it was granted is over")
 
-    def _is_abandoned(self, fence: Fence) -> bool:
+    def _is_shut_permanently(self, fence: Fence) -> bool:
+        """Return True if no shard tracks the fence any more, so that no lease renewal can reopen it."""
         return all(reconciler.shard.era_of(fence) is None for reconciler in self._reconcilers)
 
     async def _verify_activations(self, snapshot: ActivationsByFence) -> bool:
         """Check the activations' records, pausing between batches to limit the load. Return False if stopped."""
         work: list[tuple[Reconciler, Sequence[Activation]]] = []
         for reconciler in self._reconcilers:
-            # Activations with an older fence are skipped, because the shard's reconciler is already checking them.
+            # A shard replaces its fence after a lease expiry or data loss. Its reconciler is already checking the
+            # activations from before that, so audit only those with the current fence.
             activations = snapshot.get(reconciler.shard.fence, ())
             work.extend((reconciler, batch) for batch in batches(activations, self._batch_max))
 
@@ -105,6 +111,7 @@ class Auditor:
                 await self._verify_batch(reconciler, batch)
             except StorageError as error:  # the next round checks this batch again
                 self._log.info("audit interrupted", shard=reconciler.shard.number, error=str(error))
+            # Spread the batches evenly over VERIFICATION_S, but take longer if that would exceed the rate limit.
             even_pause_s = VERIFICATION_S / len(work)
             rate_limit_pause_s = len(batch) / AUDITED_PER_S_MAX
             if not await self._stop.pause(max(even_pause_s, rate_limit_pause_s)):
@@ -112,12 +119,16 @@ class Auditor:
         return True
 
     async def _verify_batch(self, reconciler: Reconciler, batch: Sequence[Activation]) -> None:
-        """Drop the activations that have lost their record, because another member can activate the same grains."""
+        """Check the records of one batch without changing them, and drop each activation whose record is no longer
+        ours. Another member could activate the same grain, or already has.
+        """
         fence_at_send = reconciler.shard.fence
         activations = self._activations.still_using(fence_at_send, batch)
         codes = await reconciler.reassert(activations, restore=False)
-        if codes is None or reconciler.shard.fence is not fence_at_send:
-            return  # the lease lapsed or data was lost, so the reconciler decides about these activations
+        was_lease_interrupted = reconciler.shard.fence is not fence_at_send
+        if codes is None or was_lease_interrupted:
+            # The lease expired or the database lost data. The reconciler takes over, and may yet restore the records.
+            return
 
         for activation, code in zip(activations, codes, strict=False):
             # An activation that stopped during the request has released its own record, which is not an error.

@@ -57,8 +57,9 @@ log = get_logger(__name__)
 
 
 class Claims:
-    """Asks one database shard, in batches, for the right to activate grains on this member. A granted claim is usable
-    only while the *fence* that was current when it was sent is open. An interruption of the lease replaces that fence.
+    """Asks one database shard, in batches, for the right to activate grains on this member. A granted claim writes
+    an ownership record with a new, higher token. The grain may then run while its *fence*, the local view of this
+    member's lease, is open. The shard gets a new fence after the lease expired or the database may have lost data.
 
     Concurrent callers for an identity share one `_Claim`. No step runs in a caller's task, so cancellation cannot leave
     an identity half claimed: the claim completes, and a grant that no caller waits for is released.
@@ -96,7 +97,7 @@ class Claims:
             failed=self._handle_outcome,
             batch_max=storage.batch_max,
             waiting_max=waiting_max,
-            is_wanted=self._keep_or_fail,
+            is_wanted=self._keep_if_wanted,
         )
 
     def ask(self, key: str, asker: Asker) -> None:
@@ -141,20 +142,28 @@ class Claims:
                 self._fail(claim, self._unavailable(_LEAVING))
 
     def may_have_created(self, key: str, token: int) -> bool:
-        """Return True if an in-flight claim may have created the record of `key` with this token."""
+        """Return True if an in-flight claim may have created the record of `key` with this token.
+
+        Such a record has no activation yet, but must not be released as unused: the grain may be about to start.
+        """
         claim = self._in_flight.get(key)
         if claim is None or claim.fence_at_send is None:
             return False  # there is no claim, or it has yet to be sent
         if claim.fence_at_send is not self._shard.fence:
-            return True  # it was sent in an earlier era, so possibly in an earlier generation
+            return True  # the claim may predate the last data loss, so even an old token can be its own
+        # The claim was sent after the last data loss, so it cannot have created a record from before that.
         return may_be_of_this_generation(self._shard.lease, token)
 
     def __len__(self) -> int:
         return len(self._in_flight)
 
-    def _keep_or_fail(self, claim: _Claim) -> bool:
-        """Fail the claim and return False if it has never been sent and no caller is still waiting."""
-        if claim.fence_at_send is not None or any(asker.is_waiting for asker in claim.askers):
+    def _keep_if_wanted(self, claim: _Claim) -> bool:
+        """Return True if a claim that waited in the queue should still be sent. Otherwise fail it, and return False.
+
+        A retry is sent even without callers, because its earlier attempt may have created a record to release.
+        """
+        was_sent = claim.fence_at_send is not None
+        if was_sent or any(asker.is_waiting for asker in claim.askers):
             return True
         self._fail(claim, self._unavailable("no caller waits any more"))
         return False
@@ -164,9 +173,9 @@ class Claims:
         shard = self._shard
         current_fence = shard.fence
         for claim in batch:
-            # A retry keeps its request number, so that the database recognizes a claim whose reply was lost. After an
-            # interruption of the lease it needs a new one: the old number could match a rolled-back record of an
-            # identity that another member has owned since (R2).
+            # A retry keeps its request number, so that the database recognizes a claim whose reply was lost. The first
+            # attempt under each fence gets a new number. Otherwise a stale replica could repeat our old grant, although
+            # another member has owned the identity since.
             if claim.fence_at_send is not current_fence:
                 claim.request_number = next(self._request_numbers)
                 claim.fence_at_send = current_fence
@@ -188,10 +197,11 @@ class Claims:
             self._handle_grant(claim, outcome.token)
             return
         elapsed_s = self._shard.boottime() - claim.started_at
-        match next_step(outcome, claim.attempt, elapsed_s, self._limits, self._shard.lease.waits_for):
+        unresponsive_member = self._shard.lease.waits_for  # if there is one, the reason for a delay names it
+        match next_step(outcome, claim.attempt, elapsed_s, self._limits, unresponsive_member):
             case Grant(token):
                 self._handle_grant(claim, token)
-            case SendElsewhere(member_id, address, lease_left_s):
+            case SendElsewhere(member_id, address, lease_left_s):  # another member owns the identity
                 self._deliver(claim, Elsewhere(member_id, address, lease_left_s))
             case AskLater(retry_after_s, reason, at_most_s):
                 self._deliver(claim, Later(retry_after_s, reason, at_most_s=at_most_s))
@@ -223,10 +233,13 @@ class Claims:
             self._fail(claim, error)
 
     def _handle_grant(self, claim: _Claim, token: int) -> None:
-        """Pass a grant to the callers. An unused grant is released, or it would pin the identity to this member."""
+        """Pass a grant to the callers, or release its record if it is unsafe to use or no caller is still waiting.
+
+        An unused record would keep all other members from activating the grain.
+        """
         fence = claim.fence_at_send
         if self._is_closed or fence is None or not fence.is_open:
-            # The member started to leave while the reply was in flight, or its lease lapsed. After a lapse, another
+            # The member started to leave while the reply was in flight, or its lease expired. After an expiry, another
             # member may already own the identity, so activating the grain could create a duplicate.
             self._releases.add(claim.key, token)
             reason = self._reason_not_to_claim(self._shard.boottime())
@@ -309,7 +322,7 @@ class Releases:
             "releases",
             tasks,
             perform=self._send_batch,
-            on_response=self._released,
+            on_response=self._on_released,
             failed=self._failed,
             batch_max=storage.batch_max,
             waiting_max=RELEASES_WAITING_MAX,
@@ -340,17 +353,19 @@ class Releases:
         try:
             self._batcher.add(release)
         except OverloadedError:
+            # Skipping the release is safe: this member can claim its own record again, or the audit releases it.
             self._notify_attempted(release)
 
     async def _send_batch(self, batch: list[_Release]) -> list[None]:
         shard = self._shard
+        # A batch must not contain a key twice. Each grant overwrites the record, so only the highest token matters.
         tokens: dict[str, int] = {}
-        for release in batch:  # two tokens of one identity: the later grant overwrote the record of the earlier
+        for release in batch:
             tokens[release.key] = max(release.token, tokens.get(release.key, 0))
         await self._storage.release(shard.number, shard.member_id, list(tokens.items()))
         return [None] * len(batch)  # how many records were still ours makes no difference
 
-    def _released(self, release: _Release, _: None) -> None:
+    def _on_released(self, release: _Release, _: None) -> None:
         self._notify_attempted(release)
 
     def _failed(self, release: _Release, _: StorageError) -> None:
@@ -360,6 +375,7 @@ class Releases:
         self._notify_attempted(release)
 
     def _notify_attempted(self, release: _Release) -> None:
+        """Call the release's callback, unless an earlier attempt has already called it."""
         on_attempted, release.on_attempted = release.on_attempted, None
         if on_attempted is not None:
             try:

@@ -25,7 +25,10 @@ class GrantStatus:
         self._quarantine: _Quarantine | None = None
 
     def update(self, shards: Sequence[Shard], config: LeaseConfig, log: Logger) -> None:
-        """Update `has_opened`, and log a lasting quarantine once for all shards. Called after each lease renewal."""
+        """Record whether all shards grant activations, and warn once about a quarantine that lasts.
+
+        Called after each lease renewal and by health checks.
+        """
         now = shards[0].boottime()
         last_to_open = max((shard.lease for shard in shards), key=lambda lease: lease.opens_at)
         quarantine_left_s = last_to_open.opens_at - now
@@ -37,7 +40,8 @@ class GrantStatus:
 
         if self._quarantine is None:
             self._quarantine = _Quarantine(noticed_at=now)
-        # A shard also closes when members are merely late in renewing. The next renewal ends that, so wait for it.
+        # Late renewals also start a quarantine, which ends once the members have renewed. To avoid a false alarm,
+        # warn only if it is still there at the next renewal. Half an interval allows for jitter.
         is_lasting = now - self._quarantine.noticed_at > config.renew_interval_s / 2
         if is_lasting and not self._quarantine.is_logged:
             self._quarantine.is_logged = True

@@ -34,8 +34,8 @@ log = get_logger(__name__)
 
 
 class Incarnation:
-    """One run of a member under one member ID, from `join` to `leave`. It holds a lease on every database shard. Its
-    grains run only while the *fences* of those leases are open.
+    """One run of a member under one member ID, from `join` to `leave`. It holds a lease on every database shard. A
+    *fence* enforces a lease inside the process: grains check it before each turn, and cannot run once it is shut.
 
     An evicted member rejoins as a new incarnation, which inherits the highest tokens seen so far.
     """
@@ -79,7 +79,7 @@ class Incarnation:
             self._hard_fence.begin()
         self._process_lock = lock_process(self.services, self._nonce)
 
-        # Join concurrently, and let every attempt finish before raising the first error.
+        # Let every attempt finish before raising the first error, so that `leave` finds no join in flight.
         attempts = [self._loops.spawn(self._try_join(session), "join") for session in self._sessions]
         await asyncio.wait(attempts)
         for attempt in attempts:
@@ -89,11 +89,14 @@ class Incarnation:
         self._start_maintenance()
 
     async def leave(self) -> None:
-        """Fence the remaining grains, end the leases, and then release the remaining records."""
+        """Give up the ownership of all grains: stop them from running, end the leases, and then delete the database
+        records that name this member as their owner. Called at shutdown, and after a failed `join`.
+        """
         # After one TTL the leases have expired anyway. Half of the shutdown timeout is left for other components.
         config = self.services.config
         deadline = self.services.clock.now() + min(config.lease.ttl_s, config.shutdown_timeout_s / 2)
 
+        # Stop renewing and claiming, and wait for the renewals that are in flight.
         self._stop_loops.set()
         for session in self._sessions:
             session.lease_loop.stop()
@@ -136,7 +139,10 @@ class Incarnation:
         return Shard(number, member_id, self._nonce, boottime, token_seen=token_seen, available_s=available_s)
 
     async def _try_join(self, session: ShardSession) -> Exception | None:
-        """Join one shard and start renewing. An expected error is returned, because `TaskSet` logs raised errors."""
+        """Acquire the lease of one shard and start renewing it, without waiting for the other shards.
+
+        An expected error is returned for `join` to raise. If this task raised it, `TaskSet` would log it as well.
+        """
         try:
             await session.lease_loop.join()
         except (StorageError, HandshakeError) as error:
@@ -174,17 +180,21 @@ class Incarnation:
     async def _release_records(self, deadline: float) -> None:
         """Send the pending releases, then delete all other records of this member.
 
-        The leases have ended, so the records block no other member. This only frees memory before the next sweep.
+        The leases have ended, so the records block no other member. Deleting them only frees database memory early.
         """
         for session in self._sessions:
             session.releases.retry()
         await self._finish_tasks(deadline)
-        await asyncio.wait([self.tasks.spawn(session.clean_up(deadline), "leave") for session in self._sessions])
+        deletions = [
+            self.tasks.spawn(session.delete_records_and_lease(deadline), "leave") for session in self._sessions
+        ]
+        await asyncio.wait(deletions)
         await self._finish_tasks(deadline)
 
     async def _finish_tasks(self, deadline: float) -> None:
         """Wait for pending storage calls. Releases that are still unsent at the deadline are dropped."""
-        if not await self.tasks.idle(deadline - self.services.clock.now()):
+        finished_in_time = await self.tasks.idle(deadline - self.services.clock.now())
+        if not finished_in_time:
             for session in self._sessions:
                 session.releases.give_up()
             await self.tasks.idle()
@@ -226,8 +236,11 @@ class ShardSession:
         except StorageError as error:
             self._log.info("could not end the lease, it will expire", error=str(error))
 
-    async def clean_up(self, deadline: float) -> None:
-        """Delete this member's remaining records and its lease row. If that fails, other members sweep them later."""
+    async def delete_records_and_lease(self, deadline: float) -> None:
+        """Delete this member's remaining records and then its lease row, as the last step of leaving.
+
+        A failure is only logged. The lease has ended, so other members ignore these records and delete them later.
+        """
         shard, clock = self.shard, self._incarnation.services.clock
         cursor = 0
         try:
@@ -236,7 +249,7 @@ class ShardSession:
                 if self.has_joined:
                     cursor = await self._release_page(cursor)
                 if cursor == 0:  # no page is left
-                    # The lease row goes last, because sweepers find records through the rows of dead members.
+                    # `end_lease` made this call too, but the database keeps the lease row while records remain.
                     await self._storage.leave(shard.number, shard.member_id, shard.nonce)
                     return
             self._log.warning("left without releasing all records", error="out of time")
@@ -247,7 +260,7 @@ class ShardSession:
         """Release one page of this member's records, and return the next cursor."""
         shard, storage = self.shard, self._storage
         next_cursor, records = await storage.records_of(shard.number, shard.member_id, cursor)
-        unique_records = list(dict(records).items())
+        unique_records = list(dict(records).items())  # a page can list a key twice, but a batch must not
         for batch in batches(unique_records, storage.batch_max):
             await storage.release(shard.number, shard.member_id, batch)
         return next_cursor

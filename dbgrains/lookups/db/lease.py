@@ -196,7 +196,7 @@ class Unconfirmed:
     """Data loss under a valid lease. The quarantine keeps other members from claiming the identities."""
 
     confirm_by: float
-    """One margin before the quarantine can end (R4)."""
+    """The deadline for restoring the records: `LeaseConfig.margin_s` before the quarantine can end (R4)."""
 
     confirm_by_max: float
     """Upper bound for `confirm_by` when the quarantine is extended (R8)."""
@@ -249,7 +249,10 @@ class Mode(Enum):
 
 
 def mode_of(era: Era, now: float, config: LeaseConfig) -> Mode:
-    """Choose how to reconcile the activations of an era with their records in the database."""
+    """Choose whether an era's activations may recreate missing records, may only verify existing ones, or are dropped.
+
+    The order of the cases matters for `Busy`: the limit on its suspension applies even while it could still restore.
+    """
     match era.ownership:
         case Forfeited():
             return Mode.DROP
@@ -290,7 +293,11 @@ def forfeited(era: Era, reason: str) -> Era:
 
 
 def after_data_loss(era: Era, now: float, deadlines: Unconfirmed) -> Era:
-    """Return the era after data loss under a valid lease. `deadlines` are those of the new quarantine."""
+    """Return what becomes of an era when the database may have lost data, but the lease is still valid.
+
+    If no other member can have claimed its identities, the era may restore its records within `deadlines`, which come
+    from the new quarantine. Otherwise it is forfeited, and its activations will be dropped.
+    """
     match era.ownership:
         case Confirmed():
             return replace(era, ownership=deadlines)
@@ -313,7 +320,7 @@ def after_lapse(era: Era, now: float) -> Era:
         case Busy(since=suspended_at):
             return replace(era, ownership=Unverified(since=suspended_at))
         case _:
-            return era
+            return era  # it already awaits verification, or will be dropped
 
 
 def after_renewal(era: Era, renewal: Renewal, clock_jump_s: float, config: LeaseConfig) -> Era:
@@ -325,28 +332,32 @@ def after_renewal(era: Era, renewal: Renewal, clock_jump_s: float, config: Lease
     if not isinstance(ownership, Unconfirmed | Busy):
         return era  # it has no records to restore
     if renewal.received_at >= ownership.confirm_by:
-        return after_lapse(era, renewal.received_at)  # missing the deadline is as bad as a lapse (R4)
+        return after_lapse(era, renewal.received_at)  # other members may now claim the records, as after a lapse (R4)
 
     # If the database's clock has jumped forward, the quarantine can end that much sooner.
     confirm_by = ownership.confirm_by - clock_jump_s
     confirm_by_max = ownership.confirm_by_max - clock_jump_s
-    confirm_by = _follow_quarantine(confirm_by, confirm_by_max, renewal, config)
+    confirm_by = _adjust_restore_deadline(confirm_by, confirm_by_max, renewal, config)
     return replace(era, ownership=replace(ownership, confirm_by=confirm_by, confirm_by_max=confirm_by_max))
 
 
-def _follow_quarantine(confirm_by: float, confirm_by_max: float, renewal: Renewal, config: LeaseConfig) -> float:
-    """Move the deadline `confirm_by` if the renewal shows that the quarantine ends earlier, or has extended it.
+def _adjust_restore_deadline(confirm_by: float, confirm_by_max: float, renewal: Renewal, config: LeaseConfig) -> float:
+    """Return the deadline for restoring records, `confirm_by`, adjusted to the quarantine that a renewal reports.
 
-    A new deadline is measured from the request, not from the reply, so that a slow reply cannot make it too late.
+    The deadline must stay a safety margin before the end of the quarantine. The database measured the remaining time at
+    some point between request and reply, so a new deadline is counted from the request, which is never too late.
     """
     left_s = renewal.quarantine_left_s
-    ends_earlier_than_expected = renewal.received_at + left_s - config.margin_s < confirm_by
-    if ends_earlier_than_expected:
-        return renewal.sent_at + left_s - config.margin_s
+    earliest_end = renewal.sent_at + left_s
+    latest_end = renewal.received_at + left_s
+    # Compare with the latest end, so that network latency alone never shortens the deadline.
+    if latest_end - config.margin_s < confirm_by:
+        return earliest_end - config.margin_s
     if renewal.extends_quarantine:
         # An extension covers at most one TTL, even if the reply reports more (R8).
         extended = renewal.sent_at + min(left_s, config.ttl_s) - config.margin_s
-        return max(confirm_by, min(extended, confirm_by_max))
+        capped = min(extended, confirm_by_max)
+        return max(confirm_by, capped)  # an extension never shortens the deadline
     return confirm_by
 
 
@@ -384,6 +395,8 @@ class ShardLease:
     """The member whose lease must expire before the shard opens, or ''."""
 
     generation: int = 0
+    """Changes whenever the shard may have lost data. A new generation always starts a new era, but so does a lapse."""
+
     token_seen: int = 0
     """The largest token ever observed. The database never grants a token below it."""
 
@@ -396,7 +409,9 @@ class ShardLease:
     """Consecutive failed renewals."""
 
     reconciling: bool = False
-    """True after data loss, until all of this member's records are accounted for."""
+    """True after data loss, until each record of this member is restored, found lost or released. A lapse alone does
+    not set it. While it is set, renewals extend the quarantine (R8).
+    """
 
     current: Era = _FIRST_ERA
     past: tuple[Era, ...] = ()
@@ -478,11 +493,11 @@ def renewed(
         reason = _REASONS_FOR_FINAL_CODES[reply.code]
         return Step(ended(lease, reason), (Lost(reason),))
     if reply.code is LeaseCode.LOST_DATA:
-        return Step(lease, (Rejoin(),))
+        return Step(lease, (Rejoin(),))  # the database lost the lease itself, so nothing was renewed
 
     renewal = Renewal(sent_at, reply, now, extends_quarantine)
     if lease.phase is Phase.NEW:
-        return Step(_extended(lease, renewal, config))
+        return Step(_extended(lease, renewal, config))  # the first lease has no activations to check
     may_have_lost_data = reply.generation != lease.generation
     if may_have_lost_data:
         return _renewed_after_data_loss(lease, renewal, config)
@@ -501,6 +516,7 @@ def _renewed_without_data_loss(lease: ShardLease, renewal: Renewal, config: Leas
         past = tuple(after_lapse(era, now) for era in _all_eras_ended(lease, now))
         return Step(_with_new_era(extended, past), (Verify(),))
 
+    # This is the usual case. `past` is empty, unless an earlier lapse or data loss is still being reconciled.
     clock_jump_s = _database_clock_jump_s(lease, renewal)
     past = tuple(after_renewal(era, renewal, clock_jump_s, config) for era in lease.past)
     return Step(replace(extended, past=past))
@@ -514,7 +530,8 @@ def _renewed_after_data_loss(lease: ShardLease, renewal: Renewal, config: LeaseC
 
     # After a failover, the old primary may serve other members for a while. A lease that is about to expire would
     # expire there, so it is treated as lapsed. Only our clock decides: the database's lease row may be a stale copy.
-    has_lapsed = now >= lease.valid_until - config.left_after_break_s()
+    required_lease_left_s = config.left_after_break_s()
+    has_lapsed = now >= lease.valid_until - required_lease_left_s
     if has_lapsed:
         # Other members may have claimed our identities, and the lost data may have been the only evidence (R2).
         reason = "the lease had lapsed when the database may have lost data"
@@ -531,6 +548,7 @@ def _extended(lease: ShardLease, renewal: Renewal, config: LeaseConfig) -> Shard
     reply = renewal.reply
     is_new_generation = lease.phase is Phase.NEW or reply.generation != lease.generation
     if is_new_generation:
+        # Remember the highest token so far, to tell later grants from the records that predate a data loss.
         lease = replace(lease, generation=reply.generation, token_at_generation_start=reply.token_floor)
     return replace(
         lease,
@@ -563,6 +581,7 @@ def ended(lease: ShardLease, reason: str) -> ShardLease:
 
 
 def observed(lease: ShardLease, token: int) -> ShardLease:
+    """Return the lease with `token` recorded, if it is the highest fencing token so far."""
     return lease if token <= lease.token_seen else replace(lease, token_seen=token)
 
 
@@ -574,7 +593,7 @@ def may_run_until(lease: ShardLease, era: Era) -> float:
         case Unconfirmed(confirm_by=confirm_by):
             return min(lease.valid_until, confirm_by)  # renewals alone do not keep them running (R4)
         case _:
-            return NEVER
+            return NEVER  # another member may own the records, so the activations are suspended
 
 
 def may_run_leniently_until(lease: ShardLease, era: Era, available_s: float) -> float:
@@ -588,7 +607,7 @@ def may_run_leniently_until(lease: ShardLease, era: Era, available_s: float) -> 
             return lease.valid_until + available_s
         case Unconfirmed(confirm_by=confirm_by):
             return min(lease.valid_until, confirm_by) + available_s
-        case Unverified(since=since) if lease.phase is Phase.LEASED:
+        case Unverified(since=since) if lease.phase is Phase.LEASED:  # renewed after a lapse, but not yet verified
             return since + available_s
         case _:
             return NEVER
@@ -630,7 +649,10 @@ def retry_delay_s(config: LeaseConfig) -> float:
 
 
 def busy_era(lease: ShardLease, deadlines: Unconfirmed, now: float) -> tuple[ShardLease, Era]:
-    """Get or create the `Busy` era with these deadlines. Returns the lease that contains it, and the era."""
+    """Get or create the era that suspends activations whose records another live member holds.
+
+    They keep their `deadlines` for restoring the records. Returns the lease that contains the era, and the era.
+    """
     for era in lease.past:
         if isinstance(era.ownership, Busy) and era.ownership.confirm_by == deadlines.confirm_by:
             return lease, era
@@ -660,8 +682,9 @@ def is_settled(lease: ShardLease) -> bool:
 
 
 def _valid_until(sent_at: float, reply: LeaseReply, config: LeaseConfig) -> float:
-    # The database may have granted a shorter lease than requested.
-    return sent_at + min(config.ttl_s, reply.expires_at - reply.now) - config.margin_s
+    """Return the local expiry of the lease, which is a safety margin before the database can consider it expired."""
+    granted_s = reply.expires_at - reply.now  # this can be less than the requested TTL
+    return sent_at + min(config.ttl_s, granted_s) - config.margin_s
 
 
 def _database_clock_jump_s(lease: ShardLease, renewal: Renewal) -> float:
@@ -675,19 +698,22 @@ def _database_clock_jump_s(lease: ShardLease, renewal: Renewal) -> float:
 
 
 def _restore_deadlines(lease: ShardLease, renewal: Renewal, config: LeaseConfig) -> Unconfirmed:
-    """Return the time at which unconfirmed activations must stop, and the limit for extending it.
+    """Return the deadline for restoring records after data loss, and the limit up to which renewals can extend it.
 
-    The opening time in the reply may be that of a renewal gap, which can end early. The data loss happened after the
-    last successful renewal, so the shard stays closed for at least one quarantine from then. Use the earlier time.
+    The records must be back before the shard opens to other members' claims. The reply alone cannot tell when that is:
+    a shard also closes when renewals are late, and then may open sooner than it reported. But the data was lost after
+    the previous renewal, so one full quarantine from then is certain. The earlier of the two times is safe.
     """
     reported_opening = renewal.sent_at + renewal.quarantine_left_s
     closed_at_least_until = lease.sent_at + config.quarantine_s
     confirm_by = min(reported_opening, closed_at_least_until) - config.margin_s
-    confirm_by_max = lease.sent_at + 3 * config.quarantine_s - config.margin_s  # R8
+    # Renewals can extend the quarantine, but only to three times its length (R8).
+    confirm_by_max = lease.sent_at + 3 * config.quarantine_s - config.margin_s
     return Unconfirmed(confirm_by, confirm_by_max)
 
 
 def _all_eras_ended(lease: ShardLease, now: float) -> tuple[Era, ...]:
+    """Return all eras, with the current one ended at `now`."""
     return (*lease.past, replace(lease.current, ended_at=now))
 
 

@@ -87,17 +87,18 @@ class LeaseLoop:
                     f"{shard.number}: the storage answered {reply.code.value}; start a new incarnation"
                 )
             step = decide.renewed(shard.lease, sent_at, reply, shard.boottime(), config)
-            shard.set_lease(step.lease)
+            shard.set_lease(step.lease)  # the first lease has no grains to check, so `step.actions` is empty
             return
 
     async def run(self) -> None:
         """Renew at a fixed interval until the loop is stopped or the lease is lost permanently."""
         shard = self._shard
         while await self._wait_until_due():
-            database_responded = await self._try_renew()
+            database_responded = await self._renew_without_raising()
             shard.wake_renewal_waiters()
             if shard.lease.phase is Phase.ENDED:
                 break
+            # Requests for suspended grains are queued while the database responds, and rejected during an outage.
             if database_responded:
                 self._outage.stop_rejecting_requests()
                 self._on_renewed()
@@ -119,8 +120,8 @@ class LeaseLoop:
         await self._sleep(decide.next_attempt_at(self._shard.lease, now, self._config) - now)
         return not self._stopping
 
-    async def _try_renew(self) -> bool:
-        """Like `_renew`, but survive a bug here or in the storage. Otherwise the grains would stay suspended."""
+    async def _renew_without_raising(self) -> bool:
+        """Treat an unexpected error as a failed renewal. If it ended the loop, the grains would stay suspended."""
         try:
             return await self._renew()
         except Exception as error:  # noqa: BLE001 - logged below
@@ -146,7 +147,8 @@ class LeaseLoop:
     async def _request_renewal(self) -> Step:
         """Ask the database to extend the lease, and return the resulting lease and actions without applying them."""
         shard, config = self._shard, self._config
-        # While this member restores its records after data loss, the shard should stay closed to new claims (R8).
+        # While this member restores its records after data loss, it asks the database to extend the quarantine: the
+        # period in which no other member can claim those grains.
         extends_quarantine = shard.lease.reconciling
         sent_at = shard.boottime()  # the lease is measured from the request, so it expires here first
         reply = await self._storage.renew(
@@ -177,27 +179,27 @@ class LeaseLoop:
     def _report(self, action: decide.Action) -> None:
         """Log an unusual outcome of a renewal, and notify the cluster.
 
-        This only reports. The fences are already updated, and `Reconciler` restores, verifies or drops the grains.
+        Grains that must not run are already suspended. `Reconciler` later decides which of them resume.
         """
         match action:
-            case Restore(confirm_by):
+            case Restore(confirm_by):  # data may be lost, but the lease is valid, so the grains keep running
                 window_s = round(confirm_by - self._shard.boottime(), 3)
                 self._log.warning("storage history broke, re-asserting what runs", within_s=window_s)
                 self._services.notify(POSSIBLE_DATA_LOSS, "the database lost data or was replaced; restoring records")
-            case Verify():
+            case Verify():  # the lease had expired, so other members may have taken over grains
                 self._log.warning("lease had lapsed, verifying suspended grains")
                 self._services.notify("lease is back", "suspended grains are verified")
-            case DropAll(reason):
+            case DropAll(reason):  # data loss and an expired lease leave no proof of ownership
                 self._log.error("dropping all grains of the shard", reason=reason)
                 self._services.notify("grains dropped", reason)
-            case Lost(reason):
+            case Lost(reason):  # the database permanently rejects this member ID
                 self._log.error("incarnation lost", reason=reason)
                 self._on_lost(reason)
             case Rejoin():
                 pass  # `_request_renewal` has already rejoined, and JOIN never returns LOST_DATA
 
     async def _sleep(self, seconds: float) -> None:
-        """Sleep until the delay has passed or `Shard.renewal_due` is set."""
+        """Sleep for `seconds`, or until `Shard.renew_now` or `stop` is called. A call made earlier skips the sleep."""
         due = self._shard.renewal_due
         if seconds > 0 and not due.is_set():
             timer = asyncio.get_running_loop().call_later(seconds, due.set)
@@ -235,7 +237,8 @@ class _OutageHandler:
                 "lease not renewed", failures=failures, acts_for_s=round(lease_left_s, 3), error=str(error)
             )
 
-        if lease_left_s == 0 and not self._is_lapse_reported:
+        has_lapsed = lease_left_s == 0
+        if has_lapsed and not self._is_lapse_reported:
             self._is_lapse_reported = True
             self._log.error("lease lapsed, grains are suspended", failures=failures, error=str(error))
             self._services.notify("lease lapsed", f"its grains are suspended: {error}")
@@ -246,7 +249,10 @@ class _OutageHandler:
         self._is_lapse_reported = False
 
     def reject_requests_when_due(self) -> None:
-        """Reject requests for suspended grains if the outage has lasted long enough, or set a timer for that time."""
+        """Reject requests for suspended grains if the outage has lasted long enough, or set a timer for that time.
+
+        Called after each failed renewal, and by that timer.
+        """
         self._cancel_timer()
         wait_s = decide.rejects_at(self._shard.lease) - self._shard.boottime()
         if wait_s == math.inf:

@@ -47,7 +47,10 @@ class Orphans:
         return is_settled
 
     async def release_page(self, cursor: int) -> PageResult:
-        """Read one page of this member's records, and release the orphans among them. The first cursor is 0."""
+        """Read one page of this member's records, and release the orphans among them. The first cursor is 0.
+
+        A claim sent after this check is safe: it gets a new token, and a release deletes only a matching token.
+        """
         next_cursor, records = await self._read_candidates(cursor)
         is_settled = True
         orphans = []
@@ -55,8 +58,8 @@ class Orphans:
             identity = from_key_form(key)
             activation = self._services.find_activation(identity)
             if activation is not None:
-                if self._awaits_drop(activation):
-                    is_settled = False
+                if self._is_suspended_permanently(activation):
+                    is_settled = False  # the audit will drop this activation, and its record may then be an orphan
             elif self._may_be_starting(key, identity, token):
                 # Releasing this record would let another member activate the grain while it starts here.
                 is_settled = False
@@ -74,12 +77,12 @@ class Orphans:
 
         # Listing keys costs much less than reading records, and nearly all keys belong to active grains.
         next_cursor, keys = await cast(KeyListing, storage).keys_of(shard.number, shard.member_id, cursor)
-        inactive_keys = []
+        candidate_keys = []
         for key in dict.fromkeys(keys):  # a page can list a key twice
             activation = self._services.find_activation(from_key_form(key))
-            if activation is None or self._awaits_drop(activation):
-                inactive_keys.append(key)
-        return next_cursor, await self._read_own_records(inactive_keys)
+            if activation is None or self._is_suspended_permanently(activation):
+                candidate_keys.append(key)
+        return next_cursor, await self._read_own_records(candidate_keys)
 
     async def _read_own_records(self, keys: Sequence[str]) -> list[tuple[str, int]]:
         """Return the (key, token) of those keys whose record exists and names this member."""
@@ -98,15 +101,15 @@ class Orphans:
         if released:
             self._log.info("released orphaned records", records=released)
 
-    def _awaits_drop(self, activation: Activation) -> bool:
+    def _is_suspended_permanently(self, activation: Activation) -> bool:
         """Return True if the activation's era was removed. It can never run again, and the audit will drop it."""
         return self._shard.era_of(activation.fence) is None
 
     def _may_be_starting(self, key: str, identity: ClusterIdentity, token: int) -> bool:
-        """Return True if a record without an activation may have just been granted.
-
-        Waiting callers alone do not imply that. They also wait during a quarantine, which they would then prolong (R8).
-        """
+        """Return True if the record may have just been granted, so that its activation has yet to appear."""
         if self._claims.may_have_created(key, token):
             return True
-        return decide.may_be_of_this_generation(self._shard.lease, token) and self._services.is_activating(identity)
+        # Callers also wait for an activation while the database delays claims after data loss. Unreleased orphans
+        # prolong that delay, so a record from before the loss must not wait for those callers in turn.
+        may_be_new_grant = decide.may_be_of_this_generation(self._shard.lease, token)
+        return may_be_new_grant and self._services.is_activating(identity)
