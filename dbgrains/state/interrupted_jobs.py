@@ -17,31 +17,53 @@ class InterruptedJobs(NamedTuple):
 
 
 async def find_interrupted_jobs(session: StateSession) -> InterruptedJobs:
-    """Return the jobs that have partly run on a grain that is being deleted, and warn that they are dropped.
+    """Return the jobs that have partly run on a grain that is being deleted, so that the caller can remove them.
 
-    A retry of such a job would find an empty grain, and repeat its steps or save the deleted data again.
+    A retry of such a job would find an empty grain, and repeat its steps or save the deleted data again. A job is a
+    durable call that is stored in the outbox of its sender, `job.grain`. That is this grain or another one.
     """
     context = session.context
     this_grain = key_form(context.kind, context.identity)
-    deleting_job = calling_outbox(context)  # None unless a job has called `forget`; that job runs to its end
-    jobs = (_running_jobs(session) | await session.job_steps.waiting_jobs()) - {deleting_job}
-    # The grain's own jobs are also dropped once they have started a step, whose result is deleted with the state.
-    jobs |= {job for job in session.job_steps.started_jobs() if job.grain == this_grain}
+    deleting_job = calling_outbox(context)  # None unless a job has called `forget`
 
-    own = {job for job in jobs if job.grain == this_grain}
-    others = sorted(jobs - own)
-    if own:
-        # Step records outlive their job. Skip the jobs that have ended: a new job may have reused the entry's name.
-        entries = await REMINDERS.for_system(context.system).store.of_grain(this_grain)
-        own &= {id_of(this_grain, entry.name, entry.read()[0].call) for entry in entries}
+    unfinished = _running_jobs(session)
+    unfinished.update(await session.job_steps.waiting_jobs())  # these are suspended in a wait or a sleep
+    interrupted = [job for job in unfinished if job != deleting_job]  # the deleting job runs to its end
+    sent_by_others = sorted(job for job in interrupted if job.grain != this_grain)
 
-    if dropped_count := len(others) + len(own - {deleting_job}):
-        about = {"identity": context.identity, "calls": dropped_count}
+    # The results of steps are deleted with the state. So a job that this grain sent is also removed if it has started
+    # a step, even if it is between two attempts or is the deleting job.
+    with_steps = session.job_steps.started_jobs()
+    sent_by_self = {job for job in (*interrupted, *with_steps) if job.grain == this_grain}
+    sent_by_self = await _still_in_outbox(session, this_grain, sent_by_self)
+
+    _warn_of_dropped_jobs(session, [job for job in (*sent_by_self, *sent_by_others) if job != deleting_job])
+    return InterruptedJobs(in_own_outbox={job.name for job in sent_by_self}, in_other_outboxes=sent_by_others)
+
+
+async def _still_in_outbox(session: StateSession, sender: str, jobs: set[CallId]) -> set[CallId]:
+    """Return the `jobs` that the outbox of the grain `sender` still contains.
+
+    The records of a job's steps outlive the job. Removing an ended job by name could hit a new job with that name.
+    """
+    if not jobs:
+        return set()
+    stored: set[CallId] = set()
+    for entry in await REMINDERS.for_system(session.context.system).store.of_grain(sender):
+        plan, _progress = entry.read()
+        stored.add(id_of(sender, entry.name, plan.call))
+    return jobs & stored
+
+
+def _warn_of_dropped_jobs(session: StateSession, jobs: list[CallId]) -> None:
+    if jobs:
+        context = session.context
+        about = {"identity": context.identity, "calls": len(jobs)}
         context.system.summary.warning("forget drops unfinished outbox calls", about, kind=context.kind)
-    return InterruptedJobs(in_own_outbox={job.name for job in own}, in_other_outboxes=others)
 
 
 def _running_jobs(session: StateSession) -> set[CallId]:
+    """The jobs whose methods the grain is executing right now."""
     turns = session.context.running_turns
     jobs = (job_of(turn.headers) for turn in (turns.mailbox_turn, *turns.interleaved) if turn is not None)
     return {job for job in jobs if job is not None}

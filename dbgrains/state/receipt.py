@@ -40,7 +40,7 @@ class Receipt:
         """Complete the records in the block's `changes`, just before the commit."""
         if self._key_changes is not None:
             changes.add(self._key_changes)
-        if len(changes.handled) > 1:
+        if len(changes.handled) > 1:  # each call of `on_receive` has recorded only itself, so merge their records
             self._session.messages.complete(changes)
 
     async def lock_messages(self) -> None:

@@ -51,7 +51,7 @@ class SqlTransaction:
                 raise guard.reject_stale_read()
             writer.check_can_write()
             with guard.reporting_doubt():
-                await writer.settle_before(changes=None)
+                await writer.settle_before(changes=None)  # raises if an earlier write without a reply was applied
                 self.database = await writer.counting_failure(self._store.begin(writer.context))
             await self._lock_record()
         except BaseException:
@@ -79,6 +79,7 @@ class SqlTransaction:
                 self._release_lock()
 
     async def _write_and_commit(self, changes: Changes) -> None:
+        """Write the grain's state in the open database transaction, and send COMMIT. Roll back if the write fails."""
         writer = self._writer
         # Until COMMIT is sent, a failure has a known outcome: nothing is applied.
         try:

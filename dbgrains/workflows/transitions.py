@@ -1,7 +1,8 @@
 """Computes the next `Record` of a run. Nothing here does I/O; `driver` stores the results.
 
 A workflow's code may kill its process, and would then kill each member that resumes the run. A dying process cannot
-record that, so `Record.losses` is incremented before the code runs, and reset when the run makes progress.
+record that, so `Record.losses` is incremented before the code runs, and reset when the run makes progress. A *loss*
+is thus an activation that ran the code and ended without progress, which is taken for a crash.
 """
 
 from __future__ import annotations
@@ -19,24 +20,25 @@ PAUSE_US: Final = 60 * SECOND_US
 
 
 def must_pause(record: Record) -> bool:
-    """True if the run keeps losing its member. A run that has waited out its pause gets one more try."""
+    """True if members keep crashing while they execute the run. After each pause, the run gets one more try."""
     return record.losses >= LOSSES_MAX and record.paused_until_us is None
 
 
 def paused(record: Record, now_us: int, random: Random) -> Record:
-    """Pause for 60 to 90 seconds after four losses, and twice as long after each further loss."""
+    """Pause for 60 to 90 seconds after four crashes in a row, and twice as long after each further crash."""
     pause_us = PAUSE_US << (record.losses - LOSSES_MAX)
     return replace(record, paused_until_us=now_us + round(pause_us * random.uniform(1, 1.5)))
 
 
 def replaying(record: Record) -> Record:
+    """Lift any block or pause before a replay, and count one crash in advance, in case the replay causes one."""
     # A blocked or paused run may have unhandled inputs. As a running run, it has a job that resumes it after a crash.
     is_running = record.state != "waiting"
     return replace(record, losses=record.losses + 1, paused_until_us=None, problem="", is_running=is_running)
 
 
 def running(record: Record, *, has_progressed: bool) -> Record:
-    """Count this activation as lost in advance, because a step may kill it. Progress clears the earlier losses."""
+    """Count one crash in advance, because a step may kill the process. Progress clears the earlier crashes."""
     return replace(record, is_running=True, losses=1 if has_progressed else max(record.losses, 1))
 
 
