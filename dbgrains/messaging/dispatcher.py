@@ -126,7 +126,7 @@ class Dispatcher:
     def dispatch(self, call: ClusterCall, *, was_deferred: bool = False) -> None:
         """Send `call` now if its grain's location is known, and otherwise once the grain has been located.
 
-        In a burst, locating is deferred to a later event-loop iteration. The call then returns with `was_deferred`.
+        In a burst, locating is deferred to a later event-loop iteration. That calls this again, with `was_deferred`.
         """
         kind, identity = call.kind, call.identity
         if self._held is not None:  # this process was evicted from the cluster
@@ -138,7 +138,7 @@ class Dispatcher:
             self._send_local(call)
         elif (location := self._cached_location(kind, identity)) is not None:
             self._send_remote(call, location)
-        elif was_deferred or self.time_budget.has_capacity():
+        elif was_deferred or self.time_budget.has_capacity():  # a call is deferred only once
             self._locate_and_send(call)
         elif (route := self._open_route_or_fail(call)) is not None:
             route.start_deferred(call)
@@ -168,7 +168,7 @@ class Dispatcher:
             route.start(call, target=None if member is None else Target(member.id, member.address))
 
     def _locate_inline(self, grain: ClusterIdentity) -> Member | None:
-        """Return None after an error: the route repeats the lookup, and reports the error."""
+        """Run a lookup that never suspends. After an error, return None: a route repeats it and reports the error."""
         try:
             member: Member | None = step_to_end(self.lookup.locate(grain, _NO_MEMBERS))
         except Exception:  # noqa: BLE001
@@ -176,7 +176,10 @@ class Dispatcher:
         return member
 
     def _cached_location(self, kind: str, identity: str) -> CachedLocation | None:
-        """Return the remote member to which the grain's calls were last sent, or None if the grain must be located."""
+        """Return the remote member to which the grain's calls were last sent, or None if the grain must be located.
+
+        An entry that leads through a *relay*, a third member that forwards calls, is evicted once it is unnecessary.
+        """
         if self.remote is None:  # only remote locations are cached
             return None
         location = self.cache.get(kind, identity)
@@ -250,7 +253,12 @@ class Dispatcher:
             route.confirm(call)
 
     def failed(self, call: ClusterCall, error: DbgrainsError) -> None:
-        """Handle a failed attempt: retry the call if that is safe and may help, or else pass `error` to its caller."""
+        """Handle a failed attempt: retry the call if that is safe and may help, or else pass `error` to its caller.
+
+        The first of these cases applies. An error from the grain itself is final. A call that its host is too old for
+        goes to another member. A retryable call waits for this process to rejoin if it was evicted, and otherwise goes
+        to the route of its grain. Any other call fails.
+        """
         has_reached_grain = error.outcome is Outcome.RAN or isinstance(error, ActorFailedError)
         if has_reached_grain:
             self.on_response(call)  # the grain's own error confirms its location, as a result does
@@ -282,6 +290,7 @@ class Dispatcher:
             call.fail_last_attempt(error)
 
     def _should_retry(self, call: ClusterCall, error: DbgrainsError) -> bool:
+        """True if another attempt after `error` is safe for this call, and may succeed."""
         if isinstance(error, RequestTimeoutError):
             return False  # all attempts share one deadline
         if is_temporary_overload(error) and self.config.waiting_line is None:
@@ -294,8 +303,8 @@ class Dispatcher:
             return
         member_id = call.location.member_id
         if isinstance(call.location, Target):
-            # A route sent the call, and has ended since. Later calls used the cache entry, so keep that entry with the
-            # call: its retry must find those calls, and wait for them.
+            # A route sent the call, and has ended since. Later calls went to the same member through the cache entry,
+            # which records the last of them. Keep the entry, so that the retry can find that call and wait for it.
             call.location = self.cache.peek(call.kind, call.identity, member_id) or call.location
         self.cache.forget(call.kind, call.identity, member_id)
 
@@ -379,8 +388,9 @@ class Dispatcher:
         if reason is not None:  # it waited for a local grain to activate
             call.last_error = call.last_error or reason
             return Outcome.NOT_STARTED
-        # A call in a local mailbox stays there, and is skipped when it is dequeued. A remote call has None here.
-        return Outcome.NOT_STARTED if call.has_begun is False else Outcome.MAY_HAVE_RUN
+        if call.has_begun is False:  # it is in a local mailbox, and will be skipped when it is dequeued
+            return Outcome.NOT_STARTED
+        return Outcome.MAY_HAVE_RUN  # it has started, or it was sent to another member and `has_begun` is None
 
     def cancel(self, call: ClusterCall) -> None:
         """Discard a cancelled call. If another member has it, ask that member not to start it."""
@@ -424,6 +434,7 @@ class Dispatcher:
             await asyncio.wait((self.time_budget.wait_for_capacity(),), timeout=timeout_s)
 
     async def close(self, error: DbgrainsError) -> None:
+        """Stop locating grains, and fail the calls that wait for a location with copies of `error`."""
         self._closed_error = error
         await self.tasks.close()
         for call in self._take_queued():
@@ -431,6 +442,7 @@ class Dispatcher:
         self.time_budget.close()
 
     def _take_queued(self) -> list[ClusterCall]:
+        """Remove all routes, and return the calls that waited in them or for rerouting."""
         calls = [call for route in self.routes.values() for call in route.waiting.take_all()]
         self.routes.clear()
         return calls + self.rerouting.take_all()

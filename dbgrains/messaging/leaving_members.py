@@ -33,6 +33,7 @@ class LeavingMembers:
 
     @property
     def may_own_grains(self) -> bool:
+        """True if a member has left so recently that it may still be deactivating its grains."""
         return self._dispatcher.system.now() < self._shutdown_deadline
 
     def add(self, member: Member, *, is_announced: bool) -> None:
@@ -42,7 +43,8 @@ class LeavingMembers:
         """
         dispatcher = self._dispatcher
         endpoint = None if dispatcher.remote is None else dispatcher.remote.endpoint(member.address, member.id)
-        if is_announced or (endpoint is not None and endpoint.send_queue.calls):
+        has_calls_in_flight = endpoint is not None and bool(endpoint.send_queue.calls)
+        if is_announced or has_calls_in_flight:
             self._shutdown_deadline = dispatcher.system.clock.now() + dispatcher.config.shutdown_timeout_s
         if endpoint is not None:
             self.keep_call_order(endpoint, accepts_calls=is_announced)

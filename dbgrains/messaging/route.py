@@ -60,7 +60,8 @@ _OVER_BUDGET: Final = RequestError(
 class Route:
     """Delivers this process's calls to one grain in order, until a response confirms where the grain is. Each call is
     either `waiting` here or `in_flight` to the `target`, the member that is being tried. If the target rejects a call,
-    the route waits for all calls in flight to return, finds a new target, and resends them.
+    the route waits for all calls in flight to return, finds a new target, and resends them. While the grain is changing
+    owners, one call may be sent ahead as a *trial*, and the later calls wait to see whether the target accepts it.
 
     What happens to a new call:
 
@@ -113,7 +114,10 @@ class Route:
                 self._flush_or_close()
 
     def start_deferred(self, call: ClusterCall) -> None:
-        """Start with a call that must wait for the time budget. All calls are then dispatched as if they were new."""
+        """Start with a call that is part of a burst, and must wait for a later event-loop iteration.
+
+        Until then, the route only keeps the calls to its grain in order. They are then dispatched as if they were new.
+        """
         self._search.last_error = _OVER_BUDGET
         self.waiting.add(call, call.message)
         self._is_flushing = True
@@ -135,6 +139,7 @@ class Route:
         self.target = leaving if accepts_calls else None
 
     def stop_waiting_for_leaving_member(self) -> None:
+        """End the wait that `start_after` began, because the leaving member has not responded in time."""
         if self.in_flight.inherited is not None and self.target is None:
             self.in_flight.drop_inherited()
             if not self.in_flight:
@@ -144,19 +149,17 @@ class Route:
 
     def add(self, call: ClusterCall) -> None:
         """Send `call` if there is a target and it would overtake no other call. Otherwise queue it."""
-        if not self.waiting and self._may_be_handed_over:
-            self._order_after_one_way_call(call)
-        if self.target is None:
-            self.waiting.add(call, call.message)
-        elif self.in_flight.has_trial:  # a call was sent ahead, to test whether the target accepts calls
+        if not self.waiting and self._owner_may_be_leaving:
+            self._make_earlier_call_a_trial(call)
+        if self.target is not None and self.in_flight.has_trial:
             self._add_during_trial(call, self.target)
-        elif self.waiting:
+        elif self.target is None or self.waiting:
             self.waiting.add(call, call.message)
         else:
             self._send(call, self.target)
 
-    def _order_after_one_way_call(self, call: ClusterCall) -> None:
-        """If `call` and a call in flight are both buffered one-way calls, make the earlier one a trial.
+    def _make_earlier_call_a_trial(self, call: ClusterCall) -> None:
+        """Make `call` wait for a call in flight, if both are one-way calls whose callers have already continued.
 
         Otherwise the target could reject the earlier call, get the grain from a leaving member, and run this one first.
         """
@@ -166,7 +169,7 @@ class Route:
 
     def _add_during_trial(self, call: ClusterCall, target: Target) -> None:
         """Queue `call` until `target` has responded to the trial call that was sent ahead, unless that may deadlock."""
-        if _is_probe(call):
+        if _is_probe(call):  # a full receiver accepts the trial only after this liveness check
             self._send(call, target)
             return
         self.waiting.add(call, call.message)
@@ -194,10 +197,12 @@ class Route:
             self._flush_or_close()  # calls in flight need no route: new calls follow them to the cached location
 
     def _cache_location(self, target: Target) -> None:
+        """Cache a confirmed remote `target`, so that later calls go there without a route."""
         dispatcher, grain = self._dispatcher, self.grain
-        has_left = target.member_id not in dispatcher.members.topology and dispatcher.leaving_members.may_own_grains
-        # A member that has left is still cached while calls are in flight, so that new calls are sent after them.
-        if target.member_id != dispatcher.me.id and (self.in_flight or not has_left):
+        # A member that is off the membership list can still respond while it shuts down, but will lose the grain soon.
+        # It is cached only while calls are in flight to it, so that new calls are sent after them.
+        is_leaving = target.member_id not in dispatcher.members.topology and dispatcher.leaving_members.may_own_grains
+        if target.member_id != dispatcher.me.id and (self.in_flight or not is_leaving):
             dispatcher.cache.put(grain.kind, grain.identity, target.address, target.member_id, target.host_id)
 
     def retry(self, call: ClusterCall, error: DbgrainsError) -> None:
@@ -348,16 +353,17 @@ class Route:
             )
 
     def _needs_trial(self, target: Target) -> bool:
-        """True if the grain may become free between two calls, because its owner is leaving or has crashed.
+        """True if `target` may reject one call and run the next, because the old owner releases the grain in between.
 
-        Otherwise all calls are sent together, because an activation needs their deadlines and call chains.
+        That happens when the owner is leaving, or has crashed and its lease expires. Otherwise all calls are sent
+        together, because an activation needs their deadlines and call chains.
         """
-        if self._may_be_handed_over and not any(map(_is_in_call_chain, self.waiting)):
-            return True
+        if self._owner_may_be_leaving and not any(map(_is_in_call_chain, self.waiting)):
+            return True  # the owner may be leaving, and no turn is blocked by the calls that a trial would delay
         return not self.in_flight and self._search.is_waiting_for_lease(target)
 
     @property
-    def _may_be_handed_over(self) -> bool:
+    def _owner_may_be_leaving(self) -> bool:
         """True if a leaving member may release the grain between two calls."""
         return not self._is_confirmed and self._dispatcher.leaving_members.may_own_grains
 
@@ -398,6 +404,7 @@ class _CallsInFlight(dict[ClusterCall, Target]):
             self.inherited = None
 
     def remove_failed(self, call: ClusterCall, error: DbgrainsError) -> None:
+        """Remove a failed call. If its error shows that the inherited calls have arrived, stop waiting for them too."""
         if isinstance(error, UnreachableError):  # it was never sent
             self.remove_without_response(call)
             return
@@ -423,7 +430,10 @@ class _CallsInFlight(dict[ClusterCall, Target]):
 
 
 def _is_probe(call: ClusterCall) -> bool:
-    """A probe must not wait for a trial, because a full receiver accepts a buffered one-way call only after a probe."""
+    """True for an `Activate` request, with which a sender of one-way calls checks that a silent receiver is alive.
+
+    A probe must not wait for a trial, because a full receiver accepts a buffered one-way call only after a probe.
+    """
     return type(call.message) is Activate
 
 

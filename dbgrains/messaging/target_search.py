@@ -162,8 +162,9 @@ class TargetSearch:
         error = self.last_error
         if isinstance(error, MovedError) and target.member_id == error.member_id:
             return False  # the lease is the target's own: another caller may have started the activation there
-        was_unavailable = self._attempt.waits > 0 and isinstance(error, WRONG_LOCATION)
-        return was_unavailable and self._dispatcher.system.clock.now() < self._attempt.lease_ends
+        has_backed_off = self._attempt.waits > 0
+        was_owner_unavailable = has_backed_off and isinstance(error, WRONG_LOCATION)
+        return was_owner_unavailable and self._dispatcher.system.clock.now() < self._attempt.lease_ends
 
     def _relay_if_unreachable(self, member_id: str) -> Target | None:
         """Return a target that reaches `member_id` through a random third member, if the direct attempt has failed."""

@@ -142,7 +142,11 @@ class _Poller:
 
     @property
     def is_discovering(self) -> bool:
-        """True until an established member has responded, or the discovery period has ended."""
+        """True while the cluster may have members that this process has not found.
+
+        This ends when an *established* member responds (one that is no longer discovering itself), or when the period
+        that `wait_to_be_found` sets has passed.
+        """
         return self._services.clock.now() < self._discovery_ends_at
 
     def raise_if_wrong_cluster(self) -> None:
@@ -169,7 +173,11 @@ class _Poller:
             await self.poll()
 
     async def poll(self) -> bool:
-        """Poll all members and unidentified seeds, and report the result. Returns True, so that polling continues."""
+        """Run one round of polls, and report the members. Always returns True, which keeps the refresh loop running.
+
+        Known members are polled by id. A seed or former peer address is *unidentified* if we know of no member there,
+        and its poll goes to whichever process listens at it.
+        """
         me = self._services.member
         listed = {member.id: member for member in self._services.topology.members if member.id != me.id}
         known = self._contacts | listed
@@ -177,6 +185,7 @@ class _Poller:
         identified = [member for member in listed.values() if member.id not in self._failures.refused_ids]
         self._failures = _Failures()
         await self._addresses.resolve_seeds(self._failures)
+        self._addresses.drop_stale_seed_ids([me, *identified])
         unidentified = [Member(ANY_ID, address) for address in self._addresses.unidentified(me, identified)]
 
         await self._poll_transitively([*known.values(), *unidentified])
@@ -223,6 +232,7 @@ class _Poller:
         return _Response(sender=members[response.id], members=members)
 
     def _record_response(self, target: Member, sender: Member) -> None:
+        """Record that `sender` is alive. If `target` was only an address, also record which member listens there."""
         if target.id == ANY_ID:
             self._addresses.seed_ids[target.address] = sender.id
         if sender.id != self._services.member.id:  # a seed address may lead to this process
@@ -244,6 +254,7 @@ class _Poller:
             services.members_seen(sorted(members, key=lambda member: member.id))
 
     def _warn_if_alone(self) -> None:
+        """Log the errors of the polls once this process has had no peer for one TTL."""
         now = self._services.clock.now()
         if self._peers:
             self._warn_if_alone_at = now + self._services.config.lease.ttl_s
@@ -281,16 +292,22 @@ class _AddressBook:
         former = [address for address in self.peers if address not in current]
         self.peers = [*sorted(current), *former[:FORMER_MAX]]
 
+    def drop_stale_seed_ids(self, members: Sequence[Member]) -> None:
+        """Keep only the ids of `members`. If a seed's member is gone, its address is polled to find a successor."""
+        member_ids = {member.id for member in members}
+        self.seed_ids = {
+            address: id for address, id in self.seed_ids.items() if address in self.resolved_seeds and id in member_ids
+        }
+
     def unidentified(self, me: Member, others: Sequence[Member]) -> list[str]:
         """Return the addresses to poll that belong neither to this process nor to one of the `others`."""
-        seeds, known = self.resolved_seeds, [me, *others]
-        known_ids = {member.id for member in known}
-        # Once the member at a seed address is gone, that address must be polled again to find its successor.
-        self.seed_ids = {address: id for address, id in self.seed_ids.items() if address in seeds and id in known_ids}
-        identified = {member.address for member in known} | self.seed_ids.keys()
+        identified = {member.address for member in (me, *others)}
+        identified.update(self.seed_ids)  # a seed address can differ from the one that its member advertises
+        candidates = set(self.resolved_seeds)
         # The sides of a partition normally find each other at a seed. Former peers serve if the seeds are down.
-        may_be_partitioned = not others or seeds.isdisjoint(identified)
-        candidates = seeds.union(self.peers) if may_be_partitioned else seeds
+        reaches_a_seed = any(address in identified for address in self.resolved_seeds)
+        if not others or not reaches_a_seed:
+            candidates.update(self.peers)
         return sorted(candidates - identified)
 
     async def resolve_seeds(self, failures: _Failures) -> None:
@@ -320,6 +337,7 @@ class _Failures:
     other_clusters: dict[str, str] = field(default_factory=dict)
     """The rejection from each seed address that belongs to another cluster."""
     refused_ids: set[str] = field(default_factory=set)
+    """The members whose address refused the poll, so that another process may be listening there by now."""
 
     def classify(self, target: Member, error: Exception, *, is_seed: bool) -> None:
         if is_seed and isinstance(error, HandshakeRefusedError) and error.code is RejectionCode.CLUSTER:
