@@ -42,6 +42,7 @@ SELECTION: Final = (
     "states",
     "pubsub",
     "transports",
+    "overload",
 )
 """The benchmarks on the page, most important first. With peers and five rounds, they should fit into `TOTAL_S`."""
 
