@@ -254,7 +254,7 @@ class ClusterThread:
     def _warn_of_lost_subscribers(self) -> None:
         """Log the lost subscriptions. Calls continue on a new cluster, so the loss would otherwise go unnoticed."""
         with suppress(ConfigError):  # topics are not configured
-            pubsub = self.cluster.pubsub
+            pubsub: object = self.cluster.pubsub  # an extension may have set its own
             if not isinstance(pubsub, Topics):
                 return
             topics = pubsub._topics_of_functions()
