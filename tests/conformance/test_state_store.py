@@ -132,6 +132,27 @@ class InRedisCluster(OnAnIdentityStorage):
         await factory.close()
 
 
+class Forwarding:
+    def __init__(self, store):
+        self._store = store
+
+    def __getattr__(self, name):
+        return getattr(self._store, name)
+
+
+class TestForwardingWrapper(StateStoreSuite, IndexedStoreSuite):
+    """From Python 3.12 on, `isinstance` with a runtime protocol does not see this store's methods."""
+
+    @pytest.fixture
+    def activate(self):
+        store, tokens = Forwarding(MemoryStateStore()), itertools.count(1)
+
+        async def next_activation(identity=IDENTITY):
+            return Activation(next(tokens), cluster_identity=identity), store
+
+        return next_activation
+
+
 class TestStatesInMemoryDatabase(InMemoryDatabase, StateStoreSuite, IndexedStoreSuite):
     store = PagedDatabaseStore
     ends_pages_by_bytes = True

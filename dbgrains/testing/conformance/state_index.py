@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import random
 from collections.abc import Awaitable, Callable
+from typing import cast
 
 import pytest
 
+from dbgrains.interfaces.capabilities import capabilities_of
 from dbgrains.interfaces.state_index import Index, IndexedStore, IndexWrite, PagedIndexStore, entry_of, identity_in
-from dbgrains.interfaces.state_store import FencedContext, ForgetsGrains, KeyRange, SaveCode, StateStore, Write
+from dbgrains.interfaces.state_store import FencedContext, KeyRange, SaveCode, StateStore, Write
 from dbgrains.model.identity import ClusterIdentity, key_form
 
 Activate = Callable[[ClusterIdentity], Awaitable[tuple[FencedContext, StateStore]]]
@@ -38,6 +40,11 @@ def indexed(versions: str = BOTH, **values: bytes | None) -> Write:
     return Write({"a": b"x"}, index=IndexWrite(versions, values))
 
 
+def _with_indexes(store: StateStore) -> IndexedStore:
+    assert capabilities_of(store).has_indexes, f"{store!r} lacks a method of IndexedStore"
+    return cast("IndexedStore", store)
+
+
 async def looked_at(store: IndexedStore, versions: str = BOTH) -> tuple[int, list[str]]:
     """Return the number of records scanned, and the identities that are missing from an index."""
     parts = [part async for part in store.not_indexed(KIND, versions)]
@@ -50,15 +57,15 @@ class IndexedStoreSuite:
 
     async def open_store(self, activate: Activate) -> IndexedStore:
         """Return a store whose indexes are complete."""
-        activation, store = await activate(grain("none", "other"))
-        assert isinstance(store, IndexedStore)
+        activation, its_store = await activate(grain("none", "other"))
+        store = _with_indexes(its_store)
         assert await store.complete(KIND, {"a": BY_A.version, "b": BY_B.version}, [activation.system.id]) == ""
         return store
 
     async def test_nothing_is_found_until_an_index_is_complete(self, activate: Activate) -> None:
-        activation, store = await activate(grain("x"))
-        assert isinstance(store, IndexedStore)
-        await store.write(activation, 0, indexed(a=b"1"))
+        activation, its_store = await activate(grain("x"))
+        store = _with_indexes(its_store)
+        await its_store.write(activation, 0, indexed(a=b"1"))
 
         assert await store.find(BY_A, all_of(BY_A), 10) is None
         await store.complete(KIND, {"a": BY_A.version}, [activation.system.id])
@@ -101,11 +108,10 @@ class IndexedStoreSuite:
     async def test_an_index_is_incomplete_once_a_program_without_it_comes(self, activate: Activate) -> None:
         store = await self.open_store(activate)
         activation, its_store = await activate(grain("x"))
-        assert isinstance(its_store, IndexedStore)
 
-        await its_store.keep_indexes(activation, BOTH)
+        await _with_indexes(its_store).keep_indexes(activation, BOTH)
         assert await store.find(BY_A, all_of(BY_A), 1) == []
-        await its_store.keep_indexes(activation, "~v1_a~v2_b")
+        await _with_indexes(its_store).keep_indexes(activation, "~v1_a~v2_b")
 
         assert await store.find(BY_A, all_of(BY_A), 1) == []
         assert await store.find(BY_B, all_of(BY_B), 1) is None
@@ -128,7 +134,7 @@ class IndexedStoreSuite:
     async def test_a_grain_that_was_forgotten_is_in_no_index(self, activate: Activate) -> None:
         store = await self.open_store(activate)
         activation, its_store = await activate(grain("x"))
-        if not isinstance(its_store, ForgetsGrains):
+        if not capabilities_of(its_store).forgets_grains:
             pytest.skip("the store cannot delete grains")
         await its_store.write(activation, 0, indexed(a=b"1", b=b"2"))
         other, its_store = await activate(grain("y"))
@@ -140,8 +146,9 @@ class IndexedStoreSuite:
         assert await store.find(BY_B, all_of(BY_B), 10) == []
 
     async def test_a_range_is_read_in_descending_order_and_counted(self, activate: Activate) -> None:
-        store = await self.open_store(activate)
-        if not isinstance(store, PagedIndexStore):
+        store = cast("PagedIndexStore", await self.open_store(activate))
+        capabilities = capabilities_of(store)
+        if not (capabilities.finds_descending and capabilities.counts_index_entries):
             pytest.skip("it lacks the optional methods of PagedIndexStore")
         entries = []
         for number in range(30):

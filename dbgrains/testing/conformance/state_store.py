@@ -7,15 +7,16 @@ Each test uses a new identity.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from typing import cast
 
 import pytest
 
+from dbgrains.interfaces.capabilities import capabilities_of
 from dbgrains.interfaces.state_store import (
     PAGE_BYTES,
     SCAN_MAX,
     UNNAMED,
     FencedContext,
-    ForgetsGrains,
     KeyRange,
     MapWrite,
     ReadableStore,
@@ -76,15 +77,16 @@ class StateStoreSuite:
 
     async def test_to_look_at_a_record_takes_it_from_nobody(self, activate: Activate) -> None:
         activation, store = await activate()
-        if not isinstance(store, ReadableStore):
+        if not capabilities_of(store).reads_inactive_grains:
             pytest.skip("only activations can read it")
-        empty = await store.look(activation)
+        readable = cast("ReadableStore", store)
+        empty = await readable.look(activation)
         await store.open(activation)
         write = Write({"a": b"1", UNNAMED: b"2"})
         await store.write(activation, 0, write)
         newer, _ = await activate()
 
-        seen = await store.look(newer)
+        seen = await readable.look(newer)
 
         assert (empty.version, dict(empty.values)) == (0, {})
         assert (seen.version, dict(seen.values), seen.write_id) == (1, {"a": b"1", UNNAMED: b"2"}, write.id)
@@ -133,7 +135,7 @@ class StateStoreSuite:
 
     async def test_a_forgotten_grain_leaves_nothing_and_begins_anew(self, activate: Activate) -> None:
         first, store = await activate()
-        if not (isinstance(store, ForgetsGrains) and store.forgets_grains):
+        if not capabilities_of(store).forgets_grains:
             pytest.skip("the store cannot delete grains")
         maps = {name: MapWrite({b"k": b"v"}) for name in ("m", "undeclared")}
         await store.write(first, 0, Write({"a": b"1", UNNAMED: b"2"}, maps))
@@ -157,7 +159,7 @@ class StateStoreSuite:
         old, old_store = await activate()
         await old_store.open(old)
         new, new_store = await activate()
-        if not (isinstance(new_store, ForgetsGrains) and new_store.forgets_grains):
+        if not capabilities_of(new_store).forgets_grains:
             pytest.skip("the store cannot delete grains")
         await new_store.open(new)
         assert (await new_store.write(new, 0, Write(forgets=True))).code is SaveCode.OK
