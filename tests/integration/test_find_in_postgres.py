@@ -58,6 +58,9 @@ async def test_an_index_is_built_among_other_kinds_and_survives_a_restart(collat
         finally:
             await database.close()
 
-        monkeypatch.setattr(PostgresIndexes, "not_indexed", None)  # a second scan would fail
+        async def scan_again(*_):
+            raise AssertionError("the index is complete, so it needs no second scan")
+
+        monkeypatch.setattr(PostgresIndexes, "not_indexed", scan_again)
         async with member(Order) as cluster:
             assert await cluster.find(Order, Order.number >= 0).count() == 105_005
