@@ -109,7 +109,8 @@ class Customers(Sales):
     async def repeating_requests(self) -> AsyncIterator[None]:
         """The database may lose the writes of this block. Afterwards, send its requests again with the same keys.
 
-        That restores a request that was lost entirely, and changes nothing else, so the audit stays exact.
+        That restores a request that was lost entirely, and changes nothing else, so the audit stays exact. It fails if
+        a job or message in flight has outlived its commit, because the repeated request stores another one.
         """
         in_flight = [max(0, len(requests) - 1) for requests in self._requests]
 

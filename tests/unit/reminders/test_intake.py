@@ -3,7 +3,12 @@
 import asyncio
 from datetime import timedelta
 
+import pytest
+
 from dbgrains import Cluster, Grain, Reminders
+from dbgrains.cluster.data_loss import POSSIBLE_DATA_LOSS
+from dbgrains.cluster.health import MemberNotice
+from dbgrains.cluster.timeline import Timeline, TracksTimeline
 from dbgrains.reminders.intake import BATCH_MIN
 from dbgrains.reminders.memory import MemoryReminderStore
 from dbgrains.testing import virtual_clock
@@ -52,3 +57,36 @@ def test_jobs_do_not_pile_up_at_a_slow_store():
 
 def test_jobs_that_only_wait_all_start():
     assert peak_of_jobs(400, lambda _: asyncio.sleep(5)) == 400
+
+
+class Replicated(OneConnection, TracksTimeline):
+    def __init__(self):
+        super().__init__()
+        self._timeline = Timeline()
+
+
+@pytest.mark.parametrize("noticed_by", ["signal", "epoch"])
+def test_waiting_jobs_start_only_if_they_survive_a_failover(noticed_by):
+    store, started = Replicated(), []
+    count = BATCH_MIN + 2
+
+    class Account(Grain):
+        async def bill(self, number: int) -> None:
+            started.append(number)
+
+    async def main():
+        async with Cluster("bank", kinds=[Account], extensions=[Reminders(store)]) as cluster:
+            for number in range(count):
+                await cluster.outbox.call_later(timedelta(seconds=1), cluster.grain(Account, "a").bill, number)
+            async with store.connection:
+                await asyncio.sleep(1.5)
+                assert len(started) == BATCH_MIN
+                store.table.cancel(*max(store.table.entries))  # the new primary lacks the newest job
+                if noticed_by == "signal":
+                    cluster.system.event_stream.publish(MemberNotice(POSSIBLE_DATA_LOSS, "a failover"))
+                else:
+                    store._timeline.observe("promoted")
+            await asyncio.sleep(1)
+
+    virtual_clock.run(main())
+    assert started == list(range(count - 1))
