@@ -106,6 +106,14 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Server:
     return server
 
 
+def first_release_scripts(folder: Path) -> Path:
+    """Unpack the scripts of 0.1.0, and spell their directives as today's loader expects."""
+    package = unpack("0.1.0", folder) / "dbgrains"
+    for script in package.rglob("*.lua"):
+        script.write_text(script.read_text().replace("-- include ", "-- @include "))
+    return package / "providers/redis_scripts"
+
+
 def opened(server: Server, members: str) -> Answer:
     """The list of these members, once it has a number."""
     for member in members:
@@ -371,7 +379,7 @@ def test_after_the_last_member_was_lost_the_next_one_does_not_wait(server: Serve
 
 
 def test_a_list_of_the_first_release_goes_on_with_its_number(server: Server, tmp_path: Path):
-    server.folder = unpack("0.1.0", tmp_path) / "dbgrains/providers/redis_scripts"
+    server.folder = first_release_scripts(tmp_path)
     before = opened(server, "ab")
 
     server.folder = SCRIPTS
@@ -383,7 +391,7 @@ def test_a_list_of_the_first_release_goes_on_with_its_number(server: Server, tmp
 def test_a_member_that_takes_the_place_of_the_only_one_of_the_first_release_does_not_wait(
     server: Server, tmp_path: Path
 ):
-    server.folder = unpack("0.1.0", tmp_path) / "dbgrains/providers/redis_scripts"
+    server.folder = first_release_scripts(tmp_path)
     before = opened(server, "a")
     server.leave("a")
 
