@@ -3,11 +3,11 @@
 -- wrk itself abandons the requests that are in flight when its time is up. They would make the stored total
 -- unpredictable, and take CPU from the next round. So this script stops sending first, and exits when all are done.
 
-local ffi = require("ffi")
-ffi.cdef("typedef struct { long s; long ns; } instant; int clock_gettime(int clock, instant *result);")
+local ffi = require('ffi')
+ffi.cdef('typedef struct { long s; long ns; } instant; int clock_gettime(int clock, instant *result);')
 
-local MONOTONIC = ffi.os == "OSX" and 6 or 1
-local instant = ffi.new("instant")
+local MONOTONIC = ffi.os == 'OSX' and 6 or 1
+local instant = ffi.new('instant')
 
 local function now()
   ffi.C.clock_gettime(MONOTONIC, instant)
@@ -19,7 +19,7 @@ local first, seconds, requests_max, expected_body, started
 local sent, acknowledged = -1, 0 -- wrk calls request() once to validate it, and does not send the result
 
 function init(args)
-  local headers = { ["Content-Length"] = "0", ["Idempotency-Key"] = args[6] == "True" and "key-%d" or nil }
+  local headers = { ['Content-Length'] = '0', ['Idempotency-Key'] = args[6] == 'True' and 'key-%d' or nil }
   for number = 0, tonumber(args[2]) - 1 do
     requests[number + 1] = wrk.format(args[8], args[1]:format(number), headers)
   end
@@ -41,16 +41,18 @@ end
 function request()
   if is_finished() then
     exit_if_drained()
-    return "" -- leaves the connection idle
+    return '' -- leaves the connection idle
   end
-  if sent == 0 then started = now() end
+  if sent == 0 then
+    started = now()
+  end
   sent = sent + 1
   return requests[(first + sent) % #requests + 1]:format(first + sent) -- numbers the key or the run
 end
 
 function response(status, headers, body)
-  if status >= 300 or (expected_body ~= "" and body ~= expected_body) then
-    print("status " .. status .. ": " .. body)
+  if status >= 300 or (expected_body ~= '' and body ~= expected_body) then
+    print('status ' .. status .. ': ' .. body)
     os.exit(1)
   end
   acknowledged = acknowledged + 1

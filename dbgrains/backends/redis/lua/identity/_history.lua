@@ -37,6 +37,7 @@ local function history(quarantine, gap, may_begin, seen, shorten)
     end
     local is_unused = shorten and redis.call('EXISTS', KEYS[2]) == 0
     local opens = now + (is_unused and shorten(quarantine, gap) or quarantine)
+    -- stylua: ignore
     redis.call('HSET', KEYS[1], 'v', '1', 'gen', dec(now), 'rid', replid or '?', 'ep', dec(now),
       'oa', dec(opens), 'oc', dec(now), 'last', dec(now), 'run', run or '? ?')
     if stored[9] == '' then

@@ -38,8 +38,12 @@ if past.opens <= now then
   return lease_answer(code, row.ends, past)
 end
 local closed_until, gap_until = past.closed_until, past.gap_until
-if more and closed_until > now and closed_until < now + ttl
-  and now < int(redis.call('HGET', KEYS[1], 'oc')) + 3 * quarantine then
+if
+  more
+  and closed_until > now
+  and closed_until < now + ttl
+  and now < int(redis.call('HGET', KEYS[1], 'oc')) + 3 * quarantine
+then
   closed_until = now + ttl -- extend the quarantine for re-assertion, up to a limit (R8)
   redis.call('HSET', KEYS[1], 'oa', dec(closed_until))
 end

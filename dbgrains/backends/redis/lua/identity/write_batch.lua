@@ -3,7 +3,7 @@
 -- Returns for each write the new version, the reply of write.lua if it was rejected, or nil if it raised an error.
 -- Returns an empty list if the server rejects writes.
 local function write(KEYS, ARGV)
--- @include write.lua
+  -- @include write.lua
 end
 
 -- Redis checks `maxmemory` only until a script's first write, and not for a removal. One grain's removal would thus let

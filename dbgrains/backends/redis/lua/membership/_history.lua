@@ -89,6 +89,7 @@ local function history(rows, ttl, gap, quarantine, known, seen, is_local)
       generation = dec(opens - ttl) ~= generation and dec(opens - ttl) or dec(opens - ttl - 1)
     end
     newest = math.max(newest, math.floor(opens / 1000)) -- at least what a replaced primary can reach by then
+    -- stylua: ignore
     redis.call('HSET', KEYS[1], 'gen', generation, 'opens', dec(opens), 'seen', dec(before),
       'made', generation .. ' ' .. dec(now))
   end

@@ -41,7 +41,9 @@ end
 -- update `list`, so the row was deleted externally and its member may still be running.
 local function lacks_a_host(list, rows)
   for member, data in string.gmatch(list, '([^|\n]+)|([^\n]*)') do
-    if not rows[member] and (string.find(data, '"kinds":["', 1, true) or string.find(data, '"withdrawn":true', 1, true)) then
+    if
+      not rows[member] and (string.find(data, '"kinds":["', 1, true) or string.find(data, '"withdrawn":true', 1, true))
+    then
       return true
     end
   end

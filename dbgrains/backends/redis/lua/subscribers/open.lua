@@ -11,12 +11,12 @@ local sequence = redis.call('HGET', KEYS[1], '@q') or '0'
 redis.call('HDEL', KEYS[1], '@q', '@r')
 redis.call('HSET', KEYS[1], '@e', epoch)
 redis.call('PERSIST', KEYS[1])
-local reply = {epoch, sequence}
+local reply = { epoch, sequence }
 local all = redis.call('HGETALL', KEYS[1])
 for i = 1, #all, 2 do
-    if string.sub(all[i], 1, 1) ~= '@' then
-        reply[#reply + 1] = all[i]
-        reply[#reply + 1] = all[i + 1]
-    end
+  if string.sub(all[i], 1, 1) ~= '@' then
+    reply[#reply + 1] = all[i]
+    reply[#reply + 1] = all[i + 1]
+  end
 end
 return reply

@@ -5,13 +5,13 @@
 -- The list stays marked as lost until the last call, so an interrupted restore is repeated in full.
 local epoch = redis.call('HGET', KEYS[1], '@e')
 if epoch and epoch ~= ARGV[1] then
-    return 'fenced'
+  return 'fenced'
 end
 redis.call('HSET', KEYS[1], '@e', ARGV[1], '@r', '1')
 for i = 3, #ARGV, 2 do
-    redis.call('HSET', KEYS[1], ARGV[i], ARGV[i + 1])
+  redis.call('HSET', KEYS[1], ARGV[i], ARGV[i + 1])
 end
 if ARGV[2] == 'last' then
-    redis.call('HDEL', KEYS[1], '@r')
+  redis.call('HDEL', KEYS[1], '@r')
 end
 return 'done'
