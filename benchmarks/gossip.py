@@ -19,7 +19,7 @@ from dbgrains.membership.heartbeat import ActorStatistics, GossipKeys, MemberHea
 from dbgrains.membership.protocol import GossipReply, GossipRequest
 from dbgrains.model.identity import ulid
 from dbgrains.model.topology import Member
-from tests.simulation.simulated_members import SimulatedMembers, Traffic
+from tests.simulation.support.simulated_members import SimulatedMembers, Traffic
 
 SIZES: Final = (10, 100, 300)
 """To simulate ten rounds of a thousand members takes half an hour."""

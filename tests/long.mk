@@ -19,13 +19,13 @@ chaos: $(VENV)/.dev  ## inject faults into real processes and servers, and print
 
 collector: $(VENV)/.dev  ## test traces with a real OpenTelemetry Collector; building it needs Go and 10 minutes
 	cd tests/collector && CGO_ENABLED=0 go build -o ../../build/collector .
-	DBGRAINS_COLLECTOR=$(CURDIR)/build/collector $(BIN)/python -m pytest -q tests/multiprocess/test_traces.py $(ARGS)
+	DBGRAINS_COLLECTOR=$(CURDIR)/build/collector $(BIN)/python -m pytest -q tests/multiprocess/telemetry/test_tracing.py $(ARGS)
 
 compose-test: $(VENV)/.dev  ## run compose.yaml in Docker under load, kill a member, restart Redis
 	$(BIN)/python -m tests.compose
 
 deposits: $(VENV)/.dev  ## make 10,000 keyed deposits through repeated kill -9, and check the sum; ARGS="--store postgres"
-	$(BIN)/python -m tests.multiprocess.deposits $(ARGS)
+	$(BIN)/python -m tests.multiprocess.state.deposits $(ARGS)
 
 fuzz: $(VENV)/.dev  ## fuzz each parser and the gateway for 10 minutes; ARGS="--seconds 60 --only http2 gateway"
 	@$(PIP) install --quiet "atheris>=3.0" "schemathesis>=4.32"
@@ -38,7 +38,7 @@ mutants: $(VENV)/.dev  ## mutation testing: list the mutants that no test kills;
 	@$(BIN)/python -m tests.mutants $(ARGS)
 
 orders: $(VENV)/.dev  ## check every order of four events around one grain for a double activation; ARGS="--events 5"
-	nice $(BIN)/python -m tests.simulation.every_order $(ARGS)
+	nice $(BIN)/python -m tests.simulation.lookups.model_check $(ARGS)
 
 packages: $(VENV)/.dev  ## install wheel, sdist and git URL on every CPython found, and run the README's first program
 	$(BIN)/python -m tests.matrix.packages $(ARGS)
@@ -65,29 +65,29 @@ registries: $(VENV)/.dev  ## test providers on real Consul and Kubernetes server
 	$(BIN)/python -m tests.registries $(if $(ARGS),$(ARGS),test)
 
 reminders: $(VENV)/.dev  ## run 100,000 reminders through a killed member, a Redis outage and a shutdown; ARGS="--count 1000"
-	$(BIN)/python -m tests.multiprocess.reminder_night $(ARGS)
+	$(BIN)/python -m tests.multiprocess.reminders.campaign $(ARGS)
 
 rolling: $(VENV)/.dev  ## count failed calls in 20 rolling restarts under load; ARGS="--runs 2 --released 0.4.0 --contracts"
-	$(BIN)/python -m tests.multiprocess.rolling_restart $(ARGS)
+	$(BIN)/python -m tests.multiprocess.cluster.rolling_restart $(ARGS)
 
 sim: $(VENV)/.dev  ## simulate 142,000 fault schedules and 15,000 workflows; ARGS="--first 20000 --seeds 1000"
-	nice $(BIN)/python -m tests.simulation.clusters $(ARGS)
-	nice $(BIN)/python -m tests.simulation.wrong_members $(ARGS)
-	nice $(BIN)/python -m tests.simulation.lookups $(ARGS)
-	nice $(BIN)/python -m tests.simulation.generated_workflows $(ARGS)
-	nice $(BIN)/python -m tests.simulation.edited_workflows $(ARGS)
-	nice $(BIN)/python -m tests.simulation.cancelled_workflows $(ARGS)
-	nice $(BIN)/python -m tests.simulation.keyed_calls $(ARGS)
+	nice $(BIN)/python -m tests.simulation.cluster.campaign $(ARGS)
+	nice $(BIN)/python -m tests.simulation.membership.campaign $(ARGS)
+	nice $(BIN)/python -m tests.simulation.lookups.campaign $(ARGS)
+	nice $(BIN)/python -m tests.simulation.workflows.generated $(ARGS)
+	nice $(BIN)/python -m tests.simulation.workflows.edits $(ARGS)
+	nice $(BIN)/python -m tests.simulation.workflows.cancellation $(ARGS)
+	nice $(BIN)/python -m tests.simulation.state.keyed_calls $(ARGS)
 	DBGRAINS_RESTART_ROUNDS=10000 nice $(BIN)/python -m pytest -q tests/unit/workflows/test_restart.py -k storage
 
 soak: $(VENV)/.dev  ## look for leaks in a monitored deployment under load, for 30 minutes; ARGS="--store redis"
 	$(BIN)/python -m tests.soak $(ARGS)
 
 states: $(VENV)/.dev  ## compare each state store with a model in an hour of random programs; MINUTES=5 ARGS="-k redis"
-	DBGRAINS_STATE_MINUTES=$(or $(MINUTES),60) nice $(BIN)/python -m pytest -q -rP --show-capture=stdout --timeout 0 tests/conformance/test_random_states.py $(ARGS)
+	DBGRAINS_STATE_MINUTES=$(or $(MINUTES),60) nice $(BIN)/python -m pytest -q -rP --show-capture=stdout --timeout 0 tests/conformance/state/test_random_states.py $(ARGS)
 
 twins: $(VENV)/.dev  ## compare the Lua scripts with their in-memory twin in 20,000 random operations per server
-	DBGRAINS_TWIN_OPERATIONS=20000 nice $(BIN)/python -m pytest -q --timeout 3600 tests/conformance/test_storage_twins.py $(ARGS)
+	DBGRAINS_TWIN_OPERATIONS=20000 nice $(BIN)/python -m pytest -q --timeout 3600 tests/conformance/lookups/test_storage_model.py $(ARGS)
 
 workflows: $(VENV)/.dev  ## run 10,000 workflows through kill -9 and a rolling deploy; ARGS="--store postgres", --jobs or --idle
-	$(BIN)/python -m tests.multiprocess.workflows $(ARGS)
+	$(BIN)/python -m tests.multiprocess.workflows.campaign $(ARGS)

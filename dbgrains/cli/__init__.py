@@ -4,9 +4,9 @@ To add a command, write its function in a module here and list it in `COMMANDS` 
 short example, and `cluster_commands` shows how to query a running cluster. Members handle such queries in
 `management/member/operator`.
 
-Then document the command in docs/reference/cli.md. `tests/multiprocess/test_cli.py` runs each line there that starts
-with `$ dbgrains`, with `--timeout 30`, and expects exit code 0. It exempts the commands that need no cluster, which are
-tested in `tests/unit/cli` and `tests/multiprocess`.
+Then document the command in docs/reference/cli.md. `tests/multiprocess/cli/test_commands.py` runs each line there that
+starts with `$ dbgrains`, with `--timeout 30`, and expects exit code 0. It exempts the commands that need no cluster,
+which are tested in `tests/unit/cli` and `tests/multiprocess`.
 
     options, output               shared options; exit codes and `--json`
     observer                      the cluster client that commands use

@@ -20,7 +20,7 @@ from dbgrains.testing import PostgresServer, cluster_of
 from dbgrains.testing.postgres_server import binaries
 from examples.devices import devices
 from examples.devices.devices import Device
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
 

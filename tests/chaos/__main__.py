@@ -19,7 +19,7 @@ import structlog
 from tests.chaos.experiment import ROWS, experiments
 from tests.chaos.member import DATABASE, LOOKUPS
 from tests.chaos.world import PAUSE_S
-from tests.progress import say
+from tests.support.progress import say
 
 
 async def table(numbers: set[str], lease: str, minutes: float, pause_s: float, lookup: str) -> bool:

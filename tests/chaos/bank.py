@@ -19,8 +19,8 @@ from dbgrains import Cluster, Grain, GrainError, RequestError, State, StateMap, 
 from tests.chaos.bank_audit import Audit, Entry
 from tests.chaos.judge import Call
 from tests.chaos.member import now
-from tests.multiprocess import workflow_orders
-from tests.multiprocess.workflow_orders import Sale, Sales, decision_of
+from tests.multiprocess.workflows import workflow_orders
+from tests.multiprocess.workflows.workflow_orders import Sale, Sales, decision_of
 
 ACCOUNTS = 10
 RETENTION = timedelta(days=1)

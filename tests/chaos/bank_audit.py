@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import msgspec
 
 from dbgrains import GrainError, Outcome, RequestError
-from tests.multiprocess.workflow_orders import ENDINGS
+from tests.multiprocess.workflows.workflow_orders import ENDINGS
 
 
 class Entry(msgspec.Struct, frozen=True):

@@ -16,7 +16,7 @@ from redis import Redis
 
 from dbgrains.testing.redis_deployments import SentinelServers
 from dbgrains.testing.redis_server import RedisServer
-from tests.postgres_standby import PostgresPair, Server
+from tests.support.postgres_standby import PostgresPair, Server
 
 _SYNC_AT_ONCE = {"repl-diskless-sync-delay": 0}
 

@@ -14,7 +14,7 @@ from tests.chaos.judge import failures, longest_s, p99_s, recovery_s
 from tests.chaos.member import SERVANT, Ask, now
 from tests.chaos.row import Outcome, Row
 from tests.chaos.world import NODES, World
-from tests.waiting import until
+from tests.support.waiting import until
 
 GIVEN_UP_S = 16.0
 """Until members have agreed that one is gone, and its lease has run out."""

@@ -21,7 +21,7 @@ from tests.chaos.member import CLAIMED, DATABASE, SERVANT, STARTING, Allocate, H
 from tests.chaos.row import Outcome as Seen
 from tests.chaos.row import Row
 from tests.chaos.world import World
-from tests.waiting import until
+from tests.support.waiting import until
 
 LEAVING_S = 15.0
 """The longest that a member may take to go."""

@@ -22,7 +22,7 @@ from tests.chaos.removal import Removal, remove
 from tests.chaos.row import Outcome, Row
 from tests.chaos.soaks import Outage, counted_twice, not_told
 from tests.chaos.world import NODES, World
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 def server_of(world: World) -> RedisServer:

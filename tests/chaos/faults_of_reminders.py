@@ -8,8 +8,9 @@ from pathlib import Path
 
 from tests.chaos.row import Outcome, Row
 from tests.chaos.world import World
-from tests.multiprocess import kept_orders, payments
-from tests.multiprocess.reminder_night import TIMES, Night, calls_in
+from tests.multiprocess.jobs import payments
+from tests.multiprocess.pubsub import persistent_orders
+from tests.multiprocess.reminders.campaign import TIMES, Night, calls_in
 
 COUNT = 10_000
 """`make reminders` takes ten times as many."""
@@ -37,7 +38,7 @@ def payments_on(store: str) -> Callable[[World, Outcome], Awaitable[None]]:
 
 
 async def orders_in_a_topic(_: World, seen: Outcome) -> None:
-    seen.none_of("accepted orders lost, or counted twice", await kept_orders.experiment(COUNT))
+    seen.none_of("accepted orders lost, or counted twice", await persistent_orders.experiment(COUNT))
 
 
 ROWS = [

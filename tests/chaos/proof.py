@@ -54,7 +54,7 @@ from tests.chaos.page import write_page
 from tests.chaos.soaks import rounds
 from tests.chaos.supervised import WORKER_FAULTS, SupervisedWorld
 from tests.chaos.world import World
-from tests.progress import say
+from tests.support.progress import say
 
 IDENTITIES = 24
 PAUSE_S = 0.3

@@ -12,12 +12,12 @@ from itertools import takewhile
 from typing import TypeVar
 
 from dbgrains.testing.member_process import MemberProcess
-from tests.certificates import write
 from tests.chaos.judge import Call, Effect, double_activations, failures, lost_updates, recovery_s
 from tests.chaos.member import now
 from tests.chaos.proxy import Way
 from tests.chaos.row import Outcome, Row
 from tests.chaos.world import NODES, World
+from tests.support.certificates import write
 
 T = TypeVar("T")
 

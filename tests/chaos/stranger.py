@@ -8,8 +8,8 @@ import sys
 from pathlib import Path
 
 from dbgrains.testing.member_process import announce, parent_gone
-from tests.certificates import break_off, files_in
 from tests.chaos.member import LOOPBACK
+from tests.support.certificates import break_off, files_in
 
 PAUSE_S = 0.5
 """Members have two processors and a load to carry as well."""

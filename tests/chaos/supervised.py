@@ -19,7 +19,7 @@ from tests.chaos.drawn_faults import Fault
 from tests.chaos.member import cluster_of, parser
 from tests.chaos.proxy import Way
 from tests.chaos.world import STARTING_S, World
-from tests.waiting import until
+from tests.support.waiting import until
 
 WORKERS = 2
 

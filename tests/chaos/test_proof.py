@@ -15,7 +15,7 @@ from tests.chaos.page import write_page
 from tests.chaos.proof import SETTINGS, Run
 from tests.chaos.proxy import Way
 from tests.chaos.world import World
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 def counted(begun: float, ended: float, token: int, value: int) -> Call:

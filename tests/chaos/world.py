@@ -20,8 +20,6 @@ from dbgrains.config import LeaseConfig, TlsConfig
 from dbgrains.model.identity import key_form
 from dbgrains.testing.member_process import MemberProcess, ProcessFailedError
 from dbgrains.testing.redis_server import RedisServer, free_port
-from tests.certificates import files_in
-from tests.certificates import write as write_certificates
 from tests.chaos.driver import TIMEOUT_S
 from tests.chaos.judge import Call, CallLog, Effect, effects_of, owners, recovery_s
 from tests.chaos.member import (
@@ -40,7 +38,9 @@ from tests.chaos.member import (
 )
 from tests.chaos.network import Network
 from tests.chaos.proxy import Proxy
-from tests.waiting import until
+from tests.support.certificates import files_in
+from tests.support.certificates import write as write_certificates
+from tests.support.waiting import until
 
 NODES = ("a", "b", "c", "d", "e")
 CLIENTS = 3

@@ -9,7 +9,7 @@ import pytest
 
 from dbgrains.testing.redis_deployments import ClusterServers
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
-from tests.redis_servers import REDIS_SERVERS
+from tests.support.redis_servers import REDIS_SERVERS
 
 
 def pytest_asyncio_loop_factories(

@@ -34,7 +34,7 @@ from dbgrains.state.job_steps.signal_inbox import Signal
 from dbgrains.workflows import records
 from dbgrains.workflows.store import decode_entry
 from tests.fuzz.shop import Cart, Customer, Line, Order
-from tests.unit.remote.http2_sides import GREETING, REQUEST, Side, headers, listen
+from tests.unit.remote.transport.http2.sides import GREETING, REQUEST, Side, headers, listen
 
 CUT = b"<cut>"
 """Separates the parts of an input, such as two reads from a socket."""

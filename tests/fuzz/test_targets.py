@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from tests.daily import daily
 from tests.fuzz.targets import TARGETS, TOKENS, Target
+from tests.support.parameters import daily
 
 
 def mutated(sample, random):

@@ -21,7 +21,7 @@ from dbgrains import (
 )
 from dbgrains.backends.memory.membership import InMemoryProvider
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 class Counter(Grain):

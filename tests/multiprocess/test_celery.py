@@ -9,7 +9,7 @@ import pytest
 from celery import Celery
 
 from dbgrains.testing.redis_server import RedisServer
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.multiprocess
 

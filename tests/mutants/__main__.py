@@ -26,7 +26,7 @@ from tests.mutants.bench import Bench
 from tests.mutants.mutation import Mutation, mutations, with_probes
 from tests.mutants.tests_of import unit_tests_of, wider_tests_of
 from tests.mutants.worker import Result
-from tests.progress import say
+from tests.support.progress import say
 
 ROOT: Final = Path(__file__).parents[2]
 

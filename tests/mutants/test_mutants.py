@@ -68,7 +68,7 @@ def test_a_folder_has_its_unit_tests_and_then_those_that_belong_to_it():
     source = ROOT / "dbgrains" / "reminders" / "queue.py"
 
     assert unit_tests_of(ROOT, source) == ["tests/unit/reminders"]
-    assert "tests/conformance/test_reminder_store.py" in wider_tests_of(ROOT, source)
+    assert "tests/conformance/reminders" in wider_tests_of(ROOT, source)
 
 
 @pytest.fixture

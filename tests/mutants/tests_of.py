@@ -5,32 +5,21 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-TESTED_ELSEWHERE = {
+ALSO_TESTED_BY = {
     "state": (
-        "conformance/test_transactions.py",
-        "conformance/test_idempotency_keys.py",
-        "conformance/test_renames.py",
-        "conformance/test_forgetting.py",
-        "conformance/test_postgres_store.py",
-        "integration/test_grain_values.py",
-        "simulation/test_atomic.py",
-        "simulation/test_saves_*.py",
-        "simulation/test_transactions_*.py",
-        "conformance/test_batched_writes.py",
-        "integration/test_keys_after_errors.py",
+        "simulation/state",
+        "conformance/backends/postgres/test_state.py",
+        "conformance/backends/test_group_commit.py",
+        "integration/grains/test_values.py",
         "unit/reminders",
-        "*/test_outbox*.py",
+        "*/jobs",
+        "*/pubsub/test_stored_publish.py",
     ),
-    "jobs": (
-        "unit/reminders",
-        "*/test_outbox*.py",
-        "simulation/test_job_attempts.py",
-        "simulation/test_transactions_*.py",
-    ),
-    "reminders": ("*/test_outbox*.py", "simulation/test_job_attempts.py"),
-    "workflows": ("simulation/test_*workflow*.py", "unit/*/test_*workflow*.py"),
+    "jobs": ("*/jobs", "unit/reminders", "*/pubsub/test_stored_publish.py", "simulation/state/test_transaction.py"),
+    "reminders": ("*/jobs", "*/pubsub/test_stored_publish.py"),
+    "workflows": ("simulation/workflows", "unit/*/test_*workflows.py"),
 }
-"""Patterns below `tests` for the tests of a package that neither their folder nor their name gives away."""
+"""Patterns below `tests` for the tests of a package outside its unit, conformance and integration folders."""
 
 
 def unit_tests_of(root: Path, source: Path) -> list[str]:
@@ -42,11 +31,12 @@ def unit_tests_of(root: Path, source: Path) -> list[str]:
 
 
 def wider_tests_of(root: Path, source: Path) -> list[str]:
-    """Conformance and integration tests whose name has that of the source's folder; otherwise those that import it."""
+    """The conformance and integration folders of the source's package; without any, the tests there that import it."""
     part = Path(source.relative_to(root).parts[1]).stem
-    files = [path for folder in ("conformance", "integration") for path in (root / "tests" / folder).glob("test_*.py")]
-    named = [path for path in files if f"_{part.removesuffix('s')}" in path.stem]
+    tiers = [root / "tests" / "conformance", root / "tests" / "integration"]
     imports = re.compile(rf"^(from|import) dbgrains\.{part}\b", re.MULTILINE)
-    found = named or [path for path in files if imports.search(path.read_text(encoding="utf-8"))]
-    found += [path for pattern in TESTED_ELSEWHERE.get(part, ()) for path in (root / "tests").glob(pattern)]
-    return sorted(str(path.relative_to(root)) for path in found)
+    found = [path for tier in tiers for pattern in (part, f"test_{part}*.py") for path in tier.glob(pattern)] or [
+        path for tier in tiers for path in tier.rglob("test_*.py") if imports.search(path.read_text(encoding="utf-8"))
+    ]
+    found += [path for pattern in ALSO_TESTED_BY.get(part, ()) for path in (root / "tests").glob(pattern)]
+    return sorted({str(path.relative_to(root)) for path in found} - set(unit_tests_of(root, source)))

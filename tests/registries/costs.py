@@ -12,7 +12,7 @@ import psutil
 from dbgrains.config import ClusterConfig
 from dbgrains.testing.conformance.cluster_provider import ProviderScene
 from dbgrains.testing.waiting import until
-from tests.conformance.provider_factories import RealServerFactory
+from tests.conformance.support.provider_factories import RealServerFactory
 from tests.registries.servers import RealRegistry
 
 COUNTS: Final = (3, 10, 30, 60)

@@ -11,12 +11,12 @@ from contextlib import contextmanager
 from typing import Final, TypeAlias
 
 from dbgrains.testing.redis_server import EmbeddedRedis
-from tests.progress import say
 from tests.registries.costs import costs
 from tests.registries.servers import REGISTRIES, RealRegistry
 from tests.registries.site import Site
 from tests.registries.storm import storm
 from tests.registries.times import times
+from tests.support.progress import say
 
 SEEDS: Final = "seeds"
 """Stands for SeedProvider, which has no registry."""

@@ -1,6 +1,6 @@
 """What only the real servers can tell: what they say to wrong tokens, and whether members survive a storm on them.
 
-`make registries` runs these tests with the provider suites of `tests/conformance/test_registry_providers.py`.
+`make registries` runs these tests and the provider suites of `tests/conformance/membership/test_registry_providers.py`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from dbgrains.backends.discovery.kv_provider import RegistryProvider
 from dbgrains.errors import StorageAuthError, StorageConfigError
 from dbgrains.testing.conformance.cluster_provider import ProviderScene
 from tests.chaos.member import now
-from tests.multiprocess.commands import run
+from tests.multiprocess.support.commands import run
 from tests.registries.member import PROGRAM_VARIABLES
 from tests.registries.site import NODES, Site
 from tests.registries.storm import storm

@@ -18,10 +18,10 @@ from pathlib import Path
 
 import aiohttp
 
-from tests.progress import say
 from tests.soak.deployment import Deployment
 from tests.soak.growth import Growth
 from tests.soak.service import ACTIONS, SAMPLE_INTERVAL_S
+from tests.support.progress import say
 
 CALLERS = 10
 """Each makes at most one request per second."""

@@ -15,7 +15,7 @@ import psutil
 
 from dbgrains.testing.postgres_server import PostgresServer
 from dbgrains.testing.redis_server import EmbeddedRedis, free_port
-from tests.waiting import until
+from tests.support.waiting import until
 
 ROOT = Path(__file__).parents[2]
 WORKERS = 2

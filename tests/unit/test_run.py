@@ -37,7 +37,7 @@ from dbgrains.run import (
     run,
     serve,
 )
-from tests.waiting import until
+from tests.support.waiting import until
 
 NUMBERS = (signal.SIGTERM, signal.SIGINT)
 

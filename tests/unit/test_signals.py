@@ -18,7 +18,7 @@ import pytest
 from dbgrains import signals
 from dbgrains.member_process import loop_factory
 from dbgrains.signals import FirstHandler
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="signals of Unix")
 

@@ -2,7 +2,7 @@
 
 Most maps are small, so the planner expects every map to be, and sees no harm in reading all of one. The statements
 leave it no such choice: they look up each key separately, not with `= ANY(...)`, and use `ORDER BY ... LIMIT`, not
-`min`. tests/conformance/test_postgres_plans.py counts the rows that they read.
+`min`. tests/conformance/backends/postgres/test_plans.py counts the rows that they read.
 
 One bad plan remains: if the whole table was analyzed when it had a page or two, cached plans scan it until autovacuum
 analyzes it again. Statements for several keys would scan it once per key, so they are unnamed, and planned each time.

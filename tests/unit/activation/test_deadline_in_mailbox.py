@@ -13,7 +13,7 @@ from dbgrains.actor.context import Context
 from dbgrains.actor.future import Future
 from dbgrains.actor.scheduler.inline import INLINE_BUDGET
 from dbgrains.errors import FencedError, RequestTimeoutError
-from tests.waiting import until
+from tests.support.waiting import until
 
 begun: list[str] = []
 may_end: list[asyncio.Event] = []

@@ -15,7 +15,7 @@ from dbgrains.actor.props import Props
 from dbgrains.actor.system import ActorSystem
 from dbgrains.config import ActorSystemConfig
 from dbgrains.errors import NotHereError
-from tests.waiting import until
+from tests.support.waiting import until
 
 NOBODY = PID("local", "nobody")
 

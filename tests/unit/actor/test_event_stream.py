@@ -14,7 +14,7 @@ from dbgrains.actor.messages import Started
 from dbgrains.actor.props import Props
 from dbgrains.actor.system import ActorSystem
 from dbgrains.errors import ConfigError
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @dataclass(frozen=True)

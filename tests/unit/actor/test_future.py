@@ -14,8 +14,8 @@ from dbgrains.actor.props import Props
 from dbgrains.actor.system import ActorSystem
 from dbgrains.config import ActorSystemConfig
 from dbgrains.errors import NotHereError, Outcome, RequestCancelledError, RequestTimeoutError
+from tests.support.waiting import until
 from tests.unit.actor.conftest import echo, in_virtual_time
-from tests.waiting import until
 
 
 async def test_the_first_answer_counts_and_later_ones_are_ignored(system: ActorSystem) -> None:

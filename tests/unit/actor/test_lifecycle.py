@@ -20,8 +20,8 @@ from dbgrains.errors import (
     NotHereError,
     StoppedError,
 )
+from tests.support.waiting import until
 from tests.unit.actor.conftest import Diary, cell_of, echo, name_of
-from tests.waiting import until
 
 
 class Parent:

@@ -30,7 +30,7 @@ from dbgrains.actor.router import group
 from dbgrains.actor.router.strategies import Broadcast
 from dbgrains.actor.system import ActorSystem
 from dbgrains.serialization.message_copy import copied, is_fixed
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 class Colour(enum.Enum):

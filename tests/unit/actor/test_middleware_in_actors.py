@@ -18,7 +18,7 @@ from dbgrains.actor.props import Props, SpawnCall
 from dbgrains.actor.status import MAY_WAIT
 from dbgrains.actor.system import ActorSystem
 from dbgrains.errors import ActorFailedError, ConfigError, NoReplyError
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 def cell_of(system: ActorSystem, pid: PID) -> ActorCell:

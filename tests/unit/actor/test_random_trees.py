@@ -30,7 +30,7 @@ from dbgrains.actor.system import ActorSystem
 from dbgrains.config import ActorSystemConfig
 from dbgrains.errors import DbgrainsError, FencedError, NoReplyError, RequestError
 from dbgrains.util.clock import SystemClock
-from tests.waiting import until
+from tests.support.waiting import until
 
 ACTORS_MAX = 60
 LETTERS = {Started: "S", Stopping: "g", Stopped: "p", Restarting: "R"}

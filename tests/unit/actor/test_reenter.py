@@ -14,8 +14,8 @@ from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props
 from dbgrains.actor.system import ActorSystem
 from dbgrains.errors import ActorFailedError, NoReplyError, RequestCancelledError, StoppedError
+from tests.support.waiting import until
 from tests.unit.actor.conftest import cell_of, echo
-from tests.waiting import until
 
 
 class Reenters:

@@ -19,7 +19,7 @@ from dbgrains.actor.props import Props
 from dbgrains.actor.system import ActorSystem
 from dbgrains.config import ActorSystemConfig
 from dbgrains.errors import NotHereError, RequestCancelledError, RequestError, StoppedError
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 def short_system(**kwargs: Any) -> ActorSystem:

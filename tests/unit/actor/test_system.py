@@ -14,8 +14,8 @@ from dbgrains.actor.props import Props
 from dbgrains.actor.system import ActorSystem
 from dbgrains.config import ActorSystemConfig
 from dbgrains.errors import ActorFailedError, ClusterNotRunningError, Outcome, RequestCancelledError, StoppedError
+from tests.support.waiting import until
 from tests.unit.actor.conftest import Diary, echo, name_of
-from tests.waiting import until
 
 
 def our_tasks() -> set[asyncio.Task[Any]]:

@@ -5,7 +5,7 @@ import pytest
 
 from dbgrains import AccessPolicy, Cluster, ClusterConfig, Grain, workflow
 from dbgrains.asgi import dashboard
-from tests.orders_workflow import Order, label, run_in
+from tests.support.orders_workflow import Order, label, run_in
 
 POLICY = ClusterConfig(access=AccessPolicy(members=["member"], viewers=["ada"]))
 

@@ -39,7 +39,7 @@ from dbgrains import (
 )
 from dbgrains.api import generated
 from dbgrains.asgi import cluster_lifespan, grain, health_app, http_headers, http_status, shutdown
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 class Basket(Grain):

@@ -1,4 +1,4 @@
-"""GroupCommit: batching, limits, cancellation and errors. tests/conformance/test_batched_writes.py uses databases."""
+"""GroupCommit: batching, limits, cancellation and errors. Its namesake in tests/conformance uses databases."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from dbgrains import StorageUnavailableError
 from dbgrains.backends import group_commit
 from dbgrains.backends.group_commit import BYTES_MAX, VALUES_MAX, GroupCommit
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 class Database:

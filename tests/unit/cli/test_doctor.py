@@ -17,7 +17,7 @@ from dbgrains.cli.doctor.command import examine
 from dbgrains.cli.doctor.container import examine_container
 from dbgrains.cli.doctor.program import examine_settings
 from dbgrains.cli.observer import Address
-from tests.certificates import write
+from tests.support.certificates import write
 
 LOADING = b"-LOADING Redis is loading the dataset in memory\r\n"
 NO_PASSWORD = b"-NOAUTH Authentication required.\r\n"

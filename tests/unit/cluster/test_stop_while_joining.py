@@ -8,7 +8,7 @@ import pytest
 
 from dbgrains import Cluster, ClusterNotRunningError, SingleNodeIdentityLookup
 from dbgrains.cluster.lifecycle import ClusterState
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 class SlowLookup(SingleNodeIdentityLookup):

@@ -14,7 +14,7 @@ import structlog
 from django.utils.functional import SimpleLazyObject
 
 from dbgrains.cluster.health import LoopStalled, Watchdog
-from tests.waiting import until
+from tests.support.waiting import until
 
 STALLED_AFTER_S = 0.2
 

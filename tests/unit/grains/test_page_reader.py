@@ -10,7 +10,7 @@ import pytest
 
 from dbgrains.errors import StreamLostError
 from dbgrains.grains.page_reader import PageReader
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 class Source:

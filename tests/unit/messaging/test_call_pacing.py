@@ -20,8 +20,8 @@ from dbgrains.config import ClusterConfig, WaitingLineConfig
 from dbgrains.errors import Outcome, OverloadedError, RequestTimeoutError, SerializationError
 from dbgrains.grains.kind import ClusterKind
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
-from tests.integration.grains import Say
-from tests.waiting import until
+from tests.integration.support.actor_grains import Say
+from tests.support.waiting import until
 
 MANY = 5_000
 

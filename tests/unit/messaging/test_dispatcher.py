@@ -26,8 +26,8 @@ from dbgrains.membership.member_list import MemberList
 from dbgrains.messaging.call import ClusterCall
 from dbgrains.messaging.dispatcher import Dispatcher
 from dbgrains.messaging.location_cache import LocationCache
+from tests.support.waiting import until
 from tests.unit.messaging.dispatcher_fakes import CONFIG, ME, A, B, FakeLookup, FakeRemote, NobodyHere, Sent, SlowLookup
-from tests.waiting import until
 
 
 class Scene:

@@ -12,8 +12,8 @@ from dbgrains import (
     MovedError,
     OverloadedError,
 )
+from tests.support.waiting import until
 from tests.unit.messaging.dispatcher_fakes import ME, Caller, running
-from tests.waiting import until
 
 
 @pytest.fixture

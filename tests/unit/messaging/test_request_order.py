@@ -16,8 +16,8 @@ from dbgrains.grains.kind import ClusterKind
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 from dbgrains.messaging.route import RETRY_BATCH_MAX
 from dbgrains.testing.cluster_fixture import cluster_of
-from tests.integration.grains import Say
-from tests.waiting import until
+from tests.integration.support.actor_grains import Say
+from tests.support.waiting import until
 
 
 @pytest.mark.parametrize("is_warm", [False, True])

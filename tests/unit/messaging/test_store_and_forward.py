@@ -13,7 +13,7 @@ from dbgrains.actor.dead_letter import DeadLetter
 from dbgrains.actor.system import ActorSystem
 from dbgrains.errors import GrainError, NoMemberForKindError
 from dbgrains.messaging.store_and_forward import OnewayCall, StoreAndForward
-from tests.waiting import until
+from tests.support.waiting import until
 
 COUNT_MAX = 3
 

@@ -38,8 +38,8 @@ from dbgrains.pubsub.publisher import Publisher
 from dbgrains.pubsub.rules import PublishingErrorDecision
 from dbgrains.serialization.message_copy import copied
 from dbgrains.testing.cluster_fixture import cluster_of
-from tests.unit.pubsub.scene import Chat, Collector, SlowCollector, ThrowingCollector, Unknown, alone, several
-from tests.waiting import until
+from tests.support.topics import Chat, Collector, SlowCollector, ThrowingCollector, Unknown, alone, several
+from tests.support.waiting import until
 
 D = PublishingErrorDecision
 

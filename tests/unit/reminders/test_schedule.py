@@ -12,7 +12,7 @@ import pytest
 
 from dbgrains.errors import ConfigError
 from dbgrains.reminders.schedule import SECOND_US, Cron, Every, from_us, name_of_zone, to_us
-from tests.daily import daily
+from tests.support.parameters import daily
 
 MINUTE = timedelta(minutes=1)
 

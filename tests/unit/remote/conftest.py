@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from dbgrains.backends.memory.transport import MemoryNetwork
-from tests.peers import Peers
+from tests.support.peers import Peers
 
 
 @pytest.fixture

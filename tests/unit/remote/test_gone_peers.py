@@ -8,7 +8,7 @@ from dbgrains.actor.pid import PID
 from dbgrains.errors import NotHereError, UnreachableError
 from dbgrains.remote.gone_peers import GONE_MAX, REPLACED_S, GonePeers
 from dbgrains.remote.handshake import Hello
-from tests.peers import Call, Peer, Peers
+from tests.support.peers import Call, Peer, Peers
 
 KEY = ("10.0.0.1:1", "a.1")
 

@@ -18,8 +18,8 @@ from dbgrains.remote.remote import Remote
 from dbgrains.remote.transport import Connection, addresses
 from dbgrains.remote.transport.awaitable_connection import AwaitableConnection
 from dbgrains.remote.transport.health import NOT_SERVING, SERVICE_UNKNOWN, SERVING, Health
-from tests.peers import Peers
-from tests.waiting import until
+from tests.support.peers import Peers
+from tests.support.waiting import until
 
 
 @pytest.mark.parametrize(

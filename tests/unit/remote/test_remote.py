@@ -47,8 +47,8 @@ from dbgrains.remote.link import WriterState
 from dbgrains.remote.remote import Remote
 from dbgrains.remote.transport.awaitable_connection import AwaitableConnection
 from dbgrains.wire.remote_pb2 import Failure, Frame
-from tests.peers import Call, Peer, Peers
-from tests.waiting import until
+from tests.support.peers import Call, Peer, Peers
+from tests.support.waiting import until
 
 
 class Held(Process):

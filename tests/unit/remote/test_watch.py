@@ -16,8 +16,8 @@ from dbgrains.backends.memory.transport import MemoryTransport
 from dbgrains.errors import UnreachableError
 from dbgrains.remote.events import EndpointRejected, EndpointTerminated
 from dbgrains.remote.handshake import Hello, Lane, joined_again
-from tests.peers import Peer, Peers
-from tests.waiting import until
+from tests.support.peers import Peer, Peers
+from tests.support.waiting import until
 
 
 def watcher(peer: Peer, target: PID, name: str = "watcher") -> tuple[PID, list[Terminated]]:

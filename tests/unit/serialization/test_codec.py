@@ -37,7 +37,7 @@ from pydantic.alias_generators import to_camel
 from pydantic_core import core_schema
 
 from dbgrains.serialization.codec import AnnotationCodec
-from tests.serialization import model_as_json, model_from_json
+from tests.support.serialization import model_as_json, model_from_json
 
 TOKYO = zoneinfo.ZoneInfo("Asia/Tokyo")
 MORNING = datetime.datetime(2026, 7, 2, 8, tzinfo=TOKYO)

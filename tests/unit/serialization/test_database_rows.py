@@ -14,7 +14,7 @@ from sqlmodel import Field, SQLModel
 
 from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.serialization.message_copy import copied
-from tests.serialization import model_as_json, model_from_json
+from tests.support.serialization import model_as_json, model_from_json
 
 
 class Base(orm.MappedAsDataclass, orm.DeclarativeBase):

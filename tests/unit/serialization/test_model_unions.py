@@ -9,7 +9,7 @@ from pydantic import BaseModel, Field, create_model
 
 from dbgrains import Cluster, Grain, State
 from dbgrains.errors import DbgrainsError, SerializationError
-from tests.serialization import model_as_json
+from tests.support.serialization import model_as_json
 
 T = TypeVar("T")
 

@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 from dbgrains import DbgrainsError
 from dbgrains.remote.serializer import Serializers
 from dbgrains.serialization.codec import AnnotationCodec
-from tests.serialization import reset_warnings
+from tests.support.serialization import reset_warnings
 from tests.unit.serialization.nested_types import LAYERS, LEAVES, Alias, built, seen
 
 

@@ -22,7 +22,7 @@ from dbgrains.grains.codec import Parameter, TypedArguments
 from dbgrains.remote.serializer import Serializers
 from dbgrains.serialization import changes as read_back
 from dbgrains.serialization.codec import AnnotationCodec
-from tests.serialization import reset_warnings
+from tests.support.serialization import reset_warnings
 
 
 @dataclass(frozen=True)

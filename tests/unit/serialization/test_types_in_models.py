@@ -32,7 +32,7 @@ from typing_extensions import TypeAliasType, TypedDict
 
 from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.serialization.plain import as_shown
-from tests.serialization import model_as_json, model_from_json
+from tests.support.serialization import model_as_json, model_from_json
 
 T = TypeVar("T")
 

@@ -1,4 +1,4 @@
-"""The rules of `transaction`, in virtual time. `tests/conformance/test_transactions.py` covers each store."""
+"""The rules of `transaction`, in virtual time. `tests/conformance/state/test_transaction.py` covers each store."""
 
 from __future__ import annotations
 

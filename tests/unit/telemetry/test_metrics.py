@@ -29,7 +29,7 @@ from dbgrains.telemetry.opentelemetry import observe
 from dbgrains.telemetry.prometheus import ClusterCollector, MetricsServer, page
 from dbgrains.testing.cluster_fixture import cluster_of
 from dbgrains.testing.redis_server import EmbeddedRedis
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 class Cart(Grain, kind='cart "new"'):

@@ -16,7 +16,7 @@ from dbgrains.telemetry import tracing
 from dbgrains.telemetry.request_context import RequestContext, current_request, request_values
 from dbgrains.telemetry.tracing import Tracing
 from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
-from tests.waiting import until
+from tests.support.waiting import until
 
 SEEN: list[str] = []
 

@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 from dbgrains.testing.member_process import MemberProcess, ProcessFailedError
-from tests.waiting import until
+from tests.support.waiting import until
 
 CHILD = """
     import asyncio, os, sys

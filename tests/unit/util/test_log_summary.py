@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 from dbgrains.logger import get_logger
 from dbgrains.util import log_summary
 from dbgrains.util.log_summary import LogSummary
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.fixture

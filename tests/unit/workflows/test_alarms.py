@@ -10,8 +10,8 @@ from dbgrains import Cluster, FencedError, Grain, State, workflow
 from dbgrains.cli.doctor.workflows import examine_workflows
 from dbgrains.workflows.operations.client import RunInspector
 from dbgrains.workflows.operations.messages import ListRuns
-from tests.invoices_workflow import Invoice, invoice, rates, tax
-from tests.waiting import until
+from tests.support.invoices_workflow import Invoice, invoice, rates, tax
+from tests.support.waiting import until
 
 
 class Quote(Grain):

@@ -11,7 +11,7 @@ from dbgrains.backup.runs import read_run, runs_in_export
 from dbgrains.state.store_selection import declared_state_store
 from dbgrains.workflows.check import RunChecker
 from dbgrains.workflows.names import RunName
-from tests.integration.exported_runs import FILE, Batch
+from tests.integration.workflows.exported_runs import FILE, Batch
 from tests.unit.workflows.shop import DAY, Account, Order, deployed, effects, note, reaches, start
 
 

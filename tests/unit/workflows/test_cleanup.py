@@ -11,7 +11,7 @@ import pytest
 
 import dbgrains
 from dbgrains.workflows.cleanup import depths_in
-from tests.simulation.cancelled_workflows import generate
+from tests.simulation.workflows.cancellation import generate
 
 BODIES = {
     "empty": "pass",

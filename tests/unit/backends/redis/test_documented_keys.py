@@ -21,8 +21,8 @@ from dbgrains.pubsub.message_log import StoredBatch
 from dbgrains.pubsub.rules import Position
 from dbgrains.reminders.store import ReminderChange
 from dbgrains.testing.conformance.cluster_provider import ProviderScene
-from tests.claiming import claim
-from tests.redis_servers import fake_server
+from tests.support.claims import claim
+from tests.support.redis_servers import fake_server
 
 ROOT = Path(__file__).parents[4]
 FORMATS = (ROOT / "docs/reference/formats.md").read_text(encoding="utf-8")

@@ -1,0 +1,353 @@
+"""First saves, removals, deletions and opens in the batches of PostgreSQL: their races and their query plans."""
+
+import asyncio
+import sys
+import uuid
+from dataclasses import replace
+from types import SimpleNamespace
+
+import asyncpg
+import pytest
+
+from dbgrains import PostgresStateStore, StorageUnavailableError
+from dbgrains.backends.postgres.opening import BATCHED_BYTES_MAX
+from dbgrains.backends.postgres.reminders import queue_lock, queue_of
+from dbgrains.backends.postgres.transaction import PostgresTransaction
+from dbgrains.backends.postgres.write_statement import FORGOTTEN_ENTRIES_MAX
+from dbgrains.cluster.timeline import pinned
+from dbgrains.interfaces.state_index import IndexWrite
+from dbgrains.interfaces.state_store import MapWrite, ReminderWrite, SaveCode, StoredValues, Write
+from dbgrains.model.identity import ClusterIdentity
+from dbgrains.reminders.rules import Plan
+from dbgrains.testing.postgres_server import PostgresServer, binaries
+from tests.released.packages import PREVIOUS, environment_of, unpack
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
+
+OK, FENCED, CONFLICT = SaveCode.OK, SaveCode.FENCED, SaveCode.CONFLICT
+TABLES = ("values", "entries", "index_entries", "reminders")
+JOB = ReminderWrite(due_us=1, at_us=1, plan=Plan("ring").as_text())
+PUT = Write({"v": b"1"}, {"m": MapWrite({b"key": b"1"})}, {"job": JOB}, index=IndexWrite("~1", {"i": b"1"}))
+REMOVE = Write(
+    {"v": None}, {"m": MapWrite({b"key": None})}, {"job": ReminderWrite()}, index=IndexWrite("~1", {"i": None})
+)
+FORGET = Write(maps={"m": MapWrite(clears=True)}, reminders={"job": ReminderWrite()}, forgets=True)
+
+removals = pytest.mark.parametrize("removal", [REMOVE, FORGET], ids=["remove", "forget"])
+
+
+@pytest.fixture(scope="module")
+def server():
+    with PostgresServer(settings=["autovacuum=off"]) as server:
+        yield server
+
+
+@pytest.fixture
+def dsn(server):
+    return f"{server.dsn}&search_path=s{uuid.uuid4().hex}"
+
+
+@pytest.fixture
+async def admin(dsn):
+    connection = await asyncpg.connect(dsn)
+    await connection.execute(f"CREATE SCHEMA {dsn.rpartition('=')[2]}")
+    yield connection
+    await connection.close()
+
+
+@pytest.fixture
+async def store(dsn, admin, request):
+    store = PostgresStateStore(dsn, timeout_s=20, connections=getattr(request, "param", 4))
+    store.serve("shop")
+    await store.pool.open()
+    yield store
+    await store.detach()
+
+
+@pytest.fixture
+def transactions(monkeypatch):
+    """The grains whose writes needed a transaction."""
+    grains, original = set(), PostgresTransaction.write
+
+    def recording(transaction, *arguments):
+        grains.add(transaction.grain_key.grain)
+        return original(transaction, *arguments)
+
+    monkeypatch.setattr(PostgresTransaction, "write", recording)
+    return grains
+
+
+def grain(number, token=5):
+    return SimpleNamespace(cluster_identity=ClusterIdentity("k", str(number)), token=token)
+
+
+async def codes(*writes):
+    return [reply.code for reply in await asyncio.gather(*writes)]
+
+
+async def write_all(store, numbers, version, write):
+    return await codes(*(store.write(grain(number), version, write) for number in numbers))
+
+
+async def open_in_batch(store, *grains):
+    _, *opened = await asyncio.gather(*map(store.open, [grain("opened alone"), *grains]))
+    return opened
+
+
+async def grains_by_table(admin):
+    return [{name for (name,) in await admin.fetch(f"SELECT grain FROM dbgrains_{table}")} for table in TABLES]
+
+
+async def until_blocked(admin):
+    await until(lambda: admin.fetchval("SELECT count(*) FROM pg_locks WHERE NOT granted"))
+
+
+@removals
+async def test_only_current_writers_remove_rows(store, admin, transactions, removal):
+    await write_all(store, range(4), 0, PUT)
+    writers = [(grain(0), 1), (grain(1, token=4), 1), (grain(2), 0), (grain(3), 1), (grain(9), 1)]
+
+    for fallbacks in ({1, 2, 9}, {0, 1, 2, 3, 9}):  # the second round is the retry after a lost reply
+        replies = await codes(*(store.write(*writer, removal) for writer in writers))
+
+        assert replies == [OK, FENCED, CONFLICT, OK, CONFLICT]
+        assert await grains_by_table(admin) == [{"k/1", "k/2"}] * 4
+        assert transactions == {f"k/{number}" for number in fallbacks}
+
+
+async def test_a_deletion_fences_its_own_activation(store):
+    await write_all(store, range(2), 0, PUT)
+    await write_all(store, range(3), 1, FORGET)
+
+    assert await codes(store.write(grain(0), 0, PUT), store.write(grain(1, token=6), 0, PUT)) == [FENCED, OK]
+
+
+async def test_a_large_deletion_gets_a_transaction(store, admin, transactions):
+    for number, count in enumerate([FORGOTTEN_ENTRIES_MAX, FORGOTTEN_ENTRIES_MAX + 1]):
+        await store.write(grain(number), 0, Write(maps={"m": MapWrite({b"%d" % key: b"" for key in range(count)})}))
+    await store.write(grain(2), 0, replace(PUT, reminders={"other": JOB}))
+
+    assert await write_all(store, range(3), 1, FORGET) == [OK] * 3
+    assert await grains_by_table(admin) == [set()] * 4
+    assert transactions == {"k/1", "k/2"}
+
+
+@pytest.mark.parametrize(("token", "code"), [(4, CONFLICT), (6, FENCED)])
+async def test_a_rival_first_save_blocks_only_its_grain(store, admin, token, code):
+    async with admin.transaction():
+        await admin.execute("INSERT INTO dbgrains_grains VALUES ('shop', 'k/0', $1, 1)", token)
+        raced, other = (asyncio.ensure_future(store.write(grain(number), 0, PUT)) for number in range(2))
+
+        assert await codes(other) == [OK]
+
+    assert await codes(raced) == [code]
+    assert await grains_by_table(admin) == [{"k/1"}] * 4
+
+
+@pytest.fixture
+async def pause(store, admin):
+    """Starts a request, and pauses its statement between snapshot and locks. Returns the function that resumes it."""
+    await admin.execute("""
+        CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql
+        AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NULL; END' SET lock_timeout = 0;
+        CREATE TRIGGER pause BEFORE INSERT ON dbgrains_grains EXECUTE FUNCTION pause()
+    """)
+
+    async def start(request):
+        await admin.execute("SELECT pg_advisory_lock(1)")
+        task = asyncio.ensure_future(request)
+        await until_blocked(admin)
+
+        async def resume():
+            await admin.execute("SELECT pg_advisory_unlock(1)")
+            return await task
+
+        return resume
+
+    return start
+
+
+async def test_a_first_save_after_the_snapshot_is_not_overwritten(store, admin, pause):
+    resume = await pause(write_all(store, range(2), 0, PUT))
+    await admin.execute("INSERT INTO dbgrains_grains VALUES ('shop', 'k/0', 4, 1)")
+
+    assert await resume() == [CONFLICT, OK]
+
+
+@removals
+async def test_an_index_build_after_the_snapshot_leaves_no_entry(store, admin, pause, removal):
+    await write_all(store, range(2), 0, replace(PUT, index=None))
+    resume = await pause(write_all(store, range(2), 1, removal))
+    assert await store.add_to_indexes(grain(0), 1, PUT.index)
+
+    assert await resume() == [OK, OK]
+    assert await grains_by_table(admin) == [set()] * 4
+
+
+async def test_an_open_sees_a_write_after_its_snapshot(store, admin, pause):
+    await store.write(grain(0), 0, PUT)
+    resume = await pause(open_in_batch(store, grain(0, token=6)))
+    await admin.execute("UPDATE dbgrains_grains SET version = 2; UPDATE dbgrains_values SET value = '2'")
+
+    assert await resume() == [StoredValues(2, {"v": b"2"}, PUT.id, "~1")]
+
+
+@removals
+async def test_a_reminder_that_its_queue_rewrites_is_removed(store, admin, transactions, removal):
+    await write_all(store, range(2), 0, PUT)
+    async with admin.transaction():
+        await admin.execute("SELECT pg_advisory_xact_lock($1, $2)", *queue_lock("shop", queue_of("k/0")))
+        await admin.execute("UPDATE dbgrains_reminders SET at_us = at_us + 1 WHERE grain = 'k/0'")
+        waiting, other = (asyncio.ensure_future(store.write(grain(number), 1, removal)) for number in range(2))
+
+        assert await codes(other) == [OK]
+        await until_blocked(admin)
+
+    assert await codes(waiting) == [OK]
+    assert await grains_by_table(admin) == [set()] * 4
+    assert not transactions
+
+
+async def test_opens_fence_older_activations(store, admin):
+    await write_all(store, range(2), 0, PUT)
+    await store.write(grain(2), 0, Write({"v": bytes(BATCHED_BYTES_MAX + 1)}))
+    await store.write(grain(3), 0, Write())
+    async with admin.transaction():
+        await admin.execute("SELECT FROM dbgrains_grains WHERE grain = 'k/0' FOR UPDATE")
+        numbers = [0, 0, 1, 1, 2, 3, 4]
+        alone, locked, *others = (asyncio.ensure_future(store.open(grain(number, token=6))) for number in numbers)
+        await asyncio.gather(*others)
+
+    for number, opened in zip(numbers, await asyncio.gather(alone, locked, *others), strict=True):
+        stored = await store.look(grain(number))
+        assert (opened, opened.maps) == (stored, stored.maps)
+    assert await write_all(store, range(4), 1, PUT) == [FENCED] * 4
+    assert await store.stored_token("k/4") == 0
+
+
+async def test_a_deletion_from_before_a_failover_fails_alone(store, admin):
+    await write_all(store, range(2), 0, PUT)
+
+    async def outdated():
+        with pinned(store.pool.timeline.epoch - 1), pytest.raises(StorageUnavailableError, match="was replaced"):
+            await store.write(grain(0), 1, FORGET)
+
+    await asyncio.gather(outdated(), store.write(grain(1), 1, FORGET))
+
+    assert await grains_by_table(admin) == [{"k/0"}] * 4
+
+
+GROW = """
+CREATE TEMPORARY VIEW made AS SELECT 'shop'::text, 'a/' || n % {grains}, n::text FROM generate_series(1, 20000) AS n;
+INSERT INTO dbgrains_grains SELECT 'shop', 'a/' || n, 1, 1 FROM made;
+INSERT INTO dbgrains_values SELECT 'shop', 'a/' || n, 'v', '' FROM made;
+INSERT INTO dbgrains_index_entries SELECT 'shop', 'a/' || n, 'i', ('a/i/1..' || n)::bytea FROM made;
+INSERT INTO dbgrains_entries SELECT *, '', '' FROM made;
+INSERT INTO dbgrains_reminders SELECT *, 0, 1, 1, 1, false, '', '' FROM made;
+"""
+
+PAGES_READ = """
+SELECT relname, heap_blks_read + heap_blks_hit + idx_blks_read + idx_blks_hit FROM pg_statio_user_tables
+WHERE schemaname = current_schema
+"""
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("store", [1], indirect=True, ids=["one connection"])
+@pytest.mark.parametrize(
+    ("before", "grains", "after"), [("", 20000, ""), ("ANALYZE", 20000, ""), ("", 20000, "ANALYZE"), ("", 1, "ANALYZE")]
+)
+async def test_batches_scan_no_table(store, admin, before, grains, after):
+    if admin.get_server_version().major < 15:
+        pytest.skip("flushing the statistics needs PostgreSQL 15")
+
+    async def pages_after(statement=""):
+        async with store.pool.connection() as connection:
+            await connection.execute(f"{statement}; SELECT pg_stat_force_next_flush()")
+            return dict(await connection.fetch(PAGES_READ))
+
+    async def life_cycle(*numbers):
+        for version, write in enumerate([PUT, REMOVE, PUT, FORGET]):
+            await asyncio.gather(*(store.open(grain(number)) for number in numbers))
+            assert set(await write_all(store, numbers, version, write)) == {OK}
+
+    store._opener._in_flight = 1  # so that no open runs alone, with a cached plan
+    await write_all(store, "a", 0, PUT)
+    await pages_after(before)
+    for number in range(10, 24, 2):  # PostgreSQL caches a plan after five runs
+        await life_cycle(number, number + 1)
+    start = await pages_after(GROW.format(grains=grains) + after)
+
+    await life_cycle(0, 1)
+
+    read = {table: pages - start[table] for table, pages in (await pages_after()).items()}
+    assert read.pop("dbgrains_grains") < 300
+    assert max(read.values()) < 120, read  # each table has more pages
+
+
+@pytest.mark.parametrize("store", [1], indirect=True, ids=["one connection"])
+@pytest.mark.parametrize("numbers", [[0], [0, 1]], ids=["alone", "batch"])
+async def test_removals_reuse_their_plan(store, admin, numbers):
+    if admin.get_server_version().major < 14:
+        pytest.skip("counting plans needs PostgreSQL 14")
+    for version in range(10):
+        await write_all(store, numbers, version, REMOVE)
+
+    async with store.pool.connection() as connection:
+        statements = await connection.fetch("SELECT statement, generic_plans FROM pg_prepared_statements")
+    assert sum(reuses for sql, reuses in statements if "saved AS" in sql) >= 4
+
+
+async def test_a_transaction_writes_once_after_a_table_has_grown(store, admin):
+    await store.write(grain(0), 0, PUT)
+    await admin.execute("INSERT INTO dbgrains_grains SELECT 'shop', n, 1, 1 FROM generate_series(1, 2000) AS n")
+
+    assert await write_all(store, [0], 1, replace(REMOVE, maps=FORGET.maps)) == [OK]
+    assert (await store.look(grain(0))).version == 2
+    assert await grains_by_table(admin) == [set()] * 4
+
+
+COUNTING_MEMBER = """
+import asyncio, sys, time
+from types import SimpleNamespace
+from dbgrains import PostgresStateStore
+from dbgrains.interfaces.state_store import MapWrite, ReminderWrite, SaveCode, Write
+from dbgrains.model.identity import ClusterIdentity
+
+async def count(store, name):
+    applied = 0
+    while applied < 20:
+        grain = SimpleNamespace(cluster_identity=ClusterIdentity("k", name), token=time.time_ns())
+        stored = await store.open(grain)
+        old = stored.values.get("v", b"0")
+        new = b"%d" % (int(old) + 1)
+        jobs = {old.decode(): ReminderWrite(), new.decode(): ReminderWrite(1, 1)}
+        write = Write({"v": new}, {"m": MapWrite({old: None, new: b""})}, jobs)
+        applied += (await store.write(grain, stored.version, write)).code is SaveCode.OK
+
+async def main():
+    store = PostgresStateStore(sys.argv[1], timeout_s=20, connections=4)
+    store.serve("shop")
+    async with store.pool.connection() as connection:
+        await connection.execute("SELECT pg_advisory_xact_lock_shared(1)")
+    await asyncio.gather(*(count(store, name) for name in "abcdefgh"))
+    await store.detach()
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.thorough
+async def test_rivals_of_the_previous_release_lose_no_update(store, admin, dsn, tmp_path):
+    async with admin.transaction():
+        await admin.execute("SELECT pg_advisory_xact_lock(1)")
+        members = [
+            await asyncio.create_subprocess_exec(sys.executable, "-c", COUNTING_MEMBER, dsn, env=environment)
+            for environment in (environment_of(unpack(PREVIOUS, tmp_path)), None, None)
+        ]
+        await until(lambda: admin.fetchval("SELECT count(*) = 3 FROM pg_locks WHERE NOT granted"), timeout=60)
+
+    assert [await member.wait() for member in members] == [0] * 3
+    for table, column in [("values", "value"), ("entries", "key"), ("reminders", "name::bytea")]:
+        assert await admin.fetchval(f"SELECT array_agg({column}) FROM dbgrains_{table}") == [b"60"] * 8

@@ -1,0 +1,498 @@
+"""PostgreSQL as people run it: behind PgBouncer, after a fail-over, with other roles and defaults."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import subprocess
+import sys
+import uuid
+from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
+from datetime import timedelta
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import asyncpg
+import pytest
+
+from dbgrains import (
+    Cluster,
+    ConfigError,
+    Grain,
+    GrainError,
+    IdentityLookup,
+    Outcome,
+    PartitionIdentityLookup,
+    PostgresStateStore,
+    PostgresSubscriberStore,
+    Reminders,
+    SingleNodeIdentityLookup,
+    State,
+    StateMap,
+    StorageConfigError,
+    StorageUnavailableError,
+    atomic,
+    transaction,
+)
+from dbgrains.backends.postgres import maps as postgres_maps
+from dbgrains.backends.postgres import pool as postgres_pool
+from dbgrains.backends.postgres import reminders as postgres_reminders
+from dbgrains.interfaces.state_store import KeyRange, MapWrite, ReminderWrite, Write
+from dbgrains.model.identity import ClusterIdentity, shard_of
+from dbgrains.testing.postgres_server import PostgresServer, binaries
+from dbgrains.testing.waiting import until
+from tests.conformance.state.test_store import Activation
+
+pytestmark = [pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed"), pytest.mark.thorough]
+
+
+class Till(Grain):
+    total = State(int, default=0)
+    prices = StateMap(str, int)
+
+    async def pay(self, amount: int) -> int:
+        await self.total.save(self.total.value + amount)
+        return self.total.value
+
+    async def sell(self, event: str) -> int:
+        """Write to the application's own table, and read and set whatever there is, in one step."""
+        async with atomic(self) as step:
+            connection = await step.connection()
+            await connection.execute("INSERT INTO outbox VALUES ($1)", event)
+            price = await self.prices.get("tea", 3)
+            await self.reminders.set("close", self.close, every=timedelta(days=1), times=3)
+            planned = await self.reminders.list()
+            await self.total.save(self.total.value + price + len(planned))
+        return self.total.value
+
+    async def sell_twice(self, event: str) -> None:
+        async with atomic(self) as step:
+            connection = await step.connection()
+            for _ in range(2):
+                try:
+                    await connection.execute("INSERT INTO outbox VALUES ($1)", event)
+                except asyncpg.UniqueViolationError:
+                    continue
+            await self.total.save(0)
+
+    async def refer(self) -> None:
+        async with atomic(self) as step:
+            connection = await step.connection()
+            await connection.execute("INSERT INTO receipts VALUES ('of nothing')")
+            await self.total.save(0)
+
+    async def forward(self, to: str) -> int:
+        async with transaction(self) as tx:
+            await (await tx.connection()).execute("INSERT INTO outbox VALUES ($1)", to)
+            return await self.context.grain(Till, to).pay(1)
+
+    async def close(self) -> None: ...
+
+    async def sum(self) -> int:
+        return self.total.value
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[PostgresServer]:
+    with PostgresServer() as server:
+        yield server
+
+
+@pytest.fixture
+async def database(server: PostgresServer) -> AsyncIterator[Any]:
+    """A database of its own, by its owner; `dsn` is its address."""
+    name = f"d{uuid.uuid4().hex[:12]}"
+    admin = await asyncpg.connect(server.dsn)
+    await admin.execute(f"CREATE DATABASE {name}")
+    dsn = server.dsn.replace("/postgres?", f"/{name}?")
+    connection = await asyncpg.connect(dsn)
+    await connection.execute(
+        "CREATE TABLE outbox (event text PRIMARY KEY);"
+        "CREATE TABLE receipts (event text REFERENCES outbox DEFERRABLE INITIALLY DEFERRED)"
+    )
+    yield SimpleNamespace(dsn=dsn, name=name, execute=connection.execute, fetchval=connection.fetchval)
+    await connection.close()
+    await admin.execute(f"DROP DATABASE {name} WITH (FORCE)")
+    await admin.close()
+
+
+def cluster_on(dsn: str, lookup: IdentityLookup | None = None, **options: Any) -> Cluster:
+    states = PostgresStateStore(dsn, **options)
+    return Cluster(
+        name="shop",
+        lookup=lookup or SingleNodeIdentityLookup(),
+        kinds=[Till],
+        extensions=[states, Reminders(states.reminder_store())],
+    )
+
+
+def store_on(dsn: str, **options: Any) -> PostgresStateStore:
+    store = PostgresStateStore(dsn, **options)
+    store.attach(SimpleNamespace(name="shop"))  # type: ignore[arg-type]
+    return store
+
+
+@pytest.fixture(
+    params=["", "ignore_startup_parameters = idle_in_transaction_session_timeout"], ids=["refuses", "ignores"]
+)
+async def pgbouncer(server: PostgresServer, request: Any) -> AsyncIterator[str]:
+    """The address of a PgBouncer that gives each transaction one of three connections."""
+    program = shutil.which("pgbouncer", path="/usr/sbin:/usr/local/sbin:/usr/bin:/usr/local/bin")
+    if program is None:
+        pytest.skip("PgBouncer is not installed")
+    home, port = Path(server.dsn.partition("host=")[2]), 6432 + request.param_index
+    settings = home / f"pgbouncer-{port}.ini"
+    settings.write_text(
+        f"[databases]\n* = host={home} user=postgres\n"
+        f"[pgbouncer]\nlisten_port = {port}\nlisten_addr =\nunix_socket_dir = {home}\n"
+        f"auth_type = any\npool_mode = transaction\ndefault_pool_size = 3\n{request.param}\n"
+    )
+    if server.as_user:
+        shutil.chown(settings, "postgres", "postgres")
+    process = subprocess.Popen(  # noqa: ASYNC220  it does not wait
+        [program, settings], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, **server.as_user
+    )
+    try:
+        await until((home / f".s.PGSQL.{port}").exists)
+        yield f"&port={port}"
+    finally:
+        process.terminate()
+        process.wait()
+
+
+async def test_members_work_behind_pgbouncer_with_the_defaults(database: Any, pgbouncer: str):
+    async with asyncio.timeout(30), cluster_on(database.dsn + pgbouncer) as cluster:
+        tills = [cluster.grain(Till, str(number), timeout=20) for number in range(20)]
+        for _ in range(5):
+            await asyncio.gather(*(till.pay(1) for till in tills))
+        sold = await asyncio.gather(*(till.sell(str(number)) for number, till in enumerate(tills)))
+
+    assert sold == [8] * 20
+    assert await database.fetchval("SELECT count(*) FROM outbox") == 20
+
+
+async def test_a_cluster_without_redis_works_behind_pgbouncer(database: Any, pgbouncer: str):
+    url = database.dsn + pgbouncer
+    first, second = (Cluster("shop", kinds=[Till], postgres=url, postgres_connections=3) for _ in range(2))
+
+    async with first, second, Cluster("shop", postgres=url, client=True) as client:
+        sold = await asyncio.gather(*(client.grain(Till, name, timeout=40).sell(name) for name in "abcdefgh"))
+
+    assert sold == [3] * 8
+
+
+async def test_a_member_and_a_client_stay_within_their_connection_limit(database: Any):
+    role = database.name
+    await database.execute(f"CREATE ROLE {role} LOGIN CONNECTION LIMIT 4; GRANT ALL ON SCHEMA public TO {role}")
+    url = database.dsn.replace("postgres@", f"{role}@")
+    member = Cluster("shop", kinds=[Till], postgres=url, postgres_connections=3)
+
+    async with member, Cluster("shop", postgres=url, client=True) as client:
+        tills = [client.grain(Till, str(number), timeout=40) for number in range(30)]
+        paid = await asyncio.gather(*(till.pay(1) for till in tills))
+        await asyncio.gather(*(client.publisher().publish(topic, "open") for topic in "abcdefgh"))
+
+        assert paid == [1] * 30
+        assert await database.fetchval("SELECT count(*) FROM pg_stat_activity WHERE usename = $1", role) == 4
+
+
+PAYING_PROCESS = """
+import asyncio, sys
+from tests.conformance.backends.postgres.test_deployments import Till, cluster_on
+
+async def main():
+    async with cluster_on(sys.argv[1], timeout_s=30) as cluster:
+        await cluster.grain(Till, "front", timeout=30).pay(1)
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.timeout(120)
+async def test_several_processes_start_behind_pgbouncer(database: Any, pgbouncer: str):
+    for _ in range(2):  # each process numbers its prepared statements from 1
+        process = await asyncio.create_subprocess_exec(
+            sys.executable, "-c", PAYING_PROCESS, database.dsn + pgbouncer, cwd=Path(__file__).parents[4]
+        )
+        assert await process.wait() == 0
+
+    async with cluster_on(database.dsn) as cluster:
+        assert await cluster.grain(Till, "front").sum() == 2
+
+
+async def test_maps_work_behind_pgbouncer(database: Any, pgbouncer: str):
+    store = store_on(database.dsn + pgbouncer, timeout_s=20)
+    await store.write(Activation(1), 0, Write({}, maps={"prices": MapWrite(entries={b"tea": b"3", b"pot": b"9"})}))
+    await store.write(Activation(1), 1, Write({}, maps={"prices": MapWrite(entries={b"pot": None, b"cup": None})}))
+
+    found = await asyncio.gather(*(store.read(Activation(1), "prices", [b"pot", b"tea"]) for _ in range(200)))
+
+    assert found == [[None, b"3"]] * 200
+    await store.detach()
+
+
+async def test_batches_work_behind_pgbouncer(database: Any, pgbouncer: str):
+    store = store_on(database.dsn + pgbouncer, timeout_s=20)
+    grains = [Activation(1, cluster_identity=ClusterIdentity("k", str(number))) for number in range(300)]
+    put = Write({"v": b"1"}, reminders={"job": ReminderWrite(due_us=1, at_us=1)})
+    forget = Write(reminders={"job": ReminderWrite()}, forgets=True)
+    await store.pool.open()
+
+    for version, write in enumerate([put, forget]):
+        await asyncio.gather(*(store.write(grain, version, write) for grain in grains))
+
+        assert [one.values for one in await asyncio.gather(*map(store.open, grains))] == [write.values] * 300
+    await store.detach()
+
+
+async def test_more_transactions_than_connections_can_call_grains_that_save(database: Any):
+    async with cluster_on(database.dsn) as cluster:
+        calls = [cluster.grain(Till, str(number), timeout=20).forward(f"safe {number}") for number in range(30)]
+
+        assert await asyncio.gather(*calls) == [1] * 30
+
+
+async def test_a_poll_wakes_only_the_queue_with_a_due_reminder(database: Any):
+    states = store_on(database.dsn)
+    store = states.reminder_store()
+    await store.start("shop")
+    for number in range(50):
+        await store.set(f"till/{number}", "later", "{}", due_us=None, delay_us=10**12, keep=False)
+    waits = [asyncio.create_task(store.wait(queue, 60)) for queue in range(store.queues)]
+
+    await store.set("till/0", "soon", "{}", due_us=None, delay_us=1_000_000, keep=False)
+    due = waits[shard_of("till/0", store.queues)]
+    await due
+
+    assert [wait for wait in waits if wait.done()] == [due]
+    store.pass_time(1)
+    await asyncio.gather(*waits)
+    await store.stop()
+    await states.detach()
+
+
+async def test_a_member_that_stands_still_behind_pgbouncer_keeps_its_topic_for_a_limited_time(
+    database: Any, pgbouncer: str, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(postgres_pool, "IDLE_S", 1)
+    frozen, next_one = (PostgresSubscriberStore(database.dsn + pgbouncer) for _ in range(2))
+    stands_still = asyncio.Event()
+
+    async def stand_still(*_: Any) -> None:
+        stands_still.set()
+        await asyncio.Event().wait()
+
+    for store in (frozen, next_one):
+        await store.start("shop")
+    epoch = (await frozen.open("news")).epoch
+    monkeypatch.setattr(frozen, "_add", stand_still)
+    change = asyncio.create_task(frozen.change("news", epoch, [], []))
+    await stands_still.wait()
+
+    assert (await next_one.open("news")).epoch > epoch
+
+    change.cancel()
+    await asyncio.gather(change, return_exceptions=True)
+    for store in (frozen, next_one):
+        await store.stop()
+
+
+async def test_steps_that_hold_all_connections_can_read(database: Any):
+    async with asyncio.timeout(20), cluster_on(database.dsn, connections=2) as cluster:
+        tills = [cluster.grain(Till, str(number), timeout=20) for number in range(10)]
+
+        assert await asyncio.gather(*(till.sell(str(number)) for number, till in enumerate(tills))) == [3] * 10
+        assert await asyncio.gather(*(till.sell(f"again {number}") for number, till in enumerate(tills))) == [7] * 10
+
+
+async def test_a_role_without_tables_of_its_own_can_be_a_member_while_others_vacuum(database: Any):
+    async with cluster_on(database.dsn) as cluster:
+        await cluster.grain(Till, "door").pay(5)
+    role = f"r{uuid.uuid4().hex[:12]}"
+    dsn = database.dsn.replace("postgres@", f"{role}@")
+    await database.execute(
+        f"CREATE ROLE {role} LOGIN; GRANT SELECT, INSERT, DELETE ON ALL TABLES IN SCHEMA public TO {role}"
+    )
+    with pytest.raises(StorageConfigError, match=r"may not UPDATE in dbgrains_grains, .*GRANT SELECT"):
+        await cluster_on(dsn).start_member()
+    await database.execute(f"GRANT UPDATE ON ALL TABLES IN SCHEMA public TO {role}")
+
+    await database.execute("BEGIN; LOCK TABLE dbgrains_reminders IN SHARE UPDATE EXCLUSIVE MODE")
+    async with cluster_on(dsn) as cluster:
+        assert await cluster.grain(Till, "door").pay(5) == 10
+    await database.execute(f"COMMIT; DROP OWNED BY {role}; DROP ROLE {role}")
+
+
+async def test_a_role_that_may_not_create_the_tables_is_told_which_are_missing(database: Any):
+    role = f"r{uuid.uuid4().hex[:12]}"
+    await database.execute(f"CREATE ROLE {role} LOGIN; REVOKE CREATE ON SCHEMA public FROM PUBLIC")
+
+    with pytest.raises(StorageConfigError, match=r"needs dbgrains_grains, dbgrains_values, .* may not create them"):
+        await cluster_on(database.dsn.replace("postgres@", f"{role}@")).start_member()
+
+    await database.execute(f"DROP ROLE {role}")
+
+
+async def test_a_connection_to_a_former_primary_is_given_up(database: Any):
+    store = store_on(database.dsn, connections=1)
+    version = (await store.open(Activation(1))).version
+    async with store.pool.connection() as connection:
+        await connection.execute("SET SESSION CHARACTERISTICS AS TRANSACTION READ ONLY")
+
+    with suppress(StorageUnavailableError):  # before PostgreSQL 14, only a failed write reveals it
+        await store.open(Activation(1))
+
+    assert (await store.write(Activation(1), version, Write({"total": b"5"}))).version == version + 1
+    await store.detach()
+
+
+async def test_a_server_that_takes_no_writes_is_not_used(database: Any):
+    await database.execute(f"ALTER DATABASE {database.name} SET default_transaction_read_only = on")
+
+    with pytest.raises(StorageUnavailableError, match="no server there accepts writes"):
+        await cluster_on(database.dsn).start_member()
+
+
+async def test_a_server_that_is_missing_is_named():
+    with pytest.raises(StorageUnavailableError, match=r"\(127\.0\.0\.1:1/shop\): nothing answers there") as caught:
+        await cluster_on("postgresql://anna:s3cret@127.0.0.1:1/shop").start_member()
+
+    assert "s3cret" not in str(caught.value)
+
+
+def test_an_option_that_the_driver_does_not_know_is_refused():
+    with pytest.raises(ConfigError, match="got colour, which asyncpg"):
+        PostgresStateStore("postgresql://localhost/shop", colour="red")
+
+
+async def test_a_member_that_stands_still_in_a_step_keeps_its_grain_for_a_limited_time(
+    database: Any, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(postgres_pool, "IDLE_S", 1)
+    frozen, next_one = store_on(database.dsn), store_on(database.dsn, timeout_s=10)
+    version = (await frozen.write(Activation(1), 0, Write({"total": b"4"}))).version
+    transaction = await frozen.begin(Activation(1))
+    await transaction.check(version)
+
+    async with asyncio.timeout(8):
+        assert (await next_one.open(Activation(2))).version == version
+
+    with pytest.raises(StorageUnavailableError):
+        await transaction.write(version, Write({"total": b"5"}))
+    await transaction.end(commits=False)
+    await frozen.detach()
+    await next_one.detach()
+
+
+@pytest.mark.parametrize("isolation", ["repeatable read", "serializable"])
+async def test_another_default_isolation_changes_nothing_for_reminders_and_saves(database: Any, isolation: str):
+    await database.execute(f"ALTER DATABASE {database.name} SET default_transaction_isolation = '{isolation}'")
+    async with asyncio.timeout(30), cluster_on(database.dsn) as cluster:
+        tills = [cluster.grain(Till, str(number), timeout=20) for number in range(30)]
+
+        assert await asyncio.gather(*(till.pay(2) for till in tills)) == [2] * 30
+
+
+async def test_a_commit_that_the_server_has_rolled_back_may_be_repeated(database: Any):
+    await database.execute(f"ALTER DATABASE {database.name} SET default_transaction_isolation = 'serializable'")
+    store = store_on(database.dsn)
+    first, second = [await store.begin(Activation(1)) for _ in range(2)]
+    for step in (first, second):
+        await step.connection.fetch("SELECT * FROM outbox")
+    for event, step in (("tea", first), ("milk", second)):
+        await step.connection.execute("INSERT INTO outbox VALUES ($1)", event)
+    await first.end(commits=True)
+
+    with pytest.raises(StorageUnavailableError, match="SerializationError") as caught:
+        await second.end(commits=True)
+
+    assert not caught.value.was_sent
+    await store.detach()
+
+
+async def test_a_stored_call_whose_commit_gets_no_answer_is_not_reported_as_never_stored(database: Any):
+    async with cluster_on(database.dsn) as cluster:
+        await database.execute(
+            "CREATE FUNCTION hang_up() RETURNS trigger LANGUAGE plpgsql AS"
+            " 'BEGIN PERFORM pg_terminate_backend(pg_backend_pid()), pg_sleep(1); RETURN NULL; END';"
+            "CREATE CONSTRAINT TRIGGER at_commit AFTER INSERT ON dbgrains_reminders"
+            " INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION hang_up()"
+        )
+
+        with pytest.raises(StorageUnavailableError) as caught:
+            await cluster.outbox.call(cluster.grain(Till, "north").pay, 3)
+
+    assert caught.value.outcome is Outcome.MAY_HAVE_RUN
+
+
+async def test_the_server_ends_the_wait_for_a_queue_because_the_member_that_waits_may_be_frozen(
+    database: Any, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(postgres_reminders, "IDLE_S", 1)
+    async with (
+        cluster_on(database.dsn, timeout_s=15) as cluster,
+        cluster.reminders.store.states.pool.transaction() as holder,
+    ):
+        for queue in range(postgres_reminders.QUEUES):
+            await postgres_reminders._lock(holder, "shop", queue)
+
+        with pytest.raises(StorageUnavailableError, match="LockNotAvailableError"):
+            await cluster.outbox.call(cluster.grain(Till, "north").pay, 3)
+
+
+async def test_a_broken_rule_of_the_applications_tables_is_no_outage(database: Any):
+    async with cluster_on(database.dsn) as cluster:
+        till = cluster.grain(Till, "door")
+        await till.pay(5)
+        for sale, text in ((till.refer(), "receipts_event_fkey"), (till.sell_twice("tea"), r"connection\.transaction")):
+            with pytest.raises(GrainError, match=text) as error:
+                await sale
+
+            assert not error.value.retryable
+        assert await till.pay(1) == 6
+
+
+@pytest.mark.parametrize("lookup", [SingleNodeIdentityLookup, PartitionIdentityLookup])
+async def test_a_process_without_others_saves_after_a_restart_whatever_its_tokens_were(database: Any, lookup: Any):
+    async with cluster_on(database.dsn, lookup()) as cluster:
+        for name in "abc":
+            await cluster.grain(Till, name).pay(1)
+    await database.execute(
+        "UPDATE dbgrains_grains SET token = token + 3600 * 1000 * 1000::bigint WHERE grain = 'till/a'"
+    )
+
+    async with cluster_on(database.dsn, lookup()) as cluster:
+        for name in "cba":
+            till = cluster.grain(Till, name)
+            assert [await till.pay(1), await till.pay(1)] == [2, 3]
+
+
+async def test_a_map_is_counted_and_cleared_in_pieces(database: Any, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(postgres_maps, "PIECE", 3)
+    store, activation = store_on(database.dsn), Activation(1)
+    version = (await store.open(activation)).version
+    for count in (0, 1, 3, 4, 10):
+        keys = [bytes([number]) for number in range(count)]
+        filled = Write(maps={"prices": MapWrite(dict.fromkeys(keys, b"1"))})
+        version = (await store.write(activation, version, filled)).version
+
+        assert await store.count(activation, "prices", KeyRange()) == count
+        assert await store.count(activation, "prices", KeyRange(b"\x01", b"\x07")) == max(0, min(count, 7) - 1)
+        version = (await store.write(activation, version, Write(maps={"prices": MapWrite(clears=True)}))).version
+        assert await store.count(activation, "prices", KeyRange()) == 0
+    await store.detach()
+
+
+async def test_a_connection_that_the_server_ends_is_replaced(database: Any):
+    store = store_on(database.dsn, connections=1)
+
+    for _ in range(3):
+        step = await store.begin(Activation(1))
+        with pytest.raises(StorageUnavailableError), store.pool.translated():
+            await step.connection.execute("SELECT pg_terminate_backend(pg_backend_pid())")
+        await step.end(commits=False)
+
+    assert (await store.open(Activation(1))).version == 0
+    await store.detach()

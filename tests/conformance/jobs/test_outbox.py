@@ -1,0 +1,204 @@
+"""The outbox on each database, between two members whose grains are in different shards."""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from collections import Counter
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from datetime import timedelta
+
+import pytest
+
+from dbgrains import (
+    Cluster,
+    ClusterConfig,
+    ConfigError,
+    DbIdentityLookup,
+    Grain,
+    GrainError,
+    LeaseConfig,
+    PostgresStateStore,
+    RedisIdentityStorage,
+    RedisProvider,
+    Reminders,
+    SingleNodeIdentityLookup,
+    State,
+    atomic,
+)
+from dbgrains.config import RemoteConfig
+from dbgrains.reminders.calls import CallId
+from dbgrains.reminders.job_entries import ended_jobs
+from dbgrains.testing.cluster_fixture import open_storage
+from dbgrains.testing.postgres_server import PostgresServer, binaries
+from dbgrains.testing.redis_deployments import ClusterServers
+from dbgrains.testing.redis_server import RedisServer
+from tests.support.waiting import until
+
+NAMES = "abcdef"
+
+CHARGED = Counter[str]()
+
+
+async def charge(order: str) -> str:
+    CHARGED[order] += 1
+    return f"receipt of {order}"
+
+
+class Account(Grain):
+    balance = State(int, default=100)
+    receipt = State(str, default="")
+
+    async def send(self, to: Account, amount: int) -> None:
+        async with atomic(self):
+            await self.balance.save(self.balance.value - amount)
+            await self.outbox.call(to.receive_money, amount)
+
+    @atomic
+    async def receive_money(self, amount: int) -> None:
+        await self.balance.save(self.balance.value + amount)
+
+    async def buy(self) -> None:
+        receipt = await self.outbox.step("charge", charge, self.outbox.call_id)
+        if CHARGED[self.context.identity] < 1:
+            CHARGED[self.context.identity] += 1
+            raise GrainError("the shop is closed")
+        await self.receipt.save(receipt)
+
+    async def has(self) -> int:
+        return self.balance.value
+
+    async def bought(self) -> str:
+        return self.receipt.value
+
+    async def ended(self, jobs: list[CallId]) -> list[CallId]:
+        return await ended_jobs(self.context.system.cluster.reminders.store, jobs)
+
+
+class OutboxSuite:
+    """The tests; the fixture `cluster` has a caller, which is no grain."""
+
+    async def test_payments_between_all_accounts_arrive_once(self, cluster: Cluster) -> None:
+        accounts = [cluster.grain(Account, name) for name in NAMES]
+
+        await asyncio.gather(
+            *(one.send(other, 3 * number) for number, one in enumerate(accounts) for other in accounts if one != other)
+        )
+
+        async def balances() -> list[int]:
+            return [await account.has() for account in accounts]
+
+        others = len(NAMES) - 1
+        expected = [100 - 3 * number * others + 3 * (sum(range(len(NAMES))) - number) for number in range(len(NAMES))]
+        async with asyncio.timeout(30):
+            while await balances() != expected:
+                await asyncio.sleep(0.05)
+
+    async def test_a_call_from_outside_is_repeated_without_its_steps(self, cluster: Cluster) -> None:
+        CHARGED.clear()
+        ada = cluster.grain(Account, "ada")
+
+        await cluster.outbox.call(ada.buy)
+
+        async with asyncio.timeout(30):
+            while not await ada.bought():
+                await asyncio.sleep(0.05)
+        assert set(CHARGED.values()) == {1}
+
+    async def test_pruning_tells_ended_jobs_from_stored_ones(self, cluster: Cluster) -> None:
+        async def store(name, key=None):
+            job = await cluster.outbox.options(key=key).call_later(timedelta(hours=1), cluster.grain(Account, name).buy)
+            return CallId(*job.rsplit("/", 1))
+
+        ended = [await store("ada"), await store("bob", key="reused")]
+        for job in ended:
+            await cluster.outbox.cancel(str(job))
+        stored = [await store("ada"), await store("bob", key="reused")]
+
+        assert await cluster.grain(Account, "ada").ended([*stored, *ended]) == ended
+
+
+@asynccontextmanager
+async def on_redis(url: str, shards: int, kinds: Sequence[type[Grain]] = (Account,)) -> AsyncIterator[Cluster]:
+    """A client of two members."""
+    name = f"outbox-{uuid.uuid4().hex[:12]}"
+    await open_storage(RedisIdentityStorage(url, shards=shards), name)
+
+    def made(*, client: bool = False) -> Cluster:
+        lookup = DbIdentityLookup(RedisIdentityStorage(url, shards=shards))
+        return Cluster(
+            name, lookup=lookup, provider=RedisProvider(url), kinds=[] if client else kinds, client=client,
+            remote=RemoteConfig.bind_to_localhost(), config=ClusterConfig(lease=LeaseConfig.fast()),
+        )  # fmt: skip
+
+    async with AsyncExitStack() as stack:
+        for _ in range(2):
+            await stack.enter_async_context(made())
+        client = await stack.enter_async_context(made(client=True))
+        await until(lambda: len(client.members) == 2)
+        yield client
+
+
+class TestMemory(OutboxSuite):
+    @pytest.fixture
+    async def cluster(self) -> AsyncIterator[Cluster]:
+        async with Cluster("outbox", kinds=[Account]) as cluster:
+            yield cluster
+
+
+@pytest.mark.thorough  # `TestShards` holds the same
+class TestValkey(OutboxSuite):
+    @pytest.fixture
+    async def cluster(self, valkey: RedisServer) -> AsyncIterator[Cluster]:
+        async with on_redis(valkey.url, 1) as cluster:
+            yield cluster
+
+
+class TestShards(OutboxSuite):
+    @pytest.fixture
+    async def cluster(self, valkey: RedisServer) -> AsyncIterator[Cluster]:
+        async with on_redis(valkey.url, 5) as cluster:
+            yield cluster
+
+
+@pytest.mark.thorough  # `TestShards` holds the same
+class TestRedisCluster(OutboxSuite):
+    @pytest.fixture
+    async def cluster(self, cluster_servers: ClusterServers) -> AsyncIterator[Cluster]:
+        async with on_redis(cluster_servers.url, 5) as cluster:
+            yield cluster
+
+
+@pytest.fixture(scope="module")
+def postgres() -> Iterator[PostgresServer]:
+    if binaries() is None:
+        pytest.skip("PostgreSQL is not installed")
+    with PostgresServer() as server:
+        yield server
+
+
+class TestPostgres(OutboxSuite):
+    @pytest.fixture
+    async def cluster(self, postgres: PostgresServer) -> AsyncIterator[Cluster]:
+        states = PostgresStateStore(postgres.dsn)
+        name = f"outbox-{uuid.uuid4().hex[:12]}"
+        extensions = [states, Reminders(states.reminder_store())]
+        async with Cluster(name, lookup=SingleNodeIdentityLookup(), kinds=[Account], extensions=extensions) as cluster:
+            yield cluster
+
+
+async def test_with_states_elsewhere_a_step_refuses_calls_and_its_receiver_still_counts_once(postgres: PostgresServer):
+    states = PostgresStateStore(postgres.dsn)
+    name = f"outbox-{uuid.uuid4().hex[:12]}"
+    async with Cluster(name, kinds=[Account], extensions=[states]) as cluster:
+        ada, bob = cluster.grain(Account, "ada"), cluster.grain(Account, "bob")
+
+        with pytest.raises(GrainError, match=ConfigError.__name__):
+            await ada.send(bob, 1)
+        await cluster.outbox.call(bob.receive_money, 5)
+
+        async with asyncio.timeout(30):
+            while await bob.has() != 105:
+                await asyncio.sleep(0.05)
+        assert await ada.has() == 100

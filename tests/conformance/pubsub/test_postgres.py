@@ -1,0 +1,199 @@
+"""The suites of subscriber stores and message logs on PostgreSQL."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import time
+import uuid
+from collections.abc import Iterator
+from contextlib import nullcontext
+from datetime import timedelta
+
+import pytest
+
+from dbgrains import Cluster, ClusterIdentity, RemoteConfig, Topics
+from dbgrains.backends.postgres.topics import MEASURE_BATCH, READ_BATCH, TRIM_BATCH, PostgresSubscriberStore
+from dbgrains.errors import StorageUnavailableError
+from dbgrains.pubsub.message_log import StoredBatch
+from dbgrains.pubsub.rules import Position
+from dbgrains.pubsub.subscription import AT_LEAST_ONCE, TopicSubscription
+from dbgrains.testing.conformance.message_log import MessageLogSuite
+from dbgrains.testing.conformance.subscriber_store import MakeStore, SubscriberStoreSuite
+from dbgrains.testing.postgres_server import PostgresServer, binaries
+from tests.support.topics import user_kind
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[PostgresServer]:
+    with PostgresServer() as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def make_store(server: PostgresServer) -> MakeStore:
+    return lambda: PostgresSubscriberStore(server.dsn, timeout_s=20.0)
+
+
+class TestSubscribers(SubscriberStoreSuite): ...
+
+
+class TestMessages(MessageLogSuite): ...
+
+
+async def test_a_write_without_an_answer_may_have_taken_effect(server: PostgresServer):
+    store = PostgresSubscriberStore(server.dsn, timeout_s=0.5)
+    await store.start("unsure")
+    try:
+        opened = await store.open("orders")
+        async with store.pool.connection() as other, other.transaction():
+            await other.execute("LOCK TABLE dbgrains_messages IN EXCLUSIVE MODE")
+            with pytest.raises(StorageUnavailableError) as caught:
+                await store.log.append("orders", opened.epoch, StoredBatch(Position(1, 1), 1, 1, b"tea"), 60.0)
+    finally:
+        await store.stop()
+
+    assert caught.value.was_sent
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+async def test_a_connection_that_falls_silent_is_replaced(server: PostgresServer, in_transaction: bool):
+    store = PostgresSubscriberStore(server.dsn, timeout_s=0.5, connections=1)
+    await store.start("silent")
+    async with store.pool.connection() as connection:
+        backend = connection.get_server_pid()
+
+    async def ask_in_vain() -> None:
+        async with store.pool.connection() as connection, connection.transaction() if in_transaction else nullcontext():
+            os.kill(backend, signal.SIGSTOP)
+            await connection.fetchval("SELECT 1")
+
+    try:
+        with pytest.raises(StorageUnavailableError):
+            await asyncio.wait_for(ask_in_vain(), 20)
+
+        assert await store.log.look("orders") is None
+    finally:
+        os.kill(backend, signal.SIGCONT)
+        await store.stop()
+
+
+async def test_a_long_log_is_trimmed_to_its_size_also_after_others_have_changed_it(server: PostgresServer):
+    store = PostgresSubscriberStore(server.dsn, timeout_s=20.0)
+    await store.start("long")
+    count = 2 * MEASURE_BATCH + 500
+
+    async def run(statement: str) -> None:
+        async with store.pool.connection() as connection:
+            await connection.execute(statement)
+
+    async def add(first: int, last: int, data: str) -> None:
+        rows = f"SELECT 'long', 'orders', 1, n, 1, 5, '{data}' FROM generate_series({first}, {last}) AS n"
+        await run(f"INSERT INTO dbgrains_messages {rows}")
+
+    async def trimmed_to(bytes_max: int) -> tuple[int, int]:
+        while await store.log.trim("orders", epoch, 0, bytes_max):
+            pass
+        summary = await store.log.look("orders")
+        return summary.first, summary.size_bytes
+
+    try:
+        epoch = (await store.open("orders")).epoch
+        await add(1, count, "ab")
+        await add(count + 1, count + 100, "x" * 100)
+        whole = 2 * count + 10_000
+
+        assert (await store.log.look("orders")).size_bytes == 2 * (count + 100)  # estimated from the oldest rows
+        assert await trimmed_to(whole) == (1, whole)
+        assert await trimmed_to(whole - 2_999) == (1_501, whole - 3_000)
+
+        await run(f"DELETE FROM dbgrains_messages WHERE cluster = 'long' AND sequence > {count}")  # lost writes
+        await add(count + 101, count + 101, "ab")
+        assert await trimmed_to(whole - 10_000) == (1_501, whole - 12_998)
+
+        await add(1, 1_500, "ab")  # a lost trim
+        assert await trimmed_to(whole - 10_000) == (2, whole - 10_000)
+    finally:
+        await store.stop()
+
+
+@pytest.fixture
+async def store(make_store):
+    store = make_store()
+    await store.start(uuid.uuid4().hex)
+    yield store
+    await store.stop()
+
+
+async def leave_unused(store, topic, *, ages_h):
+    """Store a message of each age, as an activation that has ended. Returns its epoch."""
+    epoch = (await store.open(topic)).epoch
+    for sequence, age_h in enumerate(ages_h, 1):
+        batch = StoredBatch(Position(epoch, sequence), 1, int((time.time() - age_h * 3600) * 1000), b"hello")
+        await store.log.append(topic, epoch, batch, 3600)
+    await store.close(topic, epoch, len(ages_h))
+    return epoch
+
+
+def chat_on(server, store):
+    topics = Topics(PostgresSubscriberStore(server.dsn, timeout_s=20), keep={"room/*": timedelta(hours=1)})
+    name, _ = store.row_key("any")
+    return Cluster(name, kinds=[user_kind({})], remote=RemoteConfig.bind_to_localhost(), extensions=[topics])
+
+
+async def retained(store, topic):
+    return [batch.last.sequence for batch in await store.log.read(topic, Position(0, 0), 1000)]
+
+
+async def until_empty(store, topic):
+    async def is_empty():
+        return not await retained(store, topic)
+
+    await until(is_empty, 20)
+
+
+async def test_expired_messages_of_unused_topics_are_deleted(server, store):
+    async with store.pool.connection() as connection:
+        first_page = "INSERT INTO dbgrains_topics SELECT $1, $2::text || n, 1 FROM generate_series(1, $3) AS n"
+        await connection.execute(first_page, *store.row_key("empty"), READ_BATCH)
+    await leave_unused(store, "not in keep", ages_h=[3, 2])
+    await leave_unused(store, "room/mixed", ages_h=[3, 2, 0.5, 0])
+    await leave_unused(store, "room/old", ages_h=[2] * (TRIM_BATCH + 5))
+
+    async with chat_on(server, store) as cluster:
+        await until_empty(store, "room/old")
+
+        assert await store.log.look("room/old") is None
+        assert await retained(store, "room/mixed") == [3, 4]
+        assert await retained(store, "not in keep") == [1, 2]
+        assert (await cluster.publisher().publish("room/old", "back")).sequence == TRIM_BATCH + 6
+
+
+@pytest.mark.parametrize("handled", [1, 3])
+async def test_a_subscriber_continues_after_its_unused_topic_has_expired(server, store, handled):
+    ada = TopicSubscription(ClusterIdentity("user", "ada"), AT_LEAST_ONCE)
+    epoch = await leave_unused(store, "room/1", ages_h=[4, 3, 2])
+    await store.change("room/1", epoch, [ada], [])
+    await store.log.move("room/1", epoch, {ada.key: Position(epoch, handled)}, 3600)
+    await store.open("room/1")  # an activation that crashed, so only the log knows the last sequence number
+
+    async with chat_on(server, store) as cluster:
+        await until_empty(store, "room/1")
+        assert (await store.log.look("room/1")).size_bytes == 0
+        result = await cluster.publisher().publish("room/1", "back", wait_for="delivered")
+
+        assert (result.sequence, result.failed, cluster.pubsub.statistics().failed) == (4, 0, 3 - handled)
+        assert (await anext(cluster.messages("room/1", start="first"))).value == "back"
+
+
+async def test_a_sweep_leaves_a_topic_that_was_activated_meanwhile(store):
+    epoch = await leave_unused(store, "room/1", ages_h=[3, 2])
+    await store.open("room/1")
+
+    await store.log.expire("room/1", epoch, int(time.time() * 1000))
+
+    assert await retained(store, "room/1") == [1, 2]

@@ -1,0 +1,283 @@
+"""Forgetting grains, on each database."""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from collections.abc import AsyncIterator
+from datetime import timedelta
+
+import asyncpg
+import pytest
+from redis.asyncio import Redis
+
+from dbgrains import (
+    Cluster,
+    Grain,
+    GrainError,
+    PostgresStateStore,
+    Reminders,
+    SingleNodeIdentityLookup,
+    State,
+    StateList,
+    StateMap,
+    atomic,
+)
+from dbgrains.grains.context import ForgetGrain
+from dbgrains.testing.postgres_server import PostgresServer
+from dbgrains.testing.redis_deployments import ClusterServers
+from dbgrains.testing.redis_server import RedisServer
+from tests.conformance.jobs.test_outbox import on_redis, postgres  # noqa: F401  a fixture
+from tests.support.waiting import until
+
+LATER = timedelta(days=30)
+
+Known = tuple[str, int, int, list[str], int]
+"""The address, the numbers of orders and notes, the reminders, and their number with the calls of the outbox."""
+
+
+class Customer(Grain):
+    email = State(str, default="")
+    orders = StateMap(str, int)
+    notes = StateList(str, maxlen=10)
+
+    async def register(self, email: str) -> Known:
+        """Save something of each sort; returns what was there before."""
+        before = await self.known()
+        async with atomic(self):
+            await self.email.save(email)
+            await self.orders.put("tea", 3)
+            await self.notes.append("likes tea")
+        await self.reminders.set("greet", self.greet, every=LATER)
+        await self.outbox.call_later(LATER, self.greet)
+        return before
+
+    async def known(self) -> Known:
+        reminders = [one.name for one in await self.reminders.list()]
+        calls = await self.context.system.cluster.reminders.store.count(f"customer/{self.context.identity}")
+        return self.email.value, await self.orders.count(), len(self.notes), reminders, calls
+
+    async def greet(self) -> None:
+        """Do nothing."""
+
+    async def sleep(self) -> None:
+        self.context.deactivate()
+
+    async def delete_account(self) -> str:
+        await self.forget()
+        return f"{self.email.value} is deleted"
+
+    async def work_and_delete(self, friend: Friend, job: str) -> None:
+        await friend.hear(job)
+        await self.forget()
+
+    async def fulfil(self, friend: Friend) -> None:
+        async def charge() -> str:
+            await friend.hear("charged")
+            return "receipt"
+
+        await self.outbox.step("charge", charge)
+        await friend.hear("not sent")
+        raise GrainError("no answer from the carrier")
+
+    async def delete_and_save(self) -> None:
+        await self.forget()
+        await self.notes.append("gone")
+
+    async def delete_and_tell(self, friend: Friend, *, fails: bool = False) -> None:
+        async with atomic(self):
+            await self.email.save("nobody@example.org")
+            await self.outbox.call(friend.hear, self.context.identity)
+            await self.forget()
+            if fails:
+                raise ValueError("changed its mind")
+
+
+class Friend(Grain):
+    heard = State(list[str], default=[])
+
+    async def hear(self, name: str) -> None:
+        await self.heard.save([*self.heard.value, name])
+
+    async def has_heard(self) -> list[str]:
+        return self.heard.value
+
+
+KINDS = (Customer, Friend)
+
+NEW = ("", 0, 0, [], 0)
+
+KNOWN = ("ada@example.org", 1, 1, ["greet"], 2)
+
+
+class ForgettingSuite:
+    """The tests; the fixture `cluster` has a caller, which is no grain."""
+
+    async def test_a_forgotten_grain_begins_as_a_new_one(self, cluster: Cluster) -> None:
+        ada, eve = cluster.grain(Customer, "ada"), cluster.grain(Customer, "eve")
+        for customer in (ada, eve):
+            await customer.register("ada@example.org")
+
+        assert await ada.delete_account() == "ada@example.org is deleted"
+
+        assert await ada.known() == NEW
+        assert await ada.register("ada@example.org") == NEW
+        assert await ada.known() == await eve.known() == KNOWN
+
+    async def test_an_inactive_grain_is_deleted_without_being_loaded(self, cluster: Cluster) -> None:
+        ada = cluster.grain(Customer, "ada")
+        await ada.register("ada@example.org")
+        await ada.sleep()
+
+        await cluster.request("ada", "customer", ForgetGrain("customer", "ada"))
+
+        assert await ada.known() == NEW
+
+    async def test_nothing_is_saved_after_a_grain_was_forgotten(self, cluster: Cluster) -> None:
+        ada = cluster.grain(Customer, "ada")
+        await ada.register("ada@example.org")
+
+        with pytest.raises(GrainError, match=r"the grain was deleted\. Nothing was written"):
+            await ada.delete_and_save()
+
+        assert await ada.known() == NEW
+
+    async def test_a_step_forgets_a_grain_and_tells_others_or_does_neither(self, cluster: Cluster) -> None:
+        ada, friend = cluster.grain(Customer, "ada"), cluster.grain(Friend, "bob")
+        await ada.register("ada@example.org")
+
+        with pytest.raises(GrainError, match="changed its mind"):
+            await ada.delete_and_tell(friend, fails=True)
+        kept = await ada.known()
+        await ada.delete_and_tell(friend)
+
+        async def is_told_and_gone() -> bool:  # the call leaves her outbox when it was made
+            return await friend.has_heard() == ["ada"] and await ada.known() == NEW
+
+        await until(is_told_and_gone, 30)
+        assert kept == KNOWN
+
+    async def test_stored_calls_that_are_due_are_made_although_each_forgets_their_grain(self, cluster: Cluster) -> None:
+        ada, friend = cluster.grain(Customer, "ada"), cluster.grain(Friend, "bob")
+        jobs = {f"job {number}" for number in range(100)}  # more than are under way at a time
+
+        await asyncio.gather(*(cluster.outbox.call(ada.work_and_delete, friend, job) for job in jobs))
+
+        async def has_heard_all() -> bool:
+            return set(await friend.has_heard()) == jobs
+
+        await until(has_heard_all, 60)
+
+    async def test_a_due_call_goes_with_the_results_of_its_steps(self, cluster: Cluster) -> None:
+        ada, friend = cluster.grain(Customer, "ada"), cluster.grain(Friend, "bob")
+
+        async def has_failed_once() -> bool:
+            return "not sent" in await friend.has_heard()
+
+        await cluster.outbox.call(ada.fulfil, friend)
+        await until(has_failed_once, 30)
+
+        await ada.delete_account()
+
+        assert await ada.known() == NEW
+        assert (await friend.has_heard()).count("charged") == 1
+
+
+class TestMemory(ForgettingSuite):
+    @pytest.fixture
+    async def cluster(self) -> AsyncIterator[Cluster]:
+        async with Cluster("customers", kinds=KINDS) as cluster:
+            yield cluster
+
+
+class TestShards(ForgettingSuite):
+    @pytest.fixture
+    async def cluster(self, valkey: RedisServer) -> AsyncIterator[Cluster]:
+        async with on_redis(valkey.url, 5, KINDS) as cluster:
+            yield cluster
+
+
+@pytest.mark.thorough  # `TestShards` holds the same
+class TestRedisCluster(ForgettingSuite):
+    @pytest.fixture
+    async def cluster(self, cluster_servers: ClusterServers) -> AsyncIterator[Cluster]:
+        async with on_redis(cluster_servers.url, 5, KINDS) as cluster:
+            yield cluster
+
+
+class TestPostgres(ForgettingSuite):
+    @pytest.fixture
+    async def cluster(self, postgres: PostgresServer) -> AsyncIterator[Cluster]:  # noqa: F811
+        states = PostgresStateStore(postgres.dsn)
+        name, extensions = f"customers-{uuid.uuid4().hex[:12]}", [states, Reminders(states.reminder_store())]
+        async with Cluster(name, lookup=SingleNodeIdentityLookup(), kinds=KINDS, extensions=extensions) as cluster:
+            yield cluster
+
+
+async def test_no_key_of_redis_has_a_forgotten_grain(valkey: RedisServer):
+    async with on_redis(valkey.url, 2, KINDS) as cluster, Redis.from_url(valkey.url) as client:
+        ada = cluster.grain(Customer, "ada-lovelace")
+        await ada.register("ada@example.org")
+        keys = [key async for key in client.scan_iter(f"{{dg:{cluster.name}:*")]
+        named = [key for key in keys if b"lovelace" in key]
+
+        await ada.delete_account()
+
+        assert len(named) == 7, named
+        async with asyncio.timeout(10):
+            while [key for key in named if await client.exists(key)]:  # her record goes with the activation
+                await asyncio.sleep(0.01)
+        dumps = [await client.dump(key) async for key in client.scan_iter(f"{{dg:{cluster.name}:*")]
+        assert not any(b"lovelace" in dump for dump in dumps if dump)
+
+
+async def test_reminders_in_another_database_go_as_well(postgres: PostgresServer, valkey: RedisServer):  # noqa: F811
+    name = f"customers-{uuid.uuid4().hex[:12]}"
+    async with Cluster(name, kinds=KINDS, extensions=[PostgresStateStore(postgres.dsn)]) as cluster:
+        ada = cluster.grain(Customer, "ada")
+        await ada.register("ada@example.org")
+
+        await ada.delete_account()
+
+        assert await ada.known() == NEW
+        connection = await asyncpg.connect(postgres.dsn)
+        left = await connection.fetch("SELECT version FROM dbgrains_grains WHERE cluster = $1", name)
+        await connection.close()
+        assert [row["version"] for row in left] == [0]
+
+
+async def test_a_transaction_that_forgets_removes_done_calls_without_a_second_connection(
+    postgres: PostgresServer,  # noqa: F811
+    monkeypatch,
+):
+    class Account(Grain):
+        balance = State(int, default=0)
+
+        async def pay(self, other: str) -> None:
+            await self.outbox.call(self.context.grain(Account, other).credit)
+
+        @atomic
+        async def credit(self) -> None:
+            await self.balance.save(1)
+
+        async def has(self) -> int:
+            return self.balance.value
+
+        async def close(self) -> None:
+            async with atomic(self) as step:
+                await step.connection()
+                await self.forget()
+
+    async def is_lost(*_: object) -> None:
+        """Write nothing, as when the member of the queue is killed."""
+
+    states = PostgresStateStore(postgres.dsn, connections=1)
+    name, extensions = f"accounts-{uuid.uuid4().hex[:12]}", [states, Reminders(states.reminder_store())]
+    async with Cluster(name, lookup=SingleNodeIdentityLookup(), kinds=[Account], extensions=extensions) as cluster:
+        monkeypatch.setattr(cluster.reminders.store, "change", is_lost)
+        await cluster.grain(Account, "ada").pay("bob")
+        await until(cluster.grain(Account, "bob").has, 30)
+
+        await cluster.grain(Account, "bob").close()
+
+        assert await cluster.reminders.store.count("account/ada") == 0

@@ -1,0 +1,142 @@
+"""Stored idempotency keys on each database."""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from contextlib import asynccontextmanager
+from datetime import timedelta
+
+import pytest
+
+from dbgrains import Cluster, ClusterConfig, GrainError, PostgresStateStore, RedisIdentityStorage, Reminders, Topics
+from dbgrains.model.identity import key_form
+from dbgrains.testing.cluster_fixture import open_storage
+from dbgrains.testing.waiting import until
+from tests.conformance.backup.test_export import exported, imported, postgres_place, redis_place
+from tests.conformance.jobs.test_outbox import postgres  # noqa: F401  a fixture
+from tests.integration.backends.redis.test_replicated_durability import paused, replicated
+from tests.unit.state.test_stored_keys import Account, ada, reactivate
+
+
+@asynccontextmanager
+async def bank_on(*, redis=None, name=None, keep_keys=timedelta(hours=1), **options):
+    name = name or f"bank-{uuid.uuid4().hex[:8]}"
+    if redis is not None:
+        await open_storage(RedisIdentityStorage(redis), name)
+    async with Cluster(name, kinds=[Account.kind(keep_keys=keep_keys)], redis=redis, **options) as cluster:
+        yield cluster
+
+
+def stores_in(server):
+    states = PostgresStateStore(server.dsn)
+    return [states, Reminders(states.reminder_store())]
+
+
+class KeysSuite:
+    @pytest.fixture
+    async def bank(self, stores):
+        async with bank_on(**stores) as cluster:
+            yield cluster
+
+    async def test_keys_outlive_their_activation(self, bank):
+        await ada(bank, "a").deposit(5)
+        await reactivate(bank)
+
+        assert [await ada(bank, key).deposit(5) for key in "ba"] == [10, 5]
+
+    async def test_each_commit_publishes_once(self, stores):
+        extensions = [*stores.pop("extensions", ()), Topics(keep={"deposits": timedelta(days=1)})]
+        async with bank_on(extensions=extensions, **stores) as bank, asyncio.timeout(40):
+            with pytest.raises(GrainError, match="overdrawn"):
+                await ada(bank).deposit_and_announce(-1)
+            for amount in (1, 1, 2, 1, 3):
+                await ada(bank, str(amount)).deposit_and_announce(amount)
+                await reactivate(bank)
+
+            messages = bank.messages("deposits", start="first")
+            assert [(await anext(messages)).value for _ in range(3)] == [1, 2, 3]
+
+    async def test_forget_deletes_keys(self, bank):
+        await ada(bank, "a").deposit(5)
+
+        await ada(bank).close()
+
+        assert await ada(bank).stored_keys() == 0
+
+    async def test_expired_keys_are_deleted(self, stores):
+        async with bank_on(keep_keys=None, config=ClusterConfig(idempotency_ttl_s=0.1), **stores) as bank:
+
+            async def is_swept():
+                return not await bank.reminders.store.of_grain(key_form("account", "ada"))
+
+            await ada(bank, "a").deposit(5)
+            await ada(bank).leave()
+            await until(is_swept, timeout=30)
+
+            assert await ada(bank).stored_keys() == 0
+            assert await ada(bank, "a").deposit(5) == 10
+
+
+class TestMemory(KeysSuite):
+    @pytest.fixture
+    def stores(self):
+        return {}
+
+
+class TestRedis(KeysSuite):
+    @pytest.fixture
+    def stores(self, valkey):
+        return {"redis": valkey.url}
+
+
+@pytest.mark.thorough
+class TestRedisCluster(KeysSuite):
+    @pytest.fixture
+    def stores(self, cluster_servers):
+        return {"redis": cluster_servers.url}
+
+
+@pytest.mark.thorough
+class TestPostgres(KeysSuite):
+    @pytest.fixture
+    def stores(self, postgres):  # noqa: F811
+        return {"extensions": stores_in(postgres)}
+
+
+@pytest.mark.thorough
+class TestPostgresWithRemindersInRedis(KeysSuite):
+    @pytest.fixture
+    def stores(self, postgres, valkey):  # noqa: F811
+        return {"redis": valkey.url, "extensions": [PostgresStateStore(postgres.dsn)]}
+
+    async def test_each_commit_publishes_once(self, bank):
+        """Two databases cannot commit together, so the call is rejected."""
+        with pytest.raises(GrainError, match="another database"):
+            await ada(bank, "a").deposit_and_announce(1)
+
+
+@pytest.mark.thorough
+async def test_a_duplicate_is_not_acknowledged_without_a_replica():
+    async with replicated() as (primary, replica), bank_on(redis=primary.url, durability="replicated") as bank:
+        await ada(bank, "a").deposit(5)
+        await reactivate(bank)
+
+        with paused(replica), pytest.raises(GrainError, match="replica"):
+            await ada(bank, "a").deposit(5)
+
+        assert await ada(bank, "a").deposit(5) == 5
+
+
+@pytest.mark.thorough
+async def test_an_export_carries_keys_and_their_expiry(tmp_path, valkey, postgres):  # noqa: F811
+    async with bank_on(redis=valkey.url) as old:
+        await ada(old, "a").deposit(5)
+        await exported(redis_place(old.name, valkey.url), tmp_path / "bank.jsonl", old.name)
+
+    await imported(postgres_place(old.name, postgres.dsn), tmp_path / "bank.jsonl")
+
+    async with bank_on(name=old.name, extensions=stores_in(postgres)) as new:
+        assert await ada(new, "a").deposit(5) == 5
+        await new.reminders.pass_time(timedelta(hours=2))
+        assert await ada(new).stored_keys() == 0

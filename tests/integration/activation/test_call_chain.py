@@ -1,0 +1,146 @@
+"""A call that would wait for itself is found also where plain actors pass it on."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from dbgrains import ActorFailedError, ClusterKind, Grain, GrainError, Props
+from tests.integration.support.typed_grains import WORLDS, caller_in
+from tests.support.waiting import until
+
+
+class Asker(Grain):
+    """A typed grain that asks an actor."""
+
+    async def ask(self, actor: str, words: str) -> Any:
+        return await self.context.cluster.request(actor, "actor", words)
+
+    async def quick(self) -> str:
+        return "quick"
+
+    async def on_receive(self, message: Any) -> Any:
+        return await self.context.cluster.request("p", "actor", message)
+
+
+class Actor:
+    """Does what the first word says, with the others."""
+
+    def __init__(self) -> None:
+        self.task: asyncio.Task[Any] | None = None
+        self.go = asyncio.Event()
+
+    async def receive(self, context: Any) -> Any:
+        if not isinstance(context.message, str):
+            return None
+        word, *rest = context.message.split(" ")
+        match word:
+            case "call":
+                return await context.grain(Asker, rest[0]).quick()
+            case "tell":
+                return await context.cluster.request(rest[0], "actor", " ".join(rest[1:]))
+            case "gather":
+                return (await asyncio.gather(context.grain(Asker, rest[0]).quick()))[0]
+            case "continue":  # other messages are handled until there is an answer
+                context.cluster_request_reenter(rest[0], "actor", " ".join(rest[1:]), lambda answer: answer)
+                return None
+            case "begin":  # a call that this turn does not wait for, and a later one does not either
+                self.task = asyncio.create_task(self._later(context, rest[0]))
+                return "begun"
+            case "wait":
+                self.go.set()
+                assert self.task is not None
+                return await self.task
+        return "done"
+
+    async def _later(self, context: Any, asker: str) -> Any:
+        await self.go.wait()
+        return await context.grain(Asker, asker).quick()
+
+
+KINDS = (Asker, ClusterKind("actor", Props.from_producer(Actor)))
+
+
+class Busy:
+    """Stays in a turn until the door is open."""
+
+    def __init__(self, door: asyncio.Event) -> None:
+        self.door = door
+
+    async def receive(self, context: Any) -> Any:
+        match context.message:
+            case "continue":  # its turn goes on after it has asked, and does not wait for the answer
+                context.cluster_request_reenter("q", "busy", "ask p", lambda answer: answer)
+                await self.door.wait()
+            case "pass on":
+                context.send(await context.cluster.get("q", "busy"), "stay", headers=context.headers)
+                return await self.ask(context, "q")
+            case "stay":
+                await self.door.wait()
+            case "ask p":
+                return await self.ask(context, "p")
+            case "say":
+                return "said"
+        return None
+
+    async def ask(self, context: Any, identity: str) -> Any:
+        """Ask somebody who is in a turn, which ends once the question has arrived."""
+        await until(lambda: context.system.workers.waiting_turns == 2)
+        return (await asyncio.gather(context.cluster.request(identity, "busy", "say"), self.open()))[0]
+
+    async def open(self) -> None:
+        self.door.set()
+
+
+@pytest.mark.parametrize("words", ["call a", "gather a", "tell q call a"])
+@pytest.mark.parametrize("world", WORLDS)
+async def test_a_cycle_through_plain_actors_fails_at_once_and_names_the_chain(world: str, words: str):
+    async with caller_in(world, KINDS) as caller:
+        with pytest.raises(GrainError) as caught:
+            await caller.grain(Asker, "a", timeout=30.0).ask("p", words)
+
+    through = "actor/p.str -> actor/q.str" if "q" in words else "actor/p.str"
+    assert f"asker/a.ask -> {through} -> asker/a.quick: " in str(caught.value)
+
+
+@pytest.mark.parametrize("world", WORLDS)
+async def test_an_actor_that_asks_itself_is_told_at_once(world: str):
+    async with caller_in(world, KINDS) as caller:
+        with pytest.raises(ActorFailedError, match=r"CallCycleError: actor/p.str -> actor/q.str -> actor/p.str: "):
+            await caller.request("p", "actor", "tell q tell p done", timeout=30.0)
+
+        assert await caller.request("p", "actor", "done") == "done"
+
+
+async def test_an_actor_that_continues_later_may_be_asked_by_those_whom_it_asks():
+    async with caller_in("alone", KINDS) as caller:
+        assert await caller.request("p", "actor", "continue q tell p done", timeout=30.0) == "done"
+
+
+async def test_a_message_to_a_typed_grain_is_a_part_of_the_chain_too():
+    async with caller_in("alone", KINDS) as caller:
+        with pytest.raises(GrainError, match=r"asker/a.str -> actor/p.str -> asker/a.quick: "):
+            await caller.request("a", "asker", "call a", timeout=30.0)
+
+
+async def test_a_task_of_an_earlier_turn_is_not_taken_for_the_present_one():
+    async with caller_in("alone", KINDS) as caller:
+        assert await caller.request("p", "actor", "begin a") == "begun"
+
+        assert await caller.request("p", "actor", "wait", timeout=30.0) == "quick"
+
+
+async def test_an_actor_that_was_asked_before_may_be_asked_again_by_those_whom_it_asked():
+    async with caller_in("alone", KINDS) as caller:
+        assert await caller.request("p", "actor", "tell q done") == "done"
+        assert await caller.request("q", "actor", "tell p done") == "done"
+        await until(lambda: caller.system.workers.waiting_turns == 0)
+
+
+@pytest.mark.parametrize("words", ["continue", "pass on"])
+async def test_a_question_to_an_actor_that_does_not_wait_for_it_is_answered_after_its_turn(words: str):
+    door = asyncio.Event()
+    async with caller_in("alone", [ClusterKind("busy", Props.from_producer(lambda: Busy(door)))]) as caller:
+        assert await caller.request("p", "busy", words, timeout=30.0) == "said"

@@ -1,0 +1,267 @@
+"""Errors in `tx.connection()` and refused logins: which are outages, and what callers and workflows then see."""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from pathlib import Path
+
+import asyncpg
+import pytest
+
+from dbgrains import (
+    Cluster,
+    ConfigError,
+    Grain,
+    GrainError,
+    SingleNodeIdentityLookup,
+    State,
+    StorageAuthError,
+    WorkflowBlockedError,
+    transaction,
+    workflow,
+)
+from dbgrains.testing.postgres_server import PostgresServer, binaries
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
+
+SLOW = "SELECT pg_sleep(60)"
+faults = []
+
+
+class Mailer(Grain):
+    sent = 0
+
+    async def send(self) -> int:
+        self.sent += 1
+        return self.sent
+
+
+class Ledger(Grain):
+    entries = State(int, default=0)
+
+    @transaction
+    async def add(self, mailer: Mailer | None = None) -> int:
+        if mailer is not None:
+            await mailer.send()
+        self.entries.value += 1
+        async with transaction(self) as tx:
+            connection = await tx.connection()
+            for fault in faults:
+                await fault(connection)
+        return self.entries.value
+
+    async def catch(self) -> str:
+        try:
+            await self.add()
+        except asyncpg.PostgresError:
+            return "caught"
+        return "added"
+
+    @workflow
+    async def post(self, mailer: Mailer | None = None) -> int:
+        return await self.add(mailer)
+
+
+@pytest.fixture(scope="module")
+def server():
+    with PostgresServer() as server:
+        yield server
+
+
+@pytest.fixture
+async def admin(server):
+    connection = await asyncpg.connect(server.dsn)
+    yield connection
+    await connection.close()
+
+
+@pytest.fixture(autouse=True)
+def no_faults():
+    faults.clear()
+
+
+def member(url, **options):
+    return Cluster(
+        f"c{uuid.uuid4().hex}",
+        kinds=[Ledger, Mailer],
+        postgres=url,
+        postgres_options=options,
+        lookup=SingleNodeIdentityLookup(),
+    )
+
+
+@pytest.fixture
+async def cluster(server):
+    async with member(server.dsn, command_timeout=2) as cluster:
+        yield cluster
+
+
+async def status_with(run, text):
+    async with asyncio.timeout(30):
+        while text not in (status := await run.status()).problem:
+            await asyncio.sleep(0.02)
+    return status
+
+
+async def disconnect(connection):
+    await connection.execute("SELECT pg_terminate_backend(pg_backend_pid())")
+
+
+async def disconnect_in_savepoint(connection):
+    async with connection.transaction():
+        await disconnect(connection)
+
+
+async def disconnect_in_task_group(connection):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(disconnect(connection))
+
+
+async def idle_too_long(connection):
+    closed = []
+    connection.add_termination_listener(closed.append)
+    await connection.execute("SET LOCAL idle_in_transaction_session_timeout = 10")
+    await until(lambda: closed)
+    await connection.execute("SELECT 1")
+
+
+async def slow_statement(connection):
+    await connection.fetchval(SLOW)
+
+
+async def slow_cursor(connection):
+    await anext(aiter(connection.cursor(SLOW)))
+
+
+async def violation(connection):
+    await connection.execute("CREATE TEMP TABLE t (n int NOT NULL); INSERT INTO t VALUES (NULL)")
+
+
+async def missing_argument(connection):
+    await connection.fetchval("SELECT $1::int")
+
+
+async def timeout_argument(connection):
+    await connection.fetchval(SLOW, timeout=0.05)
+
+
+async def timeout_block(connection):
+    async with asyncio.timeout(0.05):
+        await connection.execute(SLOW)
+
+
+async def timeout_setting(connection):
+    await connection.execute("SET LOCAL statement_timeout = 200")
+    await connection.execute(SLOW)
+
+
+@pytest.mark.parametrize(
+    "fault", [disconnect, disconnect_in_savepoint, disconnect_in_task_group, idle_too_long, slow_statement, slow_cursor]
+)
+async def test_a_keyed_retry_succeeds_after_an_outage(cluster, fault):
+    ledger = cluster.grain(Ledger, "a", timeout=30, idempotency_key="one")
+    faults.append(fault)
+
+    with pytest.raises(GrainError) as raised:
+        await ledger.add()
+    faults.clear()
+
+    assert (raised.value.type_name, raised.value.retryable) == ("StorageUnavailableError", True)
+    assert [await ledger.add(), await ledger.add()] == [1, 1]
+
+
+@pytest.mark.parametrize(
+    ("fault", "type_name"),
+    [
+        (violation, "NotNullViolationError"),
+        (missing_argument, "InterfaceError"),
+        (timeout_argument, "TimeoutError"),
+        (timeout_block, "TimeoutError"),
+        (timeout_setting, "QueryCanceledError"),
+    ],
+)
+async def test_the_applications_errors_are_results(cluster, fault, type_name):
+    faults.append(fault)
+
+    with pytest.raises(GrainError) as raised:
+        await cluster.grain(Ledger, "a").add()
+
+    assert (raised.value.type_name, raised.value.retryable) == (type_name, False)
+
+
+async def test_the_loss_of_another_connection_is_a_result(cluster, server):
+    other = await asyncpg.connect(server.dsn)
+    faults.append(lambda _: disconnect(other))
+
+    with pytest.raises(GrainError) as raised:
+        await cluster.grain(Ledger, "a").add()
+
+    assert not raised.value.retryable
+
+
+async def test_the_drivers_error_can_be_caught_outside_the_transaction(cluster):
+    faults.append(disconnect)
+
+    assert await cluster.grain(Ledger, "a").catch() == "caught"
+
+
+async def test_a_run_waits_and_shows_why(cluster):
+    faults.append(slow_statement)
+    run = await cluster.grain(Ledger, "a").post.start()
+
+    status = await status_with(run, "command_timeout")
+    faults.clear()
+
+    assert (status.state, await run.result()) == ("running", 1)
+
+
+async def test_an_outage_after_an_effect_blocks_the_run_until_a_retry(cluster):
+    mailer = cluster.grain(Mailer, "m")
+    faults.append(disconnect)
+    run = await cluster.grain(Ledger, "a").post.start(mailer)
+
+    with pytest.raises(WorkflowBlockedError, match="may have taken effect"):
+        await run.result()
+    assert await mailer.send() == 2
+    faults.clear()
+    await run.retry()
+
+    assert await run.result() == 1
+
+
+@pytest.mark.thorough
+async def test_a_refused_login_is_an_outage_only_after_startup(server, admin):
+    await admin.execute("CREATE ROLE shop SUPERUSER LOGIN PASSWORD 'old'")
+    rules = Path(await admin.fetchval("SHOW hba_file"))
+    rules.write_text(f"local all shop md5\n{rules.read_text()}")
+    await admin.execute("SELECT pg_reload_conf()")
+    url, passwords = server.dsn.replace("postgres@", "shop@"), ["old"]
+    options = {"password": lambda: passwords[-1]}
+
+    async with member(url, **options) as cluster:
+        await cluster.grain(Ledger, "a", timeout=30).add()
+        ledger = cluster.grain(Ledger, "a", timeout=30, idempotency_key="one")
+        await admin.execute("ALTER ROLE shop PASSWORD 'new'")
+        await admin.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'shop'")
+        while await admin.fetchval("SELECT count(*) FROM pg_stat_activity WHERE usename = 'shop'"):
+            await asyncio.sleep(0.02)
+        reason = ""
+        while "password authentication failed" not in reason:  # the connections that were cut may fail first
+            with pytest.raises(GrainError, match="StorageUnavailableError") as raised:
+                await ledger.add()
+            reason = str(raised.value)
+        passwords.append("new")
+
+        assert await ledger.add() == 2
+    async with Cluster("with-member-list", postgres=url, postgres_options=options) as cluster:
+        assert len(cluster.members) == 1
+    with pytest.raises(StorageAuthError):
+        await member(url, password="old").start_member()
+
+
+@pytest.mark.parametrize("options", ["password=x", {"pasword": "x"}, {"max_size": 3}, {"command_timeout": 0}])
+def test_invalid_options_are_rejected(options):
+    with pytest.raises(ConfigError, match="postgres_options"):
+        Cluster("shop", postgres="postgresql:///shop", postgres_options=options)

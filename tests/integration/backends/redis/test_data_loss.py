@@ -1,0 +1,112 @@
+"""Which changes of a server's replication id are a break of its history: only those with which data may be missing."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import shutil
+import subprocess
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from dbgrains.backends.redis.identity import RedisIdentityStorage
+from dbgrains.lookups.db.storage import Claimed, LeaseReply
+from dbgrains.testing.redis_server import RedisServer
+from tests.integration.support.redis_storage import once_available, storage_on
+from tests.support.redis_servers import ALL_SERVERS, promote
+from tests.support.waiting import until
+
+HISTORY, LEASES = "{dg:shop:0}:M", "{dg:shop:0}:L"
+HOUR_US = 3_600_000_000
+
+
+class Scene:
+    """A server, a storage on it, and the member that joined there."""
+
+    def __init__(self, server: RedisServer, storage: RedisIdentityStorage) -> None:
+        self.server = server
+        self.storage = storage
+
+    @property
+    def replication_id(self) -> str:
+        found = re.search(r"master_replid:(\w+)", self.server.reply_to("INFO", "replication"))
+        assert found is not None
+        return found[1]
+
+    async def renew(self) -> LeaseReply:
+        return await self.storage.renew(0, "a", "n", token_seen=0, generation=0, more=False)
+
+    async def goes_on(self, generation: int) -> bool:
+        """Whether this is the history that it was, with everything open."""
+        reply = await self.renew()
+        [claimed] = await self.storage.claim(0, "a", "n", [("k/a", 1)], generation=reply.generation)
+        return reply.generation == generation and isinstance(claimed, Claimed)
+
+
+@pytest.fixture(params=ALL_SERVERS)
+async def scene(request: pytest.FixtureRequest) -> AsyncIterator[Scene]:
+    async with request.param() as server, storage_on(server) as storage:
+        yield Scene(server, storage)
+
+
+async def test_a_first_replica_that_comes_and_goes_breaks_no_history(scene: Scene):
+    generation, alone = (await scene.renew()).generation, scene.replication_id
+    scene.server.reply_to("CONFIG", "SET", "repl-backlog-ttl", "1")
+
+    async with type(scene.server)(options={"replicaof": f"127.0.0.1 {scene.server.port}"}):  # type: ignore[call-arg]
+        await until(lambda: scene.replication_id != alone)
+        watched = scene.replication_id
+        assert await scene.goes_on(generation)
+    await until(lambda: scene.replication_id not in (alone, watched))
+
+    assert await scene.goes_on(generation)
+
+
+async def test_a_backup_breaks_no_history(scene: Scene, tmp_path: Path):
+    if (redis_cli := shutil.which("redis-cli")) is None:
+        pytest.skip("redis-cli is not on PATH")
+    generation, alone = (await scene.renew()).generation, scene.replication_id
+    scene.server.reply_to("CONFIG", "SET", "repl-diskless-sync-delay", "0")
+
+    command = (redis_cli, "-p", str(scene.server.port), "--rdb", str(tmp_path / "dump.rdb"))
+    await asyncio.to_thread(subprocess.run, command, check=True, capture_output=True, timeout=30)
+
+    assert scene.replication_id != alone
+    assert await scene.goes_on(generation)
+
+
+async def test_a_promotion_breaks_it_although_the_process_is_the_same(scene: Scene):
+    generation = (await scene.renew()).generation
+    promote(scene.server)
+
+    assert not await scene.goes_on(generation)
+
+
+async def test_a_restart_breaks_it_although_nothing_was_lost(scene: Scene):
+    """From 7.0 on the server even remembers its id of before, as it does after a promotion."""
+    generation = (await scene.renew()).generation
+    scene.server.reply_to("CONFIG", "SET", "save", "3600 1")
+    await asyncio.to_thread(scene.server.restart)
+
+    assert scene.server.reply_to("EXISTS", HISTORY) == 1
+    assert (await once_available(scene.renew)).generation > generation
+
+
+async def test_a_history_that_older_members_wrote_goes_on_too(scene: Scene):
+    generation, alone = (await scene.renew()).generation, scene.replication_id
+    scene.server.reply_to("HDEL", HISTORY, "run")
+    assert await scene.goes_on(generation)
+
+    async with type(scene.server)(options={"replicaof": f"127.0.0.1 {scene.server.port}"}):  # type: ignore[call-arg]
+        await until(lambda: scene.replication_id != alone)
+
+        assert await scene.goes_on(generation)
+
+
+async def test_an_id_that_older_members_saw_elsewhere_is_a_break(scene: Scene):
+    generation = (await scene.renew()).generation
+    scene.server.reply_to("HSET", HISTORY, "rid", "f" * 40)
+
+    assert not await scene.goes_on(generation)

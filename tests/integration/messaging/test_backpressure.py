@@ -1,0 +1,106 @@
+"""Many more calls at once than the queues hold: they wait, arrive in order, and hear at the end why they did not."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator
+from typing import Any, ClassVar
+
+import pytest
+
+from dbgrains import Cluster, ClusterConfig, Grain, Outcome, QueueTimeoutError, oneway
+from dbgrains.testing.cluster_fixture import cluster_of
+from tests.integration.support.clusters import LEASE, WORLDS, AloneSite
+from tests.support.waiting import until
+
+COUNT = 600
+
+
+class Ledger(Grain):
+    """Writes entries, one after another. `door` holds the first one up."""
+
+    door = asyncio.Event()
+    latest: ClassVar[Any]
+
+    def __init__(self) -> None:
+        Ledger.latest = self
+        self.entries: list[int] = []
+
+    async def add(self, entry: int) -> int:
+        await self.door.wait()
+        self.entries.append(entry)
+        return len(self.entries)
+
+    @oneway
+    async def note(self, entry: int) -> None:
+        await self.door.wait()
+        self.entries.append(entry)
+
+    async def all(self) -> list[int]:
+        return self.entries
+
+    async def size(self, page: bytes) -> int:
+        await asyncio.sleep(0)
+        return len(page)
+
+
+@pytest.fixture(params=WORLDS)
+async def caller(request: pytest.FixtureRequest) -> AsyncIterator[Cluster]:
+    """The caller of ledgers whose mailboxes have little room."""
+    Ledger.door = asyncio.Event()
+    world = request.param
+    async with cluster_of(
+        1 if world == "alone" else 2,
+        kinds=[Ledger.kind(mailbox_count_max=5)],
+        client=world == "client",
+        site=AloneSite() if world == "alone" else None,
+        config=ClusterConfig(lease=LEASE, parked_requests_max=5),
+    ) as fixture:
+        yield fixture.client if world == "client" else fixture.members[0]
+
+
+async def test_all_calls_to_one_grain_run_in_their_order(caller: Cluster):
+    Ledger.door.set()
+    ledger = caller.grain(Ledger, "a", timeout=30)
+
+    for _ in ("cold", "warm"):
+        await asyncio.gather(*(ledger.add(number) for number in range(COUNT)))
+
+    assert await ledger.all() == [*range(COUNT)] * 2
+
+
+async def test_all_first_calls_to_many_grains_are_answered(caller: Cluster):
+    Ledger.door.set()
+    calls = [caller.grain(Ledger, str(number), timeout=30).add(number) for number in range(COUNT)]
+
+    assert await asyncio.gather(*calls) == [1] * COUNT
+
+
+async def test_a_call_that_finds_no_room_in_its_time_hears_which_queue_was_full(caller: Cluster):
+    await caller.grain(Ledger, "a").all()
+    ledger = caller.grain(Ledger, "a", timeout=1)
+
+    answers = await asyncio.gather(*(ledger.add(number) for number in range(20)), return_exceptions=True)
+    # On another member the time of a call is over later than for its caller, by as long as the call was on its way.
+    await until(lambda: not Ledger.latest.context.box)
+    Ledger.door.set()
+
+    late = [answer for answer in answers if isinstance(answer, QueueTimeoutError)]
+    assert len(late) >= 14, Counter(map(repr, answers))
+    assert all(error.outcome is Outcome.NOT_STARTED and 0.5 < error.waited_s < 1.1 for error in late)
+    assert "ledger/a.add: the mailbox of grain ledger/a was full (5 messages) for the " in str(late[0])
+    assert await caller.grain(Ledger, "a").all() in ([0], [])
+
+
+async def test_one_way_calls_are_held_back_until_the_mailbox_has_room(caller: Cluster):
+    ledger = caller.grain(Ledger, "a", timeout=30)
+    await ledger.all()
+    calls = [asyncio.create_task(ledger.note(number)) for number in range(COUNT)]
+    await asyncio.sleep(0.2)
+    assert sum(call.done() for call in calls) < 10
+
+    Ledger.door.set()
+    await asyncio.gather(*calls)
+
+    assert await ledger.all() == list(range(COUNT))

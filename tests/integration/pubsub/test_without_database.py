@@ -1,0 +1,260 @@
+"""Topics of members that have no database: each keeps the subscribers of its own topics in memory."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from urllib.parse import urlsplit
+
+import pydantic
+import pytest
+
+from dbgrains import (
+    PID,
+    BatchingProducerConfig,
+    Cluster,
+    ClusterConfig,
+    ConfigError,
+    Grain,
+    MemorySubscriberStore,
+    PartitionIdentityLookup,
+    Props,
+    PublishingErrorDecision,
+    RequestError,
+    State,
+    Topics,
+    TopicsConfig,
+    atomic,
+)
+from dbgrains.pubsub.subscription import TopicSubscription
+from dbgrains.testing.cluster_fixture import cluster_of
+from dbgrains.testing.fake_consul import FakeConsul
+from tests.conformance.support.consul_site import ConsulSite
+from tests.integration.support.clusters import LEASE
+from tests.support.topics import MESSAGES, Chat, Collector
+from tests.support.waiting import until
+
+TOPICS = [f"t{number}" for number in range(8)]
+
+
+async def test_actors_are_subscribed_again_when_the_member_with_their_topic_has_left():
+    config, stores = TopicsConfig(refresh_interval_s=0.2), [MemorySubscriberStore() for _ in range(3)]
+    for _ in range(50):
+        await stores[2].open("an old topic of the member that leaves")
+    unused = iter(stores)
+    async with (
+        FakeConsul() as consul,
+        cluster_of(
+            site=ConsulSite(consul.url, lookup=PartitionIdentityLookup),
+            messages=MESSAGES,
+            config=ClusterConfig(lease=LEASE),
+            extensions=lambda: [Topics(next(unused), config)],
+        ) as cluster,
+    ):
+        here, there, leaving = cluster.members
+        collectors = {topic: Collector() for topic in TOPICS}
+        for topic, collector in collectors.items():
+            await here.subscribe(topic, collector)
+
+        async def all_get(message: Chat) -> bool:
+            for topic in TOPICS:
+                try:
+                    await there.publisher().publish(topic, message)
+                except RequestError:  # the topic moves
+                    return False
+            return all(message in collector.messages for collector in collectors.values())
+
+        await until(lambda: all_get(Chat("before")))
+        await cluster.leave(leaving)
+
+        await until(lambda: all_get(Chat("after")))
+
+
+async def test_an_actor_gets_nothing_of_the_topics_of_the_one_that_had_its_id_in_an_earlier_process():
+    store, got = MemorySubscriberStore(), []
+
+    async def page_of_eve(context) -> None:
+        got.append(context.message)
+
+    left_by_a_killed_process = TopicSubscription(PID("local", "topic-handler-$1"))
+    await store.start("shop")
+    opened = await store.open("inbox/ada")
+    await store.change("inbox/ada", opened.epoch, [left_by_a_killed_process], [])
+    async with Cluster("shop", extensions=[Topics(store)]) as cluster:
+        assert await cluster.subscribe("inbox/eve", page_of_eve) == left_by_a_killed_process.subscriber
+        result = await cluster.publisher().publish("inbox/ada", "for ada only", wait_for="delivered")
+
+    assert (result.subscribers, got) == (0, [])
+
+
+@pytest.mark.parametrize("name", ["page", "page$1"])
+async def test_the_next_actor_with_a_name_has_only_its_own_subscriptions_and_its_own_start(name):
+    def page(got: list) -> Props:
+        return Props.from_function(lambda context: got.append(context.message), messages_only=True)
+
+    first, second = [], []
+    async with Cluster("shop", extensions=[Topics(keep={"orders": timedelta(days=1)})]) as cluster:
+        root, publish = cluster.system.root, partial(cluster.publisher().publish, wait_for="delivered")
+        pid = root.spawn_named(page(first), name)
+        for topic in ("orders", "inbox/ada"):
+            await cluster.subscribe(topic, pid)
+        await publish("orders", "tea")
+        await root.stop_and_wait(pid)
+
+        await cluster.subscribe("orders", root.spawn_named(page(second), name), start="first")
+        await publish("inbox/ada", "for ada only")
+        await publish("orders", "milk")
+
+    assert (first, second) == (["tea"], ["tea", "milk"])
+
+
+@pytest.mark.parametrize(
+    "message", ["tea", b"tea", {"id": 7}, urlsplit("a:b"), pydantic.create_model("Order", id=(int, 7))()], ids=repr
+)
+async def test_one_message_in_the_place_of_a_batch_is_refused_and_not_taken_apart(message):
+    async with Cluster("shop", extensions=[Topics()]) as cluster:
+        with pytest.raises(ConfigError, match="expected a list of messages"):
+            await cluster.publisher().publish_batch("orders", message)
+
+
+async def test_a_method_that_reads_a_topic_ends_when_its_caller_has_given_up():
+    class Inbox(Grain):
+        async def on_started(self) -> None:
+            self.mail = self.context.cluster.messages("mail", start="first")
+
+        async def wait_for_mail(self) -> str:
+            return (await anext(self.mail)).value
+
+        async def ping(self) -> str:
+            return "pong"
+
+    async with Cluster("shop", kinds=[Inbox], extensions=[Topics(keep={"mail": timedelta(days=1)})]) as cluster:
+        with pytest.raises(RequestError):
+            await cluster.grain(Inbox, "ada", timeout=0.2).wait_for_mail()
+
+        assert await cluster.grain(Inbox, "ada", timeout=10.0).ping() == "pong"
+        await cluster.publisher().publish("mail", "hello")
+        assert await cluster.grain(Inbox, "ada").wait_for_mail() == "hello"
+
+
+async def test_a_task_that_follows_a_topic_goes_on_when_the_caller_of_its_turn_has_given_up():
+    got, may_end = [], asyncio.Event()
+
+    class Follower(Grain):
+        async def begin(self) -> None:
+            self.task = asyncio.create_task(self._follow())
+            await may_end.wait()
+
+        async def _follow(self) -> None:
+            got.append((await anext(self.context.cluster.messages("mail", start="first"))).value)
+
+    async with Cluster("shop", kinds=[Follower], extensions=[Topics(keep={"mail": timedelta(days=1)})]) as cluster:
+        with pytest.raises(RequestError):
+            await cluster.grain(Follower, "ada", timeout=0.2).begin()
+        await cluster.publisher().publish("mail", "hello")
+        may_end.set()
+
+        await until(lambda: got == ["hello"])
+
+
+async def test_on_error_of_a_producer_may_save_after_the_step_that_made_it_has_failed():
+    class Feed(Grain):
+        errors = State(int, default=0)
+
+        async def send(self) -> int:
+            async def count(*_) -> PublishingErrorDecision:
+                await self.errors.save(1)
+                return PublishingErrorDecision.FAIL_BATCH_AND_CONTINUE
+
+            config = BatchingProducerConfig(wait_for="delivered", on_error=count)
+            with suppress(ValueError):
+                async with atomic(self):
+                    producer = self.context.cluster.batching_producer("news", config)
+                    raise ValueError("no stock")
+            async with producer:
+                await asyncio.gather(producer.produce("offer"), return_exceptions=True)
+            return self.errors.value
+
+    async def fail(context) -> None:
+        raise ValueError("no mail server")
+
+    async with Cluster("shop", kinds=[Feed]) as cluster:
+        await cluster.subscribe("news", fail)
+
+        assert await cluster.grain(Feed, "one").send() == 1
+
+
+async def test_an_atomic_receiver_goes_on_with_a_message_in_a_callback_although_another_topic_came_between():
+    async def priced(order: str) -> int:
+        await both_came.wait()
+        return len(order)
+
+    class Till(Grain):
+        total = State(int, default=0)
+
+        @atomic
+        async def on_receive(self, message):
+            if isinstance(message, int):
+                return await self.total.save(self.total.value + message)
+            came.append(message)
+            if len(came) == 2:
+                both_came.set()
+            return self.context.reenter_after(priced(message), lambda price: self.on_receive(price.result()))
+
+        async def sum(self) -> int:
+            return self.total.value
+
+    came, both_came = [], asyncio.Event()
+    async with Cluster("shop", kinds=[Till], extensions=[Topics(keep={"*": timedelta(days=1)})]) as cluster:
+        till, publish = cluster.grain(Till, "one"), partial(cluster.publisher().publish, wait_for="delivered")
+        for topic in ("north", "south"):
+            await cluster.subscribe(topic, till, guarantee="at_least_once")
+
+        await asyncio.gather(publish("north", "tea"), publish("south", "milk"))
+
+        assert await till.sum() == 7
+
+
+async def test_a_part_that_a_callback_attempts_again_counts_once_although_another_topic_came_between():
+    fails, other_came = {"order", "mail"}, asyncio.Event()
+
+    class Book(Grain):
+        lines = State(list[str], default=[])
+
+        @atomic
+        async def on_receive(self, message):
+            if message in fails:
+                fails.remove(message)
+                raise ConnectionError("once")
+            await self.lines.save([*self.lines.value, message])
+            other_came.set()
+
+        async def read(self) -> list[str]:
+            return self.lines.value
+
+    class PatientBook(Book):
+        async def on_receive(self, message):
+            step = super().on_receive
+
+            async def again(_):
+                await step(message)
+                fails.remove("mail")
+                raise ConnectionError("no mail was sent")
+
+            try:
+                await step(message)
+            except ConnectionError:
+                self.context.reenter_after(other_came.wait(), again)
+
+    async with Cluster("shop", kinds=[PatientBook], extensions=[Topics(keep={"*": timedelta(days=1)})]) as cluster:
+        book, publish = cluster.grain(PatientBook, "one"), partial(cluster.publisher().publish, wait_for="delivered")
+        for topic in ("north", "south"):
+            await cluster.subscribe(topic, book, guarantee="at_least_once")
+
+        ordering = asyncio.create_task(publish("north", "order"))
+        await until(lambda: "order" not in fails)
+        await asyncio.gather(ordering, publish("south", "other"))
+
+        assert (await book.read(), fails) == (["other", "order"], set())

@@ -1,0 +1,571 @@
+"""No value arrives changed in silence: it is the same, or refused, or warned of, or changed as the docs say."""
+
+import dataclasses
+import datetime
+import enum
+from collections import OrderedDict, deque
+from typing import Annotated, Any, Generic, TypeVar
+
+import pytest
+from pydantic import (
+    AwareDatetime,
+    Base64Bytes,
+    BaseModel,
+    BeforeValidator,
+    Field,
+    PlainSerializer,
+    RootModel,
+    SecretStr,
+    SkipValidation,
+    field_validator,
+    model_validator,
+)
+from pydantic.alias_generators import to_camel
+from structlog.testing import capture_logs
+
+from dbgrains import DbgrainsError, Grain, State
+from dbgrains.json_api.method import to_json
+from dbgrains.serialization import large_values
+from dbgrains.serialization.codec import AnnotationCodec
+from dbgrains.serialization.message_copy import copied
+from dbgrains.serialization.plain import as_shown
+from dbgrains.testing.cluster_fixture import cluster_of
+from tests.support import sample_values as zoo
+from tests.support.serialization import model_as_json, model_from_json, reset_warnings
+
+T = TypeVar("T")
+
+CASES = {"same": zoo.SAME, "refused": zoo.REFUSED, "warned": zoo.WARNED, "documented": zoo.DOCUMENTED}
+
+ALLOWED = {"same": {"same"}, "refused": {"refused"}, "warned": {"warned"}, "documented": {"same", "changed"}}
+
+EXCEPTIONS = {
+    ("Based", "state"): {"refused"},
+    ("Amount", "state"): {"refused"},
+    ("Midnight", "message"): {"same"},
+}
+
+NO_MESSAGES = (zoo.Bill, zoo.Node, zoo.Price, zoo.Receipt, zoo.TaxedPages, zoo.Settings, zoo.Session, zoo.Fee)
+"""Classes with fields that only the methods of grains take."""
+
+
+def described(value: Any) -> Any:
+    """All that a program can see of a value. Made without the comparison that is tested."""
+    if isinstance(value, BaseModel):
+        names = type(value).model_fields
+        content = [described(getattr(value, name)) for name in names], value.model_extra, value.model_fields_set
+    elif dataclasses.is_dataclass(value):
+        content = [described(getattr(value, field.name)) for field in dataclasses.fields(value)]
+    elif isinstance(value, list | tuple | deque | dict):
+        items = value.items() if isinstance(value, dict) else value
+        content = list(map(described, items)), getattr(value, "__dict__", None)
+    elif isinstance(value, SecretStr):
+        content = value.get_secret_value()
+    elif isinstance(value, datetime.datetime):
+        content = value.isoformat()
+    else:
+        content = repr(value) if isinstance(value, float) else value
+    return type(value), content
+
+
+def keeper(number: int, value: Any, got: list[Any]) -> Any:
+    async def take(self, value):
+        got.append(value)
+
+    async def give(self):
+        return value
+
+    async def save(self) -> None:
+        await self.kept.save(value)
+        self.context.deactivate()
+
+    async def look(self) -> None:
+        got.append(self.kept.value)
+
+    async def on_receive(self, message):
+        got.append(message)
+        return True
+
+    take.__annotations__, give.__annotations__ = {"value": type(value), "return": None}, {"return": type(value)}
+    methods = {method.__name__: method for method in (take, give, save, look, on_receive)}
+    return type(f"Keeper{number}", (Grain,), methods | {"kept": State(type(value), default=None)})
+
+
+@pytest.mark.thorough
+async def test_no_value_arrives_changed_in_silence(monkeypatch: pytest.MonkeyPatch):
+    got: list[Any] = []
+    values = [(expected, value) for expected, some in CASES.items() for value in some]
+    kinds = [keeper(number, value, got) for number, (_, value) in enumerate(values)]
+    messages = {type(value) for _, value in values} - set(NO_MESSAGES)
+
+    async def argument(kind, value):
+        await cluster.client.grain(kind, "a").take(value)
+        return got.pop()
+
+    async def result(kind, _):
+        return await cluster.client.grain(kind, "a").give()
+
+    async def message(kind, value):
+        await cluster.client.request("a", kind.contract().kind, value)
+        return got.pop()
+
+    async def large_value(_, value):
+        codec = AnnotationCodec(type(value))
+        payload = codec.pack(value)
+        with monkeypatch.context() as patch:
+            patch.setattr(large_values, "PART_BYTES", 0)
+            return await codec.decode_in_parts(payload) if codec.has_parts else codec.decode(payload)
+
+    async def state(kind, _):
+        await cluster.members[0].grain(kind, "a").save()
+        await cluster.members[0].grain(kind, "a").look()
+        return got.pop()
+
+    async def outcome(way, kind, value) -> str:
+        reset_warnings()
+        with capture_logs() as logs:
+            try:
+                is_same = described(await way(kind, value)) == described(value)
+            except (DbgrainsError, ValueError) as error:
+                return "refused" if "would" in str(error) else str(error)
+        if any("does not round-trip" in one["event"] for one in logs):
+            return "warned for nothing" if is_same else "warned"
+        return "same" if is_same else "changed"
+
+    wrong = []
+    async with cluster_of(1, kinds=kinds, messages=list(messages), client=True) as cluster:
+        for kind, (expected, value) in zip(kinds, values, strict=True):
+            for way in (argument, result, message, large_value, state):
+                if way is message and type(value) not in messages:
+                    continue
+                allowed = EXCEPTIONS.get((type(value).__name__, way.__name__), ALLOWED[expected])
+                if way is state and expected == "documented":
+                    allowed = allowed | {"refused", "warned"}
+                if (found := await outcome(way, kind, value)) not in allowed:
+                    wrong.append(f"{type(value).__name__} as {way.__name__}: {found}")
+
+    assert not wrong, "\n".join(wrong)
+
+
+def test_models_within_each_other_are_not_tried_in_all_combinations():
+    checks = []
+
+    class Link(zoo.Login):
+        before: "Link | None" = None
+
+        def model_post_init(self, _):
+            checks.append(1)
+
+    chain = None
+    for _ in range(12):
+        chain = Link(password="s3", before=chain)
+    codec = AnnotationCodec(Link)
+
+    came = codec.decode(codec.pack(chain))
+
+    assert came == chain
+    assert len(checks) < 2**11
+
+
+@pytest.mark.parametrize(
+    ("value", "left_out"),
+    [
+        (zoo.Patient(ssn="123-45"), []),
+        (zoo.Patient(ssn="123-45", pin="77"), [["pin"]]),
+        (zoo.Insured(ssn="123-45", age=40), [["age"]]),
+    ],
+)
+def test_a_serializer_that_encrypts_is_kept_and_one_that_is_left_out_is_logged_once(value, left_out):
+    reset_warnings()
+    codec = AnnotationCodec(type(value), is_stored=True, writes_defaults=True)
+
+    with capture_logs() as logs:
+        payloads = [codec.pack(value), codec.pack(value), model_as_json(value)]
+
+    assert not any(b"123-45" in payload for payload in payloads)
+    assert dict(codec.decode(payloads[0])) == dict(value)
+    assert [one["fields"] for one in logs if "without their serializer" in one["event"]] == left_out
+
+
+class Number(BaseModel):
+    number: str
+
+
+class MaskedNumber(zoo.Card, Number):
+    pass
+
+
+def for_grains_and_web(annotation: Any, value: Any) -> tuple[Any, bytes]:
+    codec = AnnotationCodec(annotation, hides=True)
+    payload = codec.pack(value)
+    return codec.decode(payload), to_json(as_shown(codec.decode, payload))
+
+
+def test_web_clients_do_not_see_what_a_subclass_of_the_result_masks():
+    card = MaskedNumber(number="4111111111111234", tags="a")
+
+    assert for_grains_and_web(list[Number], [card])[1] == b'[{"number":"****1234"}]'
+    assert for_grains_and_web(MaskedNumber, card) == (card, b'{"number":"****1234","tags":"a"}')
+
+
+def test_models_in_extras_arrive_with_their_fields_and_web_clients_see_no_secrets():
+    came, shown = for_grains_and_web(zoo.Envelope[int], zoo.Envelope[int](content=1, more=zoo.PASSWORD))
+
+    assert came.more == {"kind": "password", "secret": "s3", "note": "n", "tries": None}
+    assert shown == b'{"content":1,"more":{"kind":"password","secret":"**********","tries":null}}'
+
+
+def test_secrets_of_a_subclass_do_not_become_extras_of_its_base_that_web_clients_see():
+    class Public(BaseModel, extra="allow"):
+        name: str
+
+    class Stored(Public):
+        password: SecretStr
+        salt: str = Field(exclude=True)
+        age: int
+
+    came, shown = for_grains_and_web(Public, Stored(name="ada", password="s3", salt="x", age=36, more=1))
+
+    assert came.model_extra == {"age": 36, "more": 1}
+    assert shown == b'{"name":"ada","more":1}'
+
+
+def test_extras_with_a_type_arrive_as_they_were():
+    class Passwords(BaseModel, extra="allow"):
+        __pydantic_extra__: dict[str, zoo.Password]
+
+    came, _ = for_grains_and_web(Passwords, Passwords(first=zoo.PASSWORD))
+
+    assert came.first.model_dump() == zoo.PASSWORD.model_dump()
+
+
+async def test_a_subclass_keeps_the_values_of_fields_that_it_gives_other_defaults_or_aliases():
+    class Account(BaseModel, extra="forbid"):
+        user_name: str = ""
+        role: str = "member"
+
+    class Guest(Account, alias_generator=to_camel):
+        role: str = "guest"
+        visits: int = 0
+
+    class Door(Grain):
+        async def enter(self, account: Account) -> str:
+            return f"{account.user_name} {account.role}"
+
+    async with cluster_of(1, kinds=[Door]) as cluster:
+        assert await cluster.members[0].grain(Door, "a").enter(Guest(userName="bob")) == "bob guest"
+
+
+def test_a_subclass_with_other_aliases_keeps_its_values_in_a_message():
+    class Limits(BaseModel):
+        items_max: int = 10
+
+    class Asked(Limits, alias_generator=to_camel):
+        reason: str = ""
+
+    class Changed(BaseModel):
+        limits: Limits
+
+    asked = Asked(itemsMax=3)
+
+    assert model_from_json(Changed, model_as_json(Changed(limits=asked))).limits == Limits(items_max=3)
+    assert for_grains_and_web(Limits, asked)[0] == Limits(items_max=3)
+
+
+@pytest.mark.parametrize("annotation", [zoo.Envelope, zoo.Envelope[Any]])
+def test_web_clients_see_no_secrets_in_a_generic_model_whose_annotation_leaves_its_parameter_open(annotation):
+    came, shown = for_grains_and_web(annotation, zoo.Envelope[zoo.Password](content=zoo.PASSWORD))
+
+    assert came.content["secret"] == "s3"
+    assert shown == b'{"content":{"kind":"password","secret":"**********","tries":null}}'
+
+
+def test_a_generic_model_that_is_made_without_parameters_arrives_as_one_with_those_of_the_annotation():
+    class Change(BaseModel):
+        at: datetime.datetime
+        email: str | None = None
+        secret: SecretStr
+
+    change = Change(at="2026-01-02T01:00:00+09:00", secret="s3")
+    sent = zoo.Envelope(content=change)
+
+    came, shown = for_grains_and_web(zoo.Envelope[Change], sent)
+
+    assert came.content.model_fields_set == {"at", "secret"}
+    assert came.content.secret.get_secret_value() == "s3"
+    assert shown == b'{"content":{"at":"2026-01-02T01:00:00+09:00","email":null,"secret":"**********"}}'
+    assert type(sent) is zoo.Envelope
+    assert b"s3" not in for_grains_and_web(zoo.Envelope[dict], sent)[1]
+
+
+def test_a_generic_model_without_parameters_is_written_for_those_of_the_annotation_that_fit_it():
+    class Change(BaseModel):
+        at: datetime.datetime
+        email: str | None = None
+
+    change = Change(at="2026-01-02T01:00:00+09:00")
+    contents = [change, change.at, 1, "a"]
+    annotation = tuple[tuple(zoo.Envelope[type(content)] for content in contents)]
+
+    came, _ = for_grains_and_web(annotation, tuple(zoo.Envelope(content=content) for content in contents))
+
+    assert described([one.content for one in came]) == described(contents)
+
+
+def test_a_serializer_that_encrypts_is_kept_within_lists_and_beside_none():
+    sealed = Annotated[
+        str,
+        PlainSerializer(lambda text: f"sealed {text[::-1]}"),
+        BeforeValidator(lambda text: text[:6:-1] if text.startswith("sealed ") else text),
+    ]
+
+    class Person(BaseModel):
+        number: sealed | None
+        earlier: list[sealed]
+
+    person, codec = (
+        Person(number="1234", earlier=["1234"]),
+        AnnotationCodec(Person, is_stored=True, writes_defaults=True),
+    )
+
+    assert b"1234" not in codec.pack(person)
+    assert codec.decode(codec.pack(person)) == person
+
+
+def test_a_model_whose_validator_chooses_the_subclass_arrives_with_the_fields_of_that():
+    class Payment(BaseModel):
+        fee_cents: int = 0
+
+        @model_validator(mode="wrap")
+        @classmethod
+        def choose(cls, plain, read):
+            return Card.model_validate(plain) if cls is Payment and isinstance(plain, dict) else read(plain)
+
+    class Card(Payment, alias_generator=to_camel):
+        cents: int = 0
+
+    assert for_grains_and_web(Payment, Card(feeCents=3, cents=500))[0] == Card(feeCents=3, cents=500)
+
+
+def test_a_validator_that_chooses_the_subclass_sees_the_defaults_of_that():
+    class Payment(BaseModel):
+        kind: str = "cash"
+
+        @model_validator(mode="wrap")
+        @classmethod
+        def choose(cls, plain, read):
+            is_card = cls is Payment and isinstance(plain, dict) and plain.get("kind") == "card"
+            return Card.model_validate(plain) if is_card else read(plain)
+
+    class Card(Payment):
+        kind: str = "card"
+        cents: int
+
+    assert described(for_grains_and_web(Payment, Card(cents=500))[0]) == described(Card(cents=500))
+
+
+def test_web_clients_do_not_see_what_the_parameter_of_a_generic_result_masks():
+    masked = Annotated[str, PlainSerializer(lambda _: "****"), BeforeValidator(str)]
+
+    assert for_grains_and_web(zoo.Envelope, zoo.Envelope[masked](content="1234"))[1] == b'{"content":"****"}'
+
+
+def test_a_generic_model_within_itself_keeps_its_secrets():
+    class Tree(BaseModel, Generic[T]):
+        content: T
+        branches: "list[Tree[T]]" = []
+
+    cls = Tree[zoo.Password]
+    tree = cls(content=zoo.PASSWORD, branches=[cls(content=zoo.PASSWORD)])
+
+    came, shown = for_grains_and_web(cls, tree)
+
+    assert described(came) == described(tree)
+    assert b"s3" not in shown
+
+
+def test_a_serializer_beside_none_does_not_round_under_any():
+    class Price(BaseModel):
+        amount: Annotated[float, PlainSerializer(lambda amount: round(amount, 2)), BeforeValidator(float)] | None
+
+    assert for_grains_and_web(Any, Price(amount=1.2345))[0] == {"amount": 1.2345}
+
+
+def test_a_copy_keeps_the_order_of_a_cache_and_members_that_are_tuples():
+    class Cache(OrderedDict):
+        def __setitem__(self, key, value):
+            super().__setitem__(key, value)
+            self.move_to_end(key)
+
+    class Corner(zoo.Point, enum.Enum):
+        TOP = (0, 0)
+
+    cache = Cache(a=[1], b=[2], c=[Corner.TOP])
+
+    came = copied(cache)
+
+    assert came == cache
+    assert came["c"] is not cache["c"]
+    assert came["c"][0] is Corner.TOP
+
+
+class Friend(Grain):
+    async def ping(self) -> None: ...
+
+
+class Invitation(BaseModel):
+    friend: Friend
+    text: zoo.Stripped
+
+
+async def test_a_reference_to_a_grain_is_not_taken_for_a_change():
+    async with cluster_of(1, kinds=[Friend]) as cluster:
+        invitation = Invitation(friend=cluster.members[0].grain(Friend, "a"), text="come")
+
+        with capture_logs() as logs:
+            AnnotationCodec(Invitation).pack(invitation)
+
+    assert logs == []
+
+
+class Logged(BaseModel):
+    fee_cents: int = 0
+    more: Any = None
+
+    @model_validator(mode="wrap")
+    @classmethod
+    def log(cls, plain, read):
+        return read(plain)
+
+
+def test_a_subclass_is_written_for_a_base_whose_validator_does_not_choose_it():
+    class Camel(Logged, alias_generator=to_camel):
+        pass
+
+    class Narrow(Logged):
+        more: zoo.Password
+
+    came, shown = for_grains_and_web(Logged, Narrow(more=zoo.PASSWORD))
+
+    assert for_grains_and_web(Logged, Camel(feeCents=3))[0] == Logged(fee_cents=3)
+    assert came.more == {"kind": "password", "secret": "s3", "note": "n", "tries": None}
+    assert b"s3" not in shown
+
+
+def test_a_model_whose_model_validate_chooses_the_subclass_arrives_with_the_fields_of_that():
+    class Payment(BaseModel):
+        fee_cents: int = 0
+
+        @classmethod
+        def model_validate(cls, plain, **options):
+            return Card.model_validate(plain) if cls is Payment else super().model_validate(plain, **options)
+
+    class Card(Payment, alias_generator=to_camel):
+        pass
+
+    assert for_grains_and_web(Payment, Card(feeCents=3))[0] == Card(feeCents=3)
+
+
+def test_a_subclass_with_other_aliases_and_a_union_keeps_the_fields_of_its_base():
+    class Returned(Logged, alias_generator=to_camel):
+        reason: zoo.Refund | zoo.Cancel = zoo.Refund.DAMAGED
+
+    assert for_grains_and_web(Logged, Returned(feeCents=3))[0] == Logged(fee_cents=3)
+    assert for_grains_and_web(Logged, Returned(more=1))[0] == Logged(more=1)
+
+
+def test_subclasses_within_each_other_are_not_tried_in_all_combinations():
+    checks = []
+
+    class Link(BaseModel):
+        link_before: "Link | None" = None
+
+        def model_post_init(self, _):
+            checks.append(1)
+
+    class Camel(Link, alias_generator=to_camel):
+        pass
+
+    chain = expected = None
+    for _ in range(12):
+        chain, expected = Camel(linkBefore=chain), Link(link_before=expected)
+
+    assert for_grains_and_web(Link, chain)[0] == expected
+    assert len(checks) < 2**11
+
+
+def test_excluded_fields_of_types_that_only_pydantic_writes_arrive_and_are_not_shown():
+    class Upload(BaseModel):
+        at: AwareDatetime | None = Field(None, exclude=True)
+        content: Base64Bytes = Field(exclude=True)
+        unchecked: SkipValidation[bytes] = Field(exclude=True)
+
+    upload = Upload(at="2026-01-02T01:00:00+09:00", content=b"YWJj", unchecked=b"a")
+
+    came, shown = for_grains_and_web(Upload, upload)
+
+    assert described(came) == described(upload)
+    assert shown == b"{}"
+
+
+def test_the_validator_of_an_excluded_moment_gets_a_moment():
+    class Upload(BaseModel):
+        at: AwareDatetime = Field(exclude=True)
+
+        @field_validator("at", mode="before")
+        @classmethod
+        def in_utc(cls, at):
+            return at.astimezone(datetime.UTC)
+
+    upload = Upload(at=datetime.datetime(2026, 1, 2, tzinfo=datetime.UTC))
+
+    assert for_grains_and_web(Upload, upload)[0] == upload
+
+
+def test_generic_models_without_parameters_within_each_other_are_not_tried_at_each_level_again():
+    checks = []
+
+    class Thread(BaseModel, Generic[T]):
+        content: T
+        answers: "list[Thread[T]]" = []
+
+        def model_post_init(self, _):
+            checks.append(1)
+
+    thread = Thread(content=None)
+    for _ in range(12):
+        thread = Thread(content=None, answers=[thread])
+
+    AnnotationCodec(Thread[tuple[AwareDatetime, Number] | None]).pack(thread)
+
+    assert len(checks) < 2**10
+
+
+def test_a_default_of_a_subclass_arrives_for_a_field_that_its_base_requires():
+    class Event(BaseModel):
+        kind: str
+
+    class Paid(Event):
+        kind: str = "paid"
+
+    assert for_grains_and_web(Event, Paid())[0].kind == "paid"
+
+
+def test_a_root_of_a_type_that_only_pydantic_writes_arrives():
+    moments = RootModel[dict[str, AwareDatetime]]({"opens": "2026-01-02T09:00:00+09:00"})
+    content = RootModel[Base64Bytes](b"WVdKalpBPT0=")
+
+    assert for_grains_and_web(type(moments), moments)[1] == b'{"opens":"2026-01-02T09:00:00+09:00"}'
+    assert for_grains_and_web(type(content), content)[0] == content
+
+
+def test_a_default_of_a_subclass_arrives_for_a_field_that_only_pydantic_writes():
+    end = datetime.datetime(2026, 1, 2, tzinfo=datetime.UTC)
+
+    class Offer(BaseModel):
+        ends_at: AwareDatetime | None = None
+
+    class WinterSale(Offer):
+        ends_at: AwareDatetime | None = end
+
+    assert for_grains_and_web(Offer, WinterSale())[0].ends_at == end

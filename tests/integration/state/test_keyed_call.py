@@ -1,0 +1,95 @@
+"""A call that has failed is repeated with its idempotency key."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from dbgrains import Grain, GrainError, State, StorageUnavailableError, reentrant
+from tests.integration.support.typed_grains import WORLDS, caller_in
+
+
+class Meter(Grain):
+    async def start(self) -> None:
+        self.context.timers.send_repeatedly(60, self.context.self, "charge")
+        raise StorageUnavailableError("away")
+
+    async def count_timers(self) -> int:
+        return len(self.context.timers)
+
+    async def refuse(self) -> None:
+        raise GrainError("no", details={"missing": ["card"]})
+
+
+class Till(Grain):
+    paid = State(int, default=0)
+
+    async def on_started(self) -> None:
+        self.orders, self.is_open = asyncio.Queue(), asyncio.Event()
+        self.worker = asyncio.create_task(self._work())
+
+    async def on_stopped(self) -> None:
+        self.worker.cancel()
+
+    async def _work(self) -> None:
+        while amount := await self.orders.get():
+            await self.paid.save(self.paid.value + amount)
+            self.orders.task_done()
+
+    @reentrant
+    async def pay(self, amount: int) -> None:
+        self.orders.put_nowait(amount)
+        await self.orders.join()
+        raise StorageUnavailableError("away")
+
+    @reentrant
+    async def wait(self) -> None:
+        await self.is_open.wait()
+        raise StorageUnavailableError("away")
+
+    async def open(self) -> None:
+        self.context.send(self.context.self, "opened")
+        self.is_open.set()
+
+    async def total(self) -> int:
+        return self.paid.value
+
+
+async def test_a_reentrant_method_does_not_run_again_after_a_worker_of_its_grain_has_saved():
+    async with caller_in("alone", [Till]) as caller:
+        for _ in range(2):
+            with pytest.raises(GrainError) as caught:
+                await caller.grain(Till, "t", idempotency_key="k").pay(10)
+            assert not caught.value.retryable
+
+        assert await caller.grain(Till, "t").total() == 10
+
+
+async def test_what_another_method_sends_is_no_effect_of_a_reentrant_one():
+    async with caller_in("alone", [Till]) as caller:
+        till = caller.grain(Till, "t")
+
+        error, _ = await asyncio.gather(till.wait(), till.open(), return_exceptions=True)
+
+        assert error.retryable
+
+
+@pytest.mark.parametrize("world", WORLDS)
+async def test_a_method_that_has_started_a_timer_does_not_run_again(world: str):
+    async with caller_in(world, [Meter]) as caller:
+        meter = caller.grain(Meter, "m", idempotency_key="k")
+        for _ in range(2):
+            with pytest.raises(GrainError) as caught:
+                await meter.start()
+            assert not caught.value.retryable
+
+        assert await meter.count_timers() == 1
+
+
+async def test_each_caller_gets_its_own_details():
+    async with caller_in("alone", [Meter]) as caller:
+        for _ in range(2):
+            with pytest.raises(GrainError) as caught:
+                await caller.grain(Meter, "m", idempotency_key="k").refuse()
+            assert caught.value.details["missing"].pop() == "card"

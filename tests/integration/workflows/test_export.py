@@ -1,0 +1,73 @@
+"""Runs continue after an import: in another database, and on another Python."""
+
+import asyncio
+from datetime import timedelta
+
+import pytest
+
+from dbgrains import Cluster, Grain, PostgresStateStore, Reminders, workflow
+from dbgrains.testing.postgres_server import PostgresServer, binaries
+from dbgrains.testing.redis_server import EmbeddedRedis
+from tests.conformance.backup.test_export import exported, imported, postgres_place, redis_place
+from tests.integration.workflows.exported_runs import FILE, Batch, export_runs
+from tests.support.waiting import until
+
+
+@pytest.fixture(scope="module")
+def postgres_url():
+    if binaries() is None:
+        pytest.skip("PostgreSQL is not installed")
+    with PostgresServer() as server:
+        yield server.dsn
+
+
+def in_postgres(name, dsn, kind):
+    states = PostgresStateStore(dsn)
+    return Cluster(name, kinds=[kind], extensions=[states, Reminders(states.reminder_store())])
+
+
+async def finish(cluster):
+    batch = cluster.grain(Batch, "1")
+    await batch.ask.options(key="child").run.signal("answer", 64)
+
+    assert await batch.process.options(key="parent").run.result() == [1, 4, 9, 16, 25, 36, 49, 64]
+    assert await batch.notes() == ["asked", "closed", "timed out"]
+
+
+async def test_a_run_and_its_child_from_python_3_11_resume():
+    async with EmbeddedRedis(skip_quarantine=True) as redis:
+        await imported(redis_place("batches", redis.url), FILE)
+
+        async with Cluster("batches", kinds=[Batch], redis=redis.url) as cluster:
+            await finish(cluster)
+
+
+@pytest.mark.thorough
+async def test_a_run_and_its_child_move_from_redis_to_postgres(tmp_path, postgres_url):
+    await export_runs(tmp_path / "runs.jsonl")
+    await imported(postgres_place("batches", postgres_url), tmp_path / "runs.jsonl")
+
+    async with in_postgres("batches", postgres_url, Batch) as cluster:
+        assert await until(cluster.runs(Batch.process, state="waiting").count, timeout=30) == 1
+        await finish(cluster)
+
+
+class Trial(Grain):
+    @workflow
+    async def expire(self, days: int) -> int:
+        await asyncio.sleep(days * 86_400)
+        return days
+
+
+@pytest.mark.thorough
+async def test_timers_and_results_are_imported(tmp_path, postgres_url):
+    async with in_postgres("trials", postgres_url, Trial) as cluster:
+        ids = [(await cluster.grain(Trial, "ada").expire.start(days)).id for days in (0, 2, 30)]
+    await exported(postgres_place("trials", postgres_url), tmp_path / "runs.jsonl", "trials")
+    await imported(postgres_place("restored", postgres_url), tmp_path / "runs.jsonl")
+
+    async with in_postgres("restored", postgres_url, Trial) as cluster:
+        ended, due, later = map(cluster.workflow, ids)
+        await cluster.reminders.pass_time(timedelta(days=3))
+
+        assert (await ended.result(), await due.result(), (await later.status()).state) == (0, 2, "waiting")

@@ -1,0 +1,83 @@
+"""The commands find members in containers, by the members' own program."""
+
+from __future__ import annotations
+
+import json
+import os
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+
+from dbgrains import (
+    Cluster,
+    ClusterConfig,
+    ClusterProvider,
+    DbIdentityLookup,
+    EcsProvider,
+    Grain,
+    KubernetesProvider,
+    RemoteConfig,
+)
+from dbgrains.backends.memory.database import MemoryDatabase
+from dbgrains.backends.memory.identity import MemoryIdentityStorage
+from dbgrains.testing.fake_kubernetes import FakeKubernetes
+from dbgrains.testing.waiting import until
+from tests.multiprocess.support.commands import run
+from tests.support.fake_ecs import fake_ecs
+
+pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(300)]
+
+PROGRAM = "tests.multiprocess.cli.test_containers:member"
+
+
+class Cart(Grain):
+    async def add(self) -> int:
+        return 1
+
+
+def member(node: str = "a", database: MemoryDatabase | None = None) -> Cluster:
+    """The program. SHOP_PROVIDER says which provider it has, and what that needs."""
+    provider: ClusterProvider
+    match os.environ["SHOP_PROVIDER"].split():
+        case ["kubernetes", url, token_path]:
+            provider = KubernetesProvider(url, namespace="default", token_path=token_path)
+        case _:
+            provider = EcsProvider(poll_interval_s=0.5)
+    return Cluster(
+        name="shop",
+        provider=provider,
+        lookup=DbIdentityLookup(MemoryIdentityStorage(database)),
+        kinds=[Cart],
+        remote=RemoteConfig.bind_to_localhost(),
+        config=ClusterConfig(node_name=node),
+    )
+
+
+@pytest.mark.parametrize("provider", ["kubernetes", "ecs"])
+async def test_the_commands_find_the_members_of_a_program_and_drain_one(
+    provider: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    database = MemoryDatabase()
+    async with AsyncExitStack() as stack:
+        ecs = stack.enter_context(fake_ecs(tmp_path)) if provider == "ecs" else None
+        if provider == "kubernetes":
+            server = await stack.enter_async_context(FakeKubernetes(tmp_path))
+            provider += f" {server.url} {server.token_path}"
+        monkeypatch.setenv("SHOP_PROVIDER", provider)
+        members = []
+        for node in ("a", "b"):
+            if ecs is not None:
+                ecs.run_task()
+            members.append(await stack.enter_async_context(member(node, database)))
+        await until(lambda: all(len(one.member_list.members) == 2 for one in members))
+        assert await members[0].grain(Cart, "7").add() == 1
+
+        outputs = {}
+        for command in (("members",), ("drain", "a")):
+            code, output, errors = await run(*command, "--json", "--timeout", "30", "--program", PROGRAM)
+            assert code == 0, f"{command}: {output}{errors}"
+            outputs[command[0]] = json.loads(output)
+
+    assert sorted(found["id"].partition(".")[0] for found in outputs["members"]) == ["a", "b"]
+    assert outputs["drain"]["left"]

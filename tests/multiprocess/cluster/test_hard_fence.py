@@ -1,0 +1,54 @@
+"""Members that the kernel ends, whichever lookup their grains depend on."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from contextlib import suppress
+
+import pytest
+
+from dbgrains import DbgrainsError, FencedError, RequestTimeoutError, StorageUnavailableError
+from dbgrains.demo import members as demo_members
+from tests.multiprocess.support.member import PROBE, WIDE_LEASE, Here, WhereAreYou
+from tests.multiprocess.support.processes import a_site
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(180)]
+
+BLOCKED_S = 30.0
+
+
+@pytest.mark.parametrize("lookup", demo_members.LOOKUPS)
+async def test_a_member_whose_turn_blocks_the_loop_beyond_its_lease_is_ended_by_the_kernel(lookup: str):
+    async with a_site("a", lease="wide", lookup=lookup) as site:
+        await site.where("1")
+
+        blocking = asyncio.create_task(site.client.request("1", PROBE, WhereAreYou(blocks_s=BLOCKED_S)))
+        code = await site.members["a"].wait(BLOCKED_S)
+
+        assert code == -signal.SIGALRM
+        with pytest.raises(DbgrainsError):
+            await blocking
+
+
+@pytest.mark.parametrize("lookup", demo_members.LOOKUPS)
+async def test_a_member_that_stops_its_grains_in_time_lives_although_it_cannot_renew_its_lease(lookup: str):
+    async with a_site("a", lease="wide", lookup=lookup) as site:
+        before = await site.where("1")
+
+        site.redis.pause()
+        with pytest.raises((StorageUnavailableError, RequestTimeoutError)):
+            while True:
+                with suppress(FencedError):  # its answer was under way when the gate shut
+                    await site.client.request("1", PROBE, WhereAreYou())
+        with pytest.raises(TimeoutError):  # the kernel acts before the margin is over if a gate does not shut
+            await site.members["a"].wait(WIDE_LEASE.margin_s)
+        site.redis.resume()
+
+        async def answer() -> Here | None:
+            with suppress(StorageUnavailableError):  # it has not renewed its lease yet
+                return await site.where("1")
+            return None
+
+        assert (await until(answer, BLOCKED_S)).pid == before.pid

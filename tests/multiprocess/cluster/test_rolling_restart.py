@@ -1,0 +1,17 @@
+"""Members that are replaced one after the other, while others call their grains all the time."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.multiprocess.cluster.rolling_restart import rolling_restart
+
+pytestmark = pytest.mark.multiprocess
+
+
+@pytest.mark.timeout(400)
+async def test_a_rolling_restart_under_load_loses_no_call():
+    load = await rolling_restart("patient")
+
+    assert load.failed == []
+    assert len(load.served_by) == 6

@@ -1,0 +1,29 @@
+"""A member whose jobs insert receipts. It also runs on 0.4.0.
+
+python -m tests.multiprocess.jobs.receipts POSTGRES_URL
+"""
+
+import sys
+
+from dbgrains import Cluster, ClusterConfig, Grain, LeaseConfig, State, run, transaction
+from dbgrains.testing.member_process import announce, parent_gone
+
+
+class Till(Grain):
+    issued = State(int, default=0)
+
+    @transaction
+    async def issue(self, order: int) -> None:
+        self.issued.value += 1
+        async with transaction(self) as tx:
+            await (await tx.connection()).execute("INSERT INTO receipts VALUES ($1)", order)
+
+
+async def serve(cluster: Cluster) -> None:
+    announce(member_id=cluster.system.id)
+    await parent_gone()
+
+
+if __name__ == "__main__":
+    config = ClusterConfig(lease=LeaseConfig.fast())
+    sys.exit(run(Cluster("shop", kinds=[Till], postgres=sys.argv[1], config=config), until=serve))

@@ -1,0 +1,127 @@
+"""A grain doesn't answer, in a cluster of three processes: the command line and the dashboard each say why."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import sys
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+
+import pytest
+import pytest_asyncio
+
+from dbgrains.testing.member_process import MemberProcess
+from dbgrains.testing.redis_server import EmbeddedRedis
+from tests.multiprocess.management.stuck_member import Order, stuck_shop
+from tests.multiprocess.support.commands import run
+from tests.support.browser import CHROMIUM, a_page
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.multiprocess, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(300)]
+
+
+@dataclass
+class Shop:
+    """Three members, in which order/7 waits for store/north, and store/north for nobody."""
+
+    options: tuple[str, ...]
+    hosts: dict[str, str]
+    """Member by the name of its grain."""
+
+
+@pytest_asyncio.fixture(loop_scope="module", scope="module")
+async def shop() -> AsyncIterator[Shop]:
+    async with AsyncExitStack() as stack:
+        redis = await stack.enter_async_context(EmbeddedRedis())
+        for node in ("a", "b", "c"):
+            process = await MemberProcess.start(
+                "tests.multiprocess.management.stuck_member", "--redis", redis.url, "--node", node, ready_timeout_s=90
+            )
+            await stack.enter_async_context(process)
+        client = await stack.enter_async_context(stuck_shop(redis.url, client=True))
+        call = asyncio.create_task(client.grain(Order, "7", timeout=250).pay("north"))
+        stack.callback(call.cancel)
+        hosts = {}
+        for kind, identity in (("order", "7"), ("store", "north")):
+            hosts[f"{kind}/{identity}"] = (await client.get(identity, kind, timeout=60)).member_id
+        yield Shop(("--redis", redis.url, "--cluster", "shop", "--timeout", "30"), hosts)
+
+
+async def test_the_command_why_names_the_turn_since_when_it_runs_and_whom_it_waits_for(shop: Shop):
+    async with asyncio.timeout(60):  # a turn counts as stuck after a second
+        while (found := await run("why", "order/7", *shop.options))[0] == 0:
+            pass
+
+    code, output, errors = found
+    assert code == 1, errors
+    order, store = output.splitlines()[:2]
+    assert re.match(rf"order/7 has been running pay for [\d.]+ (s|min) on {re.escape(shop.hosts['order/7'])}\.", order)
+    assert "It is waiting for store/north.take." in order
+    assert re.match(
+        rf"store/north has been running take for [\d.]+ (s|min) on {re.escape(shop.hosts['store/north'])}", store
+    )
+    assert "Store.take, line" in store
+    assert "await asyncio.Event().wait()" in store
+
+
+async def test_the_command_why_prints_the_state_if_it_is_asked_to(shop: Shop):
+    _, output, errors = await run("why", "order/7", "--state", *shop.options)
+    _, as_json, _ = await run("why", "order/7", "--state", "--json", *shop.options)
+    _, without, _ = await run("why", "order/7", "--json", *shop.options)
+
+    assert f"State. Read from the memory of {shop.hosts['order/7']}" in output, errors
+    assert 'note: "<img src=x onerror=alert(1)> two teas"' in output
+    assert json.loads(as_json)["state"]["states"][0]["value"] == "<img src=x onerror=alert(1)> two teas"
+    assert "state" not in json.loads(without)
+
+
+@pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed: apt-get install chromium")
+async def test_the_dashboard_shows_the_state_of_a_stuck_grain_as_text_if_it_is_switched_on(shop: Shop):
+    async with dashboard_url("--states", *shop.options) as url, a_page() as page:
+        await page.open(url)
+        await page.shows("order/7", timeout=60)
+
+        await page.evaluate("location.hash = '#/grain/order%2F7'")
+        await page.shows('"<img src=x onerror=alert(1)> two teas"', timeout=60)
+
+        assert await page.evaluate("document.images.length") == 0
+        assert page.errors == []
+
+
+@pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed: apt-get install chromium")
+async def test_the_dashboard_leads_from_its_first_page_to_the_reason(shop: Shop):
+    async with dashboard_url(*shop.options) as url, a_page() as page:
+        await page.open(url)
+        await page.shows("order/7", timeout=60)
+        await until(lambda: page.evaluate("[...document.links].some((link) => link.innerText === 'order/7')"))
+
+        await page.evaluate("[...document.links].find((link) => link.innerText === 'order/7').click()")
+        await page.shows("Waiting for", timeout=60)
+        text = await page.text()
+
+        assert re.search(r"order/7 has been running pay for [\d.]+ (s|min)", text)
+        assert "It is waiting for store/north.take." in text
+        assert re.search(r"store/north has been running take for [\d.]+ (s|min)", text)
+        assert "await asyncio.Event().wait()" in text
+        assert "two teas" not in text
+        assert page.errors == []
+
+
+@asynccontextmanager
+async def dashboard_url(*options: str) -> AsyncIterator[str]:
+    """Run `dbgrains dashboard`, and return the address that it prints."""
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "dbgrains", "dashboard", "--port", "0", *options, stdout=asyncio.subprocess.PIPE
+    )
+    try:
+        assert process.stdout is not None
+        async with asyncio.timeout(90):
+            url = (await process.stdout.readline()).decode().strip()
+        yield url
+    finally:
+        if process.returncode is None:
+            process.terminate()
+        await process.wait()

@@ -1,0 +1,21 @@
+"""Reminders while member processes are killed, Redis is away, and for a while no process is left."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.multiprocess.reminders.campaign import TIMES, Night, calls_in
+
+pytestmark = pytest.mark.multiprocess
+
+
+@pytest.mark.timeout(300)
+async def test_no_reminder_is_lost_early_or_twice_at_once_while_processes_and_redis_fail(tmp_path: Path):
+    night = Night(300, 4.0, tmp_path / "calls", lease="fast")
+
+    await night.run(timeout_s=120)
+
+    assert night.faults() == []
+    assert len(calls_in(night.log)) < 1.5 * TIMES * night.count  # few are repeated

@@ -1,0 +1,718 @@
+"""One-way calls that take long, on members that leave."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+from opentelemetry.sdk.trace import TracerProvider
+from structlog.testing import capture_logs
+
+from dbgrains import Grain, oneway, readonly, reentrant
+from dbgrains.cluster.compatibility import CompatibilityCheck
+from dbgrains.config import ClusterConfig
+from dbgrains.errors import ActivationFailedError, CallCycleError, QueueTimeoutError, StorageUnavailableError
+from dbgrains.telemetry.request_context import RequestContext, request_values
+from dbgrains.telemetry.tracing import Tracing
+from dbgrains.testing.simulation.simulation import Simulation, Stage
+from tests.support.parameters import daily
+
+
+def sent_while_members_leave(seed, *, count, each_s, all_leave):
+    """The numbers of the calls that have ended, in their order."""
+    sent = []
+
+    class Mailer(Grain):
+        @oneway
+        async def send(self, number: int) -> None:
+            await asyncio.sleep(each_s)
+            sent.append(number)
+
+    async def story(simulation):
+        await simulation.open_database()
+        members = [await simulation.add_member(name) for name in "ab"]
+        client = await simulation.add_client("c")
+        await simulation.sleep(2)
+
+        async def tell():
+            for number in range(count):
+                await client.cluster.grain(Mailer, "m").send(number)
+
+        await client.process.run(tell())
+        leaving = members if all_leave else [simulation.owner("m", "mailer")]
+        await asyncio.gather(*(member.leave() for member in leaving))
+        await simulation.sleep(60)
+
+    Simulation(Stage(kinds=lambda _: [Mailer], config=ClusterConfig()), seed=seed).run(story)
+    return sent
+
+
+@pytest.mark.parametrize("each_s", daily([0.4, 5.0, 8.0]))
+def test_a_member_that_leaves_beside_one_that_stays_begins_no_call_that_it_would_have_to_cancel(seed, each_s):
+    assert sent_while_members_leave(seed, count=4, each_s=each_s, all_leave=False) == [0, 1, 2, 3]
+
+
+def test_members_that_leave_together_run_calls_for_some_seconds(seed):
+    assert sent_while_members_leave(seed, count=10, each_s=0.5, all_leave=True) == list(range(10))
+
+
+def test_a_call_that_takes_longer_than_its_member_has_is_named_in_the_log(seed):
+    with capture_logs() as logs:
+        sent = sent_while_members_leave(seed, count=2, each_s=12.0, all_leave=False)
+
+    cancelled = [(line["kind"], line["method"]) for line in logs if line["event"].startswith("one-way call cancelled")]
+    assert (sent, cancelled) == ([1], [("mailer", "send")])
+
+
+def test_calls_that_a_leaving_member_has_accepted_run_although_other_callers_fill_the_next_mailbox(seed):
+    accepted, sent = [], []
+
+    class Mailer(Grain):
+        @oneway
+        async def send(self, number: int) -> None:
+            await asyncio.sleep(1)
+            sent.append(number)
+
+    async def story(simulation):
+        await simulation.open_database()
+        for name in "ab":
+            await simulation.add_member(name)
+        client = await simulation.add_client("c")
+        await simulation.sleep(2)
+
+        async def tell(number):
+            with suppress(QueueTimeoutError):
+                await client.cluster.grain(Mailer, "m").send(number)
+                accepted.append(number)
+
+        callers = [client.spawn(tell(number)) for number in range(100)]
+        await simulation.until(lambda: len(accepted) >= 50)
+        await simulation.owner("m", "mailer").leave()
+        await simulation.sleep(120)
+        assert all(caller.done() for caller in callers)
+
+    Simulation(Stage(kinds=lambda _: [Mailer], config=ClusterConfig(mailbox_count_max=50)), seed=seed).run(story)
+
+    assert sorted(sent) == sorted(accepted)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("absence", ["it starts slowly", "its member leaves"])
+def test_calls_that_stayed_behind_for_an_absent_grain_run_although_its_mailbox_is_full_for_long(seed, absence):
+    told, sent = [], []
+
+    class Mailer(Grain):
+        async def on_started(self) -> None:
+            await asyncio.sleep(0.5)
+
+        @oneway
+        async def send(self, number: int) -> None:
+            await asyncio.sleep(0.5)
+            sent.append(number)
+
+    class Shop(Grain):
+        async def sell(self, first: int) -> None:
+            for number in range(first, first + 80):
+                with suppress(QueueTimeoutError):
+                    await self.context.grain(Mailer, "m").send(number)
+                    told.append(number)
+
+    async def story(simulation):
+        await simulation.open_database()
+        members = [await simulation.add_member(name) for name in "abc"]
+        client = await simulation.add_client("client")
+        await simulation.sleep(2)
+        for number in range(30):
+            await client.process.run(client.cluster.get(str(number), "shop"))
+        home = None
+        if absence == "its member leaves":
+            await client.process.run(client.cluster.get("m", "mailer"))
+            home = simulation.owner("m", "mailer")
+        shops = [next(iter(member.active("shop"))) for member in members if member is not home][:2]
+        selling = [client.spawn(client.cluster.grain(Shop, shop, timeout=900).sell(100 * int(shop))) for shop in shops]
+        if home is not None:
+            await simulation.until(lambda: len(told) >= 50)
+            await home.leave()
+        await simulation.until(lambda: all(shop.done() for shop in selling), 200)
+        await simulation.sleep(90)  # all calls take 80 s
+
+    Simulation(Stage(kinds=lambda _: [Mailer, Shop], config=ClusterConfig(mailbox_count_max=50)), seed=seed).run(story)
+
+    assert len(told) >= 100
+    assert sorted(sent) == sorted(told)
+
+
+@pytest.mark.parametrize("extension", [RequestContext, lambda: Tracing(TracerProvider())], ids=["values", "traces"])
+def test_calls_that_stayed_behind_wait_for_room_although_an_extension_has_added_headers(seed, extension):
+    shops, sent = list("abcdefghij"), []
+
+    class Mailer(Grain):
+        async def on_started(self) -> None:
+            await asyncio.sleep(0.5)
+
+        @oneway
+        async def send(self, shop: str) -> None:
+            await asyncio.sleep(3)
+            sent.append(shop)
+
+    class Shop(Grain):
+        async def sell(self) -> None:
+            with request_values(tenant="acme"):
+                await self.context.grain(Mailer, "m").send(self.context.identity)
+
+    async def story(simulation):
+        await simulation.open_database()
+        member = await simulation.add_member("a")
+        for shop in shops:
+            member.spawn(member.cluster.grain(Shop, shop).sell())
+        await simulation.sleep(35)
+
+    kinds = [Mailer.kind(mailbox_count_max=2), Shop]
+    stage = Stage(kinds=lambda _: kinds, config=ClusterConfig(), extensions=lambda _: [extension()])
+    Simulation(stage, seed=seed).run(story)
+
+    assert sorted(sent) == shops
+
+
+def test_a_kind_with_too_many_grains_ends_an_idle_one_and_not_one_that_is_at_work(seed):
+    sent = []
+
+    class Mailer(Grain):
+        @oneway
+        @reentrant
+        async def send(self, seconds: float) -> None:
+            await asyncio.sleep(seconds)
+            sent.append(self.context.identity)
+
+    async def story(simulation):
+        await simulation.open_database()
+        member = await simulation.add_member("a")
+        for identity, seconds in {"slow": 20, "a": 0, "b": 0}.items():
+            await member.process.run(member.cluster.grain(Mailer, identity).send(seconds))
+            await simulation.sleep(1)
+        await simulation.sleep(20)
+
+    Simulation(Stage(kinds=lambda _: [Mailer.kind(max_active=2)], config=ClusterConfig()), seed=seed).run(story)
+
+    assert sent == ["a", "b", "slow"]
+
+
+def test_what_grains_tell_when_they_end_arrives_although_all_members_leave_together(seed):
+    noted = []
+
+    class Journal(Grain):
+        async def on_stopping(self) -> None:
+            await asyncio.sleep(0.5)
+
+        @oneway
+        async def note(self, session: str) -> None:
+            noted.append(session)
+
+    class Session(Grain):
+        async def on_stopping(self) -> None:
+            await asyncio.sleep(0.1)
+            await self.context.grain(Journal, "j").note(self.context.identity)
+
+    sessions = list("abcdefghijkl")
+
+    async def story(simulation):
+        await simulation.open_database()
+        members = [await simulation.add_member(name) for name in "ab"]
+        await simulation.sleep(2)
+        for identity, kind in [("j", "journal"), *((session, "session") for session in sessions)]:
+            await members[0].process.run(members[0].cluster.get(identity, kind))
+        await asyncio.gather(*(member.leave() for member in members))
+
+    Simulation(Stage(kinds=lambda _: [Journal, Session], config=ClusterConfig()), seed=seed).run(story)
+
+    assert sorted(noted) == sessions
+
+
+def test_a_last_member_does_not_stay_for_calls_whose_grains_it_starts_no_more(seed):
+    class Player(Grain):
+        async def on_stopping(self) -> None:
+            name = self.context.identity
+            await asyncio.sleep(0.3 if name == "ada" else 0.1)
+            await self.context.grain(Player, "eve" if name == "ada" else "ada").say_goodbye()
+
+        @oneway
+        async def say_goodbye(self) -> None:
+            pass
+
+    async def story(simulation):
+        await simulation.open_database()
+        member = await simulation.add_member("a")
+        for name in ("ada", "eve"):
+            await member.process.run(member.cluster.get(name, "player"))
+        began = simulation.now
+        await member.leave()
+        return simulation.now - began
+
+    assert Simulation(Stage(kinds=lambda _: [Player], config=ClusterConfig()), seed=seed).run(story) < 3
+
+
+def test_large_calls_to_a_killed_member_hold_no_turn(seed):
+    kept = []
+
+    class Archive(Grain):
+        @oneway
+        async def keep(self, number: int, page: bytes) -> None:
+            kept.append(number)
+
+    class Scanner(Grain):
+        async def scan(self, numbers: list[int]) -> float:
+            longest_s, loop = 0.0, asyncio.get_running_loop()
+            for number in numbers:
+                began = loop.time()
+                await self.context.grain(Archive, "all").keep(number, bytes(200_000))
+                longest_s = max(longest_s, loop.time() - began)
+                await asyncio.sleep(0.002)
+            return longest_s
+
+    async def story(simulation):
+        await simulation.open_database()
+        members = [await simulation.add_member(name) for name in "abc"]
+        await simulation.sleep(2)
+        scanner = members[2].cluster.grain(Scanner, "s", timeout=60)
+        await members[2].process.run(scanner.scan([0]))
+        simulation.owner("all", "archive").crash()
+        await simulation.sleep(0.1)
+
+        assert await members[2].process.run(scanner.scan(list(range(1, 200)))) < 0.3
+        await simulation.until(lambda: len(kept) == 200)
+
+    kinds = [[Archive], [Archive], [Scanner]]  # of one member after the other
+    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig()), seed=seed).run(story)
+
+    assert kept == list(range(200))
+
+
+def test_calls_keep_their_order_when_the_lease_of_a_killed_member_ends_while_they_are_sent():
+    test_large_calls_to_a_killed_member_hold_no_turn(seed=71)
+
+
+def test_a_call_that_was_sent_again_and_accepted_runs_behind_many_other_keys_when_its_member_leaves(seed):
+    sent = []
+
+    class Mailer(Grain):
+        @oneway
+        async def send(self, number: int) -> None:
+            await asyncio.sleep(0.6)
+            sent.append(number)
+
+    async def story(simulation):
+        await simulation.open_database()
+        for name in "ab":
+            await simulation.add_member(name)
+        client = await simulation.add_client("c")
+        await simulation.sleep(2)
+
+        async def tell(number):
+            await client.cluster.grain(Mailer, "m", idempotency_key=str(number)).send(number)
+
+        for number in range(30):
+            await client.process.run(tell(number))
+        await simulation.sleep(6)  # so that no key was forgotten shortly before the last call
+        owner = simulation.owner("m", "mailer")
+        simulation.network.block("c", owner.name)
+        last = client.spawn(tell(30))
+        await simulation.sleep(0.2)
+        simulation.network.break_streams("c")
+        simulation.network.unblock("c", owner.name)
+        await simulation.until(last.done)
+        last.result()
+        await owner.leave()
+        await simulation.sleep(20)
+
+    Simulation(Stage(kinds=lambda _: [Mailer], config=ClusterConfig(idempotency_count_max=10)), seed=seed).run(story)
+
+    assert sent == list(range(31))
+
+
+@pytest.mark.parametrize("failure", daily([OSError, StorageUnavailableError]))
+@pytest.mark.parametrize("members", daily(["a", "abc"]))
+def test_calls_without_a_caller_outlast_starts_that_fail_and_other_calls_get_the_error(seed, members, failure):
+    sent, starts = [], []
+
+    class Mailer(Grain):
+        async def on_started(self) -> None:
+            starts.append(self)
+            await asyncio.sleep(0.4)
+            if len(starts) in (1, 2, 4, 5, 6):
+                raise failure("the database is away")
+
+        @oneway
+        async def send(self, number: int) -> None:
+            await asyncio.sleep(0.01)
+            sent.append(number)
+            if number == 4:
+                self.context.deactivate()
+
+    class Shop(Grain):
+        async def sell(self) -> None:
+            for number in range(100):
+                await self.context.grain(Mailer, "m").send(number)
+
+    async def story(simulation):
+        await simulation.open_database()
+        for name in members:
+            await simulation.add_member(name)
+        client = await simulation.add_client("client")
+        await client.process.run(client.cluster.grain(Shop, "tea").sell())
+        if failure is OSError:
+            with pytest.raises(ActivationFailedError):
+                await client.process.run(client.cluster.grain(Mailer, "m").send(-1))
+        await simulation.sleep(20)
+
+    Simulation(Stage(kinds=lambda _: [Mailer, Shop], config=ClusterConfig()), seed=seed).run(story)
+
+    assert sent == list(range(100))
+
+
+@pytest.mark.parametrize("asks", ["before the start", "during the start"])
+def test_a_cycle_through_a_start_is_found_behind_stored_calls(asks):
+    kept = []
+
+    class Archive(Grain):
+        async def on_started(self) -> None:
+            if kept:
+                with suppress(CallCycleError):
+                    await self.context.grain(Scanner, "s").scan([], asks == "during the start")
+
+        @oneway
+        async def keep(self, number: int) -> None:
+            kept.append(number)
+
+        async def count(self) -> int:
+            return len(kept)
+
+    class Scanner(Grain):
+        async def scan(self, numbers: list[int], counts: bool) -> None:
+            archive = self.context.grain(Archive, "all")
+            for number in numbers:
+                await archive.keep(number)
+            if counts:
+                with suppress(CallCycleError):
+                    await archive.count()
+
+    async def story(simulation):
+        await simulation.open_database()
+        members = [await simulation.add_member(name) for name in "abc"]
+        await simulation.sleep(2)
+        scanner = members[2].cluster.grain(Scanner, "s", timeout=60)
+        await members[2].process.run(scanner.scan([0], True))
+        simulation.owner("all", "archive").crash()
+        await simulation.sleep(1.5)
+        await members[2].process.run(scanner.scan(list(range(1, 20)), asks == "before the start"))
+        await simulation.sleep(15)
+
+    kinds = [[Archive], [Archive], [Scanner]]  # of one member after the other
+    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig()), seed=0).run(story)
+
+    assert kept == list(range(20))
+
+
+def test_a_start_has_the_time_of_a_call_behind_stored_calls():
+    loads = []
+
+    class Source(Grain):
+        async def load(self) -> None:
+            loads.append(None)
+            await asyncio.sleep(8)
+
+    class Archive(Grain):
+        async def on_started(self) -> None:
+            await self.context.grain(Source, "s").load()
+
+        @oneway
+        async def keep(self) -> None: ...
+
+        async def ping(self) -> None: ...
+
+    class Scanner(Grain):
+        async def scan(self) -> None:
+            await self.context.grain(Archive, "all").keep()
+
+    async def story(simulation):
+        await simulation.open_database()
+        *_, caller = [await simulation.add_member(name) for name in "abc"]
+        await simulation.sleep(2)
+        archive = caller.cluster.grain(Archive, "all", timeout=60)
+        await caller.process.run(archive.ping())
+        simulation.owner("all", "archive").crash()
+        loads.clear()
+        await simulation.sleep(1.5)
+        await caller.process.run(caller.cluster.grain(Scanner, "s").scan())
+        await caller.process.run(archive.ping())
+
+    kinds = [[Archive], [Archive], [Scanner, Source]]  # of one member after the other
+    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig()), seed=0).run(story)
+
+    assert len(loads) == 1
+
+
+@pytest.mark.parametrize("run", daily(range(6)))
+def test_a_cycle_is_found_behind_stored_calls_when_another_member_has_begun_the_start(run):
+    kept = []
+
+    class Archive(Grain):
+        async def on_started(self) -> None:
+            if kept:
+                await asyncio.sleep(0.5)
+                with suppress(CallCycleError):
+                    await self.context.grain(Scanner, "s").scan([])
+
+        @oneway
+        async def keep(self, number: int) -> None:
+            kept.append(number)
+
+        async def ping(self) -> None: ...
+
+    class Scanner(Grain):
+        async def scan(self, numbers: list[int]) -> None:
+            archive = self.context.grain(Archive, "all")
+            for number in numbers:
+                await archive.keep(number)
+            await archive.ping()
+
+    async def story(simulation):
+        await simulation.open_database()
+        *hosts, caller = [await simulation.add_member(name) for name in "abcd"]
+        await simulation.sleep(2)
+        scanner = caller.cluster.grain(Scanner, "s", timeout=60)
+        await caller.process.run(scanner.scan([0]))
+        hosts.remove(owner := simulation.owner("all", "archive"))
+        owner.crash()
+        await simulation.sleep(1.5)
+        for host in hosts:
+            host.spawn(host.cluster.grain(Archive, "all").ping())
+        await caller.process.run(scanner.scan(list(range(1, 20))))
+
+    kinds = [*([Archive.kind(local_affinity=True)] for _ in "abc"), [Scanner]]  # of one member after the other
+    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig()), seed=run).run(story)
+
+    assert kept == list(range(20))
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("beside_others", [reentrant, readonly])
+def test_the_calls_of_a_method_that_runs_while_its_member_leaves_are_not_overtaken(beside_others):
+    got = []
+
+    class Receiver(Grain):
+        @oneway
+        async def put(self, number: int) -> None:
+            got.append(number)
+
+        async def start(self) -> None: ...
+
+    class Relay(Grain):
+        async def start(self) -> None: ...
+
+        @beside_others
+        async def tell(self, receiver: str, number: int) -> None:
+            await asyncio.sleep(0 if number else 0.1)
+            await self.context.grain(Receiver, receiver, timeout=20).put(number)
+
+    async def story(simulation):
+        await simulation.open_database()
+        for name in "abc":
+            await simulation.add_member(name)
+        client = await simulation.add_client("client")
+        relay = client.cluster.grain(Relay, "1", timeout=20)
+        await client.process.run(relay.start())
+        home = simulation.owner("1", "relay")
+        for receiver in map(str, range(50)):
+            await client.process.run(client.cluster.grain(Receiver, receiver).start())
+            if simulation.owner(receiver, "receiver") is not home:
+                break
+
+        async def tell_all():
+            for number in range(4):
+                await relay.tell(receiver, number)
+
+        simulation.owner(receiver, "receiver").crash()
+        await simulation.sleep(0.95)
+        client.spawn(tell_all())
+        await simulation.sleep(0.05)
+        await home.leave()
+        await simulation.until(lambda: len(got) == 4)
+
+    for seed in range(5):
+        got.clear()
+        Simulation(Stage(kinds=lambda _: [Receiver, Relay], config=ClusterConfig()), seed=seed).run(story)
+        assert got == [0, 1, 2, 3], f"seed {seed}"
+
+
+def leave_with_own_messages(count: int, *, loops: bool = False) -> tuple[list[int], float, list[str]]:
+    """A member leaves while calls wait whose grain sends itself work. Returns the work that was done, the time of the
+    leaving, and the warnings about the grain."""
+    done: list[int] = []
+
+    class Order(Grain):
+        @oneway
+        async def cancel(self, numbers: list[int]) -> None:
+            await asyncio.sleep(0.1)
+            for number in numbers:
+                self.context.send(self.context.self, number)
+
+        async def on_receive(self, number: int) -> None:
+            await asyncio.sleep(0.1)
+            done.append(number)
+            if loops:
+                self.context.send(self.context.self, number + 1)
+
+    async def story(sim: Simulation) -> float:
+        await sim.open_database()
+        for name in "ab":
+            await sim.add_member(name)
+        client = await sim.add_client("client")
+        for numbers in (range(count // 2), range(count // 2, count)):
+            await client.process.run(client.cluster.grain(Order, "a").cancel(list(numbers)))
+        began = sim.now
+        await sim.owner("a", "order").leave()
+        return sim.now - began
+
+    with capture_logs() as logs:
+        took_s = Simulation(Stage(kinds=lambda _: [Order], config=ClusterConfig()), seed=1).run(story)
+    return done, took_s, [one["event"] for one in logs if one["log_level"] == "warning" and "itself" in one["event"]]
+
+
+def test_a_grain_runs_its_messages_to_itself_before_its_member_leaves():
+    done, _, warnings = leave_with_own_messages(4)
+
+    assert (done, warnings) == (list(range(4)), [])
+
+
+def test_the_log_warns_of_messages_of_a_grain_to_itself_for_which_its_member_has_no_time():
+    done, _, warnings = leave_with_own_messages(300)
+
+    assert 0 < len(done) < 20
+    assert set(warnings) == {"message from a grain to itself was lost"}
+
+
+def test_a_grain_that_sends_itself_messages_in_a_loop_does_not_hold_up_its_member():
+    done, took_s, warnings = leave_with_own_messages(1, loops=True)
+
+    assert done[0] == 0
+    assert (len(done) < 4, took_s < 2, warnings) == (True, True, ["message from a grain to itself was lost"])
+
+
+@pytest.mark.parametrize("by_timer", [False, True])
+def test_the_log_warns_of_what_an_ending_grain_sends_itself_but_not_of_its_timers(by_timer: bool):
+    class Order(Grain):
+        async def close(self) -> None:
+            self.context.deactivate()
+            if by_timer:
+                self.context.timers.send_repeatedly(0.1, self.context.self, "tick")
+            else:
+                self.context.send(self.context.self, "closed")
+            await asyncio.sleep(0.5)
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        member, client = await sim.add_member("a"), await sim.add_client("client")
+        await client.process.run(client.cluster.grain(Order, "a").close())
+        await sim.sleep(1)
+        assert not member.active("order")
+
+    with capture_logs() as logs:
+        Simulation(Stage(kinds=lambda _: [Order]), seed=1).run(story)
+
+    assert [one["event"] for one in logs].count("message from a grain to itself was lost") == (0 if by_timer else 1)
+
+
+def test_the_log_warns_of_what_an_ending_grain_sends_itself_also_if_it_never_waits():
+    class Order(Grain):
+        async def close(self) -> None:
+            self.context.deactivate()
+            self.context.send(self.context.self, "closed")
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        await sim.add_member("a")
+        client = await sim.add_client("client")
+        await client.process.run(client.cluster.get("a", "order"))
+        await client.process.run(client.cluster.grain(Order, "a").close())
+        await sim.sleep(1)
+
+    with capture_logs() as logs:
+        Simulation(Stage(kinds=lambda _: [Order]), seed=1).run(story)
+
+    assert [one["event"] for one in logs].count("message from a grain to itself was lost") == 1
+
+
+def test_a_grain_may_call_others_while_its_member_is_still_joining(monkeypatch):
+    await_acceptance = CompatibilityCheck.wait_until_accepted
+
+    async def slowly(joining: CompatibilityCheck) -> None:
+        await asyncio.sleep(0 if joining._node.is_client else 2)
+        await await_acceptance(joining)
+
+    class Audit(Grain):
+        async def note(self) -> str:
+            return self.context.system.cluster.state.value
+
+    class Order(Grain):
+        async def place(self) -> str:
+            return await self.context.grain(Audit, "a").note()
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        client = await sim.add_client("client")
+        monkeypatch.setattr(CompatibilityCheck, "wait_until_accepted", slowly)
+        placed = client.spawn(client.cluster.grain(Order, "a").place())
+        await sim.add_member("a")
+
+        assert placed.result() == "starting"
+
+    Simulation(Stage(kinds=lambda _: [Order, Audit], config=ClusterConfig()), seed=1).run(story)
+
+
+def called_back_while_leaving(clerks: list[str], *, each_s: float, is_reentrant: bool, after_s: float) -> list[int]:
+    """The numbers of the one-way calls that have ended `after_s` after the leave. Each asks a clerk, who calls back."""
+    checked: list[int] = []
+
+    class Clerk(Grain):
+        async def check(self) -> None:
+            await self.context.grain(Till, "a").look()
+
+    class Till(Grain):
+        @oneway
+        @(reentrant if is_reentrant else lambda method: method)
+        async def add(self, number: int) -> None:
+            await asyncio.sleep(each_s)
+            await self.context.grain(Clerk, clerks[number]).check()
+            checked.append(number)
+
+        @reentrant
+        async def look(self) -> None:
+            pass
+
+    async def story(sim: Simulation) -> list[int]:
+        await sim.open_database()
+        for name in "ab":
+            await sim.add_member(name)
+        client = await sim.add_client("client")
+
+        async def add() -> None:
+            for number in range(len(clerks)):
+                await client.cluster.grain(Till, "a").add(number)
+
+        await client.process.run(add())
+        await sim.owner("a", "till").leave()
+        await sim.sleep(after_s)
+        return list(checked)
+
+    return Simulation(Stage(kinds=lambda _: [Till, Clerk], config=ClusterConfig()), seed=1).run(story)
+
+
+def test_one_way_calls_that_are_called_back_succeed_while_their_member_leaves():
+    checked = called_back_while_leaving(["a"] * 15, each_s=0.05, is_reentrant=False, after_s=20)
+
+    assert checked == list(range(15))
+
+
+def test_a_reentrant_one_way_method_may_be_called_back_while_its_member_leaves():
+    done = called_back_while_leaving(list("012345"), each_s=0.3, is_reentrant=True, after_s=0)
+
+    assert sorted(done) == list(range(6))

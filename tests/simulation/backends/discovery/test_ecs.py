@@ -1,0 +1,438 @@
+"""Members in tasks of Amazon ECS, whose answers are some seconds old: in virtual time, without any connection."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from dbgrains import ConsistentHashIdentityLookup, EcsProvider, LeaseConfig, PartitionIdentityLookup
+from dbgrains.backends.discovery.ecs import Ecs
+from dbgrains.errors import StorageUnavailableError
+from dbgrains.testing.simulation.checkers import one_at_a_time
+from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation, simulated_config
+from dbgrains.testing.simulation.storm import quiet
+from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
+from tests.simulation.support.scenarios import ACT, KIND, STAGE, Tell
+from tests.support.fake_ecs import Metadata, no_amazon
+from tests.support.parameters import daily
+
+
+class LateEcs:
+    """Shows tags some time after they were written. Tasks get `delays_s` in the order of their start."""
+
+    def __init__(self, timeline: Timeline) -> None:
+        self.is_cut_off = lambda process: False
+        self.timeline = timeline
+        self.delays_s: list[float] = []
+        self.shown: dict[str, dict[str, str]] = {}
+        self.missed: set[tuple[str, str]] = set()
+        """Pairs of tasks: the first one never looks while the second one is shown."""
+        self.looks = 0
+        self.stopping: set[str] = set()
+        """Tasks that ECS has decided to stop. Their processes go on, as they do while a load balancer drains."""
+
+    def stop(self, arn: str, *, deletes_tags: bool = False) -> None:
+        """Amazon says that the tags of a stopped task are deleted, and not when."""
+        self.stopping.add(arn)
+        if deletes_tags:
+            self.shown[arn].clear()
+
+    def provider(self, process: SimulatedProcess) -> EcsProvider:
+        return EcsProvider()
+
+    async def open(self, metadata: object) -> Task:
+        return Task(self, f"task-{len(self.shown)}", self.delays_s.pop(0))
+
+
+class Task:
+    def __init__(self, ecs: LateEcs, arn: str, delay_s: float) -> None:
+        self.ecs, self.task_arn, self.delay_s = ecs, arn, delay_s
+        ecs.shown[arn] = {}
+
+    async def tag(self, tags: Mapping[str, str]) -> None:
+        self.ecs.timeline.after(self.delay_s, lambda: self.ecs.shown[self.task_arn].update(tags))
+
+    async def untag(self, tags: Mapping[str, str]) -> None:
+        self.ecs.timeline.after(self.delay_s, self.ecs.shown[self.task_arn].clear)
+
+    def tasks(self) -> AsyncIterator[tuple[str, dict[str, str]]]:
+        return self._tasks(stopping=False)
+
+    def stopping_tasks(self) -> AsyncIterator[tuple[str, dict[str, str]]]:
+        return self._tasks(stopping=True)
+
+    async def _tasks(self, *, stopping: bool) -> AsyncIterator[tuple[str, dict[str, str]]]:
+        await asyncio.sleep(0.05)
+        self.ecs.looks += 1
+        for arn, tags in list(self.ecs.shown.items()):
+            if (self.task_arn, arn) not in self.ecs.missed and (arn in self.ecs.stopping) == stopping:
+                yield arn, dict(tags)
+
+    def close(self) -> None: ...
+
+
+@pytest.fixture(autouse=True)
+def in_a_task(tmp_path: Path) -> Iterator[None]:
+    with Metadata() as metadata, no_amazon(tmp_path, metadata, metadata.url):
+        yield
+
+
+def simulation(monkeypatch: pytest.MonkeyPatch, delays_s: list[float], lookup=None) -> Simulation:
+    config = replace(simulated_config(LeaseConfig()), shutdown_timeout_s=15)
+    stage = replace(STAGE, config=config, registry=LateEcs)
+    sim = Simulation(stage if lookup is None else replace(stage, lookup=lambda *_: lookup()))
+    sim.registry.delays_s = list(delays_s)
+    monkeypatch.setattr(Ecs, "open", sim.registry.open)
+    return sim
+
+
+@pytest.mark.parametrize("lookup", daily([PartitionIdentityLookup, ConsistentHashIdentityLookup]))
+@pytest.mark.parametrize("delays_s", daily([[1, 1], [7, 7, 7], [0, 3], [0, 4, 7, 2]]), ids=str)
+@pytest.mark.parametrize("apart_s", daily([0, 0.5]))
+def test_tasks_that_start_together_run_no_grain_twice(monkeypatch, lookup, delays_s, apart_s):
+    async def start_and_call(sim: Simulation, place: int) -> None:
+        await sim.sleep(place * apart_s)
+        member = await sim.add_member(f"m{place}")
+        for _ in range(3):
+            for number in range(12):
+                await member.request(f"g{number}", KIND, ACT, 15)
+            await sim.sleep(1)
+
+    async def story(sim: Simulation) -> None:
+        await asyncio.gather(*(start_and_call(sim, place) for place in range(len(delays_s))))
+
+    sim = simulation(monkeypatch, delays_s, lookup)
+    with quiet():
+        sim.run(story)
+
+    assert not list(one_at_a_time(sim.history))
+
+
+@pytest.mark.parametrize("lookup", daily([PartitionIdentityLookup, ConsistentHashIdentityLookup]))
+@pytest.mark.parametrize("delay_s", daily([3, 7]))
+@pytest.mark.parametrize("crashes", daily([False, True]), ids=["has left", "was killed"])
+def test_tasks_that_find_only_a_member_that_is_gone_run_no_grain_twice(monkeypatch, lookup, delay_s, crashes):
+    async def start_and_call(sim: Simulation, name: str) -> None:
+        member = await sim.add_member(name)
+        await asyncio.gather(*(member.request(f"g{number}", KIND, ACT, 25) for number in range(24)))
+        await asyncio.gather(*(member.request(f"g{number}", KIND, ACT, 25) for number in range(24)))
+
+    async def story(sim: Simulation) -> None:
+        former = await sim.add_member("former")
+        if crashes:
+            former.crash(power=False)
+        else:
+            await former.leave()
+        await asyncio.gather(start_and_call(sim, "a"), start_and_call(sim, "b"))
+
+    sim = simulation(monkeypatch, [delay_s] * 3, lookup)
+    with quiet():
+        sim.run(story)
+
+    assert not list(one_at_a_time(sim.history))
+
+
+@pytest.mark.parametrize("after_s", [0.4, 0.5])
+@pytest.mark.parametrize("crashes", [False, True], ids=["leaves", "is killed"])
+def test_tasks_that_find_a_member_just_before_it_ends_run_no_grain_twice(monkeypatch, after_s, crashes):
+    async def start_and_call(sim: Simulation, name: str) -> None:
+        member = await sim.add_member(name)
+        await sim.sleep(2.5)
+        for _ in range(2):
+            await asyncio.gather(*(member.request(f"g{number}", KIND, ACT, 25) for number in range(12)))
+
+    async def story(sim: Simulation) -> None:
+        former = await sim.add_member("former")
+        tasks = asyncio.gather(start_and_call(sim, "a"), start_and_call(sim, "b"))
+        await sim.sleep(after_s)
+        if crashes:
+            former.crash()
+        else:
+            await former.leave()
+        await tasks
+
+    sim = simulation(monkeypatch, [0, 7, 7], PartitionIdentityLookup)
+    with quiet():
+        sim.run(story)
+
+    assert not list(one_at_a_time(sim.history))
+
+
+def test_a_task_starts_no_grain_of_a_member_that_answers_and_has_an_older_list(monkeypatch):
+    async def story(sim: Simulation) -> None:
+        first = await sim.add_member("a")
+        await asyncio.gather(*(first.request(f"g{number}", KIND, ACT) for number in range(24)))
+        together = asyncio.gather(*(sim.add_member(name) for name in "bcd"))  # some of them wait for their tags
+        await sim.sleep(3)
+
+        last = await sim.add_member("e")  # its list has those that wait, and that of the first member has not
+        await asyncio.gather(*(last.request(f"g{number}", KIND, ACT, 30) for number in range(24)))
+        await together
+
+    monkeypatch.setattr(LateEcs, "provider", lambda *_: EcsProvider(poll_interval_s=15))
+    sim = simulation(monkeypatch, [2] * 5, PartitionIdentityLookup)
+    with quiet():
+        sim.run(story)
+
+    assert not list(one_at_a_time(sim.history))
+
+
+@pytest.mark.parametrize("lookup", daily([PartitionIdentityLookup, ConsistentHashIdentityLookup]))
+@pytest.mark.parametrize("one_leaves", daily([False, True]), ids=["and nothing else", "and at once another one leaves"])
+def test_all_grains_answer_once_after_a_task_was_killed_that_only_one_member_listed(monkeypatch, lookup, one_leaves):
+    async def call_all(member: SimulatedMember, prefix: str) -> None:
+        await asyncio.gather(*(member.request(f"{prefix}{number}", KIND, ACT, 3) for number in range(60)))
+
+    async def story(sim: Simulation) -> None:
+        await call_all(await sim.add_member("a"), "g")
+        for name in "bc":
+            await sim.sleep(1.5)
+            await sim.add_member(name)
+        await sim.sleep(8)
+        a, b, c = sim.members
+
+        sim.registry.missed = {("task-0", "task-3"), ("task-2", "task-3")}
+        killed = await sim.add_member("d")
+        killed.crash()
+        await sim.until(lambda: len(b.cluster.members) == 4)
+        del sim.registry.shown["task-3"]
+        await sim.until(lambda: len(b.cluster.members) == 3)
+        if one_leaves:
+            await c.leave()
+
+        for member in (a, b):
+            await call_all(member, "g")
+            await call_all(member, "new")
+
+    sim = simulation(monkeypatch, [2] * 4, lookup)
+    with quiet():
+        sim.run(story)
+
+    assert not list(one_at_a_time(sim.history))
+
+
+async def call_some(member: SimulatedMember, timeout_s: float = 5) -> None:
+    await asyncio.gather(*(member.request(f"g{number}", KIND, ACT, timeout_s) for number in range(24)))
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("lookup", [None, PartitionIdentityLookup, ConsistentHashIdentityLookup])
+def test_a_task_that_ecs_stops_keeps_its_grains_while_the_load_balancer_drains(monkeypatch, lookup):
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        a, b, c = [await sim.add_member(name) for name in "abc"]
+        await sim.sleep(30)
+        await call_some(b)
+        ids, grains = {a.id, b.id, c.id}, set(a.active(KIND))
+
+        sim.registry.stop("task-0")
+        await sim.sleep(40)
+
+        for member in (a, b, c):
+            assert {one.id for one in member.cluster.members} == ids
+        assert set(a.active(KIND)) == grains != set()
+
+    with quiet():
+        simulation(monkeypatch, [1] * 9, lookup).run(story)
+
+
+@pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
+@pytest.mark.parametrize("deletes_tags", [False, True], ids=["and does not look", "and has lost its tags"])
+def test_a_task_starts_no_grain_of_the_only_other_one_which_ecs_stops(monkeypatch, lookup, deletes_tags):
+    async def story(sim: Simulation) -> None:
+        former = await sim.add_member("former")
+        await call_some(former)
+        sim.registry.stop("task-0", deletes_tags=deletes_tags)
+        await sim.sleep(25)
+
+        member = await sim.add_member("new")
+        await call_some(member)
+        await sim.sleep(12)
+
+        assert len(member.cluster.members) == len(former.cluster.members) == 2
+
+    intervals_s = iter([5 if deletes_tags else 60, 5])
+    monkeypatch.setattr(LateEcs, "provider", lambda *_: EcsProvider(poll_interval_s=next(intervals_s)))
+    sim = simulation(monkeypatch, [1] * 9, lookup)
+    with quiet():
+        sim.run(story)
+
+    assert not list(one_at_a_time(sim.history))
+
+
+def test_a_task_waits_to_be_found_by_one_that_has_lost_its_tags_and_looks_a_little_late(monkeypatch):
+    async def story(sim: Simulation) -> None:
+        await call_some(await sim.add_member("former"))
+        sim.registry.stop("task-0", deletes_tags=True)
+        looks = sim.registry.looks
+        await sim.until(lambda: sim.registry.looks > looks, 10)
+
+        await call_some(await sim.add_member("new"))
+        await sim.sleep(1)
+
+    intervals_s = iter([6, 5])  # the look of the former one comes just after the pause of the new one
+    monkeypatch.setattr(LateEcs, "provider", lambda *_: EcsProvider(poll_interval_s=next(intervals_s)))
+    sim = simulation(monkeypatch, [0, 0], PartitionIdentityLookup)
+    with quiet():
+        sim.run(story)
+
+    assert not list(one_at_a_time(sim.history))
+
+
+def test_a_silent_task_that_ecs_stops_does_not_hold_up_its_replacement(monkeypatch):
+    async def story(sim: Simulation) -> None:
+        former = await sim.add_member("former")
+        former.crash(power=False)
+        sim.registry.stop("task-0")
+
+        member = await sim.add_member("new")
+
+        await call_some(member, 8)
+        assert len(member.cluster.members) == 1
+
+    with quiet():
+        simulation(monkeypatch, [1] * 2, PartitionIdentityLookup).run(story)
+
+
+def test_a_task_starts_although_the_stopped_ones_cannot_be_read(monkeypatch):
+    def refused(task: Task) -> None:
+        raise StorageUnavailableError("ecs: too many calls")
+
+    async def story(sim: Simulation) -> None:
+        await call_some(await sim.add_member("a"))
+
+    monkeypatch.setattr(Task, "stopping_tasks", refused)
+    with quiet():
+        simulation(monkeypatch, [1], PartitionIdentityLookup).run(story)
+
+
+@pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
+def test_a_task_starts_no_grain_that_is_in_a_turn_on_the_last_member_which_leaves(monkeypatch, lookup):
+    async def story(sim: Simulation) -> None:
+        last = await sim.add_member("last")
+        last.spawn(last.cluster.request("g", KIND, Tell(13, timeout_s=2), 30))
+        await sim.sleep(0.1)
+        leaving = asyncio.ensure_future(last.leave())
+        await sim.sleep(2)
+
+        member = await sim.add_member("new")
+        await member.request("g", KIND, ACT, 30)
+        await leaving
+
+    sim = simulation(monkeypatch, [1] * 2, lookup)
+    with quiet():
+        sim.run(story)
+
+    assert not list(one_at_a_time(sim.history))
+
+
+def test_an_old_list_does_not_bring_back_a_member_that_has_left(monkeypatch):
+    tasks = Task.tasks
+
+    def refused_to_b(task: Task) -> AsyncIterator[tuple[str, dict[str, str]]]:
+        if task.task_arn == "task-1":
+            raise StorageUnavailableError("ecs: too many calls")
+        return tasks(task)
+
+    async def story(sim: Simulation) -> None:
+        a, b, c = [await sim.add_member(name) for name in "abc"]
+        await sim.sleep(8)
+        monkeypatch.setattr(Task, "tasks", refused_to_b)
+        await c.leave()
+        await sim.sleep(sim.stage.config.gossip.forget_after_s + 10)
+
+        d = await sim.add_member("d")
+
+        await asyncio.gather(*(d.request(f"g{number}", KIND, ACT, 8) for number in range(24)))
+        assert {member.id for member in b.cluster.members} == {a.id, b.id, d.id}
+
+    with quiet():
+        simulation(monkeypatch, [2] * 4, PartitionIdentityLookup).run(story)
+
+
+def test_a_member_that_looks_often_is_not_lost_before_ecs_shows_its_tags(monkeypatch):
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        await sim.add_member("a")
+        member = await sim.add_member("b")
+        id = member.id
+        await sim.sleep(20)
+
+        assert member.id == id
+
+    monkeypatch.setattr(LateEcs, "provider", lambda *_: EcsProvider(poll_interval_s=1))
+    with quiet():
+        simulation(monkeypatch, [0, *[4] * 6]).run(story)
+
+
+def test_a_task_that_finds_a_member_does_not_wait_for_its_own_tags(monkeypatch):
+    async def story(sim: Simulation) -> None:
+        await sim.add_member("a")
+        began = sim.now
+        await sim.add_member("b")
+        assert sim.now - began < 1
+
+    with quiet():
+        simulation(monkeypatch, [0, 7], PartitionIdentityLookup).run(story)
+
+
+@pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
+def test_tasks_that_start_together_and_hear_of_a_member_do_not_wait_for_their_tags(monkeypatch, lookup):
+    async def start_and_call(sim: Simulation, name: str, after_s: float) -> None:
+        await sim.sleep(after_s)
+        began = sim.now
+        member = await sim.add_member(name)
+        assert sim.now - began < 1.5
+        await call_some(member)
+
+    async def story(sim: Simulation) -> None:
+        a, _ = [await sim.add_member(name) for name in "ab"]
+        await sim.sleep(9)
+        await call_some(a)
+
+        await asyncio.gather(*(start_and_call(sim, name, 0.1 * place) for place, name in enumerate("xyz")))
+
+    sim = simulation(monkeypatch, [2] * 5, lookup)
+    with quiet():
+        sim.run(story)
+
+    assert not list(one_at_a_time(sim.history))
+
+
+def test_a_task_that_waits_goes_on_when_it_hears_of_a_member(monkeypatch):
+    async def story(sim: Simulation) -> None:
+        await sim.add_member("a")
+        sim.network.cut("a", "b")
+        starting = asyncio.ensure_future(sim.add_member("b"))
+        await sim.sleep(2)
+
+        sim.network.heal_everything()
+
+        await sim.until(starting.done, 3)
+        await starting
+
+    with quiet():
+        simulation(monkeypatch, [0, 0], PartitionIdentityLookup).run(story)
+
+
+def test_with_a_database_the_first_task_does_not_wait(monkeypatch):
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        await sim.add_member("a")
+        assert sim.now < 1
+
+    with quiet():
+        simulation(monkeypatch, [7]).run(story)
+
+
+def test_a_task_that_ecs_shows_no_member_does_not_begin_alone(monkeypatch):
+    async def story(sim: Simulation) -> None:
+        with pytest.raises(StorageUnavailableError, match="not even this one"):
+            await sim.add_member("a")
+
+    with quiet():
+        simulation(monkeypatch, [60], PartitionIdentityLookup).run(story)

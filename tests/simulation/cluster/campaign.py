@@ -1,0 +1,20 @@
+"""Thousands of storms over whole clusters, in parallel processes: part of `make sim`, or
+`python -m tests.simulation.cluster.campaign --seeds 20000 --jobs 2`.
+
+Prints a line per hundred seeds and process, the whole story of the first failures, and how many there were.
+"""
+
+from __future__ import annotations
+
+import sys
+
+from tests.simulation.cluster.test_random_faults import storm_of
+from tests.simulation.support.campaign import Block, campaign, storms
+
+
+def run_block(seeds: range) -> Block:
+    return storms(storm_of, seeds)
+
+
+if __name__ == "__main__":
+    sys.exit(campaign(run_block, program="tests.simulation.cluster.campaign", description=__doc__, seeds=20_000))

@@ -1,0 +1,29 @@
+"""The stories of docs/design/stories.md are what happens today."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.simulation.cluster.stories import PAGE, STORIES, section
+
+
+@pytest.mark.parametrize("happens", STORIES, ids=[happens.__name__ for happens in STORIES])
+def test_the_page_tells_what_happens(happens):
+    told = section(happens)
+
+    page = PAGE.read_text(encoding="utf-8")
+
+    heading = told.partition("\n")[0]
+    written = heading + page.partition(heading)[2].partition("\n## ")[0]
+    assert _events(written) == _events(told), f"`make docs` writes the page anew; look at what changes:\n{told}"
+
+
+def _events(story: str) -> list[str]:
+    """The lines of a story. Those of one moment are in any order, which may change with every draw of a pause."""
+    return sorted(story.strip().splitlines())
+
+
+def test_the_page_has_no_other_story():
+    page = PAGE.read_text(encoding="utf-8")
+
+    assert page.count("\n## ") == len(STORIES)

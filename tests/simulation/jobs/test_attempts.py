@@ -1,0 +1,196 @@
+"""How crashes, lost leases and lost replies count against the attempts of a job."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import timedelta
+
+import pytest
+
+from dbgrains import Grain, NoMemberForKindError, State, transaction
+from tests.simulation.jobs.test_steps import entries, simulate
+from tests.support.parameters import daily
+
+SOON = timedelta(seconds=3)
+
+SEEN = []
+
+
+@pytest.fixture(autouse=True)
+def _clear_seen():
+    SEEN.clear()
+
+
+async def note(event: str) -> None:
+    SEEN.append(event)
+    await asyncio.sleep(60 if event == "poison" else 1)
+
+
+class Worker(Grain):
+    credits = State(int, default=0)
+
+    async def work(self, name: str) -> None:
+        await note(name)
+
+    async def work_in_steps(self) -> None:
+        for name in "abcde":
+            await self.outbox.step(name, note, name)
+
+    async def report(self) -> None:
+        SEEN.append(self.outbox.failure)
+
+    async def pay(self, method: str, timeout: timedelta | None) -> None:
+        outbox = self.outbox.options(attempts=1, timeout=timeout, on_failure=self.report)
+        await outbox.call_later(SOON, getattr(self.context.grain(Worker, "bob"), method))
+
+    @transaction
+    async def credit(self) -> None:
+        self.credits.value += 1
+
+    async def credit_in_step(self) -> None:
+        await self.outbox.step("credit", self.credit)
+
+    async def read(self) -> int:
+        return self.credits.value
+
+
+async def crash(sim):
+    member = sim.owner("ada", "worker")
+    member.crash()
+    await sim.add_member(member.name)
+
+
+async def outlast_lease(sim):
+    await sim.sleep(10)  # until the member of the last fault has rejoined
+    sim.owner("ada", "worker").pause(6)
+
+
+@pytest.mark.parametrize(("fault", "members"), daily([(crash, 1), (crash, 3), (outlast_lease, 3)]))
+@pytest.mark.parametrize(("attempts", "runs"), [(1, 3), (4, 4)])
+def test_a_job_fails_after_its_lost_attempts_and_the_job_behind_it_does_not(fault, members, attempts, runs):
+    async def story(sim, client):
+        run, ada = client.process.run, client.cluster.grain(Worker, "ada")
+        outbox = client.cluster.outbox.options(attempts=attempts, on_failure=ada.report)
+        jobs = [await run(outbox.call_later(SOON, ada.work, name)) for name in ("poison", "harmless")]
+
+        for count in range(runs):
+            await sim.until(lambda count=count: SEEN.count("poison") > count, timeout_s=60)
+            await fault(sim)
+        await sim.until(lambda: "was lost" in SEEN[-1], timeout_s=60)
+
+        assert (SEEN.count("poison"), SEEN.count("harmless")) == (runs, 1)
+        assert [await run(client.cluster.outbox.status(job)) for job in jobs] == ["failed", None]
+
+    simulate(story, [Worker], members=members)
+
+
+def test_a_job_that_blocks_the_only_member_succeeds_when_its_lease_is_back():
+    async def story(sim, client):
+        ada = client.cluster.grain(Worker, "ada")
+        await client.process.run(client.cluster.outbox.options(attempts=1).call(ada.work, "report"))
+        await sim.until(lambda: SEEN)
+
+        sim.members[0].pause(6)
+        await sim.until(lambda: not entries(sim))
+
+    simulate(story, [Worker], members=1)
+
+    assert SEEN == ["report"]
+
+
+class Picture(Grain):
+    async def resize(self) -> None:
+        SEEN.append("resized")
+
+
+class StoredPicture(Picture):
+    size = State(int, default=0)
+
+
+@pytest.mark.parametrize("kind", [Picture, StoredPicture])
+def test_crashes_count_for_a_method_that_never_awaits(kind):
+    async def story(sim, client):
+        outbox = client.cluster.outbox
+        job = await client.process.run(
+            outbox.options(attempts=1).call_later(SOON, client.cluster.grain(kind, "a").resize)
+        )
+
+        for count in range(3):
+            member = sim.members[0]
+            member.link.losing = {"cancel reminder"}
+            await sim.until(lambda count=count: len(SEEN) > count, timeout_s=60)
+            member.crash()
+            await sim.add_member(member.name)
+        await sim.sleep(20)
+
+        assert (len(SEEN), await client.process.run(outbox.status(job))) == (3, "failed")
+
+    simulate(story, [kind], members=1)
+
+
+def test_crashes_do_not_add_up_while_steps_finish():
+    async def story(sim, client):
+        ada = client.cluster.grain(Worker, "ada")
+        await client.process.run(client.cluster.outbox.options(attempts=1).call(ada.work_in_steps))
+
+        for name in "bcde":
+            await sim.until(lambda name=name: name in SEEN, timeout_s=60)
+            await crash(sim)
+        await sim.until(lambda: not entries(sim), timeout_s=400)
+
+    simulate(story, [Worker], members=1)
+
+    assert "".join(SEEN) == "abbccddee"
+
+
+@pytest.mark.parametrize("method", ["credit", "credit_in_step"])
+@pytest.mark.parametrize("timeout", [None, timedelta(seconds=0.2)])
+@pytest.mark.parametrize("outage_s", daily([0.1, 10]))
+def test_a_commit_without_a_reply_does_not_run_the_failure_handler(method, timeout, outage_s):
+    async def story(sim, client):
+        run, link = client.process.run, sim.members[0].link
+        await run(client.cluster.grain(Worker, "ada").pay(method, timeout))
+
+        link.deaf_to = {"write"}
+        await sim.until(lambda: "worker/bob" in sim.shard().states)
+        await sim.sleep(outage_s)
+        link.heal()
+        await sim.until(lambda: SEEN or not entries(sim), timeout_s=200)
+
+        assert (SEEN, await run(client.cluster.grain(Worker, "bob").read())) == ([], 1)
+
+    simulate(story, [Worker], members=1)
+
+
+@pytest.mark.parametrize("options", [{}, {"key": "once", "attempts": 2}])
+def test_a_finished_job_is_not_rerun_if_its_removal_is_lost(options):
+    async def story(sim, client):
+        ada, link = client.cluster.grain(Worker, "ada"), sim.members[0].link
+        await client.process.run(client.cluster.outbox.options(**options).call_later(SOON, ada.work, "mail"))
+        await sim.until(lambda: SEEN)
+
+        link.losing = {"change reminders"}
+        await sim.sleep(2)
+        link.heal()
+        await sim.until(lambda: not entries(sim))
+
+    simulate(story, [Worker], members=1)
+
+    assert SEEN == ["mail"]
+
+
+def test_a_client_waits_for_a_member_until_its_request_timeout():
+    async def story(sim, client):
+        outbox, ada = client.cluster.outbox, client.cluster.grain(Worker, "ada")
+        await sim.members[0].leave()
+
+        with pytest.raises(NoMemberForKindError):
+            await client.process.run(outbox.call(ada.work, "too early"))
+        storing = client.spawn(outbox.call(ada.work, "in time"))
+        await sim.sleep(1)
+        await sim.add_member("next")
+        await sim.until(lambda: storing.done() and SEEN)
+
+    simulate(story, [Worker], members=1)
+
+    assert SEEN == ["in time"]

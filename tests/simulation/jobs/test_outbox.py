@@ -1,0 +1,206 @@
+"""Payments between grains in a simulated cluster whose members and database fail."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+from dbgrains.api.grain import Grain
+from dbgrains.config import ClusterConfig
+from dbgrains.errors import DbgrainsError
+from dbgrains.jobs.extension import Reminders
+from dbgrains.state.transaction import transaction
+from dbgrains.state.value import State
+from dbgrains.testing.simulation.simulation import Simulation, Stage
+from tests.simulation.support.random_faults import strike
+from tests.support.parameters import daily
+
+ACCOUNTS, AT_FIRST = 8, 1000
+
+
+class Account(Grain):
+    balance = State(int, default=AT_FIRST)
+
+    @transaction
+    async def send(self, to: str, amount: int) -> None:
+        self.balance.value -= amount
+        await self.outbox.call(self.context.grain(Account, to).receive_money, amount)
+
+    @transaction
+    async def receive_money(self, amount: int) -> None:
+        self.balance.value += amount
+
+    async def spend(self, amount: int) -> None:
+        """Pay somebody who takes three seconds."""
+        left = self.balance.value - amount
+        await asyncio.sleep(3)
+        await self.balance.save(left)
+
+    async def has(self) -> int:
+        return self.balance.value
+
+
+@pytest.mark.parametrize("seed", daily(range(6)))
+@pytest.mark.parametrize("shards", [1, 3])
+def test_no_money_is_made_or_lost_while_members_and_the_database_fail(seed: int, shards: int):
+    """Also when the database loses its last seconds: it loses both ends of a payment, or none."""
+
+    async def story(sim: Simulation) -> None:
+        draw = sim.random("payments")
+        await sim.open_database()
+        for name in ("one", "two", "three"):
+            await sim.add_member(name)
+        client = await sim.add_client("client")
+        accounts: list[Any] = [client.cluster.grain(Account, str(number)) for number in range(ACCOUNTS)]
+        sent = 0
+        for _ in range(5):
+            for _ in range(20):
+                one, other = draw.sample(range(ACCOUNTS), 2)
+                try:
+                    await client.process.run(accounts[one].send(str(other), draw.randint(1, 50)))
+                    sent += 1
+                except DbgrainsError:
+                    pass  # made or not: no money is lost either way
+            await strike(sim, draw, ["crash", "pause", "leave", "stall", "restart", "lost replies"])
+        await sim.until(lambda: not sim.primary.reminders("simulated").entries, timeout_s=300)
+
+        balances = [await client.process.run(account.has()) for account in accounts]
+        assert sum(balances) == ACCOUNTS * AT_FIRST
+        assert sent > 20
+        assert len(set(balances)) > 1
+
+    stage = Stage(kinds=lambda sim: [Account], extensions=lambda sim: [Reminders()], shards=shards)
+    Simulation(stage, seed=seed).run(story)
+
+
+def test_a_payment_that_the_database_has_lost_is_made_again_though_its_end_was_known():
+    """The queue could not write that the call had ended before the database went back to a moment before the call."""
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        member = await sim.add_member("one")
+        ada, bob = (member.cluster.grain(Account, name) for name in ("ada", "bob"))
+        assert await member.process.run(bob.has()) == AT_FIRST
+        await member.process.run(ada.send("bob", 0))  # the first job of a queue cannot start without a write
+        await sim.until(lambda: not sim.primary.reminders("simulated").entries)
+        member.link.losing = {"change reminders"}
+        await member.process.run(ada.send("bob", 10))
+        before = sim.primary.snapshot()
+        while await member.process.run(bob.has()) == AT_FIRST:
+            await sim.sleep(0.01)
+
+        sim.primary.restart(lose_after=before)
+        member.link.heal()
+        await sim.until(lambda: not sim.primary.reminders("simulated").entries)
+        member.crash()
+        other = await sim.add_member("two")
+
+        assert await other.process.run(other.cluster.grain(Account, "bob").has()) == AT_FIRST + 10
+
+    stage = Stage(kinds=lambda sim: [Account], extensions=lambda sim: [Reminders()])
+    Simulation(stage, seed=1).run(story)
+
+
+def test_a_payment_whose_save_had_no_answer_is_not_undone_by_a_method_that_does_not_know_it():
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        member = await sim.add_member("one")
+        ada, bob = (member.cluster.grain(Account, name, timeout=20) for name in ("ada", "bob"))
+        assert await member.process.run(bob.has()) == AT_FIRST
+        await member.process.run(ada.send("bob", 10))
+        member.link.deaf_to = {"write"}
+        await sim.until(lambda: "account/bob" in sim.shard().states)
+        spending = member.spawn(bob.spend(1))
+        await sim.sleep(4)  # it has begun, without an answer to the save before it
+        member.link.heal()
+
+        await sim.until(spending.done)
+        spent = 0 if spending.exception() else 1
+        await sim.until(lambda: not sim.primary.reminders("simulated").entries, timeout_s=60)
+
+        assert await member.process.run(bob.has()) == AT_FIRST + 10 - spent
+
+    stage = Stage(kinds=lambda sim: [Account], extensions=lambda sim: [Reminders()])
+    Simulation(stage, seed=1).run(story)
+
+
+def test_the_log_warns_when_calls_wait_for_a_busy_receiver_for_longer_than_they_may(caplog):
+    begun = []
+
+    class Printer(Grain):
+        async def queue(self) -> None:
+            for page in range(5):
+                await self.outbox.call(self.print, page)
+
+        async def print(self, page: int) -> None:
+            begun.append(page)
+            await asyncio.sleep(4)
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        member = await sim.add_member("one")
+        await member.process.run(member.cluster.grain(Printer, "1").queue())
+        await sim.until(lambda: len(set(begun)) == 5, 120)
+
+    Simulation(Stage(kinds=lambda _: [Printer], extensions=lambda _: [Reminders(call_timeout_s=10)])).run(story)
+
+    assert "job timed out waiting for its turn" in caplog.text
+
+
+def test_calls_that_are_read_while_the_lease_has_lapsed_keep_their_order():
+    lines = []
+
+    class Book(Grain):
+        async def plan(self) -> None:
+            for number in range(100):
+                await self.outbox.call_later(timedelta(seconds=2 + number / 10), self.write, number)
+
+        async def write(self, number: int) -> None:
+            lines.append(number)
+
+    async def story(simulation):
+        await simulation.open_database()
+        member = await simulation.add_member("a")
+        await member.process.run(member.cluster.grain(Book, "one").plan())
+        await simulation.sleep(3)
+        simulation.primary.stall()
+        await simulation.sleep(4)
+        simulation.primary.resume()
+        await simulation.until(lambda: len(set(lines)) == 100)
+
+    Simulation(Stage(kinds=lambda _: [Book], config=ClusterConfig(), extensions=lambda _: [Reminders()])).run(story)
+
+    assert list(dict.fromkeys(lines)) == list(range(100))
+
+
+def test_a_step_that_has_waited_for_an_earlier_attempt_does_not_run_after_its_own_attempt():
+    attempts, charges = [], []
+
+    async def reserve() -> None:
+        raise ConnectionError("no answer")
+
+    async def charge() -> None:
+        charges.append(len(attempts))
+        await asyncio.sleep(60)
+        raise ConnectionError("no answer")
+
+    class Order(Grain):
+        paid = State(bool, default=False)
+
+        async def fulfil(self) -> None:
+            attempts.append(None)
+            if len(attempts) < 3:
+                await asyncio.gather(self.outbox.step("reserve", reserve), self.outbox.step("charge", charge))
+
+    async def story(simulation):
+        await simulation.open_database()
+        member = await simulation.add_member("a")
+        await member.process.run(member.cluster.outbox.call(member.cluster.grain(Order, "one").fulfil))
+        await simulation.sleep(100)
+
+    Simulation(Stage(kinds=lambda _: [Order], config=ClusterConfig(), extensions=lambda _: [Reminders()])).run(story)
+
+    assert (len(attempts), charges) == (3, [1])

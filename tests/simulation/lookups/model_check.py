@@ -1,0 +1,155 @@
+"""Every order of events in a small cluster, up to a number of events: `make orders`.
+
+The storms and scenes of the simulation try many orders. Here all of them are tried, for two or three members and one
+grain; `lease_model` has the events. States are looked at in the order of their distance, and each one once, so the
+first violation that is met has a story with the fewest events.
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import sys
+import time
+from collections.abc import Iterable, Iterator
+from concurrent.futures import ProcessPoolExecutor, as_completed
+from contextlib import contextmanager
+from itertools import product
+from typing import Final
+
+from msgspec import Struct
+
+from tests.simulation.lookups.lease_model import (
+    FAULTS,
+    World,
+    a_second_later,
+    events,
+    fingerprint,
+    members_that_renew,
+    played,
+    violation,
+)
+from tests.support.progress import say
+
+RUNNING: Final = members_that_renew("a", "b")
+"""The grain runs on `a`."""
+
+TAKEN_OVER: Final = played(
+    RUNNING, "the database writes its data to the disk", "a stands still", "3 s pass", "b claims order/1"
+)
+"""`a` stands still, so `b` has been granted the grain. The data on the disk is from before."""
+
+BACK: Final = played(TAKEN_OVER, "a goes on", "1 s pass")
+"""`a` has just renewed its lease, and has yet to ask about its activation."""
+
+LATE: Final = played(RUNNING, "a stands still", "1 s pass", "a goes on")
+"""`a` has missed a renewal, and may still act."""
+
+THREE: Final = members_that_renew("a", "b", "c")
+
+STARTS: Final = {
+    "the grain runs on a": RUNNING,
+    "b has taken it over": TAKEN_OVER,
+    "a is back": BACK,
+    "a has missed a renewal": LATE,
+    "three members": THREE,
+}
+
+
+class Walk(Struct, frozen=True):
+    """What a walk has seen."""
+
+    states: int
+    violation: str = ""
+    story: tuple[str, ...] = ()
+    """The events that lead to the violation."""
+
+
+def walk(start: World, *, events_max: int, faults: Iterable[str] = (), faults_max: int = 1) -> Walk:
+    """Look at every state that at most `events_max` events lead to, and stop at the first violation.
+
+    Any time may pass before, between and after the events.
+    """
+    came_from: dict[int, tuple[int, str]] = {}
+    """The state before each one that was seen, and the event between them."""
+
+    def new_states(world: World, before: int, event: str) -> Iterator[tuple[World, int]]:
+        """This state and those that time makes of it, until one that was seen."""
+        while (state := fingerprint(world)) not in came_from:
+            came_from[state] = before, event
+            yield world, state
+            world, before, event = a_second_later(world), state, "1 s pass"
+
+    with _without_garbage_collection():
+        following: Iterable[tuple[World, int, str]] = [(start, 0, "")]
+        for distance in range(events_max + 1):
+            reached = []
+            for after, before, event in following:
+                for world, state in new_states(after, before, event):
+                    if broken := violation(world):
+                        return Walk(len(came_from), broken, _story(state, came_from))
+                    if distance < events_max:
+                        reached.append((world, state))
+            following = (
+                (after, state, event)
+                for world, state in reached
+                for event, after in events(world, faults if world.faults < faults_max else ())
+            )
+    return Walk(len(came_from))
+
+
+def _story(state: int, came_from: dict[int, tuple[int, str]]) -> tuple[str, ...]:
+    story: list[str] = []
+    seconds = 0
+    while state:
+        state, event = came_from[state]
+        if event == "1 s pass":
+            seconds += 1
+            continue
+        if seconds:
+            story.append(f"{seconds} s pass")
+        if event:
+            story.append(event)
+        seconds = 0
+    return tuple(reversed(story))
+
+
+@contextmanager
+def _without_garbage_collection() -> Iterator[None]:
+    """States refer to each other in no circle, and looking for one would take a third of the time."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
+def _measured(name: str, fault: str, events_max: int) -> tuple[Walk, float]:
+    began = time.process_time()
+    seen = walk(STARTS[name], events_max=events_max, faults=[fault])
+    return seen, time.process_time() - began
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="make orders", description=__doc__, allow_abbrev=False)
+    parser.add_argument("--events", type=int, default=4, help="one more takes some six times as long (%(default)s)")
+    options = parser.parse_args()
+    states, found = 0, 0
+    with ProcessPoolExecutor() as pool:
+        walks = {pool.submit(_measured, *one, options.events): one for one in product(STARTS, FAULTS)}
+        for done in as_completed(walks):
+            seen, cpu_s = done.result()
+            name, fault = walks[done]
+            say(f"{name}, fault of the database: {fault}: {seen.states:,} states in {cpu_s:.0f} s")
+            states += seen.states
+            if seen.violation:
+                found += 1
+                say("\n".join([f"  {seen.violation}:", *(f"    {event}" for event in seen.story)]))
+    say(f"every order of {options.events} events: {states:,} states, {found} violations")
+    return 1 if found else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,29 @@
+"""Seeded storms over whole clusters with the lookups that keep no records."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from dbgrains.testing.simulation.storm import run_storm
+from tests.simulation.lookups.clusters import storm_of
+from tests.simulation.support.campaign import answered_in
+
+SEEDS = range(int(os.environ.get("DBGRAINS_STORM_SEEDS", "200")) // 20)
+BLOCK = 10
+
+
+@pytest.mark.parametrize("first", SEEDS[::BLOCK], ids=lambda first: f"seeds {first} to {first + BLOCK - 1}")
+def test_clusters_without_records_break_nothing_in_a_storm_and_answer_after_it(first: int):
+    answered = answered_in(storm_of, SEEDS[first : first + BLOCK])
+
+    assert answered > 20 * BLOCK
+
+
+def test_time_goes_on_when_a_registration_has_less_left_than_its_timer_can_tell():
+    seed = 38_540
+
+    report = run_storm(storm_of(seed // 20), seed)
+
+    assert report.violations == []

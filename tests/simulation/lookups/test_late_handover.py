@@ -1,0 +1,63 @@
+"""A piece of a handover that is overtaken by the end of one of its grains, with the partition lookup."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from dbgrains import ClusterKind, LocalAffinityStrategy, PartitionIdentityLookup, Props
+from dbgrains.testing.simulation.checkers import one_at_a_time
+from dbgrains.testing.simulation.ordered_membership import OrderedRegistry
+from dbgrains.testing.simulation.simulation import Simulation
+from dbgrains.testing.simulation.storm import quiet
+from tests.simulation.lookups.test_unordered_member_changes import KIND, stage_of
+from tests.support.parameters import daily
+
+
+async def receive(context):
+    if context.message == "end":
+        context.stop(context.self)
+        return "ended"
+    if isinstance(context.message, float):
+        await asyncio.sleep(context.message)
+        return "done"
+    return None
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("seed", daily([1, 12, 18, 27], 2))
+def test_a_late_piece_does_not_bring_back_a_grain_that_has_started_elsewhere(seed):
+    kind = ClusterKind(KIND, Props.from_function(receive), member_strategy=LocalAffinityStrategy())
+    sim = Simulation(replace(stage_of(PartitionIdentityLookup, OrderedRegistry), kinds=lambda _: [kind]), seed=seed)
+
+    async def call_all(member, message, after_s):
+        await sim.sleep(after_s)
+        await asyncio.gather(*(member.request(f"g{n}", KIND, message, 10) for n in range(30)), return_exceptions=True)
+
+    async def join(name, after_s):
+        await sim.sleep(after_s)
+        await sim.add_member(name)
+
+    async def heal():
+        await sim.sleep(0.9)
+        sim.network.unblock("r", "o")
+
+    async def story(_):
+        first, _owner, second, _relay = [await sim.add_member(name) for name in "monr"]
+        await call_all(first, 0.0, 6)
+        sim.network.reject("m", "o")
+        sim.network.block("r", "o")
+
+        await asyncio.gather(
+            join("x", 0.05),
+            join("y", 0.05 + sim.random("t").uniform(0, 0.1)),
+            call_all(first, "end", 0.45),
+            call_all(second, 2.0, 0.6),
+            heal(),
+            call_all(first, 0.5, 1.3),
+        )
+
+    with quiet():
+        sim.run(story)
+
+    assert not list(one_at_a_time(sim.history))

@@ -1,0 +1,128 @@
+"""No order of a few events gives a grain two activations, and each rule of the leases is needed for that."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+import pytest
+
+from tests.simulation.lookups import lease_model
+from tests.simulation.lookups.lease_model import (
+    FAULTS,
+    NoSuchEventError,
+    World,
+    a_second_later,
+    events,
+    fingerprint,
+    played,
+    violation,
+)
+from tests.simulation.lookups.model_check import BACK, LATE, RUNNING, STARTS, TAKEN_OVER, THREE, walk
+from tests.simulation.support import ablations
+from tests.simulation.support.ablations import Ablation, without
+from tests.support.parameters import daily
+from tests.support.progress import say
+
+
+def with_terms(**terms_s: float) -> Ablation:
+    """The database has other times than the members believe."""
+    terms = replace(lease_model.TERMS, **{name: round(value * 1e6) for name, value in terms_s.items()})
+    return lambda patch: patch.setattr(lease_model, "TERMS", terms)
+
+
+@dataclass(frozen=True)
+class Rule:
+    """How it is taken away, and from where the walk finds out."""
+
+    name: str
+    ablation: Ablation
+    start: World
+    faults: tuple[str, ...] = ()
+    events_max: int = 3
+
+
+RULES = [
+    Rule("soft fence", ablations.no_soft_fence, RUNNING),
+    Rule("margin", ablations.no_margin, RUNNING, ("clock",)),
+    Rule("quarantine", with_terms(quarantine=0.2), RUNNING, ("loss",)),
+    Rule("gap", with_terms(gap=10), RUNNING, ("clock",)),
+    Rule("R4 confirm by", ablations.no_confirm_by, RUNNING, ("loss",)),
+    Rule("R2 drop what lapsed", ablations.keep_what_lapsed, TAKEN_OVER, ("older data",)),
+    Rule("R1 verify only", ablations.restore_what_lapsed, TAKEN_OVER, events_max=4),
+    Rule("R2 drop what nearly lapsed", ablations.keep_what_nearly_lapsed, LATE, ("fail-over",)),
+    Rule("R2 one history", ablations.answers_of_any_history, BACK, ("older data",), 4),
+]
+
+
+@pytest.mark.parametrize("rule", daily(RULES, 3), ids=[rule.name for rule in RULES])
+def test_without_the_rule_a_second_activation_is_found(rule: Rule):
+    with without(rule.ablation):
+        seen = walk(rule.start, events_max=rule.events_max, faults=rule.faults)
+
+    say("\n  ".join([seen.violation, *seen.story]))
+    assert seen.violation, f"{seen.states} states"
+    with suppress(NoSuchEventError):  # with the rule no member asks the question that the story ends with
+        assert violation(played(rule.start, *seen.story)) == "", "the rule makes no difference to this story"
+
+
+@pytest.mark.parametrize(
+    ("start", "events_max", "faults"),
+    daily(
+        [
+            (RUNNING, 3, []),
+            (RUNNING, 4, []),
+            (THREE, 3, []),
+            (RUNNING, 3, FAULTS),
+            (TAKEN_OVER, 3, FAULTS),
+            (BACK, 3, FAULTS),
+            (LATE, 3, ["fail-over"]),
+        ],
+    ),
+    ids=["short", "longer", "three members", "running", "taken over", "back", "late"],
+)
+def test_no_order_of_events_gives_a_second_activation(start: World, events_max: int, faults: list[str]):
+    seen = walk(start, events_max=events_max, faults=faults)
+
+    say(f"{seen.states:,} states")
+    assert seen.violation == "", "\n".join([seen.violation, *seen.story])
+    assert seen.states > 1_000
+
+
+def test_a_violation_is_found_that_needs_no_event():
+    with without(ablations.no_soft_fence):
+        assert walk(TAKEN_OVER, events_max=0).violation
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("start", STARTS.values(), ids=STARTS)
+def test_the_same_follows_from_worlds_with_one_fingerprint(start: World):
+    faults = [fault for fault in FAULTS if fault != "clock"]  # `fingerprint` says what it leaves out there
+
+    def what_follows(world: World) -> set[int]:
+        after = [one for _, one in events(world, faults if not world.faults else ())]
+        return {fingerprint(one) for one in (a_second_later(world), *after)}
+
+    first: dict[int, set[int]] = {}
+    reached = [start]
+    for _ in range(3):
+        known, reached = reached, []
+        for world in known:
+            later = a_second_later(world)
+            for one in (world, later, a_second_later(later)):
+                follows = what_follows(one)
+                if first.setdefault(fingerprint(one), follows) is follows:
+                    reached += [after for _, after in events(one, faults if not one.faults else ())]
+                assert first[fingerprint(one)] == follows
+    assert len(first) > 100
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("start", STARTS.values(), ids=STARTS)
+def test_no_two_worlds_are_one_only_because_of_their_hash(start: World, monkeypatch: pytest.MonkeyPatch):
+    states = walk(start, events_max=3).states
+
+    numbers: dict[object, int] = {}
+    monkeypatch.setattr(lease_model, "hash", lambda one: numbers.setdefault(one, len(numbers) + 1), raising=False)
+
+    assert walk(start, events_max=3).states == states

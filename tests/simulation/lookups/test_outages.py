@@ -1,0 +1,241 @@
+"""What an outage of the database costs the callers of grains: one quarantine at most, and no long waits."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from dbgrains import (
+    Cluster,
+    ClusterKind,
+    DbgrainsError,
+    Grain,
+    GrainCell,
+    Outcome,
+    Props,
+    StorageUnavailableError,
+    readonly,
+)
+from dbgrains.testing.simulation.checkers import PROTOCOL
+from dbgrains.testing.simulation.database import SimulatedDatabase
+from dbgrains.testing.simulation.simulation import SimulatedClient, SimulatedMember, Simulation, Stage
+from dbgrains.testing.simulation.storm import quiet
+from tests.simulation.support.scenarios import LEASE
+from tests.support.parameters import daily
+
+KIND = "basket"
+BASKETS = [f"b{number}" for number in range(4)]
+
+
+@dataclass
+class Add:
+    """Put something into the basket."""
+
+    takes_s: float = 0.0
+
+
+class Basket:
+    """Answers, and reports its turns."""
+
+    def __init__(self, sim: Simulation) -> None:
+        self.sim = sim
+
+    async def receive(self, context: GrainCell) -> Any:
+        if isinstance(context.message, Add):
+            self.sim.history.turn(context)
+            await asyncio.sleep(context.message.takes_s)
+            return context.token
+        return None
+
+
+class Shelf(Grain):
+    """A typed grain."""
+
+    async def put(self, takes_s: float = 0.0) -> bool:
+        await asyncio.sleep(takes_s)
+        return True
+
+    @readonly
+    async def look(self, takes_s: float = 0.0) -> bool:
+        await asyncio.sleep(takes_s)
+        return True
+
+
+STAGE = Stage(
+    kinds=lambda sim: [ClusterKind(KIND, Props.from_producer(lambda: Basket(sim))), Shelf],
+    messages=(Add,),
+)
+SOON_S = 2.0
+"""Who can't be served is told within this time."""
+
+
+def with_its_data(database: SimulatedDatabase) -> None:
+    database.restart()
+
+
+def without_its_data(database: SimulatedDatabase) -> None:
+    database.flush()
+
+
+@pytest.mark.parametrize("comes_back", daily([with_its_data, without_its_data]))
+@pytest.mark.parametrize("seed", daily(range(5)))
+def test_an_outage_that_outlasts_the_leases_costs_one_quarantine(
+    comes_back: Callable[[SimulatedDatabase], None], seed: int
+):
+    """
+    Goal: grains that are called all the time don't keep their shard closed.
+    Method: callers with long and with short deadlines ask for each basket without a pause while the database is away
+    for longer than the leases, and after it was started again; each basket must answer again soon after the quarantine.
+    """
+    answered: dict[str, float] = {}
+
+    async def ask(sim: Simulation, client: SimulatedClient, basket: str, timeout_s: float) -> None:
+        while True:
+            with suppress(DbgrainsError):
+                await client.call(basket, KIND, Add(), timeout_s)
+                answered.setdefault(basket, sim.now)
+            await asyncio.sleep(0.01)
+
+    async def story(sim: Simulation) -> float:
+        await sim.open_database()
+        for name in ("a", "b"):
+            await sim.add_member(name)
+        client = await sim.add_client("c")
+        asking = [client.spawn(ask(sim, client, basket, timeout_s)) for basket in BASKETS for timeout_s in (0.1, 1.0)]
+        await sim.until(lambda: len(answered) == len(BASKETS))
+        sim.primary.stall()
+        await asyncio.sleep(LEASE.ttl_s + sim.random("story").uniform(0.1, 2))
+        comes_back(sim.primary)
+        sim.primary.resume()
+        began = sim.now
+        answered.clear()
+        await sim.until(lambda: len(answered) == len(BASKETS), 5 * LEASE.quarantine_s)
+        for task in asking:
+            task.cancel()
+        return max(answered.values()) - began
+
+    sim = Simulation(STAGE, seed=seed)
+    with quiet():
+        took_s = sim.run(story)
+
+    assert [violation for check in PROTOCOL for violation in check(sim.history)] == []
+    assert took_s < LEASE.quarantine_s + 2 * LEASE.renew_interval_s + LEASE.storage_timeout_s
+
+
+Call = Callable[[Cluster], Coroutine[Any, Any, object]]
+
+KEYS = itertools.count()
+CALLS: dict[str, Call] = {
+    "a message": lambda cluster: cluster.request("b0", KIND, Add(), 10.0),
+    "a message with a key": lambda cluster: cluster.request("b0", KIND, Add(), 10.0, idempotency_key=f"{next(KEYS)}"),
+    "a method": lambda cluster: cluster.grain(Shelf, "s0", timeout=10.0).put(),
+    "a reader": lambda cluster: cluster.grain(Shelf, "s0", timeout=10.0).look(),
+    "a method that waits for readers": lambda cluster: cluster.grain(Shelf, "s1", timeout=10.0).put(),
+    "a first call": lambda cluster: cluster.request("new", KIND, Add(), 10.0),
+}
+
+
+@dataclass
+class Ended:
+    """What became of a call."""
+
+    name: str
+    at: float
+    answer: object
+
+
+@pytest.mark.parametrize("members", daily([1, 3]))
+@pytest.mark.parametrize("seed", daily(range(3)))
+def test_calls_that_cannot_start_while_the_database_is_away_fail_soon(members: int, seed: int):
+    """
+    Goal: whoever calls, and whatever is called, learns within two seconds that the call has not started.
+    Method: the database is away for good. Each process makes each kind of call: while the lease still runs and the
+    grain is busy, so that the call waits in its mailbox when the lease ends; just after that; and long after it.
+    """
+    wrong: list[str] = []
+
+    async def make(sim: Simulation, name: str, call: Coroutine[Any, Any, object], ended: list[Ended]) -> None:
+        try:
+            answer = await call
+        except DbgrainsError as error:
+            answer = error
+        ended.append(Ended(name, sim.now, answer))
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        parties: list[SimulatedMember | SimulatedClient] = [await sim.add_member(f"m{n}") for n in range(members)]
+        parties.append(await sim.add_client("client"))
+        for call in list(CALLS.values())[:-1]:
+            for party in parties:
+                await party.process.run(call(party.cluster))
+
+        async def all_call(lease_ends_at: float) -> None:
+            ended: list[Ended] = []
+            for party in parties:
+                for name, call in CALLS.items():
+                    party.spawn(make(sim, f"{name} from {party.name}", call(party.cluster), ended))
+            since = max(sim.now, lease_ends_at)
+            await sim.until(lambda: len(ended) == len(parties) * len(CALLS))
+            for end in ended:
+                error = end.answer
+                if not isinstance(error, StorageUnavailableError) or error.outcome is not Outcome.NOT_STARTED:
+                    wrong.append(f"{end.name}: {error!r}")
+                elif end.at - since > SOON_S:
+                    wrong.append(f"{end.name}: after {end.at - since:.3f} s")
+
+        busy: list[Ended] = []
+        first = parties[0]
+        first.spawn(make(sim, "busy", first.cluster.request("b0", KIND, Add(8.0), 10.0), busy))
+        first.spawn(make(sim, "busy", first.cluster.grain(Shelf, "s0", timeout=10.0).put(8.0), busy))
+        first.spawn(make(sim, "busy", first.cluster.grain(Shelf, "s1", timeout=10.0).look(8.0), busy))
+        await asyncio.sleep(0.02)
+        sim.primary.stall()
+        lapse_at = sim.now + LEASE.ttl_s - LEASE.margin_s
+        await all_call(lapse_at)
+        await all_call(lapse_at)
+        await asyncio.sleep(3)
+        await all_call(lapse_at)
+        assert busy == []
+
+    with quiet():
+        Simulation(STAGE, seed=seed).run(story)
+
+    assert wrong == []
+
+
+@pytest.mark.parametrize("seed", daily(range(5)))
+def test_a_process_that_alone_has_lost_the_database_calls_its_grains_where_they_are_now(seed: int):
+    """
+    Goal: such a process serves requests from outside as well as any other, so it may stay ready.
+    Method: one of three members is cut off from the database for good. Its calls to the grains that it had never fail,
+    and are answered quickly again once the others can have the grains.
+    """
+    answers: list[float] = []
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        members = [await sim.add_member(f"m{number}") for number in range(3)]
+        for basket in BASKETS:
+            await members[0].request(basket, KIND, Add())
+        one = next(member for member in members if member.active(KIND))
+        mine = list(one.active(KIND))
+        one.link.is_cut = True
+        cut_at = sim.now
+        while sim.now < cut_at + 3 * LEASE.ttl_s:
+            for basket in mine:
+                began = sim.now
+                await one.request(basket, KIND, Add(), 5.0)
+                if began > cut_at + 2 * LEASE.ttl_s:
+                    answers.append(sim.now - began)
+            await asyncio.sleep(0.05)
+
+    with quiet():
+        Simulation(STAGE, seed=seed).run(story)
+
+    assert max(answers) < 0.2

@@ -1,0 +1,169 @@
+"""Seeded storms over the lookups without a database: nothing runs twice while lists have an order, and all answer."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Callable, Coroutine, Iterator
+from dataclasses import replace
+from typing import Any
+
+import pytest
+import structlog
+
+from dbgrains.interfaces.plugins import IdentityLookup
+from dbgrains.lookups.handover import exchange
+from dbgrains.lookups.handover.exchange import Handover
+from dbgrains.lookups.handover.rules import ChunkHeader, Receipt, SourceProgress, Tenure, receive_chunk
+from dbgrains.messaging.relay import MemberRequests
+from dbgrains.model.topology import ViewTag
+from dbgrains.testing import virtual_clock
+from tests.simulation.lookups.random_faults import NAMES, Storm
+from tests.simulation.lookups.scenarios import (
+    changes_while_many_start,
+    guest_whom_one_member_never_saw,
+    newcomer_whom_one_member_never_reaches,
+)
+from tests.simulation.support.lookup_members import LEASE, LOOKUPS, World
+from tests.support.parameters import daily
+
+SEEDS = range(int(os.environ.get("DBGRAINS_STORM_SEEDS", "200")))
+BLOCK = 25
+
+
+@pytest.fixture(autouse=True)
+def _quiet() -> Iterator[None]:
+    """Thousands of faults make tens of thousands of log lines."""
+    before = structlog.get_config()
+    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
+    yield
+    structlog.configure(**before)
+
+
+def storm(seed: int, *, ordered: bool = True) -> Storm:
+    """Every third seed another lookup."""
+    make = list(LOOKUPS.values())[seed % len(LOOKUPS)]
+    return virtual_clock.run(Storm(seed, make, ordered=ordered).run())
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("first", daily(SEEDS[::BLOCK]), ids=lambda first: f"seeds {first} to {first + BLOCK - 1}")
+def test_no_identity_runs_twice_in_a_storm_and_all_answer_after_it(first: int):
+    """
+    Goal: I1 to I3 of `lookup_members` under random faults, and what must be so in peace.
+    Method: three to six members, eight identities, three callers; joins, leaves, crashes, cuts between members and
+    from the registry, lost, late and repeated messages for four virtual seconds; then healing, then the questions.
+    """
+    answered = 0
+    for seed in SEEDS[first : first + BLOCK]:
+        run = storm(seed)
+
+        assert run.world.violations[:3] == [], f"seed {seed}, {list(LOOKUPS)[seed % 3]}, schedule: {run.schedule}"
+        answered += run.answers.get("ok", 0)
+    assert answered > 20 * len(SEEDS[first : first + BLOCK])
+
+
+@pytest.mark.parametrize("seed", daily(range(30), 10))
+def test_without_an_order_of_lists_there_is_one_of_each_again_in_peace(seed: int):
+    run = storm(seed, ordered=False)
+
+    assert run.world.violations[:3] == [], f"seed {seed}, schedule: {run.schedule}"
+
+
+@pytest.mark.parametrize(("law", "instead"), [("settled", Tenure.owns), ("owned_throughout", lambda *_: True)])
+def test_the_judge_sees_what_an_owner_does_that_does_not_wait(law: str, instead: object, monkeypatch):
+    """Without one of the two laws of a tenure the storms must fail, or they would prove nothing."""
+    monkeypatch.setattr(Tenure, law, instead)
+
+    assert any(storm(seed).world.violations for seed in range(1, 41, 3))
+
+
+Scene = Callable[[int, Callable[[], IdentityLookup]], Coroutine[Any, Any, World]]
+
+
+@pytest.mark.parametrize(
+    "scene",
+    daily([changes_while_many_start, guest_whom_one_member_never_saw, newcomer_whom_one_member_never_reaches]),
+)
+@pytest.mark.parametrize("lookup", LOOKUPS)
+def test_no_identity_runs_twice_or_waits_in_the_scenes_that_storms_seldom_hit(lookup: str, scene: Scene):
+    for seed in range(3):
+        assert virtual_clock.run(scene(seed, LOOKUPS[lookup])).violations[:3] == [], f"seed {seed}"
+
+
+def _accept_gaps(
+    tenure: Tenure, progress: SourceProgress, header: ChunkHeader, *, reported_in: ViewTag | None
+) -> Receipt:
+    """Takes "only what changed" for everything."""
+    return receive_chunk(tenure, progress, replace(header, since=None), reported_in=reported_in)
+
+
+@pytest.mark.parametrize(
+    ("where", "name", "instead", "scene"),
+    daily(
+        [
+            (Handover, "is_current", lambda *_: True, changes_while_many_start),
+            (exchange, "receive_chunk", _accept_gaps, guest_whom_one_member_never_saw),
+            (MemberRequests, "_paths", lambda *_: [None], newcomer_whom_one_member_never_reaches),
+        ]
+    ),
+    ids=["grants that outlive their view", "what changed, taken for everything", "nobody relays"],
+)
+def test_the_judge_sees_in_these_scenes_what_storms_do_not(
+    where: object, name: str, instead: object, scene: Scene, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(where, name, instead)
+
+    runs = (virtual_clock.run(scene(seed, LOOKUPS["partition, pushing"])) for seed in range(3))
+
+    assert any(world.violations for world in runs)
+
+
+CUT_S = 10.0
+
+
+@pytest.mark.parametrize("ordered", [True, False], ids=["lists in order", "lists without an order"])
+@pytest.mark.parametrize("lookup", LOOKUPS)
+def test_the_window_in_which_two_can_act_while_a_member_is_cut_off(lookup: str, ordered: bool):
+    """
+    Goal: measure how long two activations can overlap.
+    Method: a member is cut off from the registry and from all others for ten seconds, and all that it ran is called
+    elsewhere all the time. With an order, its lease stops it before anybody else begins. Without one it goes on, and
+    the others begin when its row has run out and it was waited for as long again: 4 s, of which the lease is 2 s.
+    """
+
+    async def story() -> World:
+        world = World(3, LOOKUPS[lookup], ordered=ordered)
+        members = [await world.join() for _ in range(3)]
+        await asyncio.sleep(2.0)
+        for name in NAMES:
+            assert await world.request(name, within_s=5.0) == "ok"
+        victim = max(members, key=lambda member: len(member.active))
+        theirs = list(victim.active)
+        victim.cut_off = True
+        world.cuts |= {frozenset((victim.name, one.name)) for one in members if one is not victim}
+        victim.unreachable = True
+        end = world.now + CUT_S
+        while world.now < end:
+            for name in theirs:
+                await world.request(name, within_s=0.1)
+            world.judge()
+            await asyncio.sleep(0.05)
+        world.cuts.clear()
+        victim.cut_off = victim.unreachable = False
+        await asyncio.sleep(5.0)
+        world.judge()
+        world.judge_in_peace()
+        for member in members:
+            member.crash()
+            await member.lookup.stop()
+        return world
+
+    world = virtual_clock.run(story())
+
+    assert world.violations == []
+    if ordered:
+        assert world.double_s == 0
+    else:
+        assert CUT_S - 2 * LEASE.ttl_s - 1 < world.double_s < CUT_S - 2 * LEASE.ttl_s + 1

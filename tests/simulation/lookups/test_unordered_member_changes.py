@@ -1,0 +1,412 @@
+"""Seeded storms where lists have no order: members join and leave at once, while grains are slow.
+
+Short pauses and reset streams must not let a grain run twice. A split may, but only until it has healed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import pytest
+
+from dbgrains import (
+    ClusterConfig,
+    ClusterKind,
+    ConsistentHashIdentityLookup,
+    DbgrainsError,
+    GrainCell,
+    PartitionIdentityLookup,
+    Props,
+    RemoteConfig,
+    SeedProvider,
+    Stopping,
+    StorageUnavailableError,
+)
+from dbgrains.backends.discovery.ecs import Ecs
+from dbgrains.lookups.handover.codec import identities_from_wire
+from dbgrains.lookups.handover.exchange import Handover
+from dbgrains.testing.simulation.checkers import one_at_a_time
+from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation, Stage
+from dbgrains.testing.simulation.storm import quiet
+from dbgrains.testing.simulation.timeline import SimulatedProcess
+from dbgrains.wire.lookup_pb2 import Chunk, ChunkReply
+from tests.simulation.backends.discovery.test_ecs import LateEcs, in_a_task  # noqa: F401
+from tests.simulation.backends.discovery.test_seeds import Seeds
+from tests.simulation.support.redis_members import RedisRegistry, SimulatedAccess, open_list
+from tests.support.parameters import daily
+
+SEEDS = range(int(os.environ.get("DBGRAINS_STORM_SEEDS", "200")) // 25)
+FAILED_ONCE = (0, 1, 23, 43, 107)
+KIND = "slow"
+NAMES = [f"g{number}" for number in range(16)]
+MACHINES = "abcde"
+CHANGES = 8
+MORE_SEEDS = range(1000, 1000 + 2 * len(SEEDS))
+STORMS = [(seed, True) for seed in (0, 3, *MORE_SEEDS)] + [(seed, False) for seed in sorted({*SEEDS, *FAILED_ONCE})]
+
+
+class Slow:
+    """A turn takes as many seconds as its message says. Some grains need seconds to stop."""
+
+    async def receive(self, context: GrainCell) -> Any:
+        match context.message:
+            case Stopping():
+                await asyncio.sleep(context.system.random.choice([0, 0, 1, 4]))
+            case float(seconds):
+                await asyncio.sleep(seconds)
+                return True
+        return None
+
+
+class PresentSeeds(Seeds):
+    """Gives a process the addresses of the members that stay when it starts."""
+
+    addresses: tuple[str, ...] = ("127.0.0.1:10000",)
+
+    def provider(self, process: SimulatedProcess) -> SeedProvider:
+        return SeedProvider(*self.addresses)
+
+
+async def orderly_changes(sim: Simulation, *, hiccups: bool = False) -> None:
+    """Members come and go, and one that has joined always stays. Afterwards all grains answer.
+
+    With `hiccups`, a member that leaves stands still for a moment, or its streams are reset.
+    """
+    draw = sim.random("changes")
+    free, staying = list(MACHINES), list[SimulatedMember]()
+
+    async def call(member: SimulatedMember) -> None:
+        with suppress(DbgrainsError):
+            await member.cluster.request(draw.choice(NAMES), KIND, draw.choice([0.0] * 12 + [1.0, 3.0, 7.0]), 10)
+
+    async def load() -> None:
+        while True:
+            await sim.sleep(draw.expovariate(15))
+            member = draw.choice(staying)
+            member.spawn(call(member))
+
+    async def join(name: str) -> None:
+        sim.history.note(f"{name} starts")
+        if staying:
+            sim.registry.addresses = tuple(member.system.address for member in staying)
+        staying.append(await sim.add_member(name))
+        sim.history.note(f"{name} has joined")
+
+    async def leave(member: SimulatedMember) -> None:
+        sim.history.note(f"{member.name} leaves")
+        if hiccups:
+            sim.timeline.after(draw.uniform(0, 2), lambda: hiccup(member))
+        await member.leave()
+        sim.history.note(f"{member.name} has left")
+        free.append(member.name)
+
+    def hiccup(member: SimulatedMember) -> None:
+        if member.process.is_running:
+            sim.history.note(f"{member.name} has a hiccup")
+            if draw.random() < 0.5:
+                member.pause(draw.uniform(1.0, 1.5))
+            else:
+                sim.network.break_streams(member.name)
+
+    await asyncio.gather(join(free.pop(0)), join(free.pop(0)))
+    calling = asyncio.create_task(load())
+    await sim.sleep(2)
+    async with asyncio.TaskGroup() as changes:
+        for _ in range(CHANGES):
+            await sim.sleep(draw.choice([0.002, 0.05, 0.5, 1.5, 4]) * draw.random())
+            if len(staying) > 1 and (not free or draw.random() < 0.55):
+                changes.create_task(leave(staying.pop(draw.choice([0, -1, draw.randrange(len(staying))]))))
+            elif free:
+                changes.create_task(join(free.pop(0)))
+    await sim.sleep(3)
+    calling.cancel()
+    await sim.until(lambda: not any(member.cluster.lookup.trouble for member in staying))
+    await asyncio.gather(*(draw.choice(staying).request(name, KIND, 0.0, 30) for name in NAMES))
+
+
+def stage_of(lookup: Any, registry: Any) -> Stage:
+    return Stage(
+        kinds=lambda sim: [ClusterKind(KIND, Props.from_producer(Slow))],
+        config=ClusterConfig(),
+        links=RemoteConfig(),
+        lookup=lambda *_: lookup(),
+        registry=registry,
+    )
+
+
+def simulation_of(seed: int, monkeypatch: pytest.MonkeyPatch) -> Simulation:
+    """Each lookup with each provider in turn, with the default times."""
+    lookups = [PartitionIdentityLookup, ConsistentHashIdentityLookup]
+    registry, lookup = list(itertools.product([PresentSeeds, LateEcs], lookups))[seed % 4]
+    sim = Simulation(stage_of(lookup, registry), seed=seed)
+    if registry is LateEcs:
+        draw = sim.random("tags")
+        sim.registry.delays_s = [draw.uniform(0, 4) for _ in range(2 + CHANGES)]
+        monkeypatch.setattr(Ecs, "open", sim.registry.open)
+    return sim
+
+
+@pytest.mark.parametrize(("seed", "hiccups"), daily(STORMS))
+def test_no_grain_runs_twice_while_members_join_and_leave_gracefully(monkeypatch, seed: int, hiccups: bool):
+    """With `hiccups`, leaving members also pause or lose their connections."""
+    sim = simulation_of(seed, monkeypatch)
+
+    with quiet():
+        sim.run(partial(orderly_changes, hiccups=hiccups))
+
+    assert not list(one_at_a_time(sim.history)), sim.history.notes
+    assert not sim.history.violations
+
+
+async def call_all(member: SimulatedMember) -> None:
+    await asyncio.gather(*(member.request(name, KIND, 0.0, 30) for name in NAMES))
+
+
+async def split(sim: Simulation, one: str, other: str, newcomers: str, for_s: float) -> set[str]:
+    """Split a cluster, start `newcomers` beside `other`, and heal it. Returns the names that kept their ids."""
+    for name in one + other:
+        await sim.add_member(name)
+        await sim.sleep(0.1)
+    await sim.until(lambda: all(len(member.cluster.members) == len(one + other) for member in sim.members))
+    await sim.sleep(2)  # until each has heard of each
+    for pair in itertools.product(one, other + newcomers):
+        sim.network.cut(*pair)
+    await sim.sleep(7)
+    await asyncio.gather(*map(sim.add_member, newcomers))
+    await sim.sleep(for_s)
+    await asyncio.gather(call_all(sim.members[0]), call_all(sim.members[-1]), return_exceptions=True)
+    ids = {member.name: member.id for member in sim.members}
+
+    sim.network.heal_everything()
+    await sim.until(lambda: all(m.is_running and len(m.cluster.members) == len(ids) for m in sim.members))
+    await sim.until(lambda: not any(member.cluster.lookup.trouble for member in sim.members))
+    await call_all(sim.members[0])
+    await sim.until(lambda: sum(len(member.active(KIND)) for member in sim.members) == len(NAMES))
+    return {member.name for member in sim.members if member.id == ids[member.name]}
+
+
+@pytest.mark.parametrize(
+    ("seed", "one", "other", "newcomers", "staying"),
+    [(2, "a", "b", "c", "bc"), pytest.param(3, "ab", "cd", "e", "cde", marks=pytest.mark.thorough)],
+)
+def test_of_two_parts_that_have_blocked_each_other_the_larger_one_stays(
+    monkeypatch, seed: int, one: str, other: str, newcomers: str, staying: str
+):
+    async def story(sim: Simulation) -> None:
+        assert await split(sim, one, other, newcomers, 15) == set(staying)
+
+    with quiet():
+        simulation_of(seed, monkeypatch).run(story)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("seed", MORE_SEEDS)
+def test_a_cluster_is_one_again_after_a_split_during_which_members_have_joined(monkeypatch, seed: int):
+    async def story(sim: Simulation) -> None:
+        draw = sim.random("split")
+        parts = draw.choice([("a", "b", "c"), ("a", "b", "cd"), ("ab", "c", "de"), ("ab", "cd", "e"), ("a", "bc", "d")])
+        sim.registry.addresses = tuple(f"127.0.0.1:{10000 + number}" for number in range(len(MACHINES)))
+        await split(sim, *parts, draw.uniform(0, 20))
+
+    with quiet():
+        simulation_of(seed, monkeypatch).run(story)
+
+
+def test_a_single_member_that_has_blocked_all_others_takes_none_of_them_with_it(monkeypatch):
+    async def story(sim: Simulation) -> None:
+        a, b, c = [await sim.add_member(name) for name in "abc"]
+        await sim.sleep(6)  # until each has heard of each
+        ids = [a.id, b.id, c.id]
+        sim.network.cut("a")
+        for other in (b, c):
+            a.cluster.block_list.block(other.id, "by mistake")
+        await sim.until(lambda: a.id in b.cluster.block_list and a.id in c.cluster.block_list)
+
+        sim.network.heal_everything()
+
+        await sim.until(lambda: a.id != ids[0] and all(len(member.cluster.members) == 3 for member in (a, b, c)))
+        assert [b.id, c.id] == ids[1:]
+
+    with quiet():
+        simulation_of(2, monkeypatch).run(story)
+
+
+def test_a_member_that_has_left_is_not_waited_for_until_its_port_refuses_connections(monkeypatch):
+    async def story(sim: Simulation) -> None:
+        a, b = [await sim.add_member(name) for name in "ab"]
+        await call_all(b)
+        b.spawn(b.cluster.request(next(iter(b.active(KIND))), KIND, 4.0, 30))
+        await sim.sleep(0.1)
+
+        await b.leave()
+        left_at = sim.now
+
+        await sim.until(lambda: not a.cluster.lookup.trouble)
+        assert sim.now - left_at < 0.7  # one pause between reminders
+
+    with quiet():
+        simulation_of(0, monkeypatch).run(story)
+
+
+async def leave_during_turns(sim: Simulation, member: SimulatedMember, turn_s: float) -> asyncio.Future[Any]:
+    """Let a member begin to leave while each of its grains is in a turn."""
+    await sim.sleep(6)  # until each has heard of each
+    await call_all(member)
+    assert member.active(KIND)
+    for name in member.active(KIND):
+        member.spawn(member.cluster.request(name, KIND, turn_s, 30))
+    await sim.sleep(0.1)
+    leaving = asyncio.ensure_future(member.leave())
+    await sim.sleep(0.3)
+    return leaving
+
+
+@pytest.mark.parametrize("fault", daily(["reject", "cut"]))
+def test_a_leaving_member_is_waited_for_while_a_third_one_reaches_it(monkeypatch, fault: str):
+    async def story(sim: Simulation) -> None:
+        _, b, c = [await sim.add_member(name) for name in "abc"]
+        leaving = await leave_during_turns(sim, c, 9.0)
+
+        getattr(sim.network, fault)("a", "c")
+        await asyncio.gather(call_all(b), leaving)
+
+    sim = simulation_of(0, monkeypatch)
+    with quiet():
+        sim.run(story)
+
+    assert not list(one_at_a_time(sim.history))
+
+
+def test_a_leaving_member_drops_its_grains_when_it_hears_that_it_is_blocked(monkeypatch):
+    async def story(sim: Simulation) -> None:
+        a, b, c = [await sim.add_member(name) for name in "abc"]
+        leaving = await leave_during_turns(sim, c, 9.0)
+
+        a.cluster.block_list.block(c.id, "by an operator")
+        await asyncio.gather(call_all(b), leaving)
+
+    sim = simulation_of(0, monkeypatch)
+    with quiet():
+        sim.run(story)
+
+    assert not list(one_at_a_time(sim.history))
+
+
+def test_a_member_that_has_more_time_to_leave_than_the_others_keeps_its_connections(monkeypatch):
+    async def story(sim: Simulation) -> None:
+        a = sim.make_member("a", config=ClusterConfig(shutdown_timeout_s=2))
+        await a.process.run(a.cluster.start_member())
+        b = await sim.add_member("b")
+        await sim.sleep(6)  # until each has heard of each
+        await call_all(a)
+        turn = asyncio.ensure_future(a.request(next(iter(b.active(KIND))), KIND, 6.0, 30))
+        await sim.sleep(0.1)
+
+        await b.leave()
+
+        assert await turn
+
+    with quiet():
+        simulation_of(0, monkeypatch).run(story)
+
+
+@pytest.mark.thorough
+def test_a_lost_member_that_none_can_connect_to_is_not_listed_while_it_tries_to_join_again(monkeypatch):
+    async def story(sim: Simulation) -> None:
+        a, _, c = [await sim.add_member(name) for name in "abc"]
+        await sim.sleep(6)  # until each has heard of each
+        for name in "ab":
+            sim.network.reject(name, "c")
+        await sim.until(lambda: len(a.cluster.members) == 2)
+
+        for _ in range(20):
+            await sim.sleep(1)
+            assert len(a.cluster.members) == 2
+
+        sim.network.heal_everything()
+        await sim.until(lambda: c.is_running and len(a.cluster.members) == 3)
+
+    with quiet():
+        simulation_of(1, monkeypatch).run(story)
+
+
+@pytest.mark.thorough
+def test_a_lost_member_that_only_one_other_can_connect_to_runs_again(monkeypatch):
+    async def story(sim: Simulation) -> None:
+        a, _, _, d = [await sim.add_member(name) for name in "abcd"]
+        await sim.sleep(6)  # until each has heard of each
+        for name in "abc":
+            sim.network.reject(name, "d")
+        await sim.until(lambda: len(a.cluster.members) == 3)
+
+        sim.network.accept("a", "d")
+
+        await sim.until(lambda: d.is_running and len(a.cluster.members) == 4)
+
+    with quiet():
+        simulation_of(0, monkeypatch).run(story)
+
+
+def test_duplicates_end_when_a_piece_is_repeated_without_a_grain_that_has_ended(monkeypatch):
+    answer = Handover._on_chunk
+    sim, ended = simulation_of(0, monkeypatch), []
+
+    def lose_answer_once(handover: Handover, chunk: Chunk) -> ChunkReply:
+        reply = answer(handover, chunk)
+        if reply.superseded and not ended and chunk.member_id.startswith("b"):
+            b, first = sim.member("b"), identities_from_wire(chunk.held)[0].identity
+            ended.append(first)
+            sim.network.break_streams("b")
+            b.spawn(end(b, first))
+        return reply
+
+    async def end(member: SimulatedMember, name: str) -> None:
+        member.cluster._node.drop(member.active(KIND)[name], "for the test")
+
+    async def story(sim: Simulation) -> None:
+        sim.network.cut("a", "b")
+        a, b = [await sim.add_member(name) for name in "ab"]
+        await call_all(a)
+        await sim.sleep(1)
+        await asyncio.gather(*(b.request(f"only on b {name}", KIND, 0.0, 30) for name in NAMES))
+        await call_all(b)
+
+        sim.network.heal_everything()
+
+        await sim.until(lambda: ended and not a.active(KIND).keys() & b.active(KIND).keys())
+
+    monkeypatch.setattr(Handover, "_on_chunk", lose_answer_once)
+    with quiet():
+        sim.run(story)
+
+
+@pytest.mark.thorough
+def test_the_row_of_a_member_runs_out_when_all_answers_of_redis_to_it_get_lost(monkeypatch):
+    run, deaf = SimulatedAccess.run, set[str]()
+
+    async def lose_answer(access: SimulatedAccess, *arguments: Any, lease: bool) -> Any:
+        reply = await run(access, *arguments, lease=lease)
+        if access._process.name in deaf:
+            raise StorageUnavailableError("no answer")
+        return reply
+
+    async def story(sim: Simulation) -> None:
+        open_list(sim)
+        a, _, c = [await sim.add_member(name) for name in "abc"]
+        await sim.sleep(6)  # until each has heard of each
+        await call_all(a)
+        assert c.active(KIND)
+
+        deaf.add("c")
+
+        await sim.until(lambda: c.id not in a.cluster._node.view)
+        await call_all(a)
+
+    monkeypatch.setattr(SimulatedAccess, "run", lose_answer)
+    with quiet():
+        Simulation(stage_of(PartitionIdentityLookup, RedisRegistry), seed=0).run(story)

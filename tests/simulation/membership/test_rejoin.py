@@ -1,0 +1,263 @@
+"""Members that were silent, cut off or blocked, and are back: whole clusters in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from itertools import combinations
+
+import pytest
+
+from dbgrains import ClusterConfig, GossipKeys, MemberHeartbeat, RemoteConfig
+from dbgrains.membership.member_list import SUSPICION_S
+from dbgrains.testing.simulation.membership import SimulatedRegistry
+from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation
+from dbgrains.testing.simulation.storm import quiet
+from tests.simulation.support.redis_members import RedisRegistry, open_list
+from tests.simulation.support.scenarios import KIND, LEASE, STAGE, Act
+from tests.support.parameters import daily
+
+SEEDS = daily(range(3))
+
+
+async def trio(sim: Simulation) -> list[SimulatedMember]:
+    """Three members that know each other, on a database that grants."""
+    await sim.open_database()
+    members = [await sim.add_member(name) for name in "abc"]
+    await sim.until(lambda: all(len(one.cluster.member_list.members) == 3 for one in members))
+    return members
+
+
+async def call_all(*members: SimulatedMember) -> None:
+    """Each of them calls grains on every one of them, which begin now."""
+    names = [f"{members[0].sim.now:.3f}/{number}" for number in range(20)]
+    for caller in members:
+        answers = [caller.request(name, KIND, Act(), timeout=1.0) for name in names]
+        assert all(await asyncio.gather(*answers))
+    assert all(member.active(KIND) for member in members)
+
+
+def unreachable_from(member: SimulatedMember) -> set[str]:
+    """Names of the machines that a member says it can't reach."""
+    return {member_id.partition(".")[0] for member_id in member.cluster.member_list.unreachable}
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_member_knows_whom_it_cannot_reach_although_others_can(seed: int):
+    async def story(sim: Simulation) -> None:
+        a, b, c = await trio(sim)
+        assert not any(unreachable_from(one) for one in (a, b, c))
+
+        sim.network.cut("a", "b")
+        await sim.until(lambda: (unreachable_from(a), unreachable_from(b)) == ({"b"}, {"a"}), 5)
+        await sim.sleep(5)
+        assert [unreachable_from(one) for one in (a, b, c)] == [{"b"}, {"a"}, set()]
+
+        sim.network.heal("a", "b")
+        await sim.until(lambda: not unreachable_from(a) and not unreachable_from(b), 5)
+
+    with quiet():
+        Simulation(STAGE, seed=seed).run(story)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_member_that_is_cut_off_reaches_nobody(seed: int):
+    async def story(sim: Simulation) -> None:
+        a, *_ = await trio(sim)
+
+        sim.network.cut("a")
+
+        await sim.until(lambda: unreachable_from(a) == {"b", "c"}, 5)
+
+    with quiet():
+        Simulation(STAGE, seed=seed).run(story)
+
+
+@pytest.mark.parametrize("expiry_s", [1.0, 60.0])
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_member_that_was_blocked_and_joined_again_calls_the_others_and_is_called(seed: int, expiry_s: float):
+    stage = replace(STAGE, registry=lambda timeline: SimulatedRegistry(timeline, expiry_s=expiry_s))
+
+    async def story(sim: Simulation) -> None:
+        members = a, b, _ = await trio(sim)
+        await call_all(*members)
+        await sim.sleep(2)  # until each has heard of each
+        before = a.id
+
+        a.pause(15)
+        await sim.until(lambda: before in b.cluster.block_list)
+        assert not a.process.is_running
+        await sim.until(lambda: a.is_running and a.id != before)
+        await sim.until(lambda: all(len(one.cluster.member_list.members) == 3 for one in members), 3)
+
+        await sim.sleep(LEASE.ttl_s)
+        await call_all(*members)
+
+    with quiet():
+        Simulation(stage, seed=seed).run(story)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_member_that_is_listed_again_under_its_old_id_is_called(seed: int):
+    """
+    Goal: a member that dropped out of the list, and out of the links, is a member like any other when it is back.
+    Method: nobody may judge the older of two members that stands still, so the list alone says that it is gone. Its row
+    in the database is not swept meanwhile, or it would come back under another id.
+    """
+    stage = replace(STAGE, config=replace(STAGE.config, lease=replace(LEASE, sweep_grace_s=60.0)))
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        a, b = members = [await sim.add_member(name) for name in "ab"]
+        await call_all(*members)
+        before = a.id
+
+        a.pause(10)
+        await sim.until(lambda: before not in b.cluster.member_list.topology)
+        await sim.until(lambda: a.process.is_running and before in b.cluster.member_list.topology)
+
+        for number in range(12):
+            assert await b.request(str(number), KIND, Act(), timeout=3.0)
+
+    with quiet():
+        Simulation(stage, seed=seed).run(story)
+
+
+def test_a_member_that_missed_its_list_in_redis_for_long_keeps_its_grains():
+    async def story(sim: Simulation) -> None:
+        open_list(sim)
+        members = a, b, _ = await trio(sim)
+        await call_all(*members)
+        before, registry = a.id, sim.registry
+        assert isinstance(registry, RedisRegistry)
+
+        registry.missed.add("a")
+        await sim.sleep(12 * LEASE.ttl_s)
+        registry.missed.clear()
+        await sim.sleep(LEASE.ttl_s)
+
+        assert a.id == before
+        assert before in b.cluster.member_list.topology
+
+    with quiet():
+        Simulation(replace(STAGE, registry=RedisRegistry)).run(story)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_healthy_member_is_not_blocked_for_what_another_one_remembers_of_it(seed: int):
+    """
+    Goal: no member is blocked because another one took it for gone before.
+    Method: one of three is off the list and cut off for a while, but not blocked; then another one leaves in good
+    order, so that the vote of one member is enough.
+    """
+
+    async def story(sim: Simulation) -> None:
+        a, b, c = await trio(sim)
+        before = a.id
+
+        sim.registry.evict("a")
+        for one in (b, c):
+            one.cluster.remote.forget_member(a.id, "it has left the cluster")
+        sim.registry.evicted.clear()
+        await c.leave()
+        await sim.sleep(10)
+
+        assert a.id == before
+        assert before not in b.cluster.block_list
+        await call_all(a, b)
+
+    with quiet():
+        Simulation(STAGE, seed=seed).run(story)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_two_halves_that_have_blocked_each_other_are_one_cluster_again_after_a_heal(seed: int):
+    """
+    Goal: a block on both sides, of which no side hears from the other one, does not part a cluster for a day.
+    Method: connections between two pairs are refused, for which no majority is needed; here each pair says so by hand.
+    """
+
+    async def block(one: SimulatedMember, *others: str) -> None:
+        for member_id in others:
+            one.cluster.block_list.block(member_id, "its port refuses connections")
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        members = a, b, c, d = [await sim.add_member(name) for name in "abcd"]
+        await sim.until(lambda: all(len(one.cluster.member_list.members) == 4 for one in members))
+
+        for one, other in ((a, c), (a, d), (b, c), (b, d)):
+            sim.network.cut(one.name, other.name)
+        former = [one.id for one in members]
+        await a.process.run(block(a, *former[2:]))
+        await c.process.run(block(c, *former[:2]))
+        await sim.sleep(0.5)
+        sim.network.heal_everything()
+
+        await sim.until(lambda: all(one.is_running and one.id not in former for one in members), 10)
+        await sim.until(lambda: all(len(one.cluster.member_list.members) == 4 for one in members), 5)
+        await sim.sleep(SUSPICION_S)  # for so long, nothing new is placed where a connection broke
+        await call_all(*members)
+
+    with quiet():
+        Simulation(STAGE, seed=seed).run(story)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_client_that_stood_still_goes_on_calling(seed: int):
+    async def story(sim: Simulation) -> None:
+        await trio(sim)
+        client = await sim.add_client("client")
+        assert await client.request("x", KIND, Act())
+
+        client.process.pause(20)
+        await sim.sleep(20.5)
+
+        assert await client.request("x", KIND, Act(), timeout=1.0)
+        assert not client.cluster.member_list.unreachable
+
+    with quiet():
+        Simulation(STAGE, seed=seed).run(story)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_member_that_restarts_at_its_address_at_once_is_called_and_counted_once(seed: int):
+    async def story(sim: Simulation) -> None:
+        a, b, c = await trio(sim)
+        await call_all(a, b, c)
+        await sim.sleep(2)
+        address = a.cluster.member.address
+
+        a.crash()
+        again = await sim.add_member("a")
+        assert again.cluster.member.address == address
+        await sim.until(lambda: again.id in b.cluster.member_list.topology and len(b.cluster.member_list.members) == 3)
+
+        await sim.sleep(LEASE.ttl_s)
+        await call_all(again, b, c)
+        heartbeats = await b.process.run(b.cluster.gossip.get_state(MemberHeartbeat, GossipKeys.HEARTBEAT))
+        assert set(heartbeats) == {again.id, b.id, c.id}
+
+    with quiet():
+        Simulation(STAGE, seed=seed).run(story)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_no_member_is_blocked_when_the_network_comes_back_for_all_of_them(seed: int):
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        members = [await sim.add_member(name) for name in "abcde"]
+        ids = {member.id for member in members}
+        await sim.sleep(2)  # until each has heard of each
+        for one, other in combinations("abcde", 2):
+            sim.network.cut(one, other)
+        await sim.sleep(15)
+
+        sim.network.heal_everything()
+        await sim.sleep(7)
+
+        for member in members:
+            assert {one.id for one in member.cluster.members} == ids
+
+    with quiet():
+        Simulation(replace(STAGE, config=ClusterConfig(), links=RemoteConfig()), seed=seed).run(story)

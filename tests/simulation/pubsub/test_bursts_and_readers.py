@@ -1,0 +1,43 @@
+"""Publishes in bursts, and readers of quiet topics, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from dbgrains import TopicsConfig
+from tests.simulation.pubsub.test_slow_subscribers import play
+
+
+@pytest.mark.thorough
+def test_publishes_that_begin_just_after_a_burst_do_not_overtake_it(seed: int):
+    got: list[int] = []
+
+    async def handler(context: Any) -> None:
+        got.append(context.message)
+
+    async def work(cluster: Any) -> None:
+        await cluster.subscribe("news", handler)
+        publisher = cluster.publisher()
+        async with asyncio.TaskGroup() as group:
+            for number in range(170):
+                group.create_task(publisher.publish("news", number))
+                if number >= 150:
+                    await asyncio.sleep(0)
+
+    play(seed, work)
+
+    assert got == list(range(170))
+
+
+@pytest.mark.thorough
+def test_a_reader_goes_on_although_its_quiet_topic_ends_during_each_wait(seed: int):
+    async def work(cluster: Any) -> None:
+        first = asyncio.ensure_future(anext(cluster.messages("kept", start="first")))
+        await asyncio.sleep(200)
+        await cluster.publisher().publish("kept", "late")
+        assert (await first).value == "late"
+
+    play(seed, work, config=TopicsConfig(idle_timeout_s=10.0))

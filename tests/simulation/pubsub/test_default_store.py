@@ -1,0 +1,44 @@
+"""`Topics` of a stage need no store, as in `cluster_of`."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import timedelta
+
+from dbgrains import Topics
+from dbgrains.testing.simulation.simulation import Simulation, Stage
+from tests.simulation.support.operator_events import logged
+
+STAGE = Stage(extensions=lambda sim: [Topics(keep={"payments": timedelta(days=7)})])
+
+
+async def story(sim: Simulation) -> tuple[str, str]:
+    await sim.open_database()
+    await sim.add_member("one")
+    await sim.add_member("two")
+    client = await sim.add_client("client")
+    await client.process.run(client.cluster.publisher().publish("payments", "tea"))
+    owner = sim.owner("payments", "dbgrains.topic")
+    assert owner is not None
+    owner.crash()
+
+    async def read() -> tuple[str, str]:
+        message = await asyncio.wait_for(anext(client.cluster.messages("payments", start="first")), 20)
+        return message.value, message.position
+
+    return await client.process.run(read())
+
+
+def test_a_kept_message_outlives_its_member_and_has_the_same_position_in_each_run():
+    first, second = (Simulation(STAGE, seed=1).run(story) for _ in range(2))
+
+    assert first[0] == "tea"
+    assert first == second
+
+
+def test_the_end_of_a_simulation_is_no_failure_of_its_producers():
+    with logged() as events:
+        Simulation(STAGE, seed=1).run(story)
+
+    assert "connection lost" in events
+    assert "producer failed" not in events

@@ -1,0 +1,307 @@
+"""Publishers that wait, and subscribers that are behind, when their topic ends in good order and begins elsewhere."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+from dbgrains import BatchingProducerConfig, ClusterConfig, ClusterIdentity, Grain, RemoteConfig, TopicMessage, Topics
+from dbgrains.errors import DeliveryFailedError
+from dbgrains.pubsub.messages import TOPIC_KIND
+from dbgrains.pubsub.subscription import Guarantee
+from dbgrains.pubsub.subscription_client import SubscriptionClient
+from dbgrains.testing.simulation.simulation import Simulation, Stage
+from tests.support.parameters import daily
+
+COUNT = 500
+
+both_kinds = pytest.mark.parametrize("is_kept", [False, True])
+
+
+class Scene:
+    """Three members, a client, and a subscribed grain that needs `work_s` for each message."""
+
+    def __init__(self, *, is_kept: bool, work_s: float = 0.02, guarantee: Guarantee = "at_most_once") -> None:
+        self.got: list[int] = []
+        self.after_work: Callable[[Any, int], None] = lambda context, number: None
+        self._guarantee: Guarantee = guarantee
+        scene = self
+
+        class User(Grain):
+            async def on_receive(self, number: int) -> None:
+                await asyncio.sleep(work_s)
+                scene.after_work(self.context, number)
+                scene.got.append(number)
+
+        keep = {"news": timedelta(days=1)} if is_kept else {}
+        self.stage = Stage(kinds=lambda _: [User], extensions=lambda _: [Topics(keep=keep)])
+
+    def run(self, seed: int, story: Callable[[Simulation], Awaitable[Any]], *, is_together: bool = False) -> Any:
+        async def whole(sim: Simulation) -> Any:
+            await sim.open_database()
+            members = [await sim.add_member(name) for name in "abc"]
+            self.client = client = await sim.add_client("client")
+            self.publisher = client.cluster.publisher()
+            await client.process.run(client.cluster.get("news", TOPIC_KIND))
+            self.home: Any = sim.owner("news", TOPIC_KIND)
+            for name in map(str, range(100)):
+                await client.process.run(client.cluster.get(name, "user"))
+                self.user_home: Any = sim.owner(name, "user")
+                if (self.user_home is self.home) == is_together:
+                    break
+            self.user = ClusterIdentity("user", name)
+            await client.process.run(client.cluster.subscribe("news", self.user, guarantee=self._guarantee))
+            result = await story(sim)
+            await sim.sleep(30)
+            self.failed = sum(member.cluster.pubsub.statistics().failed for member in members)
+            return result
+
+        return Simulation(self.stage, seed=seed).run(whole)
+
+    async def end_topic(self, sim: Simulation, how: str) -> None:
+        if how == "leaves":
+            await self.home.leave()
+        else:
+            dispatcher = self.home.cluster.pubsub._runtime.dispatchers["news"]
+            self.home.process.loop.call_soon(self.home.active(TOPIC_KIND)["news"].deactivate)
+            await sim.until(lambda: dispatcher.log.is_closed, 10)
+
+    async def fall_behind(self, sim: Simulation, how: str = "leaves") -> None:
+        """Publish more than the grain can handle before the topic has ended, and end it."""
+        await self.client.process.run(self.publisher.publish_batch("news", range(COUNT)))
+        await sim.sleep(0.1)
+        await self.end_topic(sim, how)
+
+
+@pytest.mark.thorough
+@both_kinds
+@pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
+@pytest.mark.parametrize("how", ["leaves", "deactivates"])
+def test_a_producer_is_told_of_a_slow_subscriber_and_does_not_publish_again(
+    seed: int, how: str, guarantee: Guarantee, is_kept: bool
+):
+    scene = Scene(is_kept=is_kept, guarantee=guarantee)
+
+    async def produce() -> list[Any]:
+        config = BatchingProducerConfig(wait_for="delivered")
+        async with scene.client.cluster.batching_producer("news", config) as producer:
+            return await asyncio.gather(*map(producer.produce, range(COUNT)), return_exceptions=True)
+
+    async def story(sim: Simulation) -> Any:
+        producing = scene.client.spawn(produce())
+        await sim.sleep(0.1)
+        await scene.end_topic(sim, how)
+        await sim.until(producing.done, 60)
+        return producing.result()[0]
+
+    error = scene.run(seed, story)
+
+    assert isinstance(error, DeliveryFailedError)
+    assert error.result is not None
+    assert (error.result.accepted, error.result.failed) == (COUNT, 1)
+    assert error.result.failures[0].subscriber == f"grain:user/{scene.user.identity}"
+    assert scene.got == list(range(COUNT))
+
+
+@pytest.mark.thorough
+@both_kinds
+def test_publishers_with_keys_notice_nothing_when_the_topic_of_a_quick_subscriber_moves(seed: int, is_kept: bool):
+    scene = Scene(is_kept=is_kept, work_s=0.005, guarantee="at_least_once")
+
+    async def publish(first: int) -> int:
+        failed = 0
+        for number in range(first, COUNT, 10):
+            await asyncio.sleep(first / 1000)
+            result = await scene.publisher.publish("news", number, wait_for="delivered", idempotency_key=str(number))
+            failed += result.failed
+        return failed
+
+    async def story(sim: Simulation) -> int:
+        publishers = [scene.client.spawn(publish(first)) for first in range(10)]
+        await sim.sleep(0.1)
+        await scene.home.leave()
+        await sim.until(lambda: all(one.done() for one in publishers), 60)
+        return sum(one.result() for one in publishers)
+
+    assert scene.run(seed, story) == 0
+    assert sorted(scene.got) == list(range(COUNT))
+
+
+@pytest.mark.thorough
+def test_kept_messages_behind_the_delivery_that_is_under_way_come_from_the_next_activation(seed: int):
+    scene = Scene(is_kept=True)
+
+    async def story(sim: Simulation) -> None:
+        for numbers in (range(10), range(10, COUNT), [COUNT]):  # the last two are read together
+            scene.client.spawn(scene.publisher.publish_batch("news", numbers, wait_for="delivered"))
+            await sim.sleep(0.05)
+        await sim.until(lambda: len(scene.got) > 10, 10)
+        await scene.home.leave()
+        await sim.sleep(30)
+        await scene.client.process.run(scene.publisher.publish("news", COUNT + 1))
+
+    scene.run(seed, story)
+
+    assert scene.got == list(range(COUNT + 2))
+
+
+@pytest.mark.thorough
+@both_kinds
+def test_a_backlog_that_is_handled_after_its_topic_has_moved_is_no_loss(seed: int, is_kept: bool):
+    scene = Scene(is_kept=is_kept)
+
+    scene.run(seed, scene.fall_behind)
+
+    assert (scene.got, scene.failed) == (list(range(COUNT)), 0)
+
+
+@both_kinds
+@pytest.mark.parametrize("is_together", daily([False, True]))
+def test_a_backlog_that_is_lost_in_a_rolling_restart_is_counted_and_logged(
+    seed: int, is_together: bool, is_kept: bool, caplog: pytest.LogCaptureFixture
+):
+    scene = Scene(is_kept=is_kept)
+
+    async def story(sim: Simulation) -> None:
+        await scene.fall_behind(sim, "deactivates" if is_together else "leaves")
+        await scene.user_home.leave()
+
+    scene.run(seed, story, is_together=is_together)
+
+    (line,) = [one.getMessage() for one in caplog.records if "topic messages not delivered" in one.getMessage()]
+    assert scene.failed == COUNT - len(scene.got) > 0
+    assert all(part in line for part in ("topic='news'", f"user/{scene.user.identity}", f"count={scene.failed}"))
+
+
+@both_kinds
+@pytest.mark.parametrize("mishap", daily(["raises", "deactivates"]))
+def test_what_a_grain_loses_after_its_topic_has_moved_is_counted(seed: int, mishap: str, is_kept: bool):
+    scene = Scene(is_kept=is_kept)
+
+    def after_work(context: Any, number: int) -> None:
+        if number in (5, 400) and mishap == "raises":
+            raise ValueError("cannot bear it")
+        if number == 400:
+            context.deactivate()
+
+    scene.after_work = after_work
+
+    scene.run(seed, scene.fall_behind)
+
+    assert scene.failed == COUNT - len(scene.got) > 0
+
+
+@pytest.mark.thorough
+@both_kinds
+def test_a_loss_whose_report_crosses_the_end_of_its_topic_is_counted_once(seed: int, is_kept: bool):
+    scene = Scene(is_kept=is_kept, work_s=1.0)
+
+    def after_work(context: Any, number: int) -> None:
+        raise ValueError("cannot bear it")
+
+    async def story(sim: Simulation) -> None:
+        scene.home.cluster.pubsub._runtime.report = lambda report: None  # each comes too late
+        await scene.client.process.run(scene.publisher.publish("news", 1))
+        await sim.sleep(0.1)
+        await scene.end_topic(sim, "deactivates")
+
+    scene.after_work = after_work
+
+    scene.run(seed, story)
+
+    assert scene.failed == 1
+
+
+def test_numbers_go_on_without_a_gap_when_the_topic_of_a_subscriber_that_is_behind_moves(seed: int):
+    scene, numbers = Scene(is_kept=False), list[int]()
+    scene.stage = replace(scene.stage, config=ClusterConfig())  # a topic that ends has its time
+    scene.after_work = lambda context, _: numbers.append(TopicMessage.of(context).sequence)
+
+    async def story(sim: Simulation) -> None:
+        await scene.fall_behind(sim)
+        await scene.client.process.run(scene.publisher.publish("news", COUNT))
+
+    scene.run(seed, story)
+
+    assert numbers == list(range(1, COUNT + 2))
+    assert scene.user_home.cluster.pubsub.statistics().gaps == 0
+
+
+@pytest.mark.parametrize("seed", daily(range(2)))
+@pytest.mark.parametrize("guarantee", daily(["at_most_once", "at_least_once"]))
+@pytest.mark.parametrize("unsubscribes", daily([False, True]))
+def test_a_grain_that_subscribes_in_each_start_gets_the_messages_of_a_topic_that_leaves(
+    seed: int, guarantee: Guarantee, unsubscribes: bool
+):
+    got = list[int]()
+
+    class User(Grain):
+        async def on_started(self) -> None:
+            await asyncio.sleep(1.2)  # the topic is in its last turn by then
+            await self.context.cluster.subscribe("news", self, guarantee=guarantee)
+
+        async def on_receive(self, number: int) -> None:
+            got.append(number)
+            if unsubscribes and number == 3:
+                await self.context.cluster.unsubscribe("news", self)
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        for name in "abcd":
+            await sim.add_member(name)
+        client = await sim.add_client("client")
+        run, cluster = client.process.run, client.cluster
+        await run(cluster.subscribe("news", cluster.grain(User, "x"), guarantee=guarantee))
+        await run(cluster.publisher().publish_batch("news", [1, 2, 3]))
+        home: Any = sim.owner("news", TOPIC_KIND)
+        await home.leave()
+        await sim.sleep(10)
+        await run(cluster.publisher().publish("news", 4, wait_for="delivered"))
+
+    stage = Stage(kinds=lambda _: [User], extensions=lambda _: [Topics()], config=ClusterConfig(), links=RemoteConfig())
+    Simulation(stage, seed=seed).run(story)
+
+    assert got == ([1, 2, 3] if unsubscribes else [1, 2, 3, 4])
+
+
+@pytest.mark.parametrize(
+    ("first", "then"), [("at_most_once", None), ("at_most_once", "at_least_once"), ("at_least_once", "at_most_once")]
+)
+def test_a_late_subscribe_of_a_starting_grain_undoes_none_of_its_later_changes(
+    first: Guarantee, then: Guarantee | None, monkeypatch: pytest.MonkeyPatch
+):
+    change, delays_s, seen = SubscriptionClient.send, [0.0, 1.0, 0.0], list[list[str]]()
+
+    async def change_late(*arguments: Any) -> Any:
+        await asyncio.sleep(delays_s.pop(0))
+        return await change(*arguments)
+
+    def note_guarantees(cluster: Any) -> None:
+        seen.append([one.subscription.guarantee for one in cluster.pubsub.busiest(1)[0].subscribers.values()])
+
+    class User(Grain):
+        async def on_started(self) -> None:
+            cluster = self.context.cluster
+            await cluster.subscribe("news", self, guarantee=first)
+            note_guarantees(cluster)
+            await (cluster.subscribe("news", self, guarantee=then) if then else cluster.unsubscribe("news", self))
+
+        async def on_receive(self, number: int) -> None: ...
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        member = await sim.add_member("a")
+        await member.process.run(member.cluster.subscribe("news", ClusterIdentity("user", "ada")))
+        await member.process.run(member.cluster.get("ada", "user"))
+        await sim.sleep(5)
+        note_guarantees(member.cluster)
+
+    monkeypatch.setattr(SubscriptionClient, "send", change_late)
+    Simulation(Stage(kinds=lambda _: [User], extensions=lambda _: [Topics()], config=ClusterConfig())).run(story)
+
+    assert seen == [[first], [then] if then else []]

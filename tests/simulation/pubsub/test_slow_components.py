@@ -1,0 +1,127 @@
+"""Subscribers, stores and notices that take their time. All times are simulated."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+from dbgrains import (
+    Cluster,
+    ClusterConfig,
+    Grain,
+    MemorySubscriberStore,
+    Props,
+    TopicMessage,
+    Topics,
+)
+from dbgrains.pubsub.runtime import TopicRuntime
+from dbgrains.testing.simulation.simulation import Simulation, Stage
+from tests.support.parameters import daily
+
+
+def play(work: Callable[[Cluster], Coroutine[Any, Any, Any]], *kinds: Any, store: Any = None, seed: int = 0) -> Any:
+    async def story(sim: Simulation) -> Any:
+        await sim.open_database()
+        members = [await sim.add_member(name) for name in "abc"]
+        result = await members[0].process.run(work(members[0].cluster))
+        await sim.sleep(20)
+        return result
+
+    keep = {"kept": timedelta(days=1)}
+    stage = Stage(kinds=lambda _: kinds, extensions=lambda _: [Topics(store, keep=keep)], config=ClusterConfig())
+    return Simulation(stage, seed=seed).run(story)
+
+
+def position_in(context: Any) -> str:
+    origin = TopicMessage.of(context)
+    assert origin is not None
+    return origin.position
+
+
+@pytest.mark.parametrize("seed", daily(range(4)))
+@pytest.mark.parametrize("forwards", daily([False, True]))
+def test_a_function_that_is_subscribed_again_at_its_position_handles_each_message_once(seed: int, forwards: bool):
+    got, positions, has_begun = list[int](), list[str](), asyncio.Event()
+
+    async def worker(context: Any) -> None:
+        if isinstance(context.message, int):
+            got.append(context.message)
+            has_begun.set()
+            await asyncio.sleep(0.005)
+
+    async def work(cluster: Cluster) -> None:
+        pid = cluster.system.root.spawn(Props.from_function(worker))
+
+        async def handler(context: Any) -> None:
+            positions.append(position_in(context))
+            if forwards:
+                context.forward(pid)
+            else:
+                await worker(context)
+
+        await cluster.subscribe("kept", handler)
+        await cluster.publisher().publish_batch("kept", range(200))
+        await has_begun.wait()
+        await cluster.unsubscribe("kept", handler)
+        await cluster.subscribe("kept", handler, start=positions[-1])
+
+    play(work, seed=seed)
+
+    assert got == list(range(200))
+
+
+def test_a_grain_that_resumes_at_its_position_needs_no_notice_of_its_topic(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(TopicRuntime, "notify_unsubscribed", lambda *_: None)
+    got = list[int]()
+
+    class Resuming(Grain):
+        async def on_receive(self, number: int) -> None:
+            got.append(number)
+            if number == 3:
+                await self.context.cluster.unsubscribe("kept", self)
+                await self.context.cluster.subscribe("kept", self, start=position_in(self.context))
+
+    async def work(cluster: Cluster) -> None:
+        await cluster.subscribe("kept", cluster.grain(Resuming, "x"))
+        await cluster.publisher().publish_batch("kept", range(10))
+
+    play(work, Resuming)
+
+    assert got == list(range(10))
+
+
+def test_a_starting_grain_waits_for_a_silent_store_once_and_not_for_each_topic():
+    class Silent(MemorySubscriberStore):
+        async def find_missing(self, *arguments: Any) -> Any:
+            await asyncio.Event().wait()
+
+    class Listener(Grain):
+        async def on_started(self) -> None:
+            for number in range(10):
+                await self.context.cluster.subscribe(f"news{number}", self)
+
+        async def on_receive(self, number: int) -> None: ...
+
+    async def work(cluster: Cluster) -> float:
+        began = cluster.system.now()
+        await cluster.get("x", "listener")
+        return cluster.system.now() - began
+
+    assert play(work, Listener, store=Silent()) < 1
+
+
+@pytest.mark.parametrize("topic", ["news", "kept"])
+def test_a_publisher_learns_how_many_messages_are_only_overdue(seed: int, topic: str):
+    async def handler(context: Any) -> None:
+        await asyncio.sleep(12 if context.message == 1 else 0)
+
+    async def work(cluster: Cluster) -> list[tuple[int, int]]:
+        await cluster.subscribe(topic, handler)
+        result = await cluster.publisher().publish_batch(topic, [0, 1, 2], wait_for="delivered")
+        return [(one.count, one.overdue) for one in result.failures]
+
+    assert play(work, seed=seed) == [(2, 2)]

@@ -1,0 +1,88 @@
+"""`outbox.publish` in a simulated cluster whose members and database fail."""
+
+import asyncio
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+
+import pytest
+
+from dbgrains import DbgrainsError, Grain, Reminders, State, Topics, transaction
+from dbgrains.testing.simulation.simulation import Simulation, Stage
+from tests.simulation.support.random_faults import strike
+from tests.support.parameters import daily
+
+
+class Hall(Grain):
+    sold = State(list[int], default_factory=list)
+
+    @transaction
+    async def book(self, numbers: list[int]) -> None:
+        for number in numbers:
+            self.sold.value.append(number)
+            await self.outbox.publish("bookings", number)
+
+    async def numbers(self) -> list[int]:
+        return self.sold.value
+
+
+STAGE = Stage(kinds=lambda sim: [Hall], extensions=lambda sim: [Reminders(), Topics(keep={"bookings": timedelta(1)})])
+
+
+async def published(cluster):
+    await cluster.publisher().publish("bookings", None, timeout=60)
+    messages, numbers = cluster.messages("bookings", start="first"), []
+    while (number := (await anext(messages)).value) is not None:
+        numbers.append(number)
+    return numbers
+
+
+def jobs(sim):
+    return sim.primary.reminders("simulated").entries
+
+
+@pytest.mark.parametrize("seed", daily(range(6)))
+def test_each_committed_message_is_published_once_through_faults(seed):
+    async def story(sim):
+        draw = sim.random("faults")
+        sim.add_member = partial(sim.add_member, offset_s=0)  # the search for duplicates needs clocks that agree
+        await sim.open_database()
+        for name in ("one", "two"):
+            await sim.add_member(name)
+        client = await sim.add_client("client")
+        hall = client.cluster.grain(Hall, "main", timeout=60)
+
+        for first in range(0, 60, 10):
+            with suppress(DbgrainsError):
+                await client.process.run(hall.book(list(range(first, first + 10))))
+            await sim.sleep(draw.uniform(0, 0.01))
+            await strike(sim, draw, ["crash", "pause", "leave", "stall", "lost replies"])
+        await sim.until(lambda: not jobs(sim), timeout_s=300)
+
+        committed = await client.process.run(hall.numbers())
+        assert len(committed) >= 20
+        assert sorted(await client.process.run(published(client.cluster))) == sorted(committed)
+
+    Simulation(STAGE, seed=seed).run(story)
+
+
+def test_a_backlog_is_published_once_and_in_order_after_a_long_outage():
+    """The member crashes after it has published a message, and before it has deleted that message's job."""
+    numbers = list(range(200))
+
+    async def story(sim):
+        await sim.open_database()
+        member = await sim.add_member("one", offset_s=0)
+        member.cluster.reminders.store.change = lambda *_: asyncio.Event().wait()  # never reaches the database
+        await member.process.run(member.cluster.grain(Hall, "main").book(numbers))
+        await member.process.run(anext(member.cluster.messages("bookings", start="first")))
+        member.crash()
+        await sim.sleep(600)
+        assert len(jobs(sim)) == len(numbers)
+
+        member = await sim.add_member("two", offset_s=0)
+        await sim.until(lambda: not jobs(sim), timeout_s=300)
+
+        assert await member.process.run(published(member.cluster)) == numbers
+
+    Simulation(STAGE, seed=0).run(story)

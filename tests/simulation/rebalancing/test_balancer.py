@@ -1,0 +1,337 @@
+"""Load evens out after members have joined or left: whole clusters in simulated time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+from dbgrains import ClusterConfig, Grain, Props, Reminders, State, transaction
+from dbgrains.membership.flapping import PROBATION_S
+from dbgrains.rebalancing.rules import BUSY, JOINED_S, TRIED_FIRST, has_clearly_more
+from dbgrains.testing.simulation.simulation import Simulation, Stage, simulated_config
+from dbgrains.testing.simulation.storm import quiet
+from tests.simulation.rebalancing.rolling_restart import rolling_restart
+from tests.simulation.support.operator_events import events_of, logged
+from tests.support.parameters import daily
+
+GRAINS = 40
+CONFIG = replace(simulated_config(), request_timeout_s=5.0)
+
+
+class Plain(Grain):
+    """Keeps nothing."""
+
+    async def call(self) -> str:
+        return self.context.self.member_id
+
+
+class Cart(Plain):
+    """Keeps what it has in memory only."""
+
+    def __init__(self) -> None:
+        self.items = 0
+
+    async def call(self) -> str:
+        self.items += 1
+        return await super().call()
+
+
+class Saving(Cart):
+    """Has a place for what it keeps."""
+
+    async def on_stopping(self) -> None:
+        """Stands for a save."""
+
+
+class Ticking(Plain):
+    """Has a timer."""
+
+    async def on_started(self) -> None:
+        self.context.timers.send_repeatedly(5.0, self.context.self, "tick")
+
+    async def on_receive(self, message: Any) -> None: ...
+
+
+class Parent(Plain):
+    """Has a child."""
+
+    async def on_started(self) -> None:
+        async def nothing(_: Any) -> None: ...
+
+        self.context.spawn(Props.from_function(nothing))
+
+
+def after_a_second_member_came(
+    cls: type[Plain],
+    config: ClusterConfig = CONFIG,
+    other: ClusterConfig | None = None,
+    newer: type[Plain] | None = None,
+    **options: Any,
+) -> tuple[int, int]:
+    """All grains start on one member, then another one joins; the grains of each after a while of calls."""
+
+    kind = cls.kind(**options)
+
+    async def story(sim: Simulation) -> tuple[int, int]:
+        await sim.open_database()
+        first = await sim.add_member("first")
+        client = await sim.add_client("web")
+        grains = [client.cluster.grain(cls, str(number)) for number in range(GRAINS)]
+
+        async def call_all() -> None:
+            await asyncio.gather(*(grain.call() for grain in grains))
+
+        await client.process.run(call_all())
+        second = sim.make_member("second", config=other or config)
+        await second.process.run(second.cluster.start_member())
+        for _ in range(10):
+            await asyncio.sleep(2.0)
+            await client.process.run(call_all())
+        return len(first.active(kind.name)), len(second.active(kind.name))
+
+    with quiet():
+        stage = Stage(
+            kinds=lambda sim: [newer if newer and sim.clients else kind],
+            extensions=lambda sim: [Reminders()],
+            config=config,
+        )
+        return Simulation(stage).run(story)
+
+
+@pytest.mark.parametrize("kind", daily([Plain, Saving]))
+def test_a_new_member_gets_its_share_of_the_grains_that_run(kind: type[Plain]):
+    left, moved = after_a_second_member_came(kind)
+
+    assert left + moved == GRAINS
+    assert moved > GRAINS / 4
+
+
+@pytest.mark.parametrize("kind", daily([Cart, Ticking, Parent]))
+def test_grains_stay_that_would_be_missed_or_would_forget_something(kind: type[Plain]):
+    assert after_a_second_member_came(kind) == (GRAINS, 0)
+
+
+class Working(Plain):
+    """Has turns and streams that take long."""
+
+    async def work(self) -> None:
+        await asyncio.sleep(60.0)
+
+    async def follow(self) -> AsyncIterator[int]:
+        for number in range(60):
+            yield number
+            await asyncio.sleep(1.0)
+
+
+@pytest.mark.parametrize("streams", daily([False, True]), ids=["a turn", "a stream"])
+def test_grains_stay_while_they_work_and_operators_are_told(streams: bool):
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        first = await sim.add_member("first")
+        client, events = await sim.add_client("web"), events_of(first)
+
+        async def use(identity: str) -> None:
+            grain = client.cluster.grain(Working, identity, timeout=100.0)
+            if streams:
+                async for _ in grain.follow():
+                    pass
+            else:
+                await grain.work()
+
+        for number in range(10):
+            client.spawn(use(str(number)))
+        await sim.until(lambda: len(first.active("working")) == 10)
+        await sim.add_member("second")
+
+        await sim.until(lambda: "load stays uneven" in events)
+
+        assert len(first.active("working")) == 10
+
+    with logged() as lines:
+        Simulation(Stage(kinds=lambda sim: [Working], config=CONFIG)).run(story)
+    assert "load stays uneven" in lines
+
+
+def test_operators_are_not_told_that_three_grains_are_divided_unevenly():
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        first = await sim.add_member("first")
+        client, events = await sim.add_client("web"), events_of(first)
+        for number in range(3):
+            client.spawn(client.cluster.grain(Working, str(number), timeout=100.0).work())
+        await sim.until(lambda: len(first.active("working")) == 3)
+
+        await sim.add_member("second")
+        await asyncio.sleep(40)
+
+        assert len(first.active("working")) == 3
+        assert "load stays uneven" not in events
+
+    Simulation(Stage(kinds=lambda sim: [Working], config=CONFIG)).run(story)
+
+
+@pytest.mark.thorough
+def test_members_that_get_grains_and_hand_over_others_at_the_same_time_soon_have_their_shares():
+    """As after a rolling restart: the later a member has joined, the fewer it has."""
+
+    async def story(sim: Simulation) -> None:
+        sim.timeline.on_round = None  # it looks at each activation after each step, for checkers that don't run here
+        await sim.open_database()
+        client = await sim.add_client("web")
+
+        async def start(first: int) -> None:
+            await asyncio.gather(*(client.cluster.grain(Plain, str(first + number)).call() for number in range(400)))
+
+        for number in range(4):
+            await sim.add_member(f"m{number}")
+            await sim.until(lambda: len(client.cluster.members) == len(sim.members))
+            await client.process.run(start(400 * number))
+        await sim.add_member("last")
+        events = events_of(sim.members[0])
+
+        await sim.sleep(JOINED_S + 30.0)
+
+        counts = {member.id: len(member.active("plain")) for member in sim.members}
+        assert sum(counts.values()) == 1_600
+        for member in sim.members:
+            node = member.cluster._running_node("test")
+            places = {node.choose_member("plain", identity).id for identity in member.active("plain")}
+            assert not any(has_clearly_more(counts[member.id], counts[place]) for place in places), counts
+        await sim.until(lambda: events, timeout_s=15.0)
+        assert set(events) == {"load evened out"}
+
+    with logged() as lines:
+        Simulation(Stage(kinds=lambda sim: [Plain], config=CONFIG)).run(story)
+    assert "load evened out" in lines
+
+
+def test_grains_stay_if_their_kind_says_so():
+    assert after_a_second_member_came(Plain, stays=True) == (GRAINS, 0)
+
+
+def test_no_grain_moves_while_members_differ_in_its_methods():
+    class Newer(Plain, kind="plain"):
+        async def more(self) -> None: ...
+
+    assert after_a_second_member_came(Plain, newer=Newer) == (GRAINS, 0)
+
+
+@pytest.mark.thorough
+def test_grains_go_on_where_they_were_if_the_new_member_cannot_start_them():
+    tried: set[str] = set()
+
+    class Faulty(Plain, kind="plain"):
+        async def on_started(self) -> None:
+            tried.add(self.context.identity)
+            raise RuntimeError("a bug of the new version")
+
+    assert after_a_second_member_came(Plain, newer=Faulty) == (GRAINS, 0)
+    assert 0 < len(tried) <= TRIED_FIRST
+
+
+class Account(Plain):
+    """Pays another one with each call."""
+
+    balance = State(int, default=0)
+
+    async def call(self) -> str:
+        other = self.context.grain(Account, str((int(self.context.identity) + 1) % GRAINS))
+        async with transaction(self):
+            self.balance.value -= 1
+            await self.outbox.call(other.receive_money)
+        return await super().call()
+
+    @transaction
+    async def receive_money(self) -> None:
+        self.balance.value += 1
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("options", [{}, {"forget_after": timedelta(days=3)}], ids=["", "forget_after"])
+def test_grains_move_that_get_stored_calls_all_the_time(options: dict[str, Any]):
+    assert after_a_second_member_came(Account, **options)[1] > GRAINS / 4
+
+
+def test_grains_that_keep_values_in_memory_move_if_their_kind_says_so():
+    assert after_a_second_member_came(Cart, stays=False)[1] > GRAINS / 4
+
+
+def test_a_member_without_weight_gets_no_grains():
+    idle = replace(CONFIG, labels={"weight": "0"})
+
+    assert after_a_second_member_came(Plain, other=idle) == (GRAINS, 0)
+
+
+def test_no_grain_moves_at_a_rate_of_0():
+    assert after_a_second_member_came(Plain, replace(CONFIG, balance_per_s=0)) == (GRAINS, 0)
+
+
+@pytest.mark.thorough
+def test_a_member_that_was_lost_again_and_again_gets_no_grains_until_it_has_stayed():
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        steady = await sim.add_member("steady")
+        events = events_of(steady)
+        for _ in range(3):
+            flapping = await sim.add_member("flapping")
+            await sim.sleep(1.0)
+            flapping.crash()
+            await sim.until(lambda: len(steady.cluster.members) == 1)
+        flapping = await sim.add_member("flapping")
+        await sim.until(lambda: len(steady.cluster.members) == 2)
+
+        async def call(first: int) -> None:
+            await asyncio.gather(*(steady.cluster.grain(Plain, str(first + number)).call() for number in range(GRAINS)))
+
+        await steady.process.run(call(0))
+        assert not flapping.active("plain")
+        await sim.sleep(PROBATION_S)
+        await steady.process.run(call(GRAINS))
+        assert flapping.active("plain")
+        assert "a member flaps" in events
+
+    with logged() as lines:
+        Simulation(Stage(kinds=lambda sim: [Plain], config=CONFIG)).run(story)
+    assert "member is lost again and again" in lines
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("busy", "expected"), [(0.9, (10, 25)), (0.2, (25, 35))])
+def test_a_member_that_is_much_busier_than_others_gets_fewer_grains(busy: float, expected: tuple[int, int]):
+    """The first of two members uses so much of a processor, whatever it has to do; the other one a tenth."""
+    much_busier = "this member is much busier than others"
+
+    async def story(sim: Simulation) -> int:
+        await sim.open_database()
+        for name, part in ("first", busy), ("second", 0.1):
+            member = sim.make_member(name)
+            member.system.clock.processor = lambda part=part, now=member.system.clock.now: part * now()
+            await member.process.run(member.cluster.start_member())
+        client, events = await sim.add_client("web"), events_of(sim.members[0])
+
+        async def call_all() -> None:
+            await asyncio.gather(*(client.cluster.grain(Plain, str(number)).call() for number in range(60)))
+
+        for _ in range(50):
+            await client.process.run(call_all())
+            await sim.sleep(5.0)
+        assert (much_busier in events) == (busy > BUSY)
+        return len(sim.members[0].active("plain"))
+
+    with logged() as lines:
+        least, most = expected
+        assert least < Simulation(Stage(kinds=lambda sim: [Plain], config=CONFIG)).run(story) < most
+    assert (much_busier in lines) == (busy > BUSY)
+
+
+@pytest.mark.thorough
+def test_after_a_rolling_restart_each_member_has_its_share_and_no_grain_has_moved_twice_for_it():
+    seen = rolling_restart(3, 600)
+
+    assert seen.largest_difference < 0.1
+    assert max(seen.needless_moves()) <= 1

@@ -1,0 +1,462 @@
+"""`atomic` has no isolation: a block that is retried after a failure counts once, or logs a warning."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import nullcontext, suppress
+from datetime import timedelta
+
+import pytest
+
+from dbgrains import (
+    GrainError,
+    State,
+    StorageUnavailableError,
+    atomic,
+    reentrant,
+)
+from dbgrains.errors import StateConflictError
+from dbgrains.state.session import session_of
+from tests.simulation.state.ledger import Ledger, lose_a_write, play, publish_in_outage, refuse, store_is_back
+from tests.support.parameters import daily
+
+
+class AtomicLedger(Ledger):
+    @atomic
+    async def on_receive(self, text: str) -> None:
+        await self.add(text)
+
+    @atomic
+    async def add(self, text: str) -> None:
+        await self.counts.put("all", await self.counts.get("all", 0) + 1)
+        self.seen.value.append(text)
+        await self.seen.save()
+
+
+@pytest.mark.parametrize("count", [1, 30])
+@pytest.mark.parametrize("arrives", [False, True])
+def test_a_message_whose_writes_have_no_answer_counts_once(count: int, arrives: bool):
+    assert publish_in_outage(AtomicLedger, "a", count, arrives) == ("a", 1)
+
+
+@pytest.mark.parametrize("arrives", [False, True])
+def test_parts_within_one_step_whose_write_has_no_answer_count_once(arrives: bool):
+    class Together(AtomicLedger):
+        async def on_receive(self, text: str) -> None:
+            async with atomic(self):
+                for part in text:
+                    await super().on_receive(part)
+
+    assert publish_in_outage(Together, "abc", 12, arrives) == ("abc", 3)
+
+
+@pytest.mark.parametrize("is_one_step", [False, True])
+def test_parts_that_are_done_in_another_order_count_once(is_one_step: bool):
+    errors = {"a": ValueError("this part is attempted again"), "abc": ValueError("the message comes again")}
+
+    class Late(AtomicLedger):
+        async def add(self, text: str) -> None:
+            await asyncio.sleep(0)
+            if text in errors:
+                raise errors.pop(text)
+            await super().add(text)
+
+        async def _attempt(self, part: str) -> None:
+            with suppress(ValueError):
+                return await super().on_receive(part)
+            return await super().on_receive(part)
+
+        async def on_receive(self, text: str) -> None:
+            async with atomic(self) if is_one_step else nullcontext():
+                await asyncio.gather(*map(self._attempt, text))
+            self.context.deactivate()  # the note is read again
+            if text in errors:
+                raise errors.pop(text)
+
+    assert sorted(publish_in_outage(Late, "abc", 0, arrives=False)[0]) == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize("late_s", [0.001, 2])
+@pytest.mark.parametrize("has_own_step", [False, True])
+def test_a_task_that_outlasts_its_failed_step_saves_nothing(late_s, has_own_step, caplog):
+    errors = [ValueError("the message comes again")]
+
+    class Gathers(AtomicLedger):
+        async def _check(self):
+            if errors:
+                raise errors.pop()
+
+        async def _count(self, text):
+            async with atomic(self) if has_own_step else nullcontext():
+                await asyncio.sleep(late_s)
+                await self.counts.put("all", await self.counts.get("all", 0) + 1)
+                await self.seen.save([*self.seen.value, text])
+
+        async def add(self, text: str) -> None:
+            await asyncio.gather(self._count(text), self._check())
+
+    assert publish_in_outage(Gathers, "a", 0, arrives=False) == ("a", 1)
+    assert "save of a failed atomic step refused" in caplog.text
+
+
+@pytest.mark.parametrize("are_parts", [False, True])
+def test_a_slow_step_does_not_undo_what_later_ones_have_counted(are_parts):
+    class Hits(AtomicLedger):
+        hits = State(int, default=0, index=True)
+
+        @reentrant
+        @atomic
+        async def hit(self, takes_s: float) -> None:
+            self.hits.value += 1
+            await self.hits.save()
+            await asyncio.sleep(takes_s)
+
+        @atomic
+        async def hit_in_parts(self) -> None:
+            await hit_three_times(self)
+
+        async def read(self) -> tuple[str, int]:
+            return "", self.hits.value
+
+    async def hit_three_times(grain):
+        await asyncio.gather(*map(grain.hit, (0.3, 0.2, 0.1)))
+
+    async def work(cluster):
+        grain = cluster.grain(Hits, "x")
+        await (grain.hit_in_parts() if are_parts else hit_three_times(grain))
+        await grain.close()
+        assert len([one async for one in cluster.find(Hits, Hits.hits == 3)]) == 1
+
+    assert play(work, Hits) == ("", 3)
+
+
+def test_a_request_whose_change_stays_in_memory_is_not_retryable():
+    class Keeps(AtomicLedger):
+        async def on_receive(self, text: str) -> None:
+            session_of(self).store.write = refuse
+            await self.add(text)
+
+    async def work(cluster):
+        with pytest.raises(GrainError) as raised:
+            await cluster.request("x", "keeps", "a")
+        assert not raised.value.retryable
+
+    assert play(work, Keeps) == ("a", 0)
+
+
+def test_a_reentrant_step_does_not_undo_a_write_that_is_found_meanwhile():
+    class Slow(AtomicLedger):
+        @reentrant
+        @atomic
+        async def add_slowly(self) -> None:
+            await self.add("b")
+            store_is_back(self)
+            await asyncio.sleep(1)
+
+    async def work(cluster):
+        await lose_a_write(cluster.grain(Slow, "x"))
+        await cluster.grain(Slow, "x").read()
+        with pytest.raises(GrainError, match="Retry the call"):
+            await cluster.grain(Slow, "x").add_slowly()
+
+    assert play(work, Slow) == ("a", 1)
+
+
+class Busy(AtomicLedger):
+    @reentrant
+    @atomic
+    async def add_slowly(self, text: str, *, after_s: float = 0, takes_s: float = 0, fails: bool = False) -> None:
+        await asyncio.sleep(after_s)
+        self.seen.value.append(text)
+        await self.seen.save()
+        await asyncio.sleep(takes_s)
+        await self.counts.put("all", await self.counts.get("all", 0) + 1)
+        if fails:
+            raise GrainError("declined")
+
+
+@pytest.mark.parametrize("last_takes_s", [0, 1])
+def test_a_step_that_fails_leaves_the_change_of_an_open_one(last_takes_s):
+    async def work(cluster):
+        grain = cluster.grain(Busy, "x")
+        await asyncio.gather(
+            grain.add_slowly("a", takes_s=1),
+            grain.add_slowly("b", after_s=0.2, fails=True),
+            grain.add_slowly("c", after_s=0.4, takes_s=last_takes_s),
+            return_exceptions=True,
+        )
+        await grain.close()
+
+    assert play(work, Busy) == ("ac", 2)
+
+
+def test_two_steps_that_fail_beside_each_other_leave_nothing():
+    async def work(cluster):
+        add = cluster.grain(Busy, "x").add_slowly
+        await asyncio.gather(add("a", takes_s=1, fails=True), add("b", after_s=0.2, fails=True), return_exceptions=True)
+
+    assert play(work, Busy) == ("", 0)
+
+
+def test_a_failed_step_whose_change_another_has_stored_is_not_retryable():
+    class Cut(Busy):
+        async def disconnect(self) -> None:
+            session_of(self).store.write = refuse
+
+    async def work(cluster):
+        grain = cluster.grain(Cut, "x")
+        slow = asyncio.ensure_future(grain.add_slowly("a", takes_s=1))
+        await grain.add_slowly("b", after_s=0.2)
+        await grain.disconnect()
+        with pytest.raises(GrainError) as raised:
+            await slow
+        assert not raised.value.retryable
+
+    assert play(work, Cut) == ("ab", 1)
+
+
+def test_a_slow_step_that_sets_a_state_to_its_present_value_is_stored_whole():
+    class Pair(AtomicLedger):
+        level = State(int, default=0)
+
+        @reentrant
+        @atomic
+        async def set(self, text: str, level: int, takes_s: float) -> None:
+            await self.seen.save([text])
+            await self.level.save(level)
+            await asyncio.sleep(takes_s)
+
+        async def read(self) -> tuple[str, int]:
+            return self.seen.value[0], self.level.value
+
+    async def work(cluster):
+        grain = cluster.grain(Pair, "x")
+        await asyncio.gather(grain.set("a", 0, 1), grain.set("b", 1, 0.1))
+
+    assert play(work, Pair) == ("a", 0)
+
+
+@pytest.mark.parametrize("flushes_again", [False, True])
+def test_a_flush_without_an_answer_does_not_cost_what_is_collected_later(flushes_again):
+    class Collects(AtomicLedger):
+        async def add(self, text: str) -> None:
+            self.seen.value.append(text)
+
+        async def on_receive(self, attempts: int) -> int:
+            for _ in range(attempts):
+                with suppress(StorageUnavailableError, StateConflictError):
+                    async with atomic(self):
+                        await self.seen.save()
+                        await self.counts.put("all", len(self.seen.value))
+            return attempts
+
+        async def on_stopping(self) -> None:
+            await self.on_receive(1)
+
+    async def work(cluster):
+        grain = cluster.grain(Collects, "x")
+        await grain.add("a")
+        await grain.fail_writes(1, arrives=True)
+        await cluster.request("x", "collects", 1)
+        await grain.add("b")
+        if flushes_again:
+            await cluster.request("x", "collects", 2)
+        await grain.close()
+
+    assert play(work, Collects) == ("ab", 2)
+
+
+def test_a_slow_step_that_passes_its_changed_number_to_save_undoes_no_later_count():
+    class Counts(AtomicLedger):
+        total = State(int, default=0)
+
+        @reentrant
+        @atomic
+        async def count(self, takes_s: float) -> None:
+            self.total.value += 1
+            await self.total.save(self.total.value)
+            await asyncio.sleep(takes_s)
+
+        async def read(self) -> tuple[str, int]:
+            return "", self.total.value
+
+    async def work(cluster):
+        grain = cluster.grain(Counts, "x")
+        await asyncio.gather(grain.count(1), grain.count(0.1), grain.count(0.2))
+        await grain.close()
+
+    assert play(work, Counts) == ("", 3)
+
+
+def test_a_step_that_fails_leaves_the_order_of_the_open_ones():
+    class Copies(Busy):
+        @reentrant
+        @atomic
+        async def add_to_copy(self, text: str) -> None:
+            await asyncio.sleep(0.1)
+            await self.seen.save([*self.seen.value, text])
+            await asyncio.sleep(0.4)
+
+    async def work(cluster):
+        grain = cluster.grain(Copies, "x")
+        await asyncio.gather(
+            grain.add_slowly("a", takes_s=1),
+            grain.add_to_copy("b"),
+            grain.add_slowly("c", after_s=0.2, fails=True),
+            return_exceptions=True,
+        )
+        await grain.close()
+
+    assert play(work, Copies) == ("ab", 1)
+
+
+class FailsFirst(AtomicLedger):
+    has_failed = False
+
+    @atomic
+    async def add(self, text: str) -> None:
+        self.seen.value.append(text)
+        if text == "saved":
+            await self.seen.save()
+        if not self.has_failed:
+            self.has_failed = True
+            raise GrainError("not now")
+        await self.seen.save()
+
+    async def add_in_block(self) -> None:
+        async with atomic(self):
+            await self.add(self.text)
+            await self.reminders.acknowledge()
+
+    async def add_by(self, way: str, text: str) -> None:
+        if way == "reminder":
+            self.text = text
+            await self.reminders.set("add", self.add_in_block, after=timedelta(milliseconds=1))
+        elif way == "outbox":
+            await self.outbox.call(self.context.grain(type(self), "x").add, text)
+        else:
+            await self.context.cluster.subscribe("kept", self.context.grain(type(self), "x"), guarantee="at_least_once")
+            await self.context.cluster.publisher().publish("kept", text, wait_for="accepted")
+
+
+@pytest.mark.parametrize("way", daily(["topic", "reminder", "outbox"]))
+@pytest.mark.parametrize(("text", "count"), daily([("saved", 1), ("unsaved", 2)]))
+def test_a_step_that_comes_again_is_warned_of_if_it_has_raised_before_its_save(way, text, count, caplog):
+    assert play(lambda cluster: cluster.grain(FailsFirst, "x").add_by(way, text), FailsFirst) == (text * count, 0)
+    assert ("may be applied twice" in caplog.text) == (count == 2)
+
+
+def test_a_step_that_empties_a_buffer_and_raises_before_its_save_loses_nothing():
+    buffer = ["a", "b"]
+
+    class Flushes(FailsFirst):
+        @atomic
+        async def add(self, text: str) -> None:
+            self.seen.value.extend(buffer)
+            buffer.clear()
+            await super().add(text)
+
+    assert play(lambda cluster: cluster.grain(Flushes, "x").add_by("reminder", ""), Flushes) == ("ab", 0)
+
+
+class Waits(Busy):
+    @reentrant
+    async def add_and_wait(self, text: str) -> None:
+        self.seen.value.append(text)
+        await asyncio.sleep(1)
+        await self.seen.save()
+
+
+def test_the_save_of_a_change_that_has_gone_back_meanwhile_is_an_error():
+    async def work(cluster):
+        grain = cluster.grain(Waits, "x")
+        waiting = asyncio.ensure_future(grain.add_and_wait("a"))
+        with pytest.raises(GrainError, match="declined"):
+            await grain.add_slowly("b", after_s=0.2, fails=True)
+        with pytest.raises(GrainError, match="was rolled back"):
+            await waiting
+        await grain.add_and_wait("c")
+
+    assert play(work, Waits) == ("c", 0)
+
+
+def test_a_change_that_another_call_has_stored_before_the_value_went_back_is_no_error():
+    async def work(cluster):
+        grain = cluster.grain(Waits, "x")
+        waiting = asyncio.ensure_future(grain.add_and_wait("a"))
+        await grain.add_slowly("b", after_s=0.2)
+        with pytest.raises(GrainError, match="declined"):
+            await grain.add_slowly("c", fails=True)
+        await waiting
+
+    assert play(work, Waits) == ("ab", 1)
+
+
+def test_an_override_may_call_its_atomic_method_several_times_for_one_call_of_an_outbox():
+    class Splits(FailsFirst):
+        has_failed = True
+
+        async def add(self, text: str) -> None:
+            for part in text:
+                await super().add(part)
+
+    assert play(lambda cluster: cluster.grain(Splits, "x").add_by("outbox", "abc"), Splits) == ("abc", 0)
+
+
+@pytest.mark.parametrize(("busy_s", "count"), [(0, 1), (9, 2)])
+def test_a_reentrant_step_is_warned_of_if_it_may_come_again_before_its_value_goes_back(busy_s, count, caplog):
+    class Beside(FailsFirst):
+        @reentrant
+        @atomic
+        async def add(self, text: str) -> None:
+            await asyncio.sleep(1)
+            await super().add(text)
+
+        async def work(self) -> None:
+            await self.add_by("outbox", "saved")
+            await asyncio.sleep(busy_s)
+
+    assert play(lambda cluster: cluster.grain(Beside, "x").work(), Beside) == ("saved" * count, 0)
+    assert ("may be applied twice" in caplog.text) == (count == 2)
+
+
+def test_an_override_may_call_its_atomic_method_in_several_blocks():
+    class Splits(FailsFirst):
+        has_failed = True
+
+        async def add(self, text: str) -> None:
+            for part in text:
+                async with atomic(self):
+                    await super().add(part)
+
+    assert play(lambda cluster: cluster.grain(Splits, "x").add_by("outbox", "abc"), Splits) == ("abc", 0)
+
+
+def test_a_step_is_warned_of_if_one_beside_it_has_acknowledged_their_call(caplog):
+    class Gathers(FailsFirst):
+        async def add(self, text: str) -> None:
+            await asyncio.gather(*(AtomicLedger.add(self, part) for part in text))
+
+    play(lambda cluster: cluster.grain(Gathers, "x").add_by("outbox", "abc"), Gathers)
+    assert "another one has acknowledged its call" in caplog.text
+
+
+def test_a_failed_inner_step_is_warned_of_if_another_call_has_stored_its_change(caplog):
+    class Inner(FailsFirst):
+        @atomic
+        async def add(self, text: str) -> None:
+            self.seen.value.append(text)
+            await self.seen.save()
+            if not self.has_failed:
+                self.has_failed = True
+                await asyncio.sleep(2)
+                raise GrainError("not now")
+
+        @reentrant
+        async def work(self) -> None:
+            await self.add_by("topic", "a")
+            await asyncio.sleep(1)
+            await self.seen.save()
+
+    assert play(lambda cluster: cluster.grain(Inner, "x").work(), Inner) == ("aa", 0)
+    assert "may be applied twice" in caplog.text

@@ -1,0 +1,119 @@
+"""A database that forgot what it had: grains that save go on, and are told what became older."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from dbgrains import ClusterKind, Grain, GrainCell, Props, Started, State, StateLostError, transaction
+from dbgrains.backends.memory.database import MemorySnapshot
+from dbgrains.compat.redis_grain_state import RedisGrainState
+from dbgrains.testing.simulation.database import SimulatedDatabase
+from dbgrains.testing.simulation.simulation import Simulation, Stage
+from dbgrains.testing.simulation.storm import quiet
+from tests.simulation.support.scenarios import LEASE
+from tests.support.parameters import daily
+
+
+@dataclass
+class Increment:
+    """Count, and save the count."""
+
+
+class Counter(Grain):
+    count = State(int, default=0)
+
+    async def on_receive(self, message: Increment) -> int | str:
+        try:
+            async with transaction(self):
+                self.count.value += 1
+        except StateLostError as lost:
+            return f"found {lost.found}, known {lost.known}"
+        return self.count.value
+
+
+class RestoringCounter:
+    """Saves its count again when the database has lost it, which only `RedisGrainState` allows."""
+
+    count: RedisGrainState[int]
+
+    def __init__(self, losses: list[tuple[int, int]]) -> None:
+        self.losses = losses
+
+    async def receive(self, context: GrainCell) -> Any:
+        match context.message:
+            case Started():
+                self.count = RedisGrainState(context, int, default=0)
+                await self.count.load()
+            case Increment():
+                assert self.count.value is not None
+                value = self.count.value + 1
+                try:
+                    await self.count.save(value)
+                except StateLostError as lost:
+                    self.losses.append((lost.found, lost.known))
+                    await self.count.load()
+                    await self.count.save(value)
+                return value
+        return None
+
+
+def flush(database: SimulatedDatabase, before: MemorySnapshot) -> None:
+    database.flush()
+
+
+def restart(database: SimulatedDatabase, before: MemorySnapshot) -> None:
+    database.restart(lose_after=before)
+
+
+def counts_around(
+    lose: Callable[[SimulatedDatabase, MemorySnapshot], None], kind: ClusterKind, seed: int
+) -> list[int | str]:
+    """The replies of a counter that is called all the time, while the database loses its first three writes.
+
+    The seed decides whether the next write comes before or after the next renewal.
+    """
+    counts: list[int | str] = []
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        before = sim.primary.snapshot()
+        await sim.add_member("a")
+        await sim.add_member("b")
+        client = await sim.add_client("c")
+        await asyncio.sleep(sim.random("story").uniform(0, LEASE.renew_interval_s))
+        counts.extend([await client.call("x", "counter", Increment()) for _ in range(3)])
+        lose(sim.primary, before)
+        lost_at = sim.now
+        while sim.now < lost_at + 2 * LEASE.quarantine_s:
+            counts.append(await client.call("x", "counter", Increment(), timeout=LEASE.renew_interval_s))
+            await asyncio.sleep(0.02)
+
+    with quiet():
+        Simulation(Stage(kinds=lambda sim: [kind], messages=(Increment,)), seed=seed).run(story)
+    return counts
+
+
+@pytest.mark.parametrize("lose", daily([flush, restart]))
+@pytest.mark.parametrize("seed", daily(range(5)))
+def test_the_grain_continues_from_the_stored_state(lose, seed):
+    counts = counts_around(lose, Counter.kind(), seed)
+
+    if counts[3] == "found 0, known 3":  # the write came before the member's own check
+        del counts[3]
+    assert counts == [1, 2, 3, 1, *range(2, len(counts) - 2)]
+
+
+@pytest.mark.parametrize("lose", daily([flush, restart]))
+@pytest.mark.parametrize("seed", daily(range(5)))
+def test_a_grain_that_saves_goes_on_when_the_database_forgets(lose, seed):
+    losses: list[tuple[int, int]] = []
+
+    counts = counts_around(lose, ClusterKind("counter", Props.from_producer(lambda: RestoringCounter(losses))), seed)
+
+    assert counts == list(range(1, len(counts) + 1))
+    assert losses == [(0, 3)]

@@ -1,0 +1,425 @@
+"""A transaction that is retried after a failure counts once."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import nullcontext, suppress
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+from dbgrains import (
+    Cluster,
+    GrainError,
+    State,
+    StorageUnavailableError,
+    reentrant,
+    transaction,
+)
+from dbgrains.errors import StateError
+from dbgrains.reminders.calls import CallId
+from dbgrains.state.session import session_of
+from tests.simulation.state.ledger import Ledger, lose_a_write, play, publish_in_outage, refuse, store_is_back
+
+
+@pytest.mark.parametrize("count", [1, 30])
+@pytest.mark.parametrize("arrives", [False, True])
+def test_a_message_whose_writes_have_no_answer_counts_once(count: int, arrives: bool):
+    assert publish_in_outage(Ledger, "a", count, arrives) == ("a", 1)
+
+
+@pytest.mark.parametrize("arrives", [False, True])
+def test_parts_within_one_transaction_whose_write_has_no_answer_count_once(arrives: bool):
+    class Together(Ledger):
+        async def on_receive(self, text: str) -> None:
+            async with transaction(self):
+                for part in text:
+                    await super().on_receive(part)
+
+    assert publish_in_outage(Together, "abc", 12, arrives) == ("abc", 3)
+
+
+@pytest.mark.parametrize("is_one_transaction", [False, True])
+def test_parts_that_are_done_in_another_order_count_once(is_one_transaction: bool):
+    errors = {"a": ValueError("this part is attempted again"), "abc": ValueError("the message comes again")}
+
+    class Late(Ledger):
+        async def add(self, text: str) -> None:
+            await asyncio.sleep(0)
+            if text in errors:
+                raise errors.pop(text)
+            await super().add(text)
+
+        async def _attempt(self, part: str) -> None:
+            with suppress(ValueError):
+                return await super().on_receive(part)
+            return await super().on_receive(part)
+
+        async def on_receive(self, text: str) -> None:
+            async with transaction(self) if is_one_transaction else nullcontext():
+                await asyncio.gather(*map(self._attempt, text))
+            self.context.deactivate()  # the note is read again
+            if text in errors:
+                raise errors.pop(text)
+
+    assert sorted(publish_in_outage(Late, "abc", 0, arrives=False)[0]) == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize("late_s", [0.001, 2])
+@pytest.mark.parametrize("has_own_transaction", [False, True])
+def test_a_task_that_outlasts_its_failed_transaction_saves_nothing(late_s, has_own_transaction, caplog):
+    errors = [ValueError("the message comes again")]
+
+    class Gathers(Ledger):
+        async def _check(self):
+            if errors:
+                raise errors.pop()
+
+        async def _count(self, text):
+            async with transaction(self) if has_own_transaction else nullcontext():
+                await asyncio.sleep(late_s)
+                await self.counts.put("all", await self.counts.get("all", 0) + 1)
+                await self.seen.save([*self.seen.value, text])
+
+        async def add(self, text: str) -> None:
+            await asyncio.gather(self._count(text), self._check())
+
+    assert publish_in_outage(Gathers, "a", 0, arrives=False) == ("a", 1)
+    assert "save of a failed transaction refused" in caplog.text
+
+
+@pytest.mark.parametrize("arrives", [False, True])
+@pytest.mark.parametrize("retries", [False, True])
+def test_a_part_that_failed_before_others_were_done_counts_once(arrives: bool, retries: bool):
+    errors = [ValueError("the message comes again")] * 2
+
+    class Parts(Ledger):
+        async def on_receive(self, text: str) -> None:
+            for part in text:
+                for _ in range(1 + retries):
+                    with suppress(StorageUnavailableError):
+                        await super().on_receive(part)
+                        break
+            self.context.deactivate()  # the note is read again
+            if errors:
+                raise errors.pop()
+
+    assert publish_in_outage(Parts, "abc", 1, arrives) == ("abc" if arrives or retries else "bca", 3)
+
+
+@pytest.mark.parametrize("arrives", [False, True])
+def test_the_note_of_a_call_whose_write_has_no_answer_says_what_is_stored(arrives: bool):
+    found = list[bool]()
+
+    class Called(Ledger):
+        async def note(self) -> None:
+            session, call = session_of(self), CallId("other/y", "1")
+            assert session is not None
+            await self.fail_writes(1, arrives)
+            with suppress(StorageUnavailableError):
+                await session.journal.record_done(call)
+            found.append(await session.journal.is_done(call))
+
+    play(lambda cluster: cluster.grain(Called, "x").note(), Called)
+
+    assert found == [arrives]
+
+
+@pytest.mark.parametrize(("topic", "count"), [("news", 2), ("kept", 2)])
+def test_a_message_that_two_subscribers_forward_is_not_skipped_in_silence(
+    topic: str, count: int, caplog: pytest.LogCaptureFixture
+):
+    async def work(cluster: Cluster) -> None:
+        pid = await cluster.get("x", "ledger")
+        for _ in range(2):
+
+            async def forward(context: Any) -> None:
+                context.forward(pid)
+
+            await cluster.subscribe(topic, forward)
+        await cluster.publisher().publish(topic, "a")
+
+    assert play(work, Ledger) == ("a" * count, count)
+    assert caplog.text.count("topic messages skipped") == 2 - count
+
+
+def test_parts_that_run_beside_each_other_count_once():
+    class Beside(Ledger):
+        async def on_receive(self, text: str) -> None:
+            await asyncio.gather(*map(super().on_receive, text), return_exceptions=True)
+            if len(self.seen.value) < len(text):
+                raise ValueError("the message comes again")
+
+    seen, count = publish_in_outage(Beside, "abc", 1, arrives=False)
+
+    assert (sorted(seen), count) == (["a", "b", "c"], 3)
+
+
+def test_a_transaction_around_all_parts_can_be_attempted_again():
+    class Again(Ledger):
+        async def on_receive(self, text: str) -> None:
+            for _ in range(2):
+                with suppress(StorageUnavailableError):
+                    async with transaction(self):
+                        for part in text:
+                            await super().on_receive(part)
+                    return
+
+    assert publish_in_outage(Again, "abc", 1, arrives=False) == ("abc", 3)
+
+
+def test_a_task_that_outlasts_a_transaction_which_succeeded_saves_by_itself():
+    class Starts(Ledger):
+        async def add(self, text: str) -> None:
+            self.task = asyncio.create_task(super().add(text))
+
+    assert publish_in_outage(Starts, "a", 0, arrives=False) == ("a", 1)
+
+
+def test_a_task_of_a_cancelled_transaction_saves_nothing():
+    pauses = [0, 3]
+
+    class Impatient(Ledger):
+        async def on_receive(self, text: str) -> None:
+            async with asyncio.timeout(1):
+                await super().on_receive(text)
+
+        async def _add_later(self, text):
+            await asyncio.sleep(pauses.pop())
+            with suppress(StateError):
+                await super().add(text)
+
+        async def add(self, text: str) -> None:
+            await asyncio.shield(self._add_later(text))
+
+    assert publish_in_outage(Impatient, "a", 0, arrives=False) == ("a", 1)
+
+
+def test_a_message_counts_once_if_the_function_of_on_receive_has_another_name():
+    class Named(Ledger):
+        on_receive = Ledger.add
+
+    async def work(cluster: Cluster) -> None:
+        await cluster.publisher().publish("kept", "a")
+        for _ in range(2):
+            await cluster.subscribe("kept", cluster.grain(Named, "x"), guarantee="at_least_once", start="first")
+            await asyncio.sleep(1)
+            await cluster.unsubscribe("kept", cluster.grain(Named, "x"))
+
+    assert play(work, Named) == ("a", 1)
+
+
+def test_a_background_task_that_calls_on_receive_does_not_take_the_note_of_the_current_message():
+    class Both(Ledger):
+        async def on_started(self) -> None:
+            self.has_message = asyncio.Event()
+            self.task = asyncio.create_task(self.poll())
+
+        async def poll(self) -> None:
+            await self.has_message.wait()
+            await super().on_receive("p")
+
+        async def on_receive(self, text: str) -> None:
+            if not self.has_message.is_set():
+                self.has_message.set()
+                await self.task
+                raise GrainError("comes again")
+            await super().on_receive(text)
+
+    assert publish_in_outage(Both, "a", 0, False) == ("pa", 2)
+
+
+@pytest.mark.parametrize("are_parts", [False, True])
+def test_a_slow_transaction_does_not_undo_what_later_ones_have_counted(are_parts):
+    class Hits(Ledger):
+        hits = State(int, default=0, index=True)
+
+        @reentrant
+        @transaction
+        async def hit(self, takes_s: float) -> None:
+            self.hits.value += 1
+            await asyncio.sleep(takes_s)
+
+        @transaction
+        async def hit_in_parts(self) -> None:
+            await hit_three_times(self)
+
+        async def read(self) -> tuple[str, int]:
+            return "", self.hits.value
+
+    async def hit_three_times(grain):
+        await asyncio.gather(*map(grain.hit, (0.3, 0.2, 0.1)))
+
+    async def work(cluster):
+        grain = cluster.grain(Hits, "x")
+        await (grain.hit_in_parts() if are_parts else hit_three_times(grain))
+        await grain.close()
+        assert len([one async for one in cluster.find(Hits, Hits.hits == 3)]) == 1
+
+    assert play(work, Hits) == ("", 3)
+
+
+class Sender(Ledger):
+    async def add_in_block(self) -> None:
+        async with transaction(self):
+            await self.add(self.text)
+            await self.reminders.acknowledge()
+
+    async def add_by(self, way: str, text: str) -> None:
+        if way == "reminder":
+            self.text = text
+            await self.reminders.set("add", self.add_in_block, after=timedelta(milliseconds=1))
+        elif way == "outbox":
+            await self.outbox.call(self.context.grain(type(self), "x").add, text)
+        else:
+            await self.context.cluster.subscribe("kept", self.context.grain(type(self), "x"), guarantee="at_least_once")
+            await self.context.cluster.publisher().publish("kept", text, wait_for="accepted")
+
+
+@pytest.mark.parametrize("way", ["topic", "reminder", "outbox"])
+def test_a_transaction_that_raises_after_its_changes_counts_once(way):
+    errors = [GrainError("not now")]
+
+    class FailsFirst(Sender):
+        @transaction
+        async def add(self, text: str) -> None:
+            await super().add(text)
+            if errors:
+                raise errors.pop()
+
+    assert play(lambda cluster: cluster.grain(FailsFirst, "x").add_by(way, "a"), FailsFirst) == ("a", 1)
+
+
+@pytest.mark.parametrize("at_once", [False, True])
+def test_an_override_may_run_several_transactions_for_one_outbox_call(at_once):
+    class Splits(Sender):
+        async def add(self, text: str) -> None:
+            for parts in [text] if at_once else text:
+                await asyncio.gather(*map(super().add, parts))
+
+    assert play(lambda cluster: cluster.grain(Splits, "x").add_by("outbox", "abc"), Splits) == ("abc", 3)
+
+
+def test_a_failed_transaction_leaves_the_changes_of_concurrent_calls():
+    class Busy(Ledger):
+        @reentrant
+        @transaction
+        async def add(self, text: str) -> None:
+            await super().add(text)
+            await asyncio.sleep(1)
+            if text == "b":
+                raise GrainError("declined")
+
+    async def work(cluster):
+        await asyncio.gather(*map(cluster.grain(Busy, "x").add, "abc"), return_exceptions=True)
+
+    assert play(work, Busy) == ("ac", 2)
+
+
+def test_a_request_whose_commit_was_not_sent_changes_nothing_and_is_retryable():
+    class Disconnected(Ledger):
+        async def on_receive(self, text: str) -> None:
+            session_of(self).store.write = refuse
+            await self.add(text)
+
+    async def work(cluster):
+        with pytest.raises(GrainError) as raised:
+            await cluster.request("x", "disconnected", "a")
+        assert raised.value.retryable
+
+    assert play(work, Disconnected) == ("", 0)
+
+
+def test_a_transaction_that_times_out_while_it_waits_for_another_does_not_run():
+    class Impatient(Ledger):
+        @reentrant
+        async def add_within(self, text: str, timeout_s: float, takes_s: float) -> None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s), transaction(self):
+                    await self.add(text)
+                    await asyncio.sleep(takes_s)
+
+    async def work(cluster):
+        add = cluster.grain(Impatient, "x").add_within
+        await asyncio.gather(add("a", timeout_s=3, takes_s=2), add("b", timeout_s=1, takes_s=0))
+
+    assert play(work, Impatient) == ("a", 1)
+
+
+def test_a_check_that_missed_a_commit_without_a_reply_does_not_repeat_it():
+    class Checks(Ledger):
+        async def add_if_new(self, text: str) -> None:
+            if text not in self.seen.value:
+                store_is_back(self)
+                await self.add(text)
+
+    async def work(cluster):
+        await lose_a_write(cluster.grain(Checks, "x"))
+        with pytest.raises(GrainError, match="Retry the call"):
+            await cluster.grain(Checks, "x").add_if_new("a")
+
+    assert play(work, Checks) == ("a", 1)
+
+
+def test_a_mutation_of_an_object_that_was_rolled_back_meanwhile_is_not_lost_in_silence():
+    class Holds(Ledger):
+        @reentrant
+        async def add_later(self) -> None:
+            seen = self.seen.value
+            await asyncio.sleep(2)
+            seen.append("a")
+            await self.seen.save()
+
+        @transaction
+        async def decline(self) -> None:
+            await asyncio.sleep(1)
+            await self.add("b")
+            raise GrainError("declined")
+
+    async def work(cluster):
+        grain = cluster.grain(Holds, "x")
+        error, _ = await asyncio.gather(grain.add_later(), grain.decline(), return_exceptions=True)
+        assert "was rolled back" in str(error)
+
+    assert play(work, Holds) == ("", 0)
+
+
+def test_an_assignment_that_a_transaction_replaced_before_its_save_is_not_lost_in_silence():
+    class Assigns(Ledger):
+        @reentrant
+        async def set_slowly(self) -> None:
+            self.seen.value = ["a"]
+            await asyncio.sleep(2)
+            await self.seen.save()
+
+        @transaction
+        async def reset(self) -> None:
+            await asyncio.sleep(1)
+            self.seen.value = ["b"]
+
+    async def work(cluster):
+        grain = cluster.grain(Assigns, "x")
+        with pytest.raises(GrainError, match="replaced by a transaction"):
+            await asyncio.gather(grain.set_slowly(), grain.reset())
+
+    assert play(work, Assigns) == ("b", 0)
+
+
+def test_a_rejected_save_says_that_a_transaction_may_have_stored_its_mutation():
+    class Mutates(Ledger):
+        @reentrant
+        async def add_and_wait(self) -> None:
+            self.seen.value.append("a")
+            await asyncio.sleep(2)
+            await self.seen.save()
+
+    async def work(cluster):
+        grain = cluster.grain(Mutates, "x")
+        waiting = asyncio.ensure_future(grain.add_and_wait())
+        await asyncio.sleep(1)
+        await grain.add("b")
+        with pytest.raises(GrainError, match="may have stored its mutations"):
+            await waiting
+
+    assert play(work, Mutates) == ("ab", 1)

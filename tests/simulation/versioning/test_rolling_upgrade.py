@@ -1,0 +1,166 @@
+"""A member of a newer version joins, in simulated time."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from dbgrains import ClusterConfig, Grain, reentrant
+from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation, Stage
+from dbgrains.testing.simulation.storm import quiet
+from dbgrains.versioning import contract_check
+from dbgrains.versioning.plugin import Versioning
+from tests.simulation.support.operator_events import events_of, logged
+from tests.support.parameters import daily
+
+
+class Assistant(Grain):
+    """Takes long to answer, as with a language model."""
+
+    async def answer(self) -> str:
+        await asyncio.sleep(5.0)
+        return self.context.self.member_id
+
+
+class Newer(Assistant, kind="assistant"):
+    async def name(self) -> str:
+        return self.context.self.member_id
+
+
+@pytest.mark.parametrize("seed", daily([1, 2]))
+def test_a_grain_moves_after_its_turn_although_that_is_long_and_others_wait_for_the_next(seed: int):
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        await sim.add_member("older")
+        client = await sim.add_client("web")
+        answers: list[str] = []
+
+        async def ask() -> None:
+            answers.append(await client.cluster.grain(Assistant, "ada", timeout=60.0).answer())
+
+        for _ in range(5):
+            client.spawn(ask())
+        await sim.sleep(1.0)
+        newer = await sim.add_member("newer")
+
+        name = await client.process.run(client.cluster.grain(Newer, "ada", timeout=8.0).name())
+
+        assert name == newer.id
+        await sim.until(lambda: len(answers) == 5, timeout_s=60)
+        assert [answer == newer.id for answer in answers] == [False, True, True, True, True]
+
+    with quiet():
+        Simulation(Stage(kinds=lambda sim: [Newer if sim.clients else Assistant]), seed=seed).run(story)
+
+
+def is_outdated(member: SimulatedMember) -> bool:
+    """True if the dashboard names the member as one with an older version."""
+    return bool(member.cluster._running_node("test").plugin(Versioning).contracts.outdated_kinds())
+
+
+def test_operators_see_a_roll_back_and_which_members_are_still_to_be_replaced():
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        events = events_of(await sim.add_member("first"))
+        await sim.sleep(1.0)
+        newer = await sim.add_member("newer")
+        await sim.until(lambda: "versions side by side" in events)
+        assert [is_outdated(member) for member in sim.members] == [True, False]
+
+        await sim.add_member("last")
+
+        await sim.until(lambda: [is_outdated(member) for member in sim.members] == [False, True, False])
+        await newer.leave()
+        await sim.until(lambda: "one version again" in events)
+        assert events == ["versions side by side", "back to an earlier version", "one version again"]
+
+    with logged() as lines:
+        Simulation(Stage(kinds=lambda sim: [Newer if len(sim.members) == 1 else Assistant])).run(story)
+    assert lines.count("back to an earlier version") == 1
+
+
+def test_an_older_member_warns_less_and_less_often_while_two_versions_stay(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(contract_check, "FIRST_WARNING_S", 2.0)
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        await sim.add_member("older")
+        await sim.sleep(1.0)
+        await sim.add_member("newer")
+
+        await sim.sleep(20.0)
+
+    with logged() as lines:
+        Simulation(Stage(kinds=lambda sim: [Newer if sim.members else Assistant])).run(story)
+    assert lines.count("this member still runs an older version") == 3  # after 2, 6 and 14 s
+
+
+def test_operators_are_told_when_grains_do_not_start_in_a_new_version():
+    class Broken(Newer, kind="assistant"):
+        async def on_started(self) -> None:
+            raise RuntimeError("a column is missing")
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        older = await sim.add_member("older")
+        await older.process.run(older.cluster.get("ada", "assistant"))
+        await sim.sleep(1.0)
+        newer = await sim.add_member("newer")
+        events, machine = events_of(newer), newer.cluster._running_node("test").gossiper.machine
+        await sim.until(lambda: machine.loads("assistant").get(older.id))
+
+        for number in range(10):
+            assert (await older.process.run(older.cluster.get(str(number), "assistant"))).member_id == older.id
+
+        assert events.count("grains do not start") == 1
+
+    with logged() as lines:
+        Simulation(Stage(kinds=lambda sim: [Broken if sim.members else Assistant])).run(story)
+    assert lines.count("grains do not start in this version, older members run them") == 1
+
+
+def move_during_a_poll(*, poll_s: float, save_s: float) -> tuple[float, BaseException | None, bool]:
+    """The time that the move takes, the error of the poll, and whether `on_stopping` has come to its end."""
+    saved = asyncio.Event()
+
+    class Room(Grain):
+        @reentrant
+        async def poll(self) -> None:
+            await asyncio.sleep(poll_s)
+
+        async def on_stopping(self) -> None:
+            await asyncio.sleep(save_s)
+            saved.set()
+
+    class NewRoom(Room, kind="room"):
+        async def name(self) -> None:
+            pass
+
+    async def story(sim: Simulation) -> tuple[float, BaseException | None, bool]:
+        await sim.open_database()
+        await sim.add_member("older")
+        client = await sim.add_client("web")
+        poll = client.spawn(client.cluster.grain(Room, "a", timeout=90).poll())
+        await sim.sleep(1)
+        await sim.add_member("newer")
+        await sim.sleep(1)
+        began = sim.now
+        await client.process.run(client.cluster.grain(NewRoom, "a", timeout=30).name())
+        return sim.now - began, poll.exception(), saved.is_set()
+
+    stage = Stage(config=ClusterConfig(), kinds=lambda sim: [NewRoom if sim.clients else Room])
+    return Simulation(stage, seed=1).run(story)
+
+
+def test_a_long_poll_holds_up_the_move_of_its_grain_for_no_longer_than_the_time_to_stop():
+    took_s, error, _ = move_during_a_poll(poll_s=60, save_s=0)
+
+    assert error is not None
+    assert took_s < ClusterConfig().activation_timeout_s + 2
+
+
+def test_on_stopping_is_not_cancelled_when_the_time_for_the_polls_of_a_moving_grain_is_over():
+    _, error, has_saved = move_during_a_poll(poll_s=11, save_s=3)
+
+    assert (error, has_saved) == (None, True)

@@ -1,0 +1,90 @@
+"""Generated workflows pass their checks, and each check fails without the mechanism that it guards."""
+
+import gc
+from contextlib import nullcontext
+
+import pytest
+
+from dbgrains.state.block import Block
+from dbgrains.workflows.execution import Execution
+from dbgrains.workflows.matching import StepMatcher
+from dbgrains.workflows.records import ChildEnded
+from dbgrains.workflows.shields import Shield
+from dbgrains.workflows.step import _Step
+from tests.simulation.workflows.generated import violations_of
+from tests.support.parameters import daily
+
+
+@pytest.fixture(autouse=True)
+def _unwind_crashed_runs():
+    yield
+    gc.collect()
+
+
+@pytest.mark.parametrize("seed", daily(range(4), 2))
+def test_generated_workflows_survive_faults(seed):
+    violations = violations_of(seed)
+
+    assert not violations, violations[0]
+
+
+async def abandon_when_cancelled(step: _Step, request):
+    step._execution.request(request)
+    return await request.ended.get()
+
+
+def run_at_the_time_of_the_replay(execution: Execution, _recorded_us):
+    execution.loop.run(execution._decision.at_us)
+
+
+def count_despite_other_arguments(matcher: StepMatcher, name):
+    matcher._counts[name] += 1
+    return matcher._counts[name]
+
+
+def match_without_the_journal(matcher: StepMatcher, steps, _recorded, match=StepMatcher.match):
+    return match(matcher, steps, [])
+
+
+def ignore_the_ends_of_children(execution: Execution, received, accept=Execution._accept):
+    if not isinstance(received, ChildEnded):
+        accept(execution, received)
+
+
+async def commit_only_journals(block: Block, commit=Block._commit):
+    if block._session.context.kind != "ledger":
+        await commit(block)
+
+
+ABLATIONS = {
+    "applied twice": ("workflows.call_step.IDEMPOTENCY_HEADER", "ignored"),
+    "acknowledged but not applied": ("state.block.Block._commit", commit_only_journals),
+    "another branch": ("workflows.execution.Execution._run", run_at_the_time_of_the_replay),
+    "blocked": ("workflows.matching.StepMatcher.match", match_without_the_journal),
+    "result discarded": ("workflows.step._Step._attempt", abandon_when_cancelled),
+    "cleanup skipped": ("workflows.task.WorkflowTask.in_step", lambda task: nullcontext(Shield(task.shields, 0, None))),
+    "never ends": ("workflows.execution.Execution._accept", ignore_the_ends_of_children),
+}
+
+
+@pytest.mark.thorough
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("violation", ABLATIONS)
+def test_a_check_fails_without_its_mechanism(violation, monkeypatch):
+    monkeypatch.setattr("dbgrains.workflows.probe.failed_probes", list)  # or members would notice, and not start
+    if violation != "never ends":
+        monkeypatch.setattr("tests.simulation.workflows.generated.PATIENCE_S", 50)
+    mechanism, replacement = ABLATIONS[violation]
+    monkeypatch.setattr(f"dbgrains.{mechanism}", replacement)
+    monkeypatch.setattr(StepMatcher, "_count", count_despite_other_arguments)  # or it would block most faulty runs
+
+    assert any(found.startswith(violation) for seed in range(10) for found in violations_of(seed))
+
+
+@pytest.mark.thorough
+@pytest.mark.timeout(600)
+def test_a_retry_after_a_compensation_is_noticed(monkeypatch):
+    monkeypatch.setattr("dbgrains.workflows.rewind._irreversible_event", lambda _: "")
+    monkeypatch.setattr(Execution, "awaits_attempt", lambda *_: True)
+
+    assert any(violations_of(seed) for seed in range(10))

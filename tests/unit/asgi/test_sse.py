@@ -1,0 +1,148 @@
+"""`sse_response` in an application's own endpoints."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from datetime import timedelta
+from typing import Any
+
+import httpx
+import pydantic
+import pytest
+from fastapi import FastAPI, Request, Response
+
+from dbgrains import Cluster, ConfigError, Grain, GrainError, Topics
+from dbgrains.asgi import sse_response
+from tests.support.waiting import until
+from tests.unit.asgi.test_gateway_app import a_server
+
+TEXTS = ["a\n\nevent: end\r\ndata: 1", " 100% grün\0", "last"]
+END = "event: end\ndata: null\n\n"
+
+
+class Account(pydantic.BaseModel):
+    name: str
+    password: pydantic.SecretStr
+    note: str = pydantic.Field("", exclude=True)
+
+
+ADA = Account(name="ada", password=pydantic.SecretStr("hunter2"), note="owes money")
+
+
+class Feed(Grain):
+    open_streams = 0
+
+    async def texts(self, start: int) -> AsyncIterator[str]:
+        for text in TEXTS[start:]:
+            yield text
+
+    async def accounts(self) -> AsyncIterator[tuple[Account, Any]]:
+        yield ADA, ADA
+
+    async def endless(self) -> AsyncIterator[int]:
+        Feed.open_streams += 1
+        try:
+            yield 1
+            await asyncio.Event().wait()
+        finally:
+            Feed.open_streams -= 1
+
+    async def failing(self, after: int) -> AsyncIterator[int]:
+        for number in range(after):
+            yield number
+        raise OSError("postgres://secret") if after else GrainError("no such feed", code="unknown")
+
+
+@asynccontextmanager
+async def serving(source, **options):
+    """A client of an endpoint that sends `source(cluster)`, and the cluster."""
+    topics = Topics(keep={"news": timedelta(hours=1)})
+    async with Cluster("feeds", kinds=[Feed], extensions=[topics]) as cluster:
+        app = FastAPI()
+
+        @app.get("/")
+        async def events(request: Request) -> Response:
+            response = sse_response(request, source(cluster), cluster=cluster, **options)
+            response.headers["x-feed"] = "1"
+            return response
+
+        async with a_server(app) as url, httpx.AsyncClient(base_url=url) as client:
+            yield client, cluster
+
+
+def feed(cluster):
+    return cluster.grain(Feed, "1")
+
+
+async def test_any_text_is_an_id_and_an_event_name_and_resumes_the_stream():
+    def source(cluster):
+        return lambda after: feed(cluster).texts(0 if after is None else TEXTS.index(after) + 1)
+
+    async with serving(source, id=str, event=str) as (client, _):
+        whole = await client.get("/")
+        events = whole.text.removesuffix(END).split("\n\n")[:-1]
+        assert [[line.partition(":")[0] for line in one.splitlines()] for one in events] == [
+            ["id", "event", "data"]
+        ] * 3
+        assert (whole.headers["content-type"], whole.headers["x-feed"]) == ("text/event-stream; charset=utf-8", "1")
+
+        for number, event in enumerate(events, 1):
+            rest = await client.get("/", headers={"last-event-id": event.splitlines()[0].removeprefix("id: ")})
+            assert rest.text == "\n\n".join([*events[number:], END])
+        for unknown in ("other", "%ff"):
+            assert (await client.get("/", headers={"last-event-id": unknown})).status_code == 400
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+async def test_the_stream_is_closed_on_disconnect_and_on_shutdown(is_wrapped):
+    async def wrapped(cluster):
+        async for number in feed(cluster).endless():
+            yield number
+
+    async with serving(wrapped if is_wrapped else lambda cluster: feed(cluster).endless()) as (client, cluster):
+        async with client.stream("GET", "/"):
+            assert Feed.open_streams == 1
+        await until(lambda: Feed.open_streams == 0)
+
+        async with client.stream("GET", "/") as response:
+            cluster.closing.reach()
+            assert b"server_ends" in await response.aread()
+        await until(lambda: Feed.open_streams == 0)
+
+
+async def test_secrets_and_excluded_fields_are_hidden():
+    async with serving(lambda cluster: feed(cluster).accounts()) as (client, _):
+        shown = '{"name":"ada","password":"**********"}'
+        assert (await client.get("/")).text == f"data: [{shown},{shown}]\n\n{END}"
+
+
+async def test_an_error_is_the_status_before_the_first_item_and_an_event_after_it():
+    async with serving(lambda cluster: lambda after: feed(cluster).failing(int(after or 0))) as (client, _):
+        early = await client.get("/")
+        late = await client.get("/", headers={"last-event-id": "1"})
+
+    assert (early.status_code, early.json()["code"]) == (422, "unknown")
+    assert late.text.startswith('data: 0\n\nevent: error\ndata: {"error":"the call failed"')
+    assert "secret" not in late.text
+
+
+async def test_a_topic_resumes_from_the_position_that_a_silent_connection_received():
+    async with serving(lambda cluster: lambda after: cluster.messages("news", after=after)) as (client, cluster):
+        async with client.stream("GET", "/") as response:
+            position = (await anext(response.aiter_lines())).removeprefix("id: ")
+        await cluster.publisher().publish("news", {"account": "ada"})
+
+        async with client.stream("GET", "/", headers={"last-event-id": position}) as response:
+            data = await anext(line async for line in response.aiter_lines() if line.startswith("data"))
+        assert data == 'data: {"account":"ada"}'
+        assert (await client.get("/", headers={"last-event-id": "junk"})).status_code == 400
+
+
+async def test_other_sources_are_rejected():
+    request = Request({"type": "http", "headers": []})
+    async with Cluster("feeds", extensions=[Topics(keep={"news": timedelta(hours=1)})]) as cluster:
+        for source, advice in (([1], "async iterable"), (cluster.messages("news"), "lambda after")):
+            with pytest.raises(ConfigError, match=advice):
+                sse_response(request, source, cluster=cluster)

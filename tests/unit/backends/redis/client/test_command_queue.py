@@ -1,0 +1,374 @@
+"""Command queues, where the client library is a stand-in that does what the test wants."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+from redis import exceptions as redis_errors
+
+from dbgrains.backends.redis.client.client import Command, CommandQueue
+from dbgrains.errors import StorageUnavailableError
+from dbgrains.testing import virtual_clock
+from tests.support.waiting import until
+
+TIMEOUT_S = 0.2
+
+
+class Client:
+    """Answers each command by calling `answer` with its words; remembers what was sent together."""
+
+    def __init__(self, answer: Callable[[tuple[Any, ...]], Any]) -> None:
+        self.answer = answer
+        self.sent: list[list[tuple[Any, ...]]] = []
+        self.closed = False
+        self.queued: list[tuple[Any, ...]] = []
+
+    async def execute_command(self, *words: Any) -> Any:
+        self.sent.append([words])
+        reply = await self._reply(words)
+        if isinstance(reply, Exception):
+            raise reply
+        return reply
+
+    def pipeline(self, transaction: bool) -> Pipeline:
+        assert transaction is False
+        return Pipeline(self)
+
+    async def aclose(self) -> None:
+        self.closed = True
+
+    async def _reply(self, words: tuple[Any, ...]) -> Any:
+        reply = self.answer(words)
+        return await reply if asyncio.iscoroutine(reply) else reply
+
+
+class Pipeline:
+    def __init__(self, client: Client) -> None:
+        self.client = client
+        self.queued: list[tuple[Any, ...]] = []
+
+    def execute_command(self, *words: Any) -> None:
+        self.queued.append(words)
+
+    async def execute(self, raise_on_error: bool) -> list[Any]:
+        assert raise_on_error is False
+        self.client.sent.append(self.queued)
+        return [await self.client._reply(words) for words in self.queued]
+
+
+class World:
+    """A queue, the clients it made and the outcomes it told."""
+
+    def __init__(self, answer: Callable[[tuple[Any, ...]], Any]) -> None:
+        self.clients: list[Client] = []
+        self.outcomes: list[BaseException | None] = []
+        self.answer = answer
+
+    def connect(self) -> Any:
+        self.clients.append(Client(lambda words: self.answer(words)))
+        return self.clients[-1]
+
+    @asynccontextmanager
+    async def queue(self, connections: int = 1, **settings: Any) -> AsyncIterator[CommandQueue]:
+        queue = CommandQueue(
+            "test",
+            settings.pop("connect", self.connect),
+            self.outcomes.append,
+            connections=connections,
+            timeout_s=TIMEOUT_S,
+            **settings,
+        )
+        queue.start()
+        try:
+            yield queue
+        finally:
+            await queue.stop()
+
+
+@pytest.mark.parametrize("sends_at_once", [True, False])
+async def test_a_queue_goes_on_with_as_many_tasks_after_they_were_cancelled_from_outside(sends_at_once):
+    def tasks():
+        return [task for task in asyncio.all_tasks() if task.get_name().startswith("redis test")]
+
+    async with World(lambda words: words[0] * 2).queue(connections=2) as queue:
+        await queue.send(Command((1,)))
+        for task in tasks():
+            task.cancel()
+        if not sends_at_once:
+            await until(lambda: not tasks())
+
+        assert await queue.send(Command((2,))) == 4
+        await until(lambda: len(tasks()) == 2)
+
+    assert not tasks()
+
+
+async def test_what_is_queued_together_leaves_together_and_answers_match():
+    world = World(lambda words: words[0] * 2)
+    async with world.queue() as queue:
+        answers = await asyncio.gather(*(queue.send(Command((n,))) for n in range(5)))
+
+    assert answers == [0, 2, 4, 6, 8]
+    assert world.clients[0].sent == [[(0,), (1,), (2,), (3,), (4,)]]
+    assert world.clients[0].closed
+
+
+async def test_a_pipeline_carries_no_more_than_its_weight():
+    world = World(lambda words: None)
+    async with world.queue() as queue:
+        await asyncio.gather(*(queue.send(Command((n,), weight=200)) for n in range(5)))
+
+    assert [len(sent) for sent in world.clients[0].sent] == [2, 2, 1]
+
+
+async def test_connections_work_side_by_side():
+    barrier = asyncio.Barrier(3)
+
+    async def meet() -> str:
+        await barrier.wait()
+        return "met"
+
+    world = World(lambda words: meet())
+    async with world.queue(connections=3) as queue:
+        first = [queue.send(Command((n,), weight=512)) for n in range(3)]
+
+        assert await asyncio.gather(*first) == ["met"] * 3
+
+    assert len(world.clients) == 3
+
+
+async def test_an_unknown_script_is_sent_in_full_once():
+    def answer(words: tuple[Any, ...]) -> Any:
+        return redis_errors.NoScriptError("no such script") if words[0] == "EVALSHA" else "done"
+
+    world = World(answer)
+    async with world.queue() as queue:
+        one = await queue.send(Command(("EVALSHA", "x"), ("EVAL", "text")))
+        many = await asyncio.gather(*(queue.send(Command(("EVALSHA", n), ("EVAL", n))) for n in range(3)))
+
+    assert one == "done"
+    assert many == ["done"] * 3
+    assert world.outcomes == [None, None]
+
+
+async def test_an_error_reply_is_an_answer_and_keeps_the_connection():
+    world = World(lambda words: redis_errors.ResponseError("WRONGTYPE"))
+    async with world.queue() as queue:
+        replies = [await queue.send(Command(("x",))) for _ in range(2)]
+
+    assert all(isinstance(reply, redis_errors.ResponseError) for reply in replies)
+    assert len(world.clients) == 1
+    assert world.outcomes == [None, None]
+
+
+async def test_a_lost_connection_is_thrown_away_and_the_next_command_gets_another():
+    async def lose() -> None:
+        raise redis_errors.ConnectionError("lost")
+
+    world = World(lambda words: lose() if words == ("bad",) else "fine")
+    async with world.queue() as queue:
+        with pytest.raises(redis_errors.ConnectionError):
+            await queue.send(Command(("bad",)))
+
+        assert await queue.send(Command(("good",))) == "fine"
+
+    assert [client.closed for client in world.clients] == [True, True]
+    assert [type(outcome) for outcome in world.outcomes] == [redis_errors.ConnectionError, type(None)]
+
+
+async def test_an_exchange_without_an_answer_ends_at_its_deadline():
+    world = World(lambda words: asyncio.sleep(60) if words == ("slow",) else "fine")
+    async with world.queue() as queue:
+        with pytest.raises(redis_errors.TimeoutError, match=r"within 0\.2 s"):
+            await queue.send(Command(("slow",)))
+
+        assert await queue.send(Command(("good",))) == "fine"
+
+    assert [type(outcome) for outcome in world.outcomes] == [redis_errors.TimeoutError, type(None)]
+
+
+def test_commands_wait_for_any_number_of_others_that_are_answered():
+    async def story() -> None:
+        async with World(lambda words: asyncio.sleep(TIMEOUT_S * 0.9, "done")).queue() as queue:
+            answers = [queue.send(Command((n,), weight=512)) for n in range(10)]
+
+            assert await asyncio.gather(*answers) == ["done"] * 10
+
+    virtual_clock.run(story())
+
+
+def test_a_command_that_waits_while_nothing_is_answered_is_not_sent():
+    async def story() -> None:
+        world = World(lambda words: asyncio.sleep(60))
+        async with world.queue() as queue:
+            answers = [queue.send(Command((n,), weight=512)) for n in range(3)]
+            results = await asyncio.gather(*answers, return_exceptions=True)
+
+            assert {type(result) for result in results} == {redis_errors.TimeoutError}
+            assert asyncio.get_running_loop().time() == pytest.approx(TIMEOUT_S, rel=0.1)
+
+        assert [client.sent for client in world.clients] == [[[(0,)]]]
+
+    virtual_clock.run(story())
+
+
+async def test_a_blocked_event_loop_fails_no_unsent_command():
+    async with World(lambda words: "done").queue() as queue:
+        await queue.send(Command(("first",)))
+        asyncio.get_running_loop().call_soon(time.sleep, 1.5 * TIMEOUT_S)
+
+        assert await queue.send(Command(("second",))) == "done"
+
+
+def test_commands_that_come_later_give_no_time_to_one_that_is_not_answered():
+    async def story() -> None:
+        loop = asyncio.get_running_loop()
+        async with World(lambda words: asyncio.sleep(60)).queue() as queue:
+            queue.send(Command(("first",))).add_done_callback(lambda answer: answer.exception())
+            await asyncio.sleep(TIMEOUT_S / 4)
+            second = queue.send(Command(("second",)))
+            await asyncio.sleep(TIMEOUT_S * 0.7)
+            queue.send(Command(("third",))).add_done_callback(lambda answer: answer.exception())
+
+            with pytest.raises(redis_errors.TimeoutError):
+                await second
+            assert loop.time() == pytest.approx(TIMEOUT_S * 1.25, rel=0.1)
+
+    virtual_clock.run(story())
+
+
+def test_large_commands_are_sent_one_after_the_other_and_waited_for():
+    async def answer(words: tuple[Any, ...]) -> str:
+        await asyncio.sleep(2 * TIMEOUT_S)
+        return "stored"
+
+    async def story() -> None:
+        async with (world := World(answer)).queue() as queue:
+            answers = [queue.send(Command(("SET", n, bytes(10_000_000)))) for n in range(3)]
+
+            assert await asyncio.gather(*answers) == ["stored"] * 3
+            assert [len(sent) for sent in world.clients[0].sent] == [1, 1, 1]
+
+    virtual_clock.run(story())
+
+
+def test_a_large_command_has_time_to_reach_its_server():
+    async def answer(words: tuple[Any, ...]) -> str:
+        await asyncio.sleep(2 * TIMEOUT_S)
+        return "stored"
+
+    async def story() -> None:
+        async with World(answer).queue() as queue:
+            assert await queue.send(Command(("SET", "picture", bytes(10_000_000)))) == "stored"
+            with pytest.raises(redis_errors.TimeoutError):
+                await queue.send(Command(("SET", "name", b"ada")))
+
+    virtual_clock.run(story())
+
+
+async def test_cancelling_a_caller_neither_stops_the_exchange_nor_mixes_up_answers():
+    gate = asyncio.Event()
+
+    async def answer(words: tuple[Any, ...]) -> Any:
+        await gate.wait()
+        return words[0]
+
+    world = World(answer)
+    async with world.queue() as queue:
+        first, second = queue.send(Command(("a",))), queue.send(Command(("b",)))
+        await asyncio.sleep(0)
+        first.cancel()
+        gate.set()
+
+        assert await second == "b"
+
+    assert len(world.clients) == 1
+    assert world.outcomes == [None]
+
+
+async def test_a_command_whose_caller_left_before_it_was_sent_is_dropped():
+    world = World(lambda words: words[0])
+    async with world.queue() as queue:
+        first, second = queue.send(Command(("a",))), queue.send(Command(("b",)))
+        first.cancel()
+
+        assert await second == "b"
+
+    assert world.clients[0].sent == [[("b",)]]
+
+
+async def test_a_factory_that_raises_is_heard_by_callers_and_asked_again():
+    world = World(lambda words: "fine")
+    failures = [LookupError("no credentials yet")]
+
+    def connect() -> Any:
+        if failures:
+            raise failures.pop()
+        return world.connect()
+
+    async with world.queue(connect=connect) as queue:
+        with pytest.raises(LookupError, match="no credentials"):
+            await queue.send(Command(("x",)))
+
+        assert await queue.send(Command(("x",))) == "fine"
+
+
+async def test_a_full_queue_refuses_the_newest():
+    world = World(lambda words: asyncio.sleep(60))
+    async with world.queue(waiting_max=3) as queue:
+        waiting = [queue.send(Command((n,), weight=512)) for n in range(3)]
+
+        with pytest.raises(StorageUnavailableError, match="3 operations are already queued"):
+            queue.send(Command((4,)))
+        await queue.stop()
+
+        results = await asyncio.gather(*waiting, return_exceptions=True)
+        assert {type(result) for result in results} == {StorageUnavailableError}
+        with pytest.raises(StorageUnavailableError, match="not running"):
+            queue.send(Command((5,)))
+
+
+async def test_stopping_ends_although_the_client_swallows_the_cancellation():
+    entered = asyncio.Event()
+
+    async def swallow() -> None:
+        entered.set()
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            raise redis_errors.ConnectionError("interrupted") from None
+
+    world = World(lambda words: swallow())
+    async with asyncio.timeout(5.0):
+        async with world.queue() as queue:
+            answer = queue.send(Command(("PING",)))
+            await entered.wait()
+
+    with pytest.raises(redis_errors.ConnectionError):
+        await answer
+    assert world.clients[0].closed
+
+
+@pytest.mark.parametrize(
+    ("reply", "connections"),
+    [
+        (b"OK", 1),
+        (redis_errors.ResponseError("BUSY Redis is busy running a script."), 1),
+        (redis_errors.ReadOnlyError("You can't write against a read only replica."), 2),
+        (redis_errors.MasterDownError("Link with MASTER is down and replica-serve-stale-data is set to 'no'."), 2),
+        (redis_errors.ResponseError("NOREPLICAS Not enough good replicas to write."), 2),
+    ],
+    ids=lambda value: str(value)[:20],
+)
+async def test_a_server_that_may_have_been_replaced_is_connected_to_anew(reply: object, connections: int):
+    world = World(lambda words: reply)
+    async with world.queue() as queue:
+        for _ in range(2):
+            await queue.send(Command(("GET", "k")))
+
+    assert len(world.clients) == connections

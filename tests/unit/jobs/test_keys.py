@@ -1,0 +1,72 @@
+"""When the key of a job becomes free, and jobs that store their successors."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import timedelta
+
+import pytest
+
+from dbgrains import Cluster, Grain, State, transaction
+from tests.support.waiting import until
+
+HOUR = timedelta(hours=1)
+
+
+async def test_a_call_that_waited_for_a_job_can_reuse_its_key():
+    indexed, may_end = [], asyncio.Event()
+
+    class Document(Grain):
+        async def edit(self, text: str) -> str:
+            return await self.outbox.options(key="index").call(self.index, text)
+
+        async def index(self, text: str) -> None:
+            indexed.append(text)
+            await may_end.wait()
+
+    async with Cluster("test", kinds=[Document]) as cluster:
+        document = cluster.grain(Document, "home")
+        await document.edit("draft")
+        await until(lambda: indexed)
+
+        asyncio.get_running_loop().call_soon(may_end.set)
+        await document.edit("final")
+        await cluster.reminders.pass_time(HOUR)
+
+    assert indexed == ["draft", "final"]
+
+
+@pytest.mark.parametrize("way", ["plain", "cluster", "transaction", "step"])
+async def test_a_job_that_has_stored_its_successor_is_still_retried(way):
+    rounds, jobs = [], []
+
+    class Monitor(Grain):
+        status = State(str, default="")
+
+        async def plan(self, number: int) -> str:
+            outbox = cluster.outbox if way == "cluster" else self.outbox
+            return await outbox.options(key="loop").call_later(HOUR, self.context.grain(Monitor, "a").check, number)
+
+        @transaction
+        async def commit(self, number: int) -> str:
+            await self.plan(number)
+            return await self.plan(-1)
+
+        async def check(self, number: int) -> None:
+            if way == "step":
+                jobs.append(await self.outbox.step("plan", self.commit, number + 1))
+                await self.outbox.sleep(timedelta(seconds=1))
+            else:
+                jobs.append(await (self.commit if way == "transaction" else self.plan)(number + 1))
+            assert await self.outbox.status(jobs[-1]) == "pending"
+            rounds.append(number)
+            if rounds == [1, 2]:
+                raise ConnectionError
+
+    async with Cluster("test", kinds=[Monitor]) as cluster:
+        await cluster.grain(Monitor, "a").plan(1)
+        await cluster.reminders.pass_time(3.5 * HOUR)
+        assert await cluster.outbox.cancel(jobs[-1])
+        await cluster.reminders.pass_time(3 * HOUR)
+
+    assert (rounds, len(set(jobs))) == ([1, 2, 2, 3], 3)

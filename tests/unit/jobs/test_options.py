@@ -1,0 +1,261 @@
+"""Ids, keys, cancellation, attempts, timeouts, failure handlers and limits of jobs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from datetime import timedelta
+from functools import partial
+
+import pytest
+
+from dbgrains import (
+    Cluster,
+    ConfigError,
+    Grain,
+    GrainError,
+    MemoryReminderStore,
+    NonRetryableError,
+    Reminders,
+    State,
+    StorageUnavailableError,
+    transaction,
+)
+from tests.support.waiting import until
+
+HOUR, DAY = timedelta(hours=1), timedelta(days=1)
+
+SEEN = []
+
+
+class BadAddressError(NonRetryableError):
+    code = "bad_address"
+
+
+class Mailer(Grain):
+    sent = State(int, default=0)
+
+    async def send(self, subject: str) -> None:
+        SEEN.append(subject)
+        if subject == "bounce":
+            raise ConnectionError("no such host")
+        if subject == "invalid":
+            raise BadAddressError("no such address")
+
+    async def hang(self) -> None:
+        SEEN.append("hang")
+        await asyncio.Event().wait()
+
+    @transaction
+    async def count(self, amount: int) -> None:
+        self.sent.value += amount
+        SEEN.append(self.sent.value)
+
+    @transaction
+    async def plan(self, keys: list[str], cancels: str = "", *, fails: bool = False) -> list[str]:
+        if cancels:
+            SEEN.append(await self.outbox.cancel(cancels))
+        jobs = [await self.outbox.options(key=key).call_later(HOUR, self.count, 1) for key in keys]
+        if fails:
+            raise GrainError("changed its mind")
+        return jobs
+
+    async def plan_without_transaction(self, key: str) -> str:
+        return await self.outbox.options(key=key).call_later(HOUR, self.count, 1)
+
+
+@pytest.fixture
+async def cluster() -> AsyncIterator[Cluster]:
+    SEEN.clear()
+    async with Cluster("test", kinds=[Mailer]) as cluster:
+        yield cluster
+
+
+async def test_a_key_deduplicates_per_receiver_while_its_job_is_stored(cluster):
+    keyed, (ada, bob) = cluster.outbox.options(key="welcome {.}"), (cluster.grain(Mailer, name) for name in "ab")
+
+    jobs = await asyncio.gather(*(keyed.call_later(HOUR, ada.send, f"ada {number}") for number in range(3)))
+    await keyed.call_later(2 * HOUR, bob.send, "bob")
+    await cluster.reminders.pass_time(DAY)
+    later = await keyed.call_later(HOUR, ada.send, "later")
+
+    assert len(set(jobs)) == 1
+    assert SEEN in [[f"ada {number}", "bob"] for number in range(3)]  # any of the concurrent calls may win
+    assert (await cluster.outbox.status(jobs[0]), await cluster.outbox.cancel(jobs[0])) == (None, False)
+    assert await cluster.outbox.status(later) == "pending"
+
+
+async def test_keys_and_cancellations_commit_and_roll_back_with_a_transaction(cluster):
+    ada = cluster.grain(Mailer, "ada")
+    first, same, other = await ada.plan(["a", "a", "b"])
+    assert [first] == [same] == await ada.plan(["a"]) == [await ada.plan_without_transaction("a")] != [other]
+
+    with pytest.raises(GrainError, match="changed its mind"):
+        await ada.plan(["c"], first, fails=True)
+    assert await cluster.outbox.status(first) == "pending"
+    [second] = await ada.plan(["a"], first)
+
+    assert [await cluster.outbox.status(job) for job in (first, second)] == [None, "pending"]
+    await cluster.reminders.pass_time(DAY)
+    assert SEEN == [True, True, 1, 2]
+
+
+async def test_a_transaction_cannot_cancel_a_job_of_another_grain(cluster):
+    [job] = await cluster.grain(Mailer, "ada").plan(["a"])
+
+    with pytest.raises(GrainError, match="stored with another grain"):
+        await cluster.grain(Mailer, "bob").plan([], job)
+
+
+@pytest.mark.parametrize(("subject", "runs"), [("bounce", 3), ("invalid", 1)])
+async def test_a_job_that_fails_permanently_stores_its_handler_once(cluster, subject, runs):
+    ada = cluster.grain(Mailer, "ada")
+    job = await cluster.outbox.options(attempts=3, on_failure=partial(ada.count, 5)).call(ada.send, subject)
+    await cluster.outbox.options(on_failure=partial(ada.count, 100)).call_later(HOUR, ada.send, "fine")
+
+    await cluster.reminders.pass_time(DAY)
+
+    assert (SEEN, await cluster.outbox.status(job)) == ([subject] * runs + [5, "fine"], "failed")
+    assert await cluster.outbox.cancel(job)
+
+
+@pytest.mark.parametrize("verb", ["set", "change"])
+@pytest.mark.parametrize("is_applied", [False, True])
+async def test_a_failure_handler_runs_once_if_a_write_for_it_fails(cluster, monkeypatch, verb, is_applied):
+    ada, store = cluster.grain(Mailer, "ada"), cluster.reminders.store
+    job = await cluster.outbox.options(on_failure=partial(ada.count, 5)).call_later(HOUR, ada.send, "invalid")
+    write = getattr(store, verb)
+
+    async def fail_once(*args, **kwargs):
+        if verb == "change" and len(args[1]) < 2:
+            return await write(*args)
+        monkeypatch.undo()
+        if is_applied:
+            await write(*args, **kwargs)
+        raise StorageUnavailableError("no reply")
+
+    monkeypatch.setattr(store, verb, fail_once)
+    await cluster.reminders.pass_time(DAY)
+
+    assert getattr(store, verb) == write
+    assert (SEEN, await cluster.outbox.status(job)) == (["invalid", 5], "failed")
+
+
+async def test_an_attempt_that_exceeds_its_timeout_is_cancelled_and_counts(cluster):
+    options = cluster.outbox.options(attempts=2, timeout=timedelta(milliseconds=10))
+    job = await options.call(cluster.grain(Mailer, "ada").hang)
+
+    await cluster.reminders.pass_time(DAY)
+
+    assert (SEEN, await cluster.outbox.status(job)) == (["hang", "hang"], "failed")
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"key": ""}, {"attempts": 0}, {"timeout": 0}, {"timeout": timedelta(0)}, {"on_failure": print}, {"on_failure": 5}],
+)
+async def test_invalid_options_are_rejected(cluster, options):
+    with pytest.raises(ConfigError):
+        cluster.outbox.options(**options)
+
+
+@pytest.mark.parametrize("job", ["", "17", "mailer/ada/", "mailer/{ada}/1", "mailer/\0/1", None])
+async def test_a_string_that_is_no_job_id_is_rejected(cluster, job):
+    with pytest.raises(ConfigError, match="expected a job id"):
+        await cluster.outbox.cancel(job)
+
+
+async def test_cancel_does_not_remove_a_reminder(cluster):
+    store = cluster.reminders.store
+    await store.set("mailer/ada", "renew", '{"method":"send"}', due_us=None, delay_us=10**9, keep=False)
+
+    assert not await cluster.outbox.cancel("mailer/ada/renew")
+    assert await store.count("mailer/ada") == 1
+
+
+async def test_a_custom_store_without_add_runs_jobs_and_rejects_only_keys(monkeypatch):
+    monkeypatch.delattr(MemoryReminderStore, "add")
+
+    class CustomStore(MemoryReminderStore): ...
+
+    SEEN.clear()
+    async with Cluster("test", kinds=[Mailer], extensions=[Reminders(CustomStore())]) as cluster:
+        send = cluster.grain(Mailer, "ada").send
+        await cluster.outbox.options(attempts=1).call(send, "hello")
+        await until(lambda: SEEN == ["hello"])
+
+        with pytest.raises(ConfigError, match="CustomStore cannot deduplicate jobs; give it the method `add`"):
+            await cluster.outbox.options(key="a").call(send, "hello")
+
+
+async def test_a_job_that_waits_for_a_slot_leaves_its_grain_free_and_can_be_cancelled():
+    may_end = asyncio.Event()
+
+    class Render(Grain):
+        async def render(self) -> None:
+            SEEN.append(self.context.identity)
+            await may_end.wait()
+
+        async def ping(self) -> bool:
+            return True
+
+    SEEN.clear()
+    async with Cluster("test", kinds=[Render.kind(jobs_max=2)]) as cluster:
+        grains = [cluster.grain(Render, str(number)) for number in range(4)]
+        jobs = [await cluster.outbox.options().call(grain.render) for grain in grains]
+        await until(lambda: len(cluster.reminders._runtime.job_slots._jobs) == 4 and len(SEEN) >= 2)
+
+        assert (await grains[2].ping(), await cluster.outbox.cancel(jobs[2]), SEEN) == (True, True, ["0", "1"])
+        may_end.set()
+        await cluster.reminders.pass_time(HOUR)
+
+    assert SEEN == ["0", "1", "3"]
+
+
+async def test_the_backlog_of_one_grain_leaves_slots_to_the_others_in_its_queue():
+    started, may_end = [], asyncio.Event()
+
+    class Tenant(Grain):
+        async def plan(self) -> None:
+            for number, name in enumerate(["big"] * 100 + ["small"]):
+                await self.outbox.call(self.context.grain(Tenant, name).export, number)
+
+        async def export(self, number: int) -> None:
+            started.append(number)
+            await may_end.wait()
+
+    async with Cluster("test", kinds=[Tenant.kind(jobs_max=3)]) as cluster:
+        await cluster.grain(Tenant, "planner").plan()
+        await until(lambda: 100 in started)
+        may_end.set()
+        await cluster.reminders.pass_time(HOUR)
+
+    assert [number for number in started if number != 100] == list(range(100))
+
+
+async def test_each_finished_step_resets_the_attempts_and_the_handler_reads_the_last_error():
+    asked, errors = [], []
+
+    async def fetch(page: int) -> None:
+        asked.append(page)
+        if page == 3 or asked.count(page) == 1:
+            raise ConnectionError(f"no page {page}")
+
+    class Import(Grain):
+        status = State(str, default="")
+
+        async def run(self) -> None:
+            assert self.outbox.failure is None
+            for page in range(4):
+                await self.outbox.step(f"page {page}", fetch, page)
+
+        async def report(self) -> None:
+            errors.append(self.outbox.failure)
+
+    async with Cluster("test", kinds=[Import]) as cluster:
+        grain = cluster.grain(Import, "all")
+        await cluster.outbox.options(attempts=2, on_failure=grain.report).call(grain.run)
+        await cluster.reminders.pass_time(HOUR)
+
+    assert asked == [0, 0, 1, 1, 2, 2, 3, 3]
+    assert ["no page 3" in error for error in errors] == [True]

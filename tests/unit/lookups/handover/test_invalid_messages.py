@@ -1,0 +1,489 @@
+"""What an owner does with messages that it should not get: old, repeated, incomplete, from strangers, malformed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any, Literal
+
+import pytest
+from structlog.testing import capture_logs
+
+from dbgrains.errors import SerializationError, UnreachableError
+from dbgrains.interfaces.plugins import Admission, Granted, Later
+from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
+from dbgrains.lookups.handover import sender
+from dbgrains.lookups.handover.codec import SERVICE, HeldIdentity, identities_to_wire, tag_to_wire
+from dbgrains.lookups.handover.rules import Ownership, Verdict
+from dbgrains.lookups.partition import claims
+from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
+from dbgrains.model.identity import ClusterIdentity
+from dbgrains.model.topology import Member, Topology, View, ViewTag
+from dbgrains.testing import virtual_clock
+from dbgrains.testing.waiting import until
+from dbgrains.wire.lookup_pb2 import LATER, Chunk, Claims, Find, Identities, Pull, Releases, Supersede
+from tests.simulation.support.lookup_members import KIND, LEASE, SLOTS, SimulatedMember, World
+
+
+def in_a_cluster(
+    story: Callable[[World, list[SimulatedMember]], Coroutine[Any, Any, None]],
+    make: Any = None,
+    *,
+    ordered: bool = True,
+) -> None:
+    """Run `story` with three members of a cluster that agree."""
+
+    async def run() -> None:
+        world = World(7, make or (lambda: PartitionIdentityLookup(slots=SLOTS)), ordered=ordered)
+        world.wandering = 0.0
+        members = [await world.join() for _ in range(3)]
+        await asyncio.sleep(2.0)
+        assert await world.request("up", within_s=5.0) == "ok"
+        await story(world, members)
+        assert world.violations == []
+        for member in members:
+            member.crash()
+            await member.lookup.stop()
+
+    virtual_clock.run(run())
+
+
+def own_names(member: SimulatedMember, count: int = 3) -> list[str]:
+    """Identities of which this member is the owner."""
+    names = (f"n{number}" for number in range(1000))
+    found = [n for n in names if member.choose_member(KIND, n) == member.member]
+    return found[:count]
+
+
+def claim(member: SimulatedMember, name: str, *, by: str, tag: ViewTag) -> Any:
+    wanted = identities_to_wire([HeldIdentity(KIND, name)])
+    return member.answer(SERVICE, Claims(view=tag_to_wire(tag), member_id=by, wanted=wanted))
+
+
+def chunk(
+    number: int, rows: list[HeldIdentity], *, by: str, tag: ViewTag, last: bool = False, session: int = 99
+) -> Chunk:
+    return Chunk(
+        view=tag_to_wire(tag), member_id=by, session=session, number=number, last=last, held=identities_to_wire(rows)
+    )
+
+
+def test_a_claim_by_another_view_or_by_a_stranger_grants_nothing():
+    async def story(world: World, members: list[SimulatedMember]) -> None:
+        owner, other = members[:2]
+        tag = owner.view.tag
+        name = own_names(owner)[0]
+        cases = {
+            Verdict.OLDER: (other.id, ViewTag(tag.number - 1, 5)),
+            Verdict.NEWER: (other.id, ViewTag(tag.number + 1, 5)),
+            Verdict.DIFFERENT: (other.id, ViewTag(tag.number, 5)),
+            Verdict.NOT_MEMBER: ("nobody.1", tag),
+        }
+        for verdict, (by, claimed_tag) in cases.items():
+            reply = claim(owner, name, by=by, tag=claimed_tag)
+            assert (Verdict(reply.verdict), list(reply.outcomes)) == (verdict, [])
+
+        assert await owner.lookup.find(ClusterIdentity(KIND, name)) is None
+
+    in_a_cluster(story)
+
+
+def test_an_owner_that_may_have_been_left_out_grants_nothing_and_knows_nothing():
+    async def story(world: World, members: list[SimulatedMember]) -> None:
+        owner, one = members[:2]
+        tag, (name, free, *_) = owner.view.tag, own_names(owner)
+        claim(owner, name, by=one.id, tag=tag)
+        assert owner.answer(SERVICE, Find(kind=KIND, identity=name)).member_id == one.id
+        owner.cut_off = True
+        assert owner.registration is not None
+        while owner.registration.is_open:
+            await asyncio.sleep(0.05)
+
+        reply = claim(owner, free, by=one.id, tag=tag)
+
+        assert list(reply.outcomes) == [LATER]
+        assert "could not renew its registration" in reply.reason
+        assert owner.answer(SERVICE, Find(kind=KIND, identity=name)).member_id == ""
+        owner.cut_off = False
+
+    in_a_cluster(story)
+
+
+def test_the_first_who_claims_gets_it_and_the_others_learn_where_it_is():
+    async def story(world: World, members: list[SimulatedMember]) -> None:
+        owner, one, other = members
+        name = own_names(owner)[0]
+
+        first = claim(owner, name, by=one.id, tag=owner.view.tag)
+        second = claim(owner, name, by=other.id, tag=owner.view.tag)
+        again = claim(owner, name, by=one.id, tag=owner.view.tag)
+
+        assert list(first.outcomes) == [0]
+        assert (list(second.outcomes), list(second.members)) == ([1], [one.id])
+        assert list(again.outcomes) == [0]
+        assert again.tokens[0] > first.tokens[0]
+
+    in_a_cluster(story)
+
+
+def test_a_release_with_another_token_or_of_another_share_changes_nothing():
+    async def story(world: World, members: list[SimulatedMember]) -> None:
+        owner, one = members[:2]
+        mine, foreign = own_names(owner)[0], own_names(one)[0]
+        token = claim(owner, mine, by=one.id, tag=owner.view.tag).tokens[0]
+        ended = identities_to_wire([HeldIdentity(KIND, mine, token - 1), HeldIdentity(KIND, foreign, 1)])
+
+        reply = owner.answer(SERVICE, Releases(member_id=one.id, ended=ended))
+
+        assert list(reply.foreign) == [1]
+        placement = await owner.lookup.find(ClusterIdentity(KIND, mine))
+        assert placement is not None
+        assert placement.member_id == one.id
+
+        owner.answer(SERVICE, Releases(member_id=one.id, ended=identities_to_wire([HeldIdentity(KIND, mine, token)])))
+        assert await owner.lookup.find(ClusterIdentity(KIND, mine)) is None
+
+    in_a_cluster(story)
+
+
+def test_a_member_that_cannot_reach_an_owner_says_so_after_a_while_and_another_one_may_start_it():
+    async def story(world: World, members: list[SimulatedMember]) -> None:
+        owner, one, other = members
+        name = own_names(owner)[0]
+        world.cuts |= {frozenset((one.name, peer.name)) for peer in (owner, other)}  # so nobody relays
+
+        first = await one.lookup.admit(ClusterIdentity(KIND, name))
+
+        assert isinstance(first, Later)
+        await asyncio.sleep(first.retry_after_s)
+        with pytest.raises(UnreachableError, match=f"its owner {owner.id} does not answer {one.id}"):
+            await one.lookup.admit(ClusterIdentity(KIND, name))
+        assert await other.call(name) == "ok"
+
+    in_a_cluster(story)
+
+
+def test_only_so_many_grants_wait_to_be_given_back_and_the_others_can_be_had_again(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(claims, "UNRELEASED_MAX", 5)
+
+    async def story(world: World, members: list[SimulatedMember]) -> None:
+        owner, one, other = members
+        names = own_names(owner, 20)
+        tokens = [claim(owner, name, by=one.id, tag=owner.view.tag).tokens[0] for name in names]
+        world.cuts |= {frozenset((one.name, peer.name)) for peer in (owner, other)}
+
+        for name, token in zip(names, tokens, strict=True):
+            await one.lookup.release(ClusterIdentity(KIND, name), token)
+
+        world.cuts.clear()
+        assert isinstance(owner.lookup, PartitionIdentityLookup)
+        known = owner.lookup
+        await until(lambda: len([name for _, name, _ in known.entries() if name in names]) == 15)
+        for name in names:
+            assert await world.request(name, within_s=5.0) == "ok"
+
+    in_a_cluster(story)
+
+
+def test_pieces_that_are_missing_repeated_out_of_order_or_from_a_stranger():
+    async def story(world: World, members: list[SimulatedMember]) -> None:
+        owner, one = members[:2]
+        tag = owner.view.tag
+        names = own_names(owner)
+        rows = [[HeldIdentity(KIND, name, 5 + number)] for number, name in enumerate(names)]
+
+        def send(number: int, **named: Any) -> tuple[Verdict, int]:
+            reply = owner.answer(SERVICE, chunk(number, rows[number], **{"by": one.id, "tag": tag, **named}))
+            return Verdict(reply.verdict), reply.expected
+
+        assert send(1) == (Verdict.GAP, 0)
+        assert send(0, by="nobody.1") == (Verdict.NOT_MEMBER, 0)
+        assert send(0, tag=ViewTag(tag.number - 1, 1)) == (Verdict.OLDER, 0)
+        assert send(0) == (Verdict.ACCEPTED, 1)
+        assert send(0) == (Verdict.DUPLICATE, 1)
+        assert send(2) == (Verdict.GAP, 1)
+        assert send(1) == (Verdict.ACCEPTED, 2)
+        assert send(2, last=True) == (Verdict.ACCEPTED, 3)
+        assert send(2, last=True) == (Verdict.DUPLICATE, 3)
+
+        for name in names:
+            placement = await owner.lookup.find(ClusterIdentity(KIND, name))
+            assert placement is not None
+            assert placement.member_id == one.id
+
+    in_a_cluster(story)
+
+
+def test_of_two_activations_the_older_one_stays_and_the_younger_one_is_told_and_reported():
+    async def story(world: World, members: list[SimulatedMember]) -> None:
+        owner, one, other = members
+        tag, (name, second, *_) = owner.view.tag, own_names(owner)
+        for number, (who, held) in enumerate(
+            [(one, HeldIdentity(KIND, name, 10)), (one, HeldIdentity(KIND, second, 30))]
+        ):
+            owner.answer(SERVICE, chunk(number, [held], by=who.id, tag=tag))
+
+        with capture_logs() as logs:
+            younger = owner.answer(SERVICE, chunk(0, [HeldIdentity(KIND, name, 20)], by=other.id, tag=tag))
+            older = owner.answer(SERVICE, chunk(1, [HeldIdentity(KIND, second, 20)], by=other.id, tag=tag))
+
+        assert list(younger.superseded) == [0]
+        assert list(older.superseded) == []
+        assert isinstance(owner.lookup, PartitionIdentityLookup)
+        assert owner.lookup.duplicates == 2
+        found = [(log["member"], log["identity"], log["stays_on"]) for log in logs if log["log_level"] == "error"]
+        assert found == [(other.id, name, one.id), (one.id, second, other.id)]
+
+    in_a_cluster(story, ordered=False)
+
+
+def test_an_owner_that_goes_by_ordered_lists_keeps_its_grant_against_a_late_row():
+    async def story(world: World, members: list[SimulatedMember]) -> None:
+        owner, one, other = members
+        name = own_names(owner)[0]
+        assert await one.call(name) == "ok"
+        ended = HeldIdentity(KIND, name, one.active[name].token - 1)
+
+        reply = owner.answer(SERVICE, chunk(0, [ended], by=other.id, tag=owner.view.tag))
+
+        assert list(reply.superseded) == [0]
+        assert await other.call(name) != "ok"
+        assert owner.lookup.duplicates == 0
+
+    in_a_cluster(story)
+
+
+def test_a_member_that_is_told_of_an_older_activation_ends_its_own():
+    async def story(world: World, members: list[SimulatedMember]) -> None:
+        owner, one, other = members
+        name = own_names(owner)[0]
+        one.world.wandering = 1.0
+        while await one.call(name) != "ok":
+            await world.request("up", within_s=1.0)
+        grain = one.active[name]
+        held = HeldIdentity(KIND, name, grain.token - 1)
+
+        owner.answer(SERVICE, chunk(0, [held], by=other.id, tag=owner.view.tag))
+        for _ in range(200):
+            if name not in one.active:
+                break
+            await world.request("up", within_s=1.0)
+            await asyncio.sleep(0.05)
+
+        assert name not in one.active
+
+    in_a_cluster(story, ordered=False)
+
+
+@pytest.mark.parametrize("make", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
+def test_columns_that_do_not_fit_together_are_refused(make: type):
+    async def story(world: World, members: list[SimulatedMember]) -> None:
+        owner, one = members[:2]
+        broken = Identities(kinds=["a"], kind_rows=[0, 7], names=["x", "y"], tokens=[1, 2])
+        message = Chunk(view=tag_to_wire(owner.view.tag), member_id=one.id, session=1, held=broken)
+
+        with pytest.raises(SerializationError, match="rows name up to 7 of 1 kinds"):
+            owner.answer(SERVICE, message)
+        with pytest.raises(SerializationError, match="does not support ViewTag"):
+            owner.answer(SERVICE, tag_to_wire(owner.view.tag))
+
+    in_a_cluster(story, lambda: make(slots=SLOTS))
+
+
+@pytest.mark.parametrize("column", ["kinds", "kind_rows", "names", "tokens"])
+def test_more_identities_than_members_send_at_once_are_refused_unread(column: str):
+    async def story(world: World, members: list[SimulatedMember]) -> None:
+        owner, one = members[:2]
+        columns: dict[str, Any] = {column: ["x" if column in ("kinds", "names") else 0] * 251}
+
+        with pytest.raises(SerializationError, match="names 251 identities; the limit is 250"):
+            owner.answer(SERVICE, Releases(member_id=one.id, ended=Identities(**columns)))
+
+    in_a_cluster(story)
+
+
+@pytest.mark.parametrize("make", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
+def test_who_is_reminded_by_a_stranger_or_an_older_view_sends_nothing(make: type):
+    async def story(world: World, members: list[SimulatedMember]) -> None:
+        owner, one = members[:2]
+        tag = owner.view.tag
+
+        stranger = owner.answer(SERVICE, Pull(view=tag_to_wire(tag), member_id="nobody.1"))
+        older = owner.answer(SERVICE, Pull(view=tag_to_wire(ViewTag(tag.number - 1, 1)), member_id=one.id))
+
+        assert Verdict(stranger.verdict) is Verdict.NOT_MEMBER
+        assert Verdict(older.verdict) is Verdict.OLDER
+
+    in_a_cluster(story, lambda: make(slots=SLOTS))
+
+
+@pytest.mark.parametrize("make", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
+def test_an_owner_says_where_its_identities_are(make: type):
+    async def story(world: World, members: list[SimulatedMember]) -> None:
+        owner = members[0]
+        name = own_names(owner)[0]
+        assert owner.answer(SERVICE, Find(kind=KIND, identity=name)).member_id == ""
+        assert await world.request(name, within_s=5.0) == "ok"
+
+        found = owner.answer(SERVICE, Find(kind=KIND, identity=name))
+
+        [host] = [member for member in members if name in member.active]
+        assert (found.member_id, found.token) == (host.id, host.active[name].token)
+
+    in_a_cluster(story, lambda: make(slots=SLOTS))
+
+
+def test_a_grant_is_not_used_when_members_change_between_the_answer_and_its_use():
+    async def story(world: World, members: list[SimulatedMember]) -> None:
+        owner, one = members[:2]
+        ask = one.ask
+        later = View(one.view.number + 1, Topology([owner.member, one.member]))
+
+        async def ask_and_install(*arguments: Any) -> Any:
+            answer = await ask(*arguments)
+            asyncio.get_running_loop().call_soon(one.install, later)
+            return answer
+
+        one.ask = ask_and_install  # type: ignore[method-assign]
+        name = own_names(owner)[0]
+
+        admission = await one.lookup.admit(ClusterIdentity(KIND, name))
+
+        placement = await owner.lookup.find(ClusterIdentity(KIND, name))
+        assert placement is not None
+        assert placement.member_id == one.id, "it was granted"
+        assert isinstance(admission, Later)
+
+    in_a_cluster(story)
+
+
+def test_grants_that_are_not_passed_on_yet_when_members_change_are_not_used():
+    """What starts after a change is told to nobody: what runs here was counted at the change."""
+
+    async def story(world: World, members: list[SimulatedMember]) -> None:
+        owner, one = members[:2]
+        later = View(one.view.number + 1, Topology([owner.member, one.member]))
+        admissions: list[Admission] = []
+        granted_before: list[int] = []
+
+        def install() -> None:
+            granted_before.append(len(admissions))
+            one.install(later)
+
+        class Caller:
+            def admitted(self, admission: Admission) -> bool:
+                admissions.append(admission)
+                if len(admissions) == 1:
+                    asyncio.get_running_loop().call_soon(install)
+                return True
+
+            def refused(self, error: Exception) -> None:
+                raise error
+
+        names = own_names(owner, 200)
+        assert isinstance(one.lookup, PartitionIdentityLookup)
+        for name in names:
+            one.lookup.ask(ClusterIdentity(KIND, name), Caller())
+        while len(admissions) < len(names):
+            await asyncio.sleep(0.01)
+
+        assert 0 < granted_before[0] < len(names)
+        assert [type(one) for one in admissions].count(Granted) == granted_before[0]
+
+    in_a_cluster(story)
+
+
+@pytest.mark.parametrize("transfer", ["push", "pull"])
+def test_an_owner_that_is_killed_while_it_takes_over_leaves_no_identity_behind(
+    transfer: Literal["push", "pull"], monkeypatch: pytest.MonkeyPatch
+):
+    """
+    Goal: the grains that a newcomer was just being told of are run once, and found again by whoever owns them next.
+    Method: pieces of one identity, so that there are many. The newcomer dies when it knows some, and has not heard all.
+    """
+    monkeypatch.setattr(sender, "CHUNK_COUNT_MAX", 1)
+    names = [f"n{number}" for number in range(60)]
+
+    async def story(world: World, members: list[SimulatedMember]) -> None:
+        for name in names:
+            assert await world.request(name, within_s=5.0) == "ok"
+        newcomer = await world.join()
+        assert isinstance(newcomer.lookup, PartitionIdentityLookup)
+        while not (known := list(newcomer.lookup.entries())):
+            await asyncio.sleep(0.0005)
+        owned = [name for name in names if newcomer.choose_member(KIND, name) == newcomer.member]
+
+        newcomer.crash()
+
+        assert 0 < len(known) < len(owned)
+        await newcomer.lookup.stop()
+        await asyncio.sleep(LEASE.ttl_s + 1.0)
+        started = world.activations
+        for name in names:
+            assert await world.request(name, within_s=5.0) == "ok"
+        world.judge()
+        world.judge_in_peace()
+        assert world.activations == started
+
+    in_a_cluster(story, lambda: PartitionIdentityLookup(slots=SLOTS, transfer=transfer))
+
+
+def test_a_member_that_does_not_answer_at_first_is_told_again_of_its_duplicate():
+    async def story(world: World, members: list[SimulatedMember]) -> None:
+        owner, one, other = members
+        name, ask = own_names(owner)[0], owner.ask
+        errors = [UnreachableError("no connection")] * 2
+
+        async def fail_at_first(member: Any, service: str, message: Any, timeout_s: float) -> Any:
+            if isinstance(message, Supersede) and errors:
+                raise errors.pop()
+            return await ask(member, service, message, timeout_s)
+
+        owner.ask = fail_at_first  # type: ignore[method-assign, assignment]
+        assert await one.call(name) == "ok"
+        older = HeldIdentity(KIND, name, one.active[name].token - 1)
+
+        owner.answer(SERVICE, chunk(0, [older], by=other.id, tag=owner.view.tag))
+
+        await until(lambda: name not in one.active)
+
+    in_a_cluster(story, ordered=False)
+
+
+def test_a_piece_that_is_sent_again_is_answered_with_the_same_duplicates():
+    async def story(world: World, members: list[SimulatedMember]) -> None:
+        owner, one, other = members
+        tag, name = owner.view.tag, own_names(owner)[0]
+        owner.answer(SERVICE, chunk(0, [HeldIdentity(KIND, name, 10)], by=one.id, tag=tag))
+        younger = chunk(0, [HeldIdentity(KIND, name, 20)], by=other.id, tag=tag)
+
+        replies = [owner.answer(SERVICE, younger) for _ in range(2)]
+
+        assert [list(reply.superseded) for reply in replies] == [[0], [0]]
+
+    in_a_cluster(story)
+
+
+def test_a_grant_is_not_used_if_its_owner_has_forgotten_it_and_was_told_again_before_it_arrived():
+    async def story(world: World, members: list[SimulatedMember]) -> None:
+        owner, one, other = members
+        ask, view = one.ask, owner.view
+        between = View(0, Topology([*view.topology.members, Member("failed.1", "failed:1", frozenset({KIND}))]))
+        name = next(n for n in own_names(owner, 50) if Ownership(between, SLOTS).owner_of(KIND, n) != owner.member)
+
+        async def answer_late(member: Any, service: str, message: Any, timeout_s: float) -> Any:
+            answer = await ask(member, service, message, timeout_s)
+            if isinstance(message, Claims):
+                owner.install(between)
+                await asyncio.sleep(0.01)  # it drops the entries that it doesn't own
+                owner.install(view)
+                await until(lambda: not owner.lookup.trouble)
+            return answer
+
+        one.ask = answer_late  # type: ignore[method-assign, assignment]
+
+        answers = [await one.call(name), await other.call(name)]
+
+        assert answers == ["later", "ok"]
+
+    in_a_cluster(story, ordered=False)

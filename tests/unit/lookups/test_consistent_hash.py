@@ -1,0 +1,59 @@
+"""Grains that have to move because the consistent hash names another owner: what time they get for it."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from dbgrains.lookups import consistent_hash
+from dbgrains.lookups.consistent_hash import DRAIN_TIMEOUT_S, ConsistentHashIdentityLookup
+from dbgrains.testing import virtual_clock
+from dbgrains.testing.waiting import until
+from tests.simulation.support.lookup_members import KIND, SLOTS, Grain, SimulatedMember, World
+
+NAMES = [f"n{number}" for number in range(40)]
+
+
+@pytest.mark.parametrize(("goodbye_s", "cut_off"), [(1.0, False), (DRAIN_TIMEOUT_S + 1.0, True)])
+def test_each_grain_that_moves_has_its_own_time_for_it(
+    goodbye_s: float, cut_off: bool, monkeypatch: pytest.MonkeyPatch
+):
+    """
+    Goal: whoever has many grains to end does not cut off healthy ones.
+    Method: two at a time, each with a second's work to do at its end: together they take longer than one may.
+    """
+    dropped: list[Grain] = []
+    end, drop = SimulatedMember._end, SimulatedMember.drop
+
+    async def end_slowly(member: SimulatedMember, grain: Grain) -> None:
+        await asyncio.sleep(goodbye_s)
+        await end(member, grain)
+
+    def drop_and_tell(member: SimulatedMember, grain: Grain, reason: str) -> None:
+        dropped.append(grain)
+        drop(member, grain, reason)
+
+    async def story() -> None:
+        world = World(7, lambda: ConsistentHashIdentityLookup(slots=SLOTS))
+        world.wandering = 0.0
+        member = await world.join()
+        for name in NAMES:
+            assert await world.request(name, within_s=5.0) == "ok"
+        newcomer = await world.join()
+        await until(lambda: newcomer.member in member.topology.members)
+        moving = {name for name in NAMES if member.choose_member(KIND, name) == newcomer.member}
+        began = world.now
+
+        await until(lambda: not moving & member.active.keys(), 60.0)
+
+        assert world.now - began > DRAIN_TIMEOUT_S
+        assert len(dropped) == (len(moving) if cut_off else 0)
+        for one in world.members:
+            one.crash()
+            await one.lookup.stop()
+
+    monkeypatch.setattr(consistent_hash, "DEACTIVATING_MAX", 2)
+    monkeypatch.setattr(SimulatedMember, "_end", end_slowly)
+    monkeypatch.setattr(SimulatedMember, "drop", drop_and_tell)
+    virtual_clock.run(story())

@@ -1,0 +1,643 @@
+"""Who may subscribe, and what it means to subscribe or unsubscribe the same again."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import gc
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+
+from dbgrains import (
+    PID,
+    Cluster,
+    ClusterIdentity,
+    ClusterKind,
+    ConfigError,
+    Grain,
+    NoMemberForKindError,
+    Props,
+    SingleNodeIdentityLookup,
+    cancellable,
+)
+from dbgrains.actor.scheduler.budget import BEGUN_MAX
+from dbgrains.errors import Outcome, RequestTimeoutError, StorageUnavailableError
+from dbgrains.pubsub.messages import ChangeSubscription
+from dbgrains.pubsub.rules import TopicGap
+from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
+from dbgrains.pubsub.subscription import TopicSubscription
+from dbgrains.pubsub.subscription_client import SubscriptionClient
+from dbgrains.pubsub.topics import TICK_S, Topics
+from dbgrains.testing.cluster_fixture import cluster_of
+from tests.support.topics import Collector, SlowCollector, alone, several, spawn_inbox, user_kind
+from tests.support.waiting import until
+
+
+class Reader:
+    """Its method is another object each time it is named."""
+
+    def __init__(self) -> None:
+        self.messages: list[Any] = []
+
+    async def read(self, context: Any) -> None:
+        self.messages.append(context.message)
+
+
+def plain(number: int, context: Any) -> None:
+    """No coroutine function."""
+
+
+async def test_a_handler_that_subscribes_twice_has_one_actor_and_gets_each_message_once():
+    async with alone() as cluster:
+        reader = Reader()
+        first = await cluster.subscribe("news", reader.read)
+
+        second = await cluster.subscribe("news", reader.read)
+
+        assert second == first
+        result = await cluster.publisher().publish("news", "once", wait_for="delivered")
+        assert (result.subscribers, reader.messages) == (1, ["once"])
+        assert await cluster.unsubscribe("news", reader.read)
+        await until(lambda: cluster.system.registry.get(first.id) is None)
+
+
+async def test_a_handler_that_was_unsubscribed_is_not_kept():
+    async with alone() as cluster:
+        reader = Reader()
+        await cluster.subscribe("news", reader.read)
+        await cluster.publisher().publish("news", "once", wait_for="delivered")
+        await cluster.unsubscribe("news", reader.read)
+        kept = weakref.ref(reader)
+
+        del reader
+
+        await until(lambda: gc.collect() >= 0 and kept() is None)
+
+
+async def test_a_handler_that_subscribes_several_times_at_once_has_one_actor():
+    async with alone() as cluster:
+        collector = Collector()
+
+        pids = await asyncio.gather(*[cluster.subscribe("news", collector) for _ in range(5)])
+
+        assert len(set(pids)) == 1
+        assert (await cluster.publisher().publish("news", "once", wait_for="delivered")).subscribers == 1
+        assert await cluster.unsubscribe("news", collector)
+        await until(lambda: cluster.system.registry.get(pids[0].id) is None)
+
+
+async def test_equal_handlers_that_are_not_the_same_are_subscribed_each():
+    class Equal(Collector):
+        def __eq__(self, other: object) -> bool:
+            return isinstance(other, Equal)
+
+        __hash__ = None  # type: ignore[assignment]
+
+    async with alone() as cluster:
+        one, other = Equal(), Equal()
+        await cluster.subscribe("news", one)
+        await cluster.subscribe("news", other)
+
+        await cluster.publisher().publish("news", "both", wait_for="delivered")
+        assert await cluster.unsubscribe("news", one)
+        await cluster.publisher().publish("news", "other", wait_for="delivered")
+
+        assert (one.messages, other.messages) == (["both"], ["both", "other"])
+
+
+async def test_the_later_guarantee_and_on_gap_of_a_handler_count():
+    first_gaps: list[TopicGap] = []
+    later_gaps: list[TopicGap] = []
+    async with alone() as cluster:
+        collector = Collector()
+        pid = await cluster.subscribe("news", collector, on_gap=first_gaps.append)
+        await cluster.subscribe("news", collector, guarantee="at_least_once", on_gap=later_gaps.append)
+
+        (subscriber,) = cluster.pubsub._runtime.dispatchers["news"].subscribers.values()
+        cluster.pubsub._runtime.delivery.gap(TopicGap("news", pid.id, 1, 1, 1))
+
+        assert subscriber.subscription.guarantee == "at_least_once"
+        assert (len(first_gaps), len(later_gaps)) == (0, 1)
+
+
+async def test_on_gap_may_be_a_coroutine_function_that_gets_the_gaps_one_by_one():
+    fetched: list[int | None] = []
+
+    async def fetch(gap: TopicGap) -> None:
+        await asyncio.sleep(0)
+        fetched.append(gap.missing)
+        if gap.missing == 1:
+            raise ValueError("nothing to fetch")
+
+    async with alone() as cluster:
+        pid = await cluster.subscribe("news", Collector(), on_gap=fetch)
+        for missing in range(3):
+            cluster.pubsub._runtime.delivery.gap(TopicGap("news", pid.id, 1, 1, missing))
+
+        await until(lambda: fetched == [0, 1, 2])
+        with pytest.raises(ConfigError, match="on_gap: got 'no function'"):
+            await cluster.subscribe("news", Collector(), on_gap="no function")
+
+
+async def test_a_handler_is_subscribed_by_the_second_of_two_attempts_at_once_when_the_first_fails(
+    monkeypatch: pytest.MonkeyPatch,
+):
+    change = SubscriptionClient.send
+    attempts: list[ChangeSubscription] = []
+
+    async def first_fails(self, requests: Any, topic: str, wanted: ChangeSubscription, *rest: Any) -> Any:
+        attempts.append(wanted)
+        if len(attempts) == 1:
+            raise StorageUnavailableError("away")
+        return await change(self, requests, topic, wanted, *rest)
+
+    async with alone() as cluster:
+        collector = Collector()
+        monkeypatch.setattr(SubscriptionClient, "send", first_fails)
+
+        failed, pid = await asyncio.gather(
+            *[cluster.subscribe("news", collector) for _ in range(2)], return_exceptions=True
+        )
+
+        assert isinstance(failed, StorageUnavailableError)
+        assert await cluster.subscribe("news", collector) == pid
+        await cluster.publisher().publish("news", "once", wait_for="delivered")
+        assert collector.messages == ["once"]
+
+
+async def test_the_actor_of_a_handler_that_could_not_subscribe_stops(monkeypatch: pytest.MonkeyPatch):
+    async with alone() as cluster:
+        collector = Collector()
+        refused: list[PID] = []
+
+        async def unavailable(self, requests: Any, topic: str, wanted: ChangeSubscription, *_: Any) -> None:
+            assert isinstance(wanted.subscription.subscriber, PID)
+            refused.append(wanted.subscription.subscriber)
+            raise StorageUnavailableError("away")
+
+        with monkeypatch.context() as patch:
+            patch.setattr(SubscriptionClient, "send", unavailable)
+            with pytest.raises(StorageUnavailableError):
+                await cluster.subscribe("news", collector, on_gap=print)
+
+        await until(lambda: cluster.system.registry.get(refused[0].id) is None)
+        assert not cluster.pubsub._runtime.own
+        assert await cluster.subscribe("news", collector) != refused[0]
+        await cluster.publisher().publish("news", "once", wait_for="delivered")
+        assert collector.messages == ["once"]
+
+
+async def test_a_handler_whose_actor_has_stopped_gets_another_when_it_subscribes_again():
+    async with alone() as cluster:
+        collector = Collector()
+        stopped = await cluster.subscribe("news", collector)
+        await cluster.system.root.stop_and_wait(stopped)
+
+        pid = await cluster.subscribe("news", collector)
+
+        assert pid != stopped
+        await cluster.publisher().publish("news", "again", wait_for="delivered")
+        assert collector.messages == ["again"]
+
+
+async def test_a_handler_whose_actor_is_about_to_stop_gets_another_when_it_subscribes_again():
+    async with alone() as cluster:
+        collector = SlowCollector()
+        for number, end in enumerate((cluster.system.root.poison, cluster.system.root.stop), start=1):
+            ending = await cluster.subscribe("news", collector)
+            await cluster.publisher().publish("news", number)
+            await until(lambda number=number: collector.began == number)
+            end(ending)
+
+            assert await cluster.subscribe("news", collector) != ending
+
+            collector.go.set()
+            await until(lambda ending=ending: cluster.system.registry.get(ending.id) is None)
+            result = await cluster.publisher().publish("news", "again", wait_for="delivered")
+            assert (result.subscribers, result.failed) == (1, 0)  # the former actor is not among them
+            assert collector.messages[-1] == "again"
+
+
+async def test_a_handler_is_unsubscribed_though_its_actor_stops_or_has_stopped():
+    async with alone() as cluster:
+        collector = SlowCollector()
+        for number, end in enumerate((cluster.system.root.poison, cluster.system.root.stop), start=1):
+            ending = await cluster.subscribe("news", collector, guarantee="at_least_once")
+            await cluster.publisher().publish("news", number)
+            await until(lambda number=number: collector.began == number)
+            end(ending)
+
+            assert await cluster.unsubscribe("news", collector)
+
+            assert (await cluster.publisher().publish("news", "nobody listens")).subscribers == 0
+            collector.go.set()
+            await until(lambda ending=ending: cluster.system.registry.get(ending.id) is None)
+
+        await cluster.system.root.stop_and_wait(await cluster.subscribe("news", collector))
+        assert await cluster.unsubscribe("news", collector)
+        assert not await cluster.unsubscribe("news", collector)
+
+
+async def test_what_a_topic_says_of_an_earlier_subscription_ends_no_later_one():
+    async with alone() as cluster:
+        collector = Collector()
+        pid = await cluster.subscribe("news", collector)
+
+        await cluster.pubsub._subscriptions.check_unsubscribed("news", pid.id)
+
+        await cluster.publisher().publish("news", "still here", wait_for="delivered")
+        assert collector.messages == ["still here"]
+        assert len(cluster.pubsub._runtime.own) == 1
+
+
+async def test_the_actor_of_a_handler_stays_while_it_is_subscribed_to_another_topic():
+    async with alone() as cluster:
+        collector = Collector()
+        pid = await cluster.subscribe("news", collector)
+        await cluster.subscribe("sports", pid)
+
+        await cluster.unsubscribe("news", collector)
+
+        assert (await cluster.publisher().publish("sports", "goal", wait_for="delivered")).failed == 0
+        assert collector.messages == ["goal"]
+        await cluster.unsubscribe("sports", pid)
+        await until(lambda: cluster.system.registry.get(pid.id) is None)
+
+
+async def test_subscriptions_are_renewed_after_an_actor_stopped_and_its_handler_had_another_one():
+    async with alone() as cluster:
+        collector, other = Collector(), Collector()
+        await cluster.system.root.stop_and_wait(await cluster.subscribe("news", collector))
+        await cluster.subscribe("news", collector)
+        await cluster.unsubscribe("news", collector)
+        pid = await cluster.subscribe("sports", other)
+        await cluster.pubsub._subscriptions.send(
+            cluster, "sports", ChangeSubscription(TopicSubscription(pid), remove=True), None
+        )
+
+        await cluster.pubsub._refresh()
+
+        await cluster.publisher().publish("sports", "goal", wait_for="delivered")
+        assert other.messages == ["goal"]
+        assert len(cluster.pubsub._runtime.own) == 1
+
+
+async def test_a_renewal_that_broke_is_tried_again_soon(monkeypatch: pytest.MonkeyPatch):
+    async def broken(*_: Any) -> None:
+        raise RuntimeError("unforeseen")
+
+    async with alone() as cluster:
+        await cluster.subscribe("news", Collector())
+        monkeypatch.setattr(MemorySubscriberStore, "find_missing", broken)
+
+        with pytest.raises(RuntimeError, match="unforeseen"):
+            await cluster.pubsub._refresh()
+
+        assert cluster.pubsub._refresh_at < cluster.system.now() + 2 * TICK_S
+
+
+@pytest.mark.parametrize("kind", ["handler", "actor"])
+async def test_who_subscribes_and_unsubscribes_at_the_same_time_gets_what_was_asked_for_last(kind: str):
+    async with alone() as cluster:
+        subscriber, messages = (one := Collector(), one.messages) if kind == "handler" else spawn_inbox(cluster)
+        await cluster.publisher().publish("news", "nobody listens")
+
+        _, was_subscribed = await asyncio.gather(
+            cluster.subscribe("news", subscriber), cluster.unsubscribe("news", subscriber)
+        )
+        await cluster.pubsub._refresh()
+
+        assert was_subscribed
+        assert (await cluster.publisher().publish("news", "lost", wait_for="delivered")).subscribers == 0
+        assert not cluster.pubsub._runtime.own
+
+        gaps: list[TopicGap] = []
+        await cluster.subscribe("news", subscriber, on_gap=print)
+        _, pid = await asyncio.gather(
+            cluster.unsubscribe("news", subscriber), cluster.subscribe("news", subscriber, on_gap=gaps.append)
+        )
+        cluster.pubsub._runtime.delivery.gap(TopicGap("news", pid.id, 1, 1, 1))
+
+        assert (await cluster.publisher().publish("news", "found", wait_for="delivered")).subscribers == 1
+        assert (messages, len(gaps)) == (["found"], 1)
+
+
+async def test_who_waits_for_an_earlier_change_of_the_same_subscription_waits_no_longer_than_it_said(
+    monkeypatch: pytest.MonkeyPatch,
+):
+    go = asyncio.Event()
+    change = SubscriptionClient.send
+
+    async def slow(*arguments: Any) -> Any:
+        await go.wait()
+        return await change(*arguments)
+
+    async with alone() as cluster:
+        collector = Collector()
+        monkeypatch.setattr(SubscriptionClient, "send", slow)
+        first = asyncio.create_task(cluster.subscribe("news", collector))
+        await asyncio.sleep(0)
+
+        with pytest.raises(RequestTimeoutError, match=r"took longer than 0\.01 s") as caught:
+            await cluster.unsubscribe("news", collector, timeout=0.01)
+
+        assert caught.value.outcome is Outcome.NOT_STARTED
+        go.set()
+        await first
+        assert (await cluster.publisher().publish("news", "once", wait_for="delivered")).subscribers == 1
+
+
+async def test_an_attempt_to_subscribe_that_fails_leaves_everything_as_it_was(monkeypatch: pytest.MonkeyPatch):
+    async def unavailable(*_: Any) -> None:
+        raise StorageUnavailableError("away")
+
+    gaps: list[TopicGap] = []
+    async with alone() as cluster:
+        subscribed, _ = spawn_inbox(cluster)
+        stranger, _ = spawn_inbox(cluster)
+        await cluster.subscribe("news", subscribed, on_gap=gaps.append)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(SubscriptionClient, "send", unavailable)
+            for pid in (subscribed, stranger):
+                with pytest.raises(StorageUnavailableError):
+                    await cluster.subscribe("news", pid, guarantee="at_least_once", on_gap=print)
+
+        runtime = cluster.pubsub._runtime
+        assert await runtime.own.by_topic(runtime.slices) == {"news": [TopicSubscription(subscribed)]}
+        cluster.pubsub._runtime.delivery.gap(TopicGap("news", subscribed.id, 1, 1, 1))
+        assert (len(runtime.own), len(gaps)) == (1, 1)
+
+
+async def test_to_unsubscribe_an_actor_of_another_process_leaves_the_one_with_the_same_id_here():
+    async with alone() as cluster:
+        pid, _ = spawn_inbox(cluster)
+        await cluster.subscribe("news", pid, on_gap=print)
+
+        assert await cluster.unsubscribe("news", PID("1.2.3.4:5", pid.id)) is False
+
+        runtime = cluster.pubsub._runtime
+        assert await runtime.own.by_topic(runtime.slices) == {"news": [TopicSubscription(pid)]}
+
+
+async def test_a_process_that_leaves_unsubscribes_all_its_actors_however_many_they_are(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("dbgrains.pubsub.subscription_client.LEAVE_CONCURRENCY", 3)
+    collectors = [Collector() for _ in range(50)]
+    async with several(2, client=True) as cluster:
+        await asyncio.gather(*(cluster.client.subscribe(f"topic-{n % 5}", one) for n, one in enumerate(collectors)))
+        publisher = cluster.members[0].publisher()
+        for number in range(5):
+            await publisher.publish(f"topic-{number}", "before", wait_for="delivered")
+
+        await cluster.client.pubsub.stop()
+
+        for number in range(5):
+            await publisher.publish(f"topic-{number}", "after", wait_for="delivered")
+    assert [one.messages for one in collectors] == [["before"]] * 50
+
+
+@pytest.mark.parametrize(
+    "handler",
+    [[].append, print, Reader, functools.partial(print), functools.partial(plain, 1)],
+    ids=["append", "print", "class", "partial of print", "partial of a plain function"],
+)
+async def test_what_is_no_coroutine_function_is_refused_as_a_handler(handler: Any):
+    async with alone() as cluster:
+        with pytest.raises(ConfigError, match="is not a coroutine function; write it as `async def`"):
+            await cluster.subscribe("news", handler)
+
+
+@pytest.mark.parametrize(
+    "handler",
+    [Collector(), Reader().read, functools.partial(Reader.read, Reader()), AsyncMock()],
+    ids=["object", "method", "partial", "mock"],
+)
+async def test_whatever_is_called_like_a_coroutine_function_is_a_handler(handler: Callable[[Any], Any]):
+    async with alone() as cluster:
+        await cluster.subscribe("news", handler)
+
+        assert (await cluster.publisher().publish("news", "x", wait_for="delivered")).failed == 0
+
+
+async def test_to_unsubscribe_an_actor_of_an_unknown_member_is_no_error():
+    async with alone() as cluster:
+        nobody = PID("1.2.3.4:5", "x")
+
+        assert await cluster.unsubscribe("news", nobody) is False
+
+        with pytest.raises(ConfigError, match="no member of cluster 'alone' has that address"):
+            await cluster.subscribe("news", nobody)
+
+
+async def test_a_grain_whose_kind_nobody_hosts_is_refused_where_no_other_member_can_come():
+    async with alone(kinds=(user_kind({}),)) as cluster:
+        assert await cluster.subscribe("news", ClusterIdentity("user", "42")) == ClusterIdentity("user", "42")
+
+        with pytest.raises(
+            NoMemberForKindError, match=r"hosts the kind '42' .*; did you mean ClusterIdentity\(kind='user', ident"
+        ):
+            await cluster.subscribe("news", ClusterIdentity("42", "user"))
+        with pytest.raises(NoMemberForKindError, match=r"hosts the kind 'users' .*host: .*; did you mean 'user'\?"):
+            await cluster.subscribe("news", ClusterIdentity("users", "42"))
+
+        assert (await cluster.publisher().publish("news", "hello")).subscribers == 1
+
+
+async def test_a_publisher_is_told_what_to_add_when_no_member_has_topics():
+    extensions = iter([[], [Topics()]])  # of the member, and of the client
+    async with cluster_of(1, kinds=[user_kind({})], client=True, extensions=lambda: next(extensions)) as cluster:
+        with pytest.raises(NoMemberForKindError, match="Give at least one member topics with a store") as raised:
+            await cluster.client.publisher().publish("news", "hello", timeout=0.2)
+
+    assert "did you mean" not in str(raised.value)
+
+
+async def test_a_member_with_the_kind_of_a_subscriber_may_still_be_starting():
+    inbox: dict[str, list[Any]] = {}
+    other = ClusterKind("shop", Props.from_producer(Reader))
+    async with several(1, kinds=(other,), client=True) as cluster:
+        with pytest.raises(NoMemberForKindError, match="no member hosts the kind 'user'"):
+            await cluster.client.subscribe("news", ClusterIdentity("user", "42"), timeout=0.01)
+
+        subscribing = asyncio.create_task(cluster.client.subscribe("news", ClusterIdentity("user", "42")))
+        await cluster.add_member([user_kind(inbox)])
+
+        assert await subscribing == ClusterIdentity("user", "42")
+
+
+async def test_a_cluster_of_one_process_has_topics_without_a_store():
+    reader = Reader()
+    async with Cluster(name="alone", lookup=SingleNodeIdentityLookup(), extensions=[Topics()]) as cluster:
+        await cluster.subscribe("news", reader.read)
+
+        await cluster.publisher().publish("news", "hello", wait_for="delivered")
+
+    assert reader.messages == ["hello"]
+
+
+async def test_before_any_member_hosts_grains_each_kind_may_be_subscribed():
+    async with alone() as cluster:
+        assert await cluster.subscribe("news", ClusterIdentity("user", "42")) == ClusterIdentity("user", "42")
+
+
+async def test_a_method_unsubscribes_also_when_its_caller_has_given_up():
+    class Reader(Grain):
+        @cancellable
+        async def next(self) -> None:
+            collector = Collector()
+            await self.context.cluster.subscribe("news", collector)
+            try:
+                await asyncio.Event().wait()
+            finally:
+                ended.append(await self.context.cluster.unsubscribe("news", collector))
+
+    ended: list[bool] = []
+    async with alone(kinds=(Reader,)) as cluster:
+        with pytest.raises(RequestTimeoutError):
+            await cluster.grain(Reader, "a", timeout=0.1).next()
+
+        await until(lambda: ended == [True])
+
+
+class Room(Grain):
+    """Its own method is subscribed, and fails on what is no number."""
+
+    async def on_started(self) -> None:
+        self.numbers: list[int] = []
+        await self.context.cluster.subscribe("news", self._heard)
+
+    async def _heard(self, context: Any) -> None:
+        self.numbers.append(int(context.message))
+
+    async def heard(self) -> list[int]:
+        return self.numbers
+
+
+async def test_a_method_of_a_grain_stays_subscribed_however_often_it_fails():
+    async with Cluster("rooms", kinds=[Room], extensions=[Topics()]) as cluster:
+        room, publisher = cluster.grain(Room, "hall"), cluster.publisher()
+        await room.heard()
+
+        for text in ["1", *["oops"] * 30, "2"]:
+            await publisher.publish("news", text, wait_for="delivered")
+
+        assert await room.heard() == [1, 2]
+
+
+@pytest.mark.parametrize("stays", [True, False])
+async def test_the_change_after_one_whose_answer_was_lost_is_stored(monkeypatch: pytest.MonkeyPatch, *, stays: bool):
+    store, ada = MemorySubscriberStore(), ClusterIdentity("user", "ada")
+    change = store.change
+
+    async def change_without_answer(*arguments: Any) -> None:
+        await change(*arguments)
+        raise StorageUnavailableError("no answer")
+
+    async with Cluster("chat", kinds=[user_kind({})], extensions=[Topics(store)]) as cluster:
+        failing, last = (cluster.unsubscribe, cluster.subscribe) if stays else (cluster.subscribe, cluster.unsubscribe)
+        await last("news", ada)
+        with monkeypatch.context() as patch:
+            patch.setattr(store, "change", change_without_answer)
+            with pytest.raises(StorageUnavailableError):
+                await failing("news", ada)
+
+        await last("news", ada)
+
+    assert len((await store.open("news")).subscriptions) == stays
+
+
+@pytest.mark.parametrize("is_grain", [True, False])
+async def test_an_unsubscribe_that_was_cancelled_does_not_undo_a_later_subscribe(*, is_grain: bool):
+    async with alone(kinds=(user_kind({}),)) as cluster:
+        subscriber = ClusterIdentity("user", "ada") if is_grain else Collector()
+        await cluster.subscribe("news", subscriber)
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0):
+                await cluster.unsubscribe("news", subscriber)
+
+        await cluster.subscribe("news", subscriber)
+
+        await cluster.pubsub._runtime._tasks.idle()
+        assert (await cluster.publisher().publish("news", "open", wait_for="delivered")).subscribers == 1
+        assert not cluster.pubsub._subscriptions.order.queues
+
+
+async def test_a_cancelled_unsubscribe_that_is_tried_again_does_not_undo_a_later_subscribe(
+    monkeypatch: pytest.MonkeyPatch,
+):
+    store, ada = MemorySubscriberStore(), ClusterIdentity("user", "ada")
+    asked, fails = asyncio.Event(), asyncio.Event()
+
+    async def fail_once(*_: object) -> None:
+        monkeypatch.undo()
+        asked.set()
+        await fails.wait()
+        raise StorageUnavailableError("away")
+
+    async with several(1, kinds=(user_kind({}),), store=store) as fixture:
+        (cluster,) = fixture.members
+        runtime = cluster.pubsub._runtime
+        await cluster.subscribe("news", ada)
+        monkeypatch.setattr(store, "change", fail_once)
+        unsubscribing = asyncio.create_task(cluster.unsubscribe("news", ada))
+        await asked.wait()
+        unsubscribing.cancel()
+
+        subscribing = asyncio.create_task(cluster.subscribe("news", ada))
+        await asyncio.wait((unsubscribing,))
+        fails.set()
+        await subscribing
+
+        await runtime._tasks.idle()
+        assert (await cluster.publisher().publish("news", "open", wait_for="delivered")).subscribers == 1
+        assert not cluster.pubsub._subscriptions.order.queues
+
+
+async def test_a_cancelled_unsubscribe_of_a_method_without_an_actor_does_not_undo_a_later_subscribe():
+    class Page:
+        async def show(self, context: object) -> None:
+            pass
+
+        async def open(self) -> None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(0):
+                    await cluster.unsubscribe("news", self.show)
+            await cluster.subscribe("news", self.show)
+
+    async with alone() as cluster:
+        pages = [Page() for _ in range(3 * BEGUN_MAX)]  # so many that some must wait before they begin
+        await asyncio.gather(*(page.open() for page in pages))
+
+        await cluster.pubsub._runtime._tasks.idle()
+        assert (await cluster.publisher().publish("news", "open", wait_for="delivered")).subscribers == len(pages)
+
+
+@pytest.mark.parametrize(
+    ("topic", "warns"), [("room/*", True), ("orders.*.eu", True), ("room/#", True), ("room/7", False), ("c#", False)]
+)
+async def test_subscribing_to_a_name_that_looks_like_a_pattern_is_reported(caplog, topic: str, *, warns: bool):
+    async with alone() as cluster:
+        await cluster.subscribe(topic, Collector())
+
+        assert (await cluster.publisher().publish(topic, "hello", wait_for="delivered")).subscribers == 1
+        assert ("topic patterns are not supported" in caplog.text) == warns
+
+
+@pytest.mark.parametrize("is_grain", [True, False])
+@pytest.mark.parametrize("count", [6, 7])
+async def test_concurrent_changes_of_a_subscription_take_effect_in_the_order_of_the_calls(
+    count: int, *, is_grain: bool
+):
+    async with alone(kinds=(user_kind({}),)) as cluster:
+        subscriber = ClusterIdentity("user", "ada") if is_grain else Collector()
+        changes = [cluster.unsubscribe if number % 2 else cluster.subscribe for number in range(count)]
+
+        results = await asyncio.gather(*(change("news", subscriber) for change in changes))
+
+        assert results[1::2] == [True] * 3
+        assert (await cluster.publisher().publish("news", "hello", wait_for="delivered")).subscribers == count % 2

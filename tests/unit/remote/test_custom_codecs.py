@@ -1,0 +1,329 @@
+"""A message whose class has a codec of the application is sent as it was at the call."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from types import SimpleNamespace
+from typing import Annotated, Any, NamedTuple
+
+import pydantic
+import pytest
+
+from dbgrains import (
+    PID,
+    BatchingProducerConfig,
+    Cluster,
+    ClusterKind,
+    Grain,
+    GrainError,
+    Props,
+    PublishingErrorDecision,
+    SerializationError,
+)
+from dbgrains.testing.cluster_fixture import cluster_of
+from tests.support.waiting import until
+
+
+class Price:
+    def __init__(self, cents: Any) -> None:
+        self.cents = cents
+
+
+class Prices:
+    """A serializer for them."""
+
+    def type_name(self, cls: type) -> str | None:
+        return "Price" if cls is Price else None
+
+    def encode(self, message: Price) -> bytes:
+        return b"%d" % message.cents
+
+    def decode(self, type_name: str, payload: bytes) -> Price:
+        return Price(int(payload))
+
+
+class Scene(NamedTuple):
+    here: Cluster
+    pid: PID
+    """An actor of the other member."""
+    got: list[int]
+    there: Cluster
+    is_registered: bool
+
+
+@pytest.fixture(params=["registered", "serializer"])
+async def scene(request: pytest.FixtureRequest) -> AsyncIterator[Scene]:
+    got: list[int] = []
+
+    async def receive(context: Any) -> str:
+        got.append(context.message.cents)
+        return "noted"
+
+    props = Props.from_function(receive, messages_only=True)
+    async with cluster_of(2, kinds=[ClusterKind("till", props)], topics=True) as cluster:
+        for member in cluster.members:
+            serializers, prices = member.remote.serializers, Prices()
+            if request.param == "serializer":
+                serializers.add(16, prices)
+            else:
+                serializers.register(Price, encode=prices.encode, decode=lambda payload: Price(int(payload)))
+        here, there = cluster.members
+        await there.subscribe("prices", receive)
+        yield Scene(here, there.system.root.spawn(props), got, there, request.param == "registered")
+
+
+WAYS: dict[str, Callable[[Scene, Price], Any]] = {
+    "publish": lambda scene, price: scene.here.publisher().publish("prices", price),
+    "publish_batch": lambda scene, price: scene.here.publisher().publish_batch("prices", [price]),
+    "produce": lambda scene, price: scene.here.batching_producer("prices").produce(price),
+    "produce_wait": lambda scene, price: scene.here.batching_producer("prices").produce_wait(price),
+    "request": lambda scene, price: scene.here.request("one", "till", price),
+    "request_or_none": lambda scene, price: scene.here.request_or_none("one", "till", price),
+    "request_async": lambda scene, price: scene.here.system.root.request_async(scene.pid, price),
+    "request_future": lambda scene, price: scene.here.system.root.request_future(scene.pid, price),
+    "send": lambda scene, price: scene.here.system.root.send(scene.pid, price),
+    "send_wait": lambda scene, price: scene.here.system.root.send_wait(scene.pid, price),
+    "timer": lambda scene, price: scene.here.system.root.timers.send_once(0.001, scene.pid, price),
+}
+
+
+@pytest.mark.parametrize("way", WAYS)
+async def test_an_object_that_is_changed_after_the_call_arrives_as_it_was(scene: Scene, way: str):
+    price, calls = Price(0), []
+
+    for price.cents in range(5):
+        calls.append(WAYS[way](scene, price))
+    await asyncio.gather(*filter(asyncio.iscoroutine, calls))
+    await until(lambda: len(scene.got) == 5)
+
+    assert sorted(scene.got) == [0, 1, 2, 3, 4]
+
+
+async def test_a_generator_may_yield_one_object_again_and_again(scene: Scene):
+    price = Price(0)
+    prices = (price for price.cents in (1, "no number", 3))
+
+    result = await scene.here.publisher().publish_batch("prices", prices, wait_for="delivered")
+
+    assert scene.got == [1, 3]
+    assert [(place, type(error)) for place, error in result.refused] == [(1, SerializationError)]
+
+
+async def test_a_message_that_cannot_be_encoded_fails_where_it_is_awaited(scene: Scene):
+    publishing = scene.here.publisher().publish("prices", Price("no number"))
+
+    with pytest.raises(SerializationError, match="Price"):
+        await publishing
+
+
+async def test_a_remembered_answer_stays_as_it_was():
+    price = Price(0)
+
+    async def receive(_: Any) -> Price:
+        price.cents += 1
+        return price
+
+    async with cluster_of(1, kinds=[ClusterKind("till", Props.from_function(receive, messages_only=True))]) as cluster:
+        [member] = cluster.members
+        member.remote.serializers.add(16, Prices())
+        await member.request("one", "till", "add", idempotency_key="first")
+        await member.request("one", "till", "add")
+
+        again = await member.request("one", "till", "add", idempotency_key="first")
+
+    assert again.cents == 1
+
+
+async def test_a_codec_may_write_each_message_into_one_buffer(scene: Scene):
+    buffer = bytearray()
+
+    def encode(price: Price) -> Any:
+        buffer[:] = b"%d" % price.cents
+        return buffer
+
+    offer = offers_written_by(encode, scene)
+
+    for cents in range(3):
+        scene.here.system.root.send(scene.pid, offer(cents))
+    await scene.here.system.root.request_async(scene.pid, Price(3))
+
+    assert scene.got == [0, 1, 2, 3]
+
+
+async def test_a_codec_that_returns_text_fails_only_its_own_message(scene: Scene):
+    offer, root = offers_written_by(lambda price: str(price.cents), scene), scene.here.system.root
+
+    root.send(scene.pid, Price(1))
+    with pytest.raises(SerializationError, match=r"Offer could not be encoded.*bytes"):
+        root.send(scene.pid, offer(2))
+    await root.request_async(scene.pid, Price(3))
+
+    assert scene.got == [1, 3]
+
+
+async def test_the_error_handler_of_a_producer_gets_the_messages_as_they_were_produced(scene: Scene):
+    failed, price = [], Price(0)
+
+    async def refuse(_: Any) -> None:
+        raise ValueError("no price is right")
+
+    def note(retries: int, error: Exception, batch: Any) -> PublishingErrorDecision:
+        failed.extend(one.cents for one in batch.messages)
+        return PublishingErrorDecision.FAIL_BATCH_AND_CONTINUE
+
+    await scene.there.subscribe("offers", refuse)
+    config = BatchingProducerConfig(wait_for="delivered", on_error=note)
+    async with scene.here.batching_producer("offers", config) as producer:
+        for price.cents in range(3):
+            producer.produce(price)
+
+    assert failed == [0, 1, 2]
+
+
+@pytest.mark.parametrize("in_batch", [False, True])
+async def test_the_key_of_a_publish_belongs_to_the_object_as_it_was_at_the_call(scene: Scene, in_batch: bool):
+    def publish(price: Price, key: str) -> Any:
+        if in_batch:
+            return scene.here.publisher().publish_batch("prices", [price], idempotency_key=key)
+        return scene.here.publisher().publish("prices", price, idempotency_key=key)
+
+    price = Price(0)
+    first, _ = await asyncio.gather(*[publish(price, str(price.cents)) for price.cents in range(2)])
+
+    assert (await publish(Price(0), "0")).sequence == first.sequence
+    with pytest.raises(GrainError, match="key"):
+        await publish(Price(1), "0")
+
+
+async def test_the_key_of_a_batch_belongs_only_to_the_messages_that_were_accepted(scene: Scene):
+    publish_batch = scene.here.publisher().publish_batch
+    first = await publish_batch("prices", [Price(1), object()], idempotency_key="first")
+
+    again = await publish_batch("prices", [Price(1)], idempotency_key="first")
+
+    assert (len(first.refused), again.sequence) == (1, first.sequence)
+
+
+class Shop(Grain):
+    async def on_started(self) -> None:
+        self.price = Price(1)
+
+    async def on_receive(self, cents: int | None) -> Price:
+        return self.price if cents is None else Price(cents)
+
+
+class SlowShop(Shop):
+    async def on_receive(self, cents: int | None) -> Price:
+        await asyncio.sleep(0)
+        return await super().on_receive(cents)
+
+
+ANSWERS: dict[str, Callable[[Any, Price], Any]] = {
+    "return": lambda context, price: price,
+    "respond": lambda context, price: context.respond(price),
+    "kept sender": lambda context, price: context.sender.reply(price),
+    "callback": lambda context, price: context.reenter_after(asyncio.sleep(0), lambda _: price),
+}
+
+
+@pytest.mark.parametrize("way", ANSWERS)
+@pytest.mark.parametrize("kind", ["quick", "slow", "plain"])
+async def test_a_caller_on_the_member_of_a_grain_gets_a_copy_of_its_answer(kind: str, way: str):
+    price = Price(1)
+
+    class Quick(Grain):
+        async def on_receive(self, message: str) -> Any:
+            return ANSWERS[way](self.context, price)
+
+    class Slow(Grain):
+        async def on_receive(self, message: str) -> Any:
+            await asyncio.sleep(0)
+            return ANSWERS[way](self.context, price)
+
+    plain = Props.from_function(lambda context: ANSWERS[way](context, price), messages_only=True)
+    async with cluster_of(1, kinds=[Quick, Slow, ClusterKind("plain", plain)]) as cluster:
+        [member] = cluster.members
+        member.remote.serializers.add(16, Prices())
+        for _ in range(2):  # the first call waits for the start, and the second runs at once
+            (await member.request("one", kind, "price")).cents += 1
+
+        assert price.cents == 1
+
+
+@pytest.mark.parametrize("kind", ["shop", "slow_shop"])
+async def test_a_codec_that_raises_an_error_of_dbgrains_fails_only_its_own_answer(kind: str):
+    def encode(price: Price) -> bytes:
+        if price.cents < 0:
+            raise GrainError("a price is not negative")
+        return b"%d" % price.cents
+
+    async with cluster_of(1, client=True, kinds=[Shop, SlowShop]) as cluster:
+        for one in (*cluster.members, cluster.client):
+            one.remote.serializers.register(Price, encode=encode, decode=lambda payload: Price(int(payload)))
+
+        with pytest.raises(SerializationError, match="a price is not negative"):
+            await cluster.client.request("one", kind, -1)
+        assert (await cluster.client.request("one", kind, 2)).cents == 2
+
+
+async def test_a_subscriber_never_gets_the_publishers_object_in_the_place_of_one_that_cannot_be_decoded():
+    got = []
+
+    async def note(context: Any) -> None:
+        got.append(context.message)
+
+    async with cluster_of(1, topics=True) as cluster:
+        [member] = cluster.members
+        member.remote.serializers.register(
+            Price, encode=lambda price: str(price.cents).encode(), decode=lambda payload: Price(int(payload))
+        )
+        await member.subscribe("prices", note)
+        prices = [Price(1), Price("no number"), Price(3)]
+        result = await member.publisher().publish_batch("prices", prices, wait_for="delivered")
+
+    assert ([price.cents for price in got], result.failed) == ([1, 3], 1)
+
+
+async def test_a_publisher_that_cannot_decode_its_messages_may_not_use_one_key_for_two():
+    def refuse(payload: bytes) -> Price:
+        raise PermissionError("only subscribers have the key")
+
+    async with cluster_of(1, topics=True) as cluster:
+        [member] = cluster.members
+        member.remote.serializers.register(Price, encode=Prices().encode, decode=refuse)
+        await member.publisher().publish("prices", Price(1), idempotency_key="first")
+
+        with pytest.raises(GrainError) as raised:
+            await member.publisher().publish("prices", Price(2), idempotency_key="first")
+
+    assert raised.value.code == "idempotency_key_reused"
+
+
+def offers_written_by(encode: Callable[[Price], Any], scene: Scene) -> type[Price]:
+    """A new class that both members know, in the way in which they know `Price`."""
+    offer = type("Offer", (Price,), {})
+    offers: Any = SimpleNamespace(
+        type_name=lambda cls: "Offer" if cls is offer else None, encode=encode, decode=Prices().decode
+    )
+    for member in (scene.here, scene.there):
+        if scene.is_registered:
+            member.remote.serializers.register(offer, encode=encode, decode=lambda payload: Price(int(payload)))
+        else:
+            member.remote.serializers.add(17, offers)
+    return offer
+
+
+async def test_a_plain_object_that_a_field_of_a_model_writes_is_published_as_it_was_at_the_call(scene: Scene):
+    written = pydantic.PlainValidator(lambda one: one), pydantic.PlainSerializer(lambda one: one.cents, return_type=int)
+    offer = pydantic.create_model("Offer", cents=(Annotated[Price, *written], ...))
+    for member in (scene.here, scene.there):
+        member.remote.serializers.register(offer)
+    publish, price, publishes = scene.here.publisher().publish, Price(0), []
+    for price.cents in range(3):
+        publishes.append(publish("prices", offer(cents=price), wait_for="delivered"))
+
+    for one in publishes:
+        await one
+
+    assert scene.got == [0, 1, 2]

@@ -1,0 +1,137 @@
+"""Requests and answers that share a frame, and those that must not wait for others."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Sequence
+
+from dbgrains.actor.actor_cell import ActorCell
+from dbgrains.actor.process import ReplyTo
+from tests.support.peers import Call, Peer, Peers
+from tests.support.waiting import until
+
+FOREVER_S = 100_000.0
+
+
+class Slow:
+    """Actors of a peer that answer when they are released, each by its message."""
+
+    def __init__(self, peer: Peer) -> None:
+        self.arrived: list[object] = []
+        self._releases: dict[object, asyncio.Event] = {}
+        self._pids = [peer.spawn(f"slow {number}", self._answer) for number in range(20)]
+
+    def ask(self, caller: Peer, messages: Sequence[int | bytes]) -> list[Call]:
+        first = len(self._releases)
+        self._releases |= {message: asyncio.Event() for message in messages}
+        return [caller.ask(pid, message) for pid, message in zip(self._pids[first:], messages, strict=False)]
+
+    def release(self, *messages: object) -> None:
+        """Answer these, or all."""
+        for message in messages or self._releases:
+            self._releases[message].set()
+
+    async def _answer(self, context: ActorCell) -> None:
+        if isinstance(context.sender, ReplyTo):
+            self.arrived.append(context.message)
+            await self._releases[context.message].wait()
+            context.respond(context.message)
+
+
+async def test_a_request_waits_for_others_while_nothing_of_the_last_frame_is_answered(peers: Peers):
+    a, b = await peers.start("a", frame_wait_s=FOREVER_S), await peers.start("b")
+    slow = Slow(b)
+    calls = slow.ask(a, range(5))
+    await until(lambda: len(slow.arrived) == 5)
+
+    for number in range(5, 9):
+        calls += slow.ask(a, [number])
+        await rounds(20)
+    assert len(slow.arrived) == 5  # four wait
+    calls += slow.ask(a, [9])
+    await until(lambda: len(slow.arrived) == 10)  # as many as before do not
+    calls += slow.ask(a, [10])
+    await rounds(20)
+    assert len(slow.arrived) == 10
+    slow.release()
+
+    assert [await call.answer() for call in calls] == list(range(11))  # an answer lets the last one go
+
+
+async def test_requests_that_waited_when_a_stream_broke_let_none_wait_on_the_next(peers: Peers):
+    a, b = await peers.start("a", frame_wait_s=FOREVER_S), await peers.start("b")
+    slow, echo = Slow(b), b.echo()
+    lost = slow.ask(a, range(5))
+    await until(lambda: len(slow.arrived) == 5)
+    waiting = a.ask(echo, "waits for others")
+    await rounds(20)
+    assert waiting.is_waiting
+
+    peers.network.break_streams("b")
+
+    assert await waiting.answer() == "waits for others"
+    assert await a.ask(echo, "alone").answer() == "alone"
+    assert not any(call.is_waiting for call in lost)
+    slow.release()
+
+
+async def test_an_answer_to_the_last_frame_counts_wherever_it_stands(peers: Peers):
+    a, b = await peers.start("a", frame_wait_s=FOREVER_S), await peers.start("b")
+    slow = Slow(b)
+    calls = slow.ask(a, [0])
+    await until(lambda: len(slow.arrived) == 1)
+    calls += slow.ask(a, range(1, 6))
+    await until(lambda: len(slow.arrived) == 6)
+
+    slow.release(3, 0)  # one frame: the older request is answered last
+    calls += slow.ask(a, [6])
+
+    await until(lambda: 6 in slow.arrived)
+    slow.release()
+    assert [await call.answer() for call in calls] == list(range(7))
+
+
+async def test_a_frame_that_is_full_of_bytes_waits_for_nobody(peers: Peers):
+    a, b = await peers.start("a", frame_wait_s=FOREVER_S, frame_bytes_max=1000), await peers.start("b")
+    slow = Slow(b)
+    calls = slow.ask(a, range(5))
+    await until(lambda: len(slow.arrived) == 5)
+
+    calls += slow.ask(a, [b"x" * 600])
+    await rounds(20)
+    assert len(slow.arrived) == 5
+    calls += slow.ask(a, [b"y" * 600])
+
+    await until(lambda: len(slow.arrived) == 7)
+    slow.release()
+    assert [await call.answer() for call in calls] == [*range(5), b"x" * 600, b"y" * 600]
+
+
+async def test_answers_do_not_wait_for_turns_that_keep_the_processor_busy(peers: Peers):
+    a, b = await peers.start("a"), await peers.start("b")
+    turns = [asyncio.Event() for _ in range(9)]
+    arrived: list[int] = []
+
+    async def answer(context: ActorCell) -> None:
+        if isinstance(context.sender, ReplyTo):
+            number = int(context.message)
+            arrived.append(number)
+            await turns[number].wait()
+            time.sleep(0.003)  # noqa: ASYNC251  what such a turn does
+            context.respond(number)
+            turns[number + 1].set()
+
+    calls = [a.ask(b.spawn(f"busy {number}", answer), number) for number in range(8)]
+    await until(lambda: len(arrived) == 8)
+    before = b.remote.statistics.frames_sent
+    turns[0].set()
+
+    assert [await call.answer() for call in calls] == list(range(8))
+    assert b.remote.statistics.frames_sent - before > 2
+
+
+async def rounds(count: int) -> None:
+    """Wait for some rounds of the event loop."""
+    for _ in range(count):
+        await asyncio.sleep(0)

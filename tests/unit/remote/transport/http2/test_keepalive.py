@@ -1,0 +1,94 @@
+"""When a silent peer is asked for a sign of life, and when it is given up; and how many refusals are logged."""
+
+from __future__ import annotations
+
+import socket
+
+import pytest
+import structlog
+
+from dbgrains.config import LeaseConfig, RemoteConfig
+from dbgrains.logger import get_logger
+from dbgrains.remote.authorization import REJECTIONS_LOGGED_MAX, RejectionLog
+from dbgrains.remote.transport.http2.keepalive import Keepalive, KeepaliveStep, acknowledges
+from tests.support.waiting import until
+
+LETTERS = {KeepaliveStep.WAIT: ".", KeepaliveStep.PING: "p", KeepaliveStep.DISCONNECT: "x"}
+
+
+def steps(keepalive: Keepalive, signs: str, *, is_host_there: bool = False) -> str:
+    """What is done after each tick: `.` nothing, `p` a ping, `x` giving up. In `signs`, `!` is a sign of life."""
+    return "".join(LETTERS[keepalive.tick(sign == "!", lambda silent_s: is_host_there)] for sign in signs)
+
+
+@pytest.mark.parametrize(
+    ("signs", "expected"),
+    [("        ", "...p...x"), ("!!!!!!!!", "........"), ("    !   ", "...p...."), ("  !    !   ", "......p....")],
+)
+def test_a_silent_peer_is_asked_once_and_then_given_up(signs: str, expected: str):
+    assert steps(Keepalive(1.5, 1.5, 4.5), signs) == expected
+
+
+@pytest.mark.parametrize("now", [2.9, 2.999, 3.0, 3.1])
+def test_early_and_late_timers_share_the_next_tick(now: float):
+    assert Keepalive(1.5, 1.5, 4.5).next_tick_at(now) == 3.375
+
+
+@pytest.mark.parametrize(
+    ("standstill_s", "expected"),
+    [(4.5, "...p...p...x"), (3.0, "...p...x"), (3.2, "...p...px"), (0.1, "...p...x")],
+)
+def test_a_process_that_stands_still_on_a_host_that_answers_is_waited_for_as_long_as_is_set(
+    standstill_s: float, expected: str
+):
+    assert steps(Keepalive(1.5, 1.5, standstill_s), " " * len(expected), is_host_there=True) == expected
+
+
+@pytest.mark.parametrize(
+    ("settings", "lease", "expected_s"),
+    [
+        (RemoteConfig(), LeaseConfig.fast(), 3.0),
+        (RemoteConfig(), LeaseConfig(), 4.5),
+        (RemoteConfig(), LeaseConfig.failover(), 4.5),
+        (RemoteConfig(keepalive_timeout_s=10.0), LeaseConfig(), 5.0),
+        (RemoteConfig(standstill_timeout_s=20.0), LeaseConfig.fast(), 20.0),
+    ],
+)
+def test_a_process_that_stands_still_is_waited_for_no_longer_than_its_lease_lasts(
+    settings: RemoteConfig, lease: LeaseConfig, expected_s: float
+):
+    assert settings.for_lease(lease.ttl_s).standstill_s == expected_s
+
+
+async def test_a_system_acknowledges_what_its_process_does_not_read():
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as connected:
+        connected.sendall(b"read by nobody")
+
+        await until(lambda: not acknowledges(connected, silent_s=0.2))
+
+        assert acknowledges(connected, silent_s=60.0)
+    assert not acknowledges(connected, silent_s=60.0)
+
+
+@pytest.mark.parametrize(("interval_s", "timeout_s"), [(1.5, 1.5), (0.2, 0.2), (60.0, 20.0), (1.5, 20.0), (10.0, 0.1)])
+def test_a_vanished_peer_is_given_up_after_both_times_and_no_earlier_than_the_timeout_allows(
+    interval_s: float, timeout_s: float
+):
+    keepalive = Keepalive(interval_s, timeout_s, 1.0)
+
+    done = steps(keepalive, " " * 1_000)
+    asked_s, given_up_s = (keepalive.tick_s * (done.index(step) + 1) for step in "px")
+
+    assert asked_s == pytest.approx(interval_s)
+    assert timeout_s <= given_up_s - asked_s < timeout_s + keepalive.tick_s + 1e-9
+
+
+async def test_a_thousand_refusals_make_ten_lines():
+    refusals = RejectionLog(get_logger("test"))
+
+    with structlog.testing.capture_logs() as logs:
+        for number in range(1_000):
+            refusals.add("peer not accepted", f"peer {number}", "why")
+
+    assert REJECTIONS_LOGGED_MAX <= len(logs) <= 2 * REJECTIONS_LOGGED_MAX  # a new second may have begun
+    assert logs[0] == {"event": "peer not accepted", "log_level": "warning", "peer": "peer 0", "reason": "why"}

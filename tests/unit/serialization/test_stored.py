@@ -1,0 +1,279 @@
+"""State that released versions accept, state across class changes, and the snapshots of transactions."""
+
+import collections
+import dataclasses
+import datetime
+import uuid
+from collections.abc import Iterable
+from decimal import Decimal
+from pathlib import Path
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
+
+import msgspec
+import pydantic
+import pytest
+from pydantic import BaseModel, Field, PositiveInt, create_model
+from structlog.testing import capture_logs
+from typing_extensions import TypedDict
+
+from dbgrains import Cluster, Grain, GrainError, State, transaction
+from dbgrains.errors import StorageCorruptError
+from dbgrains.remote.serializer import Serializers
+from dbgrains.serialization.codec import AnnotationCodec
+from dbgrains.state.encoding.codec import StateCodec
+from tests.support import sample_values as zoo
+from tests.support.serialization import reset_warnings
+
+T = TypeVar("T")
+
+
+@dataclasses.dataclass
+class Box(Generic[T]):
+    content: T
+    count: PositiveInt = 1
+
+
+class Stock(TypedDict):
+    count: PositiveInt
+
+
+class Loose(BaseModel, extra="allow"):
+    data: Any = None
+
+
+class Contact(BaseModel):
+    phone: str | None = None
+    nick: str = Field("", min_length=3)
+    price: Decimal = Field(Decimal(0), gt=0)
+    sizes: tuple[int, ...] = Field((), min_length=1)
+    tags: list[str] = []
+
+    @pydantic.field_validator("phone")
+    @classmethod
+    def strip(cls, phone):
+        return phone.strip()
+
+
+class StrictContact(Contact, extra="forbid"):
+    pass
+
+
+def state(annotation):
+    return StateCodec("state", annotation)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "warning"),
+    [
+        (Box[PositiveInt], Box(0), "constraint"),
+        (Stock, {"count": 0}, "constraint"),
+        (Loose, Loose(data=(1, 2)), "does not round-trip"),
+        (Loose, Loose(due=datetime.date(2026, 1, 2)), "does not round-trip"),
+        (collections.deque, collections.deque([(1, 2)]), "does not round-trip"),
+    ],
+)
+def test_a_doubtful_value_that_released_versions_save_is_saved_with_one_warning(annotation, value, warning):
+    reset_warnings()
+    with capture_logs() as logs:
+        state(annotation).encode(value)
+        state(annotation).encode(value)
+
+    assert [warning in one["event"] for one in logs] == [True]
+
+
+def test_the_own_constraints_of_a_generic_class_are_enforced():
+    with pytest.raises(ValueError, match=r"greater than 0 - at `\$.count`"):
+        AnnotationCodec(Box[PositiveInt]).encode(Box(1, count=0))
+
+
+def test_a_default_that_was_filled_in_at_load_is_stored_with_the_next_save():
+    def line(default):
+        return list[dataclasses.make_dataclass("Line", [("sku", str), ("count", int, default)])]
+
+    loaded = state(line(1)).decode(msgspec.msgpack.encode([{"sku": "tea"}]))
+
+    assert state(line(2)).decode(state(line(1)).encode(loaded))[0].count == 1
+
+
+def test_a_new_field_of_a_pydantic_dataclass_gets_its_default():
+    @pydantic.dataclasses.dataclass
+    class Profile:
+        tags: list[str] = Field(default_factory=list)
+
+    assert state(Profile).decode(msgspec.msgpack.encode({})).tags == []
+
+
+@pytest.mark.parametrize("cls", [Contact, StrictContact])
+def test_a_model_with_invalid_defaults_and_a_mutated_default_is_stored_sent_and_restored(cls):
+    contact, codec, call = cls(), state(cls), AnnotationCodec(cls)
+    contact.tags.append("new")
+
+    copies = [codec.decode(encode(contact)) for encode in (codec.encode, codec.encode_unchecked)]
+
+    assert [dict(one) for one in (*copies, call.decode(call.pack(contact)))] == [dict(contact)] * 3
+
+
+class Profile(Grain):
+    contact = State(Contact, default_factory=Contact)
+
+    async def rename(self, nick: str, phone: str | None) -> None:
+        self.contact.value.nick = nick
+        await self.contact.save()
+        self.contact.value.phone = phone
+
+    @transaction
+    async def fail(self) -> None:
+        self.contact.value.nick = "failed"
+        raise GrainError("no")
+
+    async def nick(self) -> str:
+        return self.contact.value.nick
+
+
+@pytest.mark.parametrize("unsaved_phone", ["1", None], ids=["valid", "validator raises AttributeError"])
+async def test_a_failed_transaction_rolls_back_a_model_with_invalid_defaults(unsaved_phone):
+    async with Cluster("profiles", kinds=[Profile]) as cluster:
+        profile = cluster.grain(Profile, "a")
+        await profile.rename("ada", unsaved_phone)
+
+        with pytest.raises(GrainError, match="no"):
+            await profile.fail()
+
+        assert await profile.nick() == "ada"
+
+
+class AliasedAccount(BaseModel, extra="forbid"):
+    cents: int = Field(0, validation_alias=pydantic.AliasChoices("cents", "balance"))
+
+
+class MigratedAccount(BaseModel, extra="forbid"):
+    cents: int = Field(0, le=1000)
+
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def rename(cls, data):
+        return {"cents" if key == "balance" else key: value for key, value in data.items()}
+
+
+@pytest.mark.parametrize("cls", [AliasedAccount, MigratedAccount])
+def test_a_strict_model_drops_only_the_stored_keys_that_it_does_not_read(cls):
+    assert state(cls).decode(msgspec.msgpack.encode({"balance": 500, "removed": 1})).cents == 500
+
+
+@pytest.mark.parametrize("others", [{}, {"removed": 1}])
+def test_a_stored_value_that_is_invalid_after_its_migration_is_not_replaced_by_the_default(others):
+    with pytest.raises(StorageCorruptError, match="less than or equal to 1000"):
+        state(MigratedAccount).decode(msgspec.msgpack.encode({"balance": 5000} | others))
+
+
+TOKYO_NOON = datetime.datetime.fromisoformat("2026-01-02T12:00:00+09:00")
+
+
+class EventDict(TypedDict):
+    at: datetime.datetime
+
+
+@pydantic.with_config(pydantic.ConfigDict(extra="allow"))
+class OpenEventDict(TypedDict):
+    at: datetime.datetime
+
+
+@pytest.mark.parametrize(("annotation", "extra"), [(OpenEventDict, "ignore"), (EventDict, "allow")])
+def test_a_typed_dict_keeps_the_extra_keys_that_it_allows(annotation, extra):
+    cls = create_model("Log", __config__={"extra": extra}, event=(annotation, ...))
+    event = {"at": TOKYO_NOON, "note": 1}
+
+    assert state(cls).decode(state(cls).encode(cls(event=event))).event == event
+
+
+@dataclasses.dataclass
+class Event:
+    at: datetime.datetime
+
+
+class EventTuple(NamedTuple):
+    at: datetime.datetime
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Event, {"at": TOKYO_NOON}),
+        (Event, dataclasses.make_dataclass("Other", [("at", datetime.datetime)])(TOKYO_NOON)),
+        (Event, create_model("Other", at=(datetime.datetime, ...))(at=TOKYO_NOON)),
+        (EventTuple, (TOKYO_NOON,)),
+    ],
+)
+@pytest.mark.parametrize("options", [{"is_stored": True}, {"hides": True}])
+def test_a_substitute_for_the_annotated_class_keeps_its_utc_offset(annotation, value, options):
+    codec = AnnotationCodec(annotation, **options)
+
+    assert codec.decode(codec.pack(value)).at.isoformat() == TOKYO_NOON.isoformat()
+
+
+def test_a_state_may_be_annotated_as_an_iterable():
+    codec = state(Iterable[Event])
+
+    assert codec.decode(codec.encode([Event(TOKYO_NOON)])) == [Event(TOKYO_NOON)]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (uuid.UUID | str, uuid.UUID(int=1)),
+        (Decimal | str, Decimal(1)),
+        (datetime.datetime | str, TOKYO_NOON),
+        (datetime.date | str, TOKYO_NOON.date()),
+        (Path | str, Path("a")),
+        (datetime.datetime | datetime.date, TOKYO_NOON.date()),
+    ],
+)
+def test_a_union_in_a_model_message_keeps_its_member(annotation, value):
+    message, serializers = create_model("Message", item=(annotation, ...))(item=value), Serializers()
+    serializers.register(type(message))
+
+    wire, payload = serializers.encode(message)
+
+    assert (
+        serializers.decoder(wire)(payload) == serializers.decoder(wire)(message.model_dump_json().encode()) == message
+    )
+
+
+def test_strict_models_in_a_union_load_after_a_rollback_and_keep_the_new_field():
+    def basket(**new):
+        strict = {"extra": "forbid"}
+        tea = create_model("Tea", __config__=strict, kind=(Literal["tea"], "tea"))
+        cup = create_model("Cup", __config__=strict, kind=(Literal["cup"], "cup"), size=(int, 0), **new)
+        return create_model("Basket", item=(Annotated[tea | cup, Field(discriminator="kind")], ...))
+
+    old, new = basket(), basket(color=(str, ""))
+    stored = state(new).encode(new(item={"kind": "cup", "size": 3, "color": "red"}))
+
+    loaded = state(old).decode(stored)
+    saved = state(old).with_unknown_fields(state(old).encode(loaded), stored)
+
+    assert loaded.item.size == 3
+    assert state(new).decode(saved).item.color == "red"
+
+
+@pytest.mark.parametrize(
+    ("value", "field", "new"),
+    [
+        (zoo.Insured(ssn="123-45", age=40), "age", 41),
+        (zoo.Patient(ssn="123-45", pin="77"), "pin", pydantic.SecretStr("78")),
+        (zoo.Card(number="4111 1234", tags="a"), "number", "42221234"),
+        (zoo.Comment("a"), "full_text", "&"),
+    ],
+)
+def test_a_snapshot_is_silent_and_changes_only_with_a_mutation(value, field, new):
+    codec = state(type(value))
+    reset_warnings()
+
+    with capture_logs() as logs:
+        before, again = codec.encode_unchecked(value), codec.encode_unchecked(value)
+        restored = codec.decode(before) == value
+        after = codec.encode_unchecked(zoo.changed(value, **{field: new}))
+
+    assert before == again != after
+    assert restored
+    assert logs == []

@@ -1,0 +1,95 @@
+"""The metrics, traces and request context of workflow runs."""
+
+import pytest
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.sdk.trace.sampling import ParentBasedTraceIdRatio
+
+from dbgrains import Cluster, Grain, workflow
+from dbgrains.telemetry.metrics import read
+from dbgrains.telemetry.request_context import RequestContext, current_request, request_values
+from dbgrains.telemetry.tracing import Tracing
+from dbgrains.workflows import hosting
+from tests.support.orders_workflow import Order, run_in
+from tests.support.waiting import until
+
+
+def traced(ratio=1.0, **options):
+    provider, exporter = TracerProvider(ParentBasedTraceIdRatio(ratio)), InMemorySpanExporter()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    return Cluster("shop", kinds=[Order], extensions=[Tracing(provider, **options)]), exporter.get_finished_spans
+
+
+def traces(spans, name):
+    return {span.context.trace_id for span in spans() if span.name == name}
+
+
+async def test_a_run_stays_in_one_trace_after_a_replay(monkeypatch):
+    monkeypatch.setattr(hosting, "IDLE_S", 0.2)
+    cluster, spans = traced()
+    async with cluster:
+        run = await run_in(cluster, "waiting")
+        await until(lambda: not cluster._hosted_kinds["order.fulfil"].active, 60)
+        await run.signal("approval", "ada")
+        await run.result()
+
+    (trace,) = traces(spans, "order.fulfil/start")
+    for name in ("order/reserve", "order.pack/start", "order.fulfil/ship"):
+        assert traces(spans, name) == {trace}
+    assert [span.name for span in spans()].count("order.fulfil/call") == 1
+
+
+async def test_a_run_is_sampled_as_a_whole():
+    cluster, spans = traced(0.5)
+    async with cluster:
+        for _ in range(30):
+            await run_in(cluster, "blocked")
+
+    assert traces(spans, "order/reserve") == traces(spans, "order.fulfil/start")
+
+
+@pytest.mark.parametrize("identities", [True, False])
+async def test_a_failed_attempt_has_a_failed_span(identities):
+    cluster, spans = traced(identities=identities)
+    async with cluster:
+        await run_in(cluster, "failed", "lovelace")
+
+    assert [span.status.is_ok for span in spans() if span.name == "order.fulfil/charge"] == [False]
+    assert any("lovelace" in span.to_json() for span in spans()) == identities
+
+
+def tenant() -> str:
+    return current_request().values["tenant"]
+
+
+class Report(Grain):
+    async def tenant(self) -> str:
+        return tenant()
+
+    @workflow
+    async def build(self) -> list[str]:
+        return [await workflow.step("tenant", tenant), await self.tenant()]
+
+
+async def test_steps_get_the_request_context_of_the_start():
+    async with Cluster("shop", kinds=[Report], extensions=[RequestContext()]) as cluster:
+        with request_values(tenant="acme"):
+            run = await cluster.grain(Report, "1").build.start()
+
+        assert await run.result() == ["acme", "acme"]
+
+
+async def test_metrics_count_runs_and_attempts():
+    def values(name):
+        samples = [one for metric, found in read(cluster) if metric.name == name for one in found]
+        return {" ".join(labels.values()): value for labels, value in samples if value}
+
+    async with Cluster("shop", kinds=[Order]) as cluster:
+        await run_in(cluster, "blocked")
+        await run_in(cluster, "failed")
+        await until(lambda: bool(values("dbgrains_workflow_runs")))
+
+        assert values("dbgrains_workflow_runs") == {"order.fulfil blocked": 1, "order.fulfil declined": 1}
+        assert values("dbgrains_workflow_runs_ended") == {"order.fulfil failed": 1}
+        assert values("dbgrains_workflow_attempts") == {"order.fulfil done": 2, "order.fulfil failed": 1}
