@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from tests.fuzz.targets import TARGETS, TOKENS, Target
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 
 def mutated(sample, random):
@@ -35,7 +35,7 @@ def test_samples_are_valid(name):
     assert all(map(TARGETS[name].accepts, TARGETS[name].samples))
 
 
-@pytest.mark.parametrize("fixed_seed", daily(range(4)))
+@pytest.mark.parametrize("fixed_seed", thorough_after_first(range(4)))
 @pytest.mark.parametrize("name", TARGETS)
 def test_damaged_input_gives_a_result_or_a_documented_error(name, fixed_seed):
     assert findings(TARGETS[name], fixed_seed) == {}

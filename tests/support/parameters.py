@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 
-def daily(values: Iterable[Any], count: int = 1) -> list[Any]:
+def thorough_after_first(values: Iterable[Any], count: int = 1) -> list[Any]:
     """The values for `parametrize`: the first ones run in `make test`, the others in `make test-all` only.
 
     A tuple has the values of several parameters.

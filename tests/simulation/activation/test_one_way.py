@@ -14,7 +14,7 @@ from dbgrains.errors import ActivationFailedError, CallCycleError, QueueTimeoutE
 from dbgrains.telemetry.request_context import RequestContext, request_values
 from dbgrains.telemetry.tracing import Tracing
 from dbgrains.testing.simulation.simulation import Simulation, Stage
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 
 def sent_while_members_leave(seed, *, count, each_s, all_leave):
@@ -46,7 +46,7 @@ def sent_while_members_leave(seed, *, count, each_s, all_leave):
     return sent
 
 
-@pytest.mark.parametrize("each_s", daily([0.4, 5.0, 8.0]))
+@pytest.mark.parametrize("each_s", thorough_after_first([0.4, 5.0, 8.0]))
 def test_a_member_that_leaves_beside_one_that_stays_begins_no_call_that_it_would_have_to_cancel(seed, each_s):
     assert sent_while_members_leave(seed, count=4, each_s=each_s, all_leave=False) == [0, 1, 2, 3]
 
@@ -328,8 +328,8 @@ def test_a_call_that_was_sent_again_and_accepted_runs_behind_many_other_keys_whe
     assert sent == list(range(31))
 
 
-@pytest.mark.parametrize("failure", daily([OSError, StorageUnavailableError]))
-@pytest.mark.parametrize("members", daily(["a", "abc"]))
+@pytest.mark.parametrize("failure", thorough_after_first([OSError, StorageUnavailableError]))
+@pytest.mark.parametrize("members", thorough_after_first(["a", "abc"]))
 def test_calls_without_a_caller_outlast_starts_that_fail_and_other_calls_get_the_error(seed, members, failure):
     sent, starts = [], []
 
@@ -450,7 +450,7 @@ def test_a_start_has_the_time_of_a_call_behind_stored_calls():
     assert len(loads) == 1
 
 
-@pytest.mark.parametrize("run", daily(range(6)))
+@pytest.mark.parametrize("run", thorough_after_first(range(6)))
 def test_a_cycle_is_found_behind_stored_calls_when_another_member_has_begun_the_start(run):
     kept = []
 

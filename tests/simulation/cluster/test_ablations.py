@@ -12,7 +12,7 @@ from tests.simulation.membership.test_random_faults import with_the_list_in_redi
 from tests.simulation.support import ablations, scenarios
 from tests.simulation.support.ablations import Ablation, without
 from tests.simulation.support.scenarios import Play, play
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 SEEDS = range(3)
 
@@ -36,7 +36,7 @@ STUCK = "y was interrupted"
 DEFENCES = [
     Defence("soft fence", ablations.no_soft_fence, scenarios.member_cut_off, I1),
     Defence("effect gate", ablations.no_effect_gate, scenarios.turn_that_outlives_the_lease, I3),
-    Defence("second look at the gate", ablations.no_second_look, scenarios.call_that_waits_for_longer_than_the_lease, I3),
+    Defence("second gate check", ablations.no_second_look, scenarios.call_that_waits_for_longer_than_the_lease, I3),
     Defence("continuity by history id", ablations.no_history_id, scenarios.promotion_that_lost_the_grant, I1),
     Defence("continuity by gap", ablations.no_gap_guard, scenarios.clock_step_near_the_end_of_a_lease, I1),
     Defence("R7 gap below margin", ablations.gap_above_margin, scenarios.clock_step_near_the_end_of_a_lease, I1),
@@ -55,7 +55,7 @@ DEFENCES = [
 NAMES = [defence.name for defence in DEFENCES]
 
 
-@pytest.mark.parametrize("defence", daily(DEFENCES, 4), ids=NAMES)
+@pytest.mark.parametrize("defence", thorough_after_first(DEFENCES, 4), ids=NAMES)
 def test_nothing_happens_where_the_defence_is(defence: Defence):
     for seed in SEEDS:
         violations = play(defence.scene, seed, rate=defence.rate)
@@ -63,7 +63,7 @@ def test_nothing_happens_where_the_defence_is(defence: Defence):
         assert violations == [], f"seed {seed}"
 
 
-@pytest.mark.parametrize("defence", daily(DEFENCES, 4), ids=NAMES)
+@pytest.mark.parametrize("defence", thorough_after_first(DEFENCES, 4), ids=NAMES)
 def test_without_the_defence_the_wrong_thing_happens_and_is_noticed(defence: Defence):
     found = []
     with without(defence.ablation):

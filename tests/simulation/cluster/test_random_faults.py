@@ -11,7 +11,7 @@ from dbgrains.testing.simulation.faults import ALL_FAULTS
 from dbgrains.testing.simulation.storm import Storm
 from tests.simulation.support.campaign import answered_in
 from tests.simulation.support.workload import STORM
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 SEEDS = range(int(os.environ.get("DBGRAINS_STORM_SEEDS", "200")))
 BLOCK = 25
@@ -25,7 +25,9 @@ def storm_of(seed: int) -> Storm:
     return replace(STORM, faults=tuple(fault for fault in ALL_FAULTS if fault not in without))
 
 
-@pytest.mark.parametrize("first", daily(SEEDS[::BLOCK]), ids=lambda first: f"seeds {first} to {first + BLOCK - 1}")
+@pytest.mark.parametrize(
+    "first", thorough_after_first(SEEDS[::BLOCK]), ids=lambda first: f"seeds {first} to {first + BLOCK - 1}"
+)
 def test_nothing_is_broken_in_a_storm_and_everything_answers_after_it(first: int):
     answered = answered_in(storm_of, SEEDS[first : first + BLOCK])
 

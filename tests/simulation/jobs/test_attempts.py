@@ -9,7 +9,7 @@ import pytest
 
 from dbgrains import Grain, NoMemberForKindError, State, transaction
 from tests.simulation.jobs.test_steps import entries, simulate
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 SOON = timedelta(seconds=3)
 
@@ -65,7 +65,7 @@ async def outlast_lease(sim):
     sim.owner("ada", "worker").pause(6)
 
 
-@pytest.mark.parametrize(("fault", "members"), daily([(crash, 1), (crash, 3), (outlast_lease, 3)]))
+@pytest.mark.parametrize(("fault", "members"), thorough_after_first([(crash, 1), (crash, 3), (outlast_lease, 3)]))
 @pytest.mark.parametrize(("attempts", "runs"), [(1, 3), (4, 4)])
 def test_a_job_fails_after_its_lost_attempts_and_the_job_behind_it_does_not(fault, members, attempts, runs):
     async def story(sim, client):
@@ -145,7 +145,7 @@ def test_crashes_do_not_add_up_while_steps_finish():
 
 @pytest.mark.parametrize("method", ["credit", "credit_in_step"])
 @pytest.mark.parametrize("timeout", [None, timedelta(seconds=0.2)])
-@pytest.mark.parametrize("outage_s", daily([0.1, 10]))
+@pytest.mark.parametrize("outage_s", thorough_after_first([0.1, 10]))
 def test_a_commit_without_a_reply_does_not_run_the_failure_handler(method, timeout, outage_s):
     async def story(sim, client):
         run, link = client.process.run, sim.members[0].link

@@ -16,7 +16,7 @@ from dbgrains.state.transaction import transaction
 from dbgrains.state.value import State
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.simulation.support.random_faults import strike
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 ACCOUNTS, AT_FIRST = 8, 1000
 
@@ -43,7 +43,7 @@ class Account(Grain):
         return self.balance.value
 
 
-@pytest.mark.parametrize("seed", daily(range(6)))
+@pytest.mark.parametrize("seed", thorough_after_first(range(6)))
 @pytest.mark.parametrize("shards", [1, 3])
 def test_no_money_is_made_or_lost_while_members_and_the_database_fail(seed: int, shards: int):
     """Also when the database loses its last seconds: it loses both ends of a payment, or none."""

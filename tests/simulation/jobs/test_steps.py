@@ -13,7 +13,7 @@ from dbgrains.management.client.reminders import describe_waiting_jobs, read_rem
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.multiprocess.jobs.job_orders import Customers, Order, Shop
 from tests.simulation.support.random_faults import strike
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 
 def simulate(story, kinds, *, seed=1, shards=1, members=3, **options):
@@ -31,7 +31,7 @@ def entries(sim: Simulation):
     return sim.primary.reminders("simulated").entries
 
 
-@pytest.mark.parametrize("seed", daily(range(4)))
+@pytest.mark.parametrize("seed", thorough_after_first(range(4)))
 def test_no_signal_is_lost_and_no_step_applied_twice_under_random_faults(seed):
     async def story(sim, client):
         draw, customers = sim.random("faults"), Customers(client.cluster, 24)

@@ -11,7 +11,7 @@ from dbgrains.testing.simulation.ordered_membership import OrderedRegistry
 from dbgrains.testing.simulation.simulation import Simulation
 from dbgrains.testing.simulation.storm import quiet
 from tests.simulation.lookups.test_unordered_member_changes import KIND, stage_of
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 
 async def receive(context):
@@ -25,7 +25,7 @@ async def receive(context):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seed", daily([1, 12, 18, 27], 2))
+@pytest.mark.parametrize("seed", thorough_after_first([1, 12, 18, 27], 2))
 def test_a_late_piece_does_not_bring_back_a_grain_that_has_started_elsewhere(seed):
     kind = ClusterKind(KIND, Props.from_function(receive), member_strategy=LocalAffinityStrategy())
     sim = Simulation(replace(stage_of(PartitionIdentityLookup, OrderedRegistry), kinds=lambda _: [kind]), seed=seed)

@@ -21,7 +21,7 @@ from tests.simulation.lookups.lease_model import (
 from tests.simulation.lookups.model_check import BACK, LATE, RUNNING, STARTS, TAKEN_OVER, THREE, walk
 from tests.simulation.support import ablations
 from tests.simulation.support.ablations import Ablation, without
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 from tests.support.progress import say
 
 
@@ -55,7 +55,7 @@ RULES = [
 ]
 
 
-@pytest.mark.parametrize("rule", daily(RULES, 3), ids=[rule.name for rule in RULES])
+@pytest.mark.parametrize("rule", thorough_after_first(RULES, 3), ids=[rule.name for rule in RULES])
 def test_without_the_rule_a_second_activation_is_found(rule: Rule):
     with without(rule.ablation):
         seen = walk(rule.start, events_max=rule.events_max, faults=rule.faults)
@@ -68,7 +68,7 @@ def test_without_the_rule_a_second_activation_is_found(rule: Rule):
 
 @pytest.mark.parametrize(
     ("start", "events_max", "faults"),
-    daily(
+    thorough_after_first(
         [
             (RUNNING, 3, []),
             (RUNNING, 4, []),

@@ -27,7 +27,7 @@ from dbgrains.testing.simulation.database import SimulatedDatabase
 from dbgrains.testing.simulation.simulation import SimulatedClient, SimulatedMember, Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
 from tests.simulation.support.scenarios import LEASE
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 KIND = "basket"
 BASKETS = [f"b{number}" for number in range(4)]
@@ -83,8 +83,8 @@ def without_its_data(database: SimulatedDatabase) -> None:
     database.flush()
 
 
-@pytest.mark.parametrize("comes_back", daily([with_its_data, without_its_data]))
-@pytest.mark.parametrize("seed", daily(range(5)))
+@pytest.mark.parametrize("comes_back", thorough_after_first([with_its_data, without_its_data]))
+@pytest.mark.parametrize("seed", thorough_after_first(range(5)))
 def test_an_outage_that_outlasts_the_leases_costs_one_quarantine(
     comes_back: Callable[[SimulatedDatabase], None], seed: int
 ):
@@ -150,8 +150,8 @@ class Ended:
     answer: object
 
 
-@pytest.mark.parametrize("members", daily([1, 3]))
-@pytest.mark.parametrize("seed", daily(range(3)))
+@pytest.mark.parametrize("members", thorough_after_first([1, 3]))
+@pytest.mark.parametrize("seed", thorough_after_first(range(3)))
 def test_calls_that_cannot_start_while_the_database_is_away_fail_soon(members: int, seed: int):
     """
     Goal: whoever calls, and whatever is called, learns within two seconds that the call has not started.
@@ -209,7 +209,7 @@ def test_calls_that_cannot_start_while_the_database_is_away_fail_soon(members: i
     assert wrong == []
 
 
-@pytest.mark.parametrize("seed", daily(range(5)))
+@pytest.mark.parametrize("seed", thorough_after_first(range(5)))
 def test_a_process_that_alone_has_lost_the_database_calls_its_grains_where_they_are_now(seed: int):
     """
     Goal: such a process serves requests from outside as well as any other, so it may stay ready.

@@ -26,7 +26,7 @@ from tests.simulation.lookups.scenarios import (
     newcomer_whom_one_member_never_reaches,
 )
 from tests.simulation.support.lookup_members import LEASE, LOOKUPS, World
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 SEEDS = range(int(os.environ.get("DBGRAINS_STORM_SEEDS", "200")))
 BLOCK = 25
@@ -48,7 +48,9 @@ def storm(seed: int, *, ordered: bool = True) -> Storm:
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("first", daily(SEEDS[::BLOCK]), ids=lambda first: f"seeds {first} to {first + BLOCK - 1}")
+@pytest.mark.parametrize(
+    "first", thorough_after_first(SEEDS[::BLOCK]), ids=lambda first: f"seeds {first} to {first + BLOCK - 1}"
+)
 def test_no_identity_runs_twice_in_a_storm_and_all_answer_after_it(first: int):
     """
     Goal: I1 to I3 of `lookup_members` under random faults, and what must be so in peace.
@@ -64,7 +66,7 @@ def test_no_identity_runs_twice_in_a_storm_and_all_answer_after_it(first: int):
     assert answered > 20 * len(SEEDS[first : first + BLOCK])
 
 
-@pytest.mark.parametrize("seed", daily(range(30), 10))
+@pytest.mark.parametrize("seed", thorough_after_first(range(30), 10))
 def test_without_an_order_of_lists_there_is_one_of_each_again_in_peace(seed: int):
     run = storm(seed, ordered=False)
 
@@ -84,7 +86,9 @@ Scene = Callable[[int, Callable[[], IdentityLookup]], Coroutine[Any, Any, World]
 
 @pytest.mark.parametrize(
     "scene",
-    daily([changes_while_many_start, guest_whom_one_member_never_saw, newcomer_whom_one_member_never_reaches]),
+    thorough_after_first(
+        [changes_while_many_start, guest_whom_one_member_never_saw, newcomer_whom_one_member_never_reaches]
+    ),
 )
 @pytest.mark.parametrize("lookup", LOOKUPS)
 def test_no_identity_runs_twice_or_waits_in_the_scenes_that_storms_seldom_hit(lookup: str, scene: Scene):
@@ -101,7 +105,7 @@ def _accept_gaps(
 
 @pytest.mark.parametrize(
     ("where", "name", "instead", "scene"),
-    daily(
+    thorough_after_first(
         [
             (Handover, "is_current", lambda *_: True, changes_while_many_start),
             (exchange, "receive_chunk", _accept_gaps, guest_whom_one_member_never_saw),

@@ -38,7 +38,7 @@ from dbgrains.wire.lookup_pb2 import Chunk, ChunkReply
 from tests.simulation.backends.discovery.test_ecs import LateEcs, in_a_task  # noqa: F401
 from tests.simulation.backends.discovery.test_seeds import Seeds
 from tests.simulation.support.redis_members import RedisRegistry, SimulatedAccess, open_list
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 SEEDS = range(int(os.environ.get("DBGRAINS_STORM_SEEDS", "200")) // 25)
 FAILED_ONCE = (0, 1, 23, 43, 107)
@@ -151,7 +151,7 @@ def simulation_of(seed: int, monkeypatch: pytest.MonkeyPatch) -> Simulation:
     return sim
 
 
-@pytest.mark.parametrize(("seed", "hiccups"), daily(STORMS))
+@pytest.mark.parametrize(("seed", "hiccups"), thorough_after_first(STORMS))
 def test_no_grain_runs_twice_while_members_join_and_leave_gracefully(monkeypatch, seed: int, hiccups: bool):
     """With `hiccups`, leaving members also pause or lose their connections."""
     sim = simulation_of(seed, monkeypatch)
@@ -266,7 +266,7 @@ async def leave_during_turns(sim: Simulation, member: SimulatedMember, turn_s: f
     return leaving
 
 
-@pytest.mark.parametrize("fault", daily(["reject", "cut"]))
+@pytest.mark.parametrize("fault", thorough_after_first(["reject", "cut"]))
 def test_a_leaving_member_is_waited_for_while_a_third_one_reaches_it(monkeypatch, fault: str):
     async def story(sim: Simulation) -> None:
         _, b, c = [await sim.add_member(name) for name in "abc"]

@@ -14,7 +14,7 @@ from dbgrains.config import ClusterConfig
 from dbgrains.membership.protocol import GossipRequest
 from dbgrains.model.topology import by_age
 from tests.simulation.support.simulated_members import SimulatedMembers
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 KILLED_S = 3.0
 """What `for_lan` promises for a killed member."""
@@ -25,7 +25,7 @@ FROZEN_S = 6.0
 UNREACHED_S = 15.0
 """And for one that speaks, and that no other member can connect to."""
 
-SEEDS = daily(range(3))
+SEEDS = thorough_after_first(range(3))
 
 
 def settled(size: int, seed: int, **options) -> SimulatedMembers:
@@ -159,7 +159,7 @@ def test_a_member_that_no_other_one_can_connect_to_is_blocked_with_its_address_a
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("size", daily([3, 10]))
+@pytest.mark.parametrize("size", thorough_after_first([3, 10]))
 def test_a_member_that_most_can_connect_to_stays(size, seed):
     world = settled(size, seed)
 
@@ -243,7 +243,7 @@ def test_two_members_that_cannot_talk_to_each_other_are_kept_by_the_others(seed,
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("rejects", daily([False, True]), ids=["silent", "refused"])
+@pytest.mark.parametrize("rejects", thorough_after_first([False, True]), ids=["silent", "refused"])
 @pytest.mark.parametrize("sizes", [(1, 2), (2, 3), (1, 9)])
 def test_the_larger_part_of_a_split_cluster_goes_on_and_the_smaller_one_judges_nobody(sizes, rejects, seed):
     world = settled(sum(sizes), seed)
@@ -329,7 +329,7 @@ def test_a_cut_that_heals_in_time_is_forgotten(seed):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seed", daily(range(4)))
+@pytest.mark.parametrize("seed", thorough_after_first(range(4)))
 def test_a_third_of_all_messages_may_be_lost(seed):
     world = settled(10, seed)
 
@@ -525,7 +525,7 @@ def test_a_member_whose_values_do_not_fit_into_one_message_is_gone_at_once_when_
     assert world.run_until(lambda: world.agree(rest), config.gossip.interval_s) is not None
 
 
-@pytest.mark.parametrize("seed", daily(range(4)))
+@pytest.mark.parametrize("seed", thorough_after_first(range(4)))
 def test_whatever_happens_all_agree_once_it_is_over(seed):
     """
     Goal: no member is blocked to which nothing ever happened, and ten rounds after all faults the members agree.

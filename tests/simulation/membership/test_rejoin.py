@@ -15,9 +15,9 @@ from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation
 from dbgrains.testing.simulation.storm import quiet
 from tests.simulation.support.redis_members import RedisRegistry, open_list
 from tests.simulation.support.scenarios import KIND, LEASE, STAGE, Act
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
-SEEDS = daily(range(3))
+SEEDS = thorough_after_first(range(3))
 
 
 async def trio(sim: Simulation) -> list[SimulatedMember]:

@@ -24,7 +24,7 @@ from dbgrains.asgi import http_status
 from dbgrains.errors import ActorFailedError, NotHereError, Outcome, StorageUnavailableError
 from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER
 from dbgrains.testing.simulation.simulation import Simulation, Stage
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 
 class Account(Grain):
@@ -276,7 +276,7 @@ def test_a_stream_works_in_a_kind_with_a_turn_timeout(seed):
     as_client(seed, program, desk=Desk.kind(turn_timeout_s=5))
 
 
-@pytest.mark.parametrize("offset", daily(range(7)))
+@pytest.mark.parametrize("offset", thorough_after_first(range(7)))
 def test_relayed_calls_keep_their_order_while_the_relay_connects_again(seed, offset):
     async def program(shop, simulation):
         desk = shop.grain(Desk, "d", timeout=20)

@@ -8,7 +8,7 @@ from dbgrains import CallCycleError, ConsistentHashIdentityLookup, Grain, LeaseC
 from dbgrains.config import ClusterConfig
 from dbgrains.testing.simulation.network import ALL_PROCESSES
 from dbgrains.testing.simulation.simulation import OrderedRegistry, Simulation, Stage
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 
 def told_while_a_member_leaves(seed, *, asks):
@@ -117,9 +117,9 @@ def test_a_call_that_is_awaited_is_not_overtaken_on_its_way_to_a_leaving_member(
     assert got == [0, 1, 2]
 
 
-@pytest.mark.parametrize("way", daily(["to the member", "from the member", "both"]))
-@pytest.mark.parametrize("stop_s", daily([0, 0.3, 2]))
-@pytest.mark.parametrize("is_goodbye_first", daily([False, True]))
+@pytest.mark.parametrize("way", thorough_after_first(["to the member", "from the member", "both"]))
+@pytest.mark.parametrize("stop_s", thorough_after_first([0, 0.3, 2]))
+@pytest.mark.parametrize("is_goodbye_first", thorough_after_first([False, True]))
 def test_calls_keep_their_order_when_the_links_of_a_leaving_member_stall(seed, way, stop_s, is_goodbye_first):
     got = []
 

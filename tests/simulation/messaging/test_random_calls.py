@@ -18,7 +18,7 @@ import pytest
 
 from dbgrains import DbgrainsError, Grain, GrainError, Outcome, StorageUnavailableError, oneway, readonly, reentrant
 from dbgrains.testing.simulation.simulation import Simulation, Stage
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 GRAINS = 4
 CALLS = 120
@@ -222,7 +222,7 @@ SEEDS = (7, 71, 177, *range(40, 70))
 """The first ones have found faults."""
 
 
-@pytest.mark.parametrize("seed", daily(SEEDS, 3))
+@pytest.mark.parametrize("seed", thorough_after_first(SEEDS, 3))
 def test_each_call_ends_in_time_runs_once_and_says_what_has_become_of_it(seed: int):
     book = Book()
 

@@ -8,7 +8,7 @@ import pytest
 
 from dbgrains import ClusterConfig, Grain, MemorySubscriberStore, StorageUnavailableError, Topics
 from dbgrains.testing.simulation.simulation import Simulation, Stage, simulated_config
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 COUNT = 200
 
@@ -53,7 +53,7 @@ def missing_and_counted(end, *, turn_s):
     return len(set(range(COUNT)) - set(got)), counted
 
 
-@pytest.mark.parametrize("first_turn_s", daily([3.9, 3.95, 4.0, 4.1]))
+@pytest.mark.parametrize("first_turn_s", thorough_after_first([3.9, 3.95, 4.0, 4.1]))
 def test_messages_that_a_grain_gives_back_just_before_its_topic_ends_are_not_lost_in_silence(first_turn_s):
     missing, counted = missing_and_counted(lambda _, member: member.leave(), turn_s=lambda n: first_turn_s * (n == 0))
 

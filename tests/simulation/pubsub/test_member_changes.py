@@ -31,7 +31,7 @@ from dbgrains.pubsub.subscription import Guarantee
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
 from dbgrains.testing.virtual_clock import EPOCH_S
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 GUARANTEES: tuple[Guarantee, ...] = ("at_least_once", "at_most_once")
 FAULTS = ("leave", "join", "idle", "kill", "freeze", "cut", "break")
@@ -281,7 +281,7 @@ def _is_in_order(notes: list[tuple[int, int]]) -> bool:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("is_kept", [False, True])
-@pytest.mark.parametrize("seed", daily(range(20), 2))
+@pytest.mark.parametrize("seed", thorough_after_first(range(20), 2))
 def test_topics_lose_and_double_only_what_the_table_of_guarantees_allows(seed: int, is_kept: bool):
     assert History(seed, is_kept=is_kept).broken_promises() == []
 
@@ -378,7 +378,7 @@ def test_a_kept_message_is_not_lost_with_the_member_on_which_its_dead_letter_wai
     assert set(dead) == {"order"}
 
 
-@pytest.mark.parametrize("seed", daily(range(4)))
+@pytest.mark.parametrize("seed", thorough_after_first(range(4)))
 def test_a_message_that_waited_at_a_grain_of_a_frozen_member_does_not_run_after_a_later_one(seed: int):
     begun = list[int]()
 

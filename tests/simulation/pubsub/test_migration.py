@@ -16,7 +16,7 @@ from dbgrains.pubsub.messages import TOPIC_KIND
 from dbgrains.pubsub.subscription import Guarantee
 from dbgrains.pubsub.subscription_client import SubscriptionClient
 from dbgrains.testing.simulation.simulation import Simulation, Stage
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 COUNT = 500
 
@@ -161,7 +161,7 @@ def test_a_backlog_that_is_handled_after_its_topic_has_moved_is_no_loss(seed: in
 
 
 @both_kinds
-@pytest.mark.parametrize("is_together", daily([False, True]))
+@pytest.mark.parametrize("is_together", thorough_after_first([False, True]))
 def test_a_backlog_that_is_lost_in_a_rolling_restart_is_counted_and_logged(
     seed: int, is_together: bool, is_kept: bool, caplog: pytest.LogCaptureFixture
 ):
@@ -179,7 +179,7 @@ def test_a_backlog_that_is_lost_in_a_rolling_restart_is_counted_and_logged(
 
 
 @both_kinds
-@pytest.mark.parametrize("mishap", daily(["raises", "deactivates"]))
+@pytest.mark.parametrize("mishap", thorough_after_first(["raises", "deactivates"]))
 def test_what_a_grain_loses_after_its_topic_has_moved_is_counted(seed: int, mishap: str, is_kept: bool):
     scene = Scene(is_kept=is_kept)
 
@@ -232,9 +232,9 @@ def test_numbers_go_on_without_a_gap_when_the_topic_of_a_subscriber_that_is_behi
     assert scene.user_home.cluster.pubsub.statistics().gaps == 0
 
 
-@pytest.mark.parametrize("seed", daily(range(2)))
-@pytest.mark.parametrize("guarantee", daily(["at_most_once", "at_least_once"]))
-@pytest.mark.parametrize("unsubscribes", daily([False, True]))
+@pytest.mark.parametrize("seed", thorough_after_first(range(2)))
+@pytest.mark.parametrize("guarantee", thorough_after_first(["at_most_once", "at_least_once"]))
+@pytest.mark.parametrize("unsubscribes", thorough_after_first([False, True]))
 def test_a_grain_that_subscribes_in_each_start_gets_the_messages_of_a_topic_that_leaves(
     seed: int, guarantee: Guarantee, unsubscribes: bool
 ):

@@ -17,7 +17,7 @@ from dbgrains.errors import FencedError
 from dbgrains.pubsub.messages import TOPIC_KIND
 from dbgrains.pubsub.subscription import Guarantee
 from dbgrains.testing.simulation.simulation import Simulation, Stage
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 CONFIG = TopicsConfig(subscriber_timeout_s=1.0, deliveries_max=50, retry_min_s=0.01, retry_max_s=0.2)
 GUARANTEES: tuple[Guarantee, ...] = ("at_least_once", "at_most_once")
@@ -42,8 +42,8 @@ async def user_on(sim: Simulation, member: Any, prefix: str) -> ClusterIdentity:
     raise AssertionError(f"{member.name} gets no grains")
 
 
-@pytest.mark.parametrize("is_kept", daily([False, True]))
-@pytest.mark.parametrize("seed", daily(range(20), 3))
+@pytest.mark.parametrize("is_kept", thorough_after_first([False, True]))
+@pytest.mark.parametrize("seed", thorough_after_first(range(20), 3))
 def test_subscribers_get_each_message_in_order_or_its_publisher_is_told(seed: int, is_kept: bool):
     """
     Goal: no fault of the network loses a message in silence, changes the order, or doubles an at-most-once message.

@@ -28,7 +28,7 @@ from dbgrains.pubsub.subscription import TopicSubscription
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
 from tests.simulation.support.scenarios import LEASE
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 TOPICS = 20
 USERS = 50
@@ -50,8 +50,8 @@ class User:
         return None
 
 
-@pytest.mark.parametrize("away_s", daily([0.5 * LEASE.ttl_s, 1.1 * LEASE.ttl_s, 3 * LEASE.ttl_s]))
-@pytest.mark.parametrize("seed", daily(range(3)))
+@pytest.mark.parametrize("away_s", thorough_after_first([0.5 * LEASE.ttl_s, 1.1 * LEASE.ttl_s, 3 * LEASE.ttl_s]))
+@pytest.mark.parametrize("seed", thorough_after_first(range(3)))
 def test_a_member_with_busy_topics_answers_again_soon_after_any_pause_of_the_database(away_s: float, seed: int):
     """
     Goal: topics that cannot deliver don't keep their member from working.
@@ -196,7 +196,7 @@ def test_a_kept_topic_whose_member_is_lost_goes_on_without_a_publish_however_lon
         Simulation(Stage(kinds=lambda _: [Slow], extensions=lambda _: [Topics(store, keep=keep)])).run(story)
 
 
-@pytest.mark.parametrize("topic", daily(["news", "kept"]))
+@pytest.mark.parametrize("topic", thorough_after_first(["news", "kept"]))
 def test_a_dead_letter_waits_for_the_database_whose_outage_has_made_its_subscriber_fail(topic: str):
     store, letters = AwayStore(), list[str]()
 
@@ -226,8 +226,8 @@ def test_a_dead_letter_waits_for_the_database_whose_outage_has_made_its_subscrib
     assert letters == ["order"]
 
 
-@pytest.mark.parametrize("away_s", daily([4, 30]))
-@pytest.mark.parametrize("database", daily(["of the cluster", "of the grain"]))
+@pytest.mark.parametrize("away_s", thorough_after_first([4, 30]))
+@pytest.mark.parametrize("database", thorough_after_first(["of the cluster", "of the grain"]))
 def test_grains_that_cannot_start_while_a_database_is_away_get_their_messages_afterwards(database: str, away_s: int):
     store, got = AwayStore(), {"at_most_once": list[int](), "at_least_once": list[int]()}
 
@@ -330,8 +330,8 @@ def test_grains_whose_starts_wait_for_their_database_in_vain_get_their_messages_
     assert got == {"at_most_once": [0, 1, 2, 3, 4], "at_least_once": [0, 1, 2, 3, 4]}
 
 
-@pytest.mark.parametrize("topic", daily(["news", "kept"]))
-@pytest.mark.parametrize("saver", daily(["the subscriber", "a grain that it calls"]))
+@pytest.mark.parametrize("topic", thorough_after_first(["news", "kept"]))
+@pytest.mark.parametrize("saver", thorough_after_first(["the subscriber", "a grain that it calls"]))
 def test_turns_that_fail_while_a_database_is_away_use_up_no_attempts(topic: str, saver: str):
     store, tried, saved = AwayStore(), list[int](), list[int]()
 

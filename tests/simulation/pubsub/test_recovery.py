@@ -35,7 +35,7 @@ from dbgrains.pubsub.message_log import MemoryMessageLog
 from dbgrains.pubsub.messages import TOPIC_KIND
 from dbgrains.remote.serializer import EncodedMessage
 from dbgrains.testing.simulation.simulation import Simulation, Stage
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 
 @dataclass
@@ -91,7 +91,7 @@ async def dead_letters(process: Any) -> list[TopicDeadLetter]:
     return letters
 
 
-@pytest.mark.parametrize("topic", daily(["kept", "news"]))
+@pytest.mark.parametrize("topic", thorough_after_first(["kept", "news"]))
 def test_a_dead_letter_has_its_message_on_a_member_that_has_only_passed_it_on(topic: str):
     async def story(sim: Simulation, client: Any) -> None:
         letters = await dead_letters(sim.members[0])
@@ -452,7 +452,9 @@ def test_the_log_warns_when_an_actor_is_unsubscribed_with_its_member(caplog: pyt
     assert [one.levelname for one in caplog.records if "subscriber removed" in one.getMessage()] == ["WARNING"]
 
 
-@pytest.mark.parametrize("lease", daily([LeaseConfig(), LeaseConfig.failover()]), ids=["default", "failover"])
+@pytest.mark.parametrize(
+    "lease", thorough_after_first([LeaseConfig(), LeaseConfig.failover()]), ids=["default", "failover"]
+)
 def test_a_producer_goes_on_after_the_member_of_its_topic_was_killed(lease):
     async def story(sim: Simulation) -> None:
         await sim.open_database()

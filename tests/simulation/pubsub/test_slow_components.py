@@ -20,7 +20,7 @@ from dbgrains import (
 )
 from dbgrains.pubsub.runtime import TopicRuntime
 from dbgrains.testing.simulation.simulation import Simulation, Stage
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 
 def play(work: Callable[[Cluster], Coroutine[Any, Any, Any]], *kinds: Any, store: Any = None, seed: int = 0) -> Any:
@@ -42,8 +42,8 @@ def position_in(context: Any) -> str:
     return origin.position
 
 
-@pytest.mark.parametrize("seed", daily(range(4)))
-@pytest.mark.parametrize("forwards", daily([False, True]))
+@pytest.mark.parametrize("seed", thorough_after_first(range(4)))
+@pytest.mark.parametrize("forwards", thorough_after_first([False, True]))
 def test_a_function_that_is_subscribed_again_at_its_position_handles_each_message_once(seed: int, forwards: bool):
     got, positions, has_begun = list[int](), list[str](), asyncio.Event()
 

@@ -11,7 +11,7 @@ import pytest
 from dbgrains import ClusterConfig, Grain, RemoteConfig, Topics, TopicsConfig, oneway
 from dbgrains.testing.simulation import network
 from dbgrains.testing.simulation.simulation import Simulation, Stage
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 BYTES_PER_S = 125_000
 
@@ -59,9 +59,9 @@ def play(
     return got, Simulation(stage).run(story)
 
 
-@pytest.mark.parametrize("topic", daily(["news", "kept"]))
-@pytest.mark.parametrize("guarantee", daily(["at_most_once", "at_least_once"]))
-@pytest.mark.parametrize("sizes", daily([[50_000] * 100, [1_000_000] * 3]), ids=["many", "large"])
+@pytest.mark.parametrize("topic", thorough_after_first(["news", "kept"]))
+@pytest.mark.parametrize("guarantee", thorough_after_first(["at_most_once", "at_least_once"]))
+@pytest.mark.parametrize("sizes", thorough_after_first([[50_000] * 100, [1_000_000] * 3]), ids=["many", "large"])
 def test_a_slow_connection_loses_no_message(topic: str, guarantee: str, sizes: list[int]):
     assert play(topic, guarantee, sizes, TopicsConfig()) == (list(range(len(sizes))), 0)
 

@@ -30,7 +30,7 @@ from dbgrains.actor.router import ConsistentHash, pool
 from dbgrains.pubsub.messages import SubscriberFailing
 from dbgrains.pubsub.topic import TopicActor
 from dbgrains.testing.simulation.simulation import Simulation, Stage
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 SMALL = TopicsConfig(backlog_count_max=100, batch_count_max=100, subscriber_timeout_s=3600.0)
 
@@ -181,8 +181,8 @@ def test_a_producer_that_waits_for_deliveries_gives_up_in_the_end(
     Simulation(Stage(config=ClusterConfig(), extensions=lambda _: [Topics()]), seed=seed).run(story)
 
 
-@pytest.mark.parametrize("topic", daily(["news", "kept"]))
-@pytest.mark.parametrize("retries", daily([False, True]), ids=["fails", "retries"])
+@pytest.mark.parametrize("topic", thorough_after_first(["news", "kept"]))
+@pytest.mark.parametrize("retries", thorough_after_first([False, True]), ids=["fails", "retries"])
 def test_only_its_error_handler_lets_a_producer_publish_a_batch_again_that_the_topic_has_forgotten(
     seed: int, topic: str, *, retries: bool
 ):

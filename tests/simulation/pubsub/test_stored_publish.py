@@ -10,7 +10,7 @@ import pytest
 from dbgrains import DbgrainsError, Grain, Reminders, State, Topics, transaction
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.simulation.support.random_faults import strike
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 
 class Hall(Grain):
@@ -41,7 +41,7 @@ def jobs(sim):
     return sim.primary.reminders("simulated").entries
 
 
-@pytest.mark.parametrize("seed", daily(range(6)))
+@pytest.mark.parametrize("seed", thorough_after_first(range(6)))
 def test_each_committed_message_is_published_once_through_faults(seed):
     async def story(sim):
         draw = sim.random("faults")

@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 
 from dbgrains import ClusterConfig, Grain, TopicGap, Topics, TopicsConfig
 from dbgrains.testing.simulation.simulation import Simulation, Stage
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 from tests.support.topics import SlowCollector
 
 TOPICS = pytest.mark.parametrize("topic", ["news", "kept"])
@@ -212,8 +212,8 @@ def test_what_a_grain_loses_by_ending_after_it_hung_is_counted_and_later_message
 
 
 @TOPICS
-@pytest.mark.parametrize("in_client", daily([False, True]))
-@pytest.mark.parametrize("end", daily(["unsubscribe", "shutdown"]))
+@pytest.mark.parametrize("in_client", thorough_after_first([False, True]))
+@pytest.mark.parametrize("end", thorough_after_first(["unsubscribe", "shutdown"]))
 def test_messages_that_still_wait_for_a_hanging_subscriber_are_counted_as_lost_at_its_end(
     seed: int, topic: str, end: str, *, in_client: bool
 ):

@@ -12,17 +12,17 @@ import pytest
 from dbgrains import ClusterConfig, Grain, TopicGap, Topics
 from dbgrains.pubsub.messages import TOPIC_KIND
 from dbgrains.testing.simulation.simulation import Simulation, Stage
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 OldOrder: Any = make_dataclass("Order", [("price", int)])
 NewOrder: Any = make_dataclass("Order", [("price", str)])
 
 
-@pytest.mark.parametrize("topic", daily(["news", "kept"]))
-@pytest.mark.parametrize("guarantee", daily(["at_most_once", "at_least_once"]))
+@pytest.mark.parametrize("topic", thorough_after_first(["news", "kept"]))
+@pytest.mark.parametrize("guarantee", thorough_after_first(["at_most_once", "at_least_once"]))
 @pytest.mark.parametrize(
     ("known", "error_type"),
-    daily([((), "UnknownMessageTypeError"), ((OldOrder,), "SerializationError")]),
+    thorough_after_first([((), "UnknownMessageTypeError"), ((OldOrder,), "SerializationError")]),
     ids=["unknown type", "other version"],
 )
 def test_a_message_that_cannot_be_decoded_is_a_failure_and_a_gap_and_the_others_arrive(

@@ -17,7 +17,7 @@ from dbgrains.testing.simulation.simulation import Simulation, Stage, simulated_
 from dbgrains.testing.simulation.storm import quiet
 from tests.simulation.rebalancing.rolling_restart import rolling_restart
 from tests.simulation.support.operator_events import events_of, logged
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 GRAINS = 40
 CONFIG = replace(simulated_config(), request_timeout_s=5.0)
@@ -103,7 +103,7 @@ def after_a_second_member_came(
         return Simulation(stage).run(story)
 
 
-@pytest.mark.parametrize("kind", daily([Plain, Saving]))
+@pytest.mark.parametrize("kind", thorough_after_first([Plain, Saving]))
 def test_a_new_member_gets_its_share_of_the_grains_that_run(kind: type[Plain]):
     left, moved = after_a_second_member_came(kind)
 
@@ -111,7 +111,7 @@ def test_a_new_member_gets_its_share_of_the_grains_that_run(kind: type[Plain]):
     assert moved > GRAINS / 4
 
 
-@pytest.mark.parametrize("kind", daily([Cart, Ticking, Parent]))
+@pytest.mark.parametrize("kind", thorough_after_first([Cart, Ticking, Parent]))
 def test_grains_stay_that_would_be_missed_or_would_forget_something(kind: type[Plain]):
     assert after_a_second_member_came(kind) == (GRAINS, 0)
 
@@ -128,7 +128,7 @@ class Working(Plain):
             await asyncio.sleep(1.0)
 
 
-@pytest.mark.parametrize("streams", daily([False, True]), ids=["a turn", "a stream"])
+@pytest.mark.parametrize("streams", thorough_after_first([False, True]), ids=["a turn", "a stream"])
 def test_grains_stay_while_they_work_and_operators_are_told(streams: bool):
     async def story(sim: Simulation) -> None:
         await sim.open_database()

@@ -23,7 +23,7 @@ from dbgrains.state.transaction import transaction
 from dbgrains.state.value import State
 from dbgrains.testing.simulation.simulation import Simulation, Stage, simulated_config
 from tests.simulation.support.random_faults import strike
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 PERIOD = timedelta(seconds=5)
 ALARMS = 12
@@ -105,7 +105,7 @@ def stage(logs: list[Log]) -> Stage:
     return Stage(kinds=lambda sim: [Alarm], extensions=lambda sim: [Reminders()], shards=2)
 
 
-@pytest.mark.parametrize("seed", daily(range(2)))
+@pytest.mark.parametrize("seed", thorough_after_first(range(2)))
 def test_no_reminder_is_lost_early_or_twice_at_once_while_members_and_redis_fail(seed: int):
     logs: list[Log] = []
     alarm = stage(logs)
@@ -139,7 +139,7 @@ def test_no_reminder_is_lost_early_or_twice_at_once_while_members_and_redis_fail
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seed", daily(range(2)))
+@pytest.mark.parametrize("seed", thorough_after_first(range(2)))
 def test_a_state_that_is_saved_with_the_acknowledgement_changes_once_for_each_due_time(seed: int):
     """Also when the database loses its last seconds: it loses both, and the call is repeated."""
     alarm = stage([])
@@ -349,7 +349,9 @@ def test_a_call_that_waited_for_its_grain_does_not_leave_after_the_lease_of_its_
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("change", ["leave", "join"])
-@pytest.mark.parametrize("takes_s", daily([6, 40]), ids=["some seconds", "longer than a member may take to leave"])
+@pytest.mark.parametrize(
+    "takes_s", thorough_after_first([6, 40]), ids=["some seconds", "longer than a member may take to leave"]
+)
 def test_reminders_at_work_are_finished_and_not_repeated_when_the_members_change(change: str, takes_s: float):
     began: Counter[str] = Counter()
     places: dict[str, str] = {}

@@ -18,7 +18,7 @@ from dbgrains import (
 from dbgrains.errors import StateConflictError
 from dbgrains.state.session import session_of
 from tests.simulation.state.ledger import Ledger, lose_a_write, play, publish_in_outage, refuse, store_is_back
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 
 class AtomicLedger(Ledger):
@@ -339,8 +339,8 @@ class FailsFirst(AtomicLedger):
             await self.context.cluster.publisher().publish("kept", text, wait_for="accepted")
 
 
-@pytest.mark.parametrize("way", daily(["topic", "reminder", "outbox"]))
-@pytest.mark.parametrize(("text", "count"), daily([("saved", 1), ("unsaved", 2)]))
+@pytest.mark.parametrize("way", thorough_after_first(["topic", "reminder", "outbox"]))
+@pytest.mark.parametrize(("text", "count"), thorough_after_first([("saved", 1), ("unsaved", 2)]))
 def test_a_step_that_comes_again_is_warned_of_if_it_has_raised_before_its_save(way, text, count, caplog):
     assert play(lambda cluster: cluster.grain(FailsFirst, "x").add_by(way, text), FailsFirst) == (text * count, 0)
     assert ("may be applied twice" in caplog.text) == (count == 2)

@@ -9,7 +9,7 @@ import pytest
 
 from tests.released.packages import environment_of, unpack
 from tests.simulation.state.keyed_calls import simulate
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 SEARCH = """
 import sys
@@ -20,7 +20,7 @@ print(next(found for seed in range(200) for found in simulate(seed, [way])[1] if
 """
 
 
-@pytest.mark.parametrize("seed", daily(range(30), 5))
+@pytest.mark.parametrize("seed", thorough_after_first(range(30), 5))
 def test_keyed_transactions_are_applied_once(seed):
     answered, violations = simulate(seed)
     gc.collect()  # unwinds the turns of crashed members

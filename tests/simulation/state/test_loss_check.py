@@ -16,7 +16,7 @@ from dbgrains.testing.simulation.database import SimulatedDatabase
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
 from tests.simulation.support.scenarios import LEASE
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 
 @dataclass
@@ -98,8 +98,8 @@ def counts_around(
     return counts
 
 
-@pytest.mark.parametrize("lose", daily([flush, restart]))
-@pytest.mark.parametrize("seed", daily(range(5)))
+@pytest.mark.parametrize("lose", thorough_after_first([flush, restart]))
+@pytest.mark.parametrize("seed", thorough_after_first(range(5)))
 def test_the_grain_continues_from_the_stored_state(lose, seed):
     counts = counts_around(lose, Counter.kind(), seed)
 
@@ -108,8 +108,8 @@ def test_the_grain_continues_from_the_stored_state(lose, seed):
     assert counts == [1, 2, 3, 1, *range(2, len(counts) - 2)]
 
 
-@pytest.mark.parametrize("lose", daily([flush, restart]))
-@pytest.mark.parametrize("seed", daily(range(5)))
+@pytest.mark.parametrize("lose", thorough_after_first([flush, restart]))
+@pytest.mark.parametrize("seed", thorough_after_first(range(5)))
 def test_a_grain_that_saves_goes_on_when_the_database_forgets(lose, seed):
     losses: list[tuple[int, int]] = []
 

@@ -12,7 +12,7 @@ from dbgrains.testing.simulation.storm import quiet
 from dbgrains.versioning import contract_check
 from dbgrains.versioning.plugin import Versioning
 from tests.simulation.support.operator_events import events_of, logged
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 
 class Assistant(Grain):
@@ -28,7 +28,7 @@ class Newer(Assistant, kind="assistant"):
         return self.context.self.member_id
 
 
-@pytest.mark.parametrize("seed", daily([1, 2]))
+@pytest.mark.parametrize("seed", thorough_after_first([1, 2]))
 def test_a_grain_moves_after_its_turn_although_that_is_long_and_others_wait_for_the_next(seed: int):
     async def story(sim: Simulation) -> None:
         await sim.open_database()

@@ -10,10 +10,10 @@ import pytest
 from tests.released.packages import environment_of, unpack
 from tests.simulation.workflows.cancellation import CancelledRun, violation_of
 from tests.simulation.workflows.offline_run import Result
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 
-@pytest.mark.parametrize("first", daily(range(0, 100, 25)))
+@pytest.mark.parametrize("first", thorough_after_first(range(0, 100, 25)))
 def test_cleanup_finishes(first):
     for seed in range(first, first + 25):
         violation = violation_of(seed)

@@ -12,7 +12,7 @@ from dbgrains.workflows.records import ChildEnded
 from dbgrains.workflows.shields import Shield
 from dbgrains.workflows.step import _Step
 from tests.simulation.workflows.generated import violations_of
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 
 @pytest.fixture(autouse=True)
@@ -21,7 +21,7 @@ def _unwind_crashed_runs():
     gc.collect()
 
 
-@pytest.mark.parametrize("seed", daily(range(4), 2))
+@pytest.mark.parametrize("seed", thorough_after_first(range(4), 2))
 def test_generated_workflows_survive_faults(seed):
     violations = violations_of(seed)
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import grpc_tools
 import pytest
 
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 ROOT = Path(__file__).parents[3]
 TIMEOUT_S = 120
@@ -126,7 +126,7 @@ def run(folder: Path, shadow: Path, *arguments: str, **variables: str) -> subpro
     )  # fmt: skip
 
 
-@pytest.mark.parametrize("protoc", daily(["grpcio-tools", "on PATH"]))
+@pytest.mark.parametrize("protoc", thorough_after_first(["grpcio-tools", "on PATH"]))
 def test_a_project_that_is_built_with_the_hook_has_its_grains_in_the_wheel(
     protoc: str, project: Path, shadow: Path, tmp_path: Path
 ):

@@ -12,7 +12,7 @@ import pytest
 
 from dbgrains.errors import ConfigError
 from dbgrains.reminders.schedule import SECOND_US, Cron, Every, from_us, name_of_zone, to_us
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 MINUTE = timedelta(minutes=1)
 
@@ -80,7 +80,7 @@ CHANGES = {
 DAYS = [(zone, datetime.fromisoformat(f"{day}T00:00+00:00")) for zone, days in CHANGES.items() for day in days]
 
 
-@pytest.mark.parametrize(("zone", "day"), daily(DAYS, 6), ids=lambda value: str(value)[:20])
+@pytest.mark.parametrize(("zone", "day"), thorough_after_first(DAYS, 6), ids=lambda value: str(value)[:20])
 def test_a_schedule_for_every_hour_follows_the_clock_through_a_change(zone: str, day: datetime):
     begin, end = day - timedelta(days=1), day + timedelta(days=2)
     schedules: dict[str, Matches] = {

@@ -9,7 +9,7 @@ from dbgrains import PostgresStateStore
 from dbgrains.interfaces.state_store import SCAN_MAX, KeyRange, MapWrite, Write
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from tests.conformance.state.test_store import Activation
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 pytestmark = pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
 
@@ -98,7 +98,7 @@ async def rows_by_operation(store, before, after):
     return rows
 
 
-@pytest.mark.parametrize("statistics", daily(list(STATISTICS)))
+@pytest.mark.parametrize("statistics", thorough_after_first(list(STATISTICS)))
 async def test_no_operation_reads_the_whole_map(store, statistics):
     rows = await rows_by_operation(store, *STATISTICS[statistics])
 

@@ -18,7 +18,7 @@ from dbgrains.testing.simulation.storm import quiet
 from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
 from tests.simulation.support.scenarios import ACT, KIND, STAGE, Tell
 from tests.support.fake_ecs import Metadata, no_amazon
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 
 class LateEcs:
@@ -90,9 +90,9 @@ def simulation(monkeypatch: pytest.MonkeyPatch, delays_s: list[float], lookup=No
     return sim
 
 
-@pytest.mark.parametrize("lookup", daily([PartitionIdentityLookup, ConsistentHashIdentityLookup]))
-@pytest.mark.parametrize("delays_s", daily([[1, 1], [7, 7, 7], [0, 3], [0, 4, 7, 2]]), ids=str)
-@pytest.mark.parametrize("apart_s", daily([0, 0.5]))
+@pytest.mark.parametrize("lookup", thorough_after_first([PartitionIdentityLookup, ConsistentHashIdentityLookup]))
+@pytest.mark.parametrize("delays_s", thorough_after_first([[1, 1], [7, 7, 7], [0, 3], [0, 4, 7, 2]]), ids=str)
+@pytest.mark.parametrize("apart_s", thorough_after_first([0, 0.5]))
 def test_tasks_that_start_together_run_no_grain_twice(monkeypatch, lookup, delays_s, apart_s):
     async def start_and_call(sim: Simulation, place: int) -> None:
         await sim.sleep(place * apart_s)
@@ -112,9 +112,9 @@ def test_tasks_that_start_together_run_no_grain_twice(monkeypatch, lookup, delay
     assert not list(one_at_a_time(sim.history))
 
 
-@pytest.mark.parametrize("lookup", daily([PartitionIdentityLookup, ConsistentHashIdentityLookup]))
-@pytest.mark.parametrize("delay_s", daily([3, 7]))
-@pytest.mark.parametrize("crashes", daily([False, True]), ids=["has left", "was killed"])
+@pytest.mark.parametrize("lookup", thorough_after_first([PartitionIdentityLookup, ConsistentHashIdentityLookup]))
+@pytest.mark.parametrize("delay_s", thorough_after_first([3, 7]))
+@pytest.mark.parametrize("crashes", thorough_after_first([False, True]), ids=["has left", "was killed"])
 def test_tasks_that_find_only_a_member_that_is_gone_run_no_grain_twice(monkeypatch, lookup, delay_s, crashes):
     async def start_and_call(sim: Simulation, name: str) -> None:
         member = await sim.add_member(name)
@@ -181,8 +181,10 @@ def test_a_task_starts_no_grain_of_a_member_that_answers_and_has_an_older_list(m
     assert not list(one_at_a_time(sim.history))
 
 
-@pytest.mark.parametrize("lookup", daily([PartitionIdentityLookup, ConsistentHashIdentityLookup]))
-@pytest.mark.parametrize("one_leaves", daily([False, True]), ids=["and nothing else", "and at once another one leaves"])
+@pytest.mark.parametrize("lookup", thorough_after_first([PartitionIdentityLookup, ConsistentHashIdentityLookup]))
+@pytest.mark.parametrize(
+    "one_leaves", thorough_after_first([False, True]), ids=["and nothing else", "and at once another one leaves"]
+)
 def test_all_grains_answer_once_after_a_task_was_killed_that_only_one_member_listed(monkeypatch, lookup, one_leaves):
     async def call_all(member: SimulatedMember, prefix: str) -> None:
         await asyncio.gather(*(member.request(f"{prefix}{number}", KIND, ACT, 3) for number in range(60)))

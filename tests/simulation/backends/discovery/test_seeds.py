@@ -15,7 +15,7 @@ from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation, 
 from dbgrains.testing.simulation.storm import quiet
 from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
 from tests.simulation.support.scenarios import ACT, KIND, LEASE, STAGE, Tell
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 CONFIG = replace(STAGE.config, gossip=replace(STAGE.config.gossip, forget_after_s=5.0))
 
@@ -38,7 +38,7 @@ SEEDED = replace(STAGE, config=CONFIG, registry=Seeds, lookup=lambda sim, proces
 
 @pytest.mark.parametrize(
     ("cut_off", "for_s", "gone", "replaced"),
-    daily([
+    thorough_after_first([
         ("a", FORGOTTEN_S, "", ""),
         ("ab", FORGOTTEN_S, "", ""),
         ("b", 5.0, "", "ac"),
@@ -85,10 +85,10 @@ def test_parts_of_a_cluster_with_seeds_find_together_after_a_cut(cut_off: str, f
         Simulation(SEEDED).run(story)
 
 
-@pytest.mark.parametrize("lookup", daily([PartitionIdentityLookup, ConsistentHashIdentityLookup]))
+@pytest.mark.parametrize("lookup", thorough_after_first([PartitionIdentityLookup, ConsistentHashIdentityLookup]))
 @pytest.mark.parametrize(
     ("members", "starting", "power"),
-    daily([("ab", "a", True), ("abc", "a", True), ("abc", "a", False), ("abc", "ax", True)]),
+    thorough_after_first([("ab", "a", True), ("abc", "a", True), ("abc", "a", False), ("abc", "ax", True)]),
     ids=["of two", "of three", "after a loss of power", "and a new member finds it first"],
 )
 def test_the_only_seed_starts_no_grain_that_runs_elsewhere_when_it_is_restarted(lookup, members, starting, power):
@@ -139,10 +139,10 @@ def test_a_restarted_seed_starts_no_grain_that_is_in_a_turn_on_the_last_member_w
     assert not list(one_at_a_time(sim.history))
 
 
-@pytest.mark.parametrize("lookup", daily([PartitionIdentityLookup, ConsistentHashIdentityLookup]))
+@pytest.mark.parametrize("lookup", thorough_after_first([PartitionIdentityLookup, ConsistentHashIdentityLookup]))
 @pytest.mark.parametrize(
     ("turn_s", "called_after_s", "caller"),
-    daily([(9, 6.5, "b"), (4, 0.5, "new")]),
+    thorough_after_first([(9, 6.5, "b"), (4, 0.5, "new")]),
     ids=["for long", "and another one joins"],
 )
 def test_no_grain_starts_while_it_is_in_a_turn_on_a_member_that_leaves(lookup, turn_s, called_after_s, caller):
@@ -218,7 +218,7 @@ async def add_misfit(sim: Simulation, name: str) -> SimulatedMember:
 
 @pytest.mark.parametrize(
     ("members", "starting", "crashes"),
-    daily([("ab", "a", False), ("abc", "a", False), ("abc", "a", True), ("abc", "ax", False)]),
+    thorough_after_first([("ab", "a", False), ("abc", "a", False), ("abc", "a", True), ("abc", "ax", False)]),
     ids=["of two", "of three", "after a loss of power", "and another one like it finds it first"],
 )
 def test_with_a_database_the_only_seed_starts_at_once_and_stops_if_the_members_have_other_settings(
@@ -304,7 +304,7 @@ def test_of_two_processes_that_began_alone_with_other_settings_the_earlier_one_s
         Simulation(WITH_DATABASE).run(story)
 
 
-@pytest.mark.parametrize("poll_interval_s", daily([0.1, 0.2, 0.5]))
+@pytest.mark.parametrize("poll_interval_s", thorough_after_first([0.1, 0.2, 0.5]))
 def test_a_seed_with_other_settings_stops_also_if_the_members_ask_often(monkeypatch, poll_interval_s: float):
     async def story(sim: Simulation) -> None:
         await sim.open_database()

@@ -25,7 +25,7 @@ from dbgrains.model.identity import ulid
 from dbgrains.model.topology import Member
 from dbgrains.testing import virtual_clock
 from dbgrains.testing.conformance.cluster_provider import LEASE, RecordingServices
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 SEEDS = int(os.environ.get("DBGRAINS_REGISTRY_SEEDS", "8"))
 PROCESSES = 5
@@ -211,7 +211,7 @@ async def storm(seed: int, *, loses: str) -> Judge:
     return judge
 
 
-@pytest.mark.parametrize("loses", daily(["what is newer than a backup", "everything", ""]))
+@pytest.mark.parametrize("loses", thorough_after_first(["what is newer than a backup", "everything", ""]))
 def test_a_member_that_was_left_out_of_a_numbered_list_may_never_act_again(loses: str):
     left_out = 0
     for seed in range(SEEDS):

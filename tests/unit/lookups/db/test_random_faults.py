@@ -9,7 +9,7 @@ import pytest
 import structlog
 
 from dbgrains.testing import virtual_clock
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 from tests.unit.lookups.db.members import World
 from tests.unit.lookups.db.nemesis import FAULTS, Storm
 
@@ -33,7 +33,7 @@ def weather(seed: int) -> tuple[str, ...]:
     return (*(fault for fault in FAULTS if fault != "flush"), "clock back") if seed % 3 == 0 else FAULTS
 
 
-@pytest.mark.parametrize("seed", daily(SEEDS, 3))
+@pytest.mark.parametrize("seed", thorough_after_first(SEEDS, 3))
 def test_no_identity_ever_has_two_that_may_act_and_all_answer_again_after_the_storm(seed: int):
     """
     Goal: I1, I2, I3 under random faults, and I12 after them.

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from dbgrains.lookups.handover.rules import VIEWS_MAX, Ownership, Tenure, install, next_token, with_report_from
 from dbgrains.model.placement import Rendezvous
 from dbgrains.model.topology import NO_VIEW, Member, Topology, View
-from tests.support.parameters import daily
+from tests.support.parameters import thorough_after_first
 
 NAMES = ["a", "b", "c", "d", "e"]
 IDENTITIES = [str(number) for number in range(40)]
@@ -46,7 +46,7 @@ def owned(t: Tenure) -> set[str]:
 # --- balance ----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("count", daily([3, 4, 8, 16, 32, 64], 5))
+@pytest.mark.parametrize("count", thorough_after_first([3, 4, 8, 16, 32, 64], 5))
 def test_no_member_has_more_than_fifteen_percent_above_the_mean(count: int):
     """10,000 identities, and more where a member would have so few that chance alone (1 / sqrt) exceeds the bound."""
     total = max(10_000, count * 1_000)
