@@ -11,6 +11,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "dbgrains"
 GENERATED = PACKAGE / "wire"
+TUTORIAL = ROOT / "docs" / "tutorial" / "service.md"
 
 Definition = ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
 

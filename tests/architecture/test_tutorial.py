@@ -10,14 +10,12 @@ from fastapi.testclient import TestClient
 
 from dbgrains.testing.waiting import until
 from tests.architecture.pages import empty_module, examples
-from tests.architecture.source import ROOT
-
-PAGE = ROOT / "docs" / "tutorial" / "service.md"
+from tests.architecture.source import TUTORIAL
 
 
 def test_the_service_passes_its_tests(tmp_path):
-    *service, tests = (block.text for block in examples(PAGE))
-    [imports] = re.findall(r"`(from tickets import .*?)`", PAGE.read_text(encoding="utf-8"))
+    *service, tests = (block.text for block in examples(TUTORIAL))
+    [imports] = re.findall(r"`(from tickets import .*?)`", TUTORIAL.read_text(encoding="utf-8"))
     (tmp_path / "tickets.py").write_text("\n".join(service), encoding="utf-8")
     (tmp_path / "test_tickets.py").write_text(f"{imports}\n{tests}", encoding="utf-8")
 
@@ -38,7 +36,7 @@ def database(request, monkeypatch):
 def tickets(monkeypatch):
     module = empty_module("tickets")
     monkeypatch.setitem(sys.modules, "tickets", module)
-    exec("\n".join(block.text for block in examples(PAGE)[:-1]), vars(module))
+    exec("\n".join(block.text for block in examples(TUTORIAL)[:-1]), vars(module))
     return module
 
 

@@ -27,15 +27,14 @@ from dbgrains import (
     StateMap,
     atomic,
 )
-from dbgrains.backup.databases import ExportBackend, PostgresExportBackend, RedisExportBackend
-from dbgrains.backup.export import Exported, Imported, export_grains, import_grains
+from dbgrains.backup.databases import PostgresExportBackend, RedisExportBackend
+from dbgrains.backup.export import Exported, Imported
 from dbgrains.backup.file_format import (
     FORMAT,
     ExportedGrain,
     ExportedReminder,
     ExportWriter,
     Head,
-    check_export,
     read_export,
 )
 from dbgrains.interfaces.state_store import StoredValues
@@ -48,7 +47,7 @@ from dbgrains.testing.cluster_fixture import open_storage
 from dbgrains.testing.postgres_server import PostgresServer
 from dbgrains.testing.redis_deployments import ClusterServers
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
-from tests.conformance.jobs.test_outbox import postgres  # noqa: F401  a fixture
+from tests.support.backup import exported, imported, postgres_place, redis_place
 
 MANY = 2_500
 """Entries of a map that needs several parts."""
@@ -129,35 +128,6 @@ def in_postgres(name: str, dsn: str) -> Cluster:
     return Cluster(name, kinds=[Cart, Shelf], lookup=SingleNodeIdentityLookup(), extensions=extensions)
 
 
-def redis_place(name: str, url: str) -> RedisExportBackend:
-    return RedisExportBackend(name, RedisIdentityStorage(url), lease=LeaseConfig.fast())
-
-
-def postgres_place(name: str, dsn: str) -> PostgresExportBackend:
-    states = PostgresStateStore(dsn)
-    states.serve(name)
-    return PostgresExportBackend(states)
-
-
-async def exported(
-    place: ExportBackend, path: Path, name: str, kind: str = "", program: Cluster | None = None
-) -> Exported:
-    await place.open(is_new=False)
-    with ExportWriter(path, Head(FORMAT, name, kind)) as writer:
-        found = await export_grains(place, writer, kind, program=program, on_progress=lambda _: None)
-        writer.finish()
-    await place.close()
-    check_export(path)
-    return found
-
-
-async def imported(place: ExportBackend, path: Path) -> Imported:
-    await place.open(is_new=True)
-    found = await import_grains(place, path, on_progress=lambda _: None)
-    await place.close()
-    return found
-
-
 async def seen_in(cluster: Cluster, counts: Sequence[int]) -> list[object]:
     return list(await asyncio.gather(*(cluster.grain(Cart, f"c {count}").seen() for count in counts)))
 
@@ -167,7 +137,7 @@ async def test_grains_move_from_redis_to_postgres_and_to_a_redis_cluster(
     tmp_path: Path,
     valkey: RedisServer,
     name: str,
-    postgres: PostgresServer,  # noqa: F811
+    postgres: PostgresServer,
     cluster_servers: ClusterServers,
 ):
     counts = [*range(1, 120), MANY]
@@ -332,7 +302,7 @@ async def test_an_export_has_a_grain_without_states_whose_reminders_never_rest(
         assert await exported(place, path, name) == Exported(grains=1)
 
 
-async def test_postgres_exports_small_grains_together(tmp_path, postgres):  # noqa: F811
+async def test_postgres_exports_small_grains_together(tmp_path, postgres):
     name = f"pages-{uuid.uuid4().hex[:8]}"
     async with in_postgres(name, postgres.dsn) as cluster:
         for count in (0, 1, 12, 199, 200):
@@ -355,7 +325,7 @@ async def test_postgres_exports_small_grains_together(tmp_path, postgres):  # no
     assert looked_at == {"200"}
 
 
-async def test_an_export_from_postgres_is_one_snapshot(tmp_path, postgres):  # noqa: F811
+async def test_an_export_from_postgres_is_one_snapshot(tmp_path, postgres):
     name = f"snapshot-{uuid.uuid4().hex[:8]}"
     async with in_postgres(name, postgres.dsn) as cluster:
         ada, bob, eve = (cluster.grain(Cart, identity) for identity in ("ada", "bob", "eve"))
@@ -431,7 +401,7 @@ async def test_reminders_in_redis_are_exported_with_states_in_postgres(
     tmp_path: Path,
     valkey: RedisServer,
     name: str,
-    postgres: PostgresServer,  # noqa: F811
+    postgres: PostgresServer,
 ):
     path = tmp_path / "carts.jsonl"
 
@@ -510,7 +480,7 @@ async def test_no_reminder_that_has_ended_comes_again_after_an_import(
     tmp_path: Path,
     valkey: RedisServer,
     name: str,
-    postgres: PostgresServer,  # noqa: F811
+    postgres: PostgresServer,
     database: str,
 ):
     path, day_us = tmp_path / "carts.jsonl", 86_400_000_000
@@ -561,7 +531,7 @@ async def test_a_grain_that_runs_or_has_saved_something_is_left_alone(tmp_path: 
         assert totals == [0, 1, 7]
 
 
-async def test_a_grain_is_restored_into_postgres_right_after_it_was_deleted(tmp_path, postgres):  # noqa: F811
+async def test_a_grain_is_restored_into_postgres_right_after_it_was_deleted(tmp_path, postgres):
     name, path = f"restore-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
     async with in_postgres(name, postgres.dsn) as cluster:
         await cluster.grain(Cart, "c 3").fill(3)
@@ -599,7 +569,7 @@ async def test_no_search_misses_imported_grains(
     tmp_path: Path,
     valkey: RedisServer,
     name: str,
-    postgres: PostgresServer,  # noqa: F811
+    postgres: PostgresServer,
     database: str,
 ):
     path = tmp_path / "shelves.jsonl"
@@ -680,7 +650,7 @@ async def test_a_repeated_import_does_not_bring_back_the_calls_that_were_made_me
     assert (found, sorted(one.name for one in stored)) == (Imported(1), ["pay 1", "pay 2"])
 
 
-async def test_an_import_into_postgres_goes_on_after_a_call_between_two_parts(tmp_path, postgres):  # noqa: F811
+async def test_an_import_into_postgres_goes_on_after_a_call_between_two_parts(tmp_path, postgres):
     name, path = f"called-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
     async with in_postgres(name, postgres.dsn) as cluster:
         await cluster.grain(Cart, f"c {MANY}").fill(MANY)

@@ -14,9 +14,8 @@ from dbgrains.backup.topics import export_topics, import_topics
 from dbgrains.pubsub.message_log import Changed, StoredBatch
 from dbgrains.pubsub.rules import Position
 from dbgrains.pubsub.subscription import TopicSubscription
-from tests.conformance.backup.test_export import exported, postgres_place
-from tests.conformance.jobs.test_outbox import postgres  # noqa: F401  a fixture
 from tests.multiprocess.support.commands import run_well
+from tests.support.backup import exported, postgres_place
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough
@@ -31,7 +30,7 @@ BATCHES = [StoredBatch(Position(EPOCH, 2 * n), 2, n, bytes([n]) * 400_000) for n
 
 
 @pytest.fixture(params=["to postgres", "to redis"])
-def databases(request, valkey, postgres):  # noqa: F811
+def databases(request, valkey, postgres):
     name = uuid.uuid4().hex
     both = (
         RedisTopics(name, RedisSubscriberStore(valkey.url, timeout_s=10)),
@@ -121,7 +120,7 @@ async def test_an_expired_log_keeps_its_end(databases, path):
         assert await target.store.log.positions(TOPIC) == CURSORS
 
 
-async def test_topics_are_in_the_snapshot_of_postgres(path, postgres, monkeypatch):  # noqa: F811
+async def test_topics_are_in_the_snapshot_of_postgres(path, postgres, monkeypatch):
     live = PostgresTopics("snapshot", PostgresSubscriberStore(postgres.dsn), None)
     await fill(live, BATCHES[:1])
     backend = postgres_place("snapshot", postgres.dsn)
@@ -139,7 +138,7 @@ async def test_topics_are_in_the_snapshot_of_postgres(path, postgres, monkeypatc
 
 
 @pytest.mark.timeout(200)
-async def test_a_program_supplies_the_stores_and_the_retention(path, valkey, postgres):  # noqa: F811
+async def test_a_program_supplies_the_stores_and_the_retention(path, valkey, postgres):
     name, program = uuid.uuid4().hex, path.with_suffix(".py")
     program.write_text(
         "from datetime import timedelta\n"

@@ -27,7 +27,7 @@ from dbgrains.grains.context import ForgetGrain
 from dbgrains.testing.postgres_server import PostgresServer
 from dbgrains.testing.redis_deployments import ClusterServers
 from dbgrains.testing.redis_server import RedisServer
-from tests.conformance.jobs.test_outbox import on_redis, postgres  # noqa: F401  a fixture
+from tests.conformance.support.accounts import on_redis
 from tests.support.waiting import until
 
 LATER = timedelta(days=30)
@@ -207,7 +207,7 @@ class TestRedisCluster(ForgettingSuite):
 
 class TestPostgres(ForgettingSuite):
     @pytest.fixture
-    async def cluster(self, postgres: PostgresServer) -> AsyncIterator[Cluster]:  # noqa: F811
+    async def cluster(self, postgres: PostgresServer) -> AsyncIterator[Cluster]:
         states = PostgresStateStore(postgres.dsn)
         name, extensions = f"customers-{uuid.uuid4().hex[:12]}", [states, Reminders(states.reminder_store())]
         async with Cluster(name, lookup=SingleNodeIdentityLookup(), kinds=KINDS, extensions=extensions) as cluster:
@@ -231,7 +231,7 @@ async def test_no_key_of_redis_has_a_forgotten_grain(valkey: RedisServer):
         assert not any(b"lovelace" in dump for dump in dumps if dump)
 
 
-async def test_reminders_in_another_database_go_as_well(postgres: PostgresServer, valkey: RedisServer):  # noqa: F811
+async def test_reminders_in_another_database_go_as_well(postgres: PostgresServer, valkey: RedisServer):
     name = f"customers-{uuid.uuid4().hex[:12]}"
     async with Cluster(name, kinds=KINDS, extensions=[PostgresStateStore(postgres.dsn)]) as cluster:
         ada = cluster.grain(Customer, "ada")
@@ -247,7 +247,7 @@ async def test_reminders_in_another_database_go_as_well(postgres: PostgresServer
 
 
 async def test_a_transaction_that_forgets_removes_done_calls_without_a_second_connection(
-    postgres: PostgresServer,  # noqa: F811
+    postgres: PostgresServer,
     monkeypatch,
 ):
     class Account(Grain):

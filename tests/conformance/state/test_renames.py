@@ -28,7 +28,6 @@ from dbgrains import (
     StateMap,
 )
 from dbgrains.testing.redis_server import EmbeddedRedis
-from tests.conformance.jobs.test_outbox import postgres  # noqa: F401  a fixture
 
 
 def grain(kind="wallet", saves=None, **states):

@@ -5,13 +5,10 @@ from __future__ import annotations
 import itertools
 import uuid
 from collections.abc import AsyncIterator
-from dataclasses import dataclass, field
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from dbgrains.actor.fence import Fence
 from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.interfaces.state_index import Index, IndexWrite
 from dbgrains.interfaces.state_store import UNNAMED, FencedContext, KeyRange, Write
@@ -23,24 +20,9 @@ from dbgrains.testing.conformance.state_index import IndexedStoreSuite
 from dbgrains.testing.conformance.state_store import StateStoreSuite
 from dbgrains.testing.redis_deployments import ClusterServers
 from dbgrains.testing.redis_server import RedisServer
+from tests.conformance.support.activation import IDENTITY, Activation
 from tests.conformance.support.storage_factories import Factory, MemoryFactory, ServerFactory
 from tests.support.claims import claim
-
-IDENTITY = ClusterIdentity("counter", "a/b")
-
-
-@dataclass
-class Activation:
-    """As much of a grain's context as a store needs."""
-
-    token: int
-    member: str = "m"
-    cluster_identity: ClusterIdentity = IDENTITY
-    fence: Fence | None = None
-    system: Any = field(init=False)
-
-    def __post_init__(self) -> None:
-        self.system = SimpleNamespace(id=self.member, cluster=SimpleNamespace(lookup=None))
 
 
 class InMemory:

@@ -13,10 +13,9 @@ from dbgrains import Cluster, ClusterConfig, GrainError, PostgresStateStore, Red
 from dbgrains.model.identity import key_form
 from dbgrains.testing.cluster_fixture import open_storage
 from dbgrains.testing.waiting import until
-from tests.conformance.backup.test_export import exported, imported, postgres_place, redis_place
-from tests.conformance.jobs.test_outbox import postgres  # noqa: F401  a fixture
-from tests.integration.backends.redis.test_replicated_durability import paused, replicated
-from tests.unit.state.test_stored_keys import Account, ada, reactivate
+from tests.support.backup import exported, imported, postgres_place, redis_place
+from tests.support.keyed_account import Account, ada, reactivate
+from tests.support.redis_replica import paused, replicated
 
 
 @asynccontextmanager
@@ -100,14 +99,14 @@ class TestRedisCluster(KeysSuite):
 @pytest.mark.thorough
 class TestPostgres(KeysSuite):
     @pytest.fixture
-    def stores(self, postgres):  # noqa: F811
+    def stores(self, postgres):
         return {"extensions": stores_in(postgres)}
 
 
 @pytest.mark.thorough
 class TestPostgresWithRemindersInRedis(KeysSuite):
     @pytest.fixture
-    def stores(self, postgres, valkey):  # noqa: F811
+    def stores(self, postgres, valkey):
         return {"redis": valkey.url, "extensions": [PostgresStateStore(postgres.dsn)]}
 
     async def test_each_commit_publishes_once(self, bank):
@@ -129,7 +128,7 @@ async def test_a_duplicate_is_not_acknowledged_without_a_replica():
 
 
 @pytest.mark.thorough
-async def test_an_export_carries_keys_and_their_expiry(tmp_path, valkey, postgres):  # noqa: F811
+async def test_an_export_carries_keys_and_their_expiry(tmp_path, valkey, postgres):
     async with bank_on(redis=valkey.url) as old:
         await ada(old, "a").deposit(5)
         await exported(redis_place(old.name, valkey.url), tmp_path / "bank.jsonl", old.name)

@@ -23,7 +23,7 @@ from dbgrains import (
     reentrant,
     transaction,
 )
-from tests.conformance.jobs.test_outbox import on_redis, postgres  # noqa: F401  a fixture
+from tests.conformance.support.accounts import on_redis
 
 View = tuple[int, list[str], list[str], list[tuple[str, int]], int]
 
@@ -170,13 +170,13 @@ class TestRedisCluster(TransactionSuite):
 
 class TestPostgres(TransactionSuite):
     @pytest.fixture
-    async def cluster(self, postgres) -> AsyncIterator[Cluster]:  # noqa: F811
+    async def cluster(self, postgres) -> AsyncIterator[Cluster]:
         states = PostgresStateStore(postgres.dsn)
         name, extensions = f"bank-{uuid.uuid4().hex[:12]}", [states, Reminders(states.reminder_store())]
         async with Cluster(name, lookup=SingleNodeIdentityLookup(), kinds=[Account], extensions=extensions) as cluster:
             yield cluster
 
-    async def test_statements_on_the_connection_commit_and_roll_back_with_the_state(self, cluster, postgres):  # noqa: F811
+    async def test_statements_on_the_connection_commit_and_roll_back_with_the_state(self, cluster, postgres):
         ada, database = cluster.grain(Account, "ada"), await asyncpg.connect(postgres.dsn)
         await database.execute("CREATE TABLE bookings (amount integer)")
 

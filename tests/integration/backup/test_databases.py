@@ -23,7 +23,7 @@ from dbgrains.management.client.topics import read_dead_letters, redeliver_dead_
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.architecture.pages import empty_module, examples
-from tests.architecture.test_tutorial import PAGE
+from tests.architecture.source import TUTORIAL
 from tests.multiprocess.support.commands import run
 from tests.support.waiting import until
 
@@ -99,7 +99,7 @@ class Service:
 def service(monkeypatch):
     tickets = empty_module("tickets")
     monkeypatch.setitem(sys.modules, "tickets", tickets)
-    exec("\n".join(block.text for block in examples(PAGE)[:-1]), vars(tickets))
+    exec("\n".join(block.text for block in examples(TUTORIAL)[:-1]), vars(tickets))
     return Service(tickets)
 
 

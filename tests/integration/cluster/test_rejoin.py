@@ -27,6 +27,7 @@ from dbgrains.interfaces.plugins import ClusterServices
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.pubsub.topics import Topics
 from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
+from tests.integration.support.clusters import give_up
 from tests.support.waiting import until
 
 CONFIG = ClusterConfig.for_tests()
@@ -55,15 +56,6 @@ class Room(Grain):
 def _nothing_said() -> None:
     Room.said.clear()
     Room.busy.clear()
-
-
-def give_up(member: Cluster) -> str:
-    """Let `member` learn that it was blocked, from any source. Returns its former id."""
-    former_id = member.member_id
-    node: Any = member._node
-    node.lost("it was silent")
-    assert member.state is ClusterState.REJOINING
-    return former_id
 
 
 async def identity_on(cluster: ClusterFixture, member: Cluster) -> str:

@@ -6,13 +6,9 @@ import asyncio
 from collections import Counter
 
 from dbgrains.testing.cluster_fixture import cluster_of
-from tests.architecture.pages import definitions
-from tests.architecture.source import ROOT
+from tests.support.recipes import recipes
 
-PAGE = ROOT / "docs" / "guides" / "recipes.md"
-
-_shown = definitions(PAGE)
-RateLimit, Lock = _shown.RateLimit, _shown.Lock
+RateLimit, Lock = recipes.RateLimit, recipes.Lock
 
 
 async def test_one_caller_holds_the_lock_even_if_its_member_leaves():

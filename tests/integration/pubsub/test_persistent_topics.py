@@ -33,7 +33,7 @@ from dbgrains.pubsub.rules import Position
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.pubsub.subscription import AT_LEAST_ONCE, TopicSubscription
 from dbgrains.testing.cluster_fixture import cluster_of
-from tests.integration.cluster.test_rejoin import give_up
+from tests.integration.support.clusters import give_up
 from tests.support.topics import MESSAGES, QUICK, Collector, Number, user_kind
 from tests.support.waiting import until
 

@@ -6,7 +6,13 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-from dbgrains import Cluster, ClusterConfig, LeaseConfig, SingleNodeIdentityLookup
+from dbgrains import (
+    Cluster,
+    ClusterConfig,
+    ClusterState,
+    LeaseConfig,
+    SingleNodeIdentityLookup,
+)
 from dbgrains.testing.cluster_fixture import ClusterFixture, Parts, cluster_of
 from tests.integration.support.actor_grains import MESSAGES, Diary, kinds
 
@@ -50,3 +56,12 @@ async def fixture_in(world: str, diary: Diary, *, config: Any = None, **options:
         config=ClusterConfig(**settings),
     ) as fixture:
         yield fixture
+
+
+def give_up(member: Cluster) -> str:
+    """Let `member` learn that it was blocked, from any source. Returns its former id."""
+    former_id = member.member_id
+    node: Any = member._node
+    node.lost("it was silent")
+    assert member.state is ClusterState.REJOINING
+    return former_id

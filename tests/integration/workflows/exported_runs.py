@@ -12,7 +12,7 @@ from pathlib import Path
 
 from dbgrains import Cluster, Grain, State, transaction, workflow
 from dbgrains.testing.redis_server import EmbeddedRedis
-from tests.conformance.backup.test_export import exported, redis_place
+from tests.support.backup import exported, redis_place
 from tests.support.waiting import until
 
 FILE = Path(__file__).with_suffix(".jsonl")

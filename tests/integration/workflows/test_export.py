@@ -8,8 +8,8 @@ import pytest
 from dbgrains import Cluster, Grain, PostgresStateStore, Reminders, workflow
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
-from tests.conformance.backup.test_export import exported, imported, postgres_place, redis_place
 from tests.integration.workflows.exported_runs import FILE, Batch, export_runs
+from tests.support.backup import exported, imported, postgres_place, redis_place
 from tests.support.waiting import until
 
 

@@ -2,26 +2,21 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
 from datetime import timedelta
 from typing import Any
 
 import msgspec
 import pytest
-import uvicorn
 
-from dbgrains import Cluster, Grain, State, Topics
-from dbgrains.asgi import dashboard
+from dbgrains import Cluster, Topics
 from dbgrains.management.client.history import Point
 from dbgrains.management.client.reminders import RemindersView
 from dbgrains.management.client.survey import merged, shared_events
 from dbgrains.management.member.messages import ActivityReport, AwaitedRow, EventRow, KindRow, MethodRow, TurnRow
 from dbgrains.model.topology import Member
 from dbgrains.reminders.messages import JobProblems, ReminderRow
-from dbgrains.testing.redis_server import free_port
+from tests.multiprocess.asgi.dashboard_server import Order, served
 from tests.support.browser import CHROMIUM, Page, a_page
 from tests.support.waiting import until
 
@@ -32,15 +27,6 @@ pytestmark = [
 ]
 
 PHONE = (390, 800)
-
-
-class Order(Grain, listed=True):
-    is_paid = State(bool, default=False)
-
-    async def pay(self) -> None:
-        await self.is_paid.save(True)
-
-    async def on_receive(self, message: object) -> None: ...
 
 
 def report_of(member_id: str, **more: Any) -> ActivityReport:
@@ -62,42 +48,6 @@ def view_of(*reports: ActivityReport, **more: Any) -> dict[str, Any]:
     events = shared_events({one.member_id: one.events for one in reports})
     view = merged("shop", time.time(), answers, events)
     return {**msgspec.structs.asdict(view), "has_actions": False, "failed_reminders": 0, "history": [], **more}
-
-
-@asynccontextmanager
-async def served(
-    answers: dict[str, Any],
-    asked_in_vain: Callable[[], bool] = lambda: False,
-    cluster: Cluster | None = None,
-    **options: Any,
-) -> AsyncIterator[str]:
-    """The address of a dashboard. `answers` are those of its API; others are asked of a real cluster.
-
-    `asked_in_vain` is called for each question, and returns whether it gets no answer.
-    """
-    async with cluster or Cluster("shop", kinds=[Order]) as started:
-        pages = dashboard(started, login=lambda scope: "ops", **options)
-
-        async def app(scope: Any, receive: Any, send: Any) -> None:
-            found = answers.get(scope["path"].removeprefix("/api/"))
-            if "/api/" in scope["path"] and asked_in_vain():
-                for connection in list(server.server_state.connections):
-                    connection.transport.abort()
-            elif found is None:
-                await pages(scope, receive, send)
-            else:
-                await send({"type": "http.response.start", "status": 200, "headers": []})
-                await send({"type": "http.response.body", "body": msgspec.json.encode(found)})
-
-        port = free_port()
-        server = uvicorn.Server(uvicorn.Config(app, port=port, log_level="critical", lifespan="off"))
-        serving = asyncio.create_task(server.serve())
-        await until(lambda: server.started)
-        try:
-            yield f"http://127.0.0.1:{port}/"
-        finally:
-            server.should_exit = True
-            await serving
 
 
 async def news(page: Page) -> list[str]:

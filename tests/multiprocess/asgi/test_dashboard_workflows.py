@@ -5,7 +5,7 @@ import json
 import pytest
 
 from dbgrains import Cluster
-from tests.multiprocess.asgi.test_dashboard_page import served
+from tests.multiprocess.asgi.dashboard_server import served
 from tests.support.browser import CHROMIUM, a_page
 from tests.support.invoices_workflow import Invoice, invoice, rates
 from tests.support.orders_workflow import MARKUP, Order, run_in

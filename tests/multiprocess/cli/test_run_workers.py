@@ -14,7 +14,7 @@ import pytest
 from dbgrains import Cluster, ClusterConfig, Grain, RemoteConfig, State, idempotent
 from dbgrains.config import LeaseConfig
 from dbgrains.testing.redis_server import EmbeddedRedis, free_port
-from tests.multiprocess.cli.test_run_command import running
+from tests.multiprocess.cli.run_process import running
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(180)]

@@ -6,7 +6,7 @@ from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess.pubsub.publish_member import shop
 from tests.released.packages import PREVIOUS, environment_of, unpack
-from tests.simulation.pubsub.test_stored_publish import Hall, published
+from tests.support.publishing_grain import Hall, published
 
 pytestmark = pytest.mark.multiprocess
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import sys
 
-from tests.simulation.cluster.test_random_faults import storm_of
 from tests.simulation.support.campaign import Block, campaign, storms
+from tests.simulation.support.workload import storm_of
 
 
 def run_block(seeds: range) -> Block:

@@ -7,11 +7,11 @@ from dataclasses import dataclass
 import pytest
 
 from dbgrains.testing.simulation.storm import run_storm
-from tests.simulation.cluster.test_random_faults import storm_of
-from tests.simulation.membership.test_random_faults import with_the_list_in_redis
+from tests.simulation.membership.random_faults import with_the_list_in_redis
 from tests.simulation.support import ablations, scenarios
 from tests.simulation.support.ablations import Ablation, without
 from tests.simulation.support.scenarios import Play, play
+from tests.simulation.support.workload import storm_of
 from tests.support.parameters import thorough_after_first
 
 SEEDS = range(3)

@@ -11,17 +11,16 @@ import pytest
 from dbgrains import ClusterConfig, LeaseConfig, PartitionIdentityLookup, RemoteConfig, UnreachableError
 from dbgrains.testing.simulation.simulation import Simulation, simulated_config
 from dbgrains.testing.simulation.storm import quiet
-from tests.simulation.backends.discovery import test_ecs
-from tests.simulation.backends.discovery.test_ecs import call_some, in_a_task  # noqa: F401
-from tests.simulation.backends.discovery.test_seeds import SEEDED
+from tests.simulation.support.ecs import call_some, in_a_task, simulation  # noqa: F401
 from tests.simulation.support.redis_members import RedisRegistry, open_list
 from tests.simulation.support.scenarios import STAGE
+from tests.simulation.support.seed_provider import SEEDED
 
 
 @pytest.fixture(params=["seeds", "ecs"])
 def unordered(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Simulation:
     if request.param == "ecs":
-        return test_ecs.simulation(monkeypatch, [2] * 5, PartitionIdentityLookup)
+        return simulation(monkeypatch, [2] * 5, PartitionIdentityLookup)
     return Simulation(replace(SEEDED, config=simulated_config(LeaseConfig())))
 
 

@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 
 from dbgrains import Grain, NoMemberForKindError, State, transaction
-from tests.simulation.jobs.test_steps import entries, simulate
+from tests.simulation.jobs.cluster import entries, simulate
 from tests.support.parameters import thorough_after_first
 
 SOON = timedelta(seconds=3)

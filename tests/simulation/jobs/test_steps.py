@@ -8,27 +8,12 @@ from datetime import timedelta
 
 import pytest
 
-from dbgrains import Grain, Reminders
+from dbgrains import Grain
 from dbgrains.management.client.reminders import describe_waiting_jobs, read_reminders
-from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.multiprocess.jobs.job_orders import Customers, Order, Shop
+from tests.simulation.jobs.cluster import entries, simulate
 from tests.simulation.support.random_faults import strike
 from tests.support.parameters import thorough_after_first
-
-
-def simulate(story, kinds, *, seed=1, shards=1, members=3, **options):
-    async def start(sim: Simulation) -> None:
-        await sim.open_database()
-        for number in range(members):
-            await sim.add_member(f"member-{number}")
-        await story(sim, await sim.add_client("client"))
-
-    stage = Stage(kinds=lambda _: kinds, extensions=lambda _: [Reminders(**options)], shards=shards)
-    Simulation(stage, seed=seed).run(start)
-
-
-def entries(sim: Simulation):
-    return sim.primary.reminders("simulated").entries
 
 
 @pytest.mark.parametrize("seed", thorough_after_first(range(4)))

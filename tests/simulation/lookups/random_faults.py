@@ -8,7 +8,8 @@ from functools import partial
 from typing import Any, Final
 
 from dbgrains.interfaces.plugins import IdentityLookup
-from tests.simulation.support.lookup_members import LEASE, SimulatedMember, World
+from dbgrains.testing import virtual_clock
+from tests.simulation.support.lookup_members import LEASE, LOOKUPS, SimulatedMember, World
 
 NAMES: Final = [f"g{number}" for number in range(8)]
 MEMBERS_AT_FIRST: Final = 3
@@ -131,3 +132,9 @@ class Storm:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
+
+
+def storm(seed: int, *, ordered: bool = True) -> Storm:
+    """Every third seed another lookup."""
+    make = list(LOOKUPS.values())[seed % len(LOOKUPS)]
+    return virtual_clock.run(Storm(seed, make, ordered=ordered).run())

@@ -10,7 +10,7 @@ from dbgrains.testing.simulation.checkers import one_at_a_time
 from dbgrains.testing.simulation.ordered_membership import OrderedRegistry
 from dbgrains.testing.simulation.simulation import Simulation
 from dbgrains.testing.simulation.storm import quiet
-from tests.simulation.lookups.test_unordered_member_changes import KIND, stage_of
+from tests.simulation.lookups.unordered import KIND, stage_of
 from tests.support.parameters import thorough_after_first
 
 

@@ -8,7 +8,7 @@ from dbgrains.config import GossipConfig
 from dbgrains.testing.simulation.ordered_membership import OrderedRegistry
 from dbgrains.testing.simulation.simulation import Simulation
 from dbgrains.testing.simulation.storm import quiet
-from tests.simulation.lookups.test_unordered_member_changes import KIND, stage_of
+from tests.simulation.lookups.unordered import KIND, stage_of
 
 
 def test_a_handover_of_long_identities_fits_into_the_smallest_messages():

@@ -19,7 +19,7 @@ from dbgrains.lookups.handover.rules import ChunkHeader, Receipt, SourceProgress
 from dbgrains.messaging.relay import MemberRequests
 from dbgrains.model.topology import ViewTag
 from dbgrains.testing import virtual_clock
-from tests.simulation.lookups.random_faults import NAMES, Storm
+from tests.simulation.lookups.random_faults import NAMES, storm
 from tests.simulation.lookups.scenarios import (
     changes_while_many_start,
     guest_whom_one_member_never_saw,
@@ -39,12 +39,6 @@ def _quiet() -> Iterator[None]:
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     yield
     structlog.configure(**before)
-
-
-def storm(seed: int, *, ordered: bool = True) -> Storm:
-    """Every third seed another lookup."""
-    make = list(LOOKUPS.values())[seed % len(LOOKUPS)]
-    return virtual_clock.run(Storm(seed, make, ordered=ordered).run())
 
 
 @pytest.mark.timeout(600)

@@ -11,7 +11,7 @@ from dbgrains.lookups.partition.directory import Directory
 from dbgrains.testing.simulation.checkers import one_at_a_time
 from dbgrains.testing.simulation.simulation import Simulation
 from dbgrains.testing.simulation.storm import quiet
-from tests.simulation.lookups.test_unordered_member_changes import KIND, NAMES, PresentSeeds, stage_of
+from tests.simulation.lookups.unordered import KIND, NAMES, PresentSeeds, stage_of
 
 
 async def receive(context):

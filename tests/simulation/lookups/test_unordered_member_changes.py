@@ -16,60 +16,29 @@ import pytest
 
 from dbgrains import (
     ClusterConfig,
-    ClusterKind,
     ConsistentHashIdentityLookup,
     DbgrainsError,
-    GrainCell,
     PartitionIdentityLookup,
-    Props,
-    RemoteConfig,
-    SeedProvider,
-    Stopping,
     StorageUnavailableError,
 )
 from dbgrains.backends.discovery.ecs import Ecs
 from dbgrains.lookups.handover.codec import identities_from_wire
 from dbgrains.lookups.handover.exchange import Handover
 from dbgrains.testing.simulation.checkers import one_at_a_time
-from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation, Stage
+from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation
 from dbgrains.testing.simulation.storm import quiet
-from dbgrains.testing.simulation.timeline import SimulatedProcess
 from dbgrains.wire.lookup_pb2 import Chunk, ChunkReply
-from tests.simulation.backends.discovery.test_ecs import LateEcs, in_a_task  # noqa: F401
-from tests.simulation.backends.discovery.test_seeds import Seeds
+from tests.simulation.lookups.unordered import KIND, NAMES, PresentSeeds, stage_of
+from tests.simulation.support.ecs import LateEcs, in_a_task  # noqa: F401
 from tests.simulation.support.redis_members import RedisRegistry, SimulatedAccess, open_list
 from tests.support.parameters import thorough_after_first
 
 SEEDS = range(int(os.environ.get("DBGRAINS_STORM_SEEDS", "200")) // 25)
 FAILED_ONCE = (0, 1, 23, 43, 107)
-KIND = "slow"
-NAMES = [f"g{number}" for number in range(16)]
 MACHINES = "abcde"
 CHANGES = 8
 MORE_SEEDS = range(1000, 1000 + 2 * len(SEEDS))
 STORMS = [(seed, True) for seed in (0, 3, *MORE_SEEDS)] + [(seed, False) for seed in sorted({*SEEDS, *FAILED_ONCE})]
-
-
-class Slow:
-    """A turn takes as many seconds as its message says. Some grains need seconds to stop."""
-
-    async def receive(self, context: GrainCell) -> Any:
-        match context.message:
-            case Stopping():
-                await asyncio.sleep(context.system.random.choice([0, 0, 1, 4]))
-            case float(seconds):
-                await asyncio.sleep(seconds)
-                return True
-        return None
-
-
-class PresentSeeds(Seeds):
-    """Gives a process the addresses of the members that stay when it starts."""
-
-    addresses: tuple[str, ...] = ("127.0.0.1:10000",)
-
-    def provider(self, process: SimulatedProcess) -> SeedProvider:
-        return SeedProvider(*self.addresses)
 
 
 async def orderly_changes(sim: Simulation, *, hiccups: bool = False) -> None:
@@ -127,16 +96,6 @@ async def orderly_changes(sim: Simulation, *, hiccups: bool = False) -> None:
     calling.cancel()
     await sim.until(lambda: not any(member.cluster.lookup.trouble for member in staying))
     await asyncio.gather(*(draw.choice(staying).request(name, KIND, 0.0, 30) for name in NAMES))
-
-
-def stage_of(lookup: Any, registry: Any) -> Stage:
-    return Stage(
-        kinds=lambda sim: [ClusterKind(KIND, Props.from_producer(Slow))],
-        config=ClusterConfig(),
-        links=RemoteConfig(),
-        lookup=lambda *_: lookup(),
-        registry=registry,
-    )
 
 
 def simulation_of(seed: int, monkeypatch: pytest.MonkeyPatch) -> Simulation:

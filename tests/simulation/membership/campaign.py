@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import sys
 
-from tests.simulation.membership.test_random_faults import storm_of
+from tests.simulation.membership.random_faults import storm_of
 from tests.simulation.support.campaign import Block, campaign, storms
 
 

@@ -7,34 +7,13 @@ from functools import partial
 
 import pytest
 
-from dbgrains import DbgrainsError, Grain, Reminders, State, Topics, transaction
+from dbgrains import DbgrainsError, Reminders, Topics
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.simulation.support.random_faults import strike
 from tests.support.parameters import thorough_after_first
-
-
-class Hall(Grain):
-    sold = State(list[int], default_factory=list)
-
-    @transaction
-    async def book(self, numbers: list[int]) -> None:
-        for number in numbers:
-            self.sold.value.append(number)
-            await self.outbox.publish("bookings", number)
-
-    async def numbers(self) -> list[int]:
-        return self.sold.value
-
+from tests.support.publishing_grain import Hall, published
 
 STAGE = Stage(kinds=lambda sim: [Hall], extensions=lambda sim: [Reminders(), Topics(keep={"bookings": timedelta(1)})])
-
-
-async def published(cluster):
-    await cluster.publisher().publish("bookings", None, timeout=60)
-    messages, numbers = cluster.messages("bookings", start="first"), []
-    while (number := (await anext(messages)).value) is not None:
-        numbers.append(number)
-    return numbers
 
 
 def jobs(sim):

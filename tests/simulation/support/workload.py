@@ -27,6 +27,7 @@ from dbgrains import (
 )
 from dbgrains.config import GossipConfig
 from dbgrains.testing.simulation.checkers import Checker, Linearizable, Totals
+from dbgrains.testing.simulation.faults import ALL_FAULTS
 from dbgrains.testing.simulation.history import COUNTER, REGISTER, Call, History, Violation
 from dbgrains.testing.simulation.simulation import SimulatedClient, Simulation, Stage, simulated_config
 from dbgrains.testing.simulation.storm import Storm
@@ -260,3 +261,10 @@ which would be a third of all that happens."""
 
 STAGE = Stage(kinds=kinds, messages=MESSAGES, config=replace(simulated_config(), gossip=SELDOM))
 STORM = Storm(stage=STAGE, load=load, probe=probe, checks=checks, storm_s=2.2)
+
+
+def storm_of(seed: int) -> Storm:
+    """All faults; but where the database loses everything its clock does not go back as well: then tokens can fall
+    if all who knew the larger ones are gone, which is listed in docs/reference/limitations.md."""
+    without = {"flush", "crash", "power", "leave"} if seed % 4 == 0 else {"clock back"}
+    return replace(STORM, faults=tuple(fault for fault in ALL_FAULTS if fault not in without))

@@ -12,22 +12,21 @@ import pytest
 
 from dbgrains.testing.simulation.faults import ALL_FAULTS, Fault
 from dbgrains.testing.simulation.storm import explain, run_storm, smallest_schedule
-from tests.simulation.cluster.test_random_faults import storm_of
 from tests.simulation.support import ablations
-from tests.simulation.support.workload import STORM
+from tests.simulation.support.workload import STORM, storm_of
 
 ROOT = Path(__file__).parents[3]
 SEEDS = range(2)
 
 PRINT_FINGERPRINTS = f"""
 from dbgrains.testing.simulation.storm import run_storm
-from tests.simulation.cluster.test_random_faults import storm_of
+from tests.simulation.support.workload import storm_of
 for seed in {list(SEEDS)}:
     print(run_storm(storm_of(seed), seed).fingerprint)
 """
 
 PRINT_LOOKUP_STORMS = """
-from tests.simulation.lookups.test_random_faults import storm
+from tests.simulation.lookups.random_faults import storm
 for seed in range(12):
     run = storm(seed)
     print(run.answers, run.schedule)

@@ -1,21 +1,16 @@
-"""Fixtures: an actor system per test, and an actor that records its messages."""
+"""Fixtures: an actor system per test, and a log that its actors share."""
 
 from __future__ import annotations
 
 import signal
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from typing import Any
+from collections.abc import AsyncIterator, Iterator
 
 import pytest
 import pytest_asyncio
 
-from dbgrains.actor.actor_cell import ActorCell
-from dbgrains.actor.context import Context
-from dbgrains.actor.pid import PID
 from dbgrains.actor.system import ActorSystem
 from dbgrains.config import ActorSystemConfig
-from dbgrains.testing import virtual_clock
-from dbgrains.testing.virtual_clock import VirtualClock
+from tests.unit.support.actors import Diary
 
 
 @pytest_asyncio.fixture
@@ -36,51 +31,6 @@ def interruptible() -> Iterator[None]:
     signal.signal(signal.SIGINT, before)
 
 
-class Diary:
-    """Lines that several actors write, in the order in which things happened."""
-
-    def __init__(self) -> None:
-        self.lines: list[str] = []
-
-    def __call__(self, line: str) -> None:
-        self.lines.append(line)
-
-    def __contains__(self, line: str) -> bool:
-        return line in self.lines
-
-    def of(self, name: str) -> list[str]:
-        """Return what `name` recorded, without the name."""
-        return [line.removeprefix(f"{name} ") for line in self.lines if line.startswith(f"{name} ")]
-
-
 @pytest.fixture
 def diary() -> Diary:
     return Diary()
-
-
-def in_virtual_time(story: Callable[[ActorSystem], Awaitable[None]]) -> None:
-    """Tell the story of a system of its own, for which waiting costs nothing."""
-
-    async def told() -> None:
-        system = ActorSystem("test", clock=VirtualClock())
-        await story(system)
-        await system.shutdown()
-
-    virtual_clock.run(told())
-
-
-def name_of(message: Any) -> str:
-    """Lifecycle messages by class, strings as they are."""
-    return message if isinstance(message, str) else type(message).__name__
-
-
-def cell_of(system: ActorSystem, pid: PID) -> ActorCell:
-    """The cell behind a live actor's PID."""
-    cell = system.registry.get(pid.id)
-    assert isinstance(cell, ActorCell)
-    return cell
-
-
-async def echo(context: Context) -> object:
-    """Answers with the message."""
-    return context.message

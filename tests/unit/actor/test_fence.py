@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 from dbgrains.actor.actor_cell import ActorCell
 from dbgrains.actor.context import Context
-from dbgrains.actor.fence import NEVER, Fence
+from dbgrains.actor.fence import NEVER
 from dbgrains.actor.mailbox import bounded
 from dbgrains.actor.mailbox.batching import batching
 from dbgrains.actor.messages import Lifecycle
@@ -20,35 +19,13 @@ from dbgrains.actor.scheduler.inline import NOT_INLINE, call_inline
 from dbgrains.actor.system import ActorSystem
 from dbgrains.errors import FencedError, NotHereError, Outcome, RequestCancelledError, StorageUnavailableError
 from tests.support.waiting import until
-from tests.unit.actor.conftest import echo, name_of
-
-
-class Lease:
-    """A fence with a clock that only moves when told to."""
-
-    def __init__(self, until: float = 10.0) -> None:
-        self.time = 0.0
-        self.fence = Fence(lambda: self.time, until)
-
-    def run_out(self) -> None:
-        """End the permission as after a pause of the process: the time has passed, and `shut` was not called."""
-        self.time = self.fence.valid_until
-
-    def renew(self) -> None:
-        self.fence.extend(self.time + 10.0)
+from tests.unit.actor.fences import Lease, fenced
+from tests.unit.support.actors import echo, name_of
 
 
 @pytest.fixture
 def lease() -> Lease:
     return Lease()
-
-
-def fenced(system: ActorSystem, receive: Callable[[Context], Any], fence: Fence) -> ActorCell:
-    """A started cell behind `fence`, hosted as another layer would."""
-    cell = ActorCell(system, Props.from_function(receive), system.registry.next_id(), fence=fence)
-    system.registry.add(cell.id, cell)
-    cell.start()
-    return cell
 
 
 def plain(context: Context) -> object:

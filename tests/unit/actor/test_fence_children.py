@@ -19,8 +19,8 @@ from dbgrains.actor.supervision import AlwaysRestart
 from dbgrains.actor.system import ActorSystem
 from dbgrains.errors import FencedError, Outcome
 from tests.support.waiting import until
-from tests.unit.actor.conftest import name_of
-from tests.unit.actor.test_fence import Lease, fenced
+from tests.unit.actor.fences import Lease, fenced
+from tests.unit.support.actors import name_of
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from dbgrains.actor.system import ActorSystem
 from dbgrains.config import ActorSystemConfig
 from dbgrains.errors import NotHereError, Outcome, RequestCancelledError, RequestTimeoutError
 from tests.support.waiting import until
-from tests.unit.actor.conftest import echo, in_virtual_time
+from tests.unit.support.actors import echo, in_virtual_time
 
 
 async def test_the_first_answer_counts_and_later_ones_are_ignored(system: ActorSystem) -> None:

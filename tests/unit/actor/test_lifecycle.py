@@ -21,7 +21,7 @@ from dbgrains.errors import (
     StoppedError,
 )
 from tests.support.waiting import until
-from tests.unit.actor.conftest import Diary, cell_of, echo, name_of
+from tests.unit.support.actors import Diary, cell_of, echo, name_of
 
 
 class Parent:

@@ -11,7 +11,7 @@ from dbgrains.actor.process_registry import Finder
 from dbgrains.actor.props import Props
 from dbgrains.actor.system import ActorSystem
 from dbgrains.errors import InvalidIdentityError, NameTakenError
-from tests.unit.actor.conftest import echo
+from tests.unit.support.actors import echo
 
 
 class Other(Process):

@@ -16,7 +16,7 @@ from dbgrains.actor.system import ActorSystem
 from dbgrains.errors import ConfigError
 from dbgrains.util.can_wait import Handling
 from tests.support.waiting import until
-from tests.unit.actor.conftest import echo, name_of
+from tests.unit.support.actors import echo, name_of
 
 
 def test_props_are_shared_safely_because_every_change_makes_another() -> None:

@@ -15,7 +15,7 @@ from dbgrains.actor.props import Props
 from dbgrains.actor.system import ActorSystem
 from dbgrains.errors import ActorFailedError, NoReplyError, RequestCancelledError, StoppedError
 from tests.support.waiting import until
-from tests.unit.actor.conftest import cell_of, echo
+from tests.unit.support.actors import cell_of, echo
 
 
 class Reenters:

@@ -15,7 +15,7 @@ from dbgrains.actor.props import Props
 from dbgrains.actor.router import Broadcast, group
 from dbgrains.actor.system import ActorSystem
 from dbgrains.errors import ActorFailedError, NoReplyError, Outcome, RequestError, RequestTimeoutError
-from tests.unit.actor.conftest import echo, in_virtual_time
+from tests.unit.support.actors import echo, in_virtual_time
 
 
 async def busy_actor(system: ActorSystem, handled: list[str], room: int = 10, overflow: str = "wait") -> PID:

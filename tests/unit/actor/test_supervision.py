@@ -29,7 +29,7 @@ from dbgrains.actor.supervision import (
 from dbgrains.actor.system import ActorSystem
 from dbgrains.errors import ActorFailedError, ConfigError, NotHereError, RequestError
 from tests.support.waiting import until
-from tests.unit.actor.conftest import Diary, cell_of, in_virtual_time, name_of
+from tests.unit.support.actors import Diary, cell_of, in_virtual_time, name_of
 
 
 class Child:

@@ -15,7 +15,7 @@ from dbgrains.actor.system import ActorSystem
 from dbgrains.config import ActorSystemConfig
 from dbgrains.errors import ActorFailedError, ClusterNotRunningError, Outcome, RequestCancelledError, StoppedError
 from tests.support.waiting import until
-from tests.unit.actor.conftest import Diary, echo, name_of
+from tests.unit.support.actors import Diary, echo, name_of
 
 
 def our_tasks() -> set[asyncio.Task[Any]]:

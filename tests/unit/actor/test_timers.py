@@ -17,7 +17,7 @@ from dbgrains.actor.system import ActorSystem
 from dbgrains.actor.timers import Timers
 from dbgrains.errors import ActorFailedError, ConfigError, StoppedError
 from tests.support.waiting import until
-from tests.unit.actor.conftest import cell_of, in_virtual_time
+from tests.unit.support.actors import cell_of, in_virtual_time
 
 
 class Ticking:

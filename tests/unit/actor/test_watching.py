@@ -13,7 +13,7 @@ from dbgrains.actor.process import Process
 from dbgrains.actor.props import Props
 from dbgrains.actor.system import ActorSystem
 from tests.support.waiting import until
-from tests.unit.actor.conftest import cell_of, echo
+from tests.unit.support.actors import cell_of, echo
 
 
 class Watcher:

@@ -7,7 +7,7 @@ import os
 import signal
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import Annotated, Any, Final
+from typing import Annotated, Any
 
 import httpx
 import pytest
@@ -25,7 +25,6 @@ from dbgrains import (
     ConfigError,
     DbgrainsError,
     Grain,
-    GrainContext,
     GrainError,
     IdentityRefusedError,
     InvalidIdentityError,
@@ -37,9 +36,9 @@ from dbgrains import (
     SingleNodeIdentityLookup,
     StorageUnavailableError,
 )
-from dbgrains.api import generated
 from dbgrains.asgi import cluster_lifespan, grain, health_app, http_headers, http_status, shutdown
 from tests.support.waiting import until
+from tests.unit.asgi.tally import Tally, TallyActor, TallyClient
 
 
 class Basket(Grain):
@@ -51,41 +50,6 @@ class Basket(Grain):
     async def add(self, count: int = 1) -> int:
         self.count += count
         return self.count
-
-
-ADD: Final = generated.rpc("tally", "Add", "add", Int64Value, Int64Value)
-
-
-class Tally(generated.ServiceBase):
-    """Implements what a .proto says."""
-
-    def __init__(self, context: GrainContext) -> None:
-        super().__init__(context)
-        self.value = 0
-
-    async def add(self, request: Int64Value) -> Int64Value:
-        self.value += request.value
-        return Int64Value(value=self.value)
-
-
-class TallyActor(generated.ServiceActor):
-    """As the generator writes it."""
-
-    KIND = "tally"
-    BASE = Tally
-    CONTRACT = generated.contract(KIND, "Tally", ADD)
-
-
-class TallyClient(generated.ServiceClient):
-    """As the generator writes it."""
-
-    __slots__ = ()
-    CONTRACT = TallyActor.CONTRACT
-
-    async def add(self, request: Int64Value, *, timeout: float | None = None) -> Int64Value:
-        reply = await self._send(ADD, (request,), timeout)
-        response: Int64Value = ADD.value(reply)
-        return response
 
 
 def new_cluster() -> Cluster:

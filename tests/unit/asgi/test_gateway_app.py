@@ -16,7 +16,6 @@ from urllib.parse import quote
 import httpx
 import pydantic
 import pytest
-import uvicorn
 from fastapi import Body, FastAPI, HTTPException, Request
 from structlog.testing import capture_logs
 
@@ -42,10 +41,10 @@ from dbgrains import (
 from dbgrains.asgi import cluster_lifespan, dashboard, event_stream, gateway, health_app, http_body, while_connected
 from dbgrains.asgi.callers import caller_of
 from dbgrains.telemetry.request_context import RequestContext, current_request
-from dbgrains.testing.redis_server import free_port
 from tests.support.browser import CHROMIUM, a_page
 from tests.support.waiting import until
-from tests.unit.asgi.test_endpoints import Tally, TallyClient
+from tests.unit.asgi.server import a_server
+from tests.unit.asgi.tally import Tally, TallyClient
 
 QUICK_SHUTDOWN = ClusterConfig(shutdown_timeout_s=0.5)
 """For tests that leave a slow turn running."""
@@ -171,19 +170,6 @@ async def served(
             app = outer
         async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url=f"http://test{prefix}") as client:
             yield client
-
-
-@asynccontextmanager
-async def a_server(app: Any, root_path: str = "") -> AsyncIterator[str]:
-    """The URL of an application behind a real server."""
-    server = uvicorn.Server(uvicorn.Config(app, port=free_port(), log_level="warning", root_path=root_path))
-    serving = asyncio.create_task(server.serve())
-    await until(lambda: server.started)
-    try:
-        yield f"http://127.0.0.1:{server.config.port}"
-    finally:
-        server.should_exit = True
-        await serving
 
 
 async def test_a_method_takes_and_gives_json():

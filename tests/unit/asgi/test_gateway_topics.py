@@ -23,7 +23,7 @@ from dbgrains.errors import ConfigError
 from dbgrains.pubsub import replay
 from dbgrains.remote.serializer import EncodedMessage
 from dbgrains.testing.cluster_fixture import cluster_of
-from tests.unit.asgi.test_gateway_app import a_server
+from tests.unit.asgi.server import a_server
 
 
 @dataclass

@@ -10,7 +10,7 @@ from fastapi import FastAPI
 
 from dbgrains import Cluster, Grain, Topics
 from dbgrains.asgi import dashboard, gateway, health_app
-from tests.unit.asgi.test_gateway_app import a_server
+from tests.unit.asgi.server import a_server
 
 
 class ApiKey(Grain, kind="apikey"):

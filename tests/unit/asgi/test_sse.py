@@ -16,7 +16,7 @@ from fastapi import FastAPI, Request, Response
 from dbgrains import Cluster, ConfigError, Grain, GrainError, Topics
 from dbgrains.asgi import sse_response
 from tests.support.waiting import until
-from tests.unit.asgi.test_gateway_app import a_server
+from tests.unit.asgi.server import a_server
 
 TEXTS = ["a\n\nevent: end\r\ndata: 1", " 100% grün\0", "last"]
 END = "event: end\ndata: null\n\n"

@@ -10,10 +10,8 @@ import pytest
 
 from dbgrains.api.cluster import Cluster
 from dbgrains.errors import GrainError
-from tests.integration.grains import test_recipes
+from tests.support.recipes import recipes
 from tests.support.waiting import until
-
-recipes = test_recipes._shown
 
 
 async def test_a_paid_order_cannot_be_cancelled_while_shipping_is_retried(

@@ -13,13 +13,10 @@ import pytest
 
 from dbgrains import Outcome, StorageUnavailableError
 from dbgrains.management.client.reminders import describe_waiting_jobs
-from tests.unit.jobs import test_steps
-from tests.unit.jobs.test_steps import DAY, HOUR, SEEN, Flow, approval, fail_once, in_task_group, see
+from tests.unit.jobs.flow import DAY, HOUR, SEEN, Flow, approval, fail_once, in_task_group, see
 
 if TYPE_CHECKING:
     from http.client import HTTPConnection
-
-driver = test_steps.driver
 
 
 @pytest.fixture

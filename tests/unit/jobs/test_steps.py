@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import Awaitable
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -16,121 +16,16 @@ import pytest
 
 from dbgrains import (
     Cluster,
-    Grain,
     GrainError,
     NonRetryableError,
-    State,
     atomic,
-    oneway,
-    reentrant,
     transaction,
 )
 from dbgrains.jobs.steps import replay
 from dbgrains.reminders.messages import REMINDERS_ID, RetryReminder
 from dbgrains.state.job_steps import signal_inbox
 from tests.support.waiting import until
-
-SECOND, HOUR, DAY = timedelta(seconds=1), timedelta(hours=1), timedelta(days=1)
-
-BODIES = []
-"""The methods of `Flow` run the functions in this list, so that each test has its workflow next to its assertions."""
-
-SEEN = []
-
-
-class Flow(Grain):
-    total = State(int, default=0)
-
-    async def run(self, body: int) -> None:
-        await BODIES[body](self)
-
-    @reentrant
-    async def run_interleaved(self, body: int) -> None:
-        await BODIES[body](self)
-
-    @transaction
-    async def add(self, amount: int) -> int:
-        self.total.value += amount
-        if amount < 0:
-            raise ValueError("negative")
-        return self.total.value
-
-    @reentrant
-    async def read(self) -> int:
-        return self.total.value
-
-    async def undo(self) -> None:
-        SEEN.append("undone")
-
-    @oneway
-    async def note(self) -> None:
-        SEEN.append("one-way call")
-
-
-class Driver:
-    def __init__(self, cluster: Cluster):
-        self.cluster, self.flow = cluster, cluster.grain(Flow, "x")
-        self.pass_time = cluster.reminders.pass_time
-        self.status = cluster.outbox.status
-
-    async def do(self, body, identity="x"):
-        """Run `body` in an ordinary call."""
-        BODIES.append(body)
-        await self.cluster.grain(Flow, identity).run(len(BODIES) - 1)
-
-    async def start(self, body, *, method="run", sender=None, **options):
-        """Run `body` as a job of the grain `x`, until it finishes, fails or waits."""
-        BODIES.append(body)
-        number, jobs = len(BODIES) - 1, []
-
-        async def store(owner):
-            jobs.append(await owner.outbox.options(**options).call(getattr(self.flow, method), number))
-
-        await (store(self.cluster) if sender is None else self.do(store, sender))
-        await self.pass_time(timedelta(0))
-        return jobs[0]
-
-    async def signal(self, name, value=None):
-        await self.do(lambda flow: flow.outbox.signal(name, value))
-        await self.pass_time(timedelta(0))
-
-    async def deactivate(self):
-        async def deactivate(flow):
-            flow.context.deactivate()
-
-        await self.do(deactivate)
-
-    async def error_of(self, job):
-        stored = await self.cluster.reminders.store.get(*job.rsplit("/", 1))
-        return stored.read()[1].error
-
-
-@pytest.fixture
-async def driver() -> AsyncIterator[Driver]:
-    BODIES.clear()
-    SEEN.clear()
-    async with Cluster("test", kinds=[Flow]) as cluster:
-        yield Driver(cluster)
-
-
-async def see(value: str) -> str:
-    SEEN.append(value)
-    return value
-
-
-async def fail_once(name: str) -> str:
-    SEEN.append(name)
-    if SEEN.count(name) == 1:
-        raise ConnectionError(f"{name} is down")
-    return name
-
-
-async def approval(flow):
-    try:
-        SEEN.append(await flow.outbox.wait("approval", int, timeout=DAY))
-    except TimeoutError:
-        SEEN.append("timeout")
-
+from tests.unit.jobs.flow import DAY, HOUR, SECOND, SEEN, Driver, Flow, approval, fail_once, in_task_group, see
 
 # --- steps ------------------------------------------------------------------------------------------------
 
@@ -555,12 +450,6 @@ async def test_a_suspended_job_has_no_effects_and_stays_even_if_it_swallows_the_
 
     totals = [await driver.cluster.grain(Flow, name).read() for name in "xy"]
     assert (await driver.status(job), SEEN, totals) == ("waiting", [], [0, 0])
-
-
-async def in_task_group(*waits):
-    async with asyncio.TaskGroup() as group:
-        for wait in waits:
-            group.create_task(wait)
 
 
 async def first_completed(*waits):

@@ -20,6 +20,9 @@ import pydantic
 import typing_extensions
 from pydantic import BaseModel, Field
 
+from dbgrains.remote.serializer import Serializers
+from dbgrains.serialization.codec import AnnotationCodec
+
 T = TypeVar("T")
 K = TypeVar("K")
 
@@ -208,3 +211,15 @@ def seen(value, *, offsets=True):
         return cls, value, repr(value)
     origin = getattr(cls, "__pydantic_generic_metadata__", {}).get("origin")  # `==` takes `Page[int]` for `Page`
     return origin or cls, [seen(part, offsets=offsets) for part in parts]
+
+
+def as_result(annotation, value):
+    codec = AnnotationCodec(annotation)
+    return codec.decode(codec.pack(value))
+
+
+def as_message(_, value):
+    serializers = Serializers()
+    serializers.register(type(value))
+    wire, payload = serializers.encode(value)
+    return serializers.decoder(wire)(payload)

@@ -15,8 +15,7 @@ from typing_extensions import TypedDict
 from dbgrains.actor.pid import LOCAL_ADDRESS, PID
 from dbgrains.remote.serializer import Serializers
 from dbgrains.serialization.codec import AnnotationCodec
-from tests.unit.serialization.nested_types import AT
-from tests.unit.serialization.test_nested_types import as_message, as_result
+from tests.unit.serialization.nested_types import AT, as_message, as_result
 
 # ruff: noqa: F821
 

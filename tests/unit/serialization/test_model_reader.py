@@ -26,8 +26,7 @@ from typing_extensions import TypeAliasType
 from dbgrains.json_api.method import to_json
 from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.serialization.plain import as_shown
-from tests.unit.serialization.nested_types import seen
-from tests.unit.serialization.test_nested_types import as_message, as_result
+from tests.unit.serialization.nested_types import as_message, as_result, seen
 
 T = TypeVar("T")
 

@@ -8,22 +8,8 @@ from pydantic import AfterValidator, AwareDatetime, BaseModel, PlainSerializer
 from structlog.testing import capture_logs
 
 from dbgrains import DbgrainsError
-from dbgrains.remote.serializer import Serializers
-from dbgrains.serialization.codec import AnnotationCodec
 from tests.support.serialization import reset_warnings
-from tests.unit.serialization.nested_types import LAYERS, LEAVES, Alias, built, seen
-
-
-def as_result(annotation, value):
-    codec = AnnotationCodec(annotation)
-    return codec.decode(codec.pack(value))
-
-
-def as_message(_, value):
-    serializers = Serializers()
-    serializers.register(type(value))
-    wire, payload = serializers.encode(value)
-    return serializers.decoder(wire)(payload)
+from tests.unit.serialization.nested_types import LAYERS, LEAVES, Alias, as_message, as_result, built, seen
 
 
 def outcome(way, *names):

@@ -9,7 +9,6 @@ import sys
 import uuid
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
-from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -20,21 +19,14 @@ import pytest
 from dbgrains import (
     Cluster,
     ConfigError,
-    Grain,
     GrainError,
-    IdentityLookup,
     Outcome,
     PartitionIdentityLookup,
     PostgresStateStore,
     PostgresSubscriberStore,
-    Reminders,
     SingleNodeIdentityLookup,
-    State,
-    StateMap,
     StorageConfigError,
     StorageUnavailableError,
-    atomic,
-    transaction,
 )
 from dbgrains.backends.postgres import maps as postgres_maps
 from dbgrains.backends.postgres import pool as postgres_pool
@@ -43,55 +35,10 @@ from dbgrains.interfaces.state_store import KeyRange, MapWrite, ReminderWrite, W
 from dbgrains.model.identity import ClusterIdentity, shard_of
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.waiting import until
-from tests.conformance.state.test_store import Activation
+from tests.conformance.backends.postgres.till import Till, cluster_on
+from tests.conformance.support.activation import Activation
 
 pytestmark = [pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed"), pytest.mark.thorough]
-
-
-class Till(Grain):
-    total = State(int, default=0)
-    prices = StateMap(str, int)
-
-    async def pay(self, amount: int) -> int:
-        await self.total.save(self.total.value + amount)
-        return self.total.value
-
-    async def sell(self, event: str) -> int:
-        """Write to the application's own table, and read and set whatever there is, in one step."""
-        async with atomic(self) as step:
-            connection = await step.connection()
-            await connection.execute("INSERT INTO outbox VALUES ($1)", event)
-            price = await self.prices.get("tea", 3)
-            await self.reminders.set("close", self.close, every=timedelta(days=1), times=3)
-            planned = await self.reminders.list()
-            await self.total.save(self.total.value + price + len(planned))
-        return self.total.value
-
-    async def sell_twice(self, event: str) -> None:
-        async with atomic(self) as step:
-            connection = await step.connection()
-            for _ in range(2):
-                try:
-                    await connection.execute("INSERT INTO outbox VALUES ($1)", event)
-                except asyncpg.UniqueViolationError:
-                    continue
-            await self.total.save(0)
-
-    async def refer(self) -> None:
-        async with atomic(self) as step:
-            connection = await step.connection()
-            await connection.execute("INSERT INTO receipts VALUES ('of nothing')")
-            await self.total.save(0)
-
-    async def forward(self, to: str) -> int:
-        async with transaction(self) as tx:
-            await (await tx.connection()).execute("INSERT INTO outbox VALUES ($1)", to)
-            return await self.context.grain(Till, to).pay(1)
-
-    async def close(self) -> None: ...
-
-    async def sum(self) -> int:
-        return self.total.value
 
 
 @pytest.fixture(scope="module")
@@ -116,16 +63,6 @@ async def database(server: PostgresServer) -> AsyncIterator[Any]:
     await connection.close()
     await admin.execute(f"DROP DATABASE {name} WITH (FORCE)")
     await admin.close()
-
-
-def cluster_on(dsn: str, lookup: IdentityLookup | None = None, **options: Any) -> Cluster:
-    states = PostgresStateStore(dsn, **options)
-    return Cluster(
-        name="shop",
-        lookup=lookup or SingleNodeIdentityLookup(),
-        kinds=[Till],
-        extensions=[states, Reminders(states.reminder_store())],
-    )
 
 
 def store_on(dsn: str, **options: Any) -> PostgresStateStore:
@@ -200,7 +137,7 @@ async def test_a_member_and_a_client_stay_within_their_connection_limit(database
 
 PAYING_PROCESS = """
 import asyncio, sys
-from tests.conformance.backends.postgres.test_deployments import Till, cluster_on
+from tests.conformance.backends.postgres.till import Till, cluster_on
 
 async def main():
     async with cluster_on(sys.argv[1], timeout_s=30) as cluster:

@@ -8,7 +8,7 @@ import pytest
 from dbgrains import PostgresStateStore
 from dbgrains.interfaces.state_store import SCAN_MAX, KeyRange, MapWrite, Write
 from dbgrains.testing.postgres_server import PostgresServer, binaries
-from tests.conformance.state.test_store import Activation
+from tests.conformance.support.activation import Activation
 from tests.support.parameters import thorough_after_first
 
 pytestmark = pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")

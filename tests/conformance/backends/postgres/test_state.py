@@ -41,7 +41,7 @@ from dbgrains.testing.conformance.reminder_store import MakeStore, ReminderStore
 from dbgrains.testing.conformance.state_index import IndexedStoreSuite
 from dbgrains.testing.conformance.state_store import StateStoreSuite
 from dbgrains.testing.postgres_server import PostgresServer, binaries
-from tests.conformance.state.test_store import IDENTITY, Activation
+from tests.conformance.support.activation import IDENTITY, Activation
 
 pytestmark = pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
 

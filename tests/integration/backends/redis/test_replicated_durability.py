@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
-from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
+from collections.abc import AsyncIterator
+from contextlib import aclosing, asynccontextmanager, suppress
 from datetime import timedelta
 from typing import Any
 
@@ -38,6 +38,7 @@ from dbgrains.testing.redis_deployments import ClusterServers, SentinelServers
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
 from tests.integration.support.redis_storage import storage_on
 from tests.support.claims import claim
+from tests.support.redis_replica import paused, replicated
 from tests.support.redis_servers import ALL_SERVERS
 from tests.support.waiting import until
 
@@ -84,27 +85,6 @@ async def bank(url: str) -> AsyncIterator[Cluster]:
         "bank", kinds=[Account], redis=url, durability="replicated", extensions=[topics], config=config
     ) as cluster:
         yield cluster
-
-
-@asynccontextmanager
-async def replicated(server: Any = EmbeddedRedis) -> AsyncIterator[tuple[RedisServer, RedisServer]]:
-    async with server(options={"repl-diskless-sync-delay": 0}) as primary, server() as replica:
-        replica.command("REPLICAOF", "127.0.0.1", str(primary.port))
-        await until(lambda: "master_link_status:up" in replica.reply_to("INFO", "replication"), timeout=30)
-        primary.command("SET", "streaming", "yes")
-        await until(lambda: replica.reply_to("EXISTS", "streaming"), timeout=30)
-        yield primary, replica
-
-
-@contextmanager
-def paused(*replicas: RedisServer) -> Iterator[None]:
-    for replica in replicas:
-        replica.pause()
-    try:
-        yield
-    finally:
-        for replica in replicas:
-            replica.resume()
 
 
 def waits_on(server: RedisServer) -> int:

@@ -13,27 +13,12 @@ from dbgrains.cluster.lifecycle import ClusterState
 from dbgrains.testing.simulation.checkers import one_at_a_time
 from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation, simulated_config
 from dbgrains.testing.simulation.storm import quiet
-from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
 from tests.simulation.support.scenarios import ACT, KIND, LEASE, STAGE, Tell
+from tests.simulation.support.seed_provider import CONFIG, SEEDED, Seeds
 from tests.support.parameters import thorough_after_first
-
-CONFIG = replace(STAGE.config, gossip=replace(STAGE.config.gossip, forget_after_s=5.0))
 
 FORGOTTEN_S = 15.0
 """Cut off for so long, the members have forgotten each other."""
-
-
-class Seeds:
-    """Gives each member the address of the first one. There is no database that tells it that it was blocked."""
-
-    def __init__(self, timeline: Timeline) -> None:
-        self.is_cut_off = lambda process: False
-
-    def provider(self, process: SimulatedProcess) -> SeedProvider:
-        return SeedProvider("127.0.0.1:10000")
-
-
-SEEDED = replace(STAGE, config=CONFIG, registry=Seeds, lookup=lambda sim, process, storage: PartitionIdentityLookup())
 
 
 @pytest.mark.parametrize(

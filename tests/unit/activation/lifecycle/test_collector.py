@@ -16,7 +16,7 @@ from dbgrains.actor.context import Context
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props
 from dbgrains.actor.system import ActorSystem
-from tests.unit.actor.conftest import cell_of, in_virtual_time
+from tests.unit.support.actors import cell_of, in_virtual_time
 
 
 @asynccontextmanager

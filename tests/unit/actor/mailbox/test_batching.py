@@ -27,7 +27,7 @@ from dbgrains.errors import (
     RequestTimeoutError,
 )
 from tests.support.waiting import until
-from tests.unit.actor.conftest import in_virtual_time
+from tests.unit.support.actors import in_virtual_time
 
 
 class Collector:

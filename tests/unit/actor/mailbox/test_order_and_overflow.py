@@ -18,7 +18,7 @@ from dbgrains.actor.router import RoundRobin, group, pool
 from dbgrains.actor.system import ActorSystem
 from dbgrains.errors import ConfigError, NoReplyError, NotHereError, Outcome, OverloadedError, RequestTimeoutError
 from tests.support.waiting import until
-from tests.unit.actor.conftest import cell_of, echo, name_of
+from tests.unit.support.actors import cell_of, echo, name_of
 
 
 class Blocked:

@@ -21,7 +21,7 @@ from dbgrains.actor.system import ActorSystem
 from dbgrains.errors import ActorFailedError
 from dbgrains.util.failure import is_failure
 from tests.support.waiting import until
-from tests.unit.actor.conftest import cell_of
+from tests.unit.support.actors import cell_of
 
 TENANT: ContextVar[str] = ContextVar("TENANT", default="nobody")
 DEEP: ContextVar[str] = ContextVar("DEEP")

@@ -175,7 +175,7 @@ async def test_a_timeout_inside_a_first_step_strikes_also_before_the_worker_has_
 
 async def test_cancelling_a_turn_right_after_its_first_step_reaches_it(system: ActorSystem) -> None:
     from dbgrains.errors import RequestCancelledError
-    from tests.unit.actor.conftest import cell_of
+    from tests.unit.support.actors import cell_of
 
     async def waits(context: Context) -> object:
         if not isinstance(context.message, Lifecycle):

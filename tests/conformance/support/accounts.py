@@ -1,0 +1,84 @@
+"""Accounts that pay each other through the outbox, and their members on Redis."""
+
+from __future__ import annotations
+
+import uuid
+from collections import Counter
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+
+from dbgrains import (
+    Cluster,
+    ClusterConfig,
+    DbIdentityLookup,
+    Grain,
+    GrainError,
+    LeaseConfig,
+    RedisIdentityStorage,
+    RedisProvider,
+    State,
+    atomic,
+)
+from dbgrains.config import RemoteConfig
+from dbgrains.reminders.calls import CallId
+from dbgrains.reminders.job_entries import ended_jobs
+from dbgrains.testing.cluster_fixture import open_storage
+from tests.support.waiting import until
+
+CHARGED = Counter[str]()
+
+
+async def charge(order: str) -> str:
+    CHARGED[order] += 1
+    return f"receipt of {order}"
+
+
+class Account(Grain):
+    balance = State(int, default=100)
+    receipt = State(str, default="")
+
+    async def send(self, to: Account, amount: int) -> None:
+        async with atomic(self):
+            await self.balance.save(self.balance.value - amount)
+            await self.outbox.call(to.receive_money, amount)
+
+    @atomic
+    async def receive_money(self, amount: int) -> None:
+        await self.balance.save(self.balance.value + amount)
+
+    async def buy(self) -> None:
+        receipt = await self.outbox.step("charge", charge, self.outbox.call_id)
+        if CHARGED[self.context.identity] < 1:
+            CHARGED[self.context.identity] += 1
+            raise GrainError("the shop is closed")
+        await self.receipt.save(receipt)
+
+    async def has(self) -> int:
+        return self.balance.value
+
+    async def bought(self) -> str:
+        return self.receipt.value
+
+    async def ended(self, jobs: list[CallId]) -> list[CallId]:
+        return await ended_jobs(self.context.system.cluster.reminders.store, jobs)
+
+
+@asynccontextmanager
+async def on_redis(url: str, shards: int, kinds: Sequence[type[Grain]] = (Account,)) -> AsyncIterator[Cluster]:
+    """A client of two members."""
+    name = f"outbox-{uuid.uuid4().hex[:12]}"
+    await open_storage(RedisIdentityStorage(url, shards=shards), name)
+
+    def made(*, client: bool = False) -> Cluster:
+        lookup = DbIdentityLookup(RedisIdentityStorage(url, shards=shards))
+        return Cluster(
+            name, lookup=lookup, provider=RedisProvider(url), kinds=[] if client else kinds, client=client,
+            remote=RemoteConfig.bind_to_localhost(), config=ClusterConfig(lease=LeaseConfig.fast()),
+        )  # fmt: skip
+
+    async with AsyncExitStack() as stack:
+        for _ in range(2):
+            await stack.enter_async_context(made())
+        client = await stack.enter_async_context(made(client=True))
+        await until(lambda: len(client.members) == 2)
+        yield client

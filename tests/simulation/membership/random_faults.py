@@ -1,0 +1,70 @@
+"""The `Storm` of each seed: faults that make members disagree about the membership."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from dbgrains.testing.simulation.checkers import Checker
+from dbgrains.testing.simulation.history import History, Violation
+from dbgrains.testing.simulation.simulation import Simulation
+from dbgrains.testing.simulation.storm import Storm
+from tests.simulation.lookups import clusters as lookup_clusters
+from tests.simulation.support.redis_members import RedisRegistry, open_list
+from tests.simulation.support.workload import STORM
+
+FAULTS = ("crash", "power", "pause", "isolate", "one way", "leave", "pair", "alone", "reject", "walled", "misfit")
+
+JOINS = ("crash", "crash", "leave")
+LOSSES = ("restart", "promotion", "clock forward")
+STILL = ("cut", "pause", "isolate", "stall", "refuse", "lossy")
+
+
+def with_records(seed: int) -> Storm:
+    return replace(STORM, faults=(*FAULTS, "returned", "cut", "kill"))
+
+
+def without_records(seed: int) -> Storm:
+    return replace(lookup_clusters.storm_of(seed), faults=FAULTS)
+
+
+def with_the_list_in_redis(seed: int) -> Storm:
+    """The lookup has only a list in Redis to go by, which forgets the members that came last.
+
+    In one of four storms the members are well otherwise: then none may be thrown out. The clock of the list is set back
+    only where no member ends: tokens can fall when all who knew the larger ones are gone.
+    """
+    faults = {
+        0: (*JOINS, *LOSSES, "flush"),
+        1: (*LOSSES, *STILL, "clock back"),
+        2: ("crash", "cut", "restart", "promotion"),
+        3: (*JOINS, *LOSSES, *STILL, "flush", "power", "misfit"),
+    }[seed % 4]
+    storm = lookup_clusters.storm_of(seed // 4)
+    return replace(
+        storm,
+        stage=replace(storm.stage, registry=RedisRegistry),
+        prepare=open_list,
+        faults=faults,
+        every_s=(0.1, 0.6),
+        checks=lambda sim: [*storm.checks(sim), *([] if seed % 4 else [none_was_lost(sim)])],
+    )
+
+
+def none_was_lost(sim: Simulation) -> Checker:
+    """No process had to join again."""
+    again = [member.id for member in sim.members if member.cluster._lifecycle._losses]
+
+    def check(history: History) -> Iterable[Violation]:
+        if again:
+            yield Violation("a member was thrown out that was well", ", ".join(again), sim.now)
+
+    return check
+
+
+STORMS = (with_records, without_records, with_the_list_in_redis)
+
+
+def storm_of(seed: int) -> Storm:
+    """Each kind in turn."""
+    return STORMS[seed % len(STORMS)](seed // len(STORMS))

@@ -1,0 +1,21 @@
+"""Writes whose outcome the grain does not learn."""
+
+from __future__ import annotations
+
+from dbgrains import (
+    StorageUnavailableError,
+)
+from dbgrains.testing.cluster_fixture import MemorySite
+
+
+def lose_next_write(site: MemorySite, *, applied: bool) -> list[str]:
+    """Let the next write have no answer, `applied` or not. The list that is returned is empty from then on."""
+    lost = ["the answer"]
+
+    async def lose(verb: str) -> None:
+        if verb == "write" and lost:
+            lost.pop()
+            raise StorageUnavailableError("lost")
+
+    setattr(site.database, "on_reply" if applied else "on_request", lose)
+    return lost
