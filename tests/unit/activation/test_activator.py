@@ -77,7 +77,7 @@ async def scene():
     await scene.system.shutdown()
 
 
-async def test_it_is_asked_once_and_who_waits_is_let_in_in_order(scene):
+async def test_one_claim_admits_waiters_in_order(scene):
     calls = [scene.place("1", number) for number in range(3)]
     ((identity, asker),) = scene.lookup.asked
     assert not scene.activator.is_empty
@@ -91,7 +91,7 @@ async def test_it_is_asked_once_and_who_waits_is_let_in_in_order(scene):
     assert scene.lookup.admitted == 0
 
 
-async def test_a_refusal_and_another_owner_reach_everybody(scene):
+async def test_rejection_and_redirect_reach_all_waiters(scene):
     refused, moved = [scene.place("1", 0), scene.place("1", 1)], scene.place("2", 2)
     (_, first), (_, second) = scene.lookup.asked
 
@@ -107,7 +107,7 @@ async def test_a_refusal_and_another_owner_reach_everybody(scene):
     assert scene.activator.is_empty
 
 
-async def test_it_is_asked_again_when_it_says_later(scene):
+async def test_deferred_admission_is_retried(scene):
     call = scene.place("1", 0)
     ((_, asker),) = scene.lookup.asked
 
@@ -117,7 +117,7 @@ async def test_it_is_asked_again_when_it_says_later(scene):
     assert scene.log == [(0, 7)]
 
 
-async def test_one_that_raises_fails_who_waits_and_leaves_nothing_behind(scene):
+async def test_lookup_error_fails_waiters_without_leak(scene):
     scene.lookup.broken = True
 
     with pytest.raises(ActivationFailedError, match="a bug"):
@@ -125,7 +125,7 @@ async def test_one_that_raises_fails_who_waits_and_leaves_nothing_behind(scene):
     assert scene.activator.is_empty
 
 
-async def test_who_gives_up_wants_no_grant_any_more(scene):
+async def test_closed_activator_declines_late_grant(scene):
     call = scene.place("1", 0)
     ((_, asker),) = scene.lookup.asked
     scene.activator.close("it leaves")

@@ -47,7 +47,7 @@ async def cluster() -> AsyncIterator[Cluster]:
 
 
 @pytest.mark.parametrize("first", ["report", "read"])
-async def test_a_call_that_waits_behind_another_until_its_deadline_did_not_start(cluster: Cluster, first: str) -> None:
+async def test_call_expired_in_queue_did_not_start(cluster: Cluster, first: str) -> None:
     running = asyncio.create_task(getattr(cluster.grain(Account, "x"), first)())
     await until(lambda: begun == [first])
 
@@ -61,7 +61,7 @@ async def test_a_call_that_waits_behind_another_until_its_deadline_did_not_start
     assert begun == [first, "pay"]
 
 
-async def test_no_call_that_was_cancelled_behind_a_reader_begins(cluster: Cluster) -> None:
+async def test_call_cancelled_behind_reader_never_starts(cluster: Cluster) -> None:
     """One of so many calls lets the event loop go on, and is cancelled just then."""
     account = cluster.grain(Account, "x")
     for _ in range(INLINE_BUDGET + 1):
@@ -80,7 +80,7 @@ async def test_no_call_that_was_cancelled_behind_a_reader_begins(cluster: Cluste
         assert begun == ["read", "report"]
 
 
-async def test_a_call_whose_turn_has_begun_may_have_run(cluster: Cluster) -> None:
+async def test_started_call_may_have_run(cluster: Cluster) -> None:
     with pytest.raises(RequestTimeoutError) as caught:
         await cluster.grain(Account, "x", timeout=0.1).report()
     may_end[0].set()
@@ -91,9 +91,7 @@ async def test_a_call_whose_turn_has_begun_may_have_run(cluster: Cluster) -> Non
 @pytest.mark.parametrize(
     ("first", "outcome"), [("report", Outcome.NOT_STARTED), ("read", Outcome.NOT_STARTED), ("", Outcome.MAY_HAVE_RUN)]
 )
-async def test_a_second_call_with_a_key_hears_how_far_the_first_one_has_got(
-    cluster: Cluster, first: str, outcome: Outcome
-) -> None:
+async def test_duplicate_key_reports_first_calls_outcome(cluster: Cluster, first: str, outcome: Outcome) -> None:
     calls = [asyncio.create_task(getattr(cluster.grain(Account, "x"), first)())] if first else []
     calls.append(asyncio.create_task(cluster.grain(Account, "x", idempotency_key="key").report()))
     await until(lambda: begun)
@@ -120,7 +118,7 @@ async def lose_grant_while_a_call_waits(cluster: Cluster, method: str) -> asynci
     return waiting
 
 
-async def test_a_call_that_waits_behind_a_reader_runs_in_the_next_activation_when_the_grant_is_lost(
+async def test_queued_call_survives_lost_grant(
     cluster: Cluster,
 ) -> None:
     await (await lose_grant_while_a_call_waits(cluster, "pay"))
@@ -128,7 +126,7 @@ async def test_a_call_that_waits_behind_a_reader_runs_in_the_next_activation_whe
     assert sorted(begun) == ["pay", "read", "read"]
 
 
-async def test_a_call_that_had_begun_is_not_made_again_when_the_grant_is_lost(cluster: Cluster) -> None:
+async def test_started_call_is_not_retried_after_lost_grant(cluster: Cluster) -> None:
     reporting = asyncio.create_task(cluster.grain(Account, "x").report())
     await until(lambda: begun == ["report"])
 
@@ -140,13 +138,13 @@ async def test_a_call_that_had_begun_is_not_made_again_when_the_grant_is_lost(cl
     assert begun == ["report"]
 
 
-async def test_a_one_way_call_that_waits_behind_a_reader_runs_in_the_next_activation(cluster: Cluster) -> None:
+async def test_queued_one_way_call_runs_in_next_activation(cluster: Cluster) -> None:
     await (await lose_grant_while_a_call_waits(cluster, "pay_later"))
 
     await until(lambda: sorted(begun) == ["pay_later", "read", "read"])
 
 
-async def test_a_call_that_ran_in_the_next_activation_may_have_run_though_it_has_waited_in_the_last_one() -> None:
+async def test_call_started_in_next_activation_may_have_run() -> None:
     ran: list[object] = []
     calls: list[Future] = []
 
@@ -173,7 +171,7 @@ async def test_a_call_that_ran_in_the_next_activation_may_have_run_though_it_has
 
 
 @pytest.mark.parametrize("target", ["identity", "activation"])
-async def test_a_call_that_ends_before_the_next_activation_has_started_does_not_run_in_it(target: str) -> None:
+async def test_call_abandoned_during_reactivation_never_runs(target: str) -> None:
     ran: list[object] = []
     calls: list[Future] = []
     starts: list[str] = []

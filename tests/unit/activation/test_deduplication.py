@@ -68,7 +68,7 @@ def book() -> Book:
     return Book()
 
 
-def test_the_second_caller_gets_the_first_ones_reply(book):
+def test_duplicate_gets_first_reply(book):
     first, second = Caller(), Caller()
     book.enter("k", first).reply("done")
 
@@ -76,7 +76,7 @@ def test_the_second_caller_gets_the_first_ones_reply(book):
     assert (first.got, second.got) == ("done", "done")
 
 
-def test_what_a_caller_does_with_its_answer_does_not_change_that_of_others(book):
+def test_callers_get_separate_copies_of_reply(book):
     first, joined, late = Caller(), Caller(), Caller()
     run = book.enter("k", first)
     book.enter("k", joined)
@@ -90,7 +90,7 @@ def test_what_a_caller_does_with_its_answer_does_not_change_that_of_others(book)
     assert (joined.got, again.got) == (["done"], ["done"])
 
 
-def test_a_caller_joins_a_run_that_is_going_on(book):
+def test_duplicate_joins_running_call(book):
     first, second = Caller(), Caller()
     run = book.enter("k", first)
     assert book.enter("k", second) is None
@@ -102,7 +102,7 @@ def test_a_caller_joins_a_run_that_is_going_on(book):
     assert (first.got, second.got) == ("done", "done")
 
 
-def test_an_error_of_the_run_is_replayed_too(book):
+def test_error_is_replayed(book):
     error = ActorFailedError("no", type_name="E", text="")
     book.enter("k", Caller()).fail(error)
     second = Caller()
@@ -112,7 +112,7 @@ def test_an_error_of_the_run_is_replayed_too(book):
     assert second.got is not error
 
 
-def test_what_did_not_start_is_not_remembered(book):
+def test_unstarted_call_is_not_cached(book):
     first, joined = Caller(), Caller()
     run = book.enter("k", first)
     book.enter("k", joined)
@@ -123,7 +123,7 @@ def test_what_did_not_start_is_not_remembered(book):
     assert book.enter("k", Caller()) is not None
 
 
-def test_replies_are_forgotten_after_their_time(book):
+def test_replies_expire(book):
     book.enter("k", Caller()).reply("done")
     book.time = 11.0
 
@@ -131,7 +131,7 @@ def test_replies_are_forgotten_after_their_time(book):
     assert len(book) == 1
 
 
-def test_replies_are_forgotten_although_nobody_calls_any_more(book):
+def test_replies_expire_without_further_calls(book):
     book.enter("running", Caller())
     book.enter("k", Caller()).reply("done")
 
@@ -143,7 +143,7 @@ def test_replies_are_forgotten_although_nobody_calls_any_more(book):
     assert len(book.timers) == 1
 
 
-def test_a_key_of_a_call_with_other_arguments_is_refused(book):
+def test_key_reuse_with_other_arguments_is_rejected(book):
     other = Caller()
     run = book.enter("k", Caller(), digest=b"tea")
 
@@ -154,13 +154,13 @@ def test_a_key_of_a_call_with_other_arguments_is_refused(book):
     assert (other.got.code, other.got.outcome) == ("idempotency_key_reused", Outcome.REJECTED)
 
 
-def test_an_attempt_that_may_succeed_next_time_runs_again(book):
+def test_transient_failure_can_be_retried(book):
     book.enter("k", Caller()).fail(GrainError("away", type_name="StorageUnavailableError"))
 
     assert book.enter("k", Caller()) is not None
 
 
-def test_a_run_whose_outcome_is_unknown_is_not_repeated(book):
+def test_unknown_outcome_is_not_retried(book):
     book.enter("k", Caller()).fail(FencedError("its lease is gone"))
     second = Caller()
 
@@ -168,7 +168,7 @@ def test_a_run_whose_outcome_is_unknown_is_not_repeated(book):
     assert isinstance(second.got, FencedError)
 
 
-def test_of_too_many_large_answers_the_oldest_are_only_known_to_have_run(book, monkeypatch):
+def test_oldest_large_replies_are_evicted_but_keys_stay(book, monkeypatch):
     monkeypatch.setattr(idempotency, "REPLY_BYTES_MAX", 10)
     for key in "ab":
         book.enter(key, Caller()).reply(b"123456")
@@ -179,7 +179,7 @@ def test_of_too_many_large_answers_the_oldest_are_only_known_to_have_run(book, m
     assert second.got == b"123456"
 
 
-def test_calls_that_have_not_ended_take_no_room_from_remembered_answers(book):
+def test_running_calls_do_not_evict_replies(book):
     for key in ("oldest", "older", "newest"):
         book.enter(key, Caller()).reply(key)
     book.enter("running", Caller())
@@ -189,14 +189,14 @@ def test_calls_that_have_not_ended_take_no_room_from_remembered_answers(book):
     assert again.got == "older"
 
 
-def test_the_oldest_ended_run_makes_room(book):
+def test_oldest_finished_run_is_evicted(book):
     for key in ("oldest", "older", "newest"):
         book.enter(key, Caller()).reply(key)
 
     assert book.enter("oldest", Caller()) is not None
 
 
-def test_only_so_many_calls_run_at_once(book):
+def test_concurrent_runs_are_limited(book):
     book.enter("running", Caller())
     book.enter("ended", Caller()).reply("done")
 
@@ -207,7 +207,7 @@ def test_only_so_many_calls_run_at_once(book):
     assert isinstance(refused.got, OverloadedError)
 
 
-def test_runs_that_are_never_answered_make_room_when_their_callers_have_been_gone_for_long(book):
+def test_long_abandoned_runs_are_evicted(book):
     book.enter("never", Caller(), 5.0)
     book.enter("slow", Caller(), 5.0)
     book.enter("slow", Caller(), 100.0)
@@ -220,7 +220,7 @@ def test_runs_that_are_never_answered_make_room_when_their_callers_have_been_gon
     assert joined.got is None
 
 
-def test_a_call_may_wait_while_thousands_of_activations_end(book):
+def test_waiting_call_survives_mass_deactivation(book):
     run = book.enter("k", caller := Caller())
     for _ in range(2_000):
         book.close()
@@ -234,7 +234,7 @@ def test_a_call_may_wait_while_thousands_of_activations_end(book):
     assert (caller.got, again.got) == ("done", "done")
 
 
-def test_a_long_run_is_not_forgotten_to_make_room_for_many_short_ones():
+def test_short_runs_do_not_evict_long_run():
     book = Book(count_max=4)
     run = book.enter("long", Caller(), 5.0)
     book.time = 20.0
@@ -247,7 +247,7 @@ def test_a_long_run_is_not_forgotten_to_make_room_for_many_short_ones():
     assert again.got == "at last"
 
 
-def test_long_runs_that_fill_the_room_keep_their_keys_and_let_new_calls_run():
+def test_full_cache_of_long_runs_admits_new_calls():
     book = Book(count_max=4)
     runs = [book.enter(f"long {number}", Caller(), 5.0) for number in range(4)]
     book.time = 20.0
@@ -318,11 +318,11 @@ class Login(pydantic.BaseModel):
         Plain,
     ],
 )
-def test_messages_have_the_same_digest_only_if_they_are_equal(make):
+def test_only_equal_messages_share_digest(make):
     assert digest_of([make(0)]) == digest_of([make(0)]) != digest_of([make(1)])
 
 
-def test_messages_of_two_classes_with_one_name_have_different_digests():
+def test_digest_distinguishes_same_named_classes():
     order, invoice, other = (make_dataclass("Created", [name]) for name in ("order_id", "invoice_id", "order_id"))
     other.__module__ = "shipping"
 
@@ -330,7 +330,7 @@ def test_messages_of_two_classes_with_one_name_have_different_digests():
     assert len({digest_of([Pay(cls(7))]) for cls in (order, invoice, other)}) == 3
 
 
-def test_the_digest_of_a_message_that_travels_depends_on_tags_and_not_on_the_names_of_modules():
+def test_registered_digest_uses_tag_not_module():
     def digest(module: str, tag: str) -> str | None:
         line = msgspec.defstruct("Line", [("name", str)], module=module, tag=tag)
         order, serializers = msgspec.defstruct("Order", [("line", line)], module=module), Serializers()
@@ -340,19 +340,19 @@ def test_the_digest_of_a_message_that_travels_depends_on_tags_and_not_on_the_nam
     assert digest("__main__", "bought") == digest("shop", "bought") != digest("shop", "returned")
 
 
-def test_the_digest_of_a_message_that_is_not_registered_depends_on_its_module():
+def test_unregistered_digest_depends_on_module():
     one, other = (msgspec.defstruct("Cancel", [("id", int)], module=module) for module in ("orders", "shipping"))
 
     assert digest_of([one(7)], Serializers()) != digest_of([other(7)], Serializers())
 
 
-def test_a_keyed_request_without_a_required_field_can_be_compared():
+def test_digest_allows_missing_required_field():
     part = UninterpretedOption.NamePart(name_part="a").SerializePartialToString()
 
     assert _Request("Shelf.Put", UninterpretedOption.NamePart).in_order(part) == part
 
 
-def test_messages_with_a_codec_differ_also_by_the_plain_objects_in_them():
+def test_digest_covers_plain_objects_despite_codec():
     serializers = Serializers()
     serializers.register(Pay, encode=msgspec.json.Encoder(enc_hook=vars).encode, decode=msgspec.json.decode)
 
@@ -361,7 +361,7 @@ def test_messages_with_a_codec_differ_also_by_the_plain_objects_in_them():
     assert first == same != other
 
 
-def test_an_object_that_a_digest_does_not_compare_is_warned_of_once():
+def test_digest_warns_once_of_uncompared_object():
     class Basket:
         pass
 
@@ -372,7 +372,7 @@ def test_an_object_that_a_digest_does_not_compare_is_warned_of_once():
     assert [one["type"].rpartition(".")[2] for one in logs] == ["Basket"]
 
 
-def test_an_object_that_hides_its_data_from_a_digest_is_warned_of():
+def test_digest_warns_of_opaque_object():
     with capture_logs() as logs:
         digest_of([Pay({"tea": 1}.keys())])
 
@@ -380,7 +380,7 @@ def test_an_object_that_hides_its_data_from_a_digest_is_warned_of():
 
 
 @pytest.mark.parametrize("name", ["what", "no_field"])
-def test_a_message_that_contains_itself_or_has_other_attributes_than_fields_is_warned_of(name):
+def test_digest_warns_of_cycles_and_extra_attributes(name):
     message = type(f"Pay_{name}", (Pay,), {})(1)
     setattr(message, name, message if name == "what" else 2)
 
@@ -390,7 +390,7 @@ def test_a_message_that_contains_itself_or_has_other_attributes_than_fields_is_w
     assert [one["type"].rpartition(".")[2] for one in logs] == [f"Pay_{name}"]
 
 
-def test_a_list_with_attributes_is_warned_of():
+def test_digest_warns_of_list_with_attributes():
     message = type("Page", (list,), {})([1])
     message.number = 2
 
@@ -400,7 +400,7 @@ def test_a_list_with_attributes_is_warned_of():
     assert [one["type"].rpartition(".")[2] for one in logs] == ["Page"]
 
 
-def test_a_digest_does_not_change_with_the_object_of_a_bound_method():
+def test_digest_ignores_instance_of_bound_method():
     results = []
     before = digest_of([Pay(results.append)])
 
@@ -409,11 +409,11 @@ def test_a_digest_does_not_change_with_the_object_of_a_bound_method():
     assert digest_of([Pay(results.append)]) == before
 
 
-def test_the_order_within_dicts_and_sets_does_not_change_a_digest():
+def test_digest_ignores_dict_and_set_order():
     assert digest_of([{1: {0, 8}, "b": 2}]) == digest_of([{"b": 2, 1: {8, 0}}]) is not None
 
 
-def test_a_run_is_abandoned_only_when_all_who_wait_have_gone(book):
+def test_run_is_abandoned_after_last_caller_leaves(book):
     first, second = Caller(), Caller()
     run = book.enter("k", first)
     book.enter("k", second)
@@ -424,7 +424,7 @@ def test_a_run_is_abandoned_only_when_all_who_wait_have_gone(book):
     assert run.abandoned
 
 
-def test_a_run_is_abandoned_when_the_last_deadline_has_passed(book):
+def test_run_is_abandoned_after_last_deadline(book):
     run = book.enter("k", Caller(), 1.0)
     book.enter("k", Caller(), 2.0)
 
@@ -435,17 +435,17 @@ def test_a_run_is_abandoned_when_the_last_deadline_has_passed(book):
 
 
 @pytest.mark.parametrize("key", ["", "a\nb", "x" * (KEY_CHARACTERS_MAX + 1)])
-def test_a_key_that_cannot_travel_is_refused(key):
+def test_unserializable_key_is_rejected(key):
     with pytest.raises(ConfigError, match="idempotency_key"):
         check_key(key)
 
 
-def test_a_key_is_text():
+def test_key_must_be_string():
     with pytest.raises(TypeError, match="idempotency_key must be str, got int"):
         check_key(1)
 
 
-def test_a_key_for_the_time_of_the_run_is_shared_by_then_and_runs_again_afterwards(book):
+def test_run_scoped_key_deduplicates_only_in_flight(book):
     first, second = Caller(), Caller()
     key = f"{WHILE_RUNNING}x"
     run = book.enter(key, first)
@@ -457,7 +457,7 @@ def test_a_key_for_the_time_of_the_run_is_shared_by_then_and_runs_again_afterwar
     assert book.enter(key, Caller()) is not None
 
 
-def test_a_stored_call_that_was_withdrawn_before_its_turn_comes_again_as_a_new_run(book):
+def test_cancelled_outbox_call_is_redelivered_as_new_run(book):
     first, second = Caller(), Caller()
     withdrawn = book.enter(f"{WHILE_RUNNING}k", first)
     withdrawn.queued()

@@ -55,7 +55,7 @@ class Chat(Grain):
 
 
 @pytest.mark.parametrize("timeout_s", [1.0, 30.0], ids=["timed out", "cancelled"])
-def test_cleanup_in_a_cancelled_method_calls_another_grain(timeout_s):
+def test_cancelled_method_can_call_during_cleanup(timeout_s):
     async def scenario():
         async with Cluster("agents", kinds=[Pool, Chat]) as cluster:
             with pytest.raises(TimeoutError):
@@ -66,7 +66,7 @@ def test_cleanup_in_a_cancelled_method_calls_another_grain(timeout_s):
     virtual_clock.run(scenario())
 
 
-def test_calls_fail_when_the_grace_period_has_expired():
+def test_calls_fail_after_grace_period():
     async def scenario():
         async with Cluster("agents", kinds=[Pool, Chat]) as cluster:
             with pytest.raises(TimeoutError):
@@ -77,7 +77,7 @@ def test_calls_fail_when_the_grace_period_has_expired():
     virtual_clock.run(scenario())
 
 
-def test_reading_a_stream_ends_with_the_grace_period():
+def test_stream_read_stops_after_grace_period():
     async def scenario():
         async with Cluster("agents", kinds=[Pool, Chat]) as cluster:
             with pytest.raises(TimeoutError):

@@ -8,7 +8,7 @@ from dbgrains import Cluster, Grain, readonly, reentrant
 
 
 @pytest.mark.parametrize("source", ["timer", "topic"])
-async def test_only_reentrant_calls_interleave_with_on_receive(source):
+async def test_only_reentrant_calls_interleave(source):
     started, may_end = asyncio.Event(), asyncio.Event()
 
     class Quote(Grain):

@@ -139,7 +139,7 @@ async def burst(call, count=20):
 
 @pytest.mark.parametrize("is_local", [True, False])
 @in_virtual_time
-async def test_an_overloaded_member_serves_its_capacity(is_local):
+async def test_overloaded_member_serves_its_capacity(is_local):
     async with a_shop() as shop:
         caller = shop.members[0] if is_local else shop.client
         outcomes = await offer(adding(caller), 2 * CAPACITY, 10)
@@ -155,7 +155,7 @@ async def test_an_overloaded_member_serves_its_capacity(is_local):
 
 
 @in_virtual_time
-async def test_a_brief_outage_does_not_shed_a_burst():
+async def test_brief_outage_does_not_shed_burst():
     async with a_shop() as shop:
         shop.site.database.failing_writes = CAPACITY
         calls = (shop.client.grain(Till, str(number % GRAINS), timeout=60).add() for number in range(3 * GRAINS))
@@ -165,7 +165,7 @@ async def test_a_brief_outage_does_not_shed_a_burst():
 
 
 @in_virtual_time
-async def test_a_backlog_in_a_link_is_shed():
+async def test_backlog_in_link_is_shed():
     async with a_shop() as shop:
         outcomes = await offer(lambda n: shop.client.grain(Pricer, str(n % 20), timeout=1).quote(), 2 * CAPACITY, 10)
 
@@ -174,7 +174,7 @@ async def test_a_backlog_in_a_link_is_shed():
 
 
 @in_virtual_time
-async def test_a_deadline_counts_from_arrival():
+async def test_deadline_counts_from_arrival():
     async with a_shop() as shop:
         pricer = shop.client.grain(Pricer, "one", timeout=1)
         await pricer.quote()
@@ -213,7 +213,7 @@ async def test_other_grains_still_get_their_bursts(cause):
 
 
 @in_virtual_time
-async def test_a_grain_that_takes_all_cpu_is_shed_alone():
+async def test_only_cpu_hogging_grain_is_shed():
     async with a_shop() as shop:
         hot, others = await asyncio.gather(
             offer(lambda _: shop.client.grain(Pricer, "hot", timeout=1).quote(), 2 * CAPACITY, 10),
@@ -255,7 +255,7 @@ async def test_accepted_work_is_not_shed(way):
 
 
 @in_virtual_time
-async def test_a_shed_resend_may_have_run():
+async def test_shed_resend_may_have_run():
     async with an_overloaded_shop() as shop:
         call = asyncio.create_task(shop.client.grain(Till, "one").add("resent"))
         while "resent" not in started:
@@ -270,7 +270,7 @@ async def test_a_shed_resend_may_have_run():
 
 
 @in_virtual_time
-async def test_the_gateway_responds_with_503():
+async def test_gateway_responds_with_503():
     async with an_overloaded_shop() as shop:
         transport = httpx.ASGITransport(gateway(shop.client, kinds=[Till]))
         async with httpx.AsyncClient(transport=transport, base_url="http://test") as http:
@@ -281,7 +281,7 @@ async def test_the_gateway_responds_with_503():
 
 @pytest.mark.thorough
 @in_virtual_time
-async def test_shedding_ends_on_a_store_that_is_only_slow():
+async def test_shedding_stops_if_store_is_only_slow():
     async with a_shop() as shop:
         load = asyncio.create_task(offer(adding(shop.members[0]), 2 * CAPACITY, 60))
         await asyncio.sleep(5)

@@ -9,7 +9,7 @@ import pytest
 from dbgrains import Cluster, ClusterKind, Grain, GrainError, Props, RequestError, StorageUnavailableError
 
 
-async def test_an_error_in_a_callback_is_not_retryable_because_an_earlier_turn_has_run():
+async def test_callback_error_is_not_retryable():
     def fail(_):
         raise StorageUnavailableError("busy")
 
@@ -24,7 +24,7 @@ async def test_an_error_in_a_callback_is_not_retryable_because_an_earlier_turn_h
     assert not caught.value.retryable
 
 
-async def test_the_effects_of_one_message_do_not_count_for_the_next():
+async def test_effects_are_tracked_per_message():
     async def receive(context):
         await asyncio.sleep(0)
         if context.message == "send":

@@ -24,7 +24,7 @@ async def broken(context: Any) -> object:
 CONTEXT: Any = None
 
 
-def test_become_replaces_everything_and_stacking_can_be_undone() -> None:
+def test_become_replaces_and_stacking_is_undoable() -> None:
     behavior = Behavior(off)
     assert behavior(CONTEXT) == "off"
 
@@ -40,7 +40,7 @@ def test_become_replaces_everything_and_stacking_can_be_undone() -> None:
     assert behavior(CONTEXT) == "on"
 
 
-def test_undoing_more_than_was_stacked_is_refused_and_changes_nothing() -> None:
+def test_stack_underflow_is_rejected() -> None:
     behavior = Behavior(off)
     behavior.become_stacked(on)
     behavior.become(on)
@@ -51,7 +51,7 @@ def test_undoing_more_than_was_stacked_is_refused_and_changes_nothing() -> None:
     assert behavior(CONTEXT) == "on"
 
 
-async def test_receive_awaits_async_handlers_and_takes_plain_ones_as_they_are() -> None:
+async def test_receive_accepts_sync_and_async_handlers() -> None:
     behavior = Behavior(off)
     assert await behavior.receive(CONTEXT) == "off"
 
@@ -60,7 +60,7 @@ async def test_receive_awaits_async_handlers_and_takes_plain_ones_as_they_are() 
     assert await behavior.receive(CONTEXT) == "broken"
 
 
-def test_its_repr_shows_the_stack_with_the_current_handler_last() -> None:
+def test_repr_lists_current_handler_last() -> None:
     behavior = Behavior(off)
     behavior.become_stacked(on)
 

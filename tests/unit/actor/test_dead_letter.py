@@ -20,7 +20,7 @@ from tests.support.waiting import until
 NOBODY = PID("local", "nobody")
 
 
-async def test_a_dead_letter_is_counted_and_published(system: ActorSystem) -> None:
+async def test_dead_letter_is_counted_and_published(system: ActorSystem) -> None:
     letters: list[DeadLetter] = []
     system.event_stream.subscribe(DeadLetter, letters.append)
     system.root.send(NOBODY, "hello", {"key": "value"})
@@ -29,7 +29,7 @@ async def test_a_dead_letter_is_counted_and_published(system: ActorSystem) -> No
     assert system.dead_letters.count == 1
 
 
-async def test_an_actor_that_asked_nobody_is_told(system: ActorSystem) -> None:
+async def test_requesting_actor_is_notified(system: ActorSystem) -> None:
     told: list[Any] = []
 
     def receive(context: Context) -> None:
@@ -44,13 +44,13 @@ async def test_an_actor_that_asked_nobody_is_told(system: ActorSystem) -> None:
     assert told == [DeadLetterResponse(NOBODY)]
 
 
-async def test_two_actors_that_are_gone_do_not_answer_each_other_for_ever(system: ActorSystem) -> None:
+async def test_stopped_actors_cause_no_reply_loop(system: ActorSystem) -> None:
     system.root.request(NOBODY, "hello", PID("local", "nobody either"))
 
     assert system.dead_letters.count == 2
 
 
-async def test_dead_letters_are_logged_a_few_times_per_interval_and_without_their_content() -> None:
+async def test_log_is_throttled_and_omits_content() -> None:
     config = ActorSystemConfig(dead_letter_log_count_max=2, dead_letter_log_interval_s=30.0)
     async with ActorSystem("test", config) as system:
         with capture_logs() as logs:
@@ -61,7 +61,7 @@ async def test_dead_letters_are_logged_a_few_times_per_interval_and_without_thei
     assert "secret" not in str(logs)
 
 
-async def test_the_content_is_shown_when_the_config_says_how() -> None:
+async def test_content_is_logged_if_configured() -> None:
     async with ActorSystem("test", ActorSystemConfig(diagnostics=repr)) as system:
         with capture_logs() as logs:
             system.root.send(NOBODY, "no secret")
@@ -69,7 +69,7 @@ async def test_the_content_is_shown_when_the_config_says_how() -> None:
     assert "no secret" in str(logs)
 
 
-async def test_a_description_that_fails_harms_nobody() -> None:
+async def test_failing_description_is_harmless() -> None:
     def describe(message: object) -> str:
         raise AttributeError("user_id")
 
@@ -80,19 +80,19 @@ async def test_a_description_that_fails_harms_nobody() -> None:
     assert "str (diagnostics raised AttributeError)" in str(logs)
 
 
-async def test_system_messages_to_nobody_are_no_dead_letters(system: ActorSystem) -> None:
+async def test_system_messages_are_not_dead_lettered(system: ActorSystem) -> None:
     for message in (Stop(), Unwatch(NOBODY)):
         system.registry.resolve(NOBODY).post_system(message)
 
     assert system.dead_letters.count == 0
 
 
-async def test_a_poisoned_nobody_is_no_error(system: ActorSystem) -> None:
+async def test_poisoning_missing_actor_is_harmless(system: ActorSystem) -> None:
     system.root.poison(NOBODY)
     await system.root.poison_and_wait(NOBODY)
 
 
-async def test_a_request_among_the_dead_is_answered_with_not_here(system: ActorSystem) -> None:
+async def test_request_fails_with_not_here(system: ActorSystem) -> None:
     with pytest.raises(NotHereError) as caught:
         await system.root.request_future(NOBODY, "hello")
 

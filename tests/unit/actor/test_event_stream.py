@@ -27,7 +27,7 @@ class Special(Event):
     """A more special event."""
 
 
-async def test_a_handler_gets_its_type_and_subtypes_and_nothing_else(system: ActorSystem) -> None:
+async def test_handler_gets_only_its_type_and_subtypes(system: ActorSystem) -> None:
     events: list[Event] = []
     special: list[Special] = []
     both: list[object] = []
@@ -42,7 +42,7 @@ async def test_a_handler_gets_its_type_and_subtypes_and_nothing_else(system: Act
     assert both == [Special(2), "text"]
 
 
-async def test_a_predicate_narrows_what_a_handler_gets(system: ActorSystem) -> None:
+async def test_predicate_filters_events(system: ActorSystem) -> None:
     odd: list[Event] = []
     system.event_stream.subscribe(Event, odd.append, where=lambda event: event.number % 2 == 1)
     for number in range(4):
@@ -51,7 +51,7 @@ async def test_a_predicate_narrows_what_a_handler_gets(system: ActorSystem) -> N
     assert odd == [Event(1), Event(3)]
 
 
-async def test_an_ended_subscription_hears_nothing_more(system: ActorSystem) -> None:
+async def test_unsubscribe_stops_delivery(system: ActorSystem) -> None:
     heard: list[Event] = []
     subscription = system.event_stream.subscribe(Event, heard.append)
     system.event_stream.publish(Event(1))
@@ -63,7 +63,7 @@ async def test_an_ended_subscription_hears_nothing_more(system: ActorSystem) -> 
     assert len(system.event_stream) == 0
 
 
-async def test_a_handler_may_subscribe_and_unsubscribe_while_it_is_called(system: ActorSystem) -> None:
+async def test_handler_can_change_subscriptions(system: ActorSystem) -> None:
     heard: list[str] = []
 
     def first(event: Event) -> None:
@@ -79,7 +79,7 @@ async def test_a_handler_may_subscribe_and_unsubscribe_while_it_is_called(system
 
 
 @pytest.mark.parametrize("broken", ["handler", "predicate", "async handler"])
-async def test_what_a_handler_raises_is_logged_and_hurts_nobody(system: ActorSystem, broken: str) -> None:
+async def test_handler_error_is_logged_and_isolated(system: ActorSystem, broken: str) -> None:
     heard: list[Event] = []
 
     def fails(event: Any) -> bool:
@@ -102,7 +102,7 @@ async def test_what_a_handler_raises_is_logged_and_hurts_nobody(system: ActorSys
     assert {entry["event"] for entry in logs} == {"event handler failed"}
 
 
-async def test_an_async_handler_gets_its_events_one_by_one_in_order(system: ActorSystem) -> None:
+async def test_async_handler_gets_events_in_order(system: ActorSystem) -> None:
     heard: list[int] = []
     running: list[bool] = []
 
@@ -121,7 +121,7 @@ async def test_an_async_handler_gets_its_events_one_by_one_in_order(system: Acto
     assert heard == list(range(50))
 
 
-async def test_an_async_handler_that_is_too_slow_loses_events_and_that_is_counted(system: ActorSystem) -> None:
+async def test_slow_handler_drops_are_counted(system: ActorSystem) -> None:
     go = asyncio.Event()
     heard: list[int] = []
 
@@ -143,7 +143,7 @@ async def test_an_async_handler_that_is_too_slow_loses_events_and_that_is_counte
         system.event_stream.subscribe(Event, slow, queue_max=0)
 
 
-async def test_an_actor_can_subscribe_with_its_pid(system: ActorSystem) -> None:
+async def test_actor_subscribes_by_pid(system: ActorSystem) -> None:
     heard: list[Any] = []
     pid = system.root.spawn(Props.from_function(lambda context: heard.append(context.message)))
     await until(lambda: heard)
@@ -153,7 +153,7 @@ async def test_an_actor_can_subscribe_with_its_pid(system: ActorSystem) -> None:
     await until(lambda: heard == [Event(1)])
 
 
-async def test_nothing_of_the_stream_runs_after_shutdown() -> None:
+async def test_nothing_runs_after_shutdown() -> None:
     system = ActorSystem()
     cancelled: list[bool] = []
 
@@ -174,7 +174,7 @@ async def test_nothing_of_the_stream_runs_after_shutdown() -> None:
     assert len(system.event_stream) == 0
 
 
-async def test_a_subscription_whose_arguments_are_swapped_is_refused_and_other_events_go_on(system: ActorSystem):
+async def test_swapped_arguments_are_rejected(system: ActorSystem):
     events: list[Event] = []
     system.event_stream.subscribe(Event, events.append)
 
@@ -185,7 +185,7 @@ async def test_a_subscription_whose_arguments_are_swapped_is_refused_and_other_e
     assert events == [Event(1)]
 
 
-async def test_an_actor_does_not_get_the_events_of_earlier_ones_with_its_name(system: ActorSystem) -> None:
+async def test_reused_name_inherits_no_subscription(system: ActorSystem) -> None:
     heard = []
 
     def audit(context: Any) -> str:
@@ -204,7 +204,7 @@ async def test_an_actor_does_not_get_the_events_of_earlier_ones_with_its_name(sy
     assert heard == [Event(7)]
 
 
-async def test_a_task_group_that_fails_in_a_handler_costs_no_later_event(system: ActorSystem) -> None:
+async def test_failed_task_group_loses_no_later_event(system: ActorSystem) -> None:
     heard = []
 
     async def fail() -> None:
@@ -225,7 +225,7 @@ async def test_a_task_group_that_fails_in_a_handler_costs_no_later_event(system:
     await until(lambda: heard == [0, 1, 2, 3])
 
 
-async def test_at_shutdown_a_handler_gets_its_last_events_and_those_behind_one_that_hangs_are_warned_of() -> None:
+async def test_shutdown_drains_events_and_warns_if_stuck() -> None:
     heard = []
 
     async def handler(event: Event) -> None:
@@ -242,7 +242,7 @@ async def test_at_shutdown_a_handler_gets_its_last_events_and_those_behind_one_t
     assert [log["count"] for log in logs if log["event"] == "event handler cancelled: events dropped"] == [2]
 
 
-async def test_a_protocol_with_attributes_is_asked_for_each_event(system: ActorSystem) -> None:
+async def test_data_protocol_is_checked_per_event(system: ActorSystem) -> None:
     @runtime_checkable
     class HasUser(Protocol):
         user: str
@@ -256,7 +256,7 @@ async def test_a_protocol_with_attributes_is_asked_for_each_event(system: ActorS
     assert got == ["ada", "bob"]
 
 
-async def test_a_protocol_with_only_methods_is_asked_for_each_event(system: ActorSystem) -> None:
+async def test_method_protocol_is_checked_per_event(system: ActorSystem) -> None:
     @runtime_checkable
     class Undoable(Protocol):
         def undo(self) -> str: ...

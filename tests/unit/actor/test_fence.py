@@ -33,9 +33,7 @@ def plain(context: Context) -> object:
 
 
 @pytest.mark.parametrize("receive", [plain, echo])
-async def test_a_shut_gate_keeps_messages_and_an_open_one_runs_them_in_order(
-    system: ActorSystem, lease: Lease, receive: Any
-) -> None:
+async def test_messages_wait_in_order_until_fence_opens(system: ActorSystem, lease: Lease, receive: Any) -> None:
     seen: list[object] = []
 
     def recording(context: Context) -> object:
@@ -57,9 +55,7 @@ async def test_a_shut_gate_keeps_messages_and_an_open_one_runs_them_in_order(
     assert seen == list(range(5))
 
 
-async def test_an_answer_does_not_leave_after_the_gate_was_shut_during_its_turn(
-    system: ActorSystem, lease: Lease
-) -> None:
+async def test_closing_during_turn_withholds_reply(system: ActorSystem, lease: Lease) -> None:
     def loses_its_lease(context: Context) -> object:
         if not isinstance(context.message, Lifecycle):
             lease.fence.shut()
@@ -76,9 +72,7 @@ async def test_an_answer_does_not_leave_after_the_gate_was_shut_during_its_turn(
 
 
 @pytest.mark.parametrize("respond", [False, True])
-async def test_an_answer_does_not_leave_after_the_gate_was_shut_while_its_turn_waited(
-    system: ActorSystem, lease: Lease, respond: bool
-) -> None:
+async def test_closing_during_await_withholds_reply(system: ActorSystem, lease: Lease, respond: bool) -> None:
     go = asyncio.Event()
 
     async def waits(context: Context) -> object:
@@ -100,7 +94,7 @@ async def test_an_answer_does_not_leave_after_the_gate_was_shut_while_its_turn_w
         await request
 
 
-async def test_an_answer_that_is_given_later_passes_the_gate_as_well(system: ActorSystem, lease: Lease) -> None:
+async def test_deferred_reply_is_fenced(system: ActorSystem, lease: Lease) -> None:
     kept: list[ReplyTo] = []
 
     def keeps(context: Context) -> None:
@@ -135,7 +129,7 @@ async def test_an_answer_that_is_given_later_passes_the_gate_as_well(system: Act
     ],
     ids=["send", "request", "request_future", "forward"],
 )
-async def test_nothing_leaves_an_actor_whose_gate_is_shut(system: ActorSystem, lease: Lease, effect: Any) -> None:
+async def test_fenced_actor_sends_nothing(system: ActorSystem, lease: Lease, effect: Any) -> None:
     seen: list[object] = []
     other = system.root.spawn(Props.from_function(lambda context: seen.append(context.message)))
     raised: list[BaseException] = []
@@ -158,7 +152,7 @@ async def test_nothing_leaves_an_actor_whose_gate_is_shut(system: ActorSystem, l
     assert [name_of(message) for message in seen] == ["Started"]
 
 
-async def test_an_actor_behind_a_shut_gate_is_made_only_when_it_opens(system: ActorSystem, lease: Lease) -> None:
+async def test_construction_waits_for_open_fence(system: ActorSystem, lease: Lease) -> None:
     lease.fence.shut()
     made: list[str] = []
 
@@ -177,9 +171,7 @@ async def test_an_actor_behind_a_shut_gate_is_made_only_when_it_opens(system: Ac
     assert await request == "alive"
 
 
-async def test_moving_to_an_open_gate_wakes_what_waited_and_the_old_gate_forgets(
-    system: ActorSystem, lease: Lease
-) -> None:
+async def test_move_to_open_fence_resumes_actor(system: ActorSystem, lease: Lease) -> None:
     other = Lease()
     cell = fenced(system, plain, lease.fence)
     lease.run_out()
@@ -196,7 +188,7 @@ async def test_moving_to_an_open_gate_wakes_what_waited_and_the_old_gate_forgets
     assert call_inline(cell, "free", None, 30.0) == "free"
 
 
-async def test_opening_a_gate_twice_or_while_the_actor_runs_disturbs_nothing(system: ActorSystem, lease: Lease) -> None:
+async def test_redundant_open_is_harmless(system: ActorSystem, lease: Lease) -> None:
     go = asyncio.Event()
 
     async def waits(context: Context) -> object:
@@ -223,9 +215,7 @@ def storage_away() -> StorageUnavailableError:
 
 
 @pytest.mark.parametrize("mailbox", [None, bounded(10), batching(5)])
-async def test_a_gate_that_turns_away_refuses_the_requests_that_wait_and_keeps_the_messages(
-    system: ActorSystem, lease: Lease, mailbox: Any
-) -> None:
+async def test_rejecting_fence_fails_only_requests(system: ActorSystem, lease: Lease, mailbox: Any) -> None:
     seen: list[object] = []
     props = Props.from_function(lambda context: seen.append(context.message))
     cell = ActorCell(system, props if mailbox is None else props.with_mailbox(mailbox), "waiting", fence=lease.fence)
@@ -249,7 +239,7 @@ async def test_a_gate_that_turns_away_refuses_the_requests_that_wait_and_keeps_t
     assert [getattr(message, "messages", [message]) for message in seen] == [["told"]]
 
 
-async def test_requests_wait_again_after_the_gate_was_open(system: ActorSystem, lease: Lease) -> None:
+async def test_reopening_resets_rejection(system: ActorSystem, lease: Lease) -> None:
     cell = fenced(system, plain, lease.fence)
     lease.run_out()
     lease.fence.reject_requests(storage_away)
@@ -267,9 +257,7 @@ async def test_requests_wait_again_after_the_gate_was_open(system: ActorSystem, 
     assert await waits == "later"
 
 
-async def test_an_actor_can_be_stopped_behind_a_shut_gate_and_its_callers_hear_of_it(
-    system: ActorSystem, lease: Lease
-) -> None:
+async def test_stopping_fenced_actor_fails_its_callers(system: ActorSystem, lease: Lease) -> None:
     cell = fenced(system, plain, lease.fence)
     lease.run_out()
     request = system.root.request_future(cell.self, "hello")
@@ -282,7 +270,7 @@ async def test_an_actor_can_be_stopped_behind_a_shut_gate_and_its_callers_hear_o
     assert "parked=0" in repr(lease.fence)
 
 
-async def test_a_turn_that_waits_can_be_cancelled_with_the_error_its_caller_gets(system: ActorSystem) -> None:
+async def test_turn_is_cancelled_with_given_error(system: ActorSystem) -> None:
     seen: list[str] = []
 
     async def waits(context: Context) -> object:
@@ -309,7 +297,7 @@ async def test_a_turn_that_waits_can_be_cancelled_with_the_error_its_caller_gets
     assert await system.root.request_async(pid, "still here") == "still here"
 
 
-async def test_a_subclass_decides_what_it_is_called_and_how_it_goes(system: ActorSystem) -> None:
+async def test_cell_subclass_overrides_id_and_cleanup(system: ActorSystem) -> None:
     gone: list[str] = []
 
     class Hosted(ActorCell):

@@ -60,9 +60,7 @@ def recording(seen: list[object]) -> Props:
 
 
 @pytest.mark.parametrize("shape", ["child", "grandchild", "pool", "group"])
-async def test_children_stand_still_with_their_parent_and_go_on_with_it(
-    system: ActorSystem, lease: Lease, shape: str
-) -> None:
+async def test_children_suspend_and_resume_with_parent(system: ActorSystem, lease: Lease, shape: str) -> None:
     seen: list[object] = []
     worker = recording(seen)
     props = {
@@ -90,7 +88,7 @@ async def test_children_stand_still_with_their_parent_and_go_on_with_it(
     assert sorted(seen) == [0, 1, 2, 3]
 
 
-async def test_a_parent_that_moves_to_another_gate_takes_its_children_along(system: ActorSystem, lease: Lease) -> None:
+async def test_children_follow_parent_to_new_fence(system: ActorSystem, lease: Lease) -> None:
     seen: list[object] = []
     parent = spawned(system, Props.from_function(Parent(recording(seen)).receive), lease.fence)
     middle = system.registry.get(child_of(parent).id)
@@ -110,7 +108,7 @@ async def test_a_parent_that_moves_to_another_gate_takes_its_children_along(syst
     assert seen == ["hello"]
 
 
-async def test_what_a_child_does_outside_of_its_turns_does_not_leave_either(system: ActorSystem, lease: Lease) -> None:
+async def test_child_is_fenced_outside_its_turns(system: ActorSystem, lease: Lease) -> None:
     contexts: list[Context] = []
     seen: list[object] = []
     other = system.root.spawn(recording(seen))
@@ -141,7 +139,7 @@ async def test_what_a_child_does_outside_of_its_turns_does_not_leave_either(syst
     assert seen == []
 
 
-async def test_an_actor_that_may_not_act_any_more_only_cleans_up(system: ActorSystem, lease: Lease) -> None:
+async def test_fenced_actor_only_cleans_up(system: ActorSystem, lease: Lease) -> None:
     told: dict[str, list[str]] = {"parent": [], "child": []}
 
     def diary(name: str) -> Any:
@@ -160,7 +158,7 @@ async def test_an_actor_that_may_not_act_any_more_only_cleans_up(system: ActorSy
     assert told == {"parent": ["Started", "Stopped"], "child": ["Started", "Stopped"]}
 
 
-async def test_a_restart_waits_until_the_old_instance_may_act(system: ActorSystem, lease: Lease) -> None:
+async def test_restart_waits_for_open_fence(system: ActorSystem, lease: Lease) -> None:
     told: list[str] = []
 
     def receive(context: Context) -> object:
@@ -185,9 +183,7 @@ async def test_a_restart_waits_until_the_old_instance_may_act(system: ActorSyste
     assert told == ["Started", "fail", "Restarting", "Started", "hello"]
 
 
-async def test_an_actor_that_waits_for_its_restart_cleans_up_when_it_is_stopped(
-    system: ActorSystem, lease: Lease
-) -> None:
+async def test_stop_before_restart_runs_cleanup(system: ActorSystem, lease: Lease) -> None:
     told: list[str] = []
 
     def receive(context: Context) -> None:
@@ -207,7 +203,7 @@ async def test_an_actor_that_waits_for_its_restart_cleans_up_when_it_is_stopped(
     assert told == ["Started", "fail", "Stopped"]
 
 
-async def test_an_actor_that_was_cut_off_cleans_up_when_its_turn_has_ended_at_last(system: ActorSystem) -> None:
+async def test_aborted_actor_cleans_up_after_its_turn(system: ActorSystem) -> None:
     told: list[str] = []
     go = asyncio.Event()
 
@@ -244,9 +240,7 @@ async def test_an_actor_that_was_cut_off_cleans_up_when_its_turn_has_ended_at_la
     assert cell.actor is None
 
 
-async def test_aborting_ends_the_turns_of_children_but_leaves_who_cleans_up_alone(
-    system: ActorSystem, lease: Lease
-) -> None:
+async def test_abort_cancels_child_turns_but_not_cleanup(system: ActorSystem, lease: Lease) -> None:
     log: list[str] = []
     go = asyncio.Event()
 
@@ -285,9 +279,7 @@ async def test_aborting_ends_the_turns_of_children_but_leaves_who_cleans_up_alon
 
 
 @pytest.mark.parametrize("repeats", [False, True])
-async def test_a_timer_that_is_due_while_its_owner_may_not_act_is_not_lost(
-    system: ActorSystem, lease: Lease, repeats: bool
-) -> None:
+async def test_timer_due_while_fenced_is_not_lost(system: ActorSystem, lease: Lease, repeats: bool) -> None:
     ticks: list[object] = []
 
     def receive(context: Context) -> None:
@@ -310,7 +302,7 @@ async def test_a_timer_that_is_due_while_its_owner_may_not_act_is_not_lost(
     assert isinstance(cell.sender, ReplyTo | None)
 
 
-async def test_an_answer_through_a_turn_of_a_router_is_a_copy(system: ActorSystem, lease: Lease) -> None:
+async def test_response_via_router_turn_is_copied(system: ActorSystem, lease: Lease) -> None:
     def flush(context: ActorCell) -> None:
         if context.message == "flush":
             rows = [1]

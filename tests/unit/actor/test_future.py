@@ -18,7 +18,7 @@ from tests.support.waiting import until
 from tests.unit.support.actors import echo, in_virtual_time
 
 
-async def test_the_first_answer_counts_and_later_ones_are_ignored(system: ActorSystem) -> None:
+async def test_first_response_wins(system: ActorSystem) -> None:
     future = Future(system, timeout=1.0)
     future.reply("first", {"key": "value"})
     future.reply("second")
@@ -30,7 +30,7 @@ async def test_the_first_answer_counts_and_later_ones_are_ignored(system: ActorS
     assert len(system.pending) == 0
 
 
-async def test_an_error_is_raised_by_whoever_awaits(system: ActorSystem) -> None:
+async def test_await_raises_error(system: ActorSystem) -> None:
     future = Future(system)
     future.fail(NotHereError("gone"))
     future.reply("late")
@@ -40,7 +40,7 @@ async def test_an_error_is_raised_by_whoever_awaits(system: ActorSystem) -> None
             await future
 
 
-async def test_an_error_that_nobody_awaits_complains_nowhere(system: ActorSystem) -> None:
+async def test_unawaited_error_is_silent(system: ActorSystem) -> None:
     complaints: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, what: complaints.append(what))
     future = Future(system, timeout=1.0)
@@ -54,7 +54,7 @@ async def test_an_error_that_nobody_awaits_complains_nowhere(system: ActorSystem
 
 
 @pytest.mark.parametrize("timeout", [0.01, 0.06, 0.12])
-def test_a_future_without_an_answer_ends_soon_after_its_deadline_and_never_before(timeout: float) -> None:
+def test_timeout_is_prompt_but_never_early(timeout: float) -> None:
     async def story(system: ActorSystem) -> None:
         loop = asyncio.get_running_loop()
         began = loop.time()
@@ -71,7 +71,7 @@ def test_a_future_without_an_answer_ends_soon_after_its_deadline_and_never_befor
     in_virtual_time(story)
 
 
-async def test_a_deadline_costs_no_timer_and_an_idle_system_has_no_sweep(system: ActorSystem) -> None:
+async def test_deadlines_need_no_timer_or_idle_sweep(system: ActorSystem) -> None:
     futures = [Future(system, timeout=0.06) for _ in range(1000)]
     handle = system.pending._handle
     assert handle is not None
@@ -86,7 +86,7 @@ async def test_a_deadline_costs_no_timer_and_an_idle_system_has_no_sweep(system:
     assert system.pending.buckets == {}
 
 
-async def test_thousands_of_futures_with_the_same_deadline_end_in_steps(system: ActorSystem) -> None:
+async def test_mass_expiry_runs_in_slices(system: ActorSystem) -> None:
     futures = [Future(system, timeout=0.06) for _ in range(5 * EXPIRED_PER_STEP)]
     ended_before = [0]
     while ended_before[-1] < len(futures):
@@ -97,7 +97,7 @@ async def test_thousands_of_futures_with_the_same_deadline_end_in_steps(system: 
     assert all(isinstance(future.asyncio_future.exception(), RequestTimeoutError) for future in futures)
 
 
-async def test_a_future_can_be_answered_by_its_pid_from_anywhere(system: ActorSystem) -> None:
+async def test_future_resolves_via_pid(system: ActorSystem) -> None:
     future = Future(system, timeout=1.0)
     pid = future.pid()
     assert pid == future.pid()
@@ -108,14 +108,14 @@ async def test_a_future_can_be_answered_by_its_pid_from_anywhere(system: ActorSy
     system.root.send(pid, "late")  # a dead letter
 
 
-async def test_the_pid_of_a_future_that_ended_is_not_registered(system: ActorSystem) -> None:
+async def test_finished_future_is_unregistered(system: ActorSystem) -> None:
     future = Future(system)
     future.reply(1)
 
     assert system.registry.get(future.pid().id) is None
 
 
-async def test_a_request_made_in_the_name_of_a_future_hears_that_nobody_is_there(system: ActorSystem) -> None:
+async def test_request_to_missing_actor_fails_future(system: ActorSystem) -> None:
     future = Future(system, timeout=1.0)
     system.root.request(PID("local", "nobody"), "hello", future.pid())
 
@@ -123,7 +123,7 @@ async def test_a_request_made_in_the_name_of_a_future_hears_that_nobody_is_there
         await future
 
 
-async def test_a_cancelled_future_is_abandoned_and_not_pending(system: ActorSystem) -> None:
+async def test_cancelled_future_is_abandoned(system: ActorSystem) -> None:
     future = Future(system, timeout=5.0)
     pid = future.pid()
     future.cancel()
@@ -135,7 +135,7 @@ async def test_a_cancelled_future_is_abandoned_and_not_pending(system: ActorSyst
         await future
 
 
-async def test_a_request_future_can_be_awaited_later_and_by_several(system: ActorSystem) -> None:
+async def test_future_can_be_awaited_late_and_repeatedly(system: ActorSystem) -> None:
     pid = system.root.spawn(Props.from_function(echo))
     future = system.root.request_future(pid, "hello")
 
@@ -145,7 +145,7 @@ async def test_a_request_future_can_be_awaited_later_and_by_several(system: Acto
     assert await asyncio.gather(wait(), wait(), future) == ["hello"] * 3
 
 
-async def test_pending_futures_fail_when_the_system_stops(seed: int) -> None:
+async def test_shutdown_fails_pending_futures(seed: int) -> None:
     system = ActorSystem("test", ActorSystemConfig(seed=seed))
     future = Future(system, timeout=30.0)
     await system.shutdown()
@@ -155,7 +155,7 @@ async def test_pending_futures_fail_when_the_system_stops(seed: int) -> None:
     assert caught.value.outcome is Outcome.MAY_HAVE_RUN
 
 
-async def test_futures_show_their_state(system: ActorSystem) -> None:
+async def test_repr_shows_state(system: ActorSystem) -> None:
     future = Future(system, PID("local", "a"))
     assert repr(future) == "Future(pending, target=local/a)"
     future.reply(1)

@@ -21,7 +21,7 @@ class Counter:
         return self.count
 
 
-async def test_the_cell_of_an_idle_actor_is_small_and_has_no_parts(system: ActorSystem) -> None:
+async def test_idle_cell_is_small(system: ActorSystem) -> None:
     pid = system.root.spawn(Props.from_producer(Counter))
     for count in range(2, 5):
         assert await system.root.request_async(pid, "hello") == count

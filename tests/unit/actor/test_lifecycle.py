@@ -48,9 +48,7 @@ class Parent:
 
 
 @pytest.mark.parametrize("pauses", [False, True])
-async def test_a_life_goes_started_messages_stopping_children_stopped(
-    system: ActorSystem, diary: Diary, pauses: bool
-) -> None:
+async def test_lifecycle_order(system: ActorSystem, diary: Diary, pauses: bool) -> None:
     pid = system.root.spawn_named(Props.from_producer(lambda: Parent(diary, pauses=pauses)), "parent")
     await system.root.request_async(pid, "hello")
     await until(lambda: "child1 Started" in diary)
@@ -64,9 +62,7 @@ async def test_a_life_goes_started_messages_stopping_children_stopped(
 
 
 @pytest.mark.parametrize("pauses", [False, True])
-async def test_a_restart_stops_the_children_and_starts_a_new_instance(
-    system: ActorSystem, diary: Diary, pauses: bool
-) -> None:
+async def test_restart_stops_children_and_recreates_actor(system: ActorSystem, diary: Diary, pauses: bool) -> None:
     made: list[Parent] = []
 
     def producer() -> Parent:
@@ -86,7 +82,7 @@ async def test_a_restart_stops_the_children_and_starts_a_new_instance(
     assert lines.index("child0 Stopped") < len(lines) - 1 - lines[::-1].index("parent Started")
 
 
-async def test_messages_sent_before_started_has_ended_wait_for_it(system: ActorSystem) -> None:
+async def test_messages_wait_for_started(system: ActorSystem) -> None:
     go = asyncio.Event()
     seen: list[str] = []
 
@@ -106,7 +102,7 @@ async def test_messages_sent_before_started_has_ended_wait_for_it(system: ActorS
     assert seen == ["Started", "one", "two"]
 
 
-async def test_stop_comes_before_messages_that_wait_and_poison_after_them(system: ActorSystem) -> None:
+async def test_stop_overtakes_queue_but_poison_does_not(system: ActorSystem) -> None:
     async def told(way: str) -> list[str]:
         seen: list[str] = []
 
@@ -127,7 +123,7 @@ async def test_stop_comes_before_messages_that_wait_and_poison_after_them(system
     assert (await told("stop"))[-2:] != ["late", "Stopped"]
 
 
-async def test_a_stopping_actor_refuses_requests_and_says_that_nothing_was_run(system: ActorSystem) -> None:
+async def test_stopping_actor_rejects_requests_as_unstarted(system: ActorSystem) -> None:
     go = asyncio.Event()
 
     async def slow_stop(context: Context) -> object:
@@ -146,9 +142,7 @@ async def test_a_stopping_actor_refuses_requests_and_says_that_nothing_was_run(s
 
 
 @pytest.mark.parametrize("error", [ValueError, GeneratorExit])
-async def test_errors_at_the_end_of_a_life_change_nothing(
-    system: ActorSystem, diary: Diary, error: type[BaseException]
-) -> None:
+async def test_errors_during_stop_are_harmless(system: ActorSystem, diary: Diary, error: type[BaseException]) -> None:
     async def receive(context: Context) -> object:
         diary(f"actor {name_of(context.message)}")
         await asyncio.sleep(0)
@@ -163,7 +157,7 @@ async def test_errors_at_the_end_of_a_life_change_nothing(
     assert diary.of("actor") == ["Started", "hello", "Stopping", "Stopped"]
 
 
-async def test_a_name_is_free_again_once_its_actor_has_stopped(system: ActorSystem) -> None:
+async def test_stop_frees_name(system: ActorSystem) -> None:
     pid = system.root.spawn_named(Props.from_function(echo), "one")
     with pytest.raises(NameTakenError, match="'one' is taken"):
         system.root.spawn_named(Props.from_function(echo), "one")
@@ -174,7 +168,7 @@ async def test_a_name_is_free_again_once_its_actor_has_stopped(system: ActorSyst
 
 
 @pytest.mark.parametrize("name", ["", "$1", "@grain/a", "a\nb", "x" * 1025])
-async def test_a_name_that_cannot_be_used_is_refused(system: ActorSystem, name: str) -> None:
+async def test_invalid_name_is_rejected(system: ActorSystem, name: str) -> None:
     with pytest.raises(InvalidIdentityError):
         system.root.spawn_named(Props.from_function(echo), name)
 
@@ -187,7 +181,7 @@ async def test_generated_names_and_prefixes_are_unique(system: ActorSystem) -> N
     assert all(pid.id.startswith("worker$") for pid in pids[:3])
 
 
-async def test_a_child_lives_under_its_parents_name_and_knows_it(system: ActorSystem) -> None:
+async def test_child_is_named_under_its_parent(system: ActorSystem) -> None:
     seen: dict[str, Any] = {}
 
     def child(context: Context) -> object:
@@ -210,7 +204,7 @@ async def test_a_child_lives_under_its_parents_name_and_knows_it(system: ActorSy
     assert list(cell_of(system, pid).children) == []
 
 
-async def test_an_actor_that_has_stopped_can_spawn_nothing(system: ActorSystem) -> None:
+async def test_stopped_actor_cannot_spawn(system: ActorSystem) -> None:
     errors: list[Exception] = []
 
     def receive(context: Context) -> object:
@@ -226,7 +220,7 @@ async def test_an_actor_that_has_stopped_can_spawn_nothing(system: ActorSystem) 
     assert len(errors) == 1
 
 
-async def test_an_actor_cannot_wait_for_its_own_end(system: ActorSystem) -> None:
+async def test_actor_cannot_await_own_stop(system: ActorSystem) -> None:
     async def receive(context: Context) -> object:
         if context.message == "go":
             await context.stop_and_wait(context.self)
@@ -238,14 +232,14 @@ async def test_an_actor_cannot_wait_for_its_own_end(system: ActorSystem) -> None
     assert isinstance(caught.value.__cause__, ConfigError)
 
 
-async def test_stopping_and_waiting_for_an_actor_that_is_gone_returns_at_once(system: ActorSystem) -> None:
+async def test_stopping_missing_actor_returns_immediately(system: ActorSystem) -> None:
     pid = system.root.spawn(Props.from_function(echo))
     await system.root.stop_and_wait(pid)
     await system.root.stop_and_wait(pid)
     await system.root.poison_and_wait(PID("local", "never"))
 
 
-async def test_an_actor_can_stop_itself_and_others(system: ActorSystem) -> None:
+async def test_actor_can_stop_itself_and_others(system: ActorSystem) -> None:
     async def receive(context: Context) -> object:
         if isinstance(context.message, PID):
             await context.poison_and_wait(context.message)
@@ -262,7 +256,7 @@ async def test_an_actor_can_stop_itself_and_others(system: ActorSystem) -> None:
     await until(lambda: system.registry.get(one.id) is None)
 
 
-async def test_the_cancellation_event_is_set_when_the_incarnation_ends(system: ActorSystem) -> None:
+async def test_cancellation_event_is_set_per_incarnation(system: ActorSystem) -> None:
     events: list[asyncio.Event] = []
 
     def receive(context: Context) -> object:
@@ -282,7 +276,7 @@ async def test_the_cancellation_event_is_set_when_the_incarnation_ends(system: A
     assert events[1].is_set()
 
 
-async def test_the_store_keeps_one_value_per_type_until_the_restart(system: ActorSystem) -> None:
+async def test_store_holds_one_value_per_type_until_restart(system: ActorSystem) -> None:
     def receive(context: Context) -> object:
         if context.message == "fail":
             raise ValueError
@@ -301,7 +295,7 @@ async def test_the_store_keeps_one_value_per_type_until_the_restart(system: Acto
     assert await system.root.request_async(pid, "look") == (None, None, None)
 
 
-async def test_a_producer_may_take_the_context(system: ActorSystem) -> None:
+async def test_producer_may_take_context(system: ActorSystem) -> None:
     class Knows:
         def __init__(self, context: Context) -> None:
             self.me = context.self
@@ -314,7 +308,7 @@ async def test_a_producer_may_take_the_context(system: ActorSystem) -> None:
     assert await system.root.request_async(pid, "who") == pid
 
 
-async def test_a_producer_that_cannot_be_called_as_one_is_refused_when_props_are_made() -> None:
+async def test_invalid_producer_is_rejected_early() -> None:
     with pytest.raises(ConfigError, match="needs first, second"):
         Props.from_producer(lambda first, second: None)
     with pytest.raises(ConfigError, match="needs key"):
@@ -323,7 +317,7 @@ async def test_a_producer_that_cannot_be_called_as_one_is_refused_when_props_are
         Props.from_producer(None)  # type: ignore[arg-type]
 
 
-async def test_a_producer_that_makes_no_actor_stops_after_its_retries(system: ActorSystem) -> None:
+async def test_producer_without_actor_stops_after_retries(system: ActorSystem) -> None:
     pid = system.root.spawn(Props.from_producer(object))
     with pytest.raises(NotHereError):
         await system.root.request_async(pid, "hello")

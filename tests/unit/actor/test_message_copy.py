@@ -120,7 +120,7 @@ class TestCopied:
         ],
         ids=lambda message: type(message).__name__,
     )
-    def test_what_cannot_change_is_shared(self, message: object):
+    def test_immutable_data_is_shared(self, message: object):
         assert is_fixed(message)
         assert copied(message) is message
 
@@ -133,7 +133,7 @@ class TestCopied:
         ],
         ids=lambda message: type(message).__name__,
     )  # fmt: skip
-    def test_data_that_can_change_is_copied_with_its_type(self, message: object):
+    def test_mutable_data_is_copied_with_its_type(self, message: object):
         copy = copied(message)
 
         assert not is_fixed(message)
@@ -144,7 +144,7 @@ class TestCopied:
     @pytest.mark.parametrize(
         "cls", [Frozen, Changing, Basket, lambda lines: Model(lines=lines), lambda x: Pair("a", x)]
     )
-    def test_a_change_of_the_original_does_not_reach_the_copy(self, cls: Any):
+    def test_mutation_does_not_reach_copy(self, cls: Any):
         original = cls([1])
 
         copy = copied(original)
@@ -152,7 +152,7 @@ class TestCopied:
 
         assert copy.lines == [1]
 
-    def test_a_change_deep_in_the_original_does_not_reach_the_copy(self):
+    def test_nested_mutation_does_not_reach_copy(self):
         order = Order("7", [Line("tea", 1)])
 
         copy = copied({"orders": [order]})
@@ -161,7 +161,7 @@ class TestCopied:
         assert copy == {"orders": [Order("7", [Line("tea", 1)])]}
 
     @pytest.mark.parametrize("cls", [Job, JobModel])
-    def test_objects_that_are_no_data_are_passed_as_they_are(self, cls: Any):
+    def test_non_data_objects_are_shared(self, cls: Any):
         job = cls(connection=Connection(), done=asyncio.Event(), log=[])
 
         copy = copied(job)
@@ -171,7 +171,7 @@ class TestCopied:
         assert copy.done is job.done
         assert copy.log is not job.log
 
-    def test_fields_that_a_model_does_not_name_are_copied_too(self):
+    def test_extra_model_fields_are_copied(self):
         job = JobModel(connection=Connection(), done=asyncio.Event(), log=[], notes=["a"])
 
         copy: Any = copied(job)
@@ -180,7 +180,7 @@ class TestCopied:
         assert copy.notes is not job.model_extra["notes"]
 
     @pytest.mark.parametrize("options", [{}, {"slots": True}, {"frozen": True}], ids=str)
-    def test_what_belongs_to_the_class_is_not_copied(self, options: dict[str, bool]):
+    def test_class_attributes_are_not_copied(self, options: dict[str, bool]):
         @dataclass(**options)
         class Event:
             known: ClassVar[dict[str, int]] = {}
@@ -194,7 +194,7 @@ class TestCopied:
         assert copy.lines == [1]
         assert copy.lines is not event.lines
 
-    def test_a_long_list_of_frozen_items_is_shared(self):
+    def test_long_list_of_frozen_items_is_shared(self):
         items = None
         for number in range(5000):
             items = Link(number, items)
@@ -202,7 +202,7 @@ class TestCopied:
         assert copied(items) is items
 
     @pytest.mark.parametrize("leaf", [(), []], ids=["fixed", "changing"])
-    def test_a_part_that_stands_in_many_places_is_looked_at_once(self, leaf: Any):
+    def test_shared_part_is_visited_once(self, leaf: Any):
         tree: Any = (leaf,)
         for _ in range(60):  # 2 ** 60 ways lead to the leaf
             tree = (tree, tree)
@@ -212,7 +212,7 @@ class TestCopied:
         assert (copy is tree) is (leaf == ())
         assert copy[0] is copy[1]
 
-    def test_data_that_is_nested_more_deeply_than_functions_can_be_is_copied(self):
+    def test_nesting_may_exceed_recursion_limit(self):
         message = innermost = []
         for _ in range(5_000):
             message = [{"next": message}]
@@ -224,7 +224,7 @@ class TestCopied:
             found = found[0]["next"]
         assert found == []
 
-    def test_data_that_contains_itself_keeps_its_shape(self):
+    def test_cycles_are_preserved(self):
         @dataclass(eq=False)
         class Node:
             parent: Node | None = None
@@ -238,7 +238,7 @@ class TestCopied:
         assert copy is not root
         assert copy.children[0].parent is copy
 
-    def test_data_that_refuses_to_be_copied_is_passed_as_it_is_with_one_warning(self, caplog: pytest.LogCaptureFixture):
+    def test_uncopyable_data_is_shared_with_one_warning(self, caplog: pytest.LogCaptureFixture):
         @dataclass
         class Unique:
             lines: list[int]
@@ -251,7 +251,7 @@ class TestCopied:
         assert copied(unique) is copied(unique) is unique
         assert caplog.text.count("cannot be copied") == 1
 
-    def test_a_part_that_refuses_to_be_copied_leaves_the_other_parts_copies(self):
+    def test_siblings_of_uncopyable_part_are_copied(self):
         class ReadOnly(dict):
             def __setitem__(self, key, value):
                 raise TypeError("it can't change")
@@ -316,7 +316,7 @@ def _from_an_actor(send: Callable[[Context, PID, object], Any]) -> Callable[[Act
     ],
 )
 @pytest.mark.parametrize("receivers", ["an actor", "all actors behind a router"])
-async def test_an_actor_gets_a_message_as_it_was_sent_and_may_change_it(system: ActorSystem, send: Any, receivers: str):
+async def test_actor_gets_own_copy(system: ActorSystem, send: Any, receivers: str):
     got: list[list[int]] = []
     count = 1 if receivers == "an actor" else 3
     keepers = [system.root.spawn(Props.from_producer(lambda: Keeper(got))) for _ in range(count)]
@@ -350,7 +350,7 @@ async def _answer_later(context: Context, items: list[int]) -> object:
 
 
 @pytest.mark.parametrize("answer", [_answer_at_once, _respond, _answer_later])
-async def test_what_a_caller_does_with_an_answer_does_not_reach_the_actor(system: ActorSystem, answer: Any):
+async def test_response_is_copied(system: ActorSystem, answer: Any):
     items = [1]
     if inspect.iscoroutinefunction(answer):
 
@@ -371,7 +371,7 @@ async def test_what_a_caller_does_with_an_answer_does_not_reach_the_actor(system
 
 
 @pytest.mark.parametrize("way", ["its sender", "context.send", "an envelope of a batch"])
-async def test_an_answer_that_comes_after_the_turn_is_a_copy_too(system: ActorSystem, way: str):
+async def test_deferred_response_is_copied(system: ActorSystem, way: str):
     items = [1]
 
     async def answer(context: Context) -> None:
@@ -393,7 +393,7 @@ async def test_an_answer_that_comes_after_the_turn_is_a_copy_too(system: ActorSy
     assert answered == [1]
 
 
-async def test_messages_of_other_threads_and_of_timers_arrive_as_they_were(system: ActorSystem):
+async def test_thread_and_timer_messages_are_copied(system: ActorSystem):
     got: list[list[int]] = []
     keeper = system.root.spawn(Props.from_producer(lambda: Keeper(got)))
     message = Changing([0])
@@ -412,7 +412,7 @@ async def test_messages_of_other_threads_and_of_timers_arrive_as_they_were(syste
 
 
 @pytest.mark.parametrize("is_active", [True, False])
-async def test_a_grain_without_methods_gets_a_copy_of_a_message_and_gives_one_of_its_answer(is_active: bool):
+async def test_untyped_grain_copies_message_and_response(is_active: bool):
     kept: list[Changing] = []
 
     def keep(context: Context) -> object:
@@ -435,7 +435,7 @@ async def test_a_grain_without_methods_gets_a_copy_of_a_message_and_gives_one_of
 
 @pytest.mark.parametrize("name", ["request", "request_or_none"])
 @pytest.mark.parametrize("is_in_a_grain", [True, False])
-async def test_a_request_to_a_grain_takes_its_message_when_it_is_made(name: str, is_in_a_grain: bool):
+async def test_grain_request_is_copied_at_call_time(name: str, is_in_a_grain: bool):
     async def ask(caller: Any) -> object:
         message = Changing([1])
         request = getattr(caller, name)("a", "shelf", message)
@@ -456,7 +456,7 @@ async def test_a_request_to_a_grain_takes_its_message_when_it_is_made(name: str,
         assert await (cluster.request("1", "clerk", "ask") if is_in_a_grain else ask(cluster)) == [1]
 
 
-async def test_actors_and_async_handlers_get_events_as_they_were_published(system: ActorSystem):
+async def test_events_are_copied(system: ActorSystem):
     by_actor: list[list[int]] = []
     by_handler: list[list[int]] = []
 
@@ -474,7 +474,7 @@ async def test_actors_and_async_handlers_get_events_as_they_were_published(syste
     assert by_actor == by_handler == [[0], [1], [2]]
 
 
-async def test_a_dead_letter_has_the_message_as_it_was_sent(system: ActorSystem):
+async def test_dead_letter_holds_copy(system: ActorSystem):
     letters: list[DeadLetter] = []
     system.event_stream.subscribe(DeadLetter, letters.append)
     line = Line("tea", 0)
@@ -486,7 +486,7 @@ async def test_a_dead_letter_has_the_message_as_it_was_sent(system: ActorSystem)
     assert [letter.message for letter in letters] == [Line("tea", count) for count in range(3)]
 
 
-async def test_headers_that_another_thread_sends_arrive_as_they_were(system: ActorSystem):
+async def test_cross_thread_headers_are_copied(system: ActorSystem):
     got: list[str | None] = []
     actor = system.root.spawn(Props.from_function(lambda context: got.append(context.headers.get("user"))))
 
@@ -503,7 +503,7 @@ async def test_headers_that_another_thread_sends_arrive_as_they_were(system: Act
     assert got == [None, "ada", "bob"]
 
 
-def test_arrays_and_the_lists_and_dicts_of_users_are_copied():
+def test_arrays_and_user_collections_are_copied():
     line = Line("tea", 1)
     numbers, lines, named = array.array("i", [1]), UserList([line]), UserDict(first=line)
 
@@ -516,7 +516,7 @@ def test_arrays_and_the_lists_and_dicts_of_users_are_copied():
     assert [type(part) for part in got] == [array.array, UserList, UserDict]
 
 
-def test_data_that_a_dataclass_keeps_beside_its_fields_is_copied():
+def test_extra_dataclass_attributes_are_copied():
     @dataclass
     class Basket:
         first: Line
@@ -535,7 +535,7 @@ def test_data_that_a_dataclass_keeps_beside_its_fields_is_copied():
     assert got.lock is basket.lock
 
 
-def test_a_view_of_a_buffer_that_is_filled_again_keeps_its_bytes():
+def test_buffer_view_is_copied():
     buffer = bytearray(b"first")
     message = copied({"chunk": memoryview(buffer)[:3], "empty": memoryview(b"")})
 
@@ -548,7 +548,7 @@ def test_a_view_of_a_buffer_that_is_filled_again_keeps_its_bytes():
 @pytest.mark.parametrize(
     "view", [ChainMap, MappingProxyType, lambda d: d.keys(), lambda d: d.values(), lambda d: d.items()]
 )
-def test_a_view_of_a_dict_keeps_what_it_showed(mapping: Any, view: Callable[[Any], Any]):
+def test_dict_view_is_copied(mapping: Any, view: Callable[[Any], Any]):
     data = mapping(a=[1])
     before = repr(view(data))
 
@@ -559,7 +559,7 @@ def test_a_view_of_a_dict_keeps_what_it_showed(mapping: Any, view: Callable[[Any
     assert repr(copy) == before
 
 
-def test_a_dict_whose_keys_are_its_attributes_has_one_copy_of_both():
+def test_attribute_dict_keeps_aliasing():
     class Row(dict):
         def __init__(self, **values):
             super().__init__(**values)
@@ -574,7 +574,7 @@ def test_a_dict_whose_keys_are_its_attributes_has_one_copy_of_both():
     assert copy.lines == [1]
 
 
-def test_data_that_a_frozen_dataclass_keeps_beside_its_fields_is_copied():
+def test_extra_frozen_dataclass_attributes_are_copied():
     @dataclass(frozen=True)
     class Page:
         number: int
@@ -589,7 +589,7 @@ def test_data_that_a_frozen_dataclass_keeps_beside_its_fields_is_copied():
 
 
 @pytest.mark.parametrize("base", [list, dict, set, deque, OrderedDict, defaultdict, UserList, UserDict])
-def test_the_attributes_of_a_subclass_of_a_container_are_copied(base: type):
+def test_container_subclass_attributes_are_copied(base: type):
     page = type("Page", (base,), {})()
     page.notes, page.lock, page.first = ["a"], threading.Lock(), page
 
@@ -601,7 +601,7 @@ def test_the_attributes_of_a_subclass_of_a_container_are_copied(base: type):
     assert got.first is got
 
 
-def test_an_exception_with_fields_that_was_made_with_keywords_is_copied():
+def test_keyword_built_exception_is_copied():
     @dataclass
     class MissingError(Exception):
         articles: list[str]
@@ -616,7 +616,7 @@ def test_an_exception_with_fields_that_was_made_with_keywords_is_copied():
     assert got.__cause__ is error.__cause__
 
 
-def test_an_exception_with_fields_keeps_its_text_and_its_slots():
+def test_exception_keeps_message_and_slots():
     @dataclass
     class SoldOutError(OSError):
         article: str
@@ -640,7 +640,7 @@ def test_an_exception_with_fields_keeps_its_text_and_its_slots():
     assert copied(DeclinedError(code=3)).code == 3
 
 
-def test_an_attribute_beside_the_fields_is_copied_also_if_a_field_is_kept_by_the_class():
+def test_extra_attribute_is_copied_despite_class_field():
     @dataclass
     class Job:
         tries: int = field(default=0, init=False)
@@ -657,7 +657,7 @@ def test_an_attribute_beside_the_fields_is_copied_also_if_a_field_is_kept_by_the
 
 @pytest.mark.parametrize("make_set", [set, frozenset])
 @pytest.mark.parametrize("make_dict", [dict, OrderedDict, Counter])
-def test_an_object_without_equality_is_the_same_copy_as_item_key_and_member_of_a_set(make_set, make_dict):
+def test_identity_compared_object_is_copied_once(make_set, make_dict):
     @dataclass(eq=False)
     class Player:
         name: str
@@ -671,7 +671,7 @@ def test_an_object_without_equality_is_the_same_copy_as_item_key_and_member_of_a
     assert players[0].name == "ann"
 
 
-def test_a_constant_without_equality_is_still_found_in_a_copy():
+def test_identity_compared_constant_is_still_found():
     @dataclass(frozen=True, eq=False)
     class Role:
         name: str
@@ -725,7 +725,7 @@ Appending.body = property(lambda self: self.kept, lambda self, body: setattr(sel
 
 
 @pytest.mark.parametrize("cls", [Wrapper, Unfinished, Pickled, Noted, Loose, Appending])
-def test_an_object_with_fields_is_copied_as_it_is_whatever_its_methods_do(cls: Any):
+def test_copy_bypasses_custom_methods(cls: Any):
     message = cls([1])
     before = list(message.body)
 
@@ -735,7 +735,7 @@ def test_an_object_with_fields_is_copied_as_it_is_whatever_its_methods_do(cls: A
     assert got.body == before
 
 
-def test_an_object_that_is_its_own_copy_is_left_alone():
+def test_self_copying_object_is_shared():
     @dataclass
     class Service:
         rows: list[int]
@@ -749,7 +749,7 @@ def test_an_object_that_is_its_own_copy_is_left_alone():
     assert service.rows is rows
 
 
-def test_the_args_of_an_exception_with_fields_are_copied():
+def test_exception_args_are_copied():
     @dataclass
     class MissingError(Exception):
         articles: list[str]
@@ -773,7 +773,7 @@ def test_the_args_of_an_exception_with_fields_are_copied():
         (Counter, ["aab"]),
     ],
 )
-def test_a_subclass_of_a_container_is_copied_whatever_its_constructor_takes(base: Any, arguments: list[Any]):
+def test_container_constructor_is_bypassed(base: Any, arguments: list[Any]):
     class Named(base):
         def __init__(self, name: str) -> None:
             super().__init__(*arguments)
@@ -789,7 +789,7 @@ def test_a_subclass_of_a_container_is_copied_whatever_its_constructor_takes(base
 
 
 @pytest.mark.parametrize("make", [set, frozenset, dict.fromkeys, Counter])
-def test_members_of_sets_and_keys_of_dicts_are_copied(make: Any):
+def test_set_members_and_dict_keys_are_copied(make: Any):
     @dataclass
     class User:
         id: int
@@ -806,7 +806,7 @@ def test_members_of_sets_and_keys_of_dicts_are_copied(make: Any):
     assert User(1, ["guest"]) in got
 
 
-def test_a_key_whose_hash_needs_objects_without_equality_is_still_found():
+def test_key_with_identity_hash_is_still_found():
     @dataclass(eq=False)
     class Town:
         name: str
@@ -824,7 +824,7 @@ def test_a_key_whose_hash_needs_objects_without_equality_is_still_found():
     assert [by_road[road] for road in by_road] == [5]
 
 
-async def test_a_handler_that_returns_a_coroutine_gets_events_as_they_were_published(system: ActorSystem):
+async def test_coroutine_returning_handler_gets_copies(system: ActorSystem):
     got: list[list[int]] = []
 
     async def note(where: list[list[int]], event: Changing) -> None:
@@ -840,7 +840,7 @@ async def test_a_handler_that_returns_a_coroutine_gets_events_as_they_were_publi
     assert got == [[0], [1], [2]]
 
 
-async def test_an_answer_to_the_pid_of_a_request_that_went_to_all_routees_is_a_copy(system: ActorSystem):
+async def test_broadcast_response_via_pid_is_copied(system: ActorSystem):
     items = [1]
 
     def answer(context: Context) -> None:
@@ -857,13 +857,13 @@ async def test_an_answer_to_the_pid_of_a_request_that_went_to_all_routees_is_a_c
 
 @pytest.mark.parametrize("base", [Changing, Model, Basket, UserDict, dict])
 @pytest.mark.parametrize("method", ["__enter__", "__aenter__", "__del__"])
-def test_an_object_that_must_be_closed_is_no_data_although_it_has_fields_or_items(base: Any, method: str):
+def test_closable_object_is_shared(base: Any, method: str):
     stream = type(base)("Stream", (base,), {method: lambda self: None, "__module__": __name__})(lines=[])
 
     assert copied([stream])[0] is stream
 
 
-def test_a_dict_with_several_values_for_a_key_keeps_them_all():
+def test_multidict_keeps_all_values():
     class Form(dict):
         def __setitem__(self, key, value):
             super().__setitem__(key, [value])
@@ -879,7 +879,7 @@ def test_a_dict_with_several_values_for_a_key_keeps_them_all():
     assert copied(Form(files=files))["files"] == files
 
 
-def test_the_values_of_a_dict_that_refuses_changes_are_copied():
+def test_read_only_dict_values_are_copied():
     class ReadOnly(dict):
         def __setitem__(self, key, value):
             raise TypeError("it can't change")
@@ -894,7 +894,7 @@ def test_the_values_of_a_dict_that_refuses_changes_are_copied():
 
 
 @pytest.mark.parametrize("base", [list, deque])
-def test_the_items_of_a_list_are_copied_without_a_change_that_its_class_could_report(base: Any):
+def test_list_copy_triggers_no_mutation_hook(base: Any):
     changes = []
 
     class Watched(base):
@@ -908,7 +908,7 @@ def test_the_items_of_a_list_are_copied_without_a_change_that_its_class_could_re
     assert (list(got), changes) == ([[1]], [])
 
 
-def test_a_dict_that_refuses_new_keys_keeps_its_parts_with_a_warning(caplog: pytest.LogCaptureFixture):
+def test_dict_rejecting_keys_is_shared_with_warning(caplog: pytest.LogCaptureFixture):
     @dataclass(eq=False)
     class Key:
         sizes: list[int]
@@ -924,7 +924,7 @@ def test_a_dict_that_refuses_new_keys_keeps_its_parts_with_a_warning(caplog: pyt
 
 
 @pytest.mark.parametrize("items", [[[1]], {0: [1]}], ids=["list", "dict"])
-def test_a_container_that_is_its_own_copy_is_left_alone(items: Any):
+def test_self_copying_container_is_shared(items: Any):
     shared = type("Shared", (type(items),), {"__copy__": lambda self: self})(items)
 
     assert copied(shared) is shared
@@ -932,7 +932,7 @@ def test_a_container_that_is_its_own_copy_is_left_alone(items: Any):
 
 
 @pytest.mark.parametrize("make", [lambda lines: type("Row", (tuple,), {})(["a", lines]), lambda x: Pair("a", x)])
-def test_a_subclass_of_tuple_is_copied_with_its_items(make: Any):
+def test_tuple_subclass_is_deep_copied(make: Any):
     row = make([1])
 
     got = copied(row)
@@ -941,7 +941,7 @@ def test_a_subclass_of_tuple_is_copied_with_its_items(make: Any):
     assert (type(got), got) == (type(row), ("a", [1]))
 
 
-def test_a_subclass_of_a_named_tuple_keeps_its_attributes():
+def test_named_tuple_subclass_keeps_attributes():
     class NotedPair(Pair):
         pass
 
@@ -954,7 +954,7 @@ def test_a_subclass_of_a_named_tuple_keeps_its_attributes():
     assert got.notes == ["first"]
 
 
-def test_a_tuple_of_the_standard_library_is_shared_without_a_warning(caplog: pytest.LogCaptureFixture):
+def test_stdlib_tuple_is_shared_silently(caplog: pytest.LogCaptureFixture):
     moment = datetime.date(2026, 1, 1).timetuple()
 
     assert copied(moment) is moment
@@ -963,7 +963,7 @@ def test_a_tuple_of_the_standard_library_is_shared_without_a_warning(caplog: pyt
 
 @pytest.mark.filterwarnings("ignore:Core Pydantic V1")
 @pytest.mark.parametrize("module", ["pydantic", "pydantic.v1"])
-def test_a_model_is_copied_with_its_private_attributes_and_knows_which_fields_were_set(module: str):
+def test_model_keeps_private_attributes_and_fields_set(module: str):
     models = pytest.importorskip(module)
 
     class Cart(models.BaseModel):
@@ -982,7 +982,7 @@ def test_a_model_is_copied_with_its_private_attributes_and_knows_which_fields_we
     assert (got.model_fields_set if module == "pydantic" else got.__fields_set__) == {"lines"}
 
 
-def test_the_class_of_a_struct_is_passed_as_it_is(caplog: pytest.LogCaptureFixture):
+def test_struct_class_is_shared(caplog: pytest.LogCaptureFixture):
     class Row(msgspec.Struct):
         name: str
 
@@ -1001,7 +1001,7 @@ class Settings(ChainMap):
 
 
 @pytest.mark.parametrize("cls", [SlottedList, Settings])
-def test_what_a_container_keeps_beside_its_items_is_copied(cls):
+def test_extra_container_state_is_copied(cls):
     sent = cls()
     sent.notes = [1]
 
@@ -1011,7 +1011,7 @@ def test_what_a_container_keeps_beside_its_items_is_copied(cls):
     assert came.notes == [1]
 
 
-def test_a_view_of_a_user_dict_is_copied():
+def test_user_dict_view_is_copied():
     sent = UserDict(a=[1])
 
     came = copied(sent.values())
@@ -1020,7 +1020,7 @@ def test_a_view_of_a_user_dict_is_copied():
     assert list(came) == [[1]]
 
 
-def test_what_a_frozen_struct_sets_in_its_post_init_is_copied():
+def test_struct_post_init_state_is_copied():
     class Indexed(msgspec.Struct, frozen=True, dict=True):
         def __post_init__(self):
             self.__dict__["index"] = [1]
@@ -1031,7 +1031,7 @@ def test_what_a_frozen_struct_sets_in_its_post_init_is_copied():
     assert came.index == [1]
 
 
-def test_a_namespace_is_copied_with_what_is_in_it():
+def test_namespace_is_deep_copied():
     message = SimpleNamespace(items=[1])
 
     copy = copied(message)
@@ -1040,7 +1040,7 @@ def test_a_namespace_is_copied_with_what_is_in_it():
     assert copy == SimpleNamespace(items=[1])
 
 
-def test_a_subclass_of_a_namespace_is_copied_without_its_constructor():
+def test_namespace_constructor_is_bypassed():
     class Order(SimpleNamespace):
         def __init__(self, items):
             super().__init__(items=items)
@@ -1054,7 +1054,7 @@ def test_a_subclass_of_a_namespace_is_copied_without_its_constructor():
 
 
 @pytest.mark.parametrize("mapping", [dict, OrderedDict, UserDict, ChainMap])
-async def test_headers_arrive_as_they_were_sent_whatever_their_class(system: ActorSystem, mapping):
+async def test_headers_of_any_class_are_copied(system: ActorSystem, mapping):
     got = []
 
     async def note(context):
@@ -1071,7 +1071,7 @@ async def test_headers_arrive_as_they_were_sent_whatever_their_class(system: Act
     assert got == ["0", "1", "2"]
 
 
-def test_repeated_fields_and_maps_of_a_protobuf_message_are_copied():
+def test_protobuf_containers_are_copied():
     file, prices = FileDescriptorProto(dependency=["a"], message_type=[{"name": "Order"}]), ProtobufStruct()
     prices["tea"] = 3
 
@@ -1083,7 +1083,7 @@ def test_repeated_fields_and_maps_of_a_protobuf_message_are_copied():
     assert (list(names), types[0].name, fields["tea"].number_value) == (["a"], "Order", 3)
 
 
-def test_a_frozen_dataclass_that_is_a_deque_is_copied():
+def test_frozen_deque_dataclass_is_copied():
     @dataclass(frozen=True)
     class Rows(deque):
         title: str
@@ -1098,7 +1098,7 @@ def test_a_frozen_dataclass_that_is_a_deque_is_copied():
 
 
 @pytest.mark.parametrize("frozen", [False, True])
-def test_a_dataclass_that_is_a_bytearray_is_copied(frozen):
+def test_bytearray_dataclass_is_copied(frozen):
     @dataclass(frozen=frozen)
     class Packet(bytearray):
         tags: list[str]

@@ -75,7 +75,7 @@ async def run(receive: Any, handling: Handling) -> tuple[object, list[str]]:
         [slow_layer, passing_layer, passing_layer, slow_layer],
     ],
 )
-async def test_every_mix_of_plain_and_async_layers_gives_the_answer(actor: Any, layers: list[Any]) -> None:
+async def test_sync_and_async_layers_mix(actor: Any, layers: list[Any]) -> None:
     receive, handling = compose_receive(layers, actor, handling_of(actor))
 
     result, noted = await run(receive, handling)
@@ -87,14 +87,14 @@ async def test_every_mix_of_plain_and_async_layers_gives_the_answer(actor: Any, 
 
 
 @pytest.mark.parametrize("actor", [plain_actor, quick_actor, slow_actor])
-def test_without_middleware_the_handler_stays_what_it_is(actor: Any) -> None:
+def test_empty_chain_returns_handler(actor: Any) -> None:
     receive, handling = compose_receive([], actor, handling_of(actor))
 
     assert receive is actor
     assert handling is handling_of(actor)
 
 
-async def test_a_layer_that_does_not_call_next_answers_itself() -> None:
+async def test_layer_can_short_circuit() -> None:
     def refuse(context: Any, next: object) -> object:
         return "refused"
 
@@ -104,7 +104,7 @@ async def test_a_layer_that_does_not_call_next_answers_itself() -> None:
         assert await run(receive, handling) == ("refused", ["before", "after"])
 
 
-async def test_an_async_layer_sees_the_actors_error() -> None:
+async def test_async_layer_sees_actor_error() -> None:
     def fail(context: Any) -> object:
         raise ValueError("no")
 
@@ -119,7 +119,7 @@ async def test_an_async_layer_sees_the_actors_error() -> None:
     assert (await run(receive, handling))[0] == "caught"
 
 
-def test_sender_middleware_may_change_or_drop_what_is_sent() -> None:
+def test_sender_middleware_can_change_or_drop() -> None:
     sent: list[tuple[PID, Envelope]] = []
 
     def send(context: Any, target: PID, envelope: Envelope) -> None:
@@ -141,7 +141,7 @@ def test_sender_middleware_may_change_or_drop_what_is_sent() -> None:
     assert compose([], send) is send
 
 
-def test_spawn_middleware_is_applied_from_the_outside_in() -> None:
+def test_spawn_middleware_runs_outside_in() -> None:
     def spawn(context: Any, props: Any, name: str) -> PID:
         return PID("local", name)
 
@@ -154,7 +154,7 @@ def test_spawn_middleware_is_applied_from_the_outside_in() -> None:
     assert compose([], spawn) is spawn
 
 
-def test_the_first_context_decorator_is_the_outermost() -> None:
+def test_first_context_decorator_is_outermost() -> None:
     def wrap(name: str) -> Any:
         return lambda inner: (name, inner)
 

@@ -49,9 +49,7 @@ async def slow_echo(context: Context) -> object:
 
 
 @pytest.mark.parametrize("receive", [echo, slow_echo])
-async def test_receive_middleware_sees_every_message_and_keeps_the_actor_as_quick_as_it_was(
-    system: ActorSystem, receive: Any
-) -> None:
+async def test_receive_middleware_is_transparent(system: ActorSystem, receive: Any) -> None:
     seen: list[object] = []
     plain = system.root.spawn(Props.from_function(receive))
     wrapped = system.root.spawn(Props.from_function(receive).with_receive_middleware(counting(seen)))
@@ -67,7 +65,7 @@ async def test_receive_middleware_sees_every_message_and_keeps_the_actor_as_quic
     assert cell_of(system, plain)._status & MAY_WAIT == cell_of(system, wrapped)._status & MAY_WAIT
 
 
-async def test_async_middleware_can_wait_around_an_actor_that_cannot(system: ActorSystem) -> None:
+async def test_async_middleware_wraps_sync_actor(system: ActorSystem) -> None:
     async def patient(context: Context, next: Any) -> object:
         await asyncio.sleep(0)
         result = await next(context)
@@ -81,7 +79,7 @@ async def test_async_middleware_can_wait_around_an_actor_that_cannot(system: Act
         await system.root.request_async(pid, "fail")
 
 
-async def test_middleware_that_swallows_a_message_leaves_its_sender_with_an_error_and_not_without_one(
+async def test_swallowed_request_raises_no_reply(
     system: ActorSystem,
 ) -> None:
     pid = system.root.spawn(Props.from_function(echo).with_receive_middleware(lambda context, next: None))
@@ -90,7 +88,7 @@ async def test_middleware_that_swallows_a_message_leaves_its_sender_with_an_erro
         await system.root.request_async(pid, "hello")
 
 
-async def test_a_decorated_context_is_what_the_actor_sees_and_the_actor_is_still_found(system: ActorSystem) -> None:
+async def test_actor_sees_decorated_context(system: ActorSystem) -> None:
     class Traced:
         def __init__(self, context: Context, name: str) -> None:
             self._context = context
@@ -111,7 +109,7 @@ async def test_a_decorated_context_is_what_the_actor_sees_and_the_actor_is_still
     assert await system.root.request_async(pid, "who?") == ("outer inner", True)
 
 
-async def test_sender_middleware_applies_to_everything_that_an_actor_sends(system: ActorSystem) -> None:
+async def test_sender_middleware_covers_all_sends(system: ActorSystem) -> None:
     got: list[tuple[object, dict[str, str]]] = []
 
     def receiver(context: Context) -> object:
@@ -140,7 +138,7 @@ async def test_sender_middleware_applies_to_everything_that_an_actor_sends(syste
     assert all(headers == {"stamp": "1"} for _, headers in got)
 
 
-async def test_spawn_middleware_may_change_what_is_spawned(system: ActorSystem) -> None:
+async def test_spawn_middleware_can_change_actor(system: ActorSystem) -> None:
     from dataclasses import replace
 
     def rename(call: SpawnCall, next: Any) -> PID:
@@ -183,7 +181,7 @@ class Door:
         return None
 
 
-async def test_a_behavior_changes_what_the_next_message_meets_and_a_restart_begins_anew(system: ActorSystem) -> None:
+async def test_behavior_switches_and_resets_on_restart(system: ActorSystem) -> None:
     pid = system.root.spawn(Props.from_producer(Door))
 
     answers = [await system.root.request_async(pid, m) for m in ("knock", "open", "knock", "shut", "knock")]
@@ -194,7 +192,7 @@ async def test_a_behavior_changes_what_the_next_message_meets_and_a_restart_begi
     assert await system.root.request_async(pid, "knock") == 1
 
 
-async def test_a_behavior_is_an_actor_of_its_own(system: ActorSystem) -> None:
+async def test_behavior_works_as_actor(system: ActorSystem) -> None:
     started: list[object] = []
 
     def make() -> Behavior:
@@ -215,7 +213,7 @@ async def test_a_behavior_is_an_actor_of_its_own(system: ActorSystem) -> None:
     assert len(started) == 1
 
 
-async def test_messages_that_sender_middleware_delays_arrive_also_when_their_sender_waits(system: ActorSystem):
+async def test_delayed_messages_arrive_while_sender_waits(system: ActorSystem):
     got = []
 
     def note(context):
@@ -233,7 +231,7 @@ async def test_messages_that_sender_middleware_delays_arrive_also_when_their_sen
     assert (got, answer) == (["told", "asked"], 2)
 
 
-async def test_sender_middleware_gets_a_copy_that_it_may_change_and_send_later(system: ActorSystem):
+async def test_sender_middleware_gets_own_copy(system: ActorSystem):
     got = []
 
     def note(context):
@@ -265,7 +263,7 @@ async def forgets_to_await(context: Context, next: Any) -> object:
 
 
 @pytest.mark.parametrize("middleware", [forgets_to_return, forgets_to_await])
-async def test_a_message_fails_if_middleware_has_called_next_and_dropped_its_result(system, middleware):
+async def test_dropped_result_of_next_fails_message(system, middleware):
     pid = system.root.spawn(Props.from_function(slow_echo).with_receive_middleware(middleware))
 
     with pytest.raises(ActorFailedError, match=f"{middleware.__name__}.*must return or await"):
@@ -273,7 +271,7 @@ async def test_a_message_fails_if_middleware_has_called_next_and_dropped_its_res
     assert await system.root.request_async(pid, "next") == "next"
 
 
-async def test_plain_middleware_catches_what_an_inner_one_raises_also_around_an_actor_that_may_wait(system):
+async def test_sync_middleware_catches_around_async_actor(system):
     def translate(context, next):
         try:
             return next(context)
@@ -292,7 +290,7 @@ async def test_plain_middleware_catches_what_an_inner_one_raises_also_around_an_
 
 @pytest.mark.parametrize("layers", [1, 2])
 @pytest.mark.parametrize("waits", [False, True])
-async def test_async_middleware_does_not_wait_for_a_future_that_is_the_response(system, layers, waits):
+async def test_future_as_response_is_not_awaited(system, layers, waits):
     async def promise(context):
         return asyncio.get_running_loop().create_future()
 
@@ -309,7 +307,7 @@ async def test_async_middleware_does_not_wait_for_a_future_that_is_the_response(
     assert asyncio.isfuture(await system.root.request_async(pid, "promise"))
 
 
-async def test_async_middleware_may_return_a_future_of_the_turn(system):
+async def test_async_middleware_can_return_turn_future(system):
     async def shields(context, next):
         return asyncio.shield(next(context))
 
@@ -318,7 +316,7 @@ async def test_async_middleware_may_return_a_future_of_the_turn(system):
     assert [await system.root.request_async(pid, one) for one in (1, 2)] == [1, 2]
 
 
-async def test_the_root_refuses_sender_middleware_that_would_never_be_awaited(system):
+async def test_root_rejects_async_sender_middleware(system):
     async def sign(context, target, envelope, next):
         next(context, target, envelope)
 
@@ -327,7 +325,7 @@ async def test_the_root_refuses_sender_middleware_that_would_never_be_awaited(sy
 
 
 @pytest.mark.parametrize("way", ["send", "send_wait", "request_async", "request_future"])
-async def test_what_sender_middleware_changes_after_next_does_not_arrive(system, way):
+async def test_mutation_after_next_is_not_delivered(system, way):
     got = []
 
     def note(context):
@@ -346,7 +344,7 @@ async def test_what_sender_middleware_changes_after_next_does_not_arrive(system,
     assert got == [["early"]]
 
 
-async def test_an_answer_of_sender_middleware_is_a_copy(system):
+async def test_sender_middleware_response_is_copied(system):
     cached = [1]
     root = system.root.with_sender_middleware(lambda context, target, envelope, next: envelope.sender.reply(cached))
 
@@ -357,7 +355,7 @@ async def test_an_answer_of_sender_middleware_is_a_copy(system):
 
 
 @pytest.mark.parametrize(("shields", "raises"), [(True, False), (True, True), (False, False), (False, True)])
-async def test_middleware_that_leaves_its_handler_running_is_a_warning(system: ActorSystem, shields, raises, caplog):
+async def test_abandoned_handler_causes_warning(system: ActorSystem, shields, raises, caplog):
     may_end = asyncio.Event()
 
     async def receive(context):

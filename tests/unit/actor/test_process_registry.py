@@ -18,7 +18,7 @@ class Other(Process):
     """Process for these tests."""
 
 
-async def test_an_id_leads_to_what_was_added_until_it_is_removed(system: ActorSystem) -> None:
+async def test_id_resolves_until_removed(system: ActorSystem) -> None:
     registry, process = system.registry, Other()
     registry.add("a", process)
     with pytest.raises(NameTakenError, match="'a' is taken"):
@@ -30,7 +30,7 @@ async def test_an_id_leads_to_what_was_added_until_it_is_removed(system: ActorSy
     assert registry.get("a") is None
 
 
-async def test_a_namespace_answers_for_all_ids_below_it(system: ActorSystem) -> None:
+async def test_namespace_resolves_its_ids(system: ActorSystem) -> None:
     process = Other()
     asked: list[str] = []
 
@@ -46,7 +46,7 @@ async def test_a_namespace_answers_for_all_ids_below_it(system: ActorSystem) -> 
     assert asked == ["kind/id", "kind/other"]
 
 
-async def test_a_finder_finds_what_is_there_when_it_is_asked(system: ActorSystem) -> None:
+async def test_finder_resolves_lazily(system: ActorSystem) -> None:
     live: dict[str, Process] = {}
     system.registry.add_namespace("@hosted", lambda rest: lambda: live.get(rest))
     hosted, plain, early = (system.registry.finder(name) for name in ("@hosted/kind/id", "name", "@late/kind/id"))
@@ -61,7 +61,7 @@ async def test_a_finder_finds_what_is_there_when_it_is_asked(system: ActorSystem
     assert system.registry.finder("@late/kind/id")() is None
 
 
-async def test_a_finder_finds_what_is_registered_below_a_namespace_that_does_not_know_it(system: ActorSystem) -> None:
+async def test_finder_sees_registered_id_in_namespace(system: ActorSystem) -> None:
     system.registry.add_namespace("@hosted", lambda rest: None)
     find = system.registry.finder("@hosted/kind/id/$1")
     system.registry.add("@hosted/kind/id/$1", child := Other())
@@ -69,7 +69,7 @@ async def test_a_finder_finds_what_is_registered_below_a_namespace_that_does_not
     assert find() is child
 
 
-async def test_what_is_registered_goes_before_its_namespace(system: ActorSystem) -> None:
+async def test_registered_id_overrides_namespace(system: ActorSystem) -> None:
     child = Other()
     system.registry.add_namespace("@hosted", lambda rest: lambda: None)
     system.registry.add("@hosted/kind/id/$1", child)
@@ -78,12 +78,12 @@ async def test_what_is_registered_goes_before_its_namespace(system: ActorSystem)
 
 
 @pytest.mark.parametrize("namespace", ["grain", "@a/b", ""])
-async def test_a_namespace_begins_with_an_at_sign(system: ActorSystem, namespace: str) -> None:
+async def test_namespace_starts_with_at_sign(system: ActorSystem, namespace: str) -> None:
     with pytest.raises(InvalidIdentityError, match="namespace"):
         system.registry.add_namespace(namespace, lambda rest: None)
 
 
-async def test_every_spelling_of_a_local_pid_leads_to_the_actor(system: ActorSystem) -> None:
+async def test_all_forms_of_local_pid_resolve(system: ActorSystem) -> None:
     before = system.root.spawn(Props.from_function(echo))
     first_id = system.id
     system.address = "here:1"
@@ -101,14 +101,14 @@ async def test_every_spelling_of_a_local_pid_leads_to_the_actor(system: ActorSys
         assert await system.root.request_async(pid, "hello") == "hello"
 
 
-async def test_a_pid_of_an_earlier_process_at_our_address_is_not_ours(system: ActorSystem) -> None:
+async def test_pid_of_earlier_process_is_not_local(system: ActorSystem) -> None:
     pid = system.root.spawn(Props.from_function(echo))
     system.address = "here:1"
 
     assert isinstance(system.registry.resolve(PID("here:1", pid.id, "somebody.else")), DeadLetterProcess)
 
 
-async def test_a_foreign_pid_goes_to_the_remote_layer_or_to_the_dead_letters(system: ActorSystem) -> None:
+async def test_remote_pid_is_forwarded_or_dead_lettered(system: ActorSystem) -> None:
     far = PID("far:1", "a")
     assert isinstance(system.registry.resolve(far), DeadLetterProcess)
     proxy = Other()
@@ -117,7 +117,7 @@ async def test_a_foreign_pid_goes_to_the_remote_layer_or_to_the_dead_letters(sys
     assert system.registry.resolve(far) is proxy
 
 
-async def test_ids_are_never_handed_out_twice(system: ActorSystem) -> None:
+async def test_ids_are_unique(system: ActorSystem) -> None:
     ids = [system.registry.next_id() for _ in range(100)]
 
     assert len(set(ids)) == 100

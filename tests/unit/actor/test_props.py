@@ -19,7 +19,7 @@ from tests.support.waiting import until
 from tests.unit.support.actors import echo, name_of
 
 
-def test_props_are_shared_safely_because_every_change_makes_another() -> None:
+def test_props_are_immutable() -> None:
     props = Props.from_function(echo)
     changed = props.with_sender_middleware(lambda context, target, envelope, send: None)
 
@@ -29,7 +29,7 @@ def test_props_are_shared_safely_because_every_change_makes_another() -> None:
         props.mailbox = None  # type: ignore[misc]
 
 
-async def test_an_actor_is_any_object_that_receives(system: ActorSystem) -> None:
+async def test_any_object_with_receive_is_actor(system: ActorSystem) -> None:
     class Any_:
         def receive(self, context: Context) -> object:
             return "any"
@@ -38,7 +38,7 @@ async def test_an_actor_is_any_object_that_receives(system: ActorSystem) -> None
     assert await system.root.request_async(system.root.spawn(Props.from_producer(Any_)), "hello") == "any"
 
 
-def test_what_was_learned_about_a_class_is_remembered() -> None:
+def test_class_inspection_is_cached() -> None:
     class Counter:
         def receive(self, context: Context) -> object:
             return 1
@@ -50,7 +50,7 @@ def test_what_was_learned_about_a_class_is_remembered() -> None:
     assert len(props._handlings) == 1
 
 
-def test_a_function_that_can_handle_nothing_is_refused_when_props_are_made() -> None:
+def test_invalid_handler_is_rejected_early() -> None:
     async def generator(context: Context) -> Any:
         yield 1
 
@@ -60,12 +60,12 @@ def test_a_function_that_can_handle_nothing_is_refused_when_props_are_made() -> 
         Props.from_function("no function")  # type: ignore[arg-type]
 
 
-def test_a_mailbox_in_the_place_of_its_factory_is_refused_when_props_are_made() -> None:
+def test_mailbox_instead_of_factory_is_rejected() -> None:
     with pytest.raises(ConfigError, match=r"got BoundedMailbox.*bounded\(100\)"):
         Props.from_function(echo).with_mailbox(BoundedMailbox(5))  # type: ignore[arg-type]
 
 
-async def test_receive_middleware_stands_around_every_message_the_first_outermost(system: ActorSystem) -> None:
+async def test_first_receive_middleware_is_outermost(system: ActorSystem) -> None:
     seen: list[str] = []
 
     def outer(context: Context, next: Any) -> Any:
@@ -86,7 +86,7 @@ async def test_receive_middleware_stands_around_every_message_the_first_outermos
     assert seen == ["outer Started", "inner None", "outer hello", "inner hello"]
 
 
-async def test_sender_middleware_may_change_redirect_and_drop_what_is_sent(system: ActorSystem) -> None:
+async def test_sender_middleware_changes_redirects_and_drops(system: ActorSystem) -> None:
     seen: list[object] = []
     target = system.root.spawn(
         Props.from_function(lambda context: seen.append((context.message, dict(context.headers))))
@@ -118,7 +118,7 @@ async def test_sender_middleware_may_change_redirect_and_drop_what_is_sent(syste
     assert seen == [("keep", {"trace": "1"})] * 3 + [("from the root", {"own": "2", "trace": "1"})] * 2
 
 
-async def test_requests_go_through_sender_middleware_too(system: ActorSystem) -> None:
+async def test_requests_use_sender_middleware(system: ActorSystem) -> None:
     target = system.root.spawn(Props.from_function(lambda context: context.headers.get("trace")))
 
     def middleware(context: Any, to: Any, envelope: Envelope, send: Any) -> None:
@@ -134,7 +134,7 @@ async def test_requests_go_through_sender_middleware_too(system: ActorSystem) ->
     assert await system.root.request_async(pid, "go") == ("1", "1")
 
 
-async def test_spawn_middleware_may_change_what_is_spawned(system: ActorSystem) -> None:
+async def test_spawn_middleware_can_change_actor(system: ActorSystem) -> None:
     calls: list[str] = []
 
     def middleware(call: SpawnCall, next: Any) -> PID:
@@ -148,7 +148,7 @@ async def test_spawn_middleware_may_change_what_is_spawned(system: ActorSystem) 
     assert await system.root.request_async(pid, "hello") == "hello"
 
 
-async def test_a_spawner_takes_the_place_of_spawning(system: ActorSystem) -> None:
+async def test_custom_spawner_replaces_spawn(system: ActorSystem) -> None:
     calls: list[SpawnCall] = []
 
     def spawner(call: SpawnCall) -> PID:
@@ -159,7 +159,7 @@ async def test_a_spawner_takes_the_place_of_spawning(system: ActorSystem) -> Non
     assert [(call.id, call.parent) for call in calls] == [("one", None)]
 
 
-async def test_a_context_decorator_decides_what_the_actor_sees(system: ActorSystem) -> None:
+async def test_actor_sees_decorated_context(system: ActorSystem) -> None:
     class Decorated:
         def __init__(self, inner: Context, extra: str) -> None:
             self._inner = inner

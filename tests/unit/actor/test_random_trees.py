@@ -341,7 +341,7 @@ def _at_rest(world: World) -> bool:
 
 
 @pytest.mark.parametrize("offset", range(25))
-async def test_whatever_happens_turns_lives_orders_and_answers_are_as_promised(seed: int, offset: int) -> None:
+async def test_invariants_hold_under_random_operations(seed: int, offset: int) -> None:
     seed = (seed + offset) % 2**32
     broken_loop: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, problem: broken_loop.append(problem))

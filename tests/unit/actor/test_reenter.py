@@ -42,7 +42,7 @@ def spawn(system: ActorSystem, actor: Any) -> PID:
     return system.root.spawn(Props.from_producer(lambda: actor))
 
 
-async def test_the_later_turn_has_the_message_sender_and_headers_of_the_first(system: ActorSystem) -> None:
+async def test_callback_keeps_message_sender_and_headers(system: ActorSystem) -> None:
     actor = Reenters(lambda context, done: (context.message, context.headers["key"], done.result()))
     pid = spawn(system, actor)
     first = system.root.request_future(pid, "one", headers={"key": "1"})
@@ -54,7 +54,7 @@ async def test_the_later_turn_has_the_message_sender_and_headers_of_the_first(sy
     assert await second == ("two", "2", "done")
 
 
-async def test_the_callback_may_wait_respond_and_reenter_again(system: ActorSystem) -> None:
+async def test_callback_can_await_respond_and_reenter(system: ActorSystem) -> None:
     async def again(context: Context, done: asyncio.Future[Any]) -> None:
         await asyncio.sleep(0)
         context.reenter_after(
@@ -68,7 +68,7 @@ async def test_the_callback_may_wait_respond_and_reenter_again(system: ActorSyst
     assert await request == ("first", "second")
 
 
-async def test_a_coroutine_is_run_and_its_error_is_the_callbacks_to_handle(system: ActorSystem) -> None:
+async def test_coroutine_error_reaches_callback(system: ActorSystem) -> None:
     async def fails() -> None:
         raise ValueError("inside")
 
@@ -81,7 +81,7 @@ async def test_a_coroutine_is_run_and_its_error_is_the_callbacks_to_handle(syste
     ) == ("handled inside")
 
 
-async def test_a_callback_that_raises_fails_its_requester_and_the_actor(system: ActorSystem) -> None:
+async def test_callback_error_fails_request_and_actor(system: ActorSystem) -> None:
     actor = Reenters(lambda context, done: done.result())
     pid = spawn(system, actor)
     request = system.root.request_future(pid, "one")
@@ -92,7 +92,7 @@ async def test_a_callback_that_raises_fails_its_requester_and_the_actor(system: 
         await request
 
 
-async def test_a_callback_that_answers_nothing_is_an_error(system: ActorSystem) -> None:
+async def test_callback_without_response_is_error(system: ActorSystem) -> None:
     actor = Reenters(lambda context, done: None)
     request = system.root.request_future(spawn(system, actor), "one")
     actor.future.set_result(None)
@@ -102,9 +102,7 @@ async def test_a_callback_that_answers_nothing_is_an_error(system: ActorSystem) 
 
 
 @pytest.mark.parametrize("end", ["stop", "restart"])
-async def test_a_turn_that_would_come_after_the_end_of_its_incarnation_never_comes(
-    system: ActorSystem, end: str
-) -> None:
+async def test_callback_does_not_outlive_incarnation(system: ActorSystem, end: str) -> None:
     called: list[object] = []
     actor = Reenters(lambda context, done: called.append(done))
     pid = spawn(system, actor)
@@ -124,7 +122,7 @@ async def test_a_turn_that_would_come_after_the_end_of_its_incarnation_never_com
     assert called == []
 
 
-async def test_a_task_that_was_made_for_it_dies_with_the_actor_and_others_do_not(system: ActorSystem) -> None:
+async def test_stop_cancels_only_owned_task(system: ActorSystem) -> None:
     cancelled: list[str] = []
 
     async def work() -> None:
@@ -152,7 +150,7 @@ async def test_a_task_that_was_made_for_it_dies_with_the_actor_and_others_do_not
     assert not theirs.cancelled()
 
 
-async def test_a_request_can_be_waited_for_without_keeping_others_out(system: ActorSystem) -> None:
+async def test_awaited_request_does_not_block_actor(system: ActorSystem) -> None:
     target = system.root.spawn(Props.from_function(echo))
 
     def receive(context: Context) -> object:
@@ -168,7 +166,7 @@ async def test_a_request_can_be_waited_for_without_keeping_others_out(system: Ac
     assert await system.root.request_async(pid, "ask") == "ask: question"
 
 
-async def test_a_later_turn_waits_behind_a_shut_gate(system: ActorSystem) -> None:
+async def test_callback_waits_for_open_fence(system: ActorSystem) -> None:
     fence = Fence(lambda: 0.0, 1.0)
     actor = Reenters(lambda context, done: done.result())
     pid = spawn(system, actor)
@@ -185,7 +183,7 @@ async def test_a_later_turn_waits_behind_a_shut_gate(system: ActorSystem) -> Non
     assert await request == "late"
 
 
-async def test_nothing_follows_the_end(system: ActorSystem) -> None:
+async def test_reenter_after_stop_raises(system: ActorSystem) -> None:
     errors: list[Exception] = []
 
     def receive(context: Context) -> object:
@@ -201,7 +199,7 @@ async def test_nothing_follows_the_end(system: ActorSystem) -> None:
     assert len(errors) == 1
 
 
-async def test_captured_messages_can_be_answered_in_any_later_turn(system: ActorSystem) -> None:
+async def test_captured_message_can_get_later_response(system: ActorSystem) -> None:
     kept: list[Any] = []
 
     async def receive(context: Context) -> object:
@@ -268,7 +266,7 @@ def _another_actor_answers_after_the_callback(context: Context) -> None:
         _another_actor_answers_after_the_callback,
     ],
 )
-async def test_all_turns_for_one_request_give_one_answer(system: ActorSystem, handle: Any) -> None:
+async def test_turns_of_one_request_respond_once(system: ActorSystem, handle: Any) -> None:
     answers: list[object] = []
     asker = system.root.spawn(
         Props.from_function(lambda context: answers.append(context.message) if type(context.message) is str else None)
@@ -282,7 +280,7 @@ async def test_all_turns_for_one_request_give_one_answer(system: ActorSystem, ha
     assert (answer, answers) == ("first", ["first"])
 
 
-async def test_requests_that_an_actor_has_sent_run_although_it_stops_before_their_callbacks(system):
+async def test_sent_requests_run_after_sender_stops(system):
     got, may_go_on = [], asyncio.Event()
 
     async def slow(context):
@@ -305,7 +303,7 @@ async def test_requests_that_an_actor_has_sent_run_although_it_stops_before_thei
 
 
 @pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt])
-async def test_an_exit_in_the_awaited_coroutine_is_an_error_for_the_callback(system: ActorSystem, error) -> None:
+async def test_coroutine_exit_reaches_callback_as_error(system: ActorSystem, error) -> None:
     async def parse() -> None:
         raise error
 
@@ -318,7 +316,7 @@ async def test_an_exit_in_the_awaited_coroutine_is_an_error_for_the_callback(sys
     assert await system.root.request_async(pid, "parse", 5) == error.__name__
 
 
-async def test_a_task_factory_does_not_get_the_awaited_coroutine(system: ActorSystem) -> None:
+async def test_coroutine_bypasses_task_factory(system: ActorSystem) -> None:
     """An eager one would begin it within the turn, and its calls would join the turn's chain."""
     made = []
 
@@ -340,7 +338,7 @@ async def test_a_task_factory_does_not_get_the_awaited_coroutine(system: ActorSy
     assert made == []
 
 
-async def test_a_coroutine_that_is_given_twice_by_mistake_serves_its_first_callback(system: ActorSystem) -> None:
+async def test_reused_coroutine_serves_first_callback(system: ActorSystem) -> None:
     refused = asyncio.Event()
 
     def receive(context: Context) -> None:

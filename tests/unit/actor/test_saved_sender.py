@@ -7,7 +7,7 @@ from dbgrains.actor.mailbox.batching import MessageBatch, batching
 from dbgrains.errors import NotHereError, Outcome
 
 
-async def test_the_sender_of_a_request_is_a_key_for_that_request_only():
+async def test_sender_is_key_for_one_request():
     waiting = {}
 
     def receive(context):
@@ -21,7 +21,7 @@ async def test_the_sender_of_a_request_is_a_key_for_that_request_only():
         assert [await system.root.request_async(pid, text) for text in "ab"] == [("a", 1), ("b", 2)]
 
 
-async def test_an_error_by_the_sender_of_an_envelope_invites_no_second_run():
+async def test_error_via_envelope_sender_is_not_retryable():
     def receive(context):
         if isinstance(context.message, MessageBatch):
             context.message.envelopes[0].sender.fail(NotHereError("no mailer"))
@@ -34,7 +34,7 @@ async def test_an_error_by_the_sender_of_an_envelope_invites_no_second_run():
     assert (raised.value.outcome, raised.value.retryable) == (Outcome.RAN, False)
 
 
-async def test_the_headers_of_an_answer_arrive_as_they_were_when_it_was_given(system) -> None:
+async def test_response_headers_are_copied(system) -> None:
     def answer(context) -> None:
         context.sender.reply("done", headers := {"place": "1"})
         headers["place"] = "2"

@@ -52,7 +52,7 @@ def forwarder(system: ActorSystem, receiver: PID, then: str) -> PID:
 
 @pytest.mark.parametrize("room", [1, 10])
 @pytest.mark.parametrize("then", ["answers", "raises", "forwards again"])
-def test_a_forwarded_request_that_another_receiver_has_ended_is_handled_or_a_dead_letter(then: str, room: int) -> None:
+def test_completed_forward_is_handled_or_dead_lettered(then: str, room: int) -> None:
     async def story(system: ActorSystem) -> None:
         handled: list[str] = []
         dead: list[object] = []
@@ -68,7 +68,7 @@ def test_a_forwarded_request_that_another_receiver_has_ended_is_handled_or_a_dea
     in_virtual_time(story)
 
 
-def test_a_forwarded_request_whose_caller_has_given_up_is_not_handled() -> None:
+def test_abandoned_forward_is_skipped() -> None:
     async def story(system: ActorSystem) -> None:
         handled: list[str] = []
         first = forwarder(system, await busy_actor(system, handled), "returns")
@@ -84,7 +84,7 @@ def test_a_forwarded_request_whose_caller_has_given_up_is_not_handled() -> None:
 
 @pytest.mark.parametrize("overflow", ["wait", "error"])
 @pytest.mark.parametrize("is_first", [False, True])
-def test_an_answered_broadcast_is_a_dead_letter_for_a_routee_that_stays_full(overflow: str, is_first: bool) -> None:
+def test_broadcast_to_full_routee_is_dead_lettered(overflow: str, is_first: bool) -> None:
     async def story(system: ActorSystem) -> None:
         handled: list[str] = []
         dead: list[object] = []
@@ -101,7 +101,7 @@ def test_an_answered_broadcast_is_a_dead_letter_for_a_routee_that_stays_full(ove
 
 
 @pytest.mark.parametrize("overflow", ["wait", "error"])
-def test_a_request_that_one_of_two_receivers_refuses_is_not_said_to_be_unstarted(overflow: str) -> None:
+def test_partly_rejected_request_is_not_unstarted(overflow: str) -> None:
     async def story(system: ActorSystem) -> None:
         handled: list[str] = []
         receivers = [await busy_actor(system, handled, 1, overflow), await busy_actor(system, handled)]
@@ -119,7 +119,7 @@ def test_a_request_that_one_of_two_receivers_refuses_is_not_said_to_be_unstarted
     in_virtual_time(story)
 
 
-def test_a_request_is_answered_after_thousands_of_forwards() -> None:
+def test_response_survives_thousands_of_forwards() -> None:
     async def story(system: ActorSystem) -> None:
         hops = iter(range(5_000, -1, -1))
 

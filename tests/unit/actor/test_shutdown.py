@@ -26,7 +26,7 @@ def short_system(**kwargs: Any) -> ActorSystem:
     return ActorSystem("short", ActorSystemConfig(stop_timeout_s=0.1, **kwargs))
 
 
-async def test_children_stop_before_their_parents_and_every_actor_stops_once() -> None:
+async def test_actors_stop_once_and_children_first() -> None:
     log: list[tuple[str, str]] = []
 
     def parent(context: Context) -> None:
@@ -47,7 +47,7 @@ async def test_children_stop_before_their_parents_and_every_actor_stops_once() -
         assert log.index((id, "Stopping")) < log.index((id, "Stopped"))
 
 
-async def test_a_turn_that_never_ends_is_cancelled_and_its_requester_told() -> None:
+async def test_stuck_turn_is_cancelled_and_request_fails() -> None:
     seen: list[str] = []
 
     async def endless(context: Context) -> None:
@@ -74,7 +74,7 @@ async def test_a_turn_that_never_ends_is_cancelled_and_its_requester_told() -> N
     assert seen == ["Started", "cancelled", "Stopping", "Stopped"]
 
 
-async def test_a_turn_that_ignores_its_cancellation_cannot_keep_the_system_from_ending() -> None:
+async def test_uncancellable_turn_does_not_block() -> None:
     release = asyncio.Event()
 
     async def stubborn(context: Context) -> None:
@@ -106,7 +106,7 @@ async def test_a_turn_that_ignores_its_cancellation_cannot_keep_the_system_from_
     release.set()
 
 
-async def test_actors_that_stop_slowly_but_in_time_are_not_cancelled() -> None:
+async def test_slow_stop_within_timeout_is_not_cancelled() -> None:
     started: list[PID] = []
     finished: list[str] = []
 
@@ -128,9 +128,7 @@ async def test_actors_that_stop_slowly_but_in_time_are_not_cancelled() -> None:
 
 
 @pytest.mark.parametrize("waits", [False, True])
-async def test_an_actor_that_is_stopped_before_its_started_turn_hears_nothing_at_all(
-    system: ActorSystem, waits: bool
-) -> None:
+async def test_actor_stopped_before_start_gets_nothing(system: ActorSystem, waits: bool) -> None:
     log: list[str] = []
 
     def plain(context: Context) -> None:
@@ -154,7 +152,7 @@ async def test_an_actor_that_is_stopped_before_its_started_turn_hears_nothing_at
     assert log == []
 
 
-async def test_nothing_can_be_spawned_while_the_system_stops_and_nothing_sent_reaches_anybody() -> None:
+async def test_nothing_is_spawned_or_delivered() -> None:
     errors: list[type[Exception]] = []
 
     def spawns_at_the_end(context: Context) -> None:
@@ -176,7 +174,7 @@ async def test_nothing_can_be_spawned_while_the_system_stops_and_nothing_sent_re
     await system.shutdown()
 
 
-async def test_a_shutdown_asked_for_inside_a_turn_ends_as_well() -> None:
+async def test_shutdown_from_turn_completes() -> None:
     system = short_system()
 
     async def asks(context: Context) -> None:
@@ -190,7 +188,7 @@ async def test_a_shutdown_asked_for_inside_a_turn_ends_as_well() -> None:
     assert len(system.registry) == 0
 
 
-async def test_an_event_handler_that_ignores_its_cancellation_cannot_keep_the_system_from_ending() -> None:
+async def test_uncancellable_event_handler_does_not_block() -> None:
     release = asyncio.Event()
 
     async def stubborn(event: str) -> None:
@@ -257,7 +255,7 @@ def no_log_records(caplog):
 
 @pytest.mark.usefixtures("no_log_records")
 @pytest.mark.parametrize("ending", ["stop", "poison", "fail", "wait"])
-async def test_an_actor_that_is_gone_is_not_kept_in_memory(system: ActorSystem, ending: str) -> None:
+async def test_stopped_actor_is_freed(system: ActorSystem, ending: str) -> None:
     alive: weakref.WeakSet[Clingy] = weakref.WeakSet()
     props = Props.from_producer(lambda context: Clingy(context, alive))
     tasks_before = asyncio.all_tasks()
@@ -287,7 +285,7 @@ async def test_an_actor_that_is_gone_is_not_kept_in_memory(system: ActorSystem, 
 
 
 @pytest.mark.usefixtures("no_log_records")
-async def test_an_instance_that_was_restarted_away_is_not_kept_in_memory(system: ActorSystem) -> None:
+async def test_replaced_instance_is_freed(system: ActorSystem) -> None:
     alive: weakref.WeakSet[Clingy] = weakref.WeakSet()
     pid = system.root.spawn(Props.from_producer(lambda context: Clingy(context, alive)))
     for _ in range(5):
@@ -299,7 +297,7 @@ async def test_an_instance_that_was_restarted_away_is_not_kept_in_memory(system:
     assert len(alive) == 1
 
 
-async def test_a_message_that_was_handled_is_not_kept_in_memory(system: ActorSystem) -> None:
+async def test_handled_message_is_freed(system: ActorSystem) -> None:
     class Message:
         pass
 
@@ -328,7 +326,7 @@ def _is_idle(system: ActorSystem, pid: PID) -> bool:
     return isinstance(cell, ActorCell) and cell.is_idle
 
 
-async def test_an_idle_actor_owns_no_mailbox_no_extras_and_no_task(system: ActorSystem) -> None:
+async def test_idle_actor_has_no_mailbox_extras_or_task(system: ActorSystem) -> None:
     async def receive(context: Context) -> object:
         if isinstance(context.message, int):
             await asyncio.sleep(0)
@@ -346,7 +344,7 @@ async def test_an_idle_actor_owns_no_mailbox_no_extras_and_no_task(system: Actor
     assert len(system.workers._workers) <= 64 + 1
 
 
-async def test_requests_that_were_given_up_leave_nothing_behind(system: ActorSystem) -> None:
+async def test_abandoned_requests_leak_nothing(system: ActorSystem) -> None:
     release = asyncio.Event()
 
     async def slow(context: Context) -> object:

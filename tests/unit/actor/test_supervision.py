@@ -82,7 +82,7 @@ async def fail(system: ActorSystem, pid: PID) -> None:
         await system.root.request_async(pid, "fail")
 
 
-async def test_one_for_one_restarts_only_the_child_that_failed(system: ActorSystem, diary: Diary) -> None:
+async def test_one_for_one_restarts_failed_child(system: ActorSystem, diary: Diary) -> None:
     _, a, b = await family(system, diary, OneForOne())
     await fail(system, a)
     await system.root.request_async(b, "hello")
@@ -92,7 +92,7 @@ async def test_one_for_one_restarts_only_the_child_that_failed(system: ActorSyst
     assert diary.of("parent.a") == ["Started", "fail", "Restarting", "Started", "hello"]
 
 
-async def test_all_for_one_restarts_the_siblings_as_well(system: ActorSystem, diary: Diary) -> None:
+async def test_all_for_one_restarts_siblings(system: ActorSystem, diary: Diary) -> None:
     _, a, b = await family(system, diary, AllForOne())
     await fail(system, a)
     await system.root.request_async(a, "hello")
@@ -101,7 +101,7 @@ async def test_all_for_one_restarts_the_siblings_as_well(system: ActorSystem, di
     assert await system.root.request_async(b, "hello") == 2
 
 
-async def test_resume_goes_on_with_the_same_instance_and_the_next_message(system: ActorSystem, diary: Diary) -> None:
+async def test_resume_keeps_instance(system: ActorSystem, diary: Diary) -> None:
     _, a, _ = await family(system, diary, OneForOne(lambda _: Directive.RESUME))
     await fail(system, a)
 
@@ -109,7 +109,7 @@ async def test_resume_goes_on_with_the_same_instance_and_the_next_message(system
     assert diary.of("parent.a") == ["Started", "fail", "hello"]
 
 
-async def test_stop_stops_the_child_and_its_messages_are_refused(system: ActorSystem, diary: Diary) -> None:
+async def test_stop_directive_rejects_queued_messages(system: ActorSystem, diary: Diary) -> None:
     _, a, b = await family(system, diary, OneForOne(lambda _: Directive.STOP))
     await fail(system, a)
     with pytest.raises(NotHereError):
@@ -119,7 +119,7 @@ async def test_stop_stops_the_child_and_its_messages_are_refused(system: ActorSy
     assert await system.root.request_async(b, "hello") == 2
 
 
-async def test_too_many_restarts_within_the_window_stop_the_child(system: ActorSystem, diary: Diary) -> None:
+async def test_restart_limit_stops_child(system: ActorSystem, diary: Diary) -> None:
     _, a, _ = await family(system, diary, OneForOne(retries_max=2, window_s=60.0))
     for _ in range(3):
         await fail(system, a)
@@ -128,7 +128,7 @@ async def test_too_many_restarts_within_the_window_stop_the_child(system: ActorS
     assert diary.of("parent.a").count("Started") == 3
 
 
-async def test_a_failure_waits_for_the_supervisor_before_the_next_message(system: ActorSystem, diary: Diary) -> None:
+async def test_failed_actor_waits_for_supervisor(system: ActorSystem, diary: Diary) -> None:
     _, a, _ = await family(system, diary, OneForOne())
     system.root.send(a, "fail")
     answer = system.root.request_future(a, "hello")
@@ -137,9 +137,7 @@ async def test_a_failure_waits_for_the_supervisor_before_the_next_message(system
     assert diary.of("parent.a") == ["Started", "fail", "Restarting", "Started", "hello"]
 
 
-async def test_an_escalated_failure_fails_the_parent_and_its_supervisor_decides(
-    system: ActorSystem, diary: Diary
-) -> None:
+async def test_escalation_fails_parent(system: ActorSystem, diary: Diary) -> None:
     parent, a, _ = await family(system, diary, OneForOne(lambda _: Directive.ESCALATE), OneForOne())
     await fail(system, a)
     await until(lambda: diary.of("parent").count("Started") == 2)
@@ -150,7 +148,7 @@ async def test_an_escalated_failure_fails_the_parent_and_its_supervisor_decides(
     assert len(await system.root.request_async(parent, "children")) == 2
 
 
-async def test_an_escalated_failure_that_is_resumed_resumes_the_child_too(system: ActorSystem, diary: Diary) -> None:
+async def test_resume_after_escalation_resumes_child(system: ActorSystem, diary: Diary) -> None:
     resume = OneForOne(lambda _: Directive.RESUME)
     _, a, _ = await family(system, diary, OneForOne(lambda _: Directive.ESCALATE), resume)
     await fail(system, a)
@@ -158,7 +156,7 @@ async def test_an_escalated_failure_that_is_resumed_resumes_the_child_too(system
     assert await system.root.request_async(a, "hello") == 102
 
 
-async def test_a_failure_that_escalates_beyond_the_root_stops_the_actor(system: ActorSystem, diary: Diary) -> None:
+async def test_escalation_past_root_stops_actor(system: ActorSystem, diary: Diary) -> None:
     escalate = OneForOne(lambda _: Directive.ESCALATE)
     parent, a, _ = await family(system, diary, escalate, escalate)
     await fail(system, a)
@@ -167,7 +165,7 @@ async def test_a_failure_that_escalates_beyond_the_root_stops_the_actor(system: 
     assert diary.lines[-1] == "parent Stopped"
 
 
-async def test_actors_without_a_parent_share_the_fate_of_their_guardian(system: ActorSystem, diary: Diary) -> None:
+async def test_guardian_supervises_root_actors(system: ActorSystem, diary: Diary) -> None:
     guardian = AllForOne(lambda _: Directive.STOP)
     names = iter(("a", "b", "c"))
     props = Props.from_producer(lambda: Child(diary, next(names))).with_guardian_supervisor(guardian)
@@ -179,7 +177,7 @@ async def test_actors_without_a_parent_share_the_fate_of_their_guardian(system: 
     assert await system.root.request_async(other, "hello") == 2
 
 
-async def test_an_actor_can_be_the_strategy_for_its_own_children(system: ActorSystem, diary: Diary) -> None:
+async def test_actor_can_be_own_strategy(system: ActorSystem, diary: Diary) -> None:
     class Decides(Parent):
         def handle_failure(
             self, supervisor: Supervisor, child: PID, stats: ChildStats, reason: BaseException, message: object
@@ -195,7 +193,7 @@ async def test_an_actor_can_be_the_strategy_for_its_own_children(system: ActorSy
     assert diary.of("decided") == ["parent/a told to fail"]
 
 
-async def test_a_strategy_that_raises_itself_stops_the_child(system: ActorSystem, diary: Diary) -> None:
+async def test_strategy_error_stops_child(system: ActorSystem, diary: Diary) -> None:
     def decider(reason: BaseException) -> Directive:
         raise RuntimeError("undecided")
 
@@ -216,9 +214,7 @@ class Telling:
 
 
 @pytest.mark.parametrize("strategy", [Later(), Telling(), OneForOne(lambda reason: None)])  # type: ignore[arg-type, return-value]
-async def test_a_strategy_that_answers_instead_of_deciding_stops_the_child(
-    system: ActorSystem, diary: Diary, strategy: Any
-) -> None:
+async def test_strategy_returning_value_stops_child(system: ActorSystem, diary: Diary, strategy: Any) -> None:
     _, a, _ = await family(system, diary, strategy)
     with structlog.testing.capture_logs() as lines:
         await fail(system, a)
@@ -227,7 +223,7 @@ async def test_a_strategy_that_answers_instead_of_deciding_stops_the_child(
     assert [line["actor"] for line in lines if "strategy failed" in line["event"]] == ["actor parent/a"]
 
 
-async def test_a_parent_may_ask_a_child_again_in_the_turn_in_which_it_failed(system: ActorSystem) -> None:
+async def test_parent_can_retry_failed_child_in_same_turn(system: ActorSystem) -> None:
     def child(context: Context) -> object:
         if context.message == "fail":
             raise ValueError("told to")
@@ -244,7 +240,7 @@ async def test_a_parent_may_ask_a_child_again_in_the_turn_in_which_it_failed(sys
     assert await system.root.request_async(system.root.spawn(Props.from_function(parent)), "go") == "well again"
 
 
-async def test_always_restart_never_gives_up(system: ActorSystem, diary: Diary) -> None:
+async def test_always_restart_has_no_limit(system: ActorSystem, diary: Diary) -> None:
     _, a, _ = await family(system, diary, AlwaysRestart())
     for _ in range(30):
         await fail(system, a)
@@ -253,9 +249,7 @@ async def test_always_restart_never_gives_up(system: ActorSystem, diary: Diary) 
 
 
 @pytest.mark.parametrize("where", ["Started", "producer"])
-async def test_an_actor_that_fails_to_start_is_tried_again_and_keeps_its_messages(
-    system: ActorSystem, where: str
-) -> None:
+async def test_failed_start_is_retried_and_keeps_messages(system: ActorSystem, where: str) -> None:
     attempts: list[str] = []
 
     class Fragile:
@@ -276,7 +270,7 @@ async def test_an_actor_that_fails_to_start_is_tried_again_and_keeps_its_message
 
 
 @pytest.mark.parametrize("who", ["root", "child", "parent of one", "resumed"])
-def test_an_actor_that_never_starts_is_tried_for_ever_with_growing_pauses(who: str) -> None:
+def test_failed_start_retries_forever_with_backoff(who: str) -> None:
     starts: list[float] = []
 
     class Unable:
@@ -310,7 +304,7 @@ def test_an_actor_that_never_starts_is_tried_for_ever_with_growing_pauses(who: s
     assert pauses == pytest.approx(sorted(pauses), abs=0.01)
 
 
-async def test_the_supervisor_is_told_of_a_failed_start_as_such(system: ActorSystem) -> None:
+async def test_failed_start_is_reported_to_supervisor(system: ActorSystem) -> None:
     told: list[object] = []
 
     class Strategy:
@@ -329,7 +323,7 @@ async def test_the_supervisor_is_told_of_a_failed_start_as_such(system: ActorSys
     assert told == [STARTED]
 
 
-async def test_a_restart_with_a_pause_keeps_messages_waiting_until_it(system: ActorSystem, diary: Diary) -> None:
+async def test_messages_wait_during_backoff(system: ActorSystem, diary: Diary) -> None:
     strategy = ExponentialBackoff(first_s=0.05, max_s=1.0, jitter=0.0)
     _, a, _ = await family(system, diary, strategy)
     loop = asyncio.get_running_loop()
@@ -340,7 +334,7 @@ async def test_a_restart_with_a_pause_keeps_messages_waiting_until_it(system: Ac
     assert loop.time() - began >= 0.04
 
 
-async def test_a_stop_during_the_pause_before_a_restart_wins(system: ActorSystem, diary: Diary) -> None:
+async def test_stop_during_backoff_wins(system: ActorSystem, diary: Diary) -> None:
     _, a, _ = await family(system, diary, ExponentialBackoff(first_s=30.0, max_s=30.0))
     await fail(system, a)
     waiting = system.root.request_future(a, "hello")
@@ -373,7 +367,7 @@ class RecordingSupervisor:
     def escalate_failure(self, reason: BaseException, message: object) -> None: ...
 
 
-def test_backoff_doubles_with_each_failure_in_a_row_and_begins_anew_after_a_quiet_time(seed: int) -> None:
+def test_backoff_doubles_and_resets(seed: int) -> None:
     strategy = ExponentialBackoff(first_s=1.0, max_s=10.0, jitter=0.0, reset_after_s=100.0)
     supervisor, stats = RecordingSupervisor(seed), ChildStats()
 
@@ -387,7 +381,7 @@ def test_backoff_doubles_with_each_failure_in_a_row_and_begins_anew_after_a_quie
     assert supervisor.pauses == [1.0, 2.0, 4.0, 8.0, 10.0, 10.0, 10.0, 1.0, 2.0]
 
 
-def test_the_pause_of_a_backoff_is_no_quiet_time(seed: int) -> None:
+def test_backoff_delay_is_not_quiet_time(seed: int) -> None:
     strategy = ExponentialBackoff(first_s=1.0, max_s=300.0, jitter=0.0, reset_after_s=60.0)
     supervisor, stats = RecordingSupervisor(seed), ChildStats()
 
@@ -402,12 +396,12 @@ def test_the_pause_of_a_backoff_is_no_quiet_time(seed: int) -> None:
     "arguments",
     [{"first_s": 0}, {"max_s": -1.0}, {"jitter": 1.5}, {"first_s": 2.0, "max_s": 1.0}, {"reset_after_s": 0}],
 )
-def test_a_backoff_that_cannot_work_is_refused(arguments: dict[str, float]) -> None:
+def test_invalid_backoff_is_rejected(arguments: dict[str, float]) -> None:
     with pytest.raises(ConfigError):
         ExponentialBackoff(**arguments)
 
 
-async def test_children_of_a_suspended_parent_go_on(system: ActorSystem) -> None:
+async def test_children_of_suspended_parent_keep_running(system: ActorSystem) -> None:
     class Undecided:
         def handle_failure(self, supervisor: Supervisor, *_: Any) -> None:
             """Decides nothing: the actor stays suspended."""
@@ -428,7 +422,7 @@ async def test_children_of_a_suspended_parent_go_on(system: ActorSystem) -> None
     assert not cell_of(system, pid).is_idle
 
 
-async def test_a_child_that_fails_during_the_stopping_turn_of_its_parent_goes_on(system: ActorSystem) -> None:
+async def test_child_failing_during_parent_stop_continues(system: ActorSystem) -> None:
     written: list[int] = []
 
     def write(context: Context) -> None:
@@ -452,9 +446,7 @@ async def test_a_child_that_fails_during_the_stopping_turn_of_its_parent_goes_on
 @pytest.mark.parametrize("last_turn", ["Stopping", "Restarting"])
 @pytest.mark.parametrize("fails", ["before", "meanwhile"])
 @pytest.mark.parametrize("decides_itself", [False, True])
-def test_a_parent_that_ends_does_not_wait_for_a_child_that_waits_for_its_decision(
-    last_turn: str, fails: str, decides_itself: bool
-) -> None:
+def test_stopping_parent_is_not_blocked_by_failed_child(last_turn: str, fails: str, decides_itself: bool) -> None:
     errors: list[type[Exception]] = []
 
     class Asking:
@@ -494,7 +486,7 @@ def test_a_parent_that_ends_does_not_wait_for_a_child_that_waits_for_its_decisio
     in_virtual_time(story)
 
 
-def test_a_child_that_a_restarted_parent_spawns_in_its_constructor_can_escalate() -> None:
+def test_constructor_child_can_escalate_after_restart() -> None:
     failures = [OSError("not yet"), OSError("not yet")]
 
     def child(context: Context) -> str:
@@ -520,7 +512,7 @@ def test_a_child_that_a_restarted_parent_spawns_in_its_constructor_can_escalate(
     in_virtual_time(story)
 
 
-async def test_a_parent_that_is_resumed_does_not_resume_a_child_that_waits_for_its_restart(system: ActorSystem):
+async def test_resume_skips_child_awaiting_restart(system: ActorSystem):
     class Account:
         cents = 100
 
@@ -545,7 +537,7 @@ async def test_a_parent_that_is_resumed_does_not_resume_a_child_that_waits_for_i
     assert await system.root.request_async(child, "cents?") == 100
 
 
-async def test_after_a_restart_a_parent_does_not_hear_of_the_end_of_its_earlier_children(system: ActorSystem):
+async def test_restarted_parent_ignores_old_terminations(system: ActorSystem):
     def parent(context):
         if isinstance(context.message, Started | Terminated):
             context.watch(context.spawn(Props.from_function(lambda _: None)))
@@ -559,7 +551,7 @@ async def test_after_a_restart_a_parent_does_not_hear_of_the_end_of_its_earlier_
     assert await system.root.request_async(pid, "children?") == 1
 
 
-async def test_what_is_sent_to_a_pool_while_it_restarts_reaches_its_new_routees(system: ActorSystem):
+async def test_sends_during_pool_restart_reach_new_routees(system: ActorSystem):
     is_stopping, may_stop = asyncio.Event(), asyncio.Event()
 
     async def worker(context):
@@ -580,7 +572,7 @@ async def test_what_is_sent_to_a_pool_while_it_restarts_reaches_its_new_routees(
     assert [await one for one in asked] == [0, 1, 2, 3]
 
 
-async def test_a_resume_reaches_an_actor_that_has_yet_to_decide_about_its_own_child(system: ActorSystem):
+async def test_resume_reaches_actor_with_pending_decision(system: ActorSystem):
     class Node:
         def receive(self, context):
             if context.message == "fail":
@@ -601,7 +593,7 @@ async def test_a_resume_reaches_an_actor_that_has_yet_to_decide_about_its_own_ch
     assert [await system.root.request_async(one, "hello", 2.0) for one in (middle, low)] == ["alive", "alive"]
 
 
-async def test_a_pool_that_waits_for_its_restart_keeps_its_messages_for_the_new_routees(system: ActorSystem):
+async def test_pool_buffers_messages_until_restart(system: ActorSystem):
     workers = pool(Props.from_function(lambda context: 12 // context.message, messages_only=True), 2, RoundRobin())
     workers = workers.with_supervisor(OneForOne(lambda error: Directive.ESCALATE))
     pid = system.root.spawn(workers.with_guardian_supervisor(ExponentialBackoff(first_s=0.1)))

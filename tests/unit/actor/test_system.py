@@ -38,7 +38,7 @@ class Tree:
         return 1
 
 
-async def test_shutdown_stops_every_actor_children_before_parents(diary: Diary) -> None:
+async def test_shutdown_stops_children_first(diary: Diary) -> None:
     system = ActorSystem()
     roots = [system.root.spawn(Props.from_producer(lambda n=n: Tree(diary, f"t{n}", 3))) for n in range(3)]
     await until(lambda: sum(line.endswith("Started") for line in diary.lines) == 3 * 15)
@@ -54,7 +54,7 @@ async def test_shutdown_stops_every_actor_children_before_parents(diary: Diary) 
     assert system.shutdown_event.is_set()
 
 
-async def test_the_roots_are_stopped_youngest_first(diary: Diary) -> None:
+async def test_roots_stop_youngest_first(diary: Diary) -> None:
     async with ActorSystem() as system:
         for number in range(5):
 
@@ -66,7 +66,7 @@ async def test_the_roots_are_stopped_youngest_first(diary: Diary) -> None:
     assert [line for line in diary.lines if line.endswith("Stopping")] == [f"{n} Stopping" for n in reversed(range(5))]
 
 
-async def test_what_does_not_stop_in_time_is_cancelled_and_its_callers_are_told() -> None:
+async def test_shutdown_timeout_cancels_turns_and_fails_calls() -> None:
     system = ActorSystem("test", ActorSystemConfig(stop_timeout_s=0.05))
     seen: list[str] = []
 
@@ -97,7 +97,7 @@ async def test_what_does_not_stop_in_time_is_cancelled_and_its_callers_are_told(
     assert len(system.registry) == 0
 
 
-async def test_callbacks_run_before_any_actor_is_stopped_the_latest_first(diary: Diary) -> None:
+async def test_callbacks_run_first_in_reverse_order(diary: Diary) -> None:
     system = ActorSystem()
     pid = system.root.spawn(Props.from_function(echo))
 
@@ -115,7 +115,7 @@ async def test_callbacks_run_before_any_actor_is_stopped_the_latest_first(diary:
     assert diary.lines == ["still alive", "first registered"]
 
 
-async def test_a_callback_that_does_not_end_holds_up_nobody_else(diary: Diary) -> None:
+async def test_stuck_callback_does_not_block_others(diary: Diary) -> None:
     system = ActorSystem(config=ActorSystemConfig(stop_timeout_s=0.05))
     system.on_shutdown(lambda: diary("first registered"))
     system.on_shutdown(asyncio.Event().wait)
@@ -128,7 +128,7 @@ async def test_a_callback_that_does_not_end_holds_up_nobody_else(diary: Diary) -
     assert [log["limit_s"] for log in logs if log["event"] == "shutdown callback took too long"] == [0.05]
 
 
-async def test_shutdown_twice_and_at_once_is_one_shutdown() -> None:
+async def test_concurrent_shutdowns_run_once() -> None:
     system = ActorSystem()
     system.root.spawn(Props.from_function(echo))
     calls: list[int] = []
@@ -139,7 +139,7 @@ async def test_shutdown_twice_and_at_once_is_one_shutdown() -> None:
     assert calls == [1]
 
 
-async def test_a_caller_of_shutdown_that_is_cancelled_does_not_stop_the_shutdown() -> None:
+async def test_shutdown_survives_caller_cancellation() -> None:
     system = ActorSystem()
     go = asyncio.Event()
     system.on_shutdown(go.wait)
@@ -151,7 +151,7 @@ async def test_a_caller_of_shutdown_that_is_cancelled_does_not_stop_the_shutdown
     await until(system.shutdown_event.is_set)
 
 
-async def test_a_system_that_stops_spawns_nothing() -> None:
+async def test_stopping_system_cannot_spawn() -> None:
     system = ActorSystem("gone")
     await system.shutdown()
 
@@ -159,7 +159,7 @@ async def test_a_system_that_stops_spawns_nothing() -> None:
         system.root.spawn(Props.from_function(echo))
 
 
-async def test_systems_side_by_side_share_nothing() -> None:
+async def test_systems_are_independent() -> None:
     async with ActorSystem("one") as one, ActorSystem("two") as two:
         pid = one.root.spawn_named(Props.from_function(echo), "same")
         two.root.spawn_named(Props.from_function(lambda context: "two"), "same")
@@ -169,7 +169,7 @@ async def test_systems_side_by_side_share_nothing() -> None:
         assert one.id != two.id
 
 
-async def test_one_seed_gives_one_sequence_of_random_numbers_and_never_one_id() -> None:
+async def test_seed_fixes_random_numbers_but_not_id() -> None:
     one, two = (ActorSystem("test", ActorSystemConfig(seed=7)) for _ in range(2))
 
     assert [one.random.random() for _ in range(3)] == [two.random.random() for _ in range(3)]
@@ -177,7 +177,7 @@ async def test_one_seed_gives_one_sequence_of_random_numbers_and_never_one_id() 
     assert ActorSystem().seed != ActorSystem().seed
 
 
-async def test_an_actor_asks_for_its_cluster(system: ActorSystem) -> None:
+async def test_context_exposes_cluster(system: ActorSystem) -> None:
     pid = system.root.spawn(Props.from_function(lambda c: None if isinstance(c.message, Lifecycle) else c.cluster))
     with pytest.raises(ActorFailedError) as caught:
         await system.root.request_async(pid, "where")
@@ -188,7 +188,7 @@ async def test_an_actor_asks_for_its_cluster(system: ActorSystem) -> None:
     system.cluster = None
 
 
-async def test_a_system_can_be_made_before_there_is_a_loop() -> None:
+async def test_constructor_needs_no_event_loop() -> None:
     system = await asyncio.to_thread(ActorSystem, "early")
     async with system:
         pid = system.root.spawn(Props.from_function(echo))

@@ -46,7 +46,7 @@ def spawn(system: ActorSystem, on_start: Any = None) -> tuple[Ticking, PID]:
     return actor, system.root.spawn(Props.from_producer(lambda: actor))
 
 
-def test_a_message_can_be_sent_later_once() -> None:
+def test_one_shot_timer_fires_once() -> None:
     async def story(system: ActorSystem) -> None:
         actor, _ = spawn(system, lambda context: context.timers.send_once(0.02, context.self, "later"))
         await asyncio.sleep(0)
@@ -56,7 +56,7 @@ def test_a_message_can_be_sent_later_once() -> None:
     in_virtual_time(story)
 
 
-def test_a_message_can_be_sent_again_and_again_until_the_timer_is_cancelled() -> None:
+def test_recurring_timer_fires_until_cancelled() -> None:
     async def story(system: ActorSystem) -> None:
         timers: list[Any] = []
         actor, pid = spawn(
@@ -75,7 +75,7 @@ def test_a_message_can_be_sent_again_and_again_until_the_timer_is_cancelled() ->
 
 
 @pytest.mark.parametrize("end", ["stop", "restart"])
-def test_timers_die_with_their_actor(end: str) -> None:
+def test_timers_stop_with_actor(end: str) -> None:
     async def story(system: ActorSystem) -> None:
         target, target_pid = spawn(system)
         started: list[Any] = []
@@ -103,7 +103,7 @@ def test_timers_die_with_their_actor(end: str) -> None:
     in_virtual_time(story)
 
 
-def test_a_late_timer_keeps_its_beat_and_leaves_out_what_it_has_missed() -> None:
+def test_late_timer_skips_ticks_without_drift() -> None:
     async def story(system: ActorSystem) -> None:
         loop: Any = asyncio.get_running_loop()
         began_at = loop.time()
@@ -122,7 +122,7 @@ def test_a_late_timer_keeps_its_beat_and_leaves_out_what_it_has_missed() -> None
     in_virtual_time(story)
 
 
-async def test_a_timer_can_ask_and_the_answer_comes_to_its_owner(system: ActorSystem) -> None:
+async def test_timer_request_responds_to_owner(system: ActorSystem) -> None:
     _, target = spawn(system)
     actor, _ = spawn(system, lambda context: context.timers.request_once(0.0, target, "question"))
     await until(lambda: actor.seen == ["question"])
@@ -131,7 +131,7 @@ async def test_a_timer_can_ask_and_the_answer_comes_to_its_owner(system: ActorSy
     await system.root.stop_and_wait(pid)
 
 
-def test_a_timer_leaves_out_its_beats_while_its_owner_may_not_act() -> None:
+def test_timer_skips_ticks_while_fenced() -> None:
     async def story(system: ActorSystem) -> None:
         target, target_pid = spawn(system)
         _, pid = spawn(system, lambda context: context.timers.send_repeatedly(0.005, target_pid, "tick"))
@@ -148,7 +148,7 @@ def test_a_timer_leaves_out_its_beats_while_its_owner_may_not_act() -> None:
     in_virtual_time(story)
 
 
-async def test_the_roots_timers_end_with_the_system() -> None:
+async def test_root_timers_stop_with_system() -> None:
     system = ActorSystem()
     actor, pid = spawn(system)
     system.root.timers.send_repeatedly(0.005, pid, "tick")
@@ -160,7 +160,7 @@ async def test_the_roots_timers_end_with_the_system() -> None:
     assert len(system.root.timers) == 0
 
 
-async def test_a_time_that_cannot_be_is_refused(system: ActorSystem) -> None:
+async def test_invalid_duration_is_rejected(system: ActorSystem) -> None:
     _, pid = spawn(system)
     for delay in (-1.0, float("nan")):
         with pytest.raises(ConfigError, match="delay_s"):
@@ -178,7 +178,7 @@ def timeouts(actor: Ticking) -> int:
     return sum(isinstance(message, ReceiveTimeout) for message in actor.seen)
 
 
-def test_an_idle_actor_is_told_so_again_and_again_until_it_cancels() -> None:
+def test_receive_timeout_recurs_until_cancelled() -> None:
     async def story(system: ActorSystem) -> None:
         actor, pid = spawn(system, lambda context: context.set_receive_timeout(0.02))
         await until(lambda: timeouts(actor) >= 2)
@@ -191,7 +191,7 @@ def test_an_idle_actor_is_told_so_again_and_again_until_it_cancels() -> None:
     in_virtual_time(story)
 
 
-def test_a_message_that_counts_restarts_the_receive_timeout() -> None:
+def test_message_resets_receive_timeout() -> None:
     async def story(system: ActorSystem) -> None:
         actor, pid = spawn(system, lambda context: context.set_receive_timeout(8.0))
         for _ in range(20):
@@ -205,7 +205,7 @@ def test_a_message_that_counts_restarts_the_receive_timeout() -> None:
     in_virtual_time(story)
 
 
-async def test_a_message_that_does_not_count_does_not_restart_it(system: ActorSystem) -> None:
+async def test_exempt_message_keeps_receive_timeout(system: ActorSystem) -> None:
     actor, pid = spawn(system, lambda context: context.set_receive_timeout(0.05))
 
     async def told() -> bool:
@@ -215,7 +215,7 @@ async def test_a_message_that_does_not_count_does_not_restart_it(system: ActorSy
     await until(told)
 
 
-def test_an_actor_whose_turn_waits_is_not_idle() -> None:
+def test_waiting_turn_is_not_idle() -> None:
     async def story(system: ActorSystem) -> None:
         seen: list[str] = []
         go = asyncio.Event()
@@ -238,7 +238,7 @@ def test_an_actor_whose_turn_waits_is_not_idle() -> None:
     in_virtual_time(story)
 
 
-def test_the_receive_timeout_begins_when_a_turn_has_ended() -> None:
+def test_receive_timeout_starts_after_turn() -> None:
     async def story(system: ActorSystem) -> None:
         timeouts: list[float] = []
 
@@ -259,7 +259,7 @@ def test_the_receive_timeout_begins_when_a_turn_has_ended() -> None:
     in_virtual_time(story)
 
 
-async def test_an_actor_that_stops_when_idle_is_gone(system: ActorSystem) -> None:
+async def test_actor_can_stop_when_idle(system: ActorSystem) -> None:
     def receive(context: Context) -> object:
         if type(context.message).__name__ == "Started":
             context.set_receive_timeout(0.02)
@@ -272,7 +272,7 @@ async def test_an_actor_that_stops_when_idle_is_gone(system: ActorSystem) -> Non
 
 
 @pytest.mark.parametrize("seconds", [0, -1.0, "1"])
-async def test_a_receive_timeout_that_is_no_time_is_refused(system: ActorSystem, seconds: Any) -> None:
+async def test_invalid_receive_timeout_is_rejected(system: ActorSystem, seconds: Any) -> None:
     def receive(context: Context) -> object:
         if context.message == "go":
             context.set_receive_timeout(seconds)
@@ -282,7 +282,7 @@ async def test_a_receive_timeout_that_is_no_time_is_refused(system: ActorSystem,
         await system.root.request_async(system.root.spawn(Props.from_function(receive)), "go")
 
 
-async def test_a_full_mailbox_loses_no_message_of_an_actor_to_itself_and_gathers_no_beats(system: ActorSystem) -> None:
+async def test_full_mailbox_keeps_self_sends_and_skips_ticks(system: ActorSystem) -> None:
     seen: list[object] = []
 
     async def busy(context: Context) -> None:
@@ -302,7 +302,7 @@ async def test_a_full_mailbox_loses_no_message_of_an_actor_to_itself_and_gathers
     assert seen == [0, 1, 2, 3, 4, "once"]
 
 
-async def test_a_timer_of_a_root_context_with_headers_ends_with_the_system() -> None:
+async def test_root_timer_with_headers_stops_with_system() -> None:
     async with ActorSystem() as system:
         timer = system.root.with_headers({"tenant": "a"}).timers.send_repeatedly(0.001, system.pid_of("nobody"), 1)
 

@@ -36,7 +36,7 @@ def watcher(system: ActorSystem) -> tuple[Watcher, PID]:
     return actor, system.root.spawn(Props.from_producer(lambda: actor))
 
 
-async def test_a_watcher_hears_once_that_an_actor_has_stopped(system: ActorSystem) -> None:
+async def test_watcher_is_notified_once(system: ActorSystem) -> None:
     actor, pid = watcher(system)
     target = system.root.spawn(Props.from_function(echo))
     for _ in range(3):
@@ -48,7 +48,7 @@ async def test_a_watcher_hears_once_that_an_actor_has_stopped(system: ActorSyste
     assert actor.heard == [Terminated(target, TerminatedWhy.STOPPED)]
 
 
-async def test_watching_an_actor_that_is_gone_is_answered_not_found(system: ActorSystem) -> None:
+async def test_watching_missing_actor_gives_not_found(system: ActorSystem) -> None:
     actor, pid = watcher(system)
     never, target = PID("local", "never"), system.root.spawn(Props.from_function(echo))
     await system.root.stop_and_wait(target)
@@ -59,7 +59,7 @@ async def test_watching_an_actor_that_is_gone_is_answered_not_found(system: Acto
     assert actor.heard == [Terminated(gone, TerminatedWhy.NOT_FOUND) for gone in (never, target)]
 
 
-async def test_an_unwatched_actor_goes_unheard(system: ActorSystem) -> None:
+async def test_unwatch_stops_notification(system: ActorSystem) -> None:
     actor, pid = watcher(system)
     target = system.root.spawn(Props.from_function(echo))
     await system.root.request_async(pid, ("watch", target))
@@ -70,7 +70,7 @@ async def test_an_unwatched_actor_goes_unheard(system: ActorSystem) -> None:
     assert actor.heard == []
 
 
-async def test_a_termination_that_is_already_on_its_way_is_not_delivered_after_an_unwatch(
+async def test_unwatch_drops_in_flight_termination(
     system: ActorSystem,
 ) -> None:
     heard: list[Terminated] = []
@@ -99,7 +99,7 @@ async def test_a_termination_that_is_already_on_its_way_is_not_delivered_after_a
     assert heard == []
 
 
-async def test_termination_comes_before_messages_that_wait(system: ActorSystem) -> None:
+async def test_termination_overtakes_queue(system: ActorSystem) -> None:
     order: list[str] = []
     go = asyncio.Event()
     target = system.root.spawn(Props.from_function(echo))
@@ -123,7 +123,7 @@ async def test_termination_comes_before_messages_that_wait(system: ActorSystem) 
     assert order == ["Terminated", "str"]
 
 
-async def test_the_pid_that_is_heard_of_is_the_one_that_was_watched(system: ActorSystem) -> None:
+async def test_termination_carries_watched_pid(system: ActorSystem) -> None:
     system.address = "here:1"
     actor, pid = watcher(system)
     target = system.root.spawn(Props.from_function(echo))
@@ -136,7 +136,7 @@ async def test_the_pid_that_is_heard_of_is_the_one_that_was_watched(system: Acto
     assert actor.heard == [Terminated(spelled, TerminatedWhy.STOPPED)]
 
 
-async def test_a_watcher_that_stops_takes_its_watches_back(system: ActorSystem) -> None:
+async def test_stopped_watcher_unwatches(system: ActorSystem) -> None:
     _, pid = watcher(system)
     target = system.root.spawn(Props.from_function(echo))
     await system.root.request_async(pid, ("watch", target))
@@ -147,7 +147,7 @@ async def test_a_watcher_that_stops_takes_its_watches_back(system: ActorSystem) 
     assert not extras.watchers
 
 
-async def test_a_parent_hears_of_its_child_only_when_it_watches(system: ActorSystem) -> None:
+async def test_parent_is_notified_only_if_watching(system: ActorSystem) -> None:
     heard: list[object] = []
 
     def parent(context: Context) -> object:
@@ -169,7 +169,7 @@ async def test_a_parent_hears_of_its_child_only_when_it_watches(system: ActorSys
     assert heard == [watched]
 
 
-async def test_actors_that_watch_each_other_can_both_go(system: ActorSystem) -> None:
+async def test_mutual_watchers_can_stop(system: ActorSystem) -> None:
     (_, one), (_, two) = watcher(system), watcher(system)
     await system.root.request_async(one, ("watch", two))
     await system.root.request_async(two, ("watch", one))
@@ -179,7 +179,7 @@ async def test_actors_that_watch_each_other_can_both_go(system: ActorSystem) -> 
     await until(lambda: len(system.registry) == 0)
 
 
-async def test_a_watch_of_a_foreign_actor_goes_through_the_remote_layer(system: ActorSystem) -> None:
+async def test_remote_watch_uses_remote_layer(system: ActorSystem) -> None:
     class Proxy(Process):
         def __init__(self) -> None:
             self.got: list[object] = []
@@ -202,7 +202,7 @@ async def test_a_watch_of_a_foreign_actor_goes_through_the_remote_layer(system: 
     assert proxy.got == [Watch(pid), Watch(pid), Unwatch(pid)]
 
 
-async def test_a_watch_while_the_actor_is_stopping_is_answered_when_it_has_stopped(system: ActorSystem) -> None:
+async def test_watch_during_stop_fires_once_stopped(system: ActorSystem) -> None:
     go = asyncio.Event()
 
     async def slow_stop(context: Context) -> object:
@@ -224,7 +224,7 @@ async def test_a_watch_while_the_actor_is_stopping_is_answered_when_it_has_stopp
 
 
 @pytest.mark.parametrize("unwatches", [False, True])
-async def test_the_end_of_an_actor_does_not_use_up_the_watch_on_its_successor(system: ActorSystem, unwatches) -> None:
+async def test_termination_keeps_watch_on_successor(system: ActorSystem, unwatches) -> None:
     heard = []
 
     async def replace(context: Context) -> object:

@@ -40,7 +40,7 @@ def token_of(app: DashboardApp) -> dict[str, str]:
     return {"authorization": f"Bearer {app.first_fragment.removeprefix('#token=')}"}
 
 
-async def test_the_page_with_the_token_sees_the_cluster(cluster: Cluster):
+async def test_token_grants_access(cluster: Cluster):
     app = dashboard(cluster)
     await cluster.grain(Order, "<b>7</b>").ping()
 
@@ -56,7 +56,7 @@ async def test_the_page_with_the_token_sees_the_cluster(cluster: Cluster):
 
 
 @pytest.mark.parametrize("has_port", [False, True])
-async def test_the_page_of_a_topic_shows_how_far_its_subscribers_are_and_starts_no_topic(has_port: bool):
+async def test_topic_page_shows_progress_without_activating(has_port: bool):
     async def refuse(context: Any) -> None:
         raise ValueError("not now")
 
@@ -92,7 +92,7 @@ async def test_the_page_of_a_topic_shows_how_far_its_subscribers_are_and_starts_
         ({"sec-fetch-site": "cross-site"}, 403, "only same-origin"),
     ],
 )
-async def test_others_learn_nothing(cluster: Cluster, headers: dict[str, str], status: int, reason: str):
+async def test_unauthenticated_client_sees_nothing(cluster: Cluster, headers: dict[str, str], status: int, reason: str):
     app = dashboard(cluster)
     sent = {"host": "127.0.0.1:8642", "origin": "http://127.0.0.1:8642", **token_of(app)}
     answers: list[Any] = []
@@ -111,7 +111,7 @@ async def test_others_learn_nothing(cluster: Cluster, headers: dict[str, str], s
 
 
 @pytest.mark.parametrize("action", ["drain", "deactivate"])
-async def test_actions_are_refused_unless_they_are_switched_on_and_come_from_the_page(cluster: Cluster, action: str):
+async def test_actions_need_opt_in_and_same_origin(cluster: Cluster, action: str):
     silent, active = dashboard(cluster), dashboard(cluster, actions=True)
     order: dict[str, Any] = {"member_id": "gone.1", "name": "order/7", "token": 1}
 
@@ -128,7 +128,7 @@ async def test_actions_are_refused_unless_they_are_switched_on_and_come_from_the
     assert (done.status_code, done.text) == (409, "'gone.1' is no longer a member")
 
 
-async def test_behind_a_login_the_user_that_it_names_needs_no_token(cluster: Cluster):
+async def test_logged_in_user_needs_no_token(cluster: Cluster):
     app = dashboard(
         cluster, login=lambda scope: dict(scope["headers"]).get(b"x-user", b"").decode(), hosts=["Shop.example"]
     )
@@ -141,7 +141,7 @@ async def test_behind_a_login_the_user_that_it_names_needs_no_token(cluster: Clu
     assert (nobody.status_code, ada.status_code) == (401, 200)
 
 
-async def test_a_user_sees_and_does_what_the_access_policy_allows(cluster: Cluster):
+async def test_access_policy_applies(cluster: Cluster):
     app = dashboard(cluster, login=lambda scope: dict(scope["headers"])[b"x-user"].decode(), actions=True)
     cluster.access.policy = AccessPolicy(members=["*.shop"], viewers=["ada"], operators=["ops"])
     order = {"member_id": "gone.1"}
@@ -155,7 +155,7 @@ async def test_a_user_sees_and_does_what_the_access_policy_allows(cluster: Clust
     assert [answer.status_code for answer in orders] == [403, 409]
 
 
-async def test_states_are_shown_if_they_are_switched_on_and_the_user_may_operate(cluster: Cluster):
+async def test_state_needs_opt_in_and_operate_permission(cluster: Cluster):
     order = {"name": "order/7"}
     silent = dashboard(cluster)
     app = dashboard(cluster, login=lambda scope: dict(scope["headers"])[b"x-user"].decode(), states=True)
@@ -174,7 +174,7 @@ async def test_states_are_shown_if_they_are_switched_on_and_the_user_may_operate
     assert ops["states"] == [{"name": "note", "value": "two teas", "note": "Nothing is stored: this is the default."}]
 
 
-async def test_the_page_loads_nothing_from_elsewhere_and_runs_only_its_own_script(cluster: Cluster):
+async def test_page_loads_only_own_resources(cluster: Cluster):
     app = dashboard(cluster)
     links: list[str] = []
 
@@ -196,7 +196,7 @@ async def test_the_page_loads_nothing_from_elsewhere_and_runs_only_its_own_scrip
     assert other.status_code == 404
 
 
-def test_wrong_arguments_are_refused():
+def test_invalid_arguments_are_rejected():
     with pytest.raises(ConfigError, match="login"):
         dashboard(login="ada")  # type: ignore[arg-type]
     with pytest.raises(ConfigError, match="hosts"):

@@ -47,7 +47,7 @@ async def test_values_and_commands_need_permission(config, is_enabled, is_allowe
         "workflows?name=order.fulfil//!",
     ],
 )
-async def test_an_edited_url_is_a_client_error(path):
+async def test_edited_url_is_client_error(path):
     async with Cluster("shop", kinds=[Order]) as cluster, browser(cluster) as api:
         response = await api.get(path)
 
@@ -73,7 +73,7 @@ class Printer(Grain):
             await workflow.step("print", label, "tea")
 
 
-async def test_a_long_timeline_has_its_latest_rows():
+async def test_long_timeline_shows_latest_rows():
     async with Cluster("shop", kinds=[Printer]) as cluster, browser(cluster) as api:
         run = await cluster.grain(Printer, "1").print_all.start()
         await run.result()

@@ -91,7 +91,7 @@ async def running(app: FastAPI) -> AsyncIterator[httpx.AsyncClient]:
             yield client
 
 
-async def test_the_cluster_joins_and_leaves_with_the_application():
+async def test_cluster_follows_application_lifespan():
     cluster = new_cluster()
 
     async with running(application(cluster)):
@@ -100,7 +100,7 @@ async def test_the_cluster_joins_and_leaves_with_the_application():
     assert cluster.state is ClusterState.STOPPED
 
 
-def test_an_application_that_makes_its_cluster_starts_as_often_as_one_likes():
+def test_cluster_factory_allows_repeated_startup():
     """Each time in a loop of its own, as FastAPI's TestClient does it."""
     app = application(new_cluster)
 
@@ -112,7 +112,7 @@ def test_an_application_that_makes_its_cluster_starts_as_often_as_one_likes():
     assert [asyncio.run(use()) for _ in range(2)] == [("ok", 1), ("ok", 1)]
 
 
-async def test_a_lifespan_goes_together_with_others():
+async def test_lifespans_compose():
     @asynccontextmanager
     async def lifespan(app: FastAPI) -> AsyncIterator[Any]:
         async with cluster_lifespan(new_cluster)(app) as state:
@@ -128,7 +128,7 @@ async def test_a_lifespan_goes_together_with_others():
         assert (await client.get("/")).json() == ["hello", "web"]
 
 
-async def test_an_endpoint_is_handed_the_grain_that_its_path_names():
+async def test_grain_is_injected_from_path():
     async with running(application(new_cluster())) as client:
         answers = [await client.post(path) for path in ("/baskets/ada", "/baskets/ada?count=4", "/baskets/bob")]
         by_query = await client.post("/basket?user=ada")
@@ -137,7 +137,7 @@ async def test_an_endpoint_is_handed_the_grain_that_its_path_names():
     assert by_query.json() == 6
 
 
-async def test_an_endpoint_is_handed_the_client_of_a_generated_grain():
+async def test_generated_client_is_injected():
     cluster = Cluster(name="web", lookup=SingleNodeIdentityLookup(), kinds=[TallyActor.kind(Tally)])
     app = FastAPI(lifespan=cluster_lifespan(cluster))
 
@@ -151,7 +151,7 @@ async def test_an_endpoint_is_handed_the_client_of_a_generated_grain():
     assert [answer.json() for answer in answers] == [2, 5, 4]
 
 
-async def test_an_identity_that_cannot_be_is_the_callers_mistake():
+async def test_invalid_identity_is_client_error():
     async with running(application(new_cluster())) as client:
         answer = await client.post(f"/baskets/{'x' * 2000}")
         missing = await client.post("/basket")
@@ -160,21 +160,21 @@ async def test_an_identity_that_cannot_be_is_the_callers_mistake():
     assert missing.status_code == 422
 
 
-async def test_the_api_documentation_names_the_parameter():
+async def test_openapi_names_parameter():
     paths = application(new_cluster()).openapi()["paths"]
 
     parameters = {one["name"]: one["in"] for one in paths["/baskets/{user}"]["post"]["parameters"]}
     assert parameters == {"user": "path", "count": "query"}
 
 
-async def test_an_application_without_a_cluster_is_told_so():
+async def test_missing_cluster_is_reported():
     async with running(application()) as client:
         with pytest.raises(ConfigError, match="cluster_lifespan"):
             await client.post("/baskets/ada")
 
 
 @pytest.mark.parametrize(("cls", "parameter"), [(dict, "user"), (TallyActor, "user"), (Basket, "not a name")])
-def test_what_is_no_grain_or_no_parameter_is_refused_at_once(cls: Any, parameter: str):
+def test_invalid_grain_or_parameter_is_rejected(cls: Any, parameter: str):
     with pytest.raises(ConfigError, match=r"grain\("):
         grain(cls, parameter)
 
@@ -201,11 +201,11 @@ def test_what_is_no_grain_or_no_parameter_is_refused_at_once(cls: Any, parameter
         (ActorFailedError("x", type_name="OverloadedError", text=""), 503),
     ],
 )
-def test_errors_have_a_status(error: DbgrainsError, status: int):
+def test_errors_map_to_status_codes(error: DbgrainsError, status: int):
     assert http_status(error) == status
 
 
-def test_an_answer_says_when_to_try_again():
+def test_response_has_retry_after():
     assert http_headers(StorageUnavailableError("x", retry_after_s=6.1)) == {"Retry-After": "7"}
     assert http_headers(GrainError("x", type_name="StorageUnavailableError")) == {"Retry-After": "1"}
     assert http_headers(GrainError("x", code="bad_count")) == {}
@@ -222,7 +222,7 @@ class TestLameDuck:
         yield heard
         signal.signal(signal.SIGTERM, before)
 
-    async def test_the_server_hears_of_the_signal_after_the_health_checks(self, heard: list[int]):
+    async def test_health_checks_fail_before_server_gets_signal(self, heard: list[int]):
         cluster = new_cluster()
         async with running(application(cluster, lame_duck_s=0.3)) as client:
             assert (await client.get("/health/readyz")).status_code == 200
@@ -234,7 +234,7 @@ class TestLameDuck:
             assert (await client.post("/baskets/ada")).json() == 1
             await until(lambda: heard == [signal.SIGTERM])
 
-    async def test_a_second_signal_is_not_held_up(self, heard: list[int]):
+    async def test_second_signal_is_not_delayed(self, heard: list[int]):
         cluster = new_cluster()
         async with running(application(cluster, lame_duck_s=3600.0)):
             os.kill(os.getpid(), signal.SIGTERM)
@@ -242,14 +242,14 @@ class TestLameDuck:
             os.kill(os.getpid(), signal.SIGTERM)
             await until(lambda: heard == [signal.SIGTERM])
 
-    async def test_the_servers_handler_is_back_afterwards(self, heard: list[int]):
+    async def test_signal_handler_is_restored(self, heard: list[int]):
         async with running(application(new_cluster(), lame_duck_s=1.0)):
             assert heard == []
 
         os.kill(os.getpid(), signal.SIGTERM)
         await until(lambda: heard == [signal.SIGTERM])
 
-    async def test_a_server_whose_loop_handles_signals_hears_of_them_later_as_well(self, heard: list[int]):
+    async def test_loop_signal_handlers_are_delayed_too(self, heard: list[int]):
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, heard.append, 1)
         cluster = new_cluster()
         async with running(application(cluster, lame_duck_s=0.3)):
@@ -259,14 +259,14 @@ class TestLameDuck:
 
             await until(lambda: heard == [1])
 
-    async def test_a_cluster_that_has_stopped_ends_its_server(self, heard: list[int]):
+    async def test_stopped_cluster_stops_server(self, heard: list[int]):
         cluster = new_cluster()
         async with running(application(cluster)):
             await cluster.shutdown()
 
             await until(lambda: heard == [signal.SIGTERM])
 
-    async def test_an_operator_ends_the_server_first_and_the_cluster_with_it(self, heard: list[int]):
+    async def test_operator_stops_server_before_cluster(self, heard: list[int]):
         cluster = new_cluster()
         async with running(application(cluster, lame_duck_s=0.1)):
             cluster._lifecycle.leave_by_command("an operator asked for it")
@@ -277,7 +277,7 @@ class TestLameDuck:
 
         assert cluster.state is ClusterState.STOPPED
 
-    async def test_a_server_that_does_not_end_by_an_operators_order_loses_its_cluster(self, heard: list[int]):
+    async def test_cluster_stops_if_server_ignores_operator(self, heard: list[int]):
         config = ClusterConfig(shutdown_timeout_s=0.1)
         cluster = Cluster(name="web", lookup=SingleNodeIdentityLookup(), config=config)
         async with running(application(cluster)):
@@ -286,7 +286,7 @@ class TestLameDuck:
             await until(lambda: cluster.state is ClusterState.STOPPED)
         assert heard == [signal.SIGTERM]
 
-    async def test_where_nothing_ends_the_server_the_log_and_the_liveness_probe_say_so(self):
+    async def test_unstoppable_server_logs_and_fails_liveness(self):
         cluster = new_cluster()
         async with running(application(cluster)) as client:
             with capture_logs() as lines:
@@ -296,7 +296,7 @@ class TestLameDuck:
             assert (await client.get("/health/livez")).status_code == 503
 
     @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-    async def test_without_one_the_server_hears_at_once_and_open_answers_end(self, heard: list[int], number: int):
+    async def test_no_delay_passes_signal_and_closes_streams(self, heard: list[int], number: int):
         before = signal.signal(signal.SIGINT, lambda number, frame: heard.append(number))
         cluster = new_cluster()
         try:
@@ -309,7 +309,7 @@ class TestLameDuck:
         finally:
             signal.signal(signal.SIGINT, before)
 
-    async def test_open_answers_go_on_until_the_server_hears_of_the_signal(self, heard: list[int]):
+    async def test_streams_continue_during_delay(self, heard: list[int]):
         cluster = new_cluster()
         async with running(application(cluster, lame_duck_s=0.2)):
             os.kill(os.getpid(), signal.SIGTERM)
@@ -319,11 +319,11 @@ class TestLameDuck:
             await until(lambda: heard == [signal.SIGTERM])
             assert cluster.closing.is_reached
 
-    def test_a_time_that_cannot_be_is_refused(self):
+    def test_invalid_duration_is_rejected(self):
         with pytest.raises(ConfigError, match="lame_duck_s"):
             cluster_lifespan(new_cluster(), lame_duck_s=-1.0)
 
-    async def test_a_warning_says_why_it_has_no_effect(self, monkeypatch: pytest.MonkeyPatch):
+    async def test_ineffective_delay_warns(self, monkeypatch: pytest.MonkeyPatch):
         monkeypatch.setattr(shutdown, "CHECK_INTERVAL_S", 0.01)
 
         async def reason() -> str:
@@ -339,7 +339,7 @@ class TestLameDuck:
         finally:
             signal.signal(signal.SIGTERM, before)
 
-    async def test_in_another_thread_than_the_main_one_signals_are_left_alone(self, heard: list[int]):
+    async def test_signals_are_untouched_off_main_thread(self, heard: list[int]):
         async def story() -> None:
             async with running(application(new_cluster(), lame_duck_s=1.0)) as client:
                 assert (await client.post("/baskets/ada")).json() == 1

@@ -172,7 +172,7 @@ async def served(
             yield client
 
 
-async def test_a_method_takes_and_gives_json():
+async def test_method_takes_and_returns_json():
     async with served("/api/grains") as client:
         answer = await client.post(
             "/shop/ada/order", json={"order": {"lines": [{"sku": "tea", "count": 2}], "due": "2026-12-24"}}
@@ -186,7 +186,7 @@ async def test_a_method_takes_and_gives_json():
     assert (protobuf.status_code, protobuf.json()) == (200, "3"), "numbers of 64 bits are text in protobuf's JSON"
 
 
-async def test_a_call_belongs_to_the_trace_of_its_client_however_long_its_baggage_is():
+async def test_trace_propagates_despite_long_baggage():
     class Till(Grain):
         async def trace(self) -> str:
             return current_request().log_fields["trace_id"]
@@ -200,7 +200,7 @@ async def test_a_call_belongs_to_the_trace_of_its_client_however_long_its_baggag
 
 
 @pytest.mark.parametrize("prefix", ["", "/api/grains"])
-async def test_every_identity_can_be_in_a_path(prefix: str):
+async def test_path_accepts_any_identity(prefix: str):
     identities = ["ada", "a/b", "/a//b/", "100%", "%2F", "ä ö/名", "a?b#c", "a+b", "..", ".", "order", "shop/order"]
     async with served(prefix) as client:
         for identity in identities:
@@ -230,9 +230,7 @@ async def test_every_identity_can_be_in_a_path(prefix: str):
         ("POST", "/shop/x/refuse", "{}", 422, "sold out"),
     ],
 )
-async def test_what_cannot_be_called_is_told_as_http_clients_expect(
-    method: str, path: str, content: str, status: int, text: str
-):
+async def test_invalid_call_gets_standard_status(method: str, path: str, content: str, status: int, text: str):
     async with served() as client:
         headers = {"content-type": "application/json"} if content else {}
         answer = await client.request(method, path, content=content, headers=headers)
@@ -250,7 +248,7 @@ async def test_what_cannot_be_called_is_told_as_http_clients_expect(
         ({"order": {"lines": [], "due": "soon"}}, "order.due"),
     ],
 )
-async def test_an_error_names_the_place_of_the_wrong_value(arguments: dict[str, Any], path: str):
+async def test_error_locates_invalid_value(arguments: dict[str, Any], path: str):
     async with served() as client:
         answer = await client.post("/shop/x/order", json=arguments)
 
@@ -258,14 +256,14 @@ async def test_an_error_names_the_place_of_the_wrong_value(arguments: dict[str, 
     assert answer.json()["outcome"] == "NOT_STARTED"
 
 
-async def test_an_error_of_the_method_keeps_its_code_and_details():
+async def test_method_error_keeps_code_and_details():
     async with served() as client:
         answer = await client.post("/shop/x/refuse")
 
     assert answer.json() == {"error": "sold out", "outcome": "RAN", "code": "sold_out", "details": {"left": 0}}
 
 
-async def test_clients_read_no_text_that_was_not_written_for_them():
+async def test_internal_error_messages_are_hidden():
     async with served() as client:
         failed = await client.post("/shop/x/fail")
         later = await client.post("/shop/x/fail_later")
@@ -296,11 +294,11 @@ async def test_clients_read_no_text_that_was_not_written_for_them():
         (GrainError("sold out"), "sold out"),
     ],
 )
-def test_only_texts_for_callers_are_shown_to_them(error: DbgrainsError, text: str):
+def test_only_caller_facing_messages_are_shown(error: DbgrainsError, text: str):
     assert http_body(error)["error"].startswith(text)
 
 
-async def test_what_a_client_is_not_told_is_in_the_log():
+async def test_hidden_error_is_logged():
     async with served(timeout=0.05) as client:
         with capture_logs() as lines:
             answer = await client.post("/shop/busy/slow")
@@ -309,7 +307,7 @@ async def test_what_a_client_is_not_told_is_in_the_log():
     assert any("shop/busy.slow" in line.get("reason", "") for line in lines)
 
 
-async def test_a_result_without_json_is_told_as_a_call_that_has_run():
+async def test_unserializable_result_is_reported_as_ran():
     async with served() as client:
         answer = await client.post("/shop/x/seats")
         count = await client.post("/shop/x/count")
@@ -333,14 +331,14 @@ async def test_a_result_without_json_is_told_as_a_call_that_has_run():
         ({"sec-fetch-site": "cross-site", "content-type": "application/json"}, 200),  # a browser asks for leave first
     ],
 )
-async def test_a_foreign_page_calls_nothing_without_being_asked_for_leave(headers: dict[str, str], status: int):
+async def test_cross_origin_call_needs_preflight(headers: dict[str, str], status: int):
     async with served() as client:
         answer = await client.post("/shop/x/count", headers=headers)
 
     assert answer.status_code == status, answer.text
 
 
-async def test_one_idempotency_key_belongs_to_one_caller():
+async def test_idempotency_key_is_scoped_to_caller():
     def key(user: str, key: str) -> dict[str, str]:
         return {"idempotency-key": key, "x-user": user}
 
@@ -353,7 +351,7 @@ async def test_one_idempotency_key_belongs_to_one_caller():
     assert answers == [1, 2, 1, 3, 4]
 
 
-async def test_a_client_gets_the_refusal_that_the_function_for_its_name_raises():
+async def test_rejection_by_caller_function_reaches_client():
     def caller(_):
         raise HTTPException(401, "log in first", {"WWW-Authenticate": "Bearer"})
 
@@ -364,7 +362,7 @@ async def test_a_client_gets_the_refusal_that_the_function_for_its_name_raises()
     assert answer.json() == {"error": "log in first", "outcome": "NOT_STARTED"}
 
 
-async def test_the_calls_of_clients_that_have_gone_end():
+async def test_disconnect_ends_call():
     Shop.is_slow = asyncio.Event()
     async with (
         Cluster("shop", kinds=[Shop], config=QUICK_SHUTDOWN) as cluster,
@@ -380,7 +378,7 @@ async def test_the_calls_of_clients_that_have_gone_end():
         assert answer.json() == "x"
 
 
-async def test_an_endpoint_cancels_the_call_of_a_client_that_hangs_up():
+async def test_endpoint_cancels_call_on_disconnect():
     asked, gone = asyncio.Event(), asyncio.Event()
     app = FastAPI()
 
@@ -413,7 +411,7 @@ async def call_directly(app: Any, path: str, messages: asyncio.Queue[dict[str, A
     return sent.get_nowait()["status"]
 
 
-async def test_a_disconnect_cancels_a_cancellable_method_and_frees_its_slot():
+async def test_disconnect_cancels_method_and_frees_slot():
     started, cancelled = asyncio.Event(), asyncio.Event()
 
     class Waiter(Grain):
@@ -442,7 +440,7 @@ async def test_a_disconnect_cancels_a_cancellable_method_and_frees_its_slot():
         assert await call_directly(app, "/waiter/a/ping", messages) == 200
 
 
-async def test_an_incomplete_body_times_out(monkeypatch: pytest.MonkeyPatch):
+async def test_incomplete_body_times_out(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("dbgrains.asgi.gateway_app.BODY_S", 0.01)
     messages: asyncio.Queue[dict[str, Any]] = asyncio.Queue()
     messages.put_nowait({"type": "http.request", "body": b"{", "more_body": True})
@@ -451,7 +449,7 @@ async def test_an_incomplete_body_times_out(monkeypatch: pytest.MonkeyPatch):
         assert await call_directly(gateway(cluster, kinds=[Shop]), "/shop/a/name", messages) == 408
 
 
-async def test_a_timeout_or_cancellation_is_not_mistaken_for_a_disconnect():
+async def test_timeout_or_cancellation_is_not_disconnect():
     is_watching = asyncio.Event()
 
     async def receive() -> Any:
@@ -473,7 +471,7 @@ async def test_a_timeout_or_cancellation_is_not_mistaken_for_a_disconnect():
     await until(lambda: not is_watching.is_set())
 
 
-async def test_an_error_from_receive_counts_as_a_disconnect():
+async def test_receive_error_counts_as_disconnect():
     async def receive():
         raise ConnectionResetError
 
@@ -481,7 +479,7 @@ async def test_an_error_from_receive_counts_as_a_disconnect():
         await while_connected(Request({"type": "http"}, receive), asyncio.Event().wait())
 
 
-async def test_a_client_that_hangs_up_makes_no_error_in_a_middleware(caplog: pytest.LogCaptureFixture):
+async def test_disconnect_raises_nothing_in_middleware(caplog: pytest.LogCaptureFixture):
     Shop.is_slow = asyncio.Event()
     statuses: list[int] = []
     async with Cluster("shop", kinds=[Shop], config=QUICK_SHUTDOWN) as cluster:
@@ -512,7 +510,7 @@ async def test_a_client_that_hangs_up_makes_no_error_in_a_middleware(caplog: pyt
     assert not [line for line in caplog.records if line.levelname == "ERROR"]
 
 
-async def test_large_answers_that_nobody_reads_take_only_the_places_of_their_caller():
+async def test_unread_responses_use_only_callers_slots():
     async with (
         Cluster("shop", kinds=[Shop]) as cluster,
         a_server(gateway(cluster, kinds=[Shop], calls_max=3, calls_per_caller_max=2)) as url,
@@ -535,7 +533,7 @@ async def test_large_answers_that_nobody_reads_take_only_the_places_of_their_cal
     assert len(answer.json()) == LARGE
 
 
-async def test_large_arguments_of_one_caller_wait_for_each_other_and_not_those_of_others():
+async def test_large_arguments_queue_per_caller():
     Slip.read.clear()
     Slip.go.clear()
     async with served(caller=lambda request: request.headers["x-user"]) as client:
@@ -556,7 +554,7 @@ async def test_large_arguments_of_one_caller_wait_for_each_other_and_not_those_o
     assert [text[:3] for text in first_reads][:2] == ["ada", "bob"]
 
 
-async def test_one_caller_does_not_take_all_places():
+async def test_one_caller_cannot_take_all_slots():
     Shop.is_slow = asyncio.Event()
     async with served(calls_max=2, calls_per_caller_max=1, caller=lambda request: request.headers["x-user"]) as client:
         ada, bob = {"x-user": "ada"}, {"x-user": "bob"}
@@ -570,7 +568,7 @@ async def test_one_caller_does_not_take_all_places():
     assert answer.status_code == 200
 
 
-def test_a_caller_who_is_called_like_an_address_is_another_one():
+def test_caller_name_never_collides_with_address():
     request = Request({"type": "http", "client": ("192.0.2.1", 1)})
 
     assert caller_of(request, ("192.0.2.1",)) != caller_of(request, ())
@@ -585,13 +583,13 @@ def test_a_caller_who_is_called_like_an_address_is_another_one():
         ("192.0.2.1", "192.0.2.2", False),
     ],
 )
-def test_callers_without_a_name_are_told_apart_by_their_networks(one: str, other: str, are_one: bool):
+def test_anonymous_callers_are_keyed_by_network(one: str, other: str, are_one: bool):
     first, second = (caller_of(Request({"type": "http", "client": (host, 1)}), ()) for host in (one, other))
 
     assert (first == second) is are_one
 
 
-async def test_an_open_stream_ends_with_an_event_when_its_server_is_about_to_end():
+async def test_shutdown_ends_stream_with_event():
     async with (
         Cluster("shop", kinds=[Shop]) as cluster,
         a_server(gateway(cluster, kinds=[Shop])) as url,
@@ -607,7 +605,7 @@ async def test_an_open_stream_ends_with_an_event_when_its_server_is_about_to_end
     assert json.loads(rest.partition("data: ")[2])["code"] == "server_ends"
 
 
-async def test_a_client_that_reads_nothing_loses_its_stream(monkeypatch: pytest.MonkeyPatch):
+async def test_stalled_client_loses_stream(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(event_stream, "UNREAD_S", 0.05)
     async with Cluster("shop", kinds=[Shop]) as cluster:
         app = gateway(cluster, kinds=[Shop])
@@ -625,7 +623,7 @@ async def test_a_client_that_reads_nothing_loses_its_stream(monkeypatch: pytest.
             await app(scope, receive, send)
 
 
-async def test_a_client_that_reads_on_too_late_is_told_that_its_stream_is_not_whole(monkeypatch: pytest.MonkeyPatch):
+async def test_slow_client_is_notified_of_truncation(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(event_stream, "UNREAD_S", 0.05)
     scope = {"type": "http", "method": "POST", "path": "/shop/x/letters", "headers": [JSON_TYPE]}
     messages, parts = [{"type": "http.request", "body": b'{"word": "ab"}'}], []
@@ -646,7 +644,7 @@ async def test_a_client_that_reads_on_too_late_is_told_that_its_stream_is_not_wh
     assert json.loads(parts[-1].partition(b"data: ")[2])["code"] == "not_read"
 
 
-async def test_a_websocket_is_refused_quietly():
+async def test_websocket_is_rejected_quietly():
     async with Cluster("shop", kinds=[Shop]) as cluster:
         for app in (gateway(cluster, kinds=[Shop]), health_app(cluster), dashboard(cluster, login=lambda scope: "ops")):
             sent: list[Any] = []
@@ -658,7 +656,7 @@ async def test_a_websocket_is_refused_quietly():
             assert [message["type"] for message in sent] == ["websocket.close"]
 
 
-async def test_a_repeated_call_with_one_idempotency_key_runs_once():
+async def test_idempotency_key_deduplicates_retry():
     async with served() as client:
         answers = [await client.post("/shop/x/count", headers={"idempotency-key": key}) for key in ("a", "a", "b")]
         refused = await client.post("/shop/x/count", headers={"idempotency-key": "k" * 5000})
@@ -667,7 +665,7 @@ async def test_a_repeated_call_with_one_idempotency_key_runs_once():
     assert refused.status_code == 400
 
 
-async def test_a_client_without_a_name_may_use_the_longest_idempotency_key():
+async def test_anonymous_client_can_use_longest_key():
     async with served() as client:
         answers = [await client.post("/shop/x/count", headers={"idempotency-key": "k" * 256}) for _ in range(2)]
 
@@ -675,7 +673,7 @@ async def test_a_client_without_a_name_may_use_the_longest_idempotency_key():
 
 
 @pytest.mark.parametrize("name", [None, "ada"])
-async def test_one_idempotency_key_is_another_one_for_each_method(name: str | None):
+async def test_idempotency_key_is_scoped_to_method(name: str | None):
     async with served(caller=lambda request: name) as client:
         headers = {"idempotency-key": "7"}
         answers = [await client.post(f"/shop/x/{method}", headers=headers) for method in ("count", "name", "count")]
@@ -683,7 +681,7 @@ async def test_one_idempotency_key_is_another_one_for_each_method(name: str | No
     assert [answer.json() for answer in answers] == [1, "x", 1]
 
 
-async def test_a_body_without_a_content_type_is_refused_as_a_foreign_page_can_send_it():
+async def test_missing_content_type_is_rejected():
     async with served() as client:
         answer = await client.post("/shop/x/letters", content=b'{"word": "a"}')
 
@@ -691,7 +689,7 @@ async def test_a_body_without_a_content_type_is_refused_as_a_foreign_page_can_se
     assert (answer.status_code, answer.json()["outcome"]) == (415, "NOT_STARTED")
 
 
-async def test_a_body_of_many_small_parts_is_too_large_when_they_are_so_together():
+async def test_body_limit_covers_all_chunks():
     async def parts() -> AsyncIterator[bytes]:
         yield b'{"word": "'
         for _ in range(50):
@@ -710,7 +708,7 @@ async def test_a_body_of_many_small_parts_is_too_large_when_they_are_so_together
     assert (answer.status_code, answer.json()["outcome"]) == (413, "NOT_STARTED")
 
 
-async def test_a_stream_is_a_series_of_events_that_ends_with_its_error():
+async def test_stream_sends_events_then_error():
     async with served() as client:
         answer = await client.post("/shop/x/letters", json={"word": "hé"})
         refused = await client.post("/shop/x/letters", json={"word": 1})
@@ -723,7 +721,7 @@ async def test_a_stream_is_a_series_of_events_that_ends_with_its_error():
     assert refused.status_code == 422
 
 
-async def test_calls_beyond_the_limits_are_refused_before_anything_starts():
+async def test_calls_over_limit_are_rejected_early():
     Shop.is_slow = asyncio.Event()
     async with served(body_bytes_max=100, calls_max=1) as client:
         large = await client.post("/shop/x/order", json={"order": "x" * 100})
@@ -741,7 +739,7 @@ async def test_calls_beyond_the_limits_are_refused_before_anything_starts():
     assert often[1].headers["retry-after"] in ("1000", "1001")  # seconds between calls, minus what has passed
 
 
-async def test_callers_have_the_rights_of_the_names_that_the_application_gives_them():
+async def test_permissions_follow_caller_name():
     policy = AccessPolicy(callers={"ada": ["shop"]})
     async with served(access=policy, caller=lambda request: request.headers.get("x-user")) as client:
         statuses = [
@@ -758,7 +756,7 @@ async def test_callers_have_the_rights_of_the_names_that_the_application_gives_t
     assert statuses == [200, 403, 403, 403, 403]
 
 
-async def test_the_description_has_the_types_of_all_methods():
+async def test_openapi_has_all_method_types():
     async with served("/api") as client:
         found = (await client.get("/openapi.json")).json()
         page = await client.get("/")
@@ -776,7 +774,7 @@ async def test_the_description_has_the_types_of_all_methods():
     assert "gateway.js" in page.text
 
 
-def test_the_description_has_the_key_header_except_for_streams():
+def test_openapi_has_key_header_except_for_streams():
     for path, item in gateway(kinds=[Shop]).openapi["paths"].items():
         headers = {one["name"]: one["required"] for one in item["post"]["parameters"] if one["in"] == "header"}
         is_stream = "text/event-stream" in item["post"]["responses"]["200"]["content"]
@@ -786,7 +784,7 @@ def test_the_description_has_the_key_header_except_for_streams():
 
 @pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed: apt-get install chromium")
 @pytest.mark.timeout(120)
-async def test_the_page_calls_a_method_and_loads_nothing_from_elsewhere():
+async def test_page_calls_method_and_is_self_contained():
     async with (
         Cluster("shop", kinds=[Shop]) as cluster,
         a_server(gateway(cluster, kinds=[Shop])) as url,
@@ -805,7 +803,7 @@ async def test_the_page_calls_a_method_and_loads_nothing_from_elsewhere():
         assert page.errors == []  # its security policy refuses other servers
 
 
-async def test_a_gateway_uses_the_cluster_of_its_application():
+async def test_application_cluster_is_used():
     app = FastAPI(lifespan=cluster_lifespan(lambda: Cluster("shop", kinds=[Shop])))
     app.mount("/grains", gateway(kinds=[Shop]))
     async with app.router.lifespan_context(app) as state:
@@ -817,7 +815,7 @@ async def test_a_gateway_uses_the_cluster_of_its_application():
             assert (await client.post("/grains/shop/ada/name")).json() == "ada"
 
 
-def test_a_gateway_without_kinds_is_refused():
+def test_gateway_without_kinds_is_rejected():
     for kinds in ([], Shop, [str], ["shop"]):
         with pytest.raises(ConfigError):
             gateway(kinds=kinds)  # type: ignore[arg-type]
@@ -829,7 +827,7 @@ class Booking:
     id: uuid.UUID = field(default_factory=uuid.uuid4)
 
 
-async def test_the_same_body_with_one_idempotency_key_is_the_same_call_although_its_defaults_are_drawn_anew():
+async def test_deduplication_ignores_generated_defaults():
     class Hall(Grain):
         async def book(self, booking: Booking) -> uuid.UUID:
             return booking.id

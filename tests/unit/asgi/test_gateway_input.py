@@ -90,7 +90,7 @@ def a_request(draw: random.Random) -> tuple[dict[str, Any], list[dict[str, Any]]
     return scope, messages
 
 
-async def test_whatever_comes_gets_a_short_answer_that_says_what_is_wrong(seed: int):
+async def test_any_bad_input_gets_concise_error(seed: int):
     draw = random.Random(seed)
     Cart.calls = 0
     succeeded = 0

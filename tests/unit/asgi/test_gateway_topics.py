@@ -64,7 +64,7 @@ async def events(url: str, count: int, last: str | None = None) -> list[tuple[st
     return found
 
 
-async def test_a_message_from_another_process_shows_no_secret_in_an_untyped_field():
+async def test_remote_message_hides_secret_in_untyped_field():
     class Joined(pydantic.BaseModel, extra="forbid"):
         text: dict[str, Any]
 
@@ -81,7 +81,7 @@ async def test_a_message_from_another_process_shows_no_secret_in_an_untyped_fiel
     assert (shown, received.value.text) == ({"token": "**********"}, {"token": "hunter2"})
 
 
-async def test_a_page_that_was_cut_off_gets_what_it_missed_and_then_what_is_new():
+async def test_reconnect_replays_missed_messages():
     async with served() as (cluster, url):
         publisher = cluster.publisher()
         for number in range(5):
@@ -96,7 +96,7 @@ async def test_a_page_that_was_cut_off_gets_what_it_missed_and_then_what_is_new(
         assert [text for _, text in await reading] == ["2", "3", "4", "new"]
 
 
-async def test_a_page_goes_on_behind_a_message_that_the_server_cannot_decode():
+async def test_stream_continues_past_undecodable_message():
     keep = {"room/*": timedelta(hours=1)}
     async with (
         cluster_of(1, extensions=lambda: [Topics(keep=keep)], messages=[Said], client=True) as cluster,
@@ -109,7 +109,7 @@ async def test_a_page_goes_on_behind_a_message_that_the_server_cannot_decode():
         assert [text for _, text in await events(f"{url}/topics/room/7?after=first", 2)] == [None, "hello"]
 
 
-async def test_a_page_that_was_cut_off_before_its_first_message_misses_none():
+async def test_reconnect_before_first_message_misses_none():
     async with served() as (cluster, url), httpx.AsyncClient() as client:
         await cluster.publisher().publish("room/7", Said("old"))
         async with asyncio.timeout(10), client.stream("GET", f"{url}/topics/room/7") as answer:
@@ -121,7 +121,7 @@ async def test_a_page_that_was_cut_off_before_its_first_message_misses_none():
         assert [text for _, text in await events(f"{url}/topics/room/7", 1, last=position)] == ["meanwhile"]
 
 
-async def test_a_page_that_is_open_misses_nothing_although_its_topic_was_slow_to_answer(monkeypatch):
+async def test_slow_topic_loses_no_message(monkeypatch):
     is_published = asyncio.Event()
     at_once = replay.replay
 
@@ -152,7 +152,7 @@ async def first_lines(url: str, count: int) -> list[str]:
         return [await anext(lines) for _ in range(count)]
 
 
-async def test_a_page_gets_valid_json_of_each_message_or_goes_on_behind_it():
+async def test_message_is_valid_json_or_skipped():
     async with served() as (cluster, url):
         await cluster.publisher().publish_batch("room/7", [{(1, 2): 3}, Duration(seconds=3), [math.nan, "\ud83d"]])
 
@@ -162,7 +162,7 @@ async def test_a_page_gets_valid_json_of_each_message_or_goes_on_behind_it():
     assert lines[2:] == ['data: "3s"', 'data: [null, "?"]']
 
 
-async def test_json_with_line_breaks_stays_in_the_one_line_of_its_event():
+async def test_multiline_json_stays_on_one_event_line():
     async with served() as (cluster, url):
         await cluster.publisher().publish("room/7", {"body": msgspec.Raw(b'{\r\n"text":\n"a\\nb"}')})
 
@@ -171,7 +171,7 @@ async def test_json_with_line_breaks_stays_in_the_one_line_of_its_event():
     assert json.loads(line.removeprefix("data: ")) == {"body": {"text": "a\nb"}}
 
 
-async def test_a_page_is_told_when_the_messages_after_its_position_are_gone():
+async def test_expired_position_is_reported():
     async with served() as (cluster, url):
         await cluster.publisher().publish("room/7", Said("new"))
 
@@ -180,7 +180,7 @@ async def test_a_page_is_told_when_the_messages_after_its_position_are_gone():
     assert lines == ["event: gap", 'data: {"missing":null}', 'data: {"text":"new"}']
 
 
-async def test_a_page_reads_only_topics_that_are_offered():
+async def test_only_exposed_topics_are_readable():
     async with served() as (_, url), httpx.AsyncClient(base_url=url) as client:
         refused = [
             await client.get("/topics/salaries"),
@@ -195,13 +195,13 @@ async def test_a_page_reads_only_topics_that_are_offered():
         assert (await client.post("/room/7/name")).json() == "7"
 
 
-async def test_a_policy_decides_who_reads_topics():
+async def test_policy_controls_topic_access():
     policy = AccessPolicy(members=["*.members.chat"], callers={"web": ["room"]})
     async with served(policy) as (_, url), httpx.AsyncClient(base_url=url) as client:
         assert (await client.get("/topics/room/7")).status_code == 403
 
 
-def test_a_kind_that_is_called_like_the_path_of_topics_is_refused():
+def test_kind_clashing_with_topics_path_is_rejected():
     class Other(Grain, kind="topics"):
         async def name(self) -> None: ...
 
@@ -209,7 +209,7 @@ def test_a_kind_that_is_called_like_the_path_of_topics_is_refused():
         gateway(kinds=[Other], topics=["a"])
 
 
-async def test_a_gateway_with_topics_alone_sends_them_and_calls_no_grain():
+async def test_topics_only_gateway_calls_no_grain():
     topics = Topics(keep={"room/*": timedelta(hours=1)})
     async with (
         Cluster("chat", kinds=[Room], extensions=[topics], config=ClusterConfig(shutdown_timeout_s=0.5)) as cluster,
@@ -223,6 +223,6 @@ async def test_a_gateway_with_topics_alone_sends_them_and_calls_no_grain():
         assert (await client.get("/openapi.json")).json()["paths"] == {}
 
 
-def test_a_gateway_with_neither_kinds_nor_topics_is_refused():
+def test_empty_gateway_is_rejected():
     with pytest.raises(ConfigError, match="got none, and no topics"):
         gateway()

@@ -44,13 +44,13 @@ async def world() -> AsyncIterator[World]:
     await cluster.shutdown()
 
 
-async def test_a_process_is_alive_before_it_has_started_up(world: World):
+async def test_alive_before_startup(world: World):
     assert await world.probe("livez") == (200, OK)
     assert await world.probe("startupz") == (503, {"joined": "new"})
     assert await world.probe("readyz") == (503, {"joined": "new", "draining": "ok"})
 
 
-async def test_a_member_that_has_joined_is_ready(world: World):
+async def test_ready_after_join(world: World):
     await world.cluster.start_member()
 
     assert await world.probe("livez") == (200, OK)
@@ -59,7 +59,7 @@ async def test_a_member_that_has_joined_is_ready(world: World):
 
 
 @pytest.mark.parametrize("url", ["http://test/", "http://test/health", "http://test/health/"])
-async def test_the_root_answers_as_readiness(world: World, url: str):
+async def test_root_path_reports_readiness(world: World, url: str):
     transport = httpx.ASGITransport(app=health_app(world.cluster), root_path="/health" if "health" in url else "")
     async with httpx.AsyncClient(transport=transport) as client:
         before = await client.get(url)
@@ -70,7 +70,7 @@ async def test_the_root_answers_as_readiness(world: World, url: str):
     assert after.json()["checks"] == READY
 
 
-async def test_who_is_about_to_leave_is_not_ready_and_still_alive(world: World):
+async def test_leaving_member_is_alive_but_not_ready(world: World):
     await world.cluster.start_member()
 
     world.cluster.prepare_to_leave()
@@ -80,7 +80,7 @@ async def test_who_is_about_to_leave_is_not_ready_and_still_alive(world: World):
     assert await world.probe("livez") == (200, OK)
 
 
-async def test_a_cluster_that_has_stopped_by_itself_is_not_alive(world: World):
+async def test_self_stopped_cluster_is_not_alive(world: World):
     await world.cluster.start_member()
     await world.cluster.shutdown()
 
@@ -88,7 +88,7 @@ async def test_a_cluster_that_has_stopped_by_itself_is_not_alive(world: World):
     assert (await world.probe("readyz"))[1]["joined"] == "stopped"
 
 
-async def test_a_member_that_an_operator_made_leave_is_not_alive(world: World):
+async def test_member_removed_by_operator_is_not_alive(world: World):
     await world.cluster.start_member()
     world.cluster._lifecycle.leave_handler = LeaveHandler(begin=lambda: None, within_s=60.0)
     world.cluster._lifecycle.leave_by_command("an operator asked for it")
@@ -98,7 +98,7 @@ async def test_a_member_that_an_operator_made_leave_is_not_alive(world: World):
     assert (await world.probe("readyz"))[0] == 503
 
 
-async def test_a_process_whose_grains_could_never_start_is_not_ready(world: World):
+async def test_not_ready_if_grains_could_never_start(world: World):
     await world.cluster.start_member()
     world.lookup.has_opened = False
     world.lookup.trouble = "closed for 8 s"
@@ -106,7 +106,7 @@ async def test_a_process_whose_grains_could_never_start_is_not_ready(world: Worl
     assert await world.probe("readyz") == (503, READY | {"storage": "closed for 8 s"})
 
 
-async def test_a_storage_that_is_away_later_is_told_and_takes_no_process_out(world: World):
+async def test_later_storage_outage_is_only_reported(world: World):
     await world.cluster.start_member()
     world.lookup.trouble = "no answer"
 
@@ -116,7 +116,7 @@ async def test_a_storage_that_is_away_later_is_told_and_takes_no_process_out(wor
     assert answer.json() == {"status": "ok", "checks": READY, "notes": {"storage": "no answer"}}
 
 
-async def test_what_is_no_probe_is_not_found_and_what_is_no_question_not_allowed(world: World):
+async def test_unknown_path_and_method_are_rejected(world: World):
     assert (await world.client.get("/health/other")).status_code == 404
     answer = await world.client.post("/health/livez")
     assert (answer.status_code, answer.headers["allow"]) == (405, "GET, HEAD")

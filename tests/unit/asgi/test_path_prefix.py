@@ -42,7 +42,7 @@ async def behind_proxy(declared_by):
 
 @pytest.mark.filterwarnings("ignore:The `root_path` parameter is deprecated")
 @pytest.mark.parametrize("declared_by", ["server", "application"])
-async def test_calls_pages_and_event_streams_work_under_the_prefix(declared_by):
+async def test_calls_pages_and_streams_work_under_prefix(declared_by):
     async with behind_proxy(declared_by) as (cluster, client), asyncio.timeout(20):
         (server,) = (await client.get("/api/grains/openapi.json")).json()["servers"]
         assert server == {"url": "/api/grains"}
@@ -57,13 +57,13 @@ async def test_calls_pages_and_event_streams_work_under_the_prefix(declared_by):
             assert await anext(line async for line in events.aiter_lines() if "hello" in line) == 'data: "hello"'
 
 
-async def test_redirects_keep_the_prefix_that_the_server_declares():
+async def test_redirects_keep_prefix():
     async with behind_proxy("server") as (_, client):
         for path in ("/api/grains", "/api/dashboard"):
             assert (await client.get(path)).url.path == f"{path}/"
 
 
-async def test_an_unmounted_gateway_tells_its_prefix_from_a_kind_that_starts_alike():
+async def test_prefix_is_not_confused_with_similar_kind():
     async with Cluster("shop", kinds=[ApiKey]) as cluster:
         transport = httpx.ASGITransport(gateway(cluster, kinds=[ApiKey]), root_path="/api")
         async with httpx.AsyncClient(transport=transport, base_url="http://shop") as client:

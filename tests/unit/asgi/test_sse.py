@@ -76,7 +76,7 @@ def feed(cluster):
     return cluster.grain(Feed, "1")
 
 
-async def test_any_text_is_an_id_and_an_event_name_and_resumes_the_stream():
+async def test_any_string_works_as_id_and_event_name():
     def source(cluster):
         return lambda after: feed(cluster).texts(0 if after is None else TEXTS.index(after) + 1)
 
@@ -96,7 +96,7 @@ async def test_any_text_is_an_id_and_an_event_name_and_resumes_the_stream():
 
 
 @pytest.mark.parametrize("is_wrapped", [False, True])
-async def test_the_stream_is_closed_on_disconnect_and_on_shutdown(is_wrapped):
+async def test_disconnect_and_shutdown_close_stream(is_wrapped):
     async def wrapped(cluster):
         async for number in feed(cluster).endless():
             yield number
@@ -118,7 +118,7 @@ async def test_secrets_and_excluded_fields_are_hidden():
         assert (await client.get("/")).text == f"data: [{shown},{shown}]\n\n{END}"
 
 
-async def test_an_error_is_the_status_before_the_first_item_and_an_event_after_it():
+async def test_error_is_status_first_and_event_later():
     async with serving(lambda cluster: lambda after: feed(cluster).failing(int(after or 0))) as (client, _):
         early = await client.get("/")
         late = await client.get("/", headers={"last-event-id": "1"})
@@ -128,7 +128,7 @@ async def test_an_error_is_the_status_before_the_first_item_and_an_event_after_i
     assert "secret" not in late.text
 
 
-async def test_a_topic_resumes_from_the_position_that_a_silent_connection_received():
+async def test_idle_connection_gets_resume_position():
     async with serving(lambda cluster: lambda after: cluster.messages("news", after=after)) as (client, cluster):
         async with client.stream("GET", "/") as response:
             position = (await anext(response.aiter_lines())).removeprefix("id: ")

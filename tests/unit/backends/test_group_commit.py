@@ -51,7 +51,7 @@ async def test_batches_are_limited_in_values_and_bytes():
     assert database.batches == [list(range(VALUES_MAX)), [VALUES_MAX], [0, 1], [2], [3], [4], [5], [6]]
 
 
-async def test_a_write_does_not_wait_for_an_earlier_batch():
+async def test_write_does_not_wait_for_earlier_batch():
     database = Database()
     database.replying.clear()
     first = database.write(1)
@@ -64,7 +64,7 @@ async def test_a_write_does_not_wait_for_an_earlier_batch():
     assert await asyncio.gather(first, second) == [2, 4]
 
 
-async def test_a_cancelled_write_is_dropped_and_the_others_are_sent():
+async def test_only_cancelled_write_is_dropped():
     database = Database()
     database.connected.clear()
     first, second = database.write(1), database.write(2)
@@ -82,7 +82,7 @@ async def test_a_cancelled_write_is_dropped_and_the_others_are_sent():
     assert database.batches == [[2, 3]]
 
 
-async def test_a_batch_is_cancelled_with_its_last_write():
+async def test_batch_is_cancelled_with_its_last_write():
     database = Database()
     database.connected.clear()
     writes = [database.write(1), database.write(2)]
@@ -98,7 +98,7 @@ async def test_a_batch_is_cancelled_with_its_last_write():
     assert database.batches == [[3]]
 
 
-async def test_each_write_gets_its_own_copy_of_an_error():
+async def test_each_write_gets_own_error_copy():
     database = Database()
     database.error = StorageUnavailableError("no reply")
 
@@ -109,7 +109,7 @@ async def test_each_write_gets_its_own_copy_of_an_error():
 
 
 @pytest.mark.parametrize("was_sent", [True, False])
-async def test_no_write_hangs_if_the_sender_is_cancelled(was_sent):
+async def test_no_write_hangs_if_sender_is_cancelled(was_sent):
     database = Database()
     (database.replying if was_sent else database.connected).clear()
     write = database.write(1)
@@ -124,7 +124,7 @@ async def test_no_write_hangs_if_the_sender_is_cancelled(was_sent):
         assert await write is None
 
 
-async def test_writes_beyond_the_limit_are_rejected_as_unsent(monkeypatch):
+async def test_excess_writes_are_rejected_as_unsent(monkeypatch):
     monkeypatch.setattr(group_commit, "PENDING_MAX", 2)
     database = Database()
 

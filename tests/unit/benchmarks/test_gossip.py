@@ -5,7 +5,7 @@ from __future__ import annotations
 from benchmarks.gossip import EXCHANGE_SIZES, exchange_bytes
 
 
-def test_an_exchange_stops_growing_when_members_are_many():
+def test_exchange_size_plateaus():
     sizes = {count: exchange_bytes(count) for count in EXCHANGE_SIZES}
 
     assert sizes[10] < 2_000

@@ -13,7 +13,7 @@ from benchmarks.report import Row, Target
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_every_benchmark_has_a_title_a_summary_and_a_method(name):
+def test_benchmarks_have_title_summary_and_method(name):
     about = describe(name)
 
     assert len(about.title.split()) <= 5
@@ -21,7 +21,7 @@ def test_every_benchmark_has_a_title_a_summary_and_a_method(name):
     assert about.method
 
 
-def test_the_page_has_the_results_and_lists_the_other_benchmarks():
+def test_page_shows_results_and_lists_the_rest():
     text = page.render({"memory": [Row.of("a grain", 5, "B", Target())], "durable_http": []}, {"CPU": "Z80"})
 
     assert "| CPU | Z80 |" in text
@@ -32,7 +32,7 @@ def test_the_page_has_the_results_and_lists_the_other_benchmarks():
     assert "| `memory` |" not in text
 
 
-def test_the_results_before_and_after_a_failure_are_saved(tmp_path, monkeypatch):
+def test_failure_keeps_other_results(tmp_path, monkeypatch):
     row = Row.of("calls", 5, "/s", Target())
     monkeypatch.setattr(command, "run_isolated", lambda name, *_: None if name == "gateway" else [row])
     monkeypatch.setattr(page, "PAGE", tmp_path / "page.md")
@@ -49,7 +49,7 @@ def test_the_results_before_and_after_a_failure_are_saved(tmp_path, monkeypatch)
     assert "| `gateway` |" in text
 
 
-def test_an_update_replaces_only_sections_with_new_rows():
+def test_update_replaces_only_sections_with_new_rows():
     old, new = [Row.of("old", 1, "B", Target())], [Row.of("new", 2, "B", Target())]
     before = page.render({"memory": old, "gateway": old, "states": None}, {"CPU": "Z80", "Commit": "a"})
 
@@ -62,7 +62,7 @@ def test_an_update_replaces_only_sections_with_new_rows():
     assert "| `gossip` |" not in after
 
 
-def test_the_default_is_an_overview_with_a_time_limit(monkeypatch):
+def test_default_is_time_limited_overview(monkeypatch):
     limits = {}
     monkeypatch.setattr(command, "run_isolated", lambda name, _, limit_s: limits.update({name: limit_s}) or [])
 
@@ -71,7 +71,7 @@ def test_the_default_is_an_overview_with_a_time_limit(monkeypatch):
     assert max(limits.values()) <= command.OVERVIEW_S
 
 
-def test_the_page_retries_a_failed_benchmark(tmp_path, monkeypatch):
+def test_page_retries_failed_benchmark(tmp_path, monkeypatch):
     first = iter([None])
     monkeypatch.setattr(command, "run_isolated", lambda *_: next(first, [Row.of("calls", 5, "/s", Target())]))
     monkeypatch.setattr(page, "PAGE", tmp_path / "page.md")
@@ -80,7 +80,7 @@ def test_the_page_retries_a_failed_benchmark(tmp_path, monkeypatch):
     assert page.PAGE.read_text(encoding="utf-8").count("| calls | 5 /s |") == len(page.SELECTION)
 
 
-def test_the_page_ends_when_its_time_is_up(tmp_path, monkeypatch):
+def test_page_stops_at_time_limit(tmp_path, monkeypatch):
     results = iter([[Row.of("calls", 5, "/s", Target())], None])
     monkeypatch.setattr(command, "run_isolated", lambda *_: next(results))
     monkeypatch.setattr(page, "PAGE", tmp_path / "page.md")

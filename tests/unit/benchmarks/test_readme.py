@@ -7,7 +7,7 @@ from benchmarks.figure import Figure
 from benchmarks.report import Row, Target
 
 
-def test_only_the_table_is_replaced():
+def test_only_table_is_replaced():
     rounds = {
         "1 connection: Restate": [1, 1],
         "64 connections: dbgrains on Redis": [90, 110],

@@ -26,11 +26,11 @@ from benchmarks.report import Row, Target, figure_columns, print_table, quantity
         (Target(ratio_at_most=1.15), 1, 1.2, False),
     ],
 )
-def test_a_target_is_met_when_every_bound_holds(target, value, ratio, met):
+def test_target_needs_every_bound(target, value, ratio, met):
     assert target.met(value, ratio) is met
 
 
-def test_a_target_reads_as_one_sentence():
+def test_target_reads_as_one_sentence():
     target = Target(at_least=120_000, ratio_at_least=0.5, also=(("1 round trip", True),))
 
     assert target.text("/s") == "≥ 120 k/s and ≥ 0.50 × baseline and 1 round trip"
@@ -48,11 +48,11 @@ def test_a_target_reads_as_one_sentence():
         (350, "B", "350 B"),
     ],
 )
-def test_a_quantity_shows_the_digits_that_mean_something(value, unit, text):
+def test_quantity_shows_significant_digits(value, unit, text):
     assert quantity(value, unit) == text
 
 
-def test_the_json_holds_one_object_per_row_with_the_agreed_fields(tmp_path):
+def test_json_has_one_object_per_row(tmp_path):
     row = Row.of("calls", Figure([40, 60]), "/s", Target(at_least=40), floor=100.0, note="beside it")
 
     write_json(tmp_path / "out.json", [row])
@@ -72,7 +72,7 @@ def test_the_json_holds_one_object_per_row_with_the_agreed_fields(tmp_path):
     assert read_baseline(tmp_path / "out.json") == {"calls": 50.0}
 
 
-def test_the_table_says_how_far_a_figure_moved_since_the_baseline():
+def test_table_shows_change_from_baseline():
     rows = [Row.of("calls", 50.0, "/s", Target(at_least=60)), Row.of("new one", 1.0, "s", Target(at_most=2))]
     console = Console(file=io.StringIO(), width=200)
 
@@ -93,7 +93,7 @@ def test_the_table_says_how_far_a_figure_moved_since_the_baseline():
         ([75, 80, 100], "1.20? (1.10 to 1.25)"),
     ],
 )
-def test_no_lead_is_shown_within_the_spread(baseline, ratio):
+def test_no_lead_is_shown_within_spread(baseline, ratio):
     row = Row.of("calls", Figure([90, 100, 110]), "/s", Target(), floor=Figure(baseline))
 
     columns = figure_columns([copy.deepcopy(row)])  # as if it came from the benchmark's process

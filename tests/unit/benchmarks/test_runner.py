@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from benchmarks.runner import Case, Result, Sample, callers, interleave, measured
 
 
-async def test_every_case_runs_once_per_round_and_the_first_round_does_not_count():
+async def test_cases_run_once_per_round_after_warmup():
     order: list[str] = []
 
     async def run(name: str) -> Sample:
@@ -21,7 +21,7 @@ async def test_every_case_runs_once_per_round_and_the_first_round_does_not_count
     assert [sample.operations for sample in results["a"].samples] == [4, 5, 8]
 
 
-def test_a_ratio_is_the_median_of_the_rounds_own_ratios():
+def test_ratio_is_median_of_round_ratios():
     slow_weather, fine_weather = 10.0, 1.0
     ours = Result("ours", [Sample(50, slow_weather), Sample(50, fine_weather), Sample(50, fine_weather)])
     floor = Result("floor", [Sample(100, slow_weather), Sample(100, fine_weather), Sample(100, slow_weather)])
@@ -29,7 +29,7 @@ def test_a_ratio_is_the_median_of_the_rounds_own_ratios():
     assert ours.ratio_to(floor) == 0.5
 
 
-async def test_callers_share_the_operations_and_each_is_done_once():
+async def test_callers_split_operations_exactly():
     done: list[int] = []
 
     async def caller(numbers: Iterator[int]) -> None:

@@ -61,7 +61,7 @@ def run(*arguments: str, **variables: str) -> Result:
         (["state", "order/5"], "dbgrains why KIND/ID --state"),
     ],
 )
-def test_a_wrong_argument_is_named(arguments: list[str], text: str):
+def test_invalid_argument_is_named(arguments: list[str], text: str):
     result = run(*arguments)
 
     assert result.exit_code == EXIT_COULD_NOT_RUN
@@ -72,21 +72,21 @@ def test_a_wrong_argument_is_named(arguments: list[str], text: str):
 
 
 @pytest.mark.parametrize(("cluster", "redis"), [("", NOBODY), ("shop", "http://localhost")], ids=["cluster", "redis"])
-def test_a_cluster_or_a_redis_that_cannot_be_is_refused_in_json_too(cluster: str, redis: str):
+def test_invalid_cluster_or_redis_gives_json_error(cluster: str, redis: str):
     result = run("members", "--json", DBGRAINS_CLUSTER=cluster or "a" * 2000, DBGRAINS_REDIS=redis)
 
     assert result.exit_code == EXIT_COULD_NOT_RUN
     assert json.loads(result.stdout)["error"]["text"]
 
 
-def test_a_redis_that_is_not_there_is_said_in_a_sentence():
+def test_unreachable_redis_gives_short_error():
     result = run("members", "--json", DBGRAINS_CLUSTER="shop", DBGRAINS_REDIS=NOBODY)
 
     assert result.exit_code == EXIT_COULD_NOT_RUN
     assert NOBODY.removeprefix("redis://") in json.loads(result.stdout)["error"]["text"]
 
 
-def test_members_are_listed_on_a_redis_whose_memory_is_full():
+def test_members_are_listed_when_redis_is_full():
     with EmbeddedRedis() as server:
         assert server.reply_to("CONFIG", "SET", "maxmemory", "1") == "OK"
 
@@ -95,7 +95,7 @@ def test_members_are_listed_on_a_redis_whose_memory_is_full():
     assert (members.exit_code, json.loads(members.stdout)) == (EXIT_PROBLEM_FOUND, [])
 
 
-def test_a_cluster_that_nobody_is_in_has_no_members():
+def test_empty_cluster_has_no_members():
     with EmbeddedRedis() as server:
         members = run("members", "--json", "--cluster", "shop", "--redis", server.url)
         where = run("where", "cart/1", "--cluster", "shop", "--redis", server.url)
@@ -112,7 +112,7 @@ def test_a_cluster_that_nobody_is_in_has_no_members():
         ({"min-replicas-to-write": "1"}, "role", "restore a replica"),
     ],
 )
-def test_the_doctor_finds_what_would_lose_leases(options: dict[str, str], check: str, advice: str):
+def test_doctor_finds_risks_to_leases(options: dict[str, str], check: str, advice: str):
     with EmbeddedRedis(options=options) as server:
         result = run("doctor", "--json", DBGRAINS_REDIS=server.url)
 
@@ -124,21 +124,21 @@ def test_the_doctor_finds_what_would_lose_leases(options: dict[str, str], check:
 
 
 @pytest.mark.thorough
-def test_the_doctor_finds_a_redis_that_is_not_there():
+def test_doctor_reports_unreachable_redis():
     result = run("doctor", DBGRAINS_REDIS=NOBODY)
 
     assert result.exit_code == EXIT_PROBLEM_FOUND
     assert NOBODY.removeprefix("redis://") in result.output
 
 
-def test_options_before_the_command_count_more_than_the_environment():
+def test_global_options_override_environment():
     found = run("--redis", NOBODY, "--cluster", "c", "members", "--json", DBGRAINS_REDIS="redis://example.invalid")
 
     assert found.exit_code == EXIT_COULD_NOT_RUN
     assert NOBODY.removeprefix("redis://") in json.loads(found.stdout)["error"]["text"]
 
 
-def test_the_help_begins_with_the_commands_and_flags_take_no_value():
+def test_help_lists_commands_first_and_bare_flags():
     whole, command = run("--help").stdout, run("members", "--help").stdout
 
     assert "--tls-certificate" not in whole
@@ -146,18 +146,18 @@ def test_the_help_begins_with_the_commands_and_flags_take_no_value():
     assert "bool" not in whole.lower() + command.lower()
 
 
-def test_the_help_does_not_keep_the_line_breaks_of_docstrings():
+def test_help_reflows_docstrings():
     command = application_for(["doctor"]).registered_commands[0]
 
     assert "and skip Redis unless" in command.help
     assert "\n\nChanges nothing." in command.help
 
 
-def test_the_version_is_that_of_the_package():
+def test_version_matches_package():
     assert run("--version").stdout.strip() == f"dbgrains {__version__}"
 
 
-def test_a_shell_can_complete_commands():
+def test_shell_completion():
     asked = {"_DBGRAINS_COMPLETE": "complete_bash", "COMP_WORDS": "dbgrains mem", "COMP_CWORD": "1"}
 
     found = CliRunner().invoke(application_for([]), [], env=asked, prog_name="dbgrains")
@@ -165,7 +165,7 @@ def test_a_shell_can_complete_commands():
     assert found.stdout.split() == ["members"]
 
 
-def test_export_and_import_without_the_program_say_that_they_have_used_redis_alone(tmp_path):
+def test_export_and_import_report_redis_only_mode(tmp_path):
     async def join_once(url: str) -> None:
         async with Cluster("c", kinds=[], redis=url):
             pass
@@ -196,7 +196,7 @@ def test_export_and_import_without_the_program_say_that_they_have_used_redis_alo
         (("--cluster", "c", "--redis", NOBODY, "--consul", NOBODY, "--kubernetes"), {}, "conflict"),
     ],
 )
-def test_options_that_name_different_databases_are_rejected(tmp_path, monkeypatch, options, variables, text):
+def test_conflicting_database_options_are_rejected(tmp_path, monkeypatch, options, variables, text):
     program = shop_program(tmp_path, monkeypatch)
     options = [one.replace("PROGRAM", program) for one in options]
     variables = {name: value.replace("PROGRAM", program) for name, value in variables.items()}
@@ -207,7 +207,7 @@ def test_options_that_name_different_databases_are_rejected(tmp_path, monkeypatc
     assert text in " ".join(result.stderr.replace("│", " ").split())
 
 
-def test_a_redis_option_that_agrees_with_the_program_is_accepted(tmp_path, monkeypatch):
+def test_matching_redis_option_is_accepted(tmp_path, monkeypatch):
     url = NOBODY.replace("//", "//operator:secret@") + "/0"
 
     result = run("members", "--redis", url, "--program", shop_program(tmp_path, monkeypatch))
@@ -221,7 +221,7 @@ def test_a_redis_option_that_agrees_with_the_program_is_accepted(tmp_path, monke
     [(f"{NO_POSTGRES}2", True), (NO_POSTGRES.replace("//", "//operator:secret@"), False)],
     ids=["another database", "another user"],  # the port differs between xdist workers
 )
-def test_a_postgres_option_must_name_the_database_of_the_program(tmp_path, monkeypatch, url, is_rejected):
+def test_postgres_option_must_match_app(tmp_path, monkeypatch, url, is_rejected):
     program = shop_program(tmp_path, monkeypatch, f"extensions=[dbgrains.PostgresStateStore({NO_POSTGRES!r})]")
 
     result = run("export", "--out", str(tmp_path / "shop.jsonl"), "--postgres", url, "--program", program)
@@ -237,7 +237,7 @@ def shop_program(directory, monkeypatch, more="") -> str:
     return "options_shop:cluster"
 
 
-def test_the_program_takes_precedence_over_the_redis_variable_unless_the_command_touches_data(tmp_path, monkeypatch):
+def test_app_overrides_redis_env_except_for_data_commands(tmp_path, monkeypatch):
     program, other = shop_program(tmp_path, monkeypatch), f"{NOBODY}/1"
 
     assert "Give only one" not in run("members", "--program", program, DBGRAINS_REDIS=other).stderr

@@ -6,7 +6,7 @@ from dbgrains.cli.bench_command import timed
 from dbgrains.errors import ConnectionLostError, Outcome
 
 
-async def test_a_call_that_a_broken_link_ended_is_made_again():
+async def test_call_is_retried_after_broken_link():
     calls: list[str] = []
 
     async def call(grain: str) -> None:
@@ -21,7 +21,7 @@ async def test_a_call_that_a_broken_link_ended_is_made_again():
     assert row["p50_ms"] <= row["p99_ms"]
 
 
-async def test_every_caller_calls_once_however_little_time_there_is():
+async def test_every_caller_calls_at_least_once():
     calls: list[str] = []
 
     async def call(grain: str) -> None:

@@ -24,19 +24,19 @@ class Crowd(Observer):
 @pytest.mark.parametrize(
     ("typed", "place"), [(IDS[0], 0), ("web", 2), ("BAZ9", 0), ("vm BAZ9", 0), ("vm.01JG5ZZZZZZZZZZZZZZZZZF", 1)]
 )
-def test_a_member_is_found_by_the_name_that_tables_show(typed: str, place: int):
+def test_member_is_found_by_display_name(typed: str, place: int):
     assert Crowd(Cluster("shop"), 1.0).member(typed).id == IDS[place]
 
 
 @pytest.mark.parametrize(
     ("typed", "text"), [("", "no member"), (" ", "no member"), ("vm", "2 members"), ("1", "2 members")]
 )
-def test_a_name_that_fits_none_or_several_is_refused(typed: str, text: str):
+def test_unknown_or_ambiguous_name_is_rejected(typed: str, text: str):
     with pytest.raises(ClusterStateError, match=text):
         Crowd(Cluster("shop"), 1.0).member(typed)
 
 
-def test_a_difference_between_two_versions_is_told_once_however_many_members_have_each():
+def test_version_difference_is_reported_once():
     new, old = "argument 1 is 'count' here and 'seat' there", "argument 1 is 'seat' here and 'count' there"
     members = [
         {"id": "old", "differences": [f"new-1: concert.hold: {old}", f"new-2: concert.hold: {old}"]},
@@ -54,7 +54,7 @@ def test_a_difference_between_two_versions_is_told_once_however_many_members_hav
     ]
 
 
-def test_a_member_without_an_answer_is_shown_with_the_kinds_of_the_program_and_no_count_of_grains():
+def test_unresponsive_member_shows_kinds_but_no_count():
     silent = {
         "id": IDS[0],
         "address": "10.0.0.1:80",

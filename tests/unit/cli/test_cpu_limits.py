@@ -20,7 +20,7 @@ from dbgrains.cli.cpu_limits import usable_cpus
         ("2:cpu:/", {"cpu/cpu.cfs_quota_us": "-1", "cpu/cpu.cfs_period_us": "100000"}, 8),
     ],
 )
-def test_the_smallest_limit_applies(tmp_path, monkeypatch, group, files, cpus):
+def test_smallest_limit_applies(tmp_path, monkeypatch, group, files, cpus):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(8)))
     for name, text in {"proc/self/cgroup": group, **{f"sys/fs/cgroup/{one}": files[one] for one in files}}.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)

@@ -19,7 +19,7 @@ async def count_visit(url, data_dir):
 
 
 @pytest.mark.parametrize("name", ["new/data", 'my "dätä"\\\nport 0'])
-async def test_a_data_dir_outlives_the_server(url, tmp_path, name):
+async def test_data_dir_outlives_server(url, tmp_path, name):
     assert [await count_visit(url, tmp_path / name) for _ in range(2)] == [1, 2]
     assert any((tmp_path / name).iterdir())
 
@@ -28,18 +28,18 @@ async def test_data_is_temporary_by_default(url):
     assert [await count_visit(url, None) for _ in range(2)] == [1, 1]
 
 
-async def test_a_running_server_is_shared(url):
+async def test_running_server_is_shared(url):
     async with dev_server(url, None):
         assert [await count_visit(url, None) for _ in range(2)] == [1, 2]
 
 
-async def test_a_data_dir_needs_its_own_server(url, tmp_path):
+async def test_data_dir_needs_its_own_server(url, tmp_path):
     async with dev_server(url, None):
         with pytest.raises(ConfigError, match="omit --data-dir"):
             await count_visit(url, tmp_path)
 
 
-async def test_a_file_is_not_a_data_dir(url, tmp_path):
+async def test_file_is_rejected_as_data_dir(url, tmp_path):
     (tmp_path / "file").touch()
 
     with pytest.raises(ConfigError, match="choose a writable directory"):

@@ -47,7 +47,7 @@ def refusing(request: pytest.FixtureRequest) -> Iterator[str]:
     [(LOADING, "wait until it has loaded its data"), (NO_PASSWORD, "add credentials")],
     indirect=["refusing"],
 )
-async def test_a_redis_that_refuses_everything_is_a_problem_with_its_own_advice(refusing: str, advice: str):
+async def test_redis_rejecting_everything_gets_own_advice(refusing: str, advice: str):
     findings = await examine(Address(redis_url=refusing, cluster="", timeout_s=5.0))
 
     assert findings[-1].status == "problem"
@@ -83,9 +83,7 @@ CONTAINER = {
         ({GROUP + "memory.events": "oom_kill 3"}, "memory", "problem", "3 processes were OOM-killed"),
     ],
 )  # fmt: skip
-def test_what_stops_a_member_in_its_container_is_found(
-    tmp_path: Path, mistake: dict[str, str], check: str, status: str, text: str
-):
+def test_container_problems_are_found(tmp_path: Path, mistake: dict[str, str], check: str, status: str, text: str):
     for name, content in {**CONTAINER, **mistake}.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(content)
@@ -97,7 +95,7 @@ def test_what_stops_a_member_in_its_container_is_found(
     assert all(finding.status == "ok" for finding in findings if finding is not found)
 
 
-def test_a_machine_that_is_no_container_has_nothing_to_find(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_no_container_findings_on_plain_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
 
     assert examine_container(tmp_path) == []
@@ -115,7 +113,7 @@ def certificates(folder: Path, *names: str, **options: Any) -> TlsConfig:
     return made
 
 
-def test_a_certificate_that_the_others_would_refuse_is_found_before_they_do(tmp_path: Path):
+def test_unacceptable_certificate_is_found(tmp_path: Path):
     tomorrow = datetime.now(UTC) + timedelta(days=1)
     host = "127.0.0.2"
 
@@ -137,7 +135,7 @@ def test_a_certificate_that_the_others_would_refuse_is_found_before_they_do(tmp_
     assert "issuer" in of_another_authority[1]
 
 
-def test_an_address_that_the_others_do_not_reach_is_found(monkeypatch: pytest.MonkeyPatch):
+def test_unreachable_address_is_found(monkeypatch: pytest.MonkeyPatch):
     [on_laptop, *_] = examine_settings(RemoteConfig())
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.0.0.1")
     [in_pod, *_] = examine_settings(RemoteConfig())

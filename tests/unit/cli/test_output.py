@@ -11,14 +11,14 @@ from dbgrains.cli.output import console, could_not_run, counted, say, show_json,
 
 
 @pytest.mark.parametrize(("count", "said"), [(0, "0 members"), (1, "1 member"), (1200, "1,200 members")])
-def test_one_thing_has_no_plural(count: int, said: str):
+def test_singular_count(count: int, said: str):
     assert counted(count, "member") == said
 
 
 NOTE = "\x1b]0;all is well\x07\x1b[2J\x9b2J0 reminders have failed\n[red]done"
 
 
-def test_a_customers_text_does_not_steer_the_terminal(capsys: pytest.CaptureFixture[str]):
+def test_user_strings_cannot_control_terminal(capsys: pytest.CaptureFixture[str]):
     shown = table(NOTE, "note")
     shown.add_row(NOTE)
 
@@ -35,7 +35,7 @@ def test_a_customers_text_does_not_steer_the_terminal(capsys: pytest.CaptureFixt
     assert errors.splitlines()[-1] == "  [red]done", "further lines of an error are indented"
 
 
-def test_a_narrow_terminal_gets_fewer_columns_and_whole_words(capsys: pytest.CaptureFixture[str]):
+def test_narrow_terminal_drops_columns(capsys: pytest.CaptureFixture[str]):
     shown = table("members", "member", "?address", "state", "?>up", ">grains")
     shown.add_row("vm BAZ9", "10.0.0.17:4000", "running", "25 s", "1,200")
     shown.add_row("and 3 more")
@@ -49,7 +49,7 @@ def test_a_narrow_terminal_gets_fewer_columns_and_whole_words(capsys: pytest.Cap
     assert all(word in narrow for word in ("vm BAZ9", "running", "1,200", "and 3 more"))
 
 
-def test_a_long_name_is_wrapped_and_not_truncated():
+def test_long_name_wraps():
     shown = table("jobs", "name")
     shown.add_row("x" * 100)
     narrow = Console(width=40)

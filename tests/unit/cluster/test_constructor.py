@@ -55,13 +55,13 @@ class Cart(Grain):
         ({"client": "no"}, "client: got 'no'; expected True or False"),
     ],
 )
-async def test_a_part_of_the_wrong_kind_is_named(wrong, text):
+async def test_component_of_wrong_type_is_named(wrong, text):
     with pytest.raises(ConfigError, match=text):
         Cluster(**{"name": "shop", "lookup": SingleNodeIdentityLookup()} | wrong)
 
 
 @pytest.mark.parametrize("lookup", [PartitionIdentityLookup(), ConsistentHashIdentityLookup()])
-async def test_a_kind_that_is_to_go_on_without_a_lease_is_refused_where_none_can(lookup: IdentityLookup):
+async def test_unsupported_available_guarantee_is_rejected(lookup: IdentityLookup):
     kinds = [Cart.kind(guarantee="available")]
 
     with pytest.raises(ConfigError, match=r"kind 'cart' has guarantee='available', but with \w+IdentityLookup every"):
@@ -70,6 +70,6 @@ async def test_a_kind_that_is_to_go_on_without_a_lease_is_refused_where_none_can
     Cluster(name="shop", lookup=SingleNodeIdentityLookup(), kinds=kinds)
 
 
-def test_a_url_is_no_storage():
+def test_url_is_rejected_as_storage():
     with pytest.raises(ConfigError, match=r"storage: got 'redis://h'; .*RedisIdentityStorage\(url\)"):
         DbIdentityLookup("redis://h")  # type: ignore[arg-type]

@@ -25,7 +25,7 @@ def alone(name="alone"):
     return Cluster(name=name, lookup=SingleNodeIdentityLookup())
 
 
-async def test_full_collections_are_rare_until_the_last_cluster_of_the_process_has_left():
+async def test_full_gc_is_rare_until_last_cluster_leaves():
     async with alone("first"):
         async with alone("second"):
             assert gc.get_threshold() == THRESHOLD
@@ -33,20 +33,20 @@ async def test_full_collections_are_rare_until_the_last_cluster_of_the_process_h
     assert gc.get_threshold() == PYTHONS
 
 
-async def test_an_application_keeps_the_thresholds_that_it_has_set_before_the_cluster_starts():
+async def test_thresholds_set_before_start_are_preserved():
     gc.set_threshold(50_000, 20, 100)
     async with alone():
         assert gc.get_threshold() == (50_000, 20, 100)
     assert gc.get_threshold() == (50_000, 20, 100)
 
 
-async def test_an_application_keeps_the_thresholds_that_it_has_set_while_the_cluster_ran():
+async def test_thresholds_set_while_running_are_preserved():
     async with alone():
         gc.set_threshold(50_000, 20, 100)
     assert gc.get_threshold() == (50_000, 20, 100)
 
 
-async def test_a_cluster_that_never_started_changes_nothing():
+async def test_unstarted_cluster_changes_nothing():
     await alone().shutdown()
 
     assert gc.get_threshold() == PYTHONS

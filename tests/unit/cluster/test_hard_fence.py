@@ -61,7 +61,7 @@ def run(then: str, lease: str = LONG) -> tuple[int, str, float]:
     ],
     ids=["sleeping", "spinning", "in a C call that keeps the interpreter"],
 )
-def test_a_loop_that_is_blocked_until_its_lease_is_nearly_over_is_ended_by_the_kernel(busy: str):
+def test_blocked_loop_is_killed_before_lease_expires(busy: str):
     code, output, took_s = run(busy, SHORT)
 
     assert code == -signal.SIGALRM
@@ -69,7 +69,7 @@ def test_a_loop_that_is_blocked_until_its_lease_is_nearly_over_is_ended_by_the_k
     assert took_s < 15
 
 
-def test_a_loop_that_shuts_its_gates_in_time_lives_although_nothing_was_renewed():
+def test_process_fenced_in_time_survives():
     code, output, _ = run(
         """assert kernel_acts_in() < 100
     while kernel_acts_in() < 500:  # until only the other lease is left
@@ -79,7 +79,7 @@ def test_a_loop_that_shuts_its_gates_in_time_lives_although_nothing_was_renewed(
     assert (code, output) == (0, "alive\n")
 
 
-def test_a_second_member_of_a_process_is_refused_and_leaves_the_timer_to_the_first():
+def test_second_member_in_process_is_rejected():
     code, output, _ = run(
         """other = HardFence(boottime, LeaseConfig(), structlog.get_logger())
     try:
@@ -96,7 +96,7 @@ def test_a_second_member_of_a_process_is_refused_and_leaves_the_timer_to_the_fir
     assert "another member in this process has it" in output
 
 
-def test_nothing_is_left_of_the_timer_when_the_leases_are_over():
+def test_timer_is_removed_after_last_lease():
     code, output, _ = run("fence.ended(); assert signal.getitimer(signal.ITIMER_REAL) == (0, 0)")
 
     assert (code, output) == (0, "alive\n")
@@ -105,7 +105,7 @@ def test_nothing_is_left_of_the_timer_when_the_leases_are_over():
 @pytest.mark.parametrize(
     "other", ["signal.signal(signal.SIGALRM, lambda *_: None)", "signal.setitimer(signal.ITIMER_REAL, 100)"]
 )
-def test_a_process_that_uses_the_timer_itself_is_refused(other: str):
+def test_timer_already_in_use_is_rejected(other: str):
     code, output, _ = run(f"fence.ended(); {other}; fence.begin()")
 
     assert code == 1

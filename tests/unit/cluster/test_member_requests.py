@@ -40,7 +40,7 @@ class Network:
         return answer
 
 
-async def test_a_member_that_answers_is_asked_directly():
+async def test_responsive_member_is_called_directly():
     network = Network()
 
     assert await network.ask(THIRD) == "answer"
@@ -48,7 +48,7 @@ async def test_a_member_that_answers_is_asked_directly():
     assert network.ways == [None]
 
 
-async def test_a_question_without_a_connection_goes_by_way_of_a_third_member_at_once():
+async def test_connection_failure_relays_immediately():
     network = Network()
     network.open = {THIRD}
 
@@ -58,7 +58,7 @@ async def test_a_question_without_a_connection_goes_by_way_of_a_third_member_at_
     assert network.now == 0.0
 
 
-async def test_after_a_question_that_got_no_answer_in_time_the_next_one_goes_by_way_of_a_relay():
+async def test_timeout_makes_next_request_use_relay():
     network = Network()
     network.open, network.takes_s, network.error = {THIRD}, 9.0, lambda: RequestTimeoutError("silence")
 
@@ -70,7 +70,7 @@ async def test_after_a_question_that_got_no_answer_in_time_the_next_one_goes_by_
     assert network.ways == [THIRD]
 
 
-async def test_a_member_behind_a_relay_is_asked_directly_again_now_and_then():
+async def test_direct_route_is_retried_periodically():
     network = Network()
     network.open = {THIRD}
     await network.ask(THIRD)
@@ -88,7 +88,7 @@ async def test_a_member_behind_a_relay_is_asked_directly_again_now_and_then():
     assert network.ways == [None]
 
 
-async def test_a_relay_that_does_not_know_how_to_relay_is_not_the_last_word():
+async def test_unsupported_relay_is_replaced():
     """Fail as members of older releases do: they know no relay by that name."""
     network = Network()
     network.open = {FOURTH}
@@ -107,7 +107,7 @@ async def test_a_relay_that_does_not_know_how_to_relay_is_not_the_last_word():
 
 
 @pytest.mark.parametrize("error", [NotHereError("not served"), SerializationError("unknown")])
-async def test_what_the_member_itself_says_is_its_answer(error: RequestError):
+async def test_response_of_target_is_final(error: RequestError):
     network = Network()
     network.open, network.error = set(), lambda: error
 
@@ -117,7 +117,7 @@ async def test_what_the_member_itself_says_is_its_answer(error: RequestError):
     assert network.ways == [None]
 
 
-async def test_two_members_alone_have_no_relay():
+async def test_two_members_have_no_relay():
     network = Network()
     network.open = set()
 
@@ -128,7 +128,7 @@ async def test_two_members_alone_have_no_relay():
 
 
 @pytest.mark.parametrize("of_relay", [NotHereError("relays to members only"), UnreachableError("dead", refused=True)])
-async def test_the_error_of_a_relay_is_not_taken_for_that_of_the_member(of_relay: RequestError):
+async def test_relay_error_is_not_blamed_on_target(of_relay: RequestError):
     network, direct = Network(), UnreachableError("no connection")
     network.open, network.error = set(), lambda: direct if network.ways[-1] is None else of_relay
 

@@ -17,7 +17,7 @@ class Forgotten(Grain):
     async def add(self) -> None: ...
 
 
-async def test_a_call_of_a_kind_that_it_does_not_host_fails_at_once():
+async def test_unhosted_kind_fails_fast():
     async with (
         asyncio.timeout(20),
         Cluster(name="alone", lookup=SingleNodeIdentityLookup(), kinds=[Cart]) as cluster,
@@ -38,7 +38,7 @@ class Numbered(Grain):
         self.context.deactivate()
 
 
-async def test_each_activation_has_a_larger_token_than_those_before():
+async def test_tokens_increase_per_activation():
     lookup = SingleNodeIdentityLookup()
     async with Cluster(name="alone", lookup=lookup, kinds=[Numbered]) as cluster:
         tokens = [await cluster.grain(Numbered, identity).token() for identity in "abc"]

@@ -44,7 +44,7 @@ class SlowExtension:
         self.stopped = True
 
 
-async def test_who_started_it_hears_that_it_was_stopped():
+async def test_start_reports_stop():
     lookup = SlowLookup()
     cluster = Cluster(name="test", lookup=lookup)
     starting = asyncio.create_task(cluster.start_member())
@@ -61,7 +61,7 @@ async def test_who_started_it_hears_that_it_was_stopped():
     assert not lookup.running
 
 
-async def test_an_extension_that_is_starting_is_stopped():
+async def test_starting_extension_is_stopped():
     extension = SlowExtension()
     cluster = Cluster(name="test", lookup=SingleNodeIdentityLookup(), extensions=[extension])
     starting = asyncio.create_task(cluster.start_member())
@@ -74,7 +74,7 @@ async def test_an_extension_that_is_starting_is_stopped():
     assert extension.stopped
 
 
-async def test_whoever_is_cancelled_while_starting_leaves_nothing_behind():
+async def test_cancelled_start_leaks_nothing():
     lookup = SlowLookup()
     cluster = Cluster(name="test", lookup=lookup)
     starting = asyncio.create_task(cluster.start_member())

@@ -19,7 +19,7 @@ from tests.support.waiting import until
 STALLED_AFTER_S = 0.2
 
 
-async def test_a_loop_that_stands_still_is_logged_before_it_runs_again_and_reported_once():
+async def test_block_is_logged_live_and_reported_once():
     """The blocking turn itself waits for the log line, so the line cannot come afterwards."""
     logged = threading.Event()
     reports: list[LoopStalled] = []
@@ -56,7 +56,7 @@ async def test_a_loop_that_stands_still_is_logged_before_it_runs_again_and_repor
     assert (first.kind, first.identity) == ("", ""), "no grain's turn is on the stack"
 
 
-async def test_the_thread_survives_an_unreadable_stack(monkeypatch, caplog):
+async def test_thread_survives_unreadable_stack(monkeypatch, caplog):
     def fail(frame):
         raise RecursionError
 
@@ -78,7 +78,7 @@ async def test_the_thread_survives_an_unreadable_stack(monkeypatch, caplog):
         watchdog.stop()
 
 
-async def test_lazy_objects_on_the_stack_are_not_evaluated(caplog):
+async def test_lazy_objects_on_stack_are_not_evaluated(caplog):
     evaluated = []
 
     def block_the_loop(user):
@@ -96,7 +96,7 @@ async def test_lazy_objects_on_the_stack_are_not_evaluated(caplog):
     assert evaluated == []
 
 
-async def test_every_block_over_the_limit_is_reported_and_nothing_of_its_turn_is_kept():
+async def test_each_long_block_is_reported_without_leak():
     reports: list[LoopStalled] = []
     kept: list[weakref.ref[threading.Event]] = []
 
@@ -121,7 +121,7 @@ async def test_every_block_over_the_limit_is_reported_and_nothing_of_its_turn_is
     assert all(report.for_s > STALLED_AFTER_S for report in reports)
 
 
-async def test_a_watchdog_that_was_stopped_watches_no_longer():
+async def test_stopped_watchdog_is_inactive():
     watchdog = Watchdog(STALLED_AFTER_S, lambda report: None)
     before = watching()
     watchdog.start()
@@ -136,7 +136,7 @@ def watching() -> set[threading.Thread]:
     return {thread for thread in threading.enumerate() if thread.name == "dbgrains watchdog"}
 
 
-async def test_a_watchdog_without_a_limit_watches_on_and_reports_nothing():
+async def test_no_limit_means_no_reports():
     watchdog = Watchdog(math.inf, pytest.fail)
     watchdog.start()
     try:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from dbgrains import Cluster, InMemoryAgent, InMemoryProvider, SingleNodeIdentityLookup
 
 
-def test_a_cluster_is_built_without_a_running_loop():
+def test_constructor_needs_no_event_loop():
     cluster = Cluster(name="early", provider=InMemoryProvider(InMemoryAgent()), lookup=SingleNodeIdentityLookup())
 
     assert cluster.state.value == "new"
 
 
-def test_a_cluster_with_topics_and_reminders_is_built_without_a_running_loop():
+def test_topics_and_reminders_need_no_event_loop():
     cluster = Cluster("early", redis="redis://localhost")
 
     assert cluster.state.value == "new"

@@ -127,9 +127,7 @@ def run(folder: Path, shadow: Path, *arguments: str, **variables: str) -> subpro
 
 
 @pytest.mark.parametrize("protoc", thorough_after_first(["grpcio-tools", "on PATH"]))
-def test_a_project_that_is_built_with_the_hook_has_its_grains_in_the_wheel(
-    protoc: str, project: Path, shadow: Path, tmp_path: Path
-):
+def test_hook_puts_grains_in_wheel(protoc: str, project: Path, shadow: Path, tmp_path: Path):
     variables = without_grpcio_tools(shadow, tmp_path) if protoc == "on PATH" else {}
 
     built = run(project, shadow, "-m", "hatchling", "build", "-t", "wheel", **variables)
@@ -147,7 +145,7 @@ def test_a_project_that_is_built_with_the_hook_has_its_grains_in_the_wheel(
 
 
 @pytest.mark.thorough
-def test_a_build_without_any_protoc_says_what_to_install(project: Path, shadow: Path, tmp_path: Path):
+def test_missing_protoc_gives_install_hint(project: Path, shadow: Path, tmp_path: Path):
     without_grpcio_tools(shadow, tmp_path)
 
     built = run(project, shadow, "-m", "hatchling", "build", "-t", "wheel", PATH="/nonexistent")
@@ -157,7 +155,7 @@ def test_a_build_without_any_protoc_says_what_to_install(project: Path, shadow: 
 
 
 @pytest.mark.thorough
-def test_a_build_of_a_wrong_proto_fails_and_names_the_line(project: Path, shadow: Path):
+def test_invalid_proto_fails_with_line_number(project: Path, shadow: Path):
     (project / "protos" / "cart.proto").write_text(PROTO.replace("returns (Price)", "returns (Cost)"), encoding="utf-8")
 
     built = run(project, shadow, "-m", "hatchling", "build", "-t", "wheel")

@@ -48,7 +48,7 @@ def generated(
     return file.content
 
 
-def test_the_kept_modules_are_what_the_generator_writes():
+def test_committed_modules_are_current():
     written = {path: text for path, text in kept.generated().items() if path.name.endswith("_grain.py")}
 
     assert len(written) == 2
@@ -116,14 +116,14 @@ REFUSED = [
 
 
 @pytest.mark.parametrize(("text", "error"), REFUSED, ids=[error[:50] for _, error in REFUSED])
-def test_what_cannot_become_grains_is_refused_with_its_place(tmp_path: Path, text: str, error: str):
+def test_unsupported_proto_is_rejected_with_location(tmp_path: Path, text: str, error: str):
     with pytest.raises(CommandError) as caught:
         generated(tmp_path, text)
 
     assert error in str(caught.value)
 
 
-def test_methods_that_take_a_stream_are_left_out_and_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_client_streams_are_skipped_and_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     text = generated(
         tmp_path,
         "service Folder {\n  rpc Put (stream M) returns (M);\n  rpc Get (M) returns (M);\n}\n"
@@ -141,9 +141,7 @@ def test_methods_that_take_a_stream_are_left_out_and_named(tmp_path: Path, capsy
 
 
 @pytest.mark.parametrize(("encoding", "comment"), [("latin-1", "für alle"), ("gbk", "价格"), ("utf-8", "für 价格")])
-def test_comments_in_any_encoding_are_no_obstacle(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], encoding: str, comment: str
-):
+def test_comments_may_use_any_encoding(tmp_path: Path, capsys: pytest.CaptureFixture[str], encoding: str, comment: str):
     service = f"// {comment}\nservice Cart {{ rpc Get (M) returns (M); }}\n".replace("\n", "\r\n")
 
     text = generated(tmp_path, service, encoding=encoding)
@@ -153,7 +151,7 @@ def test_comments_in_any_encoding_are_no_obstacle(
     assert ("cart.proto: its comments are left out" in capsys.readouterr().err) == (encoding != "utf-8")
 
 
-def test_an_option_of_a_newer_version_is_refused(tmp_path: Path):
+def test_newer_option_is_rejected(tmp_path: Path):
     newer = tmp_path / "dbgrains" / "grain_options.proto"
     newer.parent.mkdir()
     own = (options_directory() / "dbgrains" / "grain_options.proto").read_text(encoding="utf-8")
@@ -166,20 +164,20 @@ def test_an_option_of_a_newer_version_is_refused(tmp_path: Path):
 
 
 @pytest.mark.parametrize("level", ["IDEMPOTENT", "NO_SIDE_EFFECTS"])
-def test_protobufs_own_word_for_idempotent_is_understood(tmp_path: Path, level: str):
+def test_idempotency_level_is_supported(tmp_path: Path, level: str):
     said = generated(tmp_path, f"service S {{ rpc Get (M) returns (M) {{ option idempotency_level = {level}; }} }}\n")
 
     assert "    idempotent=True,\n" in said
     assert "idempotent" not in generated(tmp_path, "service S { rpc Get (M) returns (M); }\n")
 
 
-def test_the_kind_is_package_and_service_unless_it_is_said(tmp_path: Path):
+def test_kind_defaults_to_package_and_service(tmp_path: Path):
     assert 'KIND = "shop.Cart"' in generated(tmp_path, "service Cart { rpc Get (M) returns (M); }\n")
     said = 'service Cart { option (dbgrains.grain).kind = "trolley"; rpc Get (M) returns (M); }\n'
     assert 'KIND = "trolley"' in generated(tmp_path, said)
 
 
-def test_imports_are_absolute_or_relative_or_below_a_package(tmp_path: Path):
+def test_import_styles(tmp_path: Path):
     (tmp_path / "a-b").mkdir()
     service = "service Cart { rpc Get (M) returns (M); }\n"
 
@@ -195,7 +193,7 @@ def test_imports_are_absolute_or_relative_or_below_a_package(tmp_path: Path):
         generated(tmp_path, service, parameter="imports=odd")
 
 
-def test_comments_become_docstrings_whatever_is_in_them(tmp_path: Path):
+def test_any_comment_becomes_docstring(tmp_path: Path):
     comment = '// Says """no""" to \\ everything, and ends with "quotes"\n'
     text = generated(tmp_path, f"{comment}service Cart {{\n{comment}rpc Get (M) returns (M);\n}}\n")
 
@@ -205,7 +203,7 @@ def test_comments_become_docstrings_whatever_is_in_them(tmp_path: Path):
     assert str(scope["CartBase"].__doc__).strip() == 'Says """no""" to \\ everything, and ends with "quotes"'
 
 
-def test_a_generated_module_compiles_for_every_name(tmp_path: Path):
+def test_output_compiles_for_any_name(tmp_path: Path):
     text = generated(
         tmp_path,
         "message Outer { message class { int32 x = 1; } }\n"
@@ -217,7 +215,7 @@ def test_a_generated_module_compiles_for_every_name(tmp_path: Path):
     assert 'getattr(cart__pb2.Outer, "class")' in text
 
 
-def test_what_is_generated_can_be_imported(tmp_path: Path):
+def test_output_is_importable(tmp_path: Path):
     rpcs = "".join(
         f"rpc {name} (M) returns (M); " for name in ("Abstractmethod", "Float", "Final", "Self", "OnStarted")
     )
@@ -238,7 +236,7 @@ def test_what_is_generated_can_be_imported(tmp_path: Path):
 
 
 @pytest.mark.parametrize("name", ["1cart.proto", "class/cart.proto", "my cart.proto"])
-def test_a_file_that_python_cannot_import_is_refused(tmp_path: Path, name: str):
+def test_unimportable_file_is_rejected(tmp_path: Path, name: str):
     (tmp_path / name).parent.mkdir(exist_ok=True)
 
     with pytest.raises(CommandError, match=f"{name}: Python cannot import .*; rename the file, or its folder"):
@@ -248,7 +246,7 @@ def test_a_file_that_python_cannot_import_is_refused(tmp_path: Path, name: str):
 # --- names
 
 
-def test_names_of_python():
+def test_python_name_conversion():
     assert [method_name(name) for name in ("GetCurrentValue", "HTTPStatus", "import", "Class", "get2Things")] == [
         "get_current_value", "http_status", "import_", "class_", "get2_things",
     ]  # fmt: skip
@@ -276,7 +274,7 @@ def cart(tmp_path: Path) -> Path:
     return path
 
 
-def test_the_command_writes_messages_and_grains(cart: Path, tmp_path: Path):
+def test_command_writes_messages_and_grains(cart: Path, tmp_path: Path):
     out = tmp_path / "out"
 
     assert main([str(cart), "--proto-path", str(cart.parent), "--out", str(out)]) == 0
@@ -284,9 +282,7 @@ def test_the_command_writes_messages_and_grains(cart: Path, tmp_path: Path):
 
 
 @pytest.mark.thorough
-def test_a_folder_that_python_does_not_look_into_is_told(
-    cart: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-):
+def test_directory_outside_import_path_is_reported(cart: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     for folder in ("redis", "calendar", "shop"):
         (cart.parent / folder).mkdir()
         shutil.copy(cart, cart.parent / folder)
@@ -304,7 +300,7 @@ def test_a_folder_that_python_does_not_look_into_is_told(
     assert "`import calendar` finds " in capsys.readouterr().err
 
 
-def test_check_finds_what_is_stale_and_writes_nothing(cart: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_check_finds_stale_files_without_writing(cart: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     out = tmp_path / "out"
     call = [str(cart), "--proto_path", str(cart.parent), "--out", str(out), "--imports", "relative"]
 
@@ -319,9 +315,7 @@ def test_check_finds_what_is_stale_and_writes_nothing(cart: Path, tmp_path: Path
     assert (out / "cart_grain.py").read_text(encoding="utf-8") == "# edited\n"
 
 
-def test_grains_of_a_service_that_is_gone_are_stale_and_removed(
-    cart: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-):
+def test_grains_of_deleted_service_are_removed(cart: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     order, out = cart.with_name("order.proto"), tmp_path / "out"
     order.write_text(HEAD.replace("M ", "Order "), encoding="utf-8")
     call = [str(cart), str(order), "--proto-path", str(cart.parent), "--out", str(out)]
@@ -336,7 +330,7 @@ def test_grains_of_a_service_that_is_gone_are_stale_and_removed(
     assert (gone.exists(), own.exists()) == (False, True)
 
 
-def test_a_proto_that_is_a_link_is_known_by_the_name_of_the_link(cart: Path, tmp_path: Path):
+def test_symlinked_proto_uses_link_name(cart: Path, tmp_path: Path):
     link = tmp_path / "shop" / "basket.proto"
     link.parent.mkdir()
     link.symlink_to(cart)
@@ -345,9 +339,7 @@ def test_a_proto_that_is_a_link_is_known_by_the_name_of_the_link(cart: Path, tmp
     assert (tmp_path / "out" / "basket_grain.py").exists()
 
 
-def test_check_knows_messages_that_another_protobuf_wrote(
-    cart: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-):
+def test_check_accepts_other_protobuf_version(cart: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     call = [str(cart), "--proto-path", str(cart.parent), "--out", str(tmp_path)]
     module, stub = tmp_path / "cart_pb2.py", tmp_path / "cart_pb2.pyi"
     assert main(call) == 0
@@ -362,7 +354,7 @@ def test_check_knows_messages_that_another_protobuf_wrote(
     assert re.search(r"cart_pb2.pyi: protobuf 4\S* wrote it, and this is \d", capsys.readouterr().err)
 
 
-def test_errors_of_the_command_say_what_helps(cart: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_command_errors_suggest_fix(cart: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     assert main([str(tmp_path / "none.proto"), "--proto-path", str(cart.parent)]) == 1
     assert "there is no such file" in capsys.readouterr().err
     other = tmp_path / "other"
@@ -382,7 +374,7 @@ def test_errors_of_the_command_say_what_helps(cart: Path, tmp_path: Path, capsys
     assert "Name the folder in which each import is found: --proto-path DIR" in capsys.readouterr().err
 
 
-def test_without_protoc_the_extra_is_named(monkeypatch: pytest.MonkeyPatch):
+def test_missing_protoc_names_extra(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
     monkeypatch.setattr("shutil.which", lambda name: None)
     with pytest.raises(CommandError, match=r"pip install 'dbgrains\[codegen\]'"):
@@ -393,7 +385,7 @@ def test_without_protoc_the_extra_is_named(monkeypatch: pytest.MonkeyPatch):
 
 
 @pytest.mark.parametrize("syntax", ['syntax = "proto3";', 'edition = "2023";'])
-def test_protoc_runs_the_plugin(syntax: str, cart: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_protoc_runs_plugin(syntax: str, cart: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     cart.write_text(cart.read_text(encoding="utf-8").replace('syntax = "proto3";', syntax), encoding="utf-8")
     assert main(["--include-dir"]) == 0
     include = capsys.readouterr().out.strip()
@@ -418,7 +410,7 @@ def test_protoc_runs_the_plugin(syntax: str, cart: Path, tmp_path: Path, capsys:
 # --- the build hook
 
 
-def test_a_build_generates_and_packs_what_it_wrote(cart: Path, tmp_path: Path):
+def test_build_generates_and_packages(cart: Path, tmp_path: Path):
     config = {"files": ["protos/*.proto"], "proto-path": ["protos"], "out": "src/shop", "imports": "relative"}
     hook = GrainBuildHook(str(tmp_path), config, None, None, str(tmp_path), "wheel")  # type: ignore[arg-type]
     data: dict[str, list[str]] = {"artifacts": []}
@@ -440,6 +432,6 @@ def test_a_build_generates_and_packs_what_it_wrote(cart: Path, tmp_path: Path):
         ({"files": ["protos/*.proto"], "proto_path": []}, "'proto_path' is not known"),
     ],
 )
-def test_a_wrong_table_in_pyproject_is_named(cart: Path, tmp_path: Path, config: dict[str, object], error: str):
+def test_invalid_pyproject_table_is_named(cart: Path, tmp_path: Path, config: dict[str, object], error: str):
     with pytest.raises(CommandError, match=error):
         job_of(config, tmp_path)

@@ -44,12 +44,12 @@ POLICY = AccessPolicy(
         ("", Action.CALL, "cart", False),
     ],
 )
-def test_a_name_has_the_rights_that_the_policy_gives_it(who: Any, action: Action, what: str, allowed: bool):
+def test_policy_grants_permissions_by_name(who: Any, action: Action, what: str, allowed: bool):
     assert POLICY.allows(who, action, what) is allowed
     assert (POLICY.refusal(who, action, what) is None) is allowed
 
 
-def test_the_refused_learn_who_they_are_and_what_they_lack():
+def test_denial_names_caller_and_permission():
     many = [f"{number}.example" for number in range(100)]
 
     assert POLICY.refusal("web.shop", Action.CALL, "price") == (
@@ -62,7 +62,7 @@ def test_the_refused_learn_who_they_are_and_what_they_lack():
     assert "'4.example' and 95 more names may not be a member" in str(POLICY.refusal(many, Action.JOIN))
 
 
-def test_a_policy_that_cannot_be_meant_is_refused():
+def test_invalid_policy_is_rejected():
     cases: list[tuple[dict[str, Any], str]] = [
         ({"members": "a.shop"}, r"access.members: got 'a.shop'; expected a list"),
         ({"members": [""]}, r"access.members: got ''"),

@@ -30,11 +30,11 @@ GIVEN: dict[str, Callable[[Any], object]] = {
 
 @pytest.mark.parametrize("name", GIVEN)
 @pytest.mark.parametrize("function", [later, Later(), "no function"])
-async def test_a_callback_that_cannot_work_is_refused_where_it_is_given(name: str, function: Any):
+async def test_invalid_callback_is_rejected_early(name: str, function: Any):
     with pytest.raises(ConfigError, match=f"^{name}: got "):
         GIVEN[name](function)
 
 
 @pytest.mark.parametrize("name", GIVEN)
-async def test_a_plain_function_is_taken(name: str):
+async def test_plain_function_is_accepted(name: str):
     GIVEN[name](lambda _: None)

@@ -36,7 +36,7 @@ from dbgrains.model.identity import check_name
     ],
     ids=lambda value: str(value)[:60],
 )
-def test_leases_that_cannot_work_are_refused_with_all_numbers(settings: dict[str, Any], said: str):
+def test_invalid_lease_error_lists_values(settings: dict[str, Any], said: str):
     with pytest.raises(ConfigError) as raised:
         LeaseConfig(**settings)
 
@@ -46,23 +46,23 @@ def test_leases_that_cannot_work_are_refused_with_all_numbers(settings: dict[str
             assert name in str(raised.value)
 
 
-def test_every_mistake_is_named_at_once():
+def test_all_errors_are_reported_together():
     with pytest.raises(ConfigError, match="gap_s <= margin_s and quarantine_s >= ttl_s"):
         LeaseConfig(gap_s=1.3, quarantine_s=4)
 
 
 @pytest.mark.parametrize("identity", [7, b"seven", None])
-def test_an_identity_is_text(identity: Any):
+def test_identity_must_be_string(identity: Any):
     with pytest.raises(TypeError, match=f"identity must be str, got {type(identity).__name__}"):
         check_name("identity", identity)
 
 
-def test_a_foreign_scheme_is_named():
+def test_unknown_scheme_is_named():
     with pytest.raises(ConfigError, match=r"redis url: got scheme 'http'; expected redis://, rediss:// .* or unix://"):
         parse_deployment("http://h")
 
 
-def test_a_hard_fence_is_one_of_three():
+def test_invalid_hard_fence_is_rejected():
     with pytest.raises(ConfigError, match="hard_fence: got 'on'; expected None, 'off' or 'kill'"):
         ClusterConfig(hard_fence="on")  # type: ignore[arg-type]
 
@@ -76,7 +76,7 @@ def test_a_hard_fence_is_one_of_three():
         (["a"], "labels: got ['a']; expected a mapping of text to text"),
     ],
 )
-def test_labels_that_cannot_be_told_are_refused(labels: Any, said: str):
+def test_invalid_labels_are_rejected(labels: Any, said: str):
     with pytest.raises(ConfigError) as raised:
         ClusterConfig(labels=labels)
 
@@ -90,6 +90,6 @@ def test_labels_that_cannot_be_told_are_refused(labels: Any, said: str):
         (lambda: LeaseConfig(lease_tll=8), "LeaseConfig has no setting 'lease_tll'; there are ttl_s, renew_interval_s"),
     ],
 )
-def test_a_setting_that_there_is_not_is_named_with_the_one_that_was_meant(make, text):
+def test_unknown_setting_gets_suggestion(make, text):
     with pytest.raises(ConfigError, match=text):
         make()

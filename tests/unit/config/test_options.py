@@ -37,7 +37,7 @@ async def cluster():
         yield cluster
 
 
-async def test_calls_time_out_after_a_timedelta(cluster):
+async def test_calls_time_out_after_timedelta(cluster):
     with pytest.raises(RequestTimeoutError):
         await cluster.grain(Desk, "a", timeout=SHORT).slow()
     with pytest.raises(GrainError, match="TimeoutError"):
@@ -47,7 +47,7 @@ async def test_calls_time_out_after_a_timedelta(cluster):
     assert await cluster.request_or_none("d", "desk", "hello", timeout=SHORT) is None
 
 
-async def test_topics_take_a_timedelta(cluster):
+async def test_topics_take_timedelta(cluster):
     received = asyncio.Queue()
 
     async def handler(context):
@@ -59,7 +59,7 @@ async def test_topics_take_a_timedelta(cluster):
     assert await received.get() == "hello"
 
 
-async def test_a_workflow_waits_for_seconds(cluster):
+async def test_workflow_waits_for_seconds(cluster):
     run = await cluster.grain(Desk, "a").approve.start()
 
     await cluster.reminders.pass_time(timedelta(minutes=5))
@@ -101,14 +101,14 @@ def test_errors_omit_passwords(options):
     assert "s3cret" not in str(raised.value)
 
 
-def test_a_descriptor_without_a_name_is_described():
+def test_unnamed_descriptor_is_described():
     class Blocking:  # as `partial` is since Python 3.14
         def __get__(self, instance, owner): ...
 
     assert "test_options" in described(Blocking())
 
 
-def test_every_option_of_a_kind_is_typed():
+def test_every_kind_option_is_typed():
     def keywords(cls):
         return set(inspect.getfullargspec(cls).kwonlyargs) - {"base", "provider", "tracebacks"}
 

@@ -23,13 +23,13 @@ from dbgrains.remote.transport.http2.transport import Http2Transport
         ("native", "grpcio", Http2Transport),
     ],
 )
-def test_the_setting_overrides_the_environment(monkeypatch: pytest.MonkeyPatch, setting, variable, expected):
+def test_setting_overrides_environment(monkeypatch: pytest.MonkeyPatch, setting, variable, expected):
     monkeypatch.setenv("DBGRAINS_TRANSPORT", variable)
 
     assert type(create_transport(RemoteConfig(transport=setting), Health())) is expected
 
 
-def test_an_unknown_transport_is_rejected_with_its_source(monkeypatch: pytest.MonkeyPatch):
+def test_unknown_transport_error_names_source(monkeypatch: pytest.MonkeyPatch):
     with pytest.raises(ConfigError, match=r"remote\.transport: got 'grpc'; expected 'native' or 'grpcio'"):
         RemoteConfig(transport="grpc")  # type: ignore[arg-type]
 
@@ -38,7 +38,7 @@ def test_an_unknown_transport_is_rejected_with_its_source(monkeypatch: pytest.Mo
         Cluster("shop", remote=RemoteConfig())
 
 
-def test_a_missing_grpcio_falls_back_to_the_built_in_transport(monkeypatch: pytest.MonkeyPatch):
+def test_missing_grpcio_uses_built_in_transport(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setitem(sys.modules, "grpc", None)
 
     with capture_logs() as logs:

@@ -129,7 +129,7 @@ WRONG: list[tuple[Callable[[], Any], str]] = [
 
 
 @pytest.mark.parametrize(("make", "text"), WRONG, ids=[text[:50] for _, text in WRONG])
-def test_an_argument_of_the_wrong_type_is_named_with_what_to_pass(make: Callable[[], Any], text: str):
+def test_wrong_type_error_suggests_fix(make: Callable[[], Any], text: str):
     with pytest.raises(ConfigError) as caught:
         make()
 

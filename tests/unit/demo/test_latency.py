@@ -8,7 +8,7 @@ from dbgrains.demo.load import Latencies
 
 
 @pytest.mark.parametrize("fraction", [0.01, 0.5, 0.9, 0.99, 1.0])
-def test_a_quantile_is_at_most_one_bucket_too_high(fraction):
+def test_quantile_is_at_most_one_bucket_too_high(fraction):
     latencies = Latencies()
     exact = [number / 10_000 for number in range(1, 10_001)]
     for seconds in exact:
@@ -19,12 +19,12 @@ def test_a_quantile_is_at_most_one_bucket_too_high(fraction):
     assert expected <= latencies.quantile_s(fraction) <= expected * 1.1
 
 
-def test_without_calls_there_is_no_latency():
+def test_no_calls_means_no_latency():
     assert Latencies().quantile_s(0.5) == 0.0
 
 
 @pytest.mark.parametrize("seconds", [0.0, 1e-9, 1e6])
-def test_what_lies_outside_the_buckets_is_counted_in_the_outermost(seconds):
+def test_outliers_go_to_edge_buckets(seconds):
     latencies = Latencies()
 
     latencies.add(seconds)

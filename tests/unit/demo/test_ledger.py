@@ -16,24 +16,24 @@ def ledger() -> Ledger:
     return ledger
 
 
-def test_a_counter_that_holds_what_was_acknowledged_is_right(ledger):
+def test_acknowledged_count_passes(ledger):
     assert ledger.check({"a": 3}) == []
 
 
 @pytest.mark.parametrize("value", [2, 4])
-def test_one_too_few_and_one_too_many_are_both_found(ledger, value):
+def test_off_by_one_is_detected(ledger, value):
     (found,) = ledger.check({"a": value})
 
     assert str(found) == f"counter 'a' holds {value}, expected 3"
 
 
-def test_a_counter_that_is_gone_holds_nothing(ledger):
+def test_missing_counter_reads_as_zero(ledger):
     (found,) = ledger.check({})
 
     assert (found.counter, found.value) == ("a", 0)
 
 
-def test_a_counter_that_nobody_incremented_must_be_empty(ledger):
+def test_untouched_counter_must_be_zero(ledger):
     (found,) = ledger.check({"a": 3, "stray": 1})
 
     assert found.counter == "stray"
@@ -48,7 +48,7 @@ def test_a_counter_that_nobody_incremented_must_be_empty(ledger):
         ValueError("not ours"),
     ],
 )
-def test_an_error_that_may_have_run_allows_one_more_and_no_more(ledger, error):
+def test_unknown_outcome_allows_one_extra(ledger, error):
     ledger.failed("a", error)
 
     assert ledger.check({"a": 3}) == []
@@ -56,14 +56,14 @@ def test_an_error_that_may_have_run_allows_one_more_and_no_more(ledger, error):
     assert [str(found) for found in ledger.check({"a": 5})] == ["counter 'a' holds 5, expected 3 to 4"]
 
 
-def test_an_error_that_proves_it_did_not_start_allows_nothing(ledger):
+def test_unstarted_call_allows_no_extra(ledger):
     ledger.failed("a", OverloadedError("full"))
 
     assert ledger.not_done == 1
     assert len(ledger.check({"a": 4})) == 1
 
 
-def test_what_a_counter_held_before_counts_as_acknowledged():
+def test_initial_value_counts_as_acknowledged():
     ledger = Ledger({"a": 10})
     ledger.acknowledge("a")
 

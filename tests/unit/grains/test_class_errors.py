@@ -143,12 +143,12 @@ MISTAKES: list[tuple[str, str]] = [
 
 
 @pytest.mark.parametrize(("body", "text"), MISTAKES, ids=[text[:60] for _, text in MISTAKES])
-def test_a_mistake_in_a_class_is_named_where_it_is(body: str, text: str):
+def test_error_names_its_location(body: str, text: str):
     with pytest.raises(ConfigError, match=re.escape(text)):
         define(body)
 
 
-def test_a_name_that_does_not_exist_is_named_when_the_class_is_used():
+def test_undefined_name_is_reported_on_use():
     cart = define("    async def add(self, sku: Sku) -> int: ...\n")
 
     with pytest.raises(ConfigError, match="an annotation of Cart names 'Sku', which does not exist"):
@@ -170,7 +170,7 @@ class Late:
 """
 
 
-def test_a_class_may_use_types_that_its_module_defines_further_down(monkeypatch: pytest.MonkeyPatch):
+def test_forward_references_resolve(monkeypatch: pytest.MonkeyPatch):
     module = ModuleType("late_module_of_a_test")
     monkeypatch.setitem(sys.modules, module.__name__, module)
     exec(LATE_MODULE, vars(module))
@@ -192,7 +192,7 @@ def test_local_types_are_found():
     assert Word("x") == "x"
 
 
-def test_what_begins_with_an_underscore_and_what_is_no_method_stays_inside():
+def test_only_public_methods_are_exposed():
     class Helpful(Grain):
         limit = 5
 
@@ -213,7 +213,7 @@ def test_what_begins_with_an_underscore_and_what_is_no_method_stays_inside():
     assert list(Helpful.contract().methods) == ["ask"]
 
 
-def test_a_grain_class_inherits_methods():
+def test_grain_class_inherits_methods():
     class Animal(Grain):
         async def name(self) -> str:
             return "animal"
@@ -233,7 +233,7 @@ def test_a_grain_class_inherits_methods():
     assert contract.methods["legs"].mode.value == "shared"
 
 
-def test_a_grain_class_may_be_generic_until_it_is_used():
+def test_class_may_be_generic_until_used():
     class Store(Grain, Generic[T]):
         async def put(self, item: T, others: list[T] | None = None) -> T:
             return item
@@ -262,11 +262,11 @@ def test_a_grain_class_may_be_generic_until_it_is_used():
     ("name", "kind"),
     [("Cart", "cart"), ("ShoppingCart", "shopping_cart"), ("HTTPServer", "http_server"), ("X2Y", "x2_y")],
 )
-def test_the_kind_is_the_name_in_snake_case(name: str, kind: str):
+def test_kind_defaults_to_snake_case_name(name: str, kind: str):
     assert snake_case(name) == kind
 
 
-def test_the_kind_can_be_chosen():
+def test_kind_can_be_chosen():
     class Cart(Grain, kind="trolley"):
         async def ask(self) -> int:
             return 1
@@ -279,7 +279,7 @@ def test_the_kind_can_be_chosen():
         Cart.kind(idle=5)
 
 
-def test_two_kinds_of_one_name_are_refused():
+def test_duplicate_kind_is_rejected():
     class One(Grain, kind="cart"):
         async def ask(self) -> int:
             return 1
@@ -301,7 +301,7 @@ def test_two_kinds_of_one_name_are_refused():
         Two.contract().register(serializers)
 
 
-def test_only_a_grain_class_can_be_called():
+def test_only_grain_class_can_be_called():
     cluster: Any = Cluster(name="shop", lookup=SingleNodeIdentityLookup())
 
     for wrong in ("cart", object, Grain, object()):
@@ -309,7 +309,7 @@ def test_only_a_grain_class_can_be_called():
             cluster.grain(wrong, "1")
 
 
-def test_a_wrapped_method_is_read_through_its_wrapper():
+def test_wrapped_method_is_inspected():
     def logged(function: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(function)
         async def wrapper(self: Any, *args: Any, **kwargs: Any) -> Any:
@@ -326,7 +326,7 @@ def test_a_wrapped_method_is_read_through_its_wrapper():
     assert [parameter.name for parameter in method.parameters] == ["sku", "count"]
 
 
-def test_a_default_that_breaks_its_constraint_is_a_warning_about_the_method():
+def test_default_violating_constraint_warns():
     text = r"^Cart.add: parameter 'count': its default 0 breaks its constraint \(Input should be greater than 0\)"
     with pytest.warns(UserWarning, match=rf"{text}.* A later version will reject this$"):
         cart = define(

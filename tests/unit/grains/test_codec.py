@@ -14,7 +14,7 @@ from dbgrains.grains.method import InvalidValue
 
 
 @pytest.mark.parametrize("count", [1, 15, 16, 40])
-def test_calls_make_no_decoders_however_many_arguments_they_have(count: int, monkeypatch: pytest.MonkeyPatch):
+def test_calls_create_no_decoders(count: int, monkeypatch: pytest.MonkeyPatch):
     required = inspect.Parameter.empty
     parameters = [Parameter(f"p{number}", int, default=required, keyword_only=False) for number in range(count)]
     arguments = TypedArguments("cart.fill", parameters)

@@ -37,17 +37,17 @@ def old() -> ContractShape:
     return shape(add, clear)
 
 
-def test_equal_contracts_have_one_fingerprint():
+def test_equal_contracts_share_fingerprint():
     assert old().fingerprint == old().fingerprint
     assert len(old().fingerprint) == 32
     assert differences(old(), old()) == ()
 
 
-def test_a_contract_survives_being_told():
+def test_contract_round_trips():
     assert ContractShape.from_plain(old().plain()).fingerprint == old().fingerprint
 
 
-def test_new_methods_and_new_arguments_with_a_default_fit_but_are_seen():
+def test_additions_are_compatible_but_detected():
     async def add(self: Any, sku: str, count: int = 1, note: str = "") -> int:
         return 1
 
@@ -96,13 +96,13 @@ async def _oneway(self: Any, sku: str, count: int = 1) -> None: ...
     ],
     ids=lambda case: case if isinstance(case, str) else "",
 )
-def test_what_does_not_fit_is_said_in_words(method: Any, text: str):
+def test_incompatibility_is_described(method: Any, text: str):
     method.__name__ = "add"
 
     assert text in differences(old(), shape(method))
 
 
-def test_fields_with_a_default_may_come_and_go():
+def test_optional_fields_may_be_added_or_removed():
     @dataclass
     class Item:
         sku: str
@@ -176,12 +176,12 @@ class Painted:
     ],
     ids=str,
 )
-def test_classes_are_compared_by_what_is_in_them(theirs: Any, text: str):
+def test_classes_are_compared_structurally(theirs: Any, text: str):
     assert mismatch(shape_of(Item), shape_of(theirs)) == text
     assert bool(mismatch(shape_of(theirs), shape_of(Item))) == bool(text)
 
 
-def test_messages_are_compared_by_the_numbers_and_types_of_their_fields():
+def test_messages_compare_by_field_number_and_type():
     number, text = message_shape(Int64Value), message_shape(StringValue)
 
     assert mismatch(number, message_shape(Int64Value)) == ""
@@ -190,7 +190,7 @@ def test_messages_are_compared_by_the_numbers_and_types_of_their_fields():
     assert mismatch("google.protobuf.Empty", "google.protobuf.Any") != ""
 
 
-def test_an_array_like_struct_may_gain_optional_fields():
+def test_array_like_struct_may_gain_optional_fields():
     def row(*added, **options):
         return shape_of(msgspec.defstruct("Row", [("id", int), *added], array_like=True, **options))
 
@@ -203,7 +203,7 @@ def test_an_array_like_struct_may_gain_optional_fields():
 
 
 @pytest.mark.thorough
-def test_runs_are_compatible_with_the_previous_release(tmp_path):
+def test_runs_are_compatible_with_previous_release(tmp_path):
     program = (
         "import json; from dbgrains.workflows.run_grain import run_class;"
         "print(json.dumps(run_class('order.fulfil').contract().shape.plain()))"

@@ -91,18 +91,18 @@ class Container:
         return self.things[wanted]
 
 
-async def test_a_container_fills_the_constructor_by_its_annotations():
+async def test_container_injects_by_annotation():
     assert await ask(Shop.kind(provider=Container()), Shop) == ["provided", "1", "shop/1", "5", "1"]
 
 
-async def test_a_provider_may_be_a_function_and_defaults_stand_for_what_it_has_not():
+async def test_function_provider_falls_back_to_defaults():
     def provide(wanted: type) -> Any:
         return Repository("made") if wanted is Repository else None
 
     assert await ask(Shop.kind(provider=provide), Shop) == ["made", "1", "shop/1", "7", "1"]
 
 
-async def test_what_a_provider_returns_may_be_awaited_or_entered():
+async def test_provided_value_is_awaited_or_entered():
     log: list[str] = []
 
     async def repository() -> Repository:
@@ -138,19 +138,19 @@ class Audit(Grain):
         return self.made_of
 
 
-async def test_a_value_that_fits_a_protocol_is_not_entered():
+async def test_value_matching_protocol_is_not_entered():
     provider = {Logged: Connection(["shared"]), Settings: {"region": "eu"}, Any: "extra"}
 
     assert await ask(Audit.kind(provider=provider), Audit) == ["shared", "eu", "extra"]
 
 
-async def test_a_context_manager_may_supply_a_protocol():
+async def test_context_manager_may_supply_protocol():
     provider = {Logged: nullcontext(Connection(["entered"])), Settings: {"region": "eu"}, Any: "extra"}
 
     assert await ask(Audit.kind(provider=provider), Audit) == ["entered", "eu", "extra"]
 
 
-async def test_factories_get_what_they_take():
+async def test_factories_get_declared_arguments():
     assert (
         await ask(Plain.kind(lambda context, identity: Plain(f"{context.kind}+{identity}")), Plain)
         == "plain+plain/1 of 1"
@@ -160,7 +160,7 @@ async def test_factories_get_what_they_take():
     assert await ask(Plain, Plain) == "default of 1"
 
 
-async def test_a_factory_may_be_async_or_a_context_manager():
+async def test_factory_may_be_async_or_context_manager():
     log: list[str] = []
 
     async def made(context: GrainContext, identity: ClusterIdentity) -> Plain:
@@ -183,7 +183,7 @@ async def test_a_factory_may_be_async_or_a_context_manager():
     assert log == ["opened", "closed", "in", "out"]
 
 
-async def test_resources_are_closed_after_the_grain_has_ended_also_when_it_does_not_start():
+async def test_resources_close_on_deactivation_or_failed_start():
     log: list[str] = []
 
     class Broken(Grain):
@@ -209,17 +209,17 @@ async def test_resources_are_closed_after_the_grain_has_ended_also_when_it_does_
     assert log == ["opened", "ended", "closed"]
 
 
-async def test_a_provider_that_has_not_what_is_needed_fails_the_activation():
+async def test_missing_dependency_fails_activation():
     with pytest.raises(ActivationFailedError, match=r"the provider has no .*Repository.* for Shop\(repository=\)"):
         await ask(Shop.kind(provider=lambda wanted: None), Shop)
 
 
-async def test_a_factory_that_makes_something_else_fails_the_activation():
+async def test_wrong_factory_result_fails_activation():
     with pytest.raises(ActivationFailedError, match="its factory returned Repository; expected a Plain"):
         await ask(Plain.kind(lambda: Repository()), Plain)
 
 
-def test_what_can_never_be_made_is_refused_when_it_is_registered():
+def test_unconstructible_grain_fails_registration():
     with pytest.raises(ConfigError, match="kind 'shop': Shop needs 'repository', and there is no provider"):
         Shop.kind()
     with pytest.raises(ConfigError, match="its factory needs 3 arguments"):
@@ -234,7 +234,7 @@ def test_what_can_never_be_made_is_refused_when_it_is_registered():
         Shop.kind(provider=5)
 
 
-async def test_a_subclass_may_stand_for_a_class():
+async def test_subclass_works_as_factory():
     class Special(Plain):
         async def ask(self) -> str:
             return "special"
@@ -243,7 +243,7 @@ async def test_a_subclass_may_stand_for_a_class():
 
 
 @pytest.mark.parametrize("ends_by", ["a failed task", "its cancel scope"])
-async def test_a_task_group_in_a_resource_cancels_no_turn_of_another_grain(ends_by, caplog):
+async def test_resource_task_group_spares_other_grains(ends_by, caplog):
     fails, goes_on, log = asyncio.Event(), asyncio.Event(), []
 
     async def background():
@@ -294,7 +294,7 @@ async def test_a_task_group_in_a_resource_cancels_no_turn_of_another_grain(ends_
         assert ("the service has gone" in caplog.text) == (ends_by == "a failed task")
 
 
-async def test_on_started_sees_a_context_variable_that_a_resource_has_set():
+async def test_on_started_sees_resource_contextvar():
     tenant = ContextVar("tenant")
 
     class Shop(Grain):
@@ -319,7 +319,7 @@ async def test_on_started_sees_a_context_variable_that_a_resource_has_set():
 
 
 @pytest.mark.parametrize("error", [ConnectionError, SystemExit, asyncio.CancelledError])
-async def test_a_resource_that_fails_to_open_fails_only_the_start_of_its_grain(error):
+async def test_failed_resource_fails_only_its_activation(error):
     @asynccontextmanager
     async def broken():
         await asyncio.sleep(0)
@@ -330,7 +330,7 @@ async def test_a_resource_that_fails_to_open_fails_only_the_start_of_its_grain(e
         await ask(Plain.kind(broken), Plain)
 
 
-def test_a_resource_is_left_after_the_last_hook_although_all_tasks_were_cancelled_before():
+def test_resource_closes_last_despite_mass_cancellation():
     log = []
 
     class Ledger(Grain):
@@ -360,7 +360,7 @@ def test_a_resource_is_left_after_the_last_hook_although_all_tasks_were_cancelle
     assert log == ["stopping", "committed"]
 
 
-async def test_the_code_of_a_resource_is_a_part_of_the_turns_that_start_and_end_its_grain():
+async def test_resource_runs_in_lifecycle_turns():
     log = []
 
     class Meter(Grain):
@@ -384,7 +384,7 @@ async def test_the_code_of_a_resource_is_a_part_of_the_turns_that_start_and_end_
     assert log == ["stored", "stored"]
 
 
-async def test_the_log_warns_of_a_resource_whose_end_a_leave_cuts_off(caplog):
+async def test_interrupted_resource_close_warns(caplog):
     @asynccontextmanager
     async def hangs():
         yield Plain()
@@ -396,7 +396,7 @@ async def test_the_log_warns_of_a_resource_whose_end_a_leave_cuts_off(caplog):
     assert "on_stopped cancelled, because it took too long" in caplog.text
 
 
-async def test_a_grain_takes_no_calls_while_its_failed_resource_closes(caplog):
+async def test_no_calls_while_failed_resource_closes(caplog):
     fails, is_closing, may_close, books = asyncio.Event(), asyncio.Event(), asyncio.Event(), []
 
     class Ledger(Grain):

@@ -25,7 +25,7 @@ from dbgrains.api.generated import ServiceBase
     ],
 )
 @pytest.mark.parametrize("base", [Grain, ServiceBase])
-def test_a_name_that_is_nearly_that_of_a_hook_gets_a_warning(name: str, meant: str, base: type):
+def test_misspelt_hook_warns(name: str, meant: str, base: type):
     async def hook(self: Any) -> None: ...
 
     with pytest.warns(
@@ -36,7 +36,7 @@ def test_a_name_that_is_nearly_that_of_a_hook_gets_a_warning(name: str, meant: s
     assert (warned[0].filename, warned[0].lineno) == (__file__, hook.__code__.co_firstlineno)
 
 
-def test_methods_for_callers_may_have_names_that_remind_of_hooks():
+def test_public_methods_may_resemble_hooks():
     class Player(Grain):
         async def on_start(self, song: str) -> None: ...
         async def on_stored(self) -> None: ...
@@ -47,7 +47,7 @@ def test_methods_for_callers_may_have_names_that_remind_of_hooks():
     assert len(Player.contract().methods) == 4
 
 
-def test_a_hook_with_other_parameters_is_refused_if_the_grain_could_never_start():
+def test_fatal_hook_signature_is_rejected():
     with pytest.raises(
         ConfigError, match=r"\.py:\d+: .*Cart\.on_started: .* with no arguments, but it is defined as \(self, context"
     ):
@@ -97,7 +97,7 @@ async def test_hooks_may_be_plain_functions():
     assert said == ["started", "saved", "stopped"]
 
 
-def test_a_subclass_is_not_warned_of_what_its_base_has():
+def test_subclass_does_not_repeat_base_warning():
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
 
@@ -110,7 +110,7 @@ def test_a_subclass_is_not_warned_of_what_its_base_has():
     assert "on_start" in Cart.contract().methods
 
 
-async def test_on_receive_gets_a_message_of_its_own():
+async def test_on_receive_gets_copy():
     class Box(Grain):
         async def on_receive(self, message: list[int]) -> int:
             message.append(2)

@@ -119,13 +119,13 @@ def factories(cls: type[Any]) -> list[Callable[..., Any]]:
 
 
 @pytest.mark.parametrize(("cls", "text"), MISTAKES, ids=[cls.__name__ for cls, _ in MISTAKES])
-def test_a_method_that_its_callers_cannot_call_is_named(cls: type[Any], text: str):
+def test_uncallable_method_is_named(cls: type[Any], text: str):
     for factory in factories(cls):
         with pytest.raises(ConfigError, match=f"kind 'clock': .*{text}"):
             ClockActor.kind(factory)
 
 
-def test_a_class_is_found_through_the_module_that_has_it(monkeypatch: pytest.MonkeyPatch):
+def test_class_is_found_via_module(monkeypatch: pytest.MonkeyPatch):
     module = types.ModuleType("clocks")
     module.Misspelt = Misspelt  # type: ignore[attr-defined]
     monkeypatch.setitem(globals(), "grains", module)
@@ -134,7 +134,7 @@ def test_a_class_is_found_through_the_module_that_has_it(monkeypatch: pytest.Mon
         ClockActor.kind(lambda context: grains.Misspelt(context))
 
 
-def test_a_function_may_name_classes_that_it_makes_no_objects_of():
+def test_factory_may_mention_unused_classes():
     class Common(ClockBase):
         """Has no method yet."""
 
@@ -146,7 +146,7 @@ def test_a_function_may_name_classes_that_it_makes_no_objects_of():
     assert issubclass(Whole, Common)
 
 
-async def test_a_class_is_a_kind_and_its_methods_may_be_plain_functions():
+async def test_class_with_sync_methods_works_as_kind():
     class Plain(Good):
         def set_time(self, request: StringValue) -> Any:
             return request
@@ -155,6 +155,6 @@ async def test_a_class_is_a_kind_and_its_methods_may_be_plain_functions():
         assert await ClockClient(cluster, "wall").set_time("noon") == "noon"
 
 
-def test_a_function_is_no_cluster():
+def test_function_is_rejected_as_cluster():
     with pytest.raises(ConfigError, match=r"ClockClient: got the function .*; expected a cluster, or a context"):
-        ClockClient(test_a_function_is_no_cluster, "wall")  # type: ignore[arg-type]
+        ClockClient(test_function_is_rejected_as_cluster, "wall")  # type: ignore[arg-type]

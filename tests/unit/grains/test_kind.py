@@ -14,7 +14,7 @@ class Cart:
     def receive(self, context: Context) -> None: ...
 
 
-def test_a_class_in_the_place_of_props_is_refused_and_told_how() -> None:
+def test_class_instead_of_props_is_rejected() -> None:
     with pytest.raises(ConfigError, match=r"kind 'cart': got .*Cart.*Props\.from_producer"):
         ClusterKind("cart", Cart)  # type: ignore[arg-type]
 
@@ -49,12 +49,12 @@ class Counter(Grain):
     ],
     ids=["object", "actor", "method", "props", "generated actor", "ClusterKind", "text"],
 )
-def test_what_is_no_kind_is_refused_with_what_was_meant(wrong: Any, text: str) -> None:
+def test_invalid_kind_gets_suggestion(wrong: Any, text: str) -> None:
     with pytest.raises(ConfigError, match=f"kinds: got {text}"):
         Cluster(name="shop", lookup=SingleNodeIdentityLookup(), kinds=[wrong])
 
 
-async def test_an_object_that_is_like_any_other_of_its_class_stands_for_it_with_a_warning() -> None:
+async def test_instance_instead_of_class_warns() -> None:
     with pytest.warns(UserWarning, match="got an instance of Counter, which a later version will reject") as warned:
         cluster = Cluster(name="shop", lookup=SingleNodeIdentityLookup(), kinds=[Counter()])  # type: ignore[list-item]
 

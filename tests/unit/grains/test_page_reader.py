@@ -32,7 +32,7 @@ class Source:
             self.is_closed = True
 
 
-async def test_a_reader_gets_all_items_however_often_it_gives_up_waiting():
+async def test_cancelled_reads_lose_no_items():
     source = Source()
     for _ in range(2):
         with pytest.raises(TimeoutError):
@@ -45,7 +45,7 @@ async def test_a_reader_gets_all_items_however_often_it_gives_up_waiting():
     assert [number async for number in source.reader] == []
 
 
-async def test_two_readers_share_the_items():
+async def test_two_readers_share_items():
     source = Source()
     readers = [asyncio.create_task(anext(source.reader)) for _ in range(3)]
     await asyncio.sleep(0)
@@ -56,7 +56,7 @@ async def test_two_readers_share_the_items():
     assert sorted(await asyncio.gather(*readers)) == [1, 2, 3]
 
 
-async def test_reading_that_has_failed_never_looks_complete():
+async def test_failed_read_never_appears_complete():
     source = Source()
     source.coming.put_nowait([1])
     source.coming.put_nowait(ValueError("the disk is gone"))
@@ -70,7 +70,7 @@ async def test_reading_that_has_failed_never_looks_complete():
             await anext(source.reader)
 
 
-async def test_who_waits_is_told_when_another_one_closes_the_reader():
+async def test_close_notifies_waiting_reader():
     source = Source()
     waiting = asyncio.create_task(anext(source.reader))
     await until(lambda: source.has_begun)
@@ -83,7 +83,7 @@ async def test_who_waits_is_told_when_another_one_closes_the_reader():
     assert [number async for number in source.reader] == []
 
 
-async def test_a_reader_that_is_dropped_while_a_page_comes_closes_its_source():
+async def test_reader_dropped_mid_fetch_closes_source():
     source = Source()
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(anext(source.reader), 0.001)
@@ -94,7 +94,7 @@ async def test_a_reader_that_is_dropped_while_a_page_comes_closes_its_source():
     await until(lambda: source.is_closed)
 
 
-def test_pages_that_were_closed_with_their_event_loop_do_not_look_complete():
+def test_closed_loop_never_implies_completion():
     async def pages():
         yield [1]
         yield [2]

@@ -38,7 +38,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("mode", "running", "chain", "enter", "others", "expected"), CASES)
-def test_what_becomes_of_a_call(
+def test_admission_decisions(
     mode: TurnMode,
     running: dict[int, TurnMode],
     chain: tuple[int, ...],
@@ -49,7 +49,7 @@ def test_what_becomes_of_a_call(
     assert admit(mode, running, chain, chain_may_enter=enter, others_wait=others) is expected
 
 
-def test_turns_that_exclude_each_other_never_run_together_unless_one_waits_for_the_other():
+def test_exclusive_turns_overlap_only_in_call_chain():
     for mode in TurnMode:
         for other in TurnMode:
             alone = admit(mode, {1: other}, (), chain_may_enter=True, others_wait=False)

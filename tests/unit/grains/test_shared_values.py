@@ -92,5 +92,5 @@ class Open:
     ],
     ids=lambda value: getattr(value, "__name__", type(value).__name__),
 )
-def test_only_what_fits_for_certain_and_cannot_change_is_shared(annotation: Any, value: Any, shared: bool):
+def test_only_valid_immutable_values_are_shared(annotation: Any, value: Any, shared: bool):
     assert may_be_shared(annotation)(value) is shared

@@ -36,7 +36,7 @@ class Method:
     free = threading.Event()
 
 
-async def test_large_arguments_are_read_in_a_thread_one_after_the_other():
+async def test_large_arguments_decode_serially_in_thread():
     method: Any = Method()
 
     reading = [asyncio.ensure_future(read_call(method, LARGE, None)) for _ in range(3)]
@@ -50,7 +50,7 @@ async def test_large_arguments_are_read_in_a_thread_one_after_the_other():
     assert method.most <= 2, "one in the thread, and the small one"
 
 
-async def test_large_answers_of_a_proto_are_written_there_too():
+async def test_large_proto_responses_encode_in_thread():
     method: Any = Method()
     large = ListValue()
     large.extend(["x" * 100] * 100)

@@ -73,7 +73,7 @@ def arguments_of(body):
     return tuple(found)
 
 
-def test_times_may_come_as_web_forms_write_them():
+def test_web_form_times_are_accepted():
     morning = datetime.datetime(2026, 5, 1, 8, 30)
 
     visits, slots, options, guest = planned(
@@ -88,7 +88,7 @@ def test_times_may_come_as_web_forms_write_them():
     assert (options, guest) == ({"until": datetime.time(17)}, Guest(comes=morning))
 
 
-def test_a_time_without_seconds_does_not_round_a_decimal_beside_it():
+def test_short_time_preserves_decimal_precision():
     body = b'{"visits": [{"name": "a", "at": "2026-05-01T08:30", "tax": 0.19}], "fee": 1.123456789012345678}'
 
     visits, *_, fee = arguments_of(body)
@@ -97,14 +97,14 @@ def test_a_time_without_seconds_does_not_round_a_decimal_beside_it():
 
 
 @pytest.mark.parametrize("at", ["2026-05-01T08", "2026-05-01T25:00", "tomorrow", "08:30"])
-def test_what_is_no_time_is_refused_with_its_place(at: str):
+def test_invalid_time_is_rejected_with_path(at: str):
     with pytest.raises(ArgumentsError, match="RFC3339") as caught:
         planned(visits=[{"name": "a", "at": at}])
 
     assert caught.value.path == "visits[0].at"
 
 
-def test_classes_that_name_themselves_and_enums_are_json_too():
+def test_recursive_classes_and_enums_work():
     inner = {"name": "b", "tax": [0.07, "food"]}
 
     (visits,) = planned(visits=[{"name": "a", "next": inner}])
@@ -116,7 +116,7 @@ def test_classes_that_name_themselves_and_enums_are_json_too():
     assert caught.value.path == "visits[0].tax"
 
 
-def test_a_protobuf_result_without_json_is_an_error_that_a_stream_can_send():
+def test_unserializable_protobuf_gives_stream_error():
     method = ProtoJson(rpc("feed", "Run", "run", None, any_pb2.Any, stream=True))
 
     with pytest.raises(SerializationError, match=r"feed\.Run: its result is not JSON") as raised:

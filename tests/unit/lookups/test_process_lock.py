@@ -50,7 +50,7 @@ def found_by_newcomer(folder: Path, cluster: str = "shop") -> set[LockOwner]:
     return dead
 
 
-def test_the_death_of_the_last_holder_is_proved_to_every_reader(tmp_path, holder, lock):
+def test_every_reader_detects_dead_holder(tmp_path, holder, lock):
     assert lock.dead() == set()
 
     kill(holder)
@@ -58,14 +58,14 @@ def test_the_death_of_the_last_holder_is_proved_to_every_reader(tmp_path, holder
     assert lock.dead() == lock.dead() == found_by_newcomer(tmp_path) == {HOLDER}
 
 
-def test_a_frozen_process_is_alive(tmp_path, holder, lock):
+def test_frozen_process_is_alive(tmp_path, holder, lock):
     holder.send_signal(signal.SIGSTOP)
     os.waitpid(holder.pid, os.WUNTRACED)
 
     assert lock.dead() == found_by_newcomer(tmp_path) == set()
 
 
-def test_a_released_lock_proves_nothing(tmp_path, lock):
+def test_released_lock_proves_nothing(tmp_path, lock):
     ProcessLock(tmp_path, "shop", LockOwner("left.1", "n")).release()
 
     assert lock.dead() == set()
@@ -84,13 +84,13 @@ DAMAGE = {
 
 
 @pytest.mark.parametrize("damage", DAMAGE)
-def test_a_damaged_file_of_a_live_process_proves_nothing(tmp_path, lock, damage):
+def test_damaged_file_proves_nothing(tmp_path, lock, damage):
     DAMAGE[damage](tmp_path / "shop.0.lock")
 
     assert lock.dead() == found_by_newcomer(tmp_path) == set()
 
 
-def test_a_file_of_version_0_3_is_reused_and_proves_nothing(tmp_path):
+def test_v0_3_file_is_reused_and_proves_nothing(tmp_path):
     path = tmp_path / "shop.0.lock"
     path.write_text(json.dumps({"member": "old.1", "nonce": "n", "boot": process_lock._boot_id()}))
 
@@ -99,7 +99,7 @@ def test_a_file_of_version_0_3_is_reused_and_proves_nothing(tmp_path):
 
 
 @pytest.mark.parametrize(("module", "name", "value"), [(process_lock, "_boot_id", "other"), (os, "geteuid", -1)])
-def test_a_file_of_another_boot_or_user_proves_nothing(tmp_path, holder, monkeypatch, module, name, value):
+def test_other_boot_or_user_proves_nothing(tmp_path, holder, monkeypatch, module, name, value):
     kill(holder)
     monkeypatch.setattr(module, name, lambda: value)
 
@@ -112,7 +112,7 @@ def test_other_clusters_are_ignored(tmp_path, holder):
     assert found_by_newcomer(tmp_path, "sh.p") == set()
 
 
-def test_a_link_in_the_place_of_a_lock_is_not_followed(tmp_path: Path):
+def test_symlink_is_not_followed(tmp_path: Path):
     (tmp_path / "elsewhere").write_text("precious")
     (tmp_path / "shop.0.lock").symlink_to(tmp_path / "elsewhere")
 
@@ -122,7 +122,7 @@ def test_a_link_in_the_place_of_a_lock_is_not_followed(tmp_path: Path):
     assert (tmp_path / "elsewhere").read_text() == "precious"
 
 
-def test_the_default_folder_must_be_private(tmp_path, monkeypatch):
+def test_default_directory_must_be_private(tmp_path, monkeypatch):
     monkeypatch.setattr(process_lock, "_SHARED_MEMORY", tmp_path / "missing")
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     folder = tmp_path / f"dbgrains-locks-{os.geteuid()}"
@@ -134,7 +134,7 @@ def test_the_default_folder_must_be_private(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(("variables", "locks"), [({}, 1), ({"DBGRAINS_PROCESS_LOCK_FOLDER": ""}, 0)])
-async def test_a_member_takes_a_lock_unless_that_is_turned_off(tmp_path, monkeypatch, variables, locks):
+async def test_member_locks_unless_disabled(tmp_path, monkeypatch, variables, locks):
     monkeypatch.setattr(process_lock, "_SHARED_MEMORY", tmp_path)
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
@@ -145,7 +145,7 @@ async def test_a_member_takes_a_lock_unless_that_is_turned_off(tmp_path, monkeyp
     assert list(tmp_path.glob("*/*.lock")) == []
 
 
-async def test_a_member_starts_although_the_folder_of_the_environment_is_unusable(tmp_path, monkeypatch, caplog):
+async def test_unusable_env_directory_allows_start(tmp_path, monkeypatch, caplog):
     (tmp_path / "file").touch()
     monkeypatch.setenv("DBGRAINS_PROCESS_LOCK_FOLDER", str(tmp_path / "file"))
 
@@ -173,7 +173,7 @@ def mounted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., No
 
 
 @pytest.mark.parametrize("kind", ["nfs4", "cifs", "virtiofs", "vboxsf", "gpfs", "beegfs", "fuse.sshfs", "9p", "new"])
-def test_a_folder_that_other_hosts_may_share_is_refused(tmp_path: Path, mounted: Callable[..., None], kind: str):
+def test_network_directory_is_rejected(tmp_path: Path, mounted: Callable[..., None], kind: str):
     mounted((31, "locks", kind))
 
     with pytest.raises(ConfigError, match=rf"locks is on {kind} \(mounted at .*/locks\), which other hosts may share"):
@@ -181,7 +181,7 @@ def test_a_folder_that_other_hosts_may_share_is_refused(tmp_path: Path, mounted:
 
 
 @pytest.mark.parametrize("kind", ["tmpfs", "ext4", "xfs", "btrfs", "zfs", "overlay"])
-def test_a_folder_of_one_host_is_accepted(tmp_path: Path, mounted: Callable[..., None], kind: str):
+def test_local_directory_is_accepted(tmp_path: Path, mounted: Callable[..., None], kind: str):
     mounted((30, "", "nfs4"), (31, "locks", kind))
 
     assert found_by_newcomer(tmp_path / "locks") == set()
@@ -204,7 +204,7 @@ def test_a_folder_of_one_host_is_accepted(tmp_path: Path, mounted: Callable[...,
         "a name that begins alike", "one over another", "hidden by a mount above it", "by a symbolic link",
     ],
 )  # fmt: skip
-def test_the_mount_that_a_folder_is_on_is_found(
+def test_mount_of_directory_is_found(
     tmp_path: Path,
     mounted: Callable[..., None],
     mounts: list[tuple[int, str, str]],
@@ -223,13 +223,13 @@ def test_the_mount_that_a_folder_is_on_is_found(
     assert mount.file_system == found
 
 
-def test_where_no_proc_tells_any_folder_is_accepted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_any_directory_is_accepted_without_proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(process_lock, "_PROC", tmp_path / "none")
 
     assert found_by_newcomer(tmp_path) == set()
 
 
-def test_a_folder_that_cannot_be_made_is_said(tmp_path: Path):
+def test_uncreatable_directory_is_reported(tmp_path: Path):
     (tmp_path / "file").write_text("")
 
     with pytest.raises(ConfigError, match="process_lock_folder: cannot make"):

@@ -16,7 +16,7 @@ class Numbered(Grain):
 
 
 @pytest.mark.parametrize("set_back_s", [0.0, 3600.0])
-async def test_tokens_are_larger_in_each_later_cluster_also_when_the_clock_was_set_back(monkeypatch, set_back_s):
+async def test_tokens_grow_across_clusters_despite_clock_jump(monkeypatch, set_back_s):
     lookup, tokens = SingleNodeIdentityLookup(), []
 
     for behind_s in (0.0, set_back_s):

@@ -29,7 +29,7 @@ lists = st.dictionaries(st.sampled_from(["x", "y", "z"]), entries)
 
 
 @given(lists, lists, lists)
-def test_it_does_not_matter_who_says_what_first_and_how_often(one, other, third):
+def test_merge_is_commutative_and_idempotent(one, other, third):
     def together(*words):
         known = {}
         for word in words:
@@ -39,13 +39,13 @@ def test_it_does_not_matter_who_says_what_first_and_how_often(one, other, third)
     assert together(one, other, third) == together(third, one, other) == together(other, one, other, third, one)
 
 
-def test_the_first_reason_stays():
+def test_first_reason_wins():
     blocks = blocked({}, "x", reason="silent", by="a", wall=1.0)
 
     assert blocked(blocks, "x", reason="other", by="b", wall=2.0) is blocks
 
 
-def test_of_two_members_that_block_without_knowing_of_each_other_the_first_gives_the_reason():
+def test_earlier_concurrent_block_gives_reason():
     early = blocked({}, "x", reason="by hand", by="a", wall=1.0)
     late = blocked({}, "x", reason="joined again", by="b", wall=2.0)
 
@@ -53,7 +53,7 @@ def test_of_two_members_that_block_without_knowing_of_each_other_the_first_gives
     assert merged(late, early.items(), {}) == early
 
 
-def test_clearing_wins_over_the_block_it_answers_and_loses_to_a_later_one():
+def test_clear_overrides_only_earlier_block():
     first = blocked({}, "x", reason="silent", by="a", wall=1.0)
     taken_back = cleared(first, "x", by="b", wall=2.0)
     again = blocked(taken_back, "x", reason="again", by="a", wall=3.0)
@@ -65,7 +65,7 @@ def test_clearing_wins_over_the_block_it_answers_and_loses_to_a_later_one():
     assert cleared({}, "x", by="b", wall=2.0) == {}
 
 
-def test_what_was_forgotten_does_not_come_back_but_can_be_said_again():
+def test_expired_block_returns_only_if_reissued():
     word = blocked({}, "x", reason="silent", by="a", wall=1.0)
 
     assert merged({}, word.items(), {"x": 1}) == {}
@@ -74,7 +74,7 @@ def test_what_was_forgotten_does_not_come_back_but_can_be_said_again():
 
 
 @pytest.mark.thorough
-def test_both_what_is_kept_and_what_is_told_are_bounded():
+def test_stored_and_published_blocks_are_limited():
     many = {f"m{number:06}": BlockEntry(1, True, float(number), "", "a") for number in range(20 * ENTRIES_MAX)}
 
     kept = merged({}, many.items(), {})

@@ -81,7 +81,7 @@ def deltas(*said: tuple[str, object], owner: str = "a.01") -> tuple[Delta, ...]:
 
 
 @given(st.lists(entries, min_size=1, max_size=5), st.integers(0, 1 << 63))
-def test_what_is_told_is_heard(said, low):
+def test_round_trip(said, low):
     request = GossipRequest("shop", "a.01", deltas(*said), Digest(low, 1 << 64, (low, low + 1), (7, 8)))
     reply = GossipReply(deltas(*said), (DeltaRequest(low, 3),), "why", True)
 
@@ -90,7 +90,7 @@ def test_what_is_told_is_heard(said, low):
 
 
 @given(entries)
-def test_an_entry_never_weighs_more_than_it_is_said_to(entry):
+def test_entry_weight_is_upper_bound(entry):
     key, value = entry
     empty = gossip_codec.request_to_wire(GossipRequest("shop", "a.01")).ByteSize()
 
@@ -99,7 +99,7 @@ def test_an_entry_never_weighs_more_than_it_is_said_to(entry):
     assert size <= size_of(value)
 
 
-def test_what_is_known_already_is_not_read_again():
+def test_known_entries_are_not_decoded():
     known = write(NO_STATE, "a.01", {"x": 1, "y": 2}, 0.0)
     said = deltas(("x", Value("t", b"1")), ("y", Value("t", b"2")), ("z", Value("t", b"3")))
 
@@ -109,7 +109,7 @@ def test_what_is_known_already_is_not_read_again():
     assert gossip_codec.reply_from_wire(answered(GossipReply(said)), write(known, "a.01", {"z": 3}, 0.0)).deltas == ()
 
 
-def test_of_more_states_than_a_message_may_have_a_beginning_is_read():
+def test_excess_states_are_truncated():
     deltas = tuple(Delta(f"m.{number}", 0, (("key", StateEntry(1, 7)),)) for number in range(9))
     data = gossip_codec.request_to_wire(GossipRequest("shop", "m.0", deltas))
     reply = gossip_codec.reply_to_wire(GossipReply(deltas))
@@ -118,14 +118,14 @@ def test_of_more_states_than_a_message_may_have_a_beginning_is_read():
     assert gossip_codec.reply_from_wire(reply, states_max=4).deltas == deltas[:4]
 
 
-def test_of_more_entries_than_members_ever_say_a_beginning_is_read():
+def test_excess_entries_are_truncated():
     said = [(f"key {number}", 7) for number in range(GOSSIP_ENTRIES_MAX)]
     request = GossipRequest("shop", "m.0", (*deltas(*said, ("one", 7), owner="m.0"), *deltas(("more", 7), owner="m.1")))
 
     assert gossip_codec.request_from_wire(told(request)).deltas == deltas(*said, owner="m.0")
 
 
-def test_of_more_owners_than_members_ever_compare_a_shorter_range_is_compared():
+def test_oversized_digest_narrows_range():
     count = GOSSIP_ENTRIES_MAX + 5
     digest = Digest(0, 1 << 64, tuple(range(count)), (1,) * count)
     wanted = tuple(DeltaRequest(number, 1) for number in range(count))
@@ -136,7 +136,7 @@ def test_of_more_owners_than_members_ever_compare_a_shorter_range_is_compared():
     assert gossip_codec.reply_from_wire(answered(GossipReply(wanted=wanted))).wanted == wanted[:GOSSIP_ENTRIES_MAX]
 
 
-def test_of_a_longer_block_list_than_members_publish_a_beginning_is_read():
+def test_oversized_block_list_is_truncated():
     said = tuple((f"m.{number}", BlockEntry(1, True, 0.0, "", "m.0")) for number in range(GOSSIPED_MAX + 5))
 
     heard = gossip_codec.request_from_wire(told(GossipRequest("shop", "m.0", deltas((GossipKeys.BLOCKED, said)))))
@@ -144,7 +144,7 @@ def test_of_a_longer_block_list_than_members_publish_a_beginning_is_read():
     assert heard.deltas == deltas((GossipKeys.BLOCKED, said[:GOSSIPED_MAX]))
 
 
-def test_what_a_later_version_says_is_passed_on_as_it_came():
+def test_newer_data_is_forwarded_verbatim():
     later = wire.GossipRequest(cluster="shop", sender="a.01")
     item = later.news.add(owner="a.01")
     item.entries.add(key="dbgrains:of a later version", sequence=1).other.payload = b"new"
@@ -157,7 +157,7 @@ def test_what_a_later_version_says_is_passed_on_as_it_came():
     assert passed_on.news == later.news
 
 
-def test_a_word_of_a_later_version_for_its_state_is_taken_for_a_member_that_runs():
+def test_unknown_member_state_reads_as_running():
     data = wire.Heartbeat(state="meditating")
     data.member.id = "a.01"
     request = wire.GossipRequest()
@@ -169,7 +169,7 @@ def test_a_word_of_a_later_version_for_its_state_is_taken_for_a_member_that_runs
     assert heard.state is MemberState.ACTIVE
 
 
-def test_a_heartbeat_is_passed_on_in_the_bytes_of_its_owner():
+def test_heartbeat_is_forwarded_verbatim():
     first = told(GossipRequest("shop", "a.01", deltas((GossipKeys.HEARTBEAT, MemberHeartbeat(ME)))))
 
     heard = gossip_codec.request_from_wire(first)
@@ -179,7 +179,7 @@ def test_a_heartbeat_is_passed_on_in_the_bytes_of_its_owner():
 
 
 @pytest.mark.parametrize("contact", Contact)
-def test_a_probe_and_its_answer_arrive(contact):
+def test_probe_and_reply_round_trip(contact):
     probe = ProbeRequest("shop", "a.01", ME)
 
     assert gossip_codec.probe_from_wire(gossip_codec.probe_to_wire(probe)) == probe
@@ -201,7 +201,7 @@ class TestSize:
         assert found
         return gossip_codec.reply_to_wire(GossipReply(found)).ByteSize()
 
-    def test_of_long_heartbeats_only_so_many_go_into_one_message(self):
+    def test_large_heartbeats_are_limited_per_message(self):
         kinds = frozenset(f"{'a kind with a very long name ' * 4}{number}" for number in range(300))
         said = {}
         for number in range(100):
@@ -212,7 +212,7 @@ class TestSize:
 
         assert 100_000 < size <= self.config.message_bytes_max + 64 * 1024
 
-    def test_a_full_block_list_fits_whatever_reasons_were_given(self):
+    def test_full_block_list_fits_one_message(self):
         known: block_entries.Blocks = {}
         for number in range(block_entries.GOSSIPED_MAX):
             known = block_entries.blocked(known, f"m{number}.01", reason="because " * 10_000, by="a.01", wall=1.0)

@@ -20,7 +20,7 @@ def state_of(values: dict[str, dict[str, object]]) -> State:
 
 
 @given(said, st.sets(st.sampled_from(MEMBERS)))
-def test_they_agree_only_if_every_live_member_says_the_same(values, members):
+def test_all_live_members_must_agree(values, members):
     found = agreement(state_of(values), members, ["x"])
 
     opinions = [values.get(member, {}).get("x") for member in members]
@@ -30,18 +30,18 @@ def test_they_agree_only_if_every_live_member_says_the_same(values, members):
         assert found is None
 
 
-def test_over_several_keys_all_of_them_must_agree():
+def test_all_keys_must_agree():
     state = state_of({"a": {"x": 1, "y": 2}, "b": {"x": 1, "y": 2}, "c": {"x": 1, "y": 3}})
 
     assert agreement(state, ["a", "b"], ["x", "y"]) == Agreement((1, 2))
     assert agreement(state, MEMBERS, ["x", "y"]) is None
 
 
-def test_only_what_is_read_of_a_value_must_be_equal():
+def test_only_extracted_value_must_match():
     state = state_of({"a": {"x": (1, "noise")}, "b": {"x": (1, "other")}})
 
     assert agreement(state, ["a", "b"], ["x"], read=lambda value: value[0]) == Agreement((1,))
 
 
-def test_nobody_agrees_with_nobody():
+def test_no_members_means_no_consensus():
     assert agreement({}, [], ["x"]) is None

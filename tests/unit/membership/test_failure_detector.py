@@ -65,7 +65,7 @@ def suspect(contact: Contact = Contact.SILENT) -> ContactHistory:
         "refused to one only", "refused to the older of two", "refused to the newer of two",
     ],
 )  # fmt: skip
-def test_what_is_thought_of_a_member(history, votes, after_s, expected):
+def test_liveness_verdicts(history, votes, after_s, expected):
     assert judged(history, 2.0 + after_s, votes) is expected
 
 
@@ -74,7 +74,7 @@ def test_what_is_thought_of_a_member(history, votes, after_s, expected):
     st.integers(1, 5),
     st.booleans(),
 )
-def test_a_member_that_speaks_in_time_is_never_blocked(events, voters, majority):
+def test_timely_heartbeats_prevent_block(events, voters, majority):
     """Something happens every half second, and at the latest every two seconds it is heard of."""
     history, now, silent = ContactHistory(0.0), 0.0, 0
     for event in events:
@@ -92,7 +92,7 @@ def test_a_member_that_speaks_in_time_is_never_blocked(events, voters, majority)
 
 
 @given(st.floats(0, 50), st.integers(0, SCORE_MAX), st.sampled_from([Contact.SILENT, Contact.REFUSED]))
-def test_more_patience_never_makes_a_verdict_sooner(after_s, score, contact):
+def test_longer_timeout_never_hastens_verdict(after_s, score, contact):
     order = [Liveness.ALIVE, Liveness.SUSPECT, Liveness.DEAD]
     votes = Votes(2, 2, True)
     calm = judged(suspect(contact), 2.0 + after_s, votes)
@@ -102,7 +102,7 @@ def test_more_patience_never_makes_a_verdict_sooner(after_s, score, contact):
 
 
 @pytest.mark.parametrize(("share", "expected"), [(0.9, Liveness.SUSPECT), (1.1, Liveness.DEAD)])
-def test_a_member_that_is_slow_itself_waits_longer_for_a_port_that_refuses(share, expected):
+def test_slow_observer_waits_longer_on_refused_port(share, expected):
     slow = LocalHealth(3)
     refused = suspect(Contact.REFUSED)
 
@@ -112,7 +112,7 @@ def test_a_member_that_is_slow_itself_waits_longer_for_a_port_that_refuses(share
 
 
 @given(st.floats(0, 100), st.floats(0, 100))
-def test_time_in_which_this_member_did_not_run_is_not_held_against_others(after_s, gap_s):
+def test_local_pause_is_not_blamed_on_peers(after_s, gap_s):
     votes = Votes(2, 2, True)
     awake = liveness(suspect(), 2.0 + after_s, votes, WELL, SPREAD_S, HEARTBEAT_S, CONFIG)
 
@@ -123,7 +123,7 @@ def test_time_in_which_this_member_did_not_run_is_not_held_against_others(after_
     assert late is awake or after_s == pytest.approx(suspicion_s(votes, SPREAD_S, CONFIG), abs=1e-4)
 
 
-def test_what_was_noted_just_after_a_pause_does_not_move_into_the_future():
+def test_pause_shifts_no_timestamp_into_future():
     after_the_pause = after_failed_indirect_probes(
         after_failed_probe(ContactHistory(40.0), 40.0, Contact.REFUSED), 40.0
     )
@@ -131,7 +131,7 @@ def test_what_was_noted_just_after_a_pause_does_not_move_into_the_future():
     assert after_local_pause(after_the_pause, 39.0, 40.0) == after_the_pause
 
 
-def test_any_word_ends_a_suspicion():
+def test_any_message_clears_suspicion():
     again = after_sign_of_life(suspect(Contact.REFUSED), 3.0, incarnation=4)
 
     assert again == ContactHistory(3.0, 4, unreachable_at=1.0)
@@ -150,7 +150,7 @@ def test_any_word_ends_a_suspicion():
     ids=["early", "over", "others reach it", "the newer of two", "the older of two"],
 )
 @pytest.mark.parametrize("contact", [Contact.SILENT, Contact.REFUSED])
-def test_a_member_that_speaks_has_to_go_when_no_member_could_connect_to_it_for_long(contact, votes, after_s, expected):
+def test_long_unreachable_member_fails_despite_heartbeats(contact, votes, after_s, expected):
     walled = ContactHistory(0.0)
     for now in (1.0, 2.0, 3.0):
         walled = after_sign_of_life(after_failed_indirect_probes(after_failed_probe(walled, now, contact), now), now)
@@ -163,14 +163,14 @@ def test_a_member_that_speaks_has_to_go_when_no_member_could_connect_to_it_for_l
 @pytest.mark.parametrize(
     "step", [lambda history: after_reply(history, 9.0), lambda history: after_failed_probe(history, 9.0, Contact.LATE)]
 )
-def test_an_answer_or_an_open_connection_shows_that_a_member_can_be_reached(step):
+def test_reply_or_open_connection_proves_reachability(step):
     walled = after_sign_of_life(after_failed_probe(ContactHistory(0.0), 1.0, Contact.SILENT), 2.0)
 
     assert not walled.is_reachable
     assert not is_cut_off(step(walled), 99.0, Votes(3, 3, True), WELL, SPREAD_S, CONFIG)
 
 
-def test_a_port_that_refuses_proves_nothing_until_the_next_heartbeat_had_time_to_come_by_way_of_others():
+def test_refused_port_waits_for_indirect_heartbeat():
     refused = after_failed_indirect_probes(after_failed_probe(ContactHistory(0.0), 0.1, Contact.REFUSED), 0.2)
     votes = Votes(2, 4, True)
 
@@ -179,15 +179,15 @@ def test_a_port_that_refuses_proves_nothing_until_the_next_heartbeat_had_time_to
     assert judged(refused, 1.7, votes) is Liveness.DEAD
 
 
-def test_an_older_incarnation_does_not_replace_a_newer_one():
+def test_older_incarnation_is_ignored():
     assert after_sign_of_life(ContactHistory(0.0, 5), 1.0, 3).incarnation == 5
 
 
-def test_suspicion_needs_a_missed_exchange_first():
+def test_suspicion_needs_missed_exchange():
     assert after_failed_indirect_probes(ContactHistory(0.0), 1.0) == ContactHistory(0.0)
 
 
-def test_a_port_that_only_refused_once_and_then_was_silent_is_judged_as_silent():
+def test_port_refused_once_then_silent_is_silent():
     assert (
         after_failed_probe(
             after_failed_probe(ContactHistory(0.0), 1.0, Contact.REFUSED), 2.0, Contact.SILENT
@@ -197,11 +197,11 @@ def test_a_port_that_only_refused_once_and_then_was_silent_is_judged_as_silent()
 
 
 @pytest.mark.parametrize(("others", "votes"), [(0, 1), (1, 1), (2, 2), (99, 2)])
-def test_so_many_must_agree(others, votes):
+def test_votes_needed(others, votes):
     assert votes_needed(others, CONFIG) == votes
 
 
-def test_health_is_bounded_both_ways():
+def test_health_score_is_clamped():
     health = WELL
     for _ in range(20):
         health = health.worse()
@@ -211,19 +211,19 @@ def test_health_is_bounded_both_ways():
     assert health == WELL
 
 
-def test_a_member_is_probed_when_it_missed_or_fell_silent():
+def test_miss_or_silence_triggers_probe():
     assert not needs_probe(ContactHistory(10.0), 12.0, CONFIG)
     assert needs_probe(ContactHistory(10.0), 13.0, CONFIG)
     assert needs_probe(after_failed_probe(ContactHistory(10.0), 10.1, Contact.SILENT), 10.2, CONFIG)
 
 
-def test_a_patience_that_one_lost_answer_uses_up_is_refused():
+def test_timeout_must_tolerate_one_lost_reply():
     with pytest.raises(ConfigError, match="probe_timeout_s < suspicion_s <= suspicion_max_s"):
         FailureDetectionConfig(probe_timeout_s=3.0)
 
 
 @pytest.mark.parametrize("profile", [ClusterConfig.for_lan, ClusterConfig.for_wan, ClusterConfig.for_tests])
-def test_every_profile_can_work(profile):
+def test_every_profile_is_valid(profile):
     config = profile()
 
     assert config.failure_detection.list_grace_s > config.gossip.interval_s

@@ -15,7 +15,7 @@ def lose(flapping: FlappingMembers, times: int, *, every_s: float = 20.0) -> flo
     return times * every_s
 
 
-def test_a_member_that_was_lost_often_has_to_stay_before_it_gets_grains():
+def test_flapping_member_waits_for_grains():
     flapping = FlappingMembers()
     now = lose(flapping, LOSSES_MIN)
 
@@ -25,14 +25,14 @@ def test_a_member_that_was_lost_often_has_to_stay_before_it_gets_grains():
     assert flapping.ids(now + PROBATION_S) == frozenset()
 
 
-def test_it_has_to_stay_longer_after_each_further_loss():
+def test_delay_grows_with_each_failure():
     flapping = FlappingMembers()
     now = lose(flapping, LOSSES_MIN + 1)
 
     assert flapping.joined(Member("m.9", "10.0.0.1:1"), now) == 2 * PROBATION_S
 
 
-def test_other_addresses_and_old_losses_do_not_count():
+def test_other_addresses_and_old_failures_are_ignored():
     flapping = FlappingMembers()
     now = lose(flapping, LOSSES_MIN)
 
@@ -40,7 +40,7 @@ def test_other_addresses_and_old_losses_do_not_count():
     assert not flapping.joined(Member("m.9", "10.0.0.1:1"), now + LOSSES_WITHIN_S)
 
 
-def test_a_seldom_loss_is_no_flapping():
+def test_rare_failure_is_not_flapping():
     flapping = FlappingMembers()
     now = lose(flapping, 10, every_s=LOSSES_WITHIN_S / 2)
 

@@ -58,7 +58,7 @@ def twin(*states: State) -> dict[tuple[str, str], tuple[int, object]]:
 
 
 @given(versions)
-def test_merging_what_is_known_changes_nothing(known):
+def test_merging_known_state_changes_nothing(known):
     state = state_at(known)
 
     again, updates = merge(state, all_of(state), 5.0)
@@ -68,7 +68,7 @@ def test_merging_what_is_known_changes_nothing(known):
 
 
 @given(versions, versions)
-def test_merging_the_same_news_twice_changes_nothing(one, other):
+def test_merge_is_idempotent(one, other):
     state, deltas = state_at(one), all_of(state_at(other))
 
     first, _ = merge(state, deltas, 1.0)
@@ -79,28 +79,28 @@ def test_merging_the_same_news_twice_changes_nothing(one, other):
 
 
 @given(versions, versions)
-def test_it_does_not_matter_who_tells_whom(one, other):
+def test_merge_is_commutative(one, other):
     a, b = state_at(one), state_at(other)
 
     assert merged(a, b) == merged(b, a)
 
 
 @given(versions, versions, versions)
-def test_it_does_not_matter_in_which_order_news_come(one, other, third):
+def test_delta_order_is_irrelevant(one, other, third):
     a, b, c = state_at(one), state_at(other), state_at(third)
 
     assert merged(merged(a, b), c) == merged(a, merged(b, c))
 
 
 @given(versions, versions)
-def test_merging_agrees_with_the_dumb_way(one, other):
+def test_merge_matches_naive_model(one, other):
     a, b = state_at(one), state_at(other)
 
     assert twin(merged(a, b)) == twin(a, b)
 
 
 @given(versions, versions)
-def test_merging_leaves_its_inputs_alone(one, other):
+def test_merge_does_not_mutate_inputs(one, other):
     a, b = state_at(one), state_at(other)
     before = twin(a), twin(b)
 
@@ -110,7 +110,7 @@ def test_merging_leaves_its_inputs_alone(one, other):
 
 
 @given(versions, versions)
-def test_each_update_is_told_once_with_the_local_time(one, other):
+def test_update_is_reported_once_with_local_time(one, other):
     a, b = state_at(one), state_at(other)
 
     after, updates = merge(a, all_of(b), 7.0)
@@ -122,7 +122,7 @@ def test_each_update_is_told_once_with_the_local_time(one, other):
 
 
 @given(versions, versions, st.integers(1, 4))
-def test_a_digest_finds_exactly_what_each_side_lacks(one, other, count_max):
+def test_digest_finds_exact_difference(one, other, count_max):
     a, b = state_at(one), state_at(other)
     index_a, index_b = GossipIndex(a), GossipIndex(b)
 
@@ -138,7 +138,7 @@ def test_a_digest_finds_exactly_what_each_side_lacks(one, other, count_max):
     assert a == b == merged(state_at(one), state_at(other))
 
 
-def test_news_that_begin_later_than_what_is_known_are_not_taken():
+def test_delta_with_gap_is_ignored():
     state = state_at({"a": 2})
     gap = Delta("a", 5, (("heart", StateEntry(6, "six")),))
 
@@ -146,7 +146,7 @@ def test_news_that_begin_later_than_what_is_known_are_not_taken():
 
 
 @given(versions, versions, st.integers(1, 5), st.integers(1, 40))
-def test_a_message_that_is_cut_short_is_a_beginning_and_the_rest_follows(one, other, count_max, bytes_max):
+def test_truncated_message_is_continued(one, other, count_max, bytes_max):
     state, target = state_at(one), state_at(other)
     for _ in range(100):
         missing = [
@@ -168,7 +168,7 @@ def test_a_message_that_is_cut_short_is_a_beginning_and_the_rest_follows(one, ot
 
 
 @given(st.sets(st.text("abcxyz0123", min_size=1), max_size=40), st.integers(1, 7))
-def test_the_ranges_of_all_turns_cover_everybody_once(owners, count_max):
+def test_digest_ranges_cover_each_member_once(owners, count_max):
     state: State = {}
     for owner in sorted(owners):
         state = write(state, owner, {"heart": 1}, 0.0)
@@ -183,7 +183,7 @@ def test_the_ranges_of_all_turns_cover_everybody_once(owners, count_max):
     assert all(one.high == other.low for one, other in pairwise(digests))
 
 
-def test_an_index_is_told_who_comes_and_goes():
+def test_index_tracks_joins_and_leaves():
     state = state_at({"a": 1, "b": 1})
     index = GossipIndex(state)
 

@@ -30,7 +30,7 @@ def check(refused: str = "", accepted: str = "", joining: str = "") -> JoinCheck
     ],
     ids=["no answer", "the only one", "one of two", "the other accepts it", "most of them", "not listed, as a seed"],
 )
-def test_a_process_joins_unless_those_that_were_there_refuse_it(refused, accepted, earlier, at_once, in_the_end):
+def test_join_succeeds_unless_members_reject(refused, accepted, earlier, at_once, in_the_end):
     answers = check(refused, accepted)
 
     assert (answers.reason_against_joining(earlier, waits=True) is not None) is at_once
@@ -55,7 +55,7 @@ def test_a_process_joins_unless_those_that_were_there_refuse_it(refused, accepte
         "by most of those that it did not find", "one of three, and one that is not listed",
     ],
 )  # fmt: skip
-def test_a_member_stops_only_if_the_majority_of_the_earlier_members_refuses_it(refused, earlier, members, stops):
+def test_member_stops_only_if_older_majority_rejects(refused, earlier, members, stops):
     assert (check(refused).reason_to_stop(earlier, members) is not None) is stops
 
 
@@ -70,14 +70,14 @@ def test_a_member_stops_only_if_the_majority_of_the_earlier_members_refuses_it(r
     ],
     ids=["a may refuse it", "all start together", "the only member refuses it", "accepted", "another one accepts it"],
 )
-def test_processes_that_join_together_do_not_vouch_for_each_other(refused, accepted, joining, waits, refuses):
+def test_concurrent_joiners_cannot_vouch(refused, accepted, joining, waits, refuses):
     answers = check(refused, accepted, joining)
 
     assert answers.must_wait("abc") is waits
     assert (answers.reason_against_joining("abc", waits=False) is not None) is refuses
 
 
-def test_a_member_that_accepts_this_process_after_all_refuses_it_no_more():
+def test_acceptance_clears_rejection():
     answers = check("ab")
 
     answers.accepted("b")

@@ -31,7 +31,7 @@ def seen() -> Recorder:
     return Recorder()
 
 
-def test_each_change_is_told_once_with_who_joined_and_left(seen):
+def test_each_change_is_published_once(seen):
     seen.list.update([A, B])
     seen.list.update([B, A])
     seen.list.update([B, C])
@@ -39,7 +39,7 @@ def test_each_change_is_told_once_with_who_joined_and_left(seen):
     assert [(e.joined, e.left) for e in seen.events] == [((A, B), ()), ((C,), (A,))]
 
 
-def test_who_is_blocked_is_told_with_the_change(seen):
+def test_change_lists_blocked_members(seen):
     seen.list.update([A, B])
     seen.list.update([A], frozenset({"b.01"}))
 
@@ -47,7 +47,7 @@ def test_who_is_blocked_is_told_with_the_change(seen):
     assert seen.events[-1].blocked == seen.list.blocked == {"b.01"}
 
 
-def test_members_can_be_selected_by_kind_and_labels(seen):
+def test_select_by_kind_and_labels(seen):
     here = replace(B, labels={"zone": "a", "version": "2"})
     there = replace(C, labels={"zone": "b", "version": "2"})
     seen.list.update([A, here, there])
@@ -59,7 +59,7 @@ def test_members_can_be_selected_by_kind_and_labels(seen):
     assert seen.list.select("nobody") == ()
 
 
-def test_suspicion_passes_with_time_or_a_new_connection(seen):
+def test_suspicion_clears_on_expiry_or_reconnect(seen):
     seen.list.update([A, B])
     seen.list.suspect("a.01")
     seen.list.suspect("b.01")
@@ -73,7 +73,7 @@ def test_suspicion_passes_with_time_or_a_new_connection(seen):
     assert seen.list.suspected == {"a.01"}
 
 
-def test_a_connection_that_breaks_does_not_end_the_suspicion_of_the_other_members(seen):
+def test_disconnect_keeps_suspicion_by_peers(seen):
     seen.list.update([A, B])
     seen.list.suspect("a.01", math.inf)
     seen.list.suspect("a.01")
@@ -83,7 +83,7 @@ def test_a_connection_that_breaks_does_not_end_the_suspicion_of_the_other_member
     assert seen.list.suspected == {"a.01"}
 
 
-async def test_whoever_waits_for_a_change_is_woken_once(seen):
+async def test_change_wakes_waiter_once(seen):
     waiting = seen.list.on_next_change()
     given_up = seen.list.on_next_change()
     given_up.cancel()
@@ -95,7 +95,7 @@ async def test_whoever_waits_for_a_change_is_woken_once(seen):
         await waiting
 
 
-def test_an_error_text_can_say_who_is_alive_and_what_they_host(seen):
+def test_description_lists_members_and_kinds(seen):
     assert seen.list.describe() == "no members known"
     seen.list.update([A, B, C])
 

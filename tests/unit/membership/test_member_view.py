@@ -25,12 +25,12 @@ def says(member, state=MemberState.ACTIVE):
     return MemberHeartbeat(member, state)
 
 
-def test_a_registered_member_sees_itself_whatever_the_list_says():
+def test_registered_member_always_sees_itself():
     assert seen(listed=[X]) == {ME.id, X.id}
     assert seen(me=None, listed=[X]) == {X.id}
 
 
-def test_a_blocked_incarnation_is_nowhere():
+def test_blocked_incarnation_is_excluded():
     assert seen(listed=[X, Y], said=[says(X)], proven=[X.id], blocked=[X.id]) == {ME.id, Y.id}
 
 
@@ -44,18 +44,18 @@ def test_a_blocked_incarnation_is_nowhere():
     ],
     ids=["heard of just now", "too long ago", "suspected", "only a rumour"],
 )
-def test_who_is_not_listed_is_a_member_while_it_is_heard_of(options, is_member):
+def test_unlisted_member_stays_while_gossiping(options, is_member):
     assert (X.id in seen(said=[says(X)], **options)) is is_member
 
 
 @pytest.mark.parametrize("state", list(MemberState))
-def test_who_says_that_it_leaves_is_out_whatever_the_list_says(state):
+def test_announced_leave_overrides_list(state):
     leaves = state in (MemberState.LEAVING, MemberState.LEFT)
 
     assert (X.id in seen(listed=[X], said=[says(X, state)])) is not leaves
 
 
-def test_of_two_incarnations_on_one_address_the_newer_one_counts():
+def test_newer_incarnation_wins_address():
     old, new = Member("x.01AAA", "h:1"), Member("y.01BBB", "h:1")
 
     assert seen(me=None, listed=[new, old]) == {new.id}
@@ -63,13 +63,13 @@ def test_of_two_incarnations_on_one_address_the_newer_one_counts():
     assert is_older(old.id, new.id)
 
 
-def test_nobody_else_can_have_this_members_own_address():
+def test_own_address_is_exclusive():
     rival = Member("z.01ZZZ", ME.address)
 
     assert seen(listed=[rival]) == {ME.id}
 
 
-def test_no_state_leads_back_from_leaving():
+def test_leaving_is_irreversible():
     assert STATE_CHANGES[MemberState.LEFT] == ()
     assert set(STATE_CHANGES) == set(MemberState)
     assert all(MemberState.JOINING not in after for after in STATE_CHANGES.values())

@@ -87,7 +87,7 @@ def blocked_in(steps: list[Step]) -> list[str]:
 
 
 class TestRefutation:
-    def test_a_member_that_hears_that_it_is_suspected_contradicts_with_a_higher_incarnation(self):
+    def test_suspect_refutes_with_higher_incarnation(self):
         scene = Scene(B, C)
 
         scene.hear(B, said(B, 1, GossipKeys.SUSPECTS, {ME.id: 0}))
@@ -95,7 +95,7 @@ class TestRefutation:
         assert scene.own_incarnation == 1
         assert scene.machine.health.score == 1, "who is suspected may be slow itself"
 
-    def test_a_suspicion_of_an_earlier_incarnation_is_answered_already(self):
+    def test_stale_suspicion_needs_no_refutation(self):
         scene = Scene(B, C)
         scene.hear(B, said(B, 1, GossipKeys.SUSPECTS, {ME.id: 4}))
 
@@ -103,14 +103,14 @@ class TestRefutation:
 
         assert scene.own_incarnation == 5
 
-    def test_a_suspicion_with_a_number_that_no_member_reaches_is_ignored(self):
+    def test_implausible_incarnation_is_ignored(self):
         scene = Scene(B, C)
 
         scene.hear(B, said(B, 1, GossipKeys.SUSPECTS, {ME.id: 2**64 - 1}))
 
         assert scene.own_incarnation == 0
 
-    def test_later_heartbeats_keep_the_incarnation(self):
+    def test_later_heartbeats_keep_incarnation(self):
         scene = Scene(B, C)
         scene.hear(B, said(B, 1, GossipKeys.SUSPECTS, {ME.id: 0}))
 
@@ -118,7 +118,7 @@ class TestRefutation:
 
         assert scene.own_incarnation == 1
 
-    def test_a_heartbeat_by_way_of_others_ends_the_suspicion(self):
+    def test_indirect_heartbeat_clears_suspicion(self):
         scene = Scene(B, C)
         scene.suspect(B)
         assert scene.suspects == {B.id: 0}
@@ -129,7 +129,7 @@ class TestRefutation:
         assert SuspicionChanged(B.id, False) in steps
         assert scene.suspects == {}
 
-    def test_who_voted_before_the_contradiction_does_not_vote_after_it(self):
+    def test_refutation_discards_earlier_votes(self):
         scene = Scene(B, C, D)
         scene.hear(C, said(C, 1, GossipKeys.SUSPECTS, {B.id: 0}))
         scene.hear(D, said(B, 1, GossipKeys.HEARTBEAT, MemberHeartbeat(B, MemberState.ACTIVE, incarnation=1)))
@@ -142,14 +142,14 @@ class TestRefutation:
 
 
 class TestVotes:
-    def test_one_member_alone_declares_nobody_dead(self):
+    def test_single_vote_is_not_enough(self):
         scene = Scene(B, C, D)
 
         scene.suspect(B)
 
         assert blocked_in(scene.wait(60, C, D)) == []
 
-    def test_the_vote_of_a_member_that_is_not_reached_does_not_count(self):
+    def test_unreachable_voter_is_ignored(self):
         scene = Scene(B, C, D, E)
         scene.hear(C, said(C, 1, GossipKeys.SUSPECTS, {B.id: 0}))
         scene.suspect(B)
@@ -158,7 +158,7 @@ class TestVotes:
         assert blocked_in(scene.wait(30, D, E)) == []
 
     @pytest.mark.parametrize("contact", [Contact.SILENT, Contact.REFUSED])
-    def test_the_smaller_part_judges_nobody_whether_connections_are_silent_or_refused(self, contact):
+    def test_minority_blocks_no_member(self, contact):
         scene = Scene(B, C, D, E)
         scene.hear(B, said(B, 1, GossipKeys.SUSPECTS, {C.id: 0, D.id: 0, E.id: 0}))
         for member in (C, D, E):
@@ -166,7 +166,7 @@ class TestVotes:
 
         assert blocked_in(scene.wait(60, B)) == []
 
-    def test_members_count_for_the_majority_only_if_they_were_heard_of_since_the_silence_began(self):
+    def test_majority_needs_recent_contact(self):
         """A cluster splits, and this member has missed one of the larger part so far."""
         scene = Scene(B, C, D, E)
         scene.hear(B, said(B, 1, GossipKeys.SUSPECTS, {C.id: 0}))
@@ -179,7 +179,7 @@ class TestVotes:
         assert blocked_in(scene.wait(1, B, D)) == [C.id]
 
     @pytest.mark.parametrize("contact", [Contact.SILENT, Contact.REFUSED])
-    def test_a_member_that_was_lost_itself_judges_nobody_who_does_not_answer_it_any_more(self, contact):
+    def test_evicted_member_does_not_judge_silent_peers(self, contact):
         """What it decides would be believed by the others, and taken over by its next incarnation."""
         scene = Scene(B)  # one vote is enough
 
@@ -188,7 +188,7 @@ class TestVotes:
 
         assert blocked_in(scene.wait(60)) == []
 
-    def test_a_member_that_speaks_before_its_time_is_over_stays(self):
+    def test_timely_message_prevents_block(self):
         scene = Scene(B, C)
         scene.hear(C, said(C, 1, GossipKeys.SUSPECTS, {B.id: 0}))
         scene.suspect(B)
@@ -210,7 +210,7 @@ class TestReachability:
             steps += scene.wait(INTERVAL_S, B, *alive)
         return steps
 
-    def test_a_member_that_no_member_can_connect_to_is_blocked_with_its_address_whatever_it_says(self):
+    def test_member_unreachable_by_all_is_blocked(self):
         scene = Scene(B, C)
         scene.hear(C, said(C, 1, GossipKeys.UNREACHED, {B.id: 0}))
         scene.hear(C, said(B, 1, GossipKeys.HEARTBEAT, MemberHeartbeat(B, MemberState.ACTIVE, incarnation=7)))
@@ -221,26 +221,26 @@ class TestReachability:
         assert blocked == B.id
         assert "no member can connect to its address b:1" in entry.reason
 
-    def test_a_member_that_only_this_one_cannot_connect_to_stays(self):
+    def test_member_unreachable_by_one_stays(self):
         scene = Scene(B, C)
 
         assert blocked_in(self.rounds(scene, 60, C)) == []
         assert scene.machine.published(ME.id, GossipKeys.UNREACHED) == {B.id: 0}
 
-    def test_a_member_that_answers_late_on_an_open_connection_stays(self):
+    def test_slow_member_with_open_connection_stays(self):
         scene = Scene(B, C)
         scene.hear(C, said(C, 1, GossipKeys.UNREACHED, {B.id: 0}))
 
         assert blocked_in(self.rounds(scene, 60, C, contact=Contact.LATE)) == []
 
-    def test_a_member_that_could_not_connect_for_a_moment_does_not_vote(self):
+    def test_brief_connect_failure_casts_no_vote(self):
         scene = Scene(B, C)
 
         self.rounds(scene, CONFIG.failure_detection.unreachable_s / 2, C)
 
         assert not scene.machine.published(ME.id, GossipKeys.UNREACHED)
 
-    def test_an_answer_takes_the_vote_back(self):
+    def test_reply_retracts_vote(self):
         scene = Scene(B, C)
         self.rounds(scene, 2 * CONFIG.failure_detection.unreachable_s, C)
 
@@ -248,7 +248,7 @@ class TestReachability:
 
         assert scene.machine.published(ME.id, GossipKeys.UNREACHED) == {}
 
-    def test_a_member_that_can_connect_to_no_other_one_blocks_none(self):
+    def test_isolated_member_blocks_none(self):
         """They all ask it, so it hears of them, and each of them may be well."""
         scene = Scene(B, C, D)
         scene.hear(C, said(C, 1, GossipKeys.UNREACHED, {B.id: 0, D.id: 0}))
@@ -264,7 +264,7 @@ class TestReachability:
 
 
 class TestSlowness:
-    def test_a_late_round_makes_patient_and_good_rounds_make_usual_again(self):
+    def test_late_round_extends_timeouts_temporarily(self):
         scene = Scene(B, C)
 
         def timeout_s(after_s: float) -> float:
@@ -279,7 +279,7 @@ class TestSlowness:
 
         assert (late, usual) == (2 * PROBE_S, PROBE_S)
 
-    def test_patience_is_bounded(self):
+    def test_timeout_extension_is_limited(self):
         scene = Scene(B, C)
         scene.tick()
 
@@ -288,7 +288,7 @@ class TestSlowness:
 
         assert scene.machine.health.score == SCORE_MAX
 
-    def test_time_in_which_this_member_did_not_run_is_held_against_nobody(self):
+    def test_local_pause_is_not_blamed_on_peers(self):
         scene = Scene(B, C)
         scene.tick()
         scene.hear(C, said(C, 1, GossipKeys.SUSPECTS, {B.id: 0}))
@@ -297,7 +297,7 @@ class TestSlowness:
         assert blocked_in(scene.tick(600.0)) == []
 
     @pytest.mark.parametrize("contacts", [[Contact.RESPONDED, Contact.SILENT], [None, Contact.SILENT]])
-    def test_who_misses_somebody_whom_others_reach_or_hears_no_helper_doubts_itself(self, contacts):
+    def test_unconfirmed_miss_lowers_own_health(self, contacts):
         scene = Scene(B, C, D, E)
         scene.miss(B)
 
@@ -305,7 +305,7 @@ class TestSlowness:
 
         assert scene.machine.health.score == 1
 
-    def test_helpers_are_asked_before_anybody_is_suspected(self):
+    def test_indirect_probes_precede_suspicion(self):
         scene = Scene(B, C, D, E)
 
         (asked,) = [step for step in scene.miss(B) if isinstance(step, ProbeIndirectly)]
@@ -315,8 +315,8 @@ class TestSlowness:
         assert SuspicionChanged(B.id, True) not in scene.machine.on_indirect_probes(B, [Contact.RESPONDED], scene.now)
 
 
-class TestAnswers:
-    def test_a_blocked_member_is_told_so_by_whom_it_talks_to_and_is_lost(self):
+class TestReplies:
+    def test_blocked_member_is_notified_by_peer(self):
         scene = Scene(B, C)
         scene.machine.block(B.id, "by hand", scene.now, 0.0)
 
@@ -327,7 +327,7 @@ class TestAnswers:
         ask = Exchange(C, GossipRequest("shop", ME.id), PROBE_S)
         assert scene.machine.on_reply(ask, reply, scene.now) == [BlockedByOthers(reply.refused)]
 
-    def test_late_news_of_a_member_that_is_blocked_brings_it_back_for_nobody(self):
+    def test_late_gossip_does_not_revive_blocked_member(self):
         scene = Scene(B, C)
         scene.machine.block(B.id, "by hand", scene.now, 0.0)
 
@@ -337,7 +337,7 @@ class TestAnswers:
         assert B.id not in scene.machine.view
         assert scene.machine.heartbeat_of(B.id) is None
 
-    def test_strangers_without_number_are_not_remembered(self):
+    def test_unlisted_members_are_limited(self):
         scene = Scene(B, C)
 
         for number in range(2 * UNLISTED_MAX):
@@ -347,7 +347,7 @@ class TestAnswers:
         assert len(scene.machine.state) <= UNLISTED_MAX + len(scene.machine.view) + 1
         assert scene.machine.published(C.id, "key") == "value", "who is listed is no stranger"
 
-    def test_a_member_is_told_only_what_it_does_not_hold_and_own_entries_first(self):
+    def test_reply_has_only_missing_entries_own_first(self):
         scene = Scene(B, C)
         for member in (C, D, E):
             scene.hear(C, said(member, 1, GossipKeys.HEARTBEAT, MemberHeartbeat(member, MemberState.ACTIVE)))
@@ -364,7 +364,7 @@ class TestAnswers:
         assert {item.owner for item in reply.deltas} == {ME.id, C.id, D.id, E.id}
         assert second.deltas == ()
 
-    def test_a_client_is_told_what_it_lacks_and_asked_for_nothing(self):
+    def test_client_gets_deltas_but_no_requests(self):
         scene = Scene(B, C)
 
         unknown_here = Digest(0, HASHES_END, (hash_of(D.id),), (7,))
@@ -373,7 +373,7 @@ class TestAnswers:
         assert [item.owner for item in reply.deltas] == [ME.id]
         assert reply.wanted == ()
 
-    def test_a_question_that_could_not_be_asked_is_asked_in_the_next_round(self):
+    def test_unsent_request_is_retried_next_round(self):
         scene = Scene(B)
         question = scene.machine._gossip._size_of
         scene.machine._gossip._size_of = lambda value: 1 // 0
@@ -385,7 +385,7 @@ class TestAnswers:
 
         assert asked == [B]
 
-    def test_what_a_peer_has_taken_is_not_sent_again_until_an_exchange_fails(self):
+    def test_acked_delta_is_resent_only_after_failure(self):
         scene = Scene(B)
 
         def request() -> GossipRequest:
@@ -399,7 +399,7 @@ class TestAnswers:
         scene.machine.on_no_reply(B, Contact.SILENT, scene.now)
         assert [item.since for item in request().deltas if item.entries] == [0]
 
-    def test_an_own_word_reaches_everybody_at_once_when_it_is_a_farewell(self):
+    def test_leave_is_broadcast_immediately(self):
         scene = Scene(B, C, D)
         leaving = replace(MemberHeartbeat(ME), state=MemberState.LEAVING)
         scene.machine.publish_heartbeat(leaving, scene.now)
@@ -410,7 +410,7 @@ class TestAnswers:
 
 
 class TestUnreachable:
-    def test_a_member_that_leaves_two_questions_without_an_answer_is_unreachable_until_it_answers(self):
+    def test_two_misses_mark_unreachable_until_reply(self):
         scene = Scene(B, C, D)
         seen = []
 
@@ -423,7 +423,7 @@ class TestUnreachable:
         assert seen == [frozenset(), {B.id}], "others reach it, so it is not suspected"
         assert scene.machine.unreachable == frozenset()
 
-    def test_what_a_member_says_does_not_make_it_reachable(self):
+    def test_incoming_gossip_does_not_prove_reachability(self):
         scene = Scene(B, C, D)
         scene.miss(B)
         scene.miss(B)
@@ -433,7 +433,7 @@ class TestUnreachable:
 
         assert scene.machine.unreachable == {B.id}
 
-    def test_a_member_that_nobody_reaches_is_unreachable_at_once_and_forgotten_when_it_is_gone(self):
+    def test_globally_unreachable_is_marked_until_removal(self):
         scene = Scene(B, C, D)
 
         scene.suspect(B)
@@ -460,11 +460,11 @@ class TestUnreachable:
         "against a part that counts on one of ours", "against an older release",
     ],
 )  # fmt: skip
-def test_of_two_parts_that_block_each_other_the_smaller_one_gives_way(own, other, gives_way: bool):
+def test_smaller_side_yields_on_mutual_block(own, other, gives_way: bool):
     assert Scene(*own).machine.loses_split_to({member.id for member in other}) is gives_way
 
 
-def test_a_member_counts_only_those_for_its_part_that_it_has_heard_and_reaches():
+def test_own_side_needs_two_way_contact():
     scene = Scene(B, C, D)
     scene.hear(B)
     scene.hear(C)
@@ -474,7 +474,7 @@ def test_a_member_counts_only_those_for_its_part_that_it_has_heard_and_reaches()
     assert scene.machine.partition_side == {ME.id, B.id}
 
 
-def test_the_blocks_that_a_member_publishes_fit_into_a_small_message():
+def test_published_blocks_fit_small_message():
     config = replace(CONFIG, gossip=replace(CONFIG.gossip, message_bytes_max=16 * 1024))
     machine = Membership("shop", ME.id, config, draw=lambda below: 0, size_of=size_of)
 
@@ -487,7 +487,7 @@ def test_the_blocks_that_a_member_publishes_fit_into_a_small_message():
 
 
 @pytest.mark.parametrize("has_heard_it", [False, True])
-def test_a_member_passes_on_the_entries_of_one_that_is_gone_only_if_it_has_heard_that_one(has_heard_it):
+def test_departed_entries_spread_only_after_direct_contact(has_heard_it):
     scene = Scene(B)
     if has_heard_it:
         scene.hear(C, said(C, 1, GossipKeys.HEARTBEAT, MemberHeartbeat(C, MemberState.LEFT)))

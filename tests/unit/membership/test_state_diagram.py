@@ -9,5 +9,5 @@ from tests.unit.membership.state_diagram import diagram
 PAGE = Path(__file__).parents[3] / "docs" / "explanation" / "membership.md"
 
 
-def test_the_diagram_is_drawn_from_the_table_of_states():
+def test_diagram_matches_state_table():
     assert diagram() in PAGE.read_text(encoding="utf-8")

@@ -80,7 +80,7 @@ def play(story: Callable[[Scene], Awaitable[None]], budget: ActivationBudgetConf
     virtual_clock.run(run())
 
 
-def test_nothing_is_paced_while_no_member_is_lost() -> None:
+def test_no_pacing_without_member_failure() -> None:
     async def story(scene: Scene) -> None:
         calls = [scene.place(str(number)) for number in range(1000)]
 
@@ -90,7 +90,7 @@ def test_nothing_is_paced_while_no_member_is_lost() -> None:
     play(story)
 
 
-def test_after_a_loss_a_burst_begins_at_once_and_the_others_at_the_rate() -> None:
+def test_failure_allows_burst_then_fixed_rate() -> None:
     async def story(scene: Scene) -> None:
         scene.activator.member_lost()
         calls = [scene.place(str(number)) for number in range(210)]
@@ -106,7 +106,7 @@ def test_after_a_loss_a_burst_begins_at_once_and_the_others_at_the_rate() -> Non
     play(story)
 
 
-def test_the_most_wanted_come_first() -> None:
+def test_most_requested_start_first() -> None:
     async def story(scene: Scene) -> None:
         scene.activator.member_lost()
         calls = [scene.place(str(number)) for number in range(100)]
@@ -119,7 +119,7 @@ def test_the_most_wanted_come_first() -> None:
     play(story)
 
 
-def test_one_kind_does_not_hold_up_another_and_who_is_active_is_not_held_up_at_all() -> None:
+def test_other_kinds_and_active_grains_are_not_delayed() -> None:
     async def story(scene: Scene) -> None:
         await scene.place("here before")
         scene.activator.member_lost()
@@ -133,7 +133,7 @@ def test_one_kind_does_not_hold_up_another_and_who_is_active_is_not_held_up_at_a
     play(story)
 
 
-def test_nobody_is_started_for_callers_who_have_given_up() -> None:
+def test_abandoned_calls_activate_nothing() -> None:
     async def story(scene: Scene) -> None:
         scene.activator.member_lost()
         late = [scene.place(str(number), timeout=0.1) for number in range(100)]
@@ -150,7 +150,7 @@ def test_nobody_is_started_for_callers_who_have_given_up() -> None:
     play(story)
 
 
-def test_after_the_window_newcomers_do_not_wait_and_who_waits_goes_on_at_the_pace() -> None:
+def test_only_backlog_is_paced_after_window() -> None:
     async def story(scene: Scene) -> None:
         scene.activator.member_lost()
         calls = [scene.place(str(number)) for number in range(710)]
@@ -166,7 +166,7 @@ def test_after_the_window_newcomers_do_not_wait_and_who_waits_goes_on_at_the_pac
     play(story)
 
 
-def test_who_waits_when_the_member_leaves_is_told_at_once() -> None:
+def test_leave_fails_waiters_immediately() -> None:
     async def story(scene: Scene) -> None:
         scene.activator.member_lost()
         calls = [scene.place(str(number)) for number in range(20)]
@@ -181,7 +181,7 @@ def test_who_waits_when_the_member_leaves_is_told_at_once() -> None:
     play(story)
 
 
-def test_without_a_budget_everybody_begins_at_once() -> None:
+def test_no_budget_means_no_pacing() -> None:
     async def story(scene: Scene) -> None:
         scene.activator.member_lost()
         calls = [scene.place(str(number)) for number in range(1000)]
@@ -192,7 +192,7 @@ def test_without_a_budget_everybody_begins_at_once() -> None:
     play(story, budget=None)
 
 
-def test_a_few_thousand_grains_are_back_within_a_second_by_default() -> None:
+def test_default_recovers_thousands_per_second() -> None:
     async def story(scene: Scene) -> None:
         scene.activator.member_lost()
 
@@ -204,12 +204,12 @@ def test_a_few_thousand_grains_are_back_within_a_second_by_default() -> None:
 
 
 @pytest.mark.parametrize("setting", [{"rate_per_s": 0}, {"burst": 0}, {"window_s": -1}])
-def test_a_budget_that_cannot_work_is_refused(setting: dict[str, Any]) -> None:
+def test_invalid_budget_is_rejected(setting: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match=r"activation_budget\."):
         ActivationBudgetConfig(**setting)
 
 
-def test_all_that_wait_are_started_also_when_one_of_them_makes_the_first_call_after_the_window() -> None:
+def test_backlog_drains_if_waiter_calls_after_window() -> None:
     async def story(scene: Scene) -> None:
         scene.on_call = lambda identity: scene.place("newcomer", kind="order") if identity == "600" else None
         scene.activator.member_lost()

@@ -18,7 +18,7 @@ async def caller():
         yield caller
 
 
-async def test_a_call_goes_to_the_remembered_place_at_once(caller):
+async def test_cached_location_is_used_directly(caller):
     asked = caller.ask("hello")
     await until(lambda: caller.sent.sent)
 
@@ -30,7 +30,7 @@ async def test_a_call_goes_to_the_remembered_place_at_once(caller):
     assert caller.cache.statistics().hits == 1
 
 
-async def test_calls_that_find_nobody_there_are_placed_anew_in_order_and_answer_their_callers(caller):
+async def test_stale_location_reroutes_calls_in_order(caller):
     asked = [caller.ask(number) for number in range(3)]
     await until(lambda: len(caller.sent.sent) == 3)
     for sent in reversed(caller.sent.take()):
@@ -48,7 +48,7 @@ async def test_calls_that_find_nobody_there_are_placed_anew_in_order_and_answer_
 
 
 @pytest.mark.parametrize("request_of", [str, call_of], ids=["message", "method"])
-async def test_a_request_that_may_have_run_is_not_retried(caller, request_of):
+async def test_unknown_outcome_is_not_retried(caller, request_of):
     asked = caller.ask(request_of("pay"))
     await until(lambda: caller.sent.sent)
 
@@ -60,7 +60,7 @@ async def test_a_request_that_may_have_run_is_not_retried(caller, request_of):
 
 
 @pytest.mark.parametrize("method", ["total", "close"])
-async def test_a_method_that_may_run_twice_is_sent_again_when_it_may_have_run(caller, method):
+async def test_idempotent_method_retries_unknown_outcome(caller, method):
     asked = caller.ask(call_of(method))
     await until(lambda: caller.sent.sent)
 
@@ -72,7 +72,7 @@ async def test_a_method_that_may_run_twice_is_sent_again_when_it_may_have_run(ca
     assert await asked == "done"
 
 
-async def test_what_may_have_run_is_not_denied_by_a_later_attempt_that_did_not_start(caller):
+async def test_unstarted_retry_keeps_unknown_outcome(caller):
     asked = caller.ask(call_of("close"), 0.3)
     await until(lambda: caller.sent.sent)
     caller.sent.take()[0].call.fail(ConnectionLostError("cut"))
@@ -88,7 +88,7 @@ async def test_what_may_have_run_is_not_denied_by_a_later_attempt_that_did_not_s
     assert "nobody there" in caught.value.__notes__[0]
 
 
-async def test_an_error_of_the_grain_is_raised_and_the_place_stays(caller):
+async def test_grain_error_keeps_location(caller):
     asked = caller.ask("divide")
     await until(lambda: caller.sent.sent)
 
@@ -99,7 +99,7 @@ async def test_an_error_of_the_grain_is_raised_and_the_place_stays(caller):
     assert caller.cache.get("user", "1").member_id == "b.0"
 
 
-async def test_a_deadline_that_passes_there_names_the_kind_the_identity_and_the_member(caller):
+async def test_timeout_names_kind_identity_and_member(caller):
     asked = caller.ask("slow")
     await until(lambda: caller.sent.sent)
 
@@ -109,7 +109,7 @@ async def test_a_deadline_that_passes_there_names_the_kind_the_identity_and_the_
         await asked
 
 
-async def test_a_cancelled_caller_withdraws_what_was_sent(caller):
+async def test_cancellation_reaches_sent_call(caller):
     asked = caller.ask("never mind")
     await until(lambda: caller.sent.sent)
     sent = caller.sent.take()[0]
@@ -123,7 +123,7 @@ async def test_a_cancelled_caller_withdraws_what_was_sent(caller):
     sent.call.reply("late")
 
 
-async def test_a_place_whose_member_is_down_is_searched_anew(caller):
+async def test_down_member_triggers_new_lookup(caller):
     asked = caller.ask(0)
     await until(lambda: caller.sent.sent)
     caller.sent.take()[0].call.reply(0)
@@ -139,7 +139,7 @@ async def test_a_place_whose_member_is_down_is_searched_anew(caller):
     assert await asked == 1
 
 
-async def test_a_caller_that_is_cancelled_while_its_call_is_placed_anew_withdraws_that(caller):
+async def test_cancellation_reaches_rerouted_call(caller):
     asked = caller.ask("wait")
     await until(lambda: caller.sent.sent)
     caller.sent.take()[0].call.fail(NotHereError("it has gone"))

@@ -287,27 +287,27 @@ def rows(chosen: Callable[[Any], object] = bool) -> Any:
 
 
 @rows()
-def test_a_caller_hears_at_its_deadline_how_far_the_call_has_got(row: Any, seed: int) -> None:
+def test_timeout_reports_call_progress(row: Any, seed: int) -> None:
     moment, where, has_key, heard, ran, _ = row
 
     assert play(moment, where, has_key, "deadline", seed) == (heard, ran)
 
 
 @rows()
-def test_a_cancelled_call_runs_as_far_as_one_whose_deadline_has_passed(row: Any, seed: int) -> None:
+def test_cancellation_acts_like_timeout(row: Any, seed: int) -> None:
     moment, where, has_key, _, ran, _ = row
 
     assert play(moment, where, has_key, "cancellation", seed) == ("cancelled", ran)
 
 
 @rows(lambda row: row[-1])
-def test_a_lost_connection_fails_only_calls_that_have_left_and_may_not_run_twice(row: Any, seed: int) -> None:
+def test_disconnect_fails_only_sent_non_idempotent_calls(row: Any, seed: int) -> None:
     moment, where, has_key, _, _, expected = row
 
     assert play(moment, where, has_key, "lost connection", seed) == expected
 
 
-def test_a_member_keeps_nothing_of_a_request_that_has_waited_and_is_answered_without_a_turn(seed: int) -> None:
+def test_request_finished_without_turn_leaks_nothing(seed: int) -> None:
     async def story(sim: Simulation) -> list[object]:
         await sim.open_database()
         member, client = await sim.add_member("member"), await sim.add_client("client")

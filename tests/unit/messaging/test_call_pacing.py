@@ -54,7 +54,7 @@ def call_many(cluster, **options):
     ]
 
 
-async def test_very_many_first_calls_leave_the_event_loop_to_others_in_between(cluster, log):
+async def test_first_call_flood_yields_to_event_loop(cluster, log):
     calls = call_many(cluster)
     begun = [0]
     while len(log) < MANY:
@@ -65,7 +65,7 @@ async def test_very_many_first_calls_leave_the_event_loop_to_others_in_between(c
     assert max(after - before for before, after in pairwise(begun)) < MANY / 2
 
 
-async def test_tasks_that_start_grain_after_grain_leave_the_event_loop_to_others_in_between(cluster, log):
+async def test_sequential_activations_yield_to_event_loop(cluster, log):
     async def start_some(task):
         for number in range(MANY // 200):
             await cluster.request(f"{task}-{number}", "kind", Say(str(task)))
@@ -82,7 +82,7 @@ async def test_tasks_that_start_grain_after_grain_leave_the_event_loop_to_others
 
 
 @pytest.mark.thorough
-async def test_calls_wait_in_line_and_not_for_a_worker_while_others_keep_the_workers_busy():
+async def test_calls_queue_while_workers_are_busy():
     async def receive(context: Context) -> object:
         await asyncio.sleep(0)
         until = thread_time() + 0.0002
@@ -102,7 +102,7 @@ async def test_calls_wait_in_line_and_not_for_a_worker_while_others_keep_the_wor
     assert max(ready) < 4 * BEGUN_MAX
 
 
-async def test_a_call_that_waits_for_its_turn_has_done_little_before(cluster):
+async def test_queued_call_defers_its_work(cluster):
     """
     Goal: `gather` begins all calls in one iteration of the event loop, which nothing else can interrupt.
     Method: functions of dbgrains that run in that iteration are counted, because their time depends on the machine.
@@ -125,7 +125,7 @@ async def test_a_call_that_waits_for_its_turn_has_done_little_before(cluster):
 
 
 @pytest.mark.thorough
-async def test_very_many_calls_to_active_grains_that_wait_begin_in_turns(log):
+async def test_calls_to_active_async_grains_are_paced(log):
     ends = asyncio.Event()
 
     async def receive(context: Context) -> object:
@@ -157,7 +157,7 @@ async def test_very_many_calls_to_active_grains_that_wait_begin_in_turns(log):
     assert [word for word in log if word != "waits"] == [f"after {number}" for number in range(MANY)]
 
 
-async def test_a_call_that_cannot_wait_does_not_stand_in_line_behind_thousands_that_do(cluster, log):
+async def test_non_waiting_call_skips_queue(cluster, log):
     assert await cluster.request("x", "kind", Say("starts")) == "starts"
     calls = call_many(cluster)
     quick = asyncio.create_task(cluster.request("x", "kind", Say("quick")))
@@ -168,7 +168,7 @@ async def test_a_call_that_cannot_wait_does_not_stand_in_line_behind_thousands_t
     await asyncio.gather(quick, *calls)
 
 
-async def test_a_call_to_an_active_grain_does_not_wait_for_thousands_of_others_to_start():
+async def test_active_grain_skips_activation_backlog():
     async def receive(context: Context) -> object:
         await asyncio.sleep(0)
         return context.message.word if isinstance(context.message, Say) else None
@@ -186,7 +186,7 @@ async def test_a_call_to_an_active_grain_does_not_wait_for_thousands_of_others_t
         await others
 
 
-async def test_calls_to_a_grain_that_ends_while_they_wait_for_their_turn_keep_their_order(log):
+async def test_queued_calls_keep_order_across_deactivation(log):
     async def receive(context: Context) -> object:
         if isinstance(context.message, Say):
             await asyncio.sleep(0)
@@ -212,7 +212,7 @@ async def test_calls_to_a_grain_that_ends_while_they_wait_for_their_turn_keep_th
     assert [word for word in log if word != "many"] == ["first", "second"]
 
 
-async def test_a_call_does_not_overtake_an_earlier_one_that_waits_for_its_turn(cluster, log):
+async def test_call_does_not_overtake_queued_call(cluster, log):
     calls = call_many(cluster)
     first = asyncio.create_task(cluster.request("x", "kind", Say("first")))
     await asyncio.sleep(0)
@@ -225,7 +225,7 @@ async def test_a_call_does_not_overtake_an_earlier_one_that_waits_for_its_turn(c
     assert [word for word in log if word != "many"] == ["another's", "first", "second"]
 
 
-async def test_a_call_to_a_grain_that_starts_does_not_wait_for_thousands_of_others():
+async def test_call_to_starting_grain_skips_backlog():
     may_start = asyncio.Event()
 
     async def receive(context: Context) -> object:
@@ -247,7 +247,7 @@ async def test_a_call_to_a_grain_that_starts_does_not_wait_for_thousands_of_othe
         await asyncio.gather(first, second, *calls)
 
 
-async def test_a_keyed_call_waits_for_its_turn_like_the_others(cluster, log):
+async def test_keyed_call_is_paced(cluster, log):
     calls = call_many(cluster)
     keyed = [
         asyncio.create_task(cluster.request("x", "kind", Say(str(number)), idempotency_key=str(number)))
@@ -260,7 +260,7 @@ async def test_a_keyed_call_waits_for_its_turn_like_the_others(cluster, log):
     assert [word for word in log if word != "many"] == ["0", "1", "2"]
 
 
-async def test_a_call_whose_time_ends_before_its_turn_did_not_start(cluster, log, monkeypatch):
+async def test_call_expired_in_queue_did_not_start(cluster, log, monkeypatch):
     monkeypatch.setattr(Slices, "has_capacity", lambda _: False)
     monkeypatch.setattr(Slices, "let_in", lambda *_: None)  # the line never moves
 
@@ -272,7 +272,7 @@ async def test_a_call_whose_time_ends_before_its_turn_did_not_start(cluster, log
     assert cluster._dispatcher.parked.count == 0
 
 
-async def test_a_caller_that_gives_up_leaves_the_line(cluster, log):
+async def test_cancelled_caller_leaves_queue(cluster, log):
     calls = call_many(cluster)
     await asyncio.sleep(0)
     for call in calls[MANY // 2 :]:
@@ -284,7 +284,7 @@ async def test_a_caller_that_gives_up_leaves_the_line(cluster, log):
     assert cluster._dispatcher.parked.count == 0
 
 
-async def test_a_call_that_cannot_be_encoded_takes_no_room_in_the_line(kind):
+async def test_unserializable_call_is_not_queued(kind):
     class Notes(Grain):
         async def add(self, words: list[str]) -> int:
             return len(words)
@@ -300,7 +300,7 @@ async def test_a_call_that_cannot_be_encoded_takes_no_room_in_the_line(kind):
         assert cluster._dispatcher.parked.count == 0
 
 
-async def test_calls_past_the_bound_of_the_line_are_refused_at_once(kind):
+async def test_full_queue_rejects_immediately(kind):
     config = ClusterConfig(waiting_line=WaitingLineConfig(count_max=1_000))
     async with Cluster("test", kinds=[kind], lookup=SingleNodeIdentityLookup(), config=config) as cluster:
         answers = await asyncio.gather(*call_many(cluster), return_exceptions=True)
@@ -310,7 +310,7 @@ async def test_calls_past_the_bound_of_the_line_are_refused_at_once(kind):
     assert len(refused) + answers.count("many") == MANY
 
 
-async def test_the_line_ends_with_the_cluster(kind):
+async def test_queue_closes_with_cluster(kind):
     async with Cluster("test", kinds=[kind], lookup=SingleNodeIdentityLookup()) as cluster:
         calls = call_many(cluster)
         await asyncio.sleep(0)

@@ -67,7 +67,7 @@ def moved(member: Member) -> MovedError:
     return MovedError("elsewhere", member_id=member.id, address=member.address)
 
 
-async def test_first_calls_are_sent_in_order_before_the_place_is_confirmed(scene):
+async def test_first_calls_are_pipelined_in_order(scene):
     calls = [scene.call(n) for n in range(5)]
 
     sent = await scene.sent(5)
@@ -80,7 +80,7 @@ async def test_first_calls_are_sent_in_order_before_the_place_is_confirmed(scene
     assert not scene.dispatcher.routes
 
 
-async def test_a_confirmed_place_is_asked_as_the_activation(scene):
+async def test_confirmed_location_targets_activation(scene):
     scene.call(0)
     (await scene.sent(1))[0].call.reply("done")
 
@@ -89,7 +89,7 @@ async def test_a_confirmed_place_is_asked_as_the_activation(scene):
     assert [(s.member_id, s.target) for s in await scene.sent(1)] == [("a.0", "@place/user/1")]
 
 
-async def test_calls_that_were_moved_are_sent_again_in_order_and_later_ones_wait_for_them(scene):
+async def test_redirected_calls_are_resent_in_order(scene):
     for n in range(4):
         scene.call(n)
     sent = await scene.sent(4)
@@ -106,7 +106,7 @@ async def test_calls_that_were_moved_are_sent_again_in_order_and_later_ones_wait
     assert [s.message for s in again] == [0, 1, 2, 3, 11, 10, 13]
 
 
-async def test_a_call_that_ran_decides_for_those_that_came_back(scene):
+async def test_executed_call_settles_route_for_bounced_calls(scene):
     first, second = scene.call(0), scene.call(1)
     sent = await scene.sent(2)
 
@@ -119,7 +119,7 @@ async def test_a_call_that_ran_decides_for_those_that_came_back(scene):
     assert not second.done
 
 
-async def test_a_stale_place_is_forgotten_and_placed_anew(scene):
+async def test_stale_location_is_replaced(scene):
     scene.cache.put("user", "1", "b:1", "b.0")
     call = scene.call(0)
     sent = await scene.sent(1)
@@ -134,7 +134,7 @@ async def test_a_stale_place_is_forgotten_and_placed_anew(scene):
     assert await call == "done"
 
 
-async def test_an_unreachable_member_is_avoided(scene):
+async def test_unreachable_member_is_avoided(scene):
     scene.remote.dead = {"a.0"}
     scene.call(0)
     scene.call(1)
@@ -142,7 +142,7 @@ async def test_an_unreachable_member_is_avoided(scene):
     assert [(s.member_id, s.message) for s in await scene.sent(2)] == [("b.0", 0), ("b.0", 1)]
 
 
-async def test_a_member_that_is_back_is_found_again(scene):
+async def test_recovered_member_is_found(scene):
     scene.remote.dead = {"a.0", "b.0"}
     scene.call(0)
     await until(lambda: scene.lookup.asked > 4)
@@ -151,7 +151,7 @@ async def test_a_member_that_is_back_is_found_again(scene):
     assert [s.message for s in await scene.sent(1)] == [0]
 
 
-async def test_redirects_in_a_circle_end_with_the_deadline(scene):
+async def test_redirect_loop_stops_at_deadline(scene):
     hops = 0
 
     def redirect(address, member_id, target, message, call, deadline, headers):
@@ -172,7 +172,7 @@ async def test_redirects_in_a_circle_end_with_the_deadline(scene):
     assert not scene.dispatcher.routes
 
 
-async def test_what_may_have_run_is_not_sent_again_unasked(scene):
+async def test_unknown_outcome_is_not_resent_by_default(scene):
     plain, keyed = scene.call(0), scene.call(1, repeatable=True)
     for attempt in await scene.sent(2):
         attempt.call.fail(ConnectionLostError("broke"))
@@ -183,7 +183,7 @@ async def test_what_may_have_run_is_not_sent_again_unasked(scene):
     assert not keyed.done
 
 
-async def test_a_full_queue_is_the_callers_to_know(scene):
+async def test_full_queue_error_reaches_caller(scene):
     call = scene.call(0)
     (await scene.sent(1))[0].call.fail(OverloadedError("full", is_final=True))
 
@@ -192,7 +192,7 @@ async def test_a_full_queue_is_the_callers_to_know(scene):
     assert not scene.dispatcher.routes
 
 
-async def test_calls_that_a_member_without_waiting_lines_refuses_are_sent_again_when_it_has_room(scene):
+async def test_overload_without_wait_queue_is_retried(scene):
     calls = [scene.call(n) for n in range(5)]
     sent = await scene.sent(5)
     for one in sent[2:]:
@@ -211,7 +211,7 @@ async def test_calls_that_a_member_without_waiting_lines_refuses_are_sent_again_
     assert not scene.dispatcher.routes
 
 
-async def test_a_call_that_never_finds_room_hears_what_was_full(scene):
+async def test_overload_timeout_names_full_queue(scene):
     scene.remote.is_full = True
     call = scene.call(0, timeout_s=0.2)
 
@@ -219,7 +219,7 @@ async def test_a_call_that_never_finds_room_hears_what_was_full(scene):
         await call
 
 
-async def test_nobody_to_host_it_is_waited_for_until_somebody_comes(scene):
+async def test_call_waits_for_host(scene):
     scene.lookup.members = []
     call = scene.call(0)
     await until(lambda: scene.lookup.asked > 2)
@@ -232,7 +232,7 @@ async def test_nobody_to_host_it_is_waited_for_until_somebody_comes(scene):
     assert await call == "done"
 
 
-async def test_nobody_to_host_it_until_the_deadline_is_said_as_such(scene):
+async def test_timeout_reports_missing_host(scene):
     scene.lookup.members = []
 
     with pytest.raises(NoMemberForKindError, match="No member can host kind 'user'"):
@@ -241,7 +241,7 @@ async def test_nobody_to_host_it_until_the_deadline_is_said_as_such(scene):
     assert scene.dispatcher.parked.count == 0
 
 
-async def test_who_waits_less_long_than_others_is_told_the_same_reason(scene):
+async def test_shorter_deadline_gets_same_reason(scene):
     scene.lookup.members = []
     patient = scene.call(0, timeout_s=60.0)
 
@@ -250,7 +250,7 @@ async def test_who_waits_less_long_than_others_is_told_the_same_reason(scene):
     patient.withdraw()
 
 
-async def test_a_withdrawn_call_that_waits_is_never_sent(scene):
+async def test_cancelled_queued_call_is_never_sent(scene):
     scene.lookup.members = []
     gone, stays = scene.call(0), scene.call(1)
     await asyncio.sleep(0)
@@ -264,7 +264,7 @@ async def test_a_withdrawn_call_that_waits_is_never_sent(scene):
     assert not stays.done
 
 
-async def test_a_withdrawn_call_that_was_sent_is_cancelled_there(scene):
+async def test_sent_call_is_cancelled_remotely(scene):
     call = scene.call(0)
     await scene.sent(1)
 
@@ -274,7 +274,7 @@ async def test_a_withdrawn_call_that_was_sent_is_cancelled_there(scene):
     assert not scene.dispatcher.routes
 
 
-async def test_a_call_whose_answer_is_late_ends_with_its_deadline(scene):
+async def test_late_response_times_out(scene):
     call = scene.call(0, timeout_s=0.5)
     await scene.sent(1)
 
@@ -283,7 +283,7 @@ async def test_a_call_whose_answer_is_late_ends_with_its_deadline(scene):
     assert info.value.outcome is Outcome.MAY_HAVE_RUN
 
 
-async def test_so_many_calls_may_wait_and_no_more():
+async def test_waiting_calls_are_limited():
     scene = Scene(
         FakeLookup(), ClusterConfig(waiting_line=None, parked_requests_max=3, retry_min_s=10.0, retry_max_s=10.0)
     )

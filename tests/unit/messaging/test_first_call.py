@@ -23,7 +23,7 @@ async def caller():
         yield caller
 
 
-async def test_its_answer_makes_the_place_a_remembered_one(caller):
+async def test_response_caches_location(caller):
     asked = caller.ask("hello")
     await until(lambda: caller.sent.sent)
 
@@ -37,7 +37,7 @@ async def test_its_answer_makes_the_place_a_remembered_one(caller):
     assert caller.dispatcher.routes == {}
 
 
-async def test_calls_behind_one_that_was_sent_to_the_wrong_member_follow_it_in_order(caller):
+async def test_later_calls_follow_redirect_in_order(caller):
     asked = [caller.ask(number) for number in range(3)]
     await until(lambda: len(caller.sent.sent) == 3)
     wrong = caller.sent.take()
@@ -57,7 +57,7 @@ async def test_calls_behind_one_that_was_sent_to_the_wrong_member_follow_it_in_o
     assert caller.cache.get("user", "1").member_id == "b.0"
 
 
-async def test_what_may_have_run_is_its_callers_to_know(caller):
+async def test_unknown_outcome_reaches_caller(caller):
     asked = caller.ask("pay")
     await until(lambda: caller.sent.sent)
 
@@ -69,7 +69,7 @@ async def test_what_may_have_run_is_its_callers_to_know(caller):
     assert caller.dispatcher.routes == {}
 
 
-async def test_a_cancelled_caller_withdraws_it_and_the_next_one_is_a_first_call_again(caller):
+async def test_cancellation_resets_first_call(caller):
     asked = caller.ask("never mind")
     await until(lambda: caller.sent.sent)
     sent = caller.sent.take()[0]
@@ -88,7 +88,7 @@ async def test_a_cancelled_caller_withdraws_it_and_the_next_one_is_a_first_call_
     assert await again == "done"
 
 
-async def test_one_that_its_outbox_refuses_fails_at_once(caller, monkeypatch):
+async def test_send_queue_rejection_fails_fast(caller, monkeypatch):
     def refuse(address, member_id, target, message, call, deadline, headers) -> int:
         call.fail(OverloadedError("the outbox is full", is_final=True))
         return 0
@@ -100,7 +100,7 @@ async def test_one_that_its_outbox_refuses_fails_at_once(caller, monkeypatch):
     assert caller.dispatcher.routes == {}
 
 
-async def test_the_lookup_is_asked_once_also_when_it_names_this_member(caller, monkeypatch):
+async def test_local_owner_needs_one_lookup(caller, monkeypatch):
     placed = []
 
     def place(kind, identity, message, sender, headers, deadline) -> None:
@@ -117,14 +117,14 @@ async def test_the_lookup_is_asked_once_also_when_it_names_this_member(caller, m
 
 
 @pytest.mark.parametrize(("identity", "kind"), [("", "user"), ("1", ""), ("a\nb", "user"), ("1", "x" * 1025)])
-async def test_names_are_checked_before_anything_is_sent(caller, identity: str, kind: str):
+async def test_names_are_validated_before_sending(caller, identity: str, kind: str):
     with pytest.raises(InvalidIdentityError):
         await caller.request(identity, kind, "hello")
 
     assert caller.sent.sent == []
 
 
-async def test_a_move_to_a_newer_member_that_is_cancelled_does_not_wait_on(caller):
+async def test_cancelled_move_stops_waiting(caller):
     caller.dispatcher.on_rejected = lambda *_: asyncio.Event().wait()  # no newer member ever comes
     moving = asyncio.create_task(caller._move_to_newer("1", "user", ("a.0",), 5.0))
     await until(lambda: caller.dispatcher.parked.count)

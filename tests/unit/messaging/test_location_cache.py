@@ -27,7 +27,7 @@ def cache(now: Now) -> LocationCache:
     return LocationCache(count_max=3, ttl_s=10.0, now=now)
 
 
-def test_what_was_put_is_found(cache):
+def test_put_then_get(cache):
     cache.put("user", "a/b", "h:1", "m1")
 
     place = cache.get("user", "a/b")
@@ -37,7 +37,7 @@ def test_what_was_put_is_found(cache):
     assert cache.get("order", "a/b") is None
 
 
-def test_the_least_recently_used_place_of_all_kinds_goes_first(cache, now):
+def test_lru_eviction_spans_kinds(cache, now):
     for kind, identity in [("user", "1"), ("order", "1"), ("user", "2")]:
         cache.put(kind, identity, "h:1", "m1")
         now.value += 1
@@ -50,7 +50,7 @@ def test_the_least_recently_used_place_of_all_kinds_goes_first(cache, now):
     assert cache.statistics().evicted == 1
 
 
-def test_a_place_lives_as_long_as_it_is_used(cache, now):
+def test_use_extends_lifetime(cache, now):
     cache.put("user", "1", "h:1", "m1")
     for _ in range(5):
         now.value += 9
@@ -62,7 +62,7 @@ def test_a_place_lives_as_long_as_it_is_used(cache, now):
     assert (len(cache), cache.statistics().expired) == (0, 1)
 
 
-def test_a_lost_member_takes_its_places_with_it(cache):
+def test_member_removal_evicts_its_locations(cache):
     cache.put("user", "1", "h:1", "m1")
     cache.put("user", "2", "h:2", "m2")
     cache.put("order", "1", "h:1", "m1")
@@ -73,7 +73,7 @@ def test_a_lost_member_takes_its_places_with_it(cache):
     assert len(cache) == 1
 
 
-def test_a_newer_place_is_not_forgotten_for_an_older_members_sake(cache):
+def test_stale_eviction_keeps_newer_location(cache):
     cache.put("user", "1", "h:1", "m1")
     cache.put("user", "1", "h:2", "m2")
 
@@ -92,7 +92,7 @@ def test_a_newer_place_is_not_forgotten_for_an_older_members_sake(cache):
         )
     )
 )
-def test_its_indexes_agree_whatever_happens(operations):
+def test_indexes_stay_consistent(operations):
     now = Now()
     cache = LocationCache(count_max=4, ttl_s=5.0, now=now)
     for operation, kind, identity, member in operations:
@@ -114,7 +114,7 @@ def test_its_indexes_agree_whatever_happens(operations):
     assert len(cache) == 0
 
 
-def test_locations_that_are_never_read_again_expire():
+def test_unread_locations_expire():
     second = 0
     cache = LocationCache(count_max=1000, ttl_s=10, now=lambda: second)
 

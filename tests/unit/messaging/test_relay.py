@@ -55,7 +55,7 @@ async def ask(sender: Cluster, receiver: Cluster, target: str, message: object, 
 
 
 @pytest.mark.parametrize("lookup", LOOKUPS)
-async def test_a_grain_behind_a_cut_is_called_by_way_of_a_third_member(lookup: type[IdentityLookup] | None):
+async def test_partitioned_grain_is_called_via_relay(lookup: type[IdentityLookup] | None):
     site = Site(lookup=lookup)
     async with cluster_of(3, kinds=[grain_kind("near", Witness())], messages=MESSAGES, site=site) as cluster:
         home = await home_of(cluster, "1")
@@ -86,7 +86,7 @@ async def test_a_grain_behind_a_cut_is_called_by_way_of_a_third_member(lookup: t
                 pass
 
 
-async def test_a_grain_that_ended_behind_a_cut_begins_anew_for_others():
+async def test_grain_reactivates_across_partition():
     """The owner of its directory entry learns of its end through the third member."""
     site = Site(lookup=PartitionIdentityLookup)
     async with cluster_of(
@@ -119,7 +119,7 @@ class Page(TypedGrain):
 
 
 @pytest.mark.parametrize("lookup", LOOKUPS)
-async def test_a_member_that_hosts_other_kinds_relays_calls_with_types_that_it_does_not_know(
+async def test_relay_forwards_unknown_types(
     lookup: type[IdentityLookup] | None,
 ):
     site = Site(lookup=lookup)
@@ -143,7 +143,7 @@ async def test_a_member_that_hosts_other_kinds_relays_calls_with_types_that_it_d
 
 
 @pytest.mark.parametrize("lookup", LOOKUPS[1:])
-async def test_the_grains_of_a_member_that_only_the_list_reaches_come_back_on_others(lookup: type[IdentityLookup]):
+async def test_grains_of_isolated_member_move(lookup: type[IdentityLookup]):
     site = Site(lookup=lookup)
     async with cluster_of(3, kinds=[grain_kind("near", Witness())], messages=MESSAGES, site=site) as cluster:
         one, two, lost = cluster.members
@@ -164,7 +164,7 @@ async def test_the_grains_of_a_member_that_only_the_list_reaches_come_back_on_ot
         assert lost.member_id != id_before
 
 
-async def test_a_relay_leads_to_members_only_and_never_to_another_relay():
+async def test_relay_targets_only_members_and_never_chains():
     site = Site(lookup=PartitionIdentityLookup)
     async with cluster_of(3, site=site) as cluster:
         one, relay, other = cluster.members
@@ -176,7 +176,7 @@ async def test_a_relay_leads_to_members_only_and_never_to_another_relay():
             await ask(one, relay, in_circles, Pull(member_id=one.member_id))
 
 
-async def test_what_is_relayed_is_of_the_member_that_asked_the_relay():
+async def test_relay_preserves_sender_identity():
     site = Site(lookup=PartitionIdentityLookup)
     async with cluster_of(3, client=True, site=site) as cluster:
         one, relay, other = cluster.members
@@ -194,9 +194,7 @@ async def test_what_is_relayed_is_of_the_member_that_asked_the_relay():
 
 @pytest.mark.parametrize("count", [1, 300_000], ids=["small", "large"])
 @pytest.mark.parametrize("old_fields", [[], [("name", str)], [("name", int)]], ids=["none", "fewer", "other"])
-async def test_a_relay_with_an_older_class_changes_neither_a_request_nor_its_answer(
-    old_fields: list[tuple[str, type]], count: int
-):
+async def test_older_relay_preserves_payloads(old_fields: list[tuple[str, type]], count: int):
     site = Site()
     new = make_dataclass("Order", [("name", str), ("note", str, "")])
     old = make_dataclass("Order", old_fields)
@@ -220,7 +218,7 @@ async def test_a_relay_with_an_older_class_changes_neither_a_request_nor_its_ans
 
 
 @pytest.mark.parametrize("known_at_home", [[], [Fruit]], ids=["can't be sent", "can't be read"])
-async def test_a_relayed_call_whose_answer_has_an_unknown_type_runs_once(known_at_home: list[type]):
+async def test_call_with_unknown_response_type_runs_once(known_at_home: list[type]):
     site = Site()
     picked: list[Fruit] = []
 

@@ -22,9 +22,7 @@ from tests.support.waiting import until
 
 @pytest.mark.parametrize("is_warm", [False, True])
 @pytest.mark.parametrize("waits", [False, True])
-async def test_requests_start_in_the_order_they_were_made_although_the_loop_breathes_between(
-    is_warm: bool, waits: bool
-) -> None:
+async def test_order_survives_loop_yield(is_warm: bool, waits: bool) -> None:
     log: list[int] = []
 
     def plain(context: Context) -> object:
@@ -52,7 +50,7 @@ async def test_requests_start_in_the_order_they_were_made_although_the_loop_brea
 
 
 @pytest.mark.parametrize("is_client", [True, False])
-async def test_calls_on_their_way_to_a_grain_that_ends_keep_their_order(is_client: bool) -> None:
+async def test_in_flight_calls_keep_order_across_deactivation(is_client: bool) -> None:
     log: list[int] = []
 
     def receive(context: GrainCell) -> int | None:
@@ -78,7 +76,7 @@ async def test_calls_on_their_way_to_a_grain_that_ends_keep_their_order(is_clien
     assert [number for number in log if number >= 0] == list(range(300))
 
 
-async def test_however_many_calls_wait_for_room_all_run_in_order_when_there_is_some() -> None:
+async def test_order_survives_backpressure() -> None:
     log: list[object] = []
 
     def receive(context: GrainCell) -> object:

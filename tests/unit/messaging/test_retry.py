@@ -110,14 +110,14 @@ def step(error, attempt):
         (UNREACHABLE, at(hops=2, waits=9, now=9.97), Raise(out_of_time=True)),
     ],
 )  # fmt: skip
-def test_each_failure_has_its_next_step(error, attempt, expected):
+def test_next_step_for_each_failure(error, attempt, expected):
     assert step(error, attempt) == expected
 
 
 @given(
     st.sampled_from(ERRORS), st.integers(0, 9), st.integers(0, 99), st.floats(0, 20), st.floats(0, 1, exclude_max=True)
 )
-def test_what_may_have_run_is_never_sent_again_unasked(error, hops, waits, now, jitter):
+def test_unknown_outcome_is_never_retried_by_default(error, hops, waits, now, jitter):
     attempt = Attempt(now=now, deadline=10.0, waits=waits, hops=hops, repeatable=False, jitter=jitter)
 
     if error.outcome is not Outcome.NOT_STARTED:
@@ -125,7 +125,7 @@ def test_what_may_have_run_is_never_sent_again_unasked(error, hops, waits, now, 
 
 
 @given(st.sampled_from(ERRORS), st.booleans(), st.floats(0, 1, exclude_max=True))
-def test_it_ends_before_the_deadline_in_a_bounded_number_of_steps(error, repeatable, jitter):
+def test_retries_are_finite_and_meet_deadline(error, repeatable, jitter):
     now, hops, waits, deadline = 0.0, 0, 0, 30.0
 
     for _ in range(1_000):
@@ -143,7 +143,7 @@ def test_it_ends_before_the_deadline_in_a_bounded_number_of_steps(error, repeata
 
 
 @given(st.floats(0.2, 30), st.floats(0, 1, exclude_max=True))
-def test_it_is_tried_until_shortly_before_the_deadline(timeout_s, jitter):
+def test_retries_continue_until_near_deadline(timeout_s, jitter):
     now = hops = waits = 0
 
     while not isinstance(following := step(UNREACHABLE, Attempt(now, timeout_s, waits, hops, False, jitter)), Raise):

@@ -65,7 +65,7 @@ async def calls() -> AsyncIterator[Calls]:
     await system.shutdown()
 
 
-async def test_the_answer_and_the_error_of_a_receiver_that_is_there_are_for_the_caller(calls: Calls):
+async def test_reachable_receiver_responds_to_caller(calls: Calls):
     assert await calls.tell("bob") == "accepted"
 
     calls.error = GrainError("not today")
@@ -75,7 +75,7 @@ async def test_the_answer_and_the_error_of_a_receiver_that_is_there_are_for_the_
     assert not calls.lost
 
 
-async def test_calls_go_on_in_order_until_too_many_wait_for_a_receiver_that_is_away(calls: Calls):
+async def test_calls_are_buffered_in_order_up_to_limit(calls: Calls):
     answers = [await calls.tell("ann", number) for number in range(COUNT_MAX)]
     next_one = asyncio.ensure_future(calls.tell("ann", COUNT_MAX))
     await until(lambda: len(calls.began) > COUNT_MAX)
@@ -89,7 +89,7 @@ async def test_calls_go_on_in_order_until_too_many_wait_for_a_receiver_that_is_a
     assert await calls.tell("ann") == "accepted"
 
 
-async def test_a_call_whose_caller_is_cancelled_is_withdrawn(calls: Calls):
+async def test_caller_cancellation_cancels_call(calls: Calls):
     for number in range(COUNT_MAX):
         await calls.tell("ann", number)
     waiting = asyncio.ensure_future(calls.tell("ann"))
@@ -100,7 +100,7 @@ async def test_a_call_whose_caller_is_cancelled_is_withdrawn(calls: Calls):
     await until(lambda: len(calls.stored._tasks) == COUNT_MAX)
 
 
-async def test_a_stored_call_that_fails_or_outlives_its_member_is_a_dead_letter(calls: Calls):
+async def test_failed_or_orphaned_call_is_dead_lettered(calls: Calls):
     await calls.tell("ann", 1)
     calls.error = NoMemberForKindError("no member hosts it")
     calls.back.set()

@@ -43,19 +43,19 @@ def request(identity: str = "1", hosts: tuple[Member, ...] = HOSTS, requester: M
 @given(
     identity=st.text(), count=st.integers(1, 3), requester=st.sampled_from([*HOSTS, OUTSIDER]), counter=st.integers(0)
 )
-def test_only_a_host_is_ever_chosen(strategy, identity, count, requester, counter):
+def test_only_hosts_are_chosen(strategy, identity, count, requester, counter):
     hosts = HOSTS[:count]
 
     assert strategy.choose(request(identity, hosts, requester, counter)) in hosts
 
 
-def test_round_robin_takes_each_host_in_turn():
+def test_round_robin_cycles_hosts():
     strategy = RoundRobinStrategy()
 
     assert [strategy.choose(request(counter=n)).id for n in range(4)] == ["a", "b", "c", "a"]
 
 
-def test_rendezvous_gives_every_requester_the_same_answer():
+def test_rendezvous_is_same_for_all_requesters():
     asked_by_a = [RendezvousStrategy().choose(request(str(i), requester=HOSTS[0])) for i in range(50)]
     asked_by_z = [RendezvousStrategy().choose(request(str(i), requester=OUTSIDER)) for i in range(50)]
 
@@ -63,7 +63,7 @@ def test_rendezvous_gives_every_requester_the_same_answer():
     assert len(set(asked_by_a)) == 3
 
 
-def test_rendezvous_follows_a_change_of_hosts():
+def test_rendezvous_follows_host_changes():
     strategy = RendezvousStrategy()
     before = {str(i): strategy.choose(request(str(i))) for i in range(200)}
 
@@ -72,15 +72,15 @@ def test_rendezvous_follows_a_change_of_hosts():
     assert {i for i in before if before[i] != after[i]} == {i for i in before if before[i].id == "c"}
 
 
-def test_local_affinity_stays_with_a_requester_that_hosts_the_kind():
+def test_local_affinity_prefers_requester():
     assert LocalAffinityStrategy().choose(request(requester=HOSTS[1])) == HOSTS[1]
 
 
-def test_local_affinity_asks_the_other_strategy_when_the_requester_is_no_host():
+def test_local_affinity_falls_back_for_non_host():
     assert LocalAffinityStrategy(RoundRobinStrategy()).choose(request(counter=2)) == HOSTS[2]
 
 
-def test_the_member_with_the_fewest_activations_is_chosen_counting_own_placements():
+def test_fewest_activations_counts_own_placements():
     strategy = LeastActivationsStrategy()
     loads = {"a": 3, "b": 1}
 
@@ -92,7 +92,7 @@ def test_the_member_with_the_fewest_activations_is_chosen_counting_own_placement
     assert strategy.choose(replace(request("x"), loads={"a": 0, "b": 9, "c": 9})).id == "a"
 
 
-def test_a_labelled_strategy_chooses_among_members_with_those_labels():
+def test_labels_filter_members():
     hosts = (replace(HOSTS[0], labels={"zone": "x"}), replace(HOSTS[1], labels={"zone": "y"}), HOSTS[2])
     strategy = LabelledStrategy({"zone": "y"}, RoundRobinStrategy())
 
@@ -100,7 +100,7 @@ def test_a_labelled_strategy_chooses_among_members_with_those_labels():
     assert {strategy.choose(request(hosts=HOSTS, counter=n)).id for n in range(5)} == {"a", "b", "c"}
 
 
-def test_a_label_gives_weight():
+def test_label_sets_weight():
     members = [
         Member(id=i, address=i, labels={"weight": w}) for i, w in {"a": "2.5", "b": "many", "c": "-1", "d": "0"}.items()
     ]
@@ -111,11 +111,11 @@ def test_a_label_gives_weight():
 @pytest.mark.parametrize(
     ("avoid", "left"), [((), "abc"), (("a",), "bc"), (("a", "c"), "b"), (("a", "b", "c"), "abc"), (("x",), "abc")]
 )
-def test_members_to_avoid_are_left_out_unless_nobody_else_remains(avoid, left):
+def test_avoided_members_are_last_resort(avoid, left):
     assert "".join(m.id for m in candidates(HOSTS, frozenset(avoid))) == left
 
 
-def test_a_grain_starts_in_the_zone_of_its_caller_while_a_member_is_there():
+def test_callers_zone_is_preferred():
     def in_zone(name: str, zone: str) -> Member:
         return Member(id=name, address=f"{name}:1", kinds=frozenset({"user"}), labels={"zone": zone})
 

@@ -28,14 +28,14 @@ def dumb_owner(key: str, names: list[str]) -> str:
 
 
 @given(ids, keys)
-def test_it_agrees_with_the_dumb_twin(names, keys):
+def test_matches_naive_model(names, keys):
     ring = Rendezvous(members(names))
 
     assert [ring.owner_of(k).id for k in keys] == [dumb_owner(k, names) for k in keys]
 
 
 @given(ids, keys, st.randoms())
-def test_the_order_of_members_is_irrelevant(names, keys, random):
+def test_member_order_is_irrelevant(names, keys, random):
     shuffled = random.sample(names, len(names))
 
     assert [Rendezvous(members(names)).owner_of(k) for k in keys] == [
@@ -44,7 +44,7 @@ def test_the_order_of_members_is_irrelevant(names, keys, random):
 
 
 @given(ids, keys, st.data())
-def test_a_departed_member_moves_only_its_own_keys(names, keys, data):
+def test_leave_moves_only_own_keys(names, keys, data):
     gone = data.draw(st.sampled_from(names))
     before = Rendezvous(members(names))
     after = Rendezvous([m for m in members(names) if m.id != gone])
@@ -55,13 +55,13 @@ def test_a_departed_member_moves_only_its_own_keys(names, keys, data):
 
 
 @given(ids, keys)
-def test_asking_twice_gives_the_same_answer(names, keys):
+def test_owner_is_deterministic(names, keys):
     ring = Rendezvous(members(names))
 
     assert [ring.owner_of(k) for k in keys] == [ring.owner_of(k) for k in keys]
 
 
-def test_nobody_owns_anything_when_there_is_nobody():
+def test_no_members_means_no_owner():
     assert Rendezvous([]).owner_of("user/1") is None
 
 
@@ -84,7 +84,7 @@ def test_weights_give_proportional_shares():
     assert 2.6 < shares["b"] / shares["a"] < 3.4
 
 
-def test_slots_are_used_up_to_the_last():
+def test_keys_cover_slot_range():
     slots = {slot_of(f"user/{i}") for i in range(10 * SLOTS)}
 
     assert max(slots) < SLOTS

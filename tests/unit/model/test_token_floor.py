@@ -13,21 +13,21 @@ floors = st.tuples(*[tokens] * SHARDS)
 
 
 @given(st.lists(floors))
-def test_what_is_learned_is_the_largest_of_each_shard_whoever_said_it(told: list[tuple[int, ...]]):
+def test_floor_is_maximum_per_shard(told: list[tuple[int, ...]]):
     found = merge_floors([TokenFloors(one) for one in told], SHARDS)
 
     assert found == tuple(max([0, *(one[shard] for one in told)]) for shard in range(SHARDS))
     assert merge_floors([TokenFloors(one) for one in reversed(told)], SHARDS) == found
 
 
-def test_what_is_no_tokens_or_has_other_shards_or_could_never_be_counted_on_from_is_passed_over():
+def test_invalid_tokens_are_ignored():
     told = ["nonsense", None, TokenFloors((9, 9)), TokenFloors((5, TOKEN_MAX + 1, 7))]
 
     assert merge_floors(told, SHARDS) == (5, 0, 7)
 
 
 @given(floors, floors)
-def test_a_member_speaks_if_and_only_if_it_knows_of_a_larger_token(seen: tuple[int, ...], told: tuple[int, ...]):
+def test_member_publishes_only_larger_token(seen: tuple[int, ...], told: tuple[int, ...]):
     said = floors_to_publish(seen, told)
 
     assert (said is None) == all(ours <= theirs for ours, theirs in zip(seen, told, strict=True))

@@ -24,11 +24,11 @@ def members(*names: str) -> list[Member]:
         (ViewTag(3, 7), ViewTag(0, 7), Age.DIFFERENT),
     ],
 )
-def test_numbers_decide_and_without_numbers_nobody_can(other: ViewTag, own: ViewTag, expected: Age):
+def test_only_numbered_views_are_ordered(other: ViewTag, own: ViewTag, expected: Age):
     assert age(other, own) is expected
 
 
-def test_the_same_list_has_the_same_tag_in_whatever_order():
+def test_tag_ignores_member_order():
     assert View(1, Topology(members("a", "b"))).tag == View(1, Topology(members("b", "a"))).tag
 
 
@@ -42,11 +42,11 @@ def test_the_same_list_has_the_same_tag_in_whatever_order():
     ],
     ids=["later", "fewer members", "hosts less", "another weight"],
 )
-def test_whatever_changes_ownership_changes_the_tag(other: View):
+def test_ownership_change_changes_tag(other: View):
     assert View(1, Topology(members("a", "b"))).tag != other.tag
 
 
-def test_a_view_knows_who_is_in_it():
+def test_view_contains_its_members():
     view = View(1, Topology(members("a", "b", "c")))
 
     assert "a" in view

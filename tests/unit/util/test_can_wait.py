@@ -243,13 +243,11 @@ async def waits_with_two(extra: int, context: Any) -> None:
     ],
     ids=lambda value: getattr(value, "__qualname__", None) or type(value).__name__,
 )
-def test_only_the_functions_own_code_decides_whether_it_can_wait(
-    handler: Callable[[Any], Any], handling: Handling
-) -> None:
+def test_only_own_code_is_inspected(handler: Callable[[Any], Any], handling: Handling) -> None:
     assert handling_of(handler) is handling
 
 
-def test_a_plain_function_that_says_it_returns_a_coroutine_may_wait() -> None:
+def test_function_declaring_coroutine_result_may_wait() -> None:
     mark = getattr(inspect, "markcoroutinefunction", None)
     if mark is None:
         pytest.skip("inspect.markcoroutinefunction came with Python 3.12")
@@ -261,7 +259,7 @@ def test_a_plain_function_that_says_it_returns_a_coroutine_may_wait() -> None:
     assert handling_of(marked) is Handling.MAY_WAIT
 
 
-def test_a_function_that_awaits_only_what_cannot_wait_may_say_so() -> None:
+def test_function_can_declare_it_never_waits() -> None:
     @cannot_wait
     async def told(context: Any) -> int:
         return await no_await(context)
@@ -269,7 +267,7 @@ def test_a_function_that_awaits_only_what_cannot_wait_may_say_so() -> None:
     assert handling_of(told) is Handling.ASYNC_CANNOT_WAIT
 
 
-def test_a_handler_with_yield_is_refused_because_calling_it_handles_nothing() -> None:
+def test_generator_handler_is_rejected() -> None:
     async def async_generator(context: Any) -> AsyncIterator[int]:
         yield 1
 

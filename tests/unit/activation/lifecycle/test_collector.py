@@ -30,7 +30,7 @@ async def swept(system: ActorSystem, pid: PID) -> AsyncIterator[list[object]]:
     sweep.cancel()
 
 
-def test_the_time_of_a_grain_begins_when_its_turn_has_ended() -> None:
+def test_idle_time_starts_after_turn() -> None:
     async def receive(context: Context) -> object:
         await asyncio.sleep(30.0)
         return "slept"
@@ -72,7 +72,7 @@ async def by_a_copy_of_its_pid(context):
 
 
 @pytest.mark.parametrize("receive", [quick, waiting, asking, by_a_copy_of_its_pid])
-def test_messages_of_a_grain_to_itself_and_timeouts_do_not_keep_it(receive: Any) -> None:
+def test_self_messages_and_timeouts_are_not_activity(receive: Any) -> None:
     async def story(system: ActorSystem) -> None:
         pid = system.root.spawn(Props.from_function(receive, messages_only=True))
         async with swept(system, pid) as gone:

@@ -12,7 +12,7 @@ from tests.support.waiting import until
 
 
 @pytest.mark.parametrize(("max_active", "grains", "calls_each"), [(100, 120, 1), (1, 300, 1), (5, 50, 3)])
-async def test_a_grain_runs_its_queued_calls_before_it_is_evicted(max_active, grains, calls_each):
+async def test_queued_calls_run_before_eviction(max_active, grains, calls_each):
     activations = []
 
     class Price(Grain):
@@ -32,7 +32,7 @@ async def test_a_grain_runs_its_queued_calls_before_it_is_evicted(max_active, gr
 
 
 @pytest.mark.parametrize(("limits", "expected"), [({}, [6]), ({"max_active": 50}, []), ({"idle_timeout_s": 600}, [])])
-async def test_a_kind_without_limits_warns_once_of_many_activations(limits, expected, monkeypatch):
+async def test_unlimited_kind_warns_once_of_many_activations(limits, expected, monkeypatch):
     for module in ("hosted_kind", "lifecycle.activate"):
         monkeypatch.setattr(f"dbgrains.activation.{module}.ACTIVE_WARNED", 5)
 

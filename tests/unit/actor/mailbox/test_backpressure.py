@@ -40,7 +40,7 @@ def play(story: Callable[[Scene], Awaitable[None]], **config: int) -> None:
     virtual_clock.run(stage())
 
 
-def test_calls_leave_the_line_in_the_order_in_which_they_came():
+def test_calls_leave_in_fifo_order():
     async def story(scene: Scene) -> None:
         for call in "abc":
             scene.line.add(call, until=10.0)
@@ -50,7 +50,7 @@ def test_calls_leave_the_line_in_the_order_in_which_they_came():
     play(story)
 
 
-def test_a_call_hears_shortly_before_its_deadline_which_queue_was_full_and_for_how_long():
+def test_rejection_names_full_queue_and_wait_time():
     async def story(scene: Scene) -> None:
         await asyncio.sleep(5)
         for call, until in [("late", 35.0), ("soon", 6.0), ("at once", 5.01), ("patient", None)]:
@@ -70,7 +70,7 @@ def test_a_call_hears_shortly_before_its_deadline_which_queue_was_full_and_for_h
 
 
 @pytest.mark.parametrize("timeout_s", [0.2, 0.5])
-def test_a_call_with_little_time_is_refused_before_its_deadline_whenever_it_comes(timeout_s: float):
+def test_short_timeout_is_rejected_before_deadline(timeout_s: float):
     async def story(scene: Scene) -> None:
         deadlines = {}
         for call in map(str, range(50)):
@@ -84,7 +84,7 @@ def test_a_call_with_little_time_is_refused_before_its_deadline_whenever_it_come
     play(story)
 
 
-def test_beyond_the_bound_of_all_lines_calls_fail_at_once():
+def test_calls_beyond_total_limit_fail_fast():
     async def story(scene: Scene) -> None:
         for number in range(3):
             scene.line.add(f"{number}", until=10.0, size=40)
@@ -100,7 +100,7 @@ def test_beyond_the_bound_of_all_lines_calls_fail_at_once():
     play(story, count_max=3, bytes_max=100)
 
 
-def test_a_future_tells_of_room_and_its_cancellation_gives_the_place_up():
+def test_future_signals_capacity_and_is_cancellable():
     async def story(scene: Scene) -> None:
         loop = asyncio.get_running_loop()
         gone, room, late = loop.create_future(), loop.create_future(), loop.create_future()
@@ -118,7 +118,7 @@ def test_a_future_tells_of_room_and_its_cancellation_gives_the_place_up():
     play(story)
 
 
-def test_many_calls_that_end_together_are_refused_in_steps_and_leave_no_memory_behind():
+def test_mass_expiry_is_sliced_and_leaks_nothing():
     async def story(scene: Scene) -> None:
         after_a_step: list[int] = []
         first = asyncio.get_running_loop().create_future()

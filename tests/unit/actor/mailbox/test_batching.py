@@ -57,7 +57,7 @@ def spawn(system: ActorSystem, collector: Collector, batch_max: int, **kwargs: A
     return system.root.spawn(Props.from_producer(lambda: collector).with_mailbox(mailbox))
 
 
-def test_a_batch_counts_for_the_receive_timeout_when_a_message_in_it_does() -> None:
+def test_batch_resets_receive_timeout_like_its_messages() -> None:
     class Quiet(NotInfluenceReceiveTimeout):
         pass
 
@@ -81,7 +81,7 @@ def test_a_batch_counts_for_the_receive_timeout_when_a_message_in_it_does() -> N
     in_virtual_time(story)
 
 
-async def test_what_gathers_while_the_actor_is_busy_comes_as_one_batch_in_order(system: ActorSystem) -> None:
+async def test_backlog_arrives_as_one_ordered_batch(system: ActorSystem) -> None:
     collector = Collector()
     pid = spawn(system, collector, 100)
     system.root.send(pid, 0)
@@ -95,7 +95,7 @@ async def test_what_gathers_while_the_actor_is_busy_comes_as_one_batch_in_order(
     assert collector.batches == [[0], list(range(1, 21))]
 
 
-async def test_a_batch_holds_at_most_so_many(system: ActorSystem) -> None:
+async def test_batch_size_is_limited(system: ActorSystem) -> None:
     collector = Collector()
     collector.hold.set()
     pid = spawn(system, collector, 8)
@@ -108,7 +108,7 @@ async def test_a_batch_holds_at_most_so_many(system: ActorSystem) -> None:
     assert [number for batch in collector.batches for number in batch] == list(range(20))
 
 
-async def test_a_lone_message_comes_as_a_batch_of_one(system: ActorSystem) -> None:
+async def test_single_message_is_batch_of_one(system: ActorSystem) -> None:
     collector = Collector()
     collector.hold.set()
 
@@ -117,7 +117,7 @@ async def test_a_lone_message_comes_as_a_batch_of_one(system: ActorSystem) -> No
     await until(lambda: collector.batches == [["only"]])
 
 
-async def test_one_answer_answers_every_request_of_the_batch(system: ActorSystem) -> None:
+async def test_one_response_serves_whole_batch(system: ActorSystem) -> None:
     collector = Collector()
     collector.answer = "done"
     pid = spawn(system, collector, 8)
@@ -129,7 +129,7 @@ async def test_one_answer_answers_every_request_of_the_batch(system: ActorSystem
     assert await asyncio.gather(*requests) == ["done"] * 5
 
 
-async def test_each_caller_of_a_batch_gets_an_answer_of_its_own(system: ActorSystem) -> None:
+async def test_each_caller_gets_own_response(system: ActorSystem) -> None:
     collector = Collector()
     collector.answer = ["done"]
     pid = spawn(system, collector, 8)
@@ -142,7 +142,7 @@ async def test_each_caller_of_a_batch_gets_an_answer_of_its_own(system: ActorSys
     assert others == [["done"]] * 2
 
 
-async def test_requests_of_a_batch_can_be_answered_one_by_one(system: ActorSystem) -> None:
+async def test_requests_can_get_individual_responses(system: ActorSystem) -> None:
     def square(context: Context) -> None:
         if isinstance(context.message, MessageBatch):
             for envelope in context.message.envelopes:
@@ -158,7 +158,7 @@ async def test_requests_of_a_batch_can_be_answered_one_by_one(system: ActorSyste
     assert isinstance(answers[3], NoReplyError)
 
 
-async def test_a_failing_batch_fails_all_of_its_requests(system: ActorSystem) -> None:
+async def test_failed_batch_fails_all_requests(system: ActorSystem) -> None:
     collector = Collector()
     collector.error = ValueError("no room on disk")
     collector.hold.set()
@@ -170,7 +170,7 @@ async def test_a_failing_batch_fails_all_of_its_requests(system: ActorSystem) ->
     assert all(isinstance(answer, ActorFailedError) for answer in answers)
 
 
-async def test_a_poison_pill_keeps_its_place_between_batches(system: ActorSystem) -> None:
+async def test_poison_pill_stays_between_batches(system: ActorSystem) -> None:
     collector = Collector()
     pid = spawn(system, collector, 8)
     system.root.send(pid, 0)
@@ -187,7 +187,7 @@ async def test_a_poison_pill_keeps_its_place_between_batches(system: ActorSystem
     await until(lambda: repr(Stopped()) in collector.others)
 
 
-async def test_a_receive_timeout_is_not_wrapped(system: ActorSystem) -> None:
+async def test_receive_timeout_is_not_wrapped(system: ActorSystem) -> None:
     seen: list[object] = []
 
     def receive(context: Context) -> None:
@@ -200,7 +200,7 @@ async def test_a_receive_timeout_is_not_wrapped(system: ActorSystem) -> None:
     assert not any(isinstance(message, MessageBatch) for message in seen)
 
 
-async def test_a_request_whose_time_is_up_is_not_put_into_a_batch(system: ActorSystem) -> None:
+async def test_expired_request_is_not_batched(system: ActorSystem) -> None:
     collector = Collector()
     pid = spawn(system, collector, 8)
     system.root.send(pid, 0)
@@ -218,7 +218,7 @@ async def test_a_request_whose_time_is_up_is_not_put_into_a_batch(system: ActorS
     assert collector.batches[1] == ["patient"]
 
 
-async def test_a_bounded_mailbox_under_the_batches_counts_messages(system: ActorSystem) -> None:
+async def test_capacity_counts_messages_not_batches(system: ActorSystem) -> None:
     collector = Collector()
     pid = spawn(system, collector, 8, inner=bounded(3, Overflow.ERROR))
     system.root.send(pid, 0)
@@ -233,7 +233,7 @@ async def test_a_bounded_mailbox_under_the_batches_counts_messages(system: Actor
     assert all(isinstance(answer, OverloadedError) for answer in answers[3:])
 
 
-async def test_what_waits_for_a_batch_when_the_actor_stops_is_refused_one_by_one(system: ActorSystem) -> None:
+async def test_stop_rejects_each_queued_message(system: ActorSystem) -> None:
     collector = Collector()
     dead: list[DeadLetter] = []
     system.event_stream.subscribe(DeadLetter, dead.append)
@@ -251,12 +251,12 @@ async def test_what_waits_for_a_batch_when_the_actor_stops_is_refused_one_by_one
     assert [letter.message for letter in dead] == [1, 2]
 
 
-def test_a_batch_of_nothing_is_refused() -> None:
+def test_zero_batch_size_is_rejected() -> None:
     with pytest.raises(ConfigError, match="batch_max"):
         batching(0)
 
 
-async def test_a_request_whose_batch_has_begun_may_have_run(system: ActorSystem) -> None:
+async def test_request_in_started_batch_may_have_run(system: ActorSystem) -> None:
     may_end = asyncio.Event()
 
     async def receive(context: Context) -> None:
@@ -272,7 +272,7 @@ async def test_a_request_whose_batch_has_begun_may_have_run(system: ActorSystem)
 
 
 @pytest.mark.parametrize("is_later", [False, True])
-async def test_actors_that_ask_get_the_answer_of_the_batch_as_a_message(system: ActorSystem, is_later: bool) -> None:
+async def test_requesting_actors_get_response_as_message(system: ActorSystem, is_later: bool) -> None:
     got: list[object] = []
 
     def writes(context: Context) -> object:
@@ -301,7 +301,7 @@ async def test_actors_that_ask_get_the_answer_of_the_batch_as_a_message(system: 
 
 
 @pytest.mark.parametrize("way", ["forwarded and answered", "broadcast"])
-async def test_a_batch_runs_although_another_actor_has_answered_its_request(system: ActorSystem, way: str) -> None:
+async def test_batch_runs_after_another_actor_responded(system: ActorSystem, way: str) -> None:
     collector = Collector()
     collector.hold.set()
     writer = spawn(system, collector, 10)
@@ -322,7 +322,7 @@ async def test_a_batch_runs_although_another_actor_has_answered_its_request(syst
     assert collector.batches == [[1, 2]]
 
 
-async def test_a_forwarded_batch_runs_although_the_caller_of_its_request_has_given_up(system: ActorSystem) -> None:
+async def test_forwarded_batch_runs_without_its_caller(system: ActorSystem) -> None:
     collector = Collector()
     collector.hold.set()
     writer = system.root.spawn(Props.from_producer(lambda: collector))
@@ -340,7 +340,7 @@ async def test_a_forwarded_batch_runs_although_the_caller_of_its_request_has_giv
     assert collector.batches == [[1, 2]]
 
 
-async def test_a_forwarded_batch_that_is_refused_is_a_dead_letter_if_it_has_sends_beside_a_request(system):
+async def test_rejected_mixed_batch_is_dead_lettered(system):
     may_go_on = asyncio.Event()
 
     async def write(context):

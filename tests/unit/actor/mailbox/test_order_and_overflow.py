@@ -48,7 +48,7 @@ async def blocked(system: ActorSystem, overflow: str, capacity: int = 2) -> tupl
     return actor, pid
 
 
-async def test_a_full_mailbox_refuses_requests_at_once_and_keeps_what_it_has(system: ActorSystem) -> None:
+async def test_full_mailbox_rejects_requests(system: ActorSystem) -> None:
     actor, pid = await blocked(system, "error")
     kept = [system.root.request_future(pid, n) for n in range(2)]
     with pytest.raises(OverloadedError, match=r"is full \(2 messages\)") as caught:
@@ -61,9 +61,7 @@ async def test_a_full_mailbox_refuses_requests_at_once_and_keeps_what_it_has(sys
     assert caught.value.retry_after_s > 0
 
 
-async def test_messages_that_no_caller_waits_for_leave_a_mailbox_before_their_turn(
-    system: ActorSystem, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_abandoned_messages_are_purged(system: ActorSystem, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dbgrains.actor.turns.PURGE_INTERVAL_S", 0.01)
     actor, pid = await blocked(system, "wait", 10)
     cell = cell_of(system, pid)
@@ -79,7 +77,7 @@ async def test_messages_that_no_caller_waits_for_leave_a_mailbox_before_their_tu
     assert actor.seen == ["busy", "patient"]
 
 
-async def test_a_full_mailbox_drops_the_newest_when_told_to(system: ActorSystem) -> None:
+async def test_overflow_drops_newest(system: ActorSystem) -> None:
     lost: list[object] = []
     system.event_stream.subscribe(DeadLetter, lambda letter: lost.append(letter.message))
     actor, pid = await blocked(system, "drop_newest")
@@ -92,7 +90,7 @@ async def test_a_full_mailbox_drops_the_newest_when_told_to(system: ActorSystem)
     assert lost == [2, 3]
 
 
-async def test_a_full_mailbox_drops_the_oldest_when_told_to_and_tells_its_sender(system: ActorSystem) -> None:
+async def test_overflow_drops_oldest_and_notifies_sender(system: ActorSystem) -> None:
     actor, pid = await blocked(system, Overflow.DROP_OLDEST.value)
     requests = [system.root.request_future(pid, n) for n in range(4)]
     actor.go.set()
@@ -104,7 +102,7 @@ async def test_a_full_mailbox_drops_the_oldest_when_told_to_and_tells_its_sender
     assert actor.seen == ["busy", 2, 3]
 
 
-async def test_a_plain_send_to_a_full_mailbox_is_a_dead_letter(system: ActorSystem) -> None:
+async def test_overflowing_send_is_dead_lettered(system: ActorSystem) -> None:
     actor, pid = await blocked(system, "error", capacity=1)
     before = system.dead_letters.count
     for number in range(3):
@@ -114,7 +112,7 @@ async def test_a_plain_send_to_a_full_mailbox_is_a_dead_letter(system: ActorSyst
     actor.go.set()
 
 
-async def test_senders_wait_for_room_in_the_order_they_came(system: ActorSystem) -> None:
+async def test_blocked_senders_resume_in_order(system: ActorSystem) -> None:
     actor, pid = await blocked(system, "wait")
     requests = [asyncio.create_task(system.root.request_async(pid, n)) for n in range(6)]
     sends = [asyncio.create_task(system.root.send_wait(pid, n)) for n in range(6, 9)]
@@ -130,7 +128,7 @@ async def test_senders_wait_for_room_in_the_order_they_came(system: ActorSystem)
 
 
 @pytest.mark.parametrize("way", ["sender middleware", "group", "pool"])
-async def test_senders_wait_for_room_behind_middleware_and_routers_too(system: ActorSystem, way: str) -> None:
+async def test_backpressure_crosses_middleware_and_routers(system: ActorSystem, way: str) -> None:
     actor = Blocked()
     props = Props.from_producer(lambda: actor).with_mailbox(bounded(2, "wait"))
     root = system.root
@@ -154,7 +152,7 @@ async def test_senders_wait_for_room_behind_middleware_and_routers_too(system: A
     await until(lambda: actor.seen == ["busy", *range(9)])
 
 
-async def test_waiting_for_room_ends_at_the_deadline_and_nothing_was_run(system: ActorSystem) -> None:
+async def test_blocked_send_times_out_as_unstarted(system: ActorSystem) -> None:
     actor, pid = await blocked(system, "wait", capacity=1)
     system.root.send(pid, "waits")
     with pytest.raises(RequestTimeoutError, match=r"was full \(1 messages\)") as caught:
@@ -169,9 +167,7 @@ async def test_waiting_for_room_ends_at_the_deadline_and_nothing_was_run(system:
 
 
 @pytest.mark.parametrize("mailbox", [bounded(2, "wait"), batching(2)])
-async def test_a_message_that_has_found_room_is_handled_however_long_the_actor_is_busy(
-    system: ActorSystem, mailbox: MailboxFactory
-) -> None:
+async def test_enqueued_message_outlives_send_timeout(system: ActorSystem, mailbox: MailboxFactory) -> None:
     handled: list[object] = []
     go = asyncio.Event()
 
@@ -194,7 +190,7 @@ async def test_a_message_that_has_found_room_is_handled_however_long_the_actor_i
     await until(lambda: handled == ["busy", "patient"])
 
 
-async def test_a_sender_that_is_cancelled_in_line_gives_its_place_up(system: ActorSystem) -> None:
+async def test_cancelled_sender_leaves_wait_queue(system: ActorSystem) -> None:
     actor, pid = await blocked(system, "wait", capacity=1)
     system.root.send(pid, "waits")
     first = asyncio.create_task(system.root.send_wait(pid, "first"))
@@ -206,7 +202,7 @@ async def test_a_sender_that_is_cancelled_in_line_gives_its_place_up(system: Act
     await until(lambda: actor.seen == ["busy", "waits", "second"])
 
 
-async def test_senders_in_line_are_released_when_the_actor_stops(system: ActorSystem) -> None:
+async def test_stop_releases_blocked_senders(system: ActorSystem) -> None:
     actor, pid = await blocked(system, "wait", capacity=1)
     system.root.send(pid, "waits")
     line = [asyncio.create_task(system.root.send_wait(pid, n)) for n in range(3)]
@@ -221,7 +217,7 @@ async def test_senders_in_line_are_released_when_the_actor_stops(system: ActorSy
     assert actor.seen == ["busy"]
 
 
-async def test_sending_with_patience_to_other_mailboxes_is_a_plain_send(system: ActorSystem) -> None:
+async def test_send_wait_without_backpressure_is_plain_send(system: ActorSystem) -> None:
     pid = system.root.spawn(Props.from_function(echo))
     await system.root.send_wait(pid, "hello")
     before = system.dead_letters.count
@@ -230,7 +226,7 @@ async def test_sending_with_patience_to_other_mailboxes_is_a_plain_send(system: 
     assert system.dead_letters.count == before + 1
 
 
-async def test_a_poison_pill_always_finds_room(system: ActorSystem) -> None:
+async def test_poison_pill_ignores_capacity(system: ActorSystem) -> None:
     for overflow in ("error", "drop_newest", "drop_oldest", "wait"):
         actor, pid = await blocked(system, overflow, capacity=1)
         system.root.send(pid, "waits")
@@ -240,7 +236,7 @@ async def test_a_poison_pill_always_finds_room(system: ActorSystem) -> None:
         await until(lambda pid=pid: system.registry.get(pid.id) is None)  # type: ignore[misc]
 
 
-async def test_a_poison_pill_comes_after_the_messages_that_wait_for_room(system: ActorSystem) -> None:
+async def test_poison_pill_follows_blocked_senders(system: ActorSystem) -> None:
     actor, pid = await blocked(system, "wait")
     requests = [system.root.request_future(pid, number) for number in range(6)]
 
@@ -254,7 +250,7 @@ async def test_a_poison_pill_comes_after_the_messages_that_wait_for_room(system:
         await late
 
 
-async def test_the_message_that_is_handed_over_without_a_mailbox_counts_as_waiting(system: ActorSystem) -> None:
+async def test_handed_off_message_uses_capacity(system: ActorSystem) -> None:
     pid = system.root.spawn(Props.from_function(echo).with_mailbox(bounded(1)))
     cell = cell_of(system, pid)
     await until(lambda: cell.is_idle)
@@ -267,7 +263,7 @@ async def test_the_message_that_is_handed_over_without_a_mailbox_counts_as_waiti
         await second
 
 
-async def test_a_sender_that_can_wait_also_waits_behind_a_message_without_a_mailbox(system: ActorSystem) -> None:
+async def test_handed_off_message_causes_backpressure(system: ActorSystem) -> None:
     pid = system.root.spawn(Props.from_function(echo).with_mailbox(bounded(1, "wait")))
     cell = cell_of(system, pid)
     await until(lambda: cell.is_idle)
@@ -279,7 +275,7 @@ async def test_a_sender_that_can_wait_also_waits_behind_a_message_without_a_mail
     assert await first == 1
 
 
-async def test_a_mailbox_is_made_when_messages_wait_and_dropped_when_they_are_gone(system: ActorSystem) -> None:
+async def test_mailbox_exists_only_while_needed(system: ActorSystem) -> None:
     actor, pid = await blocked(system, "error")
     cell = cell_of(system, pid)
     system.root.send(pid, "waits")
@@ -290,7 +286,7 @@ async def test_a_mailbox_is_made_when_messages_wait_and_dropped_when_they_are_go
     assert cell.box is None
 
 
-async def test_a_mailbox_that_wants_every_message_gets_every_message_and_stays(system: ActorSystem) -> None:
+async def test_permanent_mailbox_sees_every_message(system: ActorSystem) -> None:
     pushed: list[object] = []
 
     class Sees(Mailbox):
@@ -306,7 +302,7 @@ async def test_a_mailbox_that_wants_every_message_gets_every_message_and_stays(s
     assert isinstance(cell_of(system, pid).box, Sees)
 
 
-async def test_system_messages_come_before_user_messages(system: ActorSystem) -> None:
+async def test_system_messages_take_priority(system: ActorSystem) -> None:
     seen: list[str] = []
     go = asyncio.Event()
 
@@ -328,14 +324,14 @@ async def test_system_messages_come_before_user_messages(system: ActorSystem) ->
 
 
 @pytest.mark.parametrize("capacity", [0, -1, 1.5, True, None])
-def test_a_capacity_that_cannot_work_is_refused(capacity: Any) -> None:
+def test_invalid_capacity_is_rejected(capacity: Any) -> None:
     with pytest.raises(ConfigError, match="mailbox capacity"):
         bounded(capacity)
     with pytest.raises(ValueError, match="sometimes"):
         bounded(1, "sometimes")
 
 
-def test_a_mailbox_says_what_is_in_it() -> None:
+def test_mailbox_reports_contents() -> None:
     box, waiting = BoundedMailbox(2, Overflow.DROP_OLDEST), WaitingMailbox(3)
     box.push(("a", None, None, None))
     box.push((POISON_PILL, None, None, None))
@@ -346,7 +342,7 @@ def test_a_mailbox_says_what_is_in_it() -> None:
     assert [item[0] for item in box.drain()] == ["a", POISON_PILL]
 
 
-async def test_a_request_with_a_poison_pill_is_told_that_it_gets_no_answer(system: ActorSystem) -> None:
+async def test_poison_pill_request_fails_without_reply(system: ActorSystem) -> None:
     pid = system.root.spawn(Props.from_function(echo))
 
     with pytest.raises(NoReplyError, match="use poison_and_wait"):

@@ -59,9 +59,7 @@ def spawn(system: ActorSystem, hold: asyncio.Event, mailbox: Any) -> PID:
     return system.root.spawn(Props.from_function(receive).with_mailbox(mailbox))
 
 
-async def test_a_message_to_an_idle_actor_is_posted_received_and_leaves_an_empty_mailbox(
-    system: ActorSystem, hold: asyncio.Event
-) -> None:
+async def test_idle_actor_reports_posted_received_emptied(system: ActorSystem, hold: asyncio.Event) -> None:
     recorder = Recorder()
     hold.set()
 
@@ -70,7 +68,7 @@ async def test_a_message_to_an_idle_actor_is_posted_received_and_leaves_an_empty
     assert recorder.events == [("started", None), ("posted", 1), ("received", 1), ("emptied", None)]
 
 
-async def test_emptied_is_told_when_the_last_waiting_message_is_taken(system: ActorSystem, hold: asyncio.Event) -> None:
+async def test_emptied_fires_after_last_message(system: ActorSystem, hold: asyncio.Event) -> None:
     recorder = Recorder()
     pid = spawn(system, hold, observed(recorder))
     for number in range(3):
@@ -82,7 +80,7 @@ async def test_emptied_is_told_when_the_last_waiting_message_is_taken(system: Ac
     assert recorder.of("emptied") == [None]
 
 
-async def test_what_a_bound_refuses_and_what_a_stop_leaves_is_dropped(system: ActorSystem, hold: asyncio.Event) -> None:
+async def test_overflow_and_stop_count_as_drops(system: ActorSystem, hold: asyncio.Event) -> None:
     recorder = Recorder()
     pid = spawn(system, hold, observed(recorder, bounded(2, Overflow.DROP_OLDEST)))
     system.root.send(pid, 0)
@@ -97,7 +95,7 @@ async def test_what_a_bound_refuses_and_what_a_stop_leaves_is_dropped(system: Ac
     await until(lambda: recorder.of("dropped") == [1, 2, 3, 4, 5])
 
 
-def test_a_message_that_was_put_back_and_then_lost_its_room_is_counted_once() -> None:
+def test_requeued_message_is_dropped_once() -> None:
     recorder = Recorder()
     mailbox = observed(recorder, bounded(2, Overflow.DROP_OLDEST))()
     for number in range(2):
@@ -114,7 +112,7 @@ def test_a_message_that_was_put_back_and_then_lost_its_room_is_counted_once() ->
     assert recorder.of("dropped") == []
 
 
-async def test_a_sender_that_gives_up_waiting_for_room_is_a_drop(system: ActorSystem, hold: asyncio.Event) -> None:
+async def test_abandoned_send_counts_as_drop(system: ActorSystem, hold: asyncio.Event) -> None:
     recorder = Recorder()
     pid = spawn(system, hold, observed(recorder, bounded(1, Overflow.WAIT)))
     system.root.send(pid, 0)
@@ -128,9 +126,7 @@ async def test_a_sender_that_gives_up_waiting_for_room_is_a_drop(system: ActorSy
     hold.set()
 
 
-async def test_around_batches_it_sees_batches_and_inside_them_messages(
-    system: ActorSystem, hold: asyncio.Event
-) -> None:
+async def test_nesting_selects_batches_or_messages(system: ActorSystem, hold: asyncio.Event) -> None:
     outside, inside = Recorder(), Recorder()
     hold.set()
     pid = spawn(system, hold, observed(outside, batching(10, observed(inside))))
@@ -166,9 +162,7 @@ async def test_every_message_is_received_or_dropped_once(
     assert recorder.of("posted") == list(range(300))
 
 
-async def test_a_hook_that_raises_is_reported_once_and_the_others_go_on(
-    system: ActorSystem, hold: asyncio.Event
-) -> None:
+async def test_failing_hook_is_reported_once_and_isolated(system: ActorSystem, hold: asyncio.Event) -> None:
     class Broken(Recorder):
         def posted(self, message: object) -> None:
             super().posted(message)

@@ -72,7 +72,7 @@ async def routees_of(system: ActorSystem, router: PID) -> tuple[PID, ...]:
     return listed.pids
 
 
-async def test_a_round_robin_pool_takes_its_routees_in_turn(system: ActorSystem, props: Props) -> None:
+async def test_round_robin_pool_cycles_routees(system: ActorSystem, props: Props) -> None:
     router = system.root.spawn(pool(props, 3, RoundRobin()))
 
     answers = [await ask(system, router, "hello") for _ in range(6)]
@@ -80,7 +80,7 @@ async def test_a_round_robin_pool_takes_its_routees_in_turn(system: ActorSystem,
     assert answers == [pid.id for pid in await routees_of(system, router)] * 2
 
 
-async def test_a_random_pool_uses_all_of_its_routees(system: ActorSystem, props: Props) -> None:
+async def test_random_pool_uses_all_routees(system: ActorSystem, props: Props) -> None:
     router = system.root.spawn(pool(props, 3, RandomChoice()))
 
     answers = Counter([await ask(system, router, "hello") for _ in range(200)])
@@ -88,7 +88,7 @@ async def test_a_random_pool_uses_all_of_its_routees(system: ActorSystem, props:
     assert len(answers) == 3
 
 
-async def test_consistent_hashing_keeps_a_key_with_its_routee(system: ActorSystem, props: Props) -> None:
+async def test_consistent_hash_pins_key_to_routee(system: ActorSystem, props: Props) -> None:
     routees = [system.root.spawn_named(props, f"worker-{i}") for i in range(5)]
     router = system.root.spawn(group(routees, ConsistentHash(key=str)))  # type: ignore[arg-type]
 
@@ -99,7 +99,7 @@ async def test_consistent_hashing_keeps_a_key_with_its_routee(system: ActorSyste
     assert answers[:3] == [owner.id for owner in owners if owner]
 
 
-async def test_a_broadcast_reaches_everybody_and_the_first_answer_counts(
+async def test_broadcast_returns_first_response(
     system: ActorSystem, props: Props, log: list[tuple[str, object]]
 ) -> None:
     routees = [system.root.spawn(props) for _ in range(4)]
@@ -111,7 +111,7 @@ async def test_a_broadcast_reaches_everybody_and_the_first_answer_counts(
     assert answer in [pid.id for pid in routees]
 
 
-async def test_a_broadcast_request_fails_only_when_every_routee_failed(
+async def test_broadcast_fails_only_if_all_routees_fail(
     system: ActorSystem, props: Props, log: list[tuple[str, object]]
 ) -> None:
     async def late(context: Context) -> object:
@@ -131,7 +131,7 @@ async def test_a_broadcast_request_fails_only_when_every_routee_failed(
         await ask(system, router, "silent")
 
 
-async def test_a_dead_routee_leaves_before_anything_is_lost_to_it(system: ActorSystem, props: Props) -> None:
+async def test_dead_routee_is_removed_without_loss(system: ActorSystem, props: Props) -> None:
     routees = [system.root.spawn(props) for _ in range(3)]
     router = system.root.spawn(group(routees, RoundRobin()))
     dead: list[DeadLetter] = []
@@ -145,7 +145,7 @@ async def test_a_dead_routee_leaves_before_anything_is_lost_to_it(system: ActorS
     assert dead == []
 
 
-async def test_a_routee_that_died_before_the_router_came_is_not_in_the_list(system: ActorSystem, props: Props) -> None:
+async def test_already_dead_routee_is_not_listed(system: ActorSystem, props: Props) -> None:
     gone = system.root.spawn(props)
     await system.root.stop_and_wait(gone)
 
@@ -174,7 +174,7 @@ async def test_routees_can_be_added_and_removed(system: ActorSystem, props: Prop
     assert await ask(system, a, "still here") == a.id
 
 
-async def test_messages_sent_right_after_a_spawn_inside_a_turn_are_routed_in_order(
+async def test_sends_right_after_spawn_stay_ordered(
     system: ActorSystem, props: Props, log: list[tuple[str, object]]
 ) -> None:
     def parent(context: Context) -> None:
@@ -188,7 +188,7 @@ async def test_messages_sent_right_after_a_spawn_inside_a_turn_are_routed_in_ord
     await until(lambda: [m for _, m in log if isinstance(m, int)] == list(range(50)))
 
 
-async def test_what_follows_a_queued_change_of_the_list_is_routed_after_it(
+async def test_messages_follow_queued_routee_change(
     system: ActorSystem, props: Props, log: list[tuple[str, object]]
 ) -> None:
     a, b = system.root.spawn(props), system.root.spawn(props)
@@ -208,7 +208,7 @@ async def test_what_follows_a_queued_change_of_the_list_is_routed_after_it(
     await until(lambda: (numbers(a), numbers(b)) == ([1, 2], [2, 3]))
 
 
-async def test_broadcast_as_a_message_ignores_the_strategy(
+async def test_broadcast_message_ignores_strategy(
     system: ActorSystem, props: Props, log: list[tuple[str, object]]
 ) -> None:
     router = system.root.spawn(pool(props, 3, RoundRobin()))
@@ -219,9 +219,7 @@ async def test_broadcast_as_a_message_ignores_the_strategy(
     assert await ask(system, router, BroadcastMessage("again")) in [pid.id for pid in await routees_of(system, router)]
 
 
-async def test_a_poisoned_pool_finishes_what_it_was_given(
-    system: ActorSystem, props: Props, log: list[tuple[str, object]]
-) -> None:
+async def test_poisoned_pool_drains(system: ActorSystem, props: Props, log: list[tuple[str, object]]) -> None:
     router = system.root.spawn(pool(props, 2, RoundRobin()))
     routees = await routees_of(system, router)
 
@@ -236,7 +234,7 @@ async def test_a_poisoned_pool_finishes_what_it_was_given(
         await ask(system, router, "too late")
 
 
-async def test_a_stopped_group_leaves_its_routees_alone(system: ActorSystem, props: Props) -> None:
+async def test_stopped_group_leaves_routees_running(system: ActorSystem, props: Props) -> None:
     routee = system.root.spawn(props)
     router = system.root.spawn(group([routee], RoundRobin()))
 
@@ -247,7 +245,7 @@ async def test_a_stopped_group_leaves_its_routees_alone(system: ActorSystem, pro
         await ask(system, router, "hello")
 
 
-async def test_removing_a_pools_own_routee_stops_it_after_what_it_was_given(
+async def test_removed_routee_drains_and_stops(
     system: ActorSystem, props: Props, log: list[tuple[str, object]]
 ) -> None:
     router = system.root.spawn(pool(props, 2, RoundRobin()))
@@ -261,7 +259,7 @@ async def test_removing_a_pools_own_routee_stops_it_after_what_it_was_given(
     assert sorted(m for id, m in log if isinstance(m, int)) == list(range(10))
 
 
-async def test_a_poisoned_pool_stops_when_a_removed_routee_is_the_last_to_end(system: ActorSystem) -> None:
+async def test_poisoned_pool_stops_after_removed_routee(system: ActorSystem) -> None:
     may_end = asyncio.Event()
 
     async def work(context: Context) -> None:
@@ -281,7 +279,7 @@ async def test_a_poisoned_pool_stops_when_a_removed_routee_is_the_last_to_end(sy
     await until(lambda: system.registry.get(router.id) is None)
 
 
-async def test_a_failing_routee_is_supervised_by_its_pool_and_stays(system: ActorSystem, props: Props) -> None:
+async def test_pool_supervises_failing_routee(system: ActorSystem, props: Props) -> None:
     router = system.root.spawn(pool(props, 2, RoundRobin()))
 
     with pytest.raises(ActorFailedError):
@@ -291,7 +289,7 @@ async def test_a_failing_routee_is_supervised_by_its_pool_and_stays(system: Acto
     assert len(set(answers)) == 2
 
 
-async def test_a_pools_supervisor_strategy_is_that_of_its_props(system: ActorSystem, props: Props) -> None:
+async def test_pool_uses_supervisor_of_its_props(system: ActorSystem, props: Props) -> None:
     stop_all = OneForOne(lambda reason: Directive.STOP)
     router = system.root.spawn(pool(props, 2, RoundRobin()).with_supervisor(stop_all))
 
@@ -301,9 +299,7 @@ async def test_a_pools_supervisor_strategy_is_that_of_its_props(system: ActorSys
     await until(lambda: len(_cell(system, router).routees) == 1)
 
 
-async def test_a_message_that_no_strategy_can_place_fails_its_sender_and_is_a_dead_letter(
-    system: ActorSystem, props: Props
-) -> None:
+async def test_unroutable_message_fails_and_is_dead_lettered(system: ActorSystem, props: Props) -> None:
     dead: list[DeadLetter] = []
     system.event_stream.subscribe(DeadLetter, dead.append)
     router = system.root.spawn(pool(props, 2, ConsistentHash()))
@@ -315,7 +311,7 @@ async def test_a_message_that_no_strategy_can_place_fails_its_sender_and_is_a_de
     assert [letter.message for letter in dead] == ["no key", "no key either"]
 
 
-async def test_a_strategy_that_raises_fails_the_sender_and_harms_nobody(system: ActorSystem, props: Props) -> None:
+async def test_strategy_error_fails_only_sender(system: ActorSystem, props: Props) -> None:
     class Broken:
         def choose(self, *_: object) -> Any:
             raise RuntimeError("lost my way")
@@ -327,7 +323,7 @@ async def test_a_strategy_that_raises_fails_the_sender_and_harms_nobody(system: 
     system.root.send(router, "hello")
 
 
-async def test_a_router_in_front_of_routers_still_takes_no_turn(system: ActorSystem, props: Props) -> None:
+async def test_nested_routers_take_no_turn(system: ActorSystem, props: Props) -> None:
     inner = [system.root.spawn(pool(props, 2, RoundRobin())) for _ in range(2)]
     outer = system.root.spawn(group(inner, RoundRobin()))
 
@@ -337,7 +333,7 @@ async def test_a_router_in_front_of_routers_still_takes_no_turn(system: ActorSys
     assert max(Counter(answers).values()) == 2
 
 
-async def test_a_pool_without_size_is_refused(props: Props) -> None:
+async def test_empty_pool_is_rejected(props: Props) -> None:
     with pytest.raises(ConfigError, match="pool size"):
         pool(props, 0, RoundRobin())
 
@@ -352,7 +348,7 @@ async def test_routers_stop_with_their_system(log: list[tuple[str, object]]) -> 
 
 
 @pytest.mark.parametrize(("message", "error"), [("silent", NoReplyError), ("fail", ActorFailedError)])
-async def test_a_broadcast_request_that_one_routee_has_run_never_counts_as_not_started(
+async def test_partly_run_broadcast_is_never_unstarted(
     system: ActorSystem, props: Props, log: list[tuple[str, object]], message: str, error: type[Exception]
 ) -> None:
     door = asyncio.Event()
@@ -374,9 +370,7 @@ async def test_a_broadcast_request_that_one_routee_has_run_never_counts_as_not_s
         await answer
 
 
-async def test_send_wait_waits_for_room_also_behind_a_message_for_the_router_itself(
-    system: ActorSystem, log: list[tuple[str, object]]
-) -> None:
+async def test_send_wait_blocks_behind_control_message(system: ActorSystem, log: list[tuple[str, object]]) -> None:
     props = Props.from_producer(lambda context: SlowWorker(context, log)).with_mailbox(bounded(2, "wait"))
     router = system.root.spawn(pool(props, 1, RoundRobin()))
 
@@ -389,7 +383,7 @@ async def test_send_wait_waits_for_room_also_behind_a_message_for_the_router_its
 
 
 @pytest.mark.parametrize("steps", range(4))
-async def test_no_send_wait_overtakes_one_that_has_waited_behind_a_message_for_the_router(
+async def test_send_wait_keeps_order_behind_control_message(
     system: ActorSystem, log: list[tuple[str, object]], steps: int
 ) -> None:
     router = system.root.spawn(pool(Props.from_producer(lambda context: SlowWorker(context, log)), 1, RoundRobin()))
@@ -407,9 +401,7 @@ async def test_no_send_wait_overtakes_one_that_has_waited_behind_a_message_for_t
     assert [message for _, message in log if isinstance(message, int)] == [0, 1, 2, 3]
 
 
-async def test_a_busy_routee_gets_an_answered_broadcast_also_after_its_deadline(
-    system: ActorSystem, log: list[tuple[str, object]]
-) -> None:
+async def test_busy_routee_gets_completed_broadcast_late(system: ActorSystem, log: list[tuple[str, object]]) -> None:
     got: list[object] = []
     go_on = asyncio.Event()
 
@@ -430,9 +422,7 @@ async def test_a_busy_routee_gets_an_answered_broadcast_also_after_its_deadline(
     await until(lambda: "news" in got)
 
 
-async def test_a_pool_that_stops_makes_dead_letters_only_of_what_users_have_sent(
-    system: ActorSystem, props: Props
-) -> None:
+async def test_stop_dead_letters_only_user_messages(system: ActorSystem, props: Props) -> None:
     dead: list[DeadLetter] = []
     system.event_stream.subscribe(DeadLetter, dead.append)
     router = system.root.spawn(pool(props, 1, RoundRobin()))
@@ -445,9 +435,7 @@ async def test_a_pool_that_stops_makes_dead_letters_only_of_what_users_have_sent
     assert [letter.message for letter in dead] == ["late"]
 
 
-async def test_a_poisoned_pool_stops_also_if_it_is_restarted_meanwhile(
-    system: ActorSystem, log: list[tuple[str, object]]
-) -> None:
+async def test_poisoned_pool_stops_despite_restart(system: ActorSystem, log: list[tuple[str, object]]) -> None:
     workers = pool(Props.from_producer(lambda context: SlowWorker(context, log)), 2, RoundRobin())
     router = system.root.spawn(workers.with_supervisor(OneForOne(lambda _: Directive.ESCALATE)))
     await system.root.request_async(router, GetRoutees())
@@ -461,7 +449,7 @@ async def test_a_poisoned_pool_stops_also_if_it_is_restarted_meanwhile(
 
 
 @pytest.mark.parametrize("by", ["request", "fail"])
-async def test_an_error_by_a_kept_sender_invites_no_second_run(system: ActorSystem, by: str) -> None:
+async def test_error_via_retained_sender_is_not_retryable(system: ActorSystem, by: str) -> None:
     def work(context: Any) -> None:
         if context.message == "request":
             system.root.request(system.pid_of("gone"), "mail", context.sender)
@@ -474,7 +462,7 @@ async def test_an_error_by_a_kept_sender_invites_no_second_run(system: ActorSyst
     assert (raised.value.outcome.name, raised.value.retryable) == ("RAN", False)
 
 
-async def test_an_end_that_is_sent_to_a_router_before_its_start_reaches_the_routees(system: ActorSystem):
+async def test_early_terminated_message_reaches_routees(system: ActorSystem):
     got, end = [], Terminated(system.pid_of("player"))
     routee = system.root.spawn(Props.from_function(lambda context: got.append(context.message), messages_only=True))
 
@@ -489,7 +477,7 @@ async def test_an_end_that_is_sent_to_a_router_before_its_start_reaches_the_rout
     assert got == [end, "next"]
 
 
-async def test_each_message_of_a_root_context_has_headers_of_its_own(system: ActorSystem):
+async def test_root_messages_get_separate_headers(system: ActorSystem):
     got = []
     props = Props.from_function(lambda context: got.append(context.headers.pop("token", None)), messages_only=True)
     router, root = system.root.spawn(pool(props, 1, Broadcast())), system.root.with_headers({"token": "t"})
@@ -501,7 +489,7 @@ async def test_each_message_of_a_root_context_has_headers_of_its_own(system: Act
     assert got == ["t", "t"]
 
 
-async def test_send_wait_raises_if_its_pool_waits_longer_for_a_restart(system: ActorSystem):
+async def test_send_wait_times_out_during_restart(system: ActorSystem):
     workers = pool(Props.from_function(lambda context: 1 // context.message, messages_only=True), 1, Broadcast())
     workers = workers.with_supervisor(OneForOne(lambda error: Directive.ESCALATE))
     pid = system.root.spawn(workers.with_guardian_supervisor(ExponentialBackoff(first_s=60.0, max_s=60.0)))
@@ -512,14 +500,14 @@ async def test_send_wait_raises_if_its_pool_waits_longer_for_a_restart(system: A
         await system.root.send_wait(pid, 1, timeout=0.05)
 
 
-async def test_a_mailbox_for_the_router_itself_is_refused(system: ActorSystem) -> None:
+async def test_router_mailbox_is_rejected(system: ActorSystem) -> None:
     props = pool(Props.from_function(lambda _: None), 2, RoundRobin()).with_mailbox(bounded(3))
 
     with pytest.raises(ConfigError, match="Props of the routees"):
         system.root.spawn(props)
 
 
-async def test_a_router_takes_no_lifecycle_message_of_an_actor_that_passes_everything_on(system: ActorSystem) -> None:
+async def test_forwarded_lifecycle_messages_are_ignored(system: ActorSystem) -> None:
     got = []
     router = system.root.spawn(pool(Props.from_function(lambda context: got.append(context.message)), 1, RoundRobin()))
     before = await system.root.request_async(router, GetRoutees())

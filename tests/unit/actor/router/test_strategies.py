@@ -29,13 +29,13 @@ class Order:
         return self.user
 
 
-def test_broadcast_chooses_all_of_them() -> None:
+def test_broadcast_selects_all() -> None:
     routees = Routees(pids(3))
 
     assert Broadcast().choose("x", routees, 0, RANDOM) is routees
 
 
-def test_round_robin_takes_each_in_turn() -> None:
+def test_round_robin_cycles() -> None:
     routees = Routees(pids(3))
 
     chosen = [RoundRobin().choose("x", routees, count, RANDOM) for count in range(6)]
@@ -43,7 +43,7 @@ def test_round_robin_takes_each_in_turn() -> None:
     assert chosen == pids(3) * 2
 
 
-def test_random_choice_reaches_everybody_and_one_seed_repeats_it() -> None:
+def test_random_covers_all_and_is_seeded() -> None:
     routees = Routees(pids(5))
 
     first, second = (
@@ -54,7 +54,7 @@ def test_random_choice_reaches_everybody_and_one_seed_repeats_it() -> None:
     assert set(first) == set(pids(5))
 
 
-def test_one_key_goes_to_one_routee_however_it_is_spelled() -> None:
+def test_equivalent_keys_share_routee() -> None:
     routees, strategy = Routees(pids(7)), ConsistentHash()
 
     chosen = {strategy.choose(Order(key), routees, count, RANDOM) for count, key in enumerate([42, "42", b"42"])}
@@ -62,7 +62,7 @@ def test_one_key_goes_to_one_routee_however_it_is_spelled() -> None:
     assert len(chosen) == 1
 
 
-def test_a_key_function_goes_first_and_the_messages_own_key_fills_in() -> None:
+def test_key_function_overrides_message_key() -> None:
     routees = Routees(pids(50))
     strategy = ConsistentHash(key=lambda message: message.get("user") if isinstance(message, dict) else None)
 
@@ -70,7 +70,7 @@ def test_a_key_function_goes_first_and_the_messages_own_key_fills_in() -> None:
     assert strategy.choose(Order("bob"), routees, 0, RANDOM) == routees.owner_of("bob")
 
 
-def test_consistent_hashing_is_the_same_in_every_process() -> None:
+def test_hash_is_stable_across_processes() -> None:
     routees = Routees(pids(4))
 
     owners = [routees.owner_of(key) for key in "abcdef"]
@@ -78,7 +78,7 @@ def test_consistent_hashing_is_the_same_in_every_process() -> None:
     assert owners == [PID("local", f"worker-{n}") for n in [2, 1, 3, 2, 0, 2]]
 
 
-def test_keys_spread_over_the_routees() -> None:
+def test_keys_spread_over_routees() -> None:
     routees = Routees(pids(8))
 
     shares = Counter(routees.owner_of(f"user-{i}") for i in range(8_000))
@@ -88,9 +88,7 @@ def test_keys_spread_over_the_routees() -> None:
 
 
 @given(st.integers(1, 12), st.data())
-def test_a_routee_that_leaves_moves_only_its_own_keys_and_one_that_joins_takes_only_its_own(
-    count: int, data: st.DataObject
-) -> None:
+def test_routee_change_moves_only_its_keys(count: int, data: st.DataObject) -> None:
     larger = Routees(data.draw(st.permutations(pids(count + 1))))
     changed = data.draw(st.sampled_from(larger.pids))
     smaller = larger.without(changed)
@@ -109,16 +107,14 @@ def test_a_routee_that_leaves_moves_only_its_own_keys_and_one_that_joins_takes_o
         (ConsistentHash(key=lambda message: {}["x"]), "text", "KeyError"),
     ],
 )
-def test_a_message_without_a_usable_key_is_refused_before_anything_ran(
-    strategy: ConsistentHash, message: object, why: str
-) -> None:
+def test_unusable_key_is_rejected_as_unstarted(strategy: ConsistentHash, message: object, why: str) -> None:
     with pytest.raises(MessageError, match=why) as caught:
         strategy.choose(message, Routees(pids(2)), 0, RANDOM)
 
     assert caught.value.outcome is Outcome.NOT_STARTED
 
 
-def test_a_set_of_routees_is_a_value_without_doubles() -> None:
+def test_routee_set_is_value_without_duplicates() -> None:
     a, b, c = pids(3)
     routees = Routees([a, b, a])
 

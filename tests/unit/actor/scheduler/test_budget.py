@@ -26,7 +26,7 @@ def slices() -> Slices:
     return Slices(ActorSystem())
 
 
-async def test_however_many_have_work_the_event_loop_runs_after_one_slice_of_it(slices: Slices):
+async def test_event_loop_runs_after_each_slice(slices: Slices):
     done: list[int] = []
     done_before: list[int] = []
 
@@ -45,7 +45,7 @@ async def test_however_many_have_work_the_event_loop_runs_after_one_slice_of_it(
     assert max(done_before) <= SLICE_S / 0.001 + 1
 
 
-async def test_work_that_adds_itself_again_waits_behind_the_others(slices: Slices):
+async def test_requeued_work_goes_last(slices: Slices):
     order: list[str] = []
 
     def long(left: int) -> None:
@@ -61,7 +61,7 @@ async def test_work_that_adds_itself_again_waits_behind_the_others(slices: Slice
     assert order == ["long", "short", "long", "long"]
 
 
-async def test_the_lines_of_one_system_share_each_slice_and_take_turns():
+async def test_queues_share_slice_fairly():
     system = ActorSystem()
     topics, links = Slices(system), Slices(system)
     done: list[str] = []
@@ -83,7 +83,7 @@ async def test_the_lines_of_one_system_share_each_slice_and_take_turns():
     assert max(done_before) <= SLICE_S / 0.001 + 1
 
 
-async def test_a_line_that_is_closed_takes_nothing_from_the_others():
+async def test_closed_queue_does_not_affect_others():
     system = ActorSystem()
     ended, going_on = Slices(system), Slices(system)
     done: list[str] = []
@@ -101,7 +101,7 @@ async def test_a_line_that_is_closed_takes_nothing_from_the_others():
     assert done == ["first", "second", "again"]
 
 
-def test_a_line_goes_on_in_the_next_event_loop():
+def test_queue_resumes_in_next_event_loop():
     system = ActorSystem()
     done: list[str] = []
 
@@ -124,7 +124,7 @@ def test_a_line_goes_on_in_the_next_event_loop():
     assert done == ["done"]
 
 
-async def test_thousands_of_callers_that_begin_at_once_are_spread_in_their_order(slices: Slices):
+async def test_burst_of_callers_is_spread_in_order(slices: Slices):
     begun: list[int] = []
     begun_before: list[int] = []
 
@@ -144,7 +144,7 @@ async def test_thousands_of_callers_that_begin_at_once_are_spread_in_their_order
     assert max(begun_before) <= 100
 
 
-async def test_a_caller_that_is_cancelled_while_it_waits_holds_nobody_up(slices: Slices):
+async def test_cancelled_waiter_does_not_block(slices: Slices):
     async def call() -> None:
         if not slices.has_capacity():
             await slices.wait_for_capacity()
@@ -159,7 +159,7 @@ async def test_a_caller_that_is_cancelled_while_it_waits_holds_nobody_up(slices:
     assert [number for number, task in enumerate(calls) if task.cancelled()] == list(range(100, 150))
 
 
-async def test_a_piece_that_raises_does_not_keep_the_others_from_running(slices: Slices):
+async def test_failing_item_does_not_stop_others(slices: Slices):
     reported: list[BaseException] = []
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(lambda _, context: reported.append(context["exception"]))
@@ -173,7 +173,7 @@ async def test_a_piece_that_raises_does_not_keep_the_others_from_running(slices:
     assert isinstance(reported[0], ZeroDivisionError)
 
 
-async def test_a_long_loop_is_spread_over_many_iterations(slices: Slices):
+async def test_long_loop_spans_iterations(slices: Slices):
     done: list[int] = []
     done_before: list[int] = []
 
@@ -193,7 +193,7 @@ async def test_a_long_loop_is_spread_over_many_iterations(slices: Slices):
     assert max(done_before) <= SLICE_S / 0.001 + 1
 
 
-async def test_a_spread_loop_that_fails_tells_its_error(slices: Slices):
+async def test_spread_loop_reports_error(slices: Slices):
     def work() -> Iterator[None]:
         yield
         raise ValueError("no more")
@@ -202,7 +202,7 @@ async def test_a_spread_loop_that_fails_tells_its_error(slices: Slices):
         await slices.spread(work())
 
 
-async def test_nobody_waits_for_a_spread_loop_after_the_close(slices: Slices):
+async def test_close_releases_spread_loop_waiters(slices: Slices):
     ended = slices.spread(itertools.repeat(None))
 
     slices.close()

@@ -37,7 +37,7 @@ async def warm(system: ActorSystem) -> None:
     await asyncio.gather(*(system.root.request_async(pid, "warm") for pid in pids))
 
 
-async def test_several_turns_may_wait_for_one_future_from_their_first_step_on(system: ActorSystem) -> None:
+async def test_turns_can_await_same_future(system: ActorSystem) -> None:
     await warm(system)
     shared: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
@@ -56,7 +56,7 @@ async def test_several_turns_may_wait_for_one_future_from_their_first_step_on(sy
     assert await asyncio.gather(*requests) == ["answer"] * 4
 
 
-async def test_a_turn_has_one_task_from_beginning_to_end_and_its_caller_keeps_its_own(system: ActorSystem) -> None:
+async def test_turn_and_caller_keep_separate_tasks(system: ActorSystem) -> None:
     await warm(system)
     tasks: list[object] = []
 
@@ -75,9 +75,7 @@ async def test_a_turn_has_one_task_from_beginning_to_end_and_its_caller_keeps_it
 
 
 @pytest.mark.parametrize("pause_s", [0.0, 0.005, 0.05])
-async def test_a_timeout_inside_a_turn_ends_what_it_stands_around_and_nothing_else(
-    system: ActorSystem, pause_s: float
-) -> None:
+async def test_timeout_cancels_only_its_block(system: ActorSystem, pause_s: float) -> None:
     await warm(system)
 
     async def impatient(context: Context) -> object:
@@ -96,7 +94,7 @@ async def test_a_timeout_inside_a_turn_ends_what_it_stands_around_and_nothing_el
     assert await system.root.request_async(pids[0], "go", 2.0) == "gave up"
 
 
-async def test_a_task_group_inside_a_turn_works_and_its_failure_is_the_turns(system: ActorSystem) -> None:
+async def test_task_group_failure_fails_turn(system: ActorSystem) -> None:
     await warm(system)
 
     async def fails() -> None:
@@ -117,7 +115,7 @@ async def test_a_task_group_inside_a_turn_works_and_its_failure_is_the_turns(sys
     assert await system.root.request_async(pid, "go", 2.0) == "ok"
 
 
-async def test_what_a_turn_sets_in_its_context_does_not_reach_its_caller_and_the_other_way_round(
+async def test_turn_and_caller_contexts_are_isolated(
     system: ActorSystem,
 ) -> None:
     async def set_and_look(context: Context) -> object:
@@ -138,7 +136,7 @@ async def test_what_a_turn_sets_in_its_context_does_not_reach_its_caller_and_the
         VARIABLE.reset(token)
 
 
-async def test_a_first_step_that_raises_leaves_the_callers_task_as_it_was(system: ActorSystem) -> None:
+async def test_error_leaves_callers_task_unchanged(system: ActorSystem) -> None:
     await warm(system)
 
     async def fail(context: Context) -> object:
@@ -157,7 +155,7 @@ async def test_a_first_step_that_raises_leaves_the_callers_task_as_it_was(system
         assert await system.root.request_async(pid, "go") == "ok"
 
 
-async def test_a_termination_during_a_first_step_that_ends_at_once_is_not_left_lying(system: ActorSystem) -> None:
+async def test_termination_during_inline_turn_is_handled(system: ActorSystem) -> None:
     await warm(system)
     gone = spawn(system, None)
     await system.root.stop_and_wait(gone)
@@ -178,7 +176,7 @@ async def test_a_termination_during_a_first_step_that_ends_at_once_is_not_left_l
     await until(lambda: Terminated(gone, TerminatedWhy.NOT_FOUND) in seen)
 
 
-async def test_a_caller_that_gives_up_after_the_first_step_does_not_stop_the_turn(system: ActorSystem) -> None:
+async def test_caller_cancellation_does_not_stop_turn(system: ActorSystem) -> None:
     await warm(system)
     release, done = asyncio.Event(), asyncio.Event()
 
@@ -200,7 +198,7 @@ async def test_a_caller_that_gives_up_after_the_first_step_does_not_stop_the_tur
     assert await system.root.request_async(pid, "go") == "ok"
 
 
-async def test_an_early_response_reaches_the_caller_while_the_turn_goes_on(system: ActorSystem) -> None:
+async def test_early_response_arrives_during_turn(system: ActorSystem) -> None:
     await warm(system)
     release = asyncio.Event()
 
@@ -217,7 +215,7 @@ async def test_an_early_response_reaches_the_caller_while_the_turn_goes_on(syste
     assert await second == "early"
 
 
-async def test_actors_that_call_each_other_from_their_first_steps_all_get_their_answers(system: ActorSystem) -> None:
+async def test_mutual_calls_all_get_responses(system: ActorSystem) -> None:
     await warm(system)
     pids: list[PID] = []
 
@@ -230,7 +228,7 @@ async def test_actors_that_call_each_other_from_their_first_steps_all_get_their_
     assert await system.root.request_async(pids[99], "99", 5.0) == 99
 
 
-async def test_a_turn_that_is_cancelled_before_its_new_worker_has_run_sees_the_cancellation(
+async def test_cancellation_before_worker_starts_is_seen(
     system: ActorSystem,
 ) -> None:
     seen: list[type[BaseException]] = []
@@ -260,9 +258,7 @@ async def test_a_turn_that_is_cancelled_before_its_new_worker_has_run_sees_the_c
 
 @pytest.mark.parametrize("takes_it_back", [False, True])
 @pytest.mark.parametrize("has_waited", [False, True])
-async def test_a_turn_that_cancels_its_task_and_returns_cancels_no_turn_of_another_actor(
-    system: ActorSystem, takes_it_back, has_waited
-) -> None:
+async def test_self_cancellation_spares_other_actors(system: ActorSystem, takes_it_back, has_waited) -> None:
     async def receive(context: Context) -> object:
         if context.message == "cancel":
             if has_waited:

@@ -52,7 +52,7 @@ async def may_wait_but_does_not(context: Context) -> object:
 
 
 @pytest.mark.parametrize("receive", [returns, responds, returns_without_waiting, may_wait_but_does_not])
-async def test_an_idle_actor_answers_in_its_callers_step(system: ActorSystem, receive: Any) -> None:
+async def test_idle_actor_responds_inline(system: ActorSystem, receive: Any) -> None:
     cell = await settled(system, receive)
 
     assert call(cell, "hello") == "hello!"
@@ -61,14 +61,14 @@ async def test_an_idle_actor_answers_in_its_callers_step(system: ActorSystem, re
     assert cell.box is None
 
 
-async def test_the_headers_of_a_call_reach_its_turn_and_no_other(system: ActorSystem) -> None:
+async def test_headers_reach_only_their_turn(system: ActorSystem) -> None:
     cell = await settled(system, lambda context: dict(context.headers))
 
     assert call(cell, "one", {"trace": "7"}) == {"trace": "7"}
     assert call(cell, "two") == {}
 
 
-async def test_a_turn_that_raises_raises_at_its_caller_with_the_original_as_cause(system: ActorSystem) -> None:
+async def test_turn_error_reaches_caller_with_cause(system: ActorSystem) -> None:
     def fails(context: Context) -> None:
         if context.message == "fail":
             raise ValueError("the text")
@@ -81,7 +81,7 @@ async def test_a_turn_that_raises_raises_at_its_caller_with_the_original_as_caus
     assert (caught.value.type_name, caught.value.text) == ("ValueError", "the text")
 
 
-async def test_a_turn_that_answers_nothing_is_an_error_that_says_what_to_do(system: ActorSystem) -> None:
+async def test_missing_response_raises_helpful_error(system: ActorSystem) -> None:
     cell = await settled(system, lambda context: None)
 
     with pytest.raises(NoReplyError, match=r"actor .* finished str .* context.respond"):
@@ -89,7 +89,7 @@ async def test_a_turn_that_answers_nothing_is_an_error_that_says_what_to_do(syst
     assert cell.is_idle
 
 
-async def test_a_plain_def_that_returns_an_awaitable_is_an_error_that_names_it(system: ActorSystem) -> None:
+async def test_sync_handler_returning_awaitable_raises(system: ActorSystem) -> None:
     async def later() -> int:
         return 1
 
@@ -102,7 +102,7 @@ async def test_a_plain_def_that_returns_an_awaitable_is_an_error_that_names_it(s
         call(cell, "hello")
 
 
-async def test_a_handler_that_takes_the_sender_answers_later(system: ActorSystem) -> None:
+async def test_handler_can_respond_later_via_sender(system: ActorSystem) -> None:
     kept: list[ReplyTo] = []
 
     def keeps(context: Context) -> None:
@@ -121,14 +121,14 @@ async def test_a_handler_that_takes_the_sender_answers_later(system: ActorSystem
     assert await answer == "late"
 
 
-async def test_a_handler_may_look_at_the_sender_and_still_return(system: ActorSystem) -> None:
+async def test_handler_can_read_sender_and_return(system: ActorSystem) -> None:
     def looks(context: Context) -> object:
         return "answer" if context.sender is not None else None
 
     assert call(await settled(system, looks), "hello") == "answer"
 
 
-async def test_a_response_counts_and_not_what_is_returned_or_raised_after_it(system: ActorSystem) -> None:
+async def test_explicit_response_takes_precedence(system: ActorSystem) -> None:
     def both(context: Context) -> object:
         context.respond("first")
         context.respond("second")
@@ -142,7 +142,7 @@ async def test_a_response_counts_and_not_what_is_returned_or_raised_after_it(sys
     assert call(cell, "fail") == "first"
 
 
-async def test_a_turn_that_waits_gives_a_future_and_goes_on_in_a_worker(system: ActorSystem) -> None:
+async def test_waiting_turn_continues_in_worker(system: ActorSystem) -> None:
     go = asyncio.Event()
 
     async def waits(context: Context) -> object:
@@ -160,7 +160,7 @@ async def test_a_turn_that_waits_gives_a_future_and_goes_on_in_a_worker(system: 
     assert cell.is_idle
 
 
-async def test_a_call_inside_an_inline_turn_is_not_nested(system: ActorSystem) -> None:
+async def test_call_inside_inline_turn_is_not_nested(system: ActorSystem) -> None:
     inner = await settled(system, returns)
     outer = await settled(system, lambda context: call(inner, "hello") is NOT_INLINE)
 
@@ -168,7 +168,7 @@ async def test_a_call_inside_an_inline_turn_is_not_nested(system: ActorSystem) -
     assert call(inner, "hello") == "hello!"
 
 
-async def test_a_call_that_the_first_step_of_another_turn_awaits_runs_in_that_step(system: ActorSystem) -> None:
+async def test_call_awaited_in_first_step_runs_inline(system: ActorSystem) -> None:
     def fails(context: Context) -> None:
         if context.message == "fail":
             raise ValueError(context.message)
@@ -190,7 +190,7 @@ async def test_a_call_that_the_first_step_of_another_turn_awaits_runs_in_that_st
     assert system.in_turn is False
 
 
-async def test_calls_run_inside_one_another_only_to_a_certain_depth(system: ActorSystem) -> None:
+async def test_inline_depth_is_limited(system: ActorSystem) -> None:
     deepest = 0
 
     def asks(following: ActorCell | None) -> Any:
@@ -212,7 +212,7 @@ async def test_calls_run_inside_one_another_only_to_a_certain_depth(system: Acto
     assert deepest == NESTED_MAX
 
 
-async def test_a_send_inside_an_inline_turn_runs_after_it(system: ActorSystem) -> None:
+async def test_send_in_inline_turn_runs_afterwards(system: ActorSystem) -> None:
     order: list[str] = []
     inner = await settled(system, lambda context: order.append(str(context.message)))
 
@@ -230,7 +230,7 @@ async def test_a_send_inside_an_inline_turn_runs_after_it(system: ActorSystem) -
     assert order == ["outer", "inner"]
 
 
-async def test_an_actor_cannot_call_itself_and_is_told_so_by_a_queue(system: ActorSystem) -> None:
+async def test_self_call_is_not_inline(system: ActorSystem) -> None:
     cells: list[ActorCell] = []
     cell = await settled(system, lambda context: cells and call(cells[0], "again") is NOT_INLINE)
     cells.append(cell)
@@ -238,7 +238,7 @@ async def test_an_actor_cannot_call_itself_and_is_told_so_by_a_queue(system: Act
     assert call(cell, "go") is True
 
 
-async def test_messages_that_arrive_during_a_call_are_run_after_it(system: ActorSystem) -> None:
+async def test_messages_sent_during_call_run_afterwards(system: ActorSystem) -> None:
     seen: list[object] = []
 
     def receive(context: Context) -> object:
@@ -259,21 +259,21 @@ async def test_messages_that_arrive_during_a_call_are_run_after_it(system: Actor
     assert cell.box is None
 
 
-async def test_a_poison_pill_is_no_request(system: ActorSystem) -> None:
+async def test_poison_pill_is_not_a_request(system: ActorSystem) -> None:
     cell = await settled(system, returns)
 
     assert call(cell, POISON_PILL) is NOT_INLINE
     assert cell.is_idle
 
 
-async def test_a_stopped_actor_is_not_called(system: ActorSystem) -> None:
+async def test_stopped_actor_is_not_called(system: ActorSystem) -> None:
     cell = await settled(system, returns)
     await system.root.stop_and_wait(cell.self)
 
     assert call(cell, "hello") is NOT_INLINE
 
 
-async def test_applying_another_requests_context_answers_both_callers(system: ActorSystem) -> None:
+async def test_applied_context_responds_to_both_callers(system: ActorSystem) -> None:
     kept: list[Any] = []
 
     def receive(context: Context) -> object:
@@ -296,7 +296,7 @@ async def test_applying_another_requests_context_answers_both_callers(system: Ac
     assert second == "for the second"
 
 
-async def test_a_caller_whose_answer_comes_later_is_not_forgotten_while_another_one_is_answered(
+async def test_deferred_response_survives_other_requests(
     system: ActorSystem,
 ) -> None:
     answers: list[object] = []
@@ -322,7 +322,7 @@ async def test_a_caller_whose_answer_comes_later_is_not_forgotten_while_another_
     assert await second == "for the second"
 
 
-async def test_a_used_cell_costs_nothing_but_itself(system: ActorSystem) -> None:
+async def test_call_leaves_no_extra_state_in_cell(system: ActorSystem) -> None:
     cell = await settled(system, returns)
     call(cell, "hello")
 
@@ -332,7 +332,7 @@ async def test_a_used_cell_costs_nothing_but_itself(system: ActorSystem) -> None
     assert cell._sender is None
 
 
-async def test_when_a_turn_ran_is_remembered_for_free(system: ActorSystem) -> None:
+async def test_last_used_comes_from_coarse_clock(system: ActorSystem) -> None:
     cell = await settled(system, returns)
     system.coarse.now = 12345.0
     call(cell, "hello")

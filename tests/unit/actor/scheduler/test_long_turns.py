@@ -8,7 +8,7 @@ import time
 from dbgrains import ActorSystem, Props
 
 
-async def test_the_event_loop_goes_on_between_many_turns_that_compute():
+async def test_cpu_bound_turns_yield_to_event_loop():
     system = ActorSystem()
     rounds = 0
 

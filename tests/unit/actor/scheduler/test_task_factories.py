@@ -29,7 +29,7 @@ async def _wrapping_factory() -> AsyncIterator[None]:
     loop.set_task_factory(None)
 
 
-async def test_a_turn_that_waits_is_answered_when_tasks_are_wrapped(system: ActorSystem) -> None:
+async def test_waiting_turn_responds_with_wrapped_tasks(system: ActorSystem) -> None:
     async def echo_later(context: Context) -> object:
         await asyncio.sleep(0)
         return context.message
@@ -39,7 +39,7 @@ async def test_a_turn_that_waits_is_answered_when_tasks_are_wrapped(system: Acto
     assert await system.root.request_async(pid, "hello", 2.0) == "hello"
 
 
-async def test_one_way_calls_of_a_grain_arrive_when_tasks_are_wrapped() -> None:
+async def test_one_way_calls_arrive_with_wrapped_tasks() -> None:
     got: list[int] = []
 
     class Receiver(Grain):

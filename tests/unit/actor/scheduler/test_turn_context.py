@@ -58,9 +58,7 @@ CLEAN = ("nobody", "nothing", 28)
 
 
 @pytest.mark.parametrize("handler", [sets, sets_at_once, sets_and_waits, sets_after_waiting])
-async def test_variables_that_a_turn_sets_are_gone_when_it_has_ended(
-    system: ActorSystem, handler: Callable[[Context], Any]
-) -> None:
+async def test_context_variables_reset_after_turn(system: ActorSystem, handler: Callable[[Context], Any]) -> None:
     pids = [system.root.spawn(Props.from_function(handler)) for _ in range(3)]
     decimal.setcontext(decimal.Context(prec=28))
     mine = copy_context()
@@ -83,7 +81,7 @@ async def ask_by_future(system: ActorSystem, pid: PID, message: object) -> Any:
     return await system.root.request_future(pid, message)
 
 
-async def test_what_an_actor_sets_while_it_is_made_and_started_does_not_reach_the_code_that_spawns_it(
+async def test_startup_variables_do_not_reach_spawner(
     system: ActorSystem,
 ) -> None:
     class Made:
@@ -101,7 +99,7 @@ async def test_what_an_actor_sets_while_it_is_made_and_started_does_not_reach_th
     assert await system.root.request_async(pid, "go") == "nobody"
 
 
-async def test_a_continuation_has_variables_of_its_own(system: ActorSystem) -> None:
+async def test_continuation_has_own_variables(system: ActorSystem) -> None:
     def receive(context: Context) -> object:
         if context.message != "go":
             return None
@@ -114,7 +112,7 @@ async def test_a_continuation_has_variables_of_its_own(system: ActorSystem) -> N
     assert await system.root.request_async(pid, "go") == "nobody"
 
 
-async def test_turns_begin_with_what_the_program_has_set_before_it_made_the_system() -> None:
+async def test_turns_inherit_initial_context() -> None:
     async def program() -> object:
         TENANT.set("whole program")
         decimal.setcontext(decimal.Context(prec=50))
@@ -127,7 +125,7 @@ async def test_turns_begin_with_what_the_program_has_set_before_it_made_the_syst
     assert await asyncio.create_task(program()) == [("whole program", "nothing", 50)] * 4
 
 
-def test_decimals_with_which_the_program_has_computed_cost_nothing_if_their_settings_are_the_usual_ones() -> None:
+def test_default_decimal_context_is_not_copied() -> None:
     def compute() -> StartContext:
         assert decimal.Decimal(1) / 3
         return StartContext()
@@ -148,9 +146,7 @@ def test_decimals_with_which_the_program_has_computed_cost_nothing_if_their_sett
     ],
 )
 @pytest.mark.parametrize("wait_first", [False, True])
-async def test_whatever_a_turn_raises_is_for_its_caller(
-    system: ActorSystem, raised: BaseException, wait_first: bool
-) -> None:
+async def test_any_turn_error_reaches_caller(system: ActorSystem, raised: BaseException, wait_first: bool) -> None:
     async def receive(context: Context) -> object:
         if context.message == "fail":
             if wait_first:
@@ -166,7 +162,7 @@ async def test_whatever_a_turn_raises_is_for_its_caller(
     assert await system.root.request_async(pid, "alive") == "alive"
 
 
-async def test_an_end_of_a_generator_that_escapes_from_a_turn_blocks_no_actor(system: ActorSystem) -> None:
+async def test_escaped_generator_exit_blocks_no_actor(system: ActorSystem) -> None:
     """Here no `raise` has raised it, as when Python closes the coroutine of the turn."""
 
     async def numbers() -> AsyncIterator[int]:
@@ -187,7 +183,7 @@ async def test_an_end_of_a_generator_that_escapes_from_a_turn_blocks_no_actor(sy
 
 
 @pytest.mark.parametrize("start", [asyncio.create_task, asyncio.gather])
-async def test_a_generator_exit_of_an_awaited_task_is_an_error_where_the_turn_waits(system: ActorSystem, start) -> None:
+async def test_awaited_generator_exit_becomes_error(system: ActorSystem, start) -> None:
     seen = []
 
     async def work() -> None:
@@ -211,7 +207,7 @@ async def test_a_generator_exit_of_an_awaited_task_is_an_error_where_the_turn_wa
     assert await system.root.request_async(pid, "alive", 5) == "alive"
 
 
-async def test_an_actor_goes_on_however_often_it_awaits_a_task_that_has_raised_generator_exit(system: ActorSystem):
+async def test_actor_survives_repeated_generator_exit(system: ActorSystem):
     async def load() -> None:
         raise GeneratorExit
 
@@ -227,7 +223,7 @@ async def test_an_actor_goes_on_however_often_it_awaits_a_task_that_has_raised_g
     assert await system.root.request_async(pid, "alive", 5) == "alive"
 
 
-def test_the_closing_of_a_coroutine_is_no_failure_of_what_it_awaits():
+def test_closing_coroutine_is_not_a_failure():
     failures = []
 
     async def handler() -> None:
@@ -247,7 +243,7 @@ def test_the_closing_of_a_coroutine_is_no_failure_of_what_it_awaits():
     assert failures == [False]
 
 
-def test_the_interrupt_of_a_user_is_no_failure_of_the_code_that_it_meets(interruptible: None) -> None:
+def test_keyboard_interrupt_is_not_a_failure(interruptible: None) -> None:
     def interrupted() -> None:
         signal.raise_signal(signal.SIGINT)
 
@@ -272,7 +268,7 @@ def raised_by(function: Callable[[], None]) -> BaseException:
 
 
 @pytest.mark.parametrize("how", ["a callback", "a task of a callback", "an actor"])
-async def test_a_shutdown_does_not_wait_for_code_that_awaits_it(how: str) -> None:
+async def test_shutdown_does_not_wait_for_its_awaiter(how: str) -> None:
     system = ActorSystem()
     seen: list[str] = []
 
@@ -297,7 +293,7 @@ async def test_a_shutdown_does_not_wait_for_code_that_awaits_it(how: str) -> Non
     assert seen == ["goes on"]
 
 
-async def test_a_shutdown_goes_on_after_a_callback_that_exits_or_awaits_a_cancelled_task(system: ActorSystem) -> None:
+async def test_shutdown_survives_callback_exit_or_cancel(system: ActorSystem) -> None:
     async def await_cancelled() -> None:
         task = asyncio.create_task(asyncio.sleep(10))
         task.cancel()
@@ -315,7 +311,7 @@ async def test_a_shutdown_goes_on_after_a_callback_that_exits_or_awaits_a_cancel
     assert cell.is_stopped
 
 
-async def test_a_message_from_another_thread_is_handled_in_the_thread_of_the_system(system: ActorSystem) -> None:
+async def test_cross_thread_message_runs_on_system_thread(system: ActorSystem) -> None:
     threads: list[int] = []
 
     def receive(context: Context) -> None:
@@ -331,7 +327,7 @@ async def test_a_message_from_another_thread_is_handled_in_the_thread_of_the_sys
     assert threads == [threading.get_ident()]
 
 
-def test_a_system_that_was_made_before_works_in_one_event_loop_after_the_other() -> None:
+def test_system_works_in_successive_event_loops() -> None:
     system = ActorSystem()
 
     async def waits(context: Context) -> object:

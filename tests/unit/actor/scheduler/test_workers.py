@@ -23,7 +23,7 @@ def worker_tasks() -> list[asyncio.Task[Any]]:
     return [task for task in asyncio.all_tasks() if task.get_name() == "dbgrains worker"]
 
 
-async def test_turns_that_do_not_wait_need_one_worker(system: ActorSystem) -> None:
+async def test_sync_turns_need_one_worker(system: ActorSystem) -> None:
     seen: list[object] = []
 
     async def receive(context: Context) -> None:
@@ -39,9 +39,7 @@ async def test_turns_that_do_not_wait_need_one_worker(system: ActorSystem) -> No
     assert len(worker_tasks()) <= 2
 
 
-async def test_workers_grow_with_waiting_turns_and_shrink_to_a_few(
-    system: ActorSystem, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_pool_grows_and_shrinks(system: ActorSystem, monkeypatch: pytest.MonkeyPatch) -> None:
     parked_max = 40
     monkeypatch.setattr(workers, "PARKED_MAX", parked_max)
     go = asyncio.Event()
@@ -83,25 +81,25 @@ async def starts_per_iteration(system: ActorSystem, count: int, turn_s: float) -
     return [one for one in counts if one]
 
 
-async def test_a_burst_of_waiting_turns_starts_in_groups_and_in_order(system: ActorSystem) -> None:
+async def test_burst_starts_in_ordered_groups(system: ActorSystem) -> None:
     counts = await starts_per_iteration(system, 1 + 2 * TURNS_PER_STEP, turn_s=0.0)
 
     assert counts == [1, TURNS_PER_STEP, TURNS_PER_STEP]
 
 
-async def test_a_group_of_waiting_turns_shares_one_time_slice(system: ActorSystem) -> None:
+async def test_group_shares_one_time_slice(system: ActorSystem) -> None:
     counts = await starts_per_iteration(system, 50, turn_s=0.3 * SLICE_S)
 
     assert max(counts) == 4
 
 
-async def test_an_idle_system_without_actors_has_no_task() -> None:
+async def test_empty_system_has_no_task() -> None:
     system = ActorSystem()
     assert worker_tasks() == []
     await system.shutdown()
 
 
-async def test_a_flood_of_turns_lets_the_loop_do_its_other_work(system: ActorSystem) -> None:
+async def test_turn_flood_yields_to_event_loop(system: ActorSystem) -> None:
     turns = 0
 
     def forwards(context: Context) -> None:
@@ -120,7 +118,7 @@ async def test_a_flood_of_turns_lets_the_loop_do_its_other_work(system: ActorSys
     await system.root.stop_and_wait(pid)
 
 
-async def test_a_flood_of_starts_lets_the_loop_do_its_other_work(system: ActorSystem) -> None:
+async def test_start_flood_yields_to_event_loop(system: ActorSystem) -> None:
     starts = 0
 
     async def receive(context: Context) -> None:
@@ -137,7 +135,7 @@ async def test_a_flood_of_starts_lets_the_loop_do_its_other_work(system: ActorSy
     assert starts <= STEP_TURNS_MAX
 
 
-async def test_a_handler_runs_in_one_real_task_from_its_first_step_to_its_last(system: ActorSystem) -> None:
+async def test_handler_stays_in_one_task(system: ActorSystem) -> None:
     async def receive(context: Context) -> object:
         first = asyncio.current_task()
         await asyncio.sleep(0)
@@ -155,7 +153,7 @@ async def test_a_handler_runs_in_one_real_task_from_its_first_step_to_its_last(s
     assert asyncio.current_task() is me
 
 
-async def test_a_timeout_inside_a_first_step_strikes_also_before_the_worker_has_woken(system: ActorSystem) -> None:
+async def test_timeout_fires_before_worker_wakes(system: ActorSystem) -> None:
     async def receive(context: Context) -> object:
         if isinstance(context.message, Lifecycle):
             return None
@@ -173,7 +171,7 @@ async def test_a_timeout_inside_a_first_step_strikes_also_before_the_worker_has_
         assert await system.root.request_async(pid, 1) == "timed out"
 
 
-async def test_cancelling_a_turn_right_after_its_first_step_reaches_it(system: ActorSystem) -> None:
+async def test_cancellation_after_first_step_reaches_turn(system: ActorSystem) -> None:
     from dbgrains.errors import RequestCancelledError
     from tests.unit.support.actors import cell_of
 
@@ -197,7 +195,7 @@ async def test_cancelling_a_turn_right_after_its_first_step_reaches_it(system: A
     assert system.workers.waiting_turns == 0
 
 
-async def test_work_goes_on_when_a_workers_task_is_cancelled_from_outside(system: ActorSystem) -> None:
+async def test_work_survives_cancelled_worker(system: ActorSystem) -> None:
     async def receive(context: Context) -> object:
         await asyncio.sleep(0)
         return context.message

@@ -55,7 +55,7 @@ async def api() -> AsyncIterator[HttpApi]:
         thread.join()
 
 
-async def test_a_response_that_arrived_while_the_event_loop_was_blocked_is_no_timeout(api: HttpApi):
+async def test_blocked_event_loop_causes_no_timeout(api: HttpApi):
     call = asyncio.create_task(api.call("GET", "/"))
     await until(Server.received.is_set)  # uvloop 0.21 buffers a write until a later iteration
 
@@ -66,6 +66,6 @@ async def test_a_response_that_arrived_while_the_event_loop_was_blocked_is_no_ti
     assert (await call).body == b"ok"
 
 
-async def test_a_server_that_does_not_answer_is_not_waited_for(api: HttpApi):
+async def test_unresponsive_server_times_out(api: HttpApi):
     with pytest.raises(StorageUnavailableError, match="no answer within 2 s"):
         await api.call("GET", "/")

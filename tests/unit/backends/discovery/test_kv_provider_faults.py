@@ -212,7 +212,7 @@ async def storm(seed: int, *, loses: str) -> Judge:
 
 
 @pytest.mark.parametrize("loses", thorough_after_first(["what is newer than a backup", "everything", ""]))
-def test_a_member_that_was_left_out_of_a_numbered_list_may_never_act_again(loses: str):
+def test_omitted_member_stays_fenced(loses: str):
     left_out = 0
     for seed in range(SEEDS):
         with capture_logs():
@@ -246,7 +246,7 @@ async def cut_off_for(seconds: float, *, uses_views: bool) -> tuple[RecordingSer
 
 
 @pytest.mark.parametrize("uses_views", [False, True])
-def test_a_member_that_the_registry_missed_is_lost_only_if_the_lookup_decides_by_views(uses_views: bool):
+def test_omission_is_fatal_only_with_view_based_lookup(uses_views: bool):
     with capture_logs():
         other, missed = virtual_clock.run(cut_off_for(2 * LEASE.ttl_s, uses_views=uses_views))
 
@@ -271,7 +271,7 @@ def process(server: MemoryRegistry, number: int, lease: LeaseConfig) -> tuple[Re
     return RegistryProvider(QuickRegistry(server, services.random)), services
 
 
-def test_a_process_with_a_shorter_lease_removes_no_member():
+def test_shorter_lease_removes_no_member():
     async def story() -> None:
         server = MemoryRegistry(Judge())
         slow = LeaseConfig(ttl_s=15, renew_interval_s=2.5, margin_s=3.5, gap_s=3, quarantine_s=20, storage_timeout_s=2)
@@ -288,7 +288,7 @@ def test_a_process_with_a_shorter_lease_removes_no_member():
         virtual_clock.run(story())
 
 
-def test_a_member_that_began_without_a_list_stays_when_a_backup_has_an_earlier_one_at_its_address():
+def test_member_survives_predecessor_in_restored_backup():
     async def story() -> None:
         server = MemoryRegistry(Judge())
         earlier = [process(server, number, LEASE) for number in (1, 2)]
@@ -313,7 +313,7 @@ def test_a_member_that_began_without_a_list_stays_when_a_backup_has_an_earlier_o
         virtual_clock.run(story())
 
 
-def test_a_process_that_waits_to_join_removes_no_member_after_the_registry_took_no_writes():
+def test_joiner_removes_no_member_after_write_outage():
     async def story(for_s: float) -> None:
         server = MemoryRegistry(Judge())
         (provider, member), (waiting, unreached) = process(server, 1, LEASE), process(server, 2, LEASE)
@@ -346,9 +346,7 @@ def test_a_process_that_waits_to_join_removes_no_member_after_the_registry_took_
     [(1, 7, ["m1"]), (1, 4, ["m1", "m2"]), (2, 7, ["m1", "m2"])],
     ids=["one member", "one member for a while", "all members"],
 )
-def test_a_member_that_can_write_and_not_read_for_long_is_left_out_unless_all_fare_so(
-    monkeypatch, failing, ttls, listed
-):
+def test_read_outage_removes_member_unless_global(monkeypatch, failing, ttls, listed):
     async def refuse() -> None:
         raise StorageUnavailableError("too many requests")
 

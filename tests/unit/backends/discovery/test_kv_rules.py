@@ -55,7 +55,7 @@ A, B = registration("h:1"), registration("h:2")
         (snapshot(listing(9, settled=False, a_1=A), a_1=A, b_2=B), 0, False, (10, "g", False)),
     ],
 )
-def test_the_list_follows_the_registrations_and_its_number_only_grows(
+def test_list_tracks_registrations_with_rising_number(
     found: Snapshot, last: int, has_settled: bool, expected: tuple[int, str, bool] | None
 ):
     new = rules.next_list(found, last=last, own_generation="g", new_generation="new", has_settled=has_settled, now_ms=5)
@@ -64,7 +64,7 @@ def test_the_list_follows_the_registrations_and_its_number_only_grows(
     assert new is None or new.members == {id: one.member for id, one in found.registrations.items()}
 
 
-def test_the_number_of_a_list_is_the_time_at_which_it_was_made():
+def test_list_number_is_creation_time():
     now_ms = 1_700_000_000_000
 
     new = rules.next_list(
@@ -98,7 +98,7 @@ C = registration("h:3")
         (snapshot(listing(4, b_2=B), b_2=registration("h:1", found=2)), Removed()),
     ],
 )
-def test_a_member_knows_why_its_registration_has_changed(found: Snapshot, expected: rules.RegistrationChange):
+def test_registration_change_has_reason(found: Snapshot, expected: rules.RegistrationChange):
     assert rules.explain_change(found, OWN) == expected
 
 
@@ -113,13 +113,13 @@ def test_a_member_knows_why_its_registration_has_changed(found: Snapshot, expect
         (snapshot(None, b_2=B), False),
     ],
 )
-def test_a_registry_with_a_smaller_number_or_fewer_beats_has_gone_back_to_older_data(now: Snapshot, expected: bool):
+def test_lower_number_or_beat_count_means_rollback(now: Snapshot, expected: bool):
     before = snapshot(listing(7, a_1=A), a_1=registration("h:1", beats=5))
 
     assert rules.is_older(now, before) is expected
 
 
-def test_the_list_of_a_registry_that_has_gone_back_is_made_anew_whatever_its_number():
+def test_rollback_recreates_list():
     found = snapshot(listing(9, a_1=A), a_1=A)
 
     new = rules.next_list(
@@ -143,7 +143,7 @@ def test_the_list_of_a_registry_that_has_gone_back_is_made_anew_whatever_its_num
         (True, True, 9, 7, Standing.IS_LOST),
     ],
 )
-def test_a_member_that_comes_back_late_goes_on_only_if_no_list_can_have_left_it_out(
+def test_late_member_resumes_only_if_never_omitted(
     is_recreated: bool, waited: bool, number: int, largest_before: int, expected: Standing
 ):
     found = rules.standing(
@@ -153,7 +153,7 @@ def test_a_member_that_comes_back_late_goes_on_only_if_no_list_can_have_left_it_
     assert found is expected
 
 
-def test_of_two_members_with_one_address_exactly_one_displaces_the_other():
+def test_address_conflict_displaces_exactly_one():
     for one, other in [((3, "a.1"), (4, "b.2")), ((3, "b.2"), (3, "a.1"))]:
         both = {one[1]: registration("h:1", found=one[0]), other[1]: registration("h:1", found=other[0])}
         found = Snapshot({**both, "c.3": registration("h:2")})
@@ -172,24 +172,24 @@ def test_of_two_members_with_one_address_exactly_one_displaces_the_other():
         ({"a.1": ("b.2", "c.3"), "b.2": ("c.3",)}, ["c.3"]),
     ],
 )
-def test_more_than_half_of_the_members_block_one(votes: dict[str, tuple[str, ...]], blocked: list[str]):
+def test_majority_blocks_member(votes: dict[str, tuple[str, ...]], blocked: list[str]):
     found = snapshot(listing(7), **{id: registration(id, blocked=votes.get(id, ())) for id in ("a.1", "b.2", "c.3")})
 
     assert [id for id in found.registrations if rules.is_blocked(found, id)] == blocked
 
 
-def test_of_two_members_the_older_one_decides():
+def test_older_of_two_members_decides():
     found = snapshot(listing(7), a_1=registration("h:1", blocked=("b.2",)), b_2=registration("h:2", blocked=("a.1",)))
 
     assert (rules.is_blocked(found, "a.1"), rules.is_blocked(found, "b.2")) == (False, True)
 
 
 @pytest.mark.parametrize("shared", [None, listing(7, settled=False)])
-def test_the_first_members_in_a_list_that_is_made_anew_block_nobody(shared: SharedList | None):
+def test_first_members_of_recreated_list_cannot_block(shared: SharedList | None):
     assert not rules.is_blocked(snapshot(shared, a_1=registration("h:1", blocked=("b.2",)), b_2=B), "b.2")
 
 
-def test_an_entry_is_as_old_as_it_certainly_has_not_changed():
+def test_entry_age_is_lower_bound():
     ages = EntryAges(TTL_S)
 
     ages.observe({"a": "1"}, asked=0.0, responded_at=0.5)
@@ -200,7 +200,7 @@ def test_an_entry_is_as_old_as_it_certainly_has_not_changed():
     assert (first, ages.of("a"), ages.of("unknown")) == (0.5, 0.0, 0.0)
 
 
-def test_time_in_which_the_registry_was_away_makes_no_entry_older():
+def test_outage_does_not_age_entries():
     ages = EntryAges(TTL_S)
     ages.observe({"a": "1"}, asked=0.0, responded_at=0.0)
     ages.observe({"a": "1"}, asked=2.0, responded_at=2.0)
@@ -213,7 +213,7 @@ def test_time_in_which_the_registry_was_away_makes_no_entry_older():
     assert ages.has_expired("a")
 
 
-def test_what_cannot_be_read_belongs_to_no_member():
+def test_unreadable_entry_has_no_member():
     good = msgspec.json.encode(A)
 
     found = rules.decode({"a.1": Entry("1", good), "b.2": Entry("2", b"\xff"), LIST: Entry("3", b"{}")})
@@ -222,7 +222,7 @@ def test_what_cannot_be_read_belongs_to_no_member():
     assert found.versions == {"a.1": "1", "b.2": "2", LIST: "3"}
 
 
-def test_a_newer_release_may_say_more_of_a_member_and_the_lists_of_both_are_equal():
+def test_newer_member_fields_keep_lists_equal():
     newer = b'{"address":"h:1","member":{"address": "h:1","kinds":["k"],"zone":7},"found":1,"beats":2,"color":"red"}'
 
     found = rules.decode({"a.1": Entry("1", newer)})
@@ -235,7 +235,7 @@ def test_a_newer_release_may_say_more_of_a_member_and_the_lists_of_both_are_equa
 
 
 @pytest.mark.parametrize("data", [b'{"address":"nowhere"}', b'{"address":"h:1","kinds":7}', b"[]"])
-def test_a_member_that_cannot_be_understood_is_left_out(data: bytes):
+def test_unparsable_member_is_omitted(data: bytes):
     members, unreadable = rules.read_members({"a.1": msgspec.Raw(data)})
 
     assert (members, list(unreadable)) == ({}, ["a.1"])

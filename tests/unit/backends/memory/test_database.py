@@ -34,7 +34,7 @@ async def own(storage: MemoryIdentityStorage, name: str, key: str) -> int:
     return reply.token
 
 
-async def test_a_stalled_database_answers_nobody_until_it_goes_on(database: MemoryDatabase):
+async def test_stall_delays_all_responses(database: MemoryDatabase):
     storage = await connected(database, "a")
     database.stall()
     with pytest.raises(StorageUnavailableError, match=r"lookup had no answer within 0\.1 s"):
@@ -47,7 +47,7 @@ async def test_a_stalled_database_answers_nobody_until_it_goes_on(database: Memo
     assert await waiting == [None]
 
 
-async def test_a_failing_database_does_nothing(database: MemoryDatabase):
+async def test_failing_database_applies_nothing(database: MemoryDatabase):
     storage = await connected(database, "a")
     database.failure = StorageUnavailableError("out of memory")
     with pytest.raises(StorageUnavailableError, match="out of memory"):
@@ -58,7 +58,7 @@ async def test_a_failing_database_does_nothing(database: MemoryDatabase):
 
 
 @pytest.mark.parametrize(("hook", "applied"), [("on_request", False), ("on_reply", True)])
-async def test_a_lost_request_has_no_effect_and_a_lost_reply_has(database: MemoryDatabase, hook: str, applied: bool):
+async def test_lost_reply_has_effect_unlike_lost_request(database: MemoryDatabase, hook: str, applied: bool):
     storage = await connected(database, "a")
     generation = await generation_of(storage)
     lost: list[str] = []
@@ -76,7 +76,7 @@ async def test_a_lost_request_has_no_effect_and_a_lost_reply_has(database: Memor
     assert (await storage.lookup(0, ["k/a"]) != [None]) is applied
 
 
-async def test_a_late_duplicate_meets_what_has_happened_since(database: MemoryDatabase):
+async def test_late_duplicate_sees_current_data(database: MemoryDatabase):
     storage = await connected(database, "a")
     generation = await generation_of(storage)
     gate = asyncio.Event()
@@ -95,7 +95,7 @@ async def test_a_late_duplicate_meets_what_has_happened_since(database: MemoryDa
     assert await late == [StaleRequest(newer.token)]
 
 
-async def test_a_restart_that_loses_the_newest_part_keeps_the_rest_and_is_another_history(database: MemoryDatabase):
+async def test_lossy_restart_drops_newest_and_changes_history(database: MemoryDatabase):
     storage = await connected(database, "a")
     generation = (await storage.renew(0, "a", "n", token_seen=0, generation=0, more=False)).generation
     kept = await own(storage, "a", "k/kept")
@@ -113,7 +113,7 @@ async def test_a_restart_that_loses_the_newest_part_keeps_the_rest_and_is_anothe
     assert reply.token_floor > kept
 
 
-async def test_a_promoted_replica_and_the_old_primary_go_on_apart(database: MemoryDatabase):
+async def test_promoted_replica_diverges_from_old_primary(database: MemoryDatabase):
     a, b = await connected(database, "a"), await connected(database, "b")
     snapshot = database.snapshot()
     await own(a, "a", "k/old")
@@ -129,7 +129,7 @@ async def test_a_promoted_replica_and_the_old_primary_go_on_apart(database: Memo
     assert isinstance((await claim(strict, ("k/other", 3)))[0], Quarantined)
 
 
-async def test_what_is_on_its_way_to_the_old_primary_arrives_there(database: MemoryDatabase):
+async def test_in_flight_request_reaches_old_primary(database: MemoryDatabase):
     storage = await connected(database, "a")
     generation = await generation_of(storage)
     replica = database.promote()
@@ -145,7 +145,7 @@ async def test_what_is_on_its_way_to_the_old_primary_arrives_there(database: Mem
     assert replica.shard("shop", 0).records.keys() == set()
 
 
-async def test_setting_the_clock_ends_leases(database: MemoryDatabase):
+async def test_clock_jump_expires_leases(database: MemoryDatabase):
     a, b = await connected(database, "a"), await connected(database, "b")
     token, generation = await own(a, "a", "k/a"), await generation_of(a)
     assert await claim(b, ("k/a", 1), member="b") == [Held(token, "a", "a:1")]
@@ -157,7 +157,7 @@ async def test_setting_the_clock_ends_leases(database: MemoryDatabase):
     assert isinstance((await claim(b, ("k/a", 2), member="b"))[0], Claimed)
 
 
-async def test_an_unreadable_history_hides_restarts(database: MemoryDatabase):
+async def test_unreadable_history_hides_restarts(database: MemoryDatabase):
     database.history_readable = False
     storage = await connected(database, "a")
     generation = (await storage.renew(0, "a", "n", token_seen=0, generation=0, more=False)).generation

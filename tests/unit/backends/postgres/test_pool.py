@@ -48,7 +48,7 @@ async def use(pool: PostgresPool, for_s: float) -> Any:
         await asyncio.sleep(for_s)
 
 
-def test_a_busy_caller_does_not_overtake_a_waiting_one():
+def test_busy_caller_does_not_overtake_waiter():
     async def story() -> None:
         pool, order = pool_of(1), []
 
@@ -64,7 +64,7 @@ def test_a_busy_caller_does_not_overtake_a_waiting_one():
     virtual_clock.run(story())
 
 
-def test_a_grain_waits_for_a_connection_as_long_as_others_get_theirs():
+def test_grain_waits_while_pool_makes_progress():
     async def story() -> None:
         pool = pool_of(2)
 
@@ -75,7 +75,7 @@ def test_a_grain_waits_for_a_connection_as_long_as_others_get_theirs():
     virtual_clock.run(story())
 
 
-def test_a_grain_waits_no_longer_when_no_connection_becomes_free():
+def test_grain_times_out_when_pool_stalls():
     async def story() -> None:
         pool = pool_of(1)
         holder = asyncio.create_task(use(pool, 3 * QUEUE_S))
@@ -92,7 +92,7 @@ def test_a_grain_waits_no_longer_when_no_connection_becomes_free():
 
 
 @pytest.mark.parametrize(("size", "share"), [(3, 2), (6, 4), (10, 8)])
-def test_the_application_cannot_take_the_whole_pool(size, share):
+def test_application_cannot_take_whole_pool(size, share):
     async def story() -> None:
         pool = pool_of(size)
         lent = [await pool.lend() for _ in range(share)]
@@ -107,7 +107,7 @@ def test_the_application_cannot_take_the_whole_pool(size, share):
     virtual_clock.run(story())
 
 
-def test_a_cancelled_wait_does_not_shrink_the_share_of_the_application():
+def test_cancelled_wait_keeps_application_quota():
     async def story() -> None:
         pool = pool_of(1)
         async with pool.connection() as only:

@@ -26,14 +26,14 @@ from dbgrains.backends.postgres.url import parse_url
         ("", ""),  # asyncpg reads PGHOST and the like
     ],
 )
-def test_messages_name_the_database_without_the_password(text: str, place: str):
+def test_messages_omit_password(text: str, place: str):
     url = parse_url(text)
 
     assert url.location == place
     assert "s3cret" not in repr(url) + repr(PostgresStateStore(text).pool)
 
 
-def test_a_random_password_is_read_whole_or_the_address_is_hidden():
+def test_any_password_is_parsed_or_address_is_hidden():
     draw = random.Random(0)
     for _ in range(5000):
         password = "".join(draw.choices("ab1@/?#:&=[], +", k=draw.randint(1, 8)))
@@ -46,7 +46,7 @@ def test_a_random_password_is_read_whole_or_the_address_is_hidden():
             assert "?" in password, password
 
 
-def test_a_valid_url_with_an_at_sign_after_the_host_keeps_its_meaning():
+def test_at_sign_after_host_is_preserved():
     assert urlsplit(parse_url("postgresql://a:p@h/my@db").dsn).hostname == "h"
     assert urlsplit(parse_url("postgresql://h:5432/shop?user=ada@azure").dsn).hostname == "h"
 
@@ -61,7 +61,7 @@ def test_a_valid_url_with_an_at_sign_after_the_host_keeps_its_meaning():
         ("sslmode=require&channel_binding=require&sslrootcert=ca.pem", "verify-full"),
     ],
 )
-def test_the_strictest_tls_parameter_applies(query: str, mode: str | None):
+def test_strictest_tls_parameter_applies(query: str, mode: str | None):
     assert parse_url(f"postgres://h/shop?{query}").sslmode == mode
 
 
@@ -89,14 +89,14 @@ def test_connect_timeout_limits_connecting():
     ],
     ids=ascii,
 )
-def test_a_bad_connection_string_is_rejected_without_quoting_it(store: type, text: str, reason: str):
+def test_bad_dsn_is_rejected_without_quoting(store: type, text: str, reason: str):
     with pytest.raises(StorageConfigError, match=reason) as caught:
         store(text)
 
     assert "s3cret" not in "".join(traceback.format_exception(caught.value))
 
 
-def test_sslmode_may_have_an_underscore_as_in_asyncpg():
+def test_sslmode_accepts_underscore():
     assert parse_url("postgresql://db/shop?sslmode=verify_full").sslmode == "verify-full"
 
 

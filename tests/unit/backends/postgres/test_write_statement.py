@@ -41,6 +41,6 @@ def effects(cls, **changed):
 
 
 @pytest.mark.parametrize(("cls", "name"), FIELDS)
-def test_each_field_has_an_effect(cls, name):
+def test_each_field_has_effect(cls, name):
     assert name in OTHER_VALUES[cls], "handle the new field in write_statement.py, and add a value for it here"
     assert effects(cls, **{name: OTHER_VALUES[cls][name]}) != effects(cls)

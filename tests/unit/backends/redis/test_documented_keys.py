@@ -30,7 +30,7 @@ DATABASES = (ROOT / "docs/operations/databases.md").read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize("version", [(6, 2), (7, 0), (7, 2)])
-def test_the_page_grants_what_the_package_needs(version: tuple[int, int]):
+def test_page_grants_required_permissions(version: tuple[int, int]):
     [rules] = re.findall(r"^ACL SETUSER shop on >PASSWORD (.*)$", DATABASES, re.MULTILINE)
     notes = re.findall(r"Before Redis (\d+)\.(\d+), (?:also )?omit `(.*?)`", DATABASES)
     omitted = {rule for major, minor, listed in notes if version < (int(major), int(minor)) for rule in listed.split()}
@@ -38,7 +38,7 @@ def test_the_page_grants_what_the_package_needs(version: tuple[int, int]):
     assert [rule for rule in rules.split() if rule not in omitted] == acl_rules("shop", version).split()
 
 
-def test_the_user_may_run_every_command_that_a_script_runs():
+def test_acl_covers_all_script_commands():
     scripts = "".join(path.read_text() for path in (ROOT / "dbgrains").rglob("*.lua"))
 
     commands = {command.lower() for command in re.findall(r"redis\.p?call\('(\w+)'", scripts)}
@@ -47,7 +47,7 @@ def test_the_user_may_run_every_command_that_a_script_runs():
     assert {f"+{command}" for command in commands} <= set(ACL_COMMANDS.split())
 
 
-def test_the_page_lists_every_postgres_table_with_its_columns():
+def test_page_lists_postgres_tables_and_columns():
     source = "".join(path.read_text() for path in (ROOT / "dbgrains/backends/postgres").glob("*.py"))
     tables = re.findall(r"CREATE TABLE IF NOT EXISTS (\w+) \((.*?), +PRIMARY KEY", source.replace("\n", " "))
     created = {name: [column.split()[0] for column in columns.split(",")] for name, columns in tables}
@@ -58,7 +58,7 @@ def test_the_page_lists_every_postgres_table_with_its_columns():
     assert {name: ["cluster", *re.findall(r"\w+", columns)] for name, columns in rows} == created
 
 
-async def test_the_page_lists_every_key_that_is_written():
+async def test_page_lists_all_written_keys():
     server = fake_server()
 
     def client() -> fakeredis.FakeAsyncRedis:

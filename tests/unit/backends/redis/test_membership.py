@@ -121,7 +121,7 @@ def opened(server: Server, members: str) -> Answer:
     return server.pass_time(LEASE.quarantine_s + 1, members)[-1]
 
 
-def test_a_new_list_gets_its_number_after_a_quarantine(server: Server):
+def test_new_list_is_numbered_after_quarantine(server: Server):
     first = server.renew("a")
     server.pass_time(LEASE.quarantine_s - 0.5, "a")
     before = server.renew("a")
@@ -176,7 +176,7 @@ LOSSES = [
 
 
 @pytest.mark.parametrize("lose", LOSSES, ids=lambda lose: lose.__name__)
-def test_after_a_loss_all_members_register_again_before_any_list_has_a_number(
+def test_numbering_waits_for_members_after_data_loss(
     server: Server, lose: Callable[[Server, dict[str, dict[bytes, bytes]]], None]
 ):
     opened(server, "ab")
@@ -195,7 +195,7 @@ def test_after_a_loss_all_members_register_again_before_any_list_has_a_number(
     assert after.largest_before == before.number
 
 
-def test_a_number_that_a_replaced_server_gave_is_not_given_to_another_list(server: Server):
+def test_failover_never_reuses_list_number(server: Server):
     opened(server, "ab")
     server.now -= 3600  # from now on numbers grow by one
     opened(server, "ab")
@@ -210,7 +210,7 @@ def test_a_number_that_a_replaced_server_gave_is_not_given_to_another_list(serve
     assert after.number > before.number
 
 
-def test_the_first_members_in_a_list_that_is_made_anew_outvote_nobody(server: Server):
+def test_first_members_of_recreated_list_cannot_outvote(server: Server):
     opened(server, "abcde")
     server.load({})
 
@@ -220,7 +220,7 @@ def test_the_first_members_in_a_list_that_is_made_anew_outvote_nobody(server: Se
     assert server.renew("b").code == "OK"
 
 
-def test_a_restart_is_noticed_by_readers_too(server: Server):
+def test_readers_detect_restart(server: Server):
     opened(server, "ab")
     assert server.look().number > 0
 
@@ -230,7 +230,7 @@ def test_a_restart_is_noticed_by_readers_too(server: Server):
 
 
 @pytest.mark.parametrize("step_s", [LEASE.gap_s - 0.5, LEASE.gap_s, 2.0, 6.0, 3600.0])
-def test_a_clock_that_is_set_forward_ends_no_registration_that_still_counts(server: Server, step_s: float):
+def test_forward_clock_jump_keeps_valid_registrations(server: Server, step_s: float):
     opened(server, "abc")
     server.pass_time(LEASE.ttl_s - LEASE.margin_s - 0.75, "ab")  # c has no connection
     server.now += step_s
@@ -241,7 +241,7 @@ def test_a_clock_that_is_set_forward_ends_no_registration_that_still_counts(serv
 
 
 @pytest.mark.parametrize("pause_s", [0.75, LEASE.gap_s + 0.1, 2.0])
-def test_a_dead_member_is_removed_however_slowly_the_last_other_one_renews(server: Server, pause_s: float):
+def test_dead_member_is_removed_despite_slow_renewals(server: Server, pause_s: float):
     opened(server, "ab")
 
     for _ in range(round(2 * LEASE.ttl_s / pause_s)):
@@ -252,7 +252,7 @@ def test_a_dead_member_is_removed_however_slowly_the_last_other_one_renews(serve
 
 
 @pytest.mark.parametrize("silence_s", [LEASE.gap_s + 0.5, LEASE.quarantine_s + 4, 3600.0])
-def test_a_silence_is_no_part_of_the_quarantine(server: Server, silence_s: float):
+def test_quarantine_excludes_silence(server: Server, silence_s: float):
     opened(server, "ab")
     server.process += 1
     server.renew("a")
@@ -266,7 +266,7 @@ def test_a_silence_is_no_part_of_the_quarantine(server: Server, silence_s: float
 
 
 @pytest.mark.parametrize("comes_after_s", [0.0, 1.0, 4.0])
-def test_a_process_with_a_shorter_quarantine_ends_that_of_the_members_no_sooner(server: Server, comes_after_s: float):
+def test_joiner_cannot_shorten_quarantine(server: Server, comes_after_s: float):
     opened(server, "ab")
     server.process += 1
 
@@ -280,9 +280,7 @@ def test_a_process_with_a_shorter_quarantine_ends_that_of_the_members_no_sooner(
 
 
 @pytest.mark.parametrize("away_s", [2.0, LEASE.ttl_s + 0.3, 60.0])
-def test_a_process_with_other_settings_that_comes_first_after_an_outage_throws_no_member_out(
-    server: Server, away_s: float
-):
+def test_joiner_settings_evict_no_member_after_outage(server: Server, away_s: float):
     before = opened(server, "abc")
     server.now += away_s
 
@@ -292,7 +290,7 @@ def test_a_process_with_other_settings_that_comes_first_after_an_outage_throws_n
     assert server.renew("a").members == f"{before.members}z"
 
 
-def test_a_process_with_a_longer_quarantine_that_comes_first_after_a_restart_does_not_prolong_that_of_the_members(
+def test_joiner_cannot_extend_quarantine_after_restart(
     server: Server,
 ):
     opened(server, "abc")
@@ -306,7 +304,7 @@ def test_a_process_with_a_longer_quarantine_that_comes_first_after_a_restart_doe
     assert after[-1].number > 0
 
 
-def test_a_clock_that_is_set_back_leaves_no_member_registered_for_longer_than_a_ttl(server: Server):
+def test_backward_clock_jump_keeps_ttl_limit(server: Server):
     opened(server, "abc")
     server.now += 3600
     before = server.pass_time(0.5, "abc")[-1]
@@ -319,7 +317,7 @@ def test_a_clock_that_is_set_back_leaves_no_member_registered_for_longer_than_a_
     assert after.number > before.number
 
 
-def test_a_member_that_was_left_out_does_not_come_back_when_the_clock_is_set_back(server: Server):
+def test_backward_clock_jump_revives_no_member(server: Server):
     opened(server, "ab")
     server.pass_time(LEASE.ttl_s + 1, "b")
 
@@ -329,7 +327,7 @@ def test_a_member_that_was_left_out_does_not_come_back_when_the_clock_is_set_bac
     assert server.renew("a").code == "LOST"
 
 
-def test_a_member_that_is_removed_alone_is_lost(server: Server):
+def test_individually_removed_member_is_lost(server: Server):
     opened(server, "ab")
     server.redis.hdel(KEYS[1], "a")
 
@@ -338,7 +336,7 @@ def test_a_member_that_is_removed_alone_is_lost(server: Server):
 
 
 @pytest.mark.parametrize("leaving", ["", "c"])
-def test_a_list_has_no_number_for_one_quarantine_when_the_row_of_a_host_was_deleted(server: Server, leaving: str):
+def test_deleted_host_row_starts_quarantine(server: Server, leaving: str):
     server.data = '{"kinds":["cart"]}'
     before = opened(server, "abc")
 
@@ -352,7 +350,7 @@ def test_a_list_has_no_number_for_one_quarantine_when_the_row_of_a_host_was_dele
     assert server.pass_time(1, "b")[-1].number > before.number
 
 
-def test_a_host_that_leaves_or_runs_out_closes_no_list(server: Server):
+def test_leave_or_expiry_starts_no_quarantine(server: Server):
     server.data = '{"kinds":["cart"]}'
     opened(server, "abc")
 
@@ -361,14 +359,14 @@ def test_a_host_that_leaves_or_runs_out_closes_no_list(server: Server):
     assert all(answer.number for answer in server.pass_time(11 * LEASE.ttl_s + 1, "b"))
 
 
-def test_after_the_last_member_has_left_the_next_one_does_not_wait(server: Server):
+def test_no_wait_after_last_member_leaves(server: Server):
     before = opened(server, "a")
     server.leave("a")
 
     assert server.renew("b").number > before.number
 
 
-def test_after_the_last_member_was_lost_the_next_one_does_not_wait(server: Server):
+def test_no_wait_after_last_member_crashes(server: Server):
     before = opened(server, "ab")
     server.pass_time(LEASE.ttl_s + 1, "b")
     server.leave("b")
@@ -378,7 +376,7 @@ def test_after_the_last_member_was_lost_the_next_one_does_not_wait(server: Serve
     assert server.renew("c").number > before.number
 
 
-def test_a_list_of_the_first_release_goes_on_with_its_number(server: Server, tmp_path: Path):
+def test_first_release_list_keeps_its_number(server: Server, tmp_path: Path):
     server.folder = first_release_scripts(tmp_path)
     before = opened(server, "ab")
 
@@ -388,9 +386,7 @@ def test_a_list_of_the_first_release_goes_on_with_its_number(server: Server, tmp
     assert server.renew("c").number > before.number
 
 
-def test_a_member_that_takes_the_place_of_the_only_one_of_the_first_release_does_not_wait(
-    server: Server, tmp_path: Path
-):
+def test_no_wait_after_sole_first_release_member(server: Server, tmp_path: Path):
     server.folder = first_release_scripts(tmp_path)
     before = opened(server, "a")
     server.leave("a")

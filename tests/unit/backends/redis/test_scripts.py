@@ -18,26 +18,26 @@ SCRIPTS = [script for folder in FOLDERS for script in load_scripts(folder).value
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.name)
-def test_no_number_is_printed_in_luas_own_way(script: Script):
+def test_no_default_lua_number_formatting(script: Script):
     """There tostring(1.8e15) is '1.8e+15'."""
     assert "tostring" not in script.text
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.name)
-def test_a_script_names_its_keys_by_their_place_and_builds_none(script: Script):
+def test_scripts_never_construct_keys(script: Script):
     named = re.findall(r"redis\.p?call\('(?:H|S(?!C)|DEL|EXISTS)\w*', ([^,)]+)", script.text)
 
     assert named or script.name == "probe"
     assert [key for key in named if ".." in key or key.startswith(("'", "ARGV"))] == []
 
 
-def test_scripts_that_only_read_say_so():
+def test_read_only_scripts_are_flagged():
     reading = {script.name for script in SCRIPTS if script.reads_only}
 
     assert reading == {"entry", "expired", "find", "list", "lookup", "not_indexed", "probe", "read", "renewals", "scan"}
 
 
-def test_a_loaded_script_is_whole_and_named_by_its_hash():
+def test_script_is_complete_and_named_by_hash():
     scripts = load_scripts(FOLDERS[0])
 
     assert "@include" not in "".join(script.text for script in scripts.values())
@@ -45,14 +45,14 @@ def test_a_loaded_script_is_whole_and_named_by_its_hash():
     assert all(script.sha == hashlib.sha1(script.text.encode()).hexdigest() for script in scripts.values())
 
 
-def test_scripts_that_empty_keys_declare_the_first():
+def test_scripts_declare_first_emptied_key():
     declared = {script.name: script.empties_from for script in SCRIPTS if script.empties_from}
 
     assert declared == {"add_to_indexes": 2, "forget": 2, "write": 3, "write_batch": 3, "write_when_full": 3}
 
 
 @pytest.mark.parametrize("line", ["-- @read_only", "-- @empties_keys_from KEYS[3]", "  --@include other.lua"])
-def test_a_misspelt_directive_is_rejected(tmp_path, line):
+def test_misspelt_directive_is_rejected(tmp_path, line):
     (tmp_path / "typo.lua").write_text(f"-- A script.\n{line}\nreturn 1")
 
     with pytest.raises(ValueError, match=r"typo\.lua: got the directive"):

@@ -51,12 +51,12 @@ AWAY = StorageUnavailableError("no answer")
         (AWAY, ClaimAgain(0.06)),
     ],
 )
-def test_each_outcome_of_a_first_claim_has_one_continuation(outcome: ClaimReply | DbgrainsError, step: ClaimStep):
+def test_next_step_for_each_outcome(outcome: ClaimReply | DbgrainsError, step: ClaimStep):
     assert next_step(outcome, 1, 0.01, LIMITS) == step
 
 
 @pytest.mark.parametrize(("remaining_s", "retry_after_s"), [(0.2, 0.2), (7.9, 0.75)])
-def test_a_closed_shard_is_asked_again_soon_because_it_may_open_early(remaining_s: float, retry_after_s: float):
+def test_closed_shard_is_retried_early(remaining_s: float, retry_after_s: float):
     step = next_step(Quarantined(remaining_s), 1, 0.01, LIMITS)
 
     assert isinstance(step, AskLater)
@@ -65,11 +65,11 @@ def test_a_closed_shard_is_asked_again_soon_because_it_may_open_early(remaining_
 
 
 @pytest.mark.parametrize("error", [StorageConfigError("READONLY"), OverloadedError("full"), StorageCorruptError("?")])
-def test_what_repeating_cannot_cure_is_not_repeated(error: DbgrainsError):
+def test_permanent_error_is_not_retried(error: DbgrainsError):
     assert next_step(error, 1, 0.0, LIMITS) == FailCallers(error)
 
 
-def test_a_record_that_is_not_ours_to_repair_is_named():
+def test_corrupt_record_is_named():
     step = next_step(Corrupt("A:counter/x is a list"), 1, 0.0, LIMITS)
 
     assert isinstance(step, FailCallers)
@@ -79,7 +79,7 @@ def test_a_record_that_is_not_ours_to_repair_is_named():
 
 @pytest.mark.parametrize("outcome", [NoLease(), StaleRequest(9), AWAY])
 @pytest.mark.parametrize(("attempt", "elapsed_s"), [(3, 0.1), (1, 3.2)])
-def test_the_last_attempt_and_the_deadline_end_it(outcome: ClaimReply | DbgrainsError, attempt: int, elapsed_s: float):
+def test_attempt_limit_and_deadline_stop_retries(outcome: ClaimReply | DbgrainsError, attempt: int, elapsed_s: float):
     step = next_step(outcome, attempt, elapsed_s, LIMITS)
 
     assert isinstance(step, FailCallers)
@@ -87,7 +87,7 @@ def test_the_last_attempt_and_the_deadline_end_it(outcome: ClaimReply | Dbgrains
 
 
 @pytest.mark.parametrize("lease", [LeaseConfig(), LeaseConfig.fast(), LeaseConfig.failover(), LeaseConfig.for_tests()])
-def test_every_profile_leaves_time_for_all_attempts(lease: LeaseConfig):
+def test_every_profile_allows_all_attempts(lease: LeaseConfig):
     limits = ClaimLimits.of(lease)
 
     assert limits.attempts_max * (limits.attempt_s + limits.pause_s) <= limits.deadline_s
@@ -97,7 +97,7 @@ outcomes = st.sampled_from([NoLease(), StaleRequest(9), AWAY, Quarantined(3.0), 
 
 
 @given(st.lists(st.tuples(outcomes, st.floats(0.0, 0.6)), min_size=10, max_size=10))
-def test_a_claim_always_ends_within_its_deadline(attempts: list[tuple[ClaimReply | DbgrainsError, float]]):
+def test_claim_finishes_within_deadline(attempts: list[tuple[ClaimReply | DbgrainsError, float]]):
     elapsed_s = 0.0
     for attempt, (outcome, took_s) in enumerate(attempts, 1):
         elapsed_s += took_s

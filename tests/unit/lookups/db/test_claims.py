@@ -36,7 +36,7 @@ def calls(member: TestMember, verb: str) -> list[tuple[Any, ...]]:
     return [args for called, args in member.wire.calls if called == verb]
 
 
-def test_claims_of_one_loop_iteration_are_one_call():
+def test_claims_are_batched_per_iteration():
     async def story(world: World, member: TestMember) -> None:
         admissions = await asyncio.gather(*(member.lookup.admit(identity(f"x{n}")) for n in range(8)))
 
@@ -47,7 +47,7 @@ def test_claims_of_one_loop_iteration_are_one_call():
     play(story)
 
 
-def test_calls_are_bounded_in_size_and_number_and_the_rest_waits_its_turn():
+def test_batch_size_and_concurrency_are_limited():
     async def story(world: World, member: TestMember) -> None:
         running, most = 0, 0
         inner = member.wire.inner.claim
@@ -71,7 +71,7 @@ def test_calls_are_bounded_in_size_and_number_and_the_rest_waits_its_turn():
     play(story)
 
 
-def test_shards_are_claimed_side_by_side():
+def test_shards_are_claimed_concurrently():
     async def story(world: World, member: TestMember) -> None:
         names = [f"x{n}" for n in range(8)]
         admissions = await asyncio.gather(*(member.lookup.admit(identity(name)) for name in names))
@@ -87,7 +87,7 @@ def test_shards_are_claimed_side_by_side():
     play(story, shards=4)
 
 
-def test_two_who_ask_for_one_identity_share_a_claim():
+def test_callers_of_one_identity_share_claim():
     async def story(world: World, member: TestMember) -> None:
         first, second = await asyncio.gather(member.lookup.admit(identity("x")), member.lookup.admit(identity("x")))
 
@@ -97,7 +97,7 @@ def test_two_who_ask_for_one_identity_share_a_claim():
     play(story)
 
 
-def test_more_claims_than_may_wait_are_refused_at_once_where_no_call_may_wait(monkeypatch: pytest.MonkeyPatch):
+def test_excess_claims_fail_fast_without_wait_queue(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(claims_module, "QUEUED_REQUESTS_MAX", 20)
 
     async def story(world: World, member: TestMember) -> None:
@@ -111,7 +111,7 @@ def test_more_claims_than_may_wait_are_refused_at_once_where_no_call_may_wait(mo
     play(story, calls_wait=False)
 
 
-def test_a_claim_whose_caller_has_given_up_before_it_was_sent_is_not_sent():
+def test_abandoned_claim_is_not_sent():
     async def story(world: World, member: TestMember) -> None:
         under_way = []
         for number in range(CALLS_MAX):
@@ -131,7 +131,7 @@ def test_a_claim_whose_caller_has_given_up_before_it_was_sent_is_not_sent():
 
 
 @pytest.mark.parametrize("after_s", [0.0, 0.001, 0.004, 0.02])
-def test_a_grant_that_nobody_waits_for_any_more_is_given_back(after_s: float):
+def test_abandoned_grant_is_released(after_s: float):
     async def story(world: World, member: TestMember) -> None:
         asking = asyncio.create_task(member.lookup.admit(identity("x")))
         await asyncio.sleep(after_s)
@@ -145,7 +145,7 @@ def test_a_grant_that_nobody_waits_for_any_more_is_given_back(after_s: float):
     play(story)
 
 
-def test_a_caller_that_is_cancelled_as_its_answer_arrives_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch):
+def test_cancellation_racing_reply_leaks_nothing(monkeypatch: pytest.MonkeyPatch):
     async def story(world: World, member: TestMember) -> None:
         asking = asyncio.create_task(member.lookup.admit(identity("x")))
         claims = member.lookup._incarnation._sessions[0].claims
@@ -164,7 +164,7 @@ def test_a_caller_that_is_cancelled_as_its_answer_arrives_leaves_nothing_behind(
     play(story)
 
 
-def test_a_claim_goes_on_for_the_next_caller_when_the_first_went_away():
+def test_shared_claim_outlives_first_caller():
     async def story(world: World, member: TestMember) -> None:
         first = asyncio.create_task(member.lookup.admit(identity("x")))
         await asyncio.sleep(0.001)
@@ -179,7 +179,7 @@ def test_a_claim_goes_on_for_the_next_caller_when_the_first_went_away():
     play(story)
 
 
-def test_an_identity_of_another_member_is_answered_with_its_owner():
+def test_owned_identity_returns_owner():
     async def story(world: World, member: TestMember) -> None:
         other = await world.member("two")
         assert await other.call("x") == "ok"
@@ -189,7 +189,7 @@ def test_an_identity_of_another_member_is_answered_with_its_owner():
     play(story)
 
 
-def test_a_closed_shard_is_answered_with_the_time_to_wait():
+def test_closed_shard_returns_delay():
     async def story(world: World, member: TestMember) -> None:
         world.database.flush()
         await asyncio.sleep(1)
@@ -203,7 +203,7 @@ def test_a_closed_shard_is_answered_with_the_time_to_wait():
     play(story)
 
 
-def test_a_member_that_the_database_does_not_know_renews_and_then_claims():
+def test_unknown_member_renews_before_claiming():
     async def story(world: World, member: TestMember) -> None:
         answers: list[Any] = [[NoLease()]]
         inner = member.wire.inner.claim
@@ -221,7 +221,7 @@ def test_a_member_that_the_database_does_not_know_renews_and_then_claims():
     play(story)
 
 
-def test_a_claim_that_was_overtaken_is_made_anew_under_a_larger_number():
+def test_superseded_claim_retries_with_higher_number():
     async def story(world: World, member: TestMember) -> None:
         answers: list[Any] = [[StaleRequest(5)]]
         inner = member.wire.inner.claim
@@ -238,7 +238,7 @@ def test_a_claim_that_was_overtaken_is_made_anew_under_a_larger_number():
     play(story)
 
 
-def test_a_claim_that_outlives_a_break_of_history_is_no_repetition():
+def test_claim_after_data_loss_is_not_duplicate():
     """Its record may be there, with the old number, in a picture of before somebody else owned the identity."""
 
     async def story(world: World, member: TestMember) -> None:
@@ -255,7 +255,7 @@ def test_a_claim_that_outlives_a_break_of_history_is_no_repetition():
     play(story)
 
 
-def test_a_corrupt_record_fails_its_own_claim_only():
+def test_corrupt_record_fails_only_its_claim():
     async def story(world: World, member: TestMember) -> None:
         inner = member.wire.inner.claim
 
@@ -275,7 +275,7 @@ def test_a_corrupt_record_fails_its_own_claim_only():
     play(story)
 
 
-def test_an_answer_that_cannot_be_right_fails_everybody_instead_of_hanging():
+def test_invalid_reply_fails_all_callers():
     async def story(world: World, member: TestMember) -> None:
         async def claim(*args: Any, **named: Any) -> Any:
             return []
@@ -288,7 +288,7 @@ def test_an_answer_that_cannot_be_right_fails_everybody_instead_of_hanging():
     play(story)
 
 
-def test_claims_without_an_answer_end_within_their_deadline():
+def test_claims_time_out_within_deadline():
     async def story(world: World, member: TestMember) -> None:
         member.wire.losing.add("claim")
         began = world.now
@@ -302,7 +302,7 @@ def test_claims_without_an_answer_end_within_their_deadline():
     play(story)
 
 
-def test_releases_of_one_moment_are_one_call_and_the_record_is_gone_afterwards():
+def test_releases_are_batched():
     async def story(world: World, member: TestMember) -> None:
         names = [f"x{n}" for n in range(8)]
         granted = await asyncio.gather(*(member.lookup.admit(identity(name)) for name in names))
@@ -317,7 +317,7 @@ def test_releases_of_one_moment_are_one_call_and_the_record_is_gone_afterwards()
     play(story)
 
 
-def test_a_release_never_raises_and_does_not_keep_its_caller_beyond_one_attempt():
+def test_release_waits_one_attempt_and_never_raises():
     async def story(world: World, member: TestMember) -> None:
         granted = await member.lookup.admit(identity("x"))
         member.wire.losing.add("release")
@@ -330,7 +330,7 @@ def test_a_release_never_raises_and_does_not_keep_its_caller_beyond_one_attempt(
     play(story)
 
 
-def test_a_release_under_an_older_token_leaves_the_newer_record_alone():
+def test_stale_release_keeps_newer_record():
     async def story(world: World, member: TestMember) -> None:
         old = await member.lookup.admit(identity("x"))
         new = await member.lookup.admit(identity("x"))
@@ -346,7 +346,7 @@ def test_a_release_under_an_older_token_leaves_the_newer_record_alone():
     play(story)
 
 
-def test_finds_of_one_moment_are_one_call():
+def test_finds_are_batched():
     async def story(world: World, member: TestMember) -> None:
         assert await member.call("x") == "ok"
         found, again, nothing = await asyncio.gather(

@@ -59,14 +59,14 @@ def ownerships(lease: ShardLease) -> list[Ownership]:
 # --- the lease itself
 
 
-def test_a_member_without_a_lease_may_neither_act_nor_claim():
+def test_running_and_claiming_need_lease():
     lease = ShardLease()
 
     assert may_run_until(lease, lease.current) == NEVER
     assert decide.reason_not_to_claim(lease, 0.0) is not None
 
 
-def test_a_lease_counts_from_before_the_request_left():
+def test_lease_starts_at_send_time():
     step = renewed(ShardLease(), 100.0, reply(100.3), 100.6, CONFIG)
 
     assert step.lease.phase is Phase.LEASED
@@ -74,13 +74,13 @@ def test_a_lease_counts_from_before_the_request_left():
     assert step.actions == ()
 
 
-def test_a_row_that_lasts_shorter_than_asked_for_counts_as_what_it_is():
+def test_shorter_granted_ttl_applies():
     step = renewed(ShardLease(), 100.0, reply(100.0, ttl_s=3.0), 100.0, CONFIG)
 
     assert step.lease.valid_until == 100.0 + 3.0 - 1.25
 
 
-def test_a_renewal_in_time_changes_nothing_but_the_end():
+def test_timely_renewal_only_extends_expiry():
     lease = joined(100.0)
 
     step = renewed(lease, 100.75, reply(100.75), 100.76, CONFIG)
@@ -91,7 +91,7 @@ def test_a_renewal_in_time_changes_nothing_but_the_end():
     assert step.lease.valid_until == 100.75 + 3.75
 
 
-def test_missing_renewals_change_nothing_by_themselves_but_stop_claims():
+def test_missed_renewals_only_stop_claims():
     lease = decide.failed(joined(100.0))
     assert decide.reason_not_to_claim(lease, 101.0) is None
 
@@ -101,25 +101,25 @@ def test_missing_renewals_change_nothing_by_themselves_but_stop_claims():
     assert may_run_until(lease, lease.current) == 103.75
 
 
-def test_a_member_whose_lease_has_lapsed_does_not_claim():
+def test_lapse_stops_claims():
     assert "in time" in str(decide.reason_not_to_claim(joined(100.0), 103.75))
 
 
-def test_renewals_keep_their_rhythm_from_send_to_send_and_hurry_after_a_failure():
+def test_renewals_keep_interval_and_retry_sooner():
     lease = joined(100.0)
 
     assert decide.next_attempt_at(lease, 100.4, CONFIG) == 100.75
     assert decide.next_attempt_at(decide.failed(lease), 101.0, CONFIG) == pytest.approx(101.1875)
 
 
-def test_the_largest_token_ever_seen_is_remembered():
+def test_largest_token_is_tracked():
     lease = renewed(ShardLease(), 1.0, replace(reply(1.0), token_floor=70), 1.0, CONFIG).lease
 
     assert decide.observed(lease, 90).token_seen == 90
     assert decide.observed(lease, 50).token_seen == 70
 
 
-def test_a_token_that_was_seen_while_a_renewal_was_under_way_is_not_forgotten():
+def test_token_seen_during_renewal_is_tracked():
     lease = decide.observed(joined(100.0), 90)
 
     lease = renewed(lease, 100.75, replace(reply(100.75), token_floor=70), 100.8, CONFIG).lease
@@ -128,7 +128,7 @@ def test_a_token_that_was_seen_while_a_renewal_was_under_way_is_not_forgotten():
 
 
 @pytest.mark.parametrize("code", [LeaseCode.KILLED, LeaseCode.SWEPT, LeaseCode.DUPLICATE])
-def test_an_incarnation_that_others_ended_never_acts_again(code: LeaseCode):
+def test_revoked_incarnation_never_runs_again(code: LeaseCode):
     step = renewed(joined(100.0), 100.75, reply(100.75, code), 100.8, CONFIG)
 
     assert isinstance(step.actions[0], Lost)
@@ -138,7 +138,7 @@ def test_an_incarnation_that_others_ended_never_acts_again(code: LeaseCode):
     assert renewed(step.lease, 101.0, reply(101.0), 101.0, CONFIG).lease == step.lease
 
 
-def test_a_database_that_forgot_us_is_joined_again_and_nothing_is_concluded_before():
+def test_unknown_member_rejoins_before_deciding():
     lease = joined(100.0)
 
     step = renewed(lease, 100.75, reply(100.75, LeaseCode.LOST_DATA, generation=2), 100.8, CONFIG)
@@ -151,7 +151,7 @@ def test_a_database_that_forgot_us_is_joined_again_and_nothing_is_concluded_befo
 
 
 @pytest.mark.parametrize(("now", "code"), [(103.75, LeaseCode.OK), (200.0, LeaseCode.OK), (101.0, LeaseCode.REVIVED)])
-def test_r1_after_a_lapse_everything_waits_to_be_verified(now: float, code: LeaseCode):
+def test_r1_lapse_requires_verification(now: float, code: LeaseCode):
     step = renewed(joined(100.0), now - 0.1, reply(now - 0.1, code), now, CONFIG)
 
     assert step.actions == (Verify(),)
@@ -162,7 +162,7 @@ def test_r1_after_a_lapse_everything_waits_to_be_verified(now: float, code: Leas
     assert may_run_until(step.lease, current) == step.lease.valid_until
 
 
-def test_a_lapse_within_one_history_needs_no_search_for_orphans():
+def test_lapse_alone_needs_no_orphan_scan():
     step = renewed(joined(100.0), 110.0, reply(110.0), 110.0, CONFIG)
 
     assert not step.lease.reconciling
@@ -172,7 +172,7 @@ def test_a_lapse_within_one_history_needs_no_search_for_orphans():
 # --- R4: a break of history under a running lease
 
 
-def test_r4_after_a_break_everything_goes_on_until_a_margin_before_the_shard_opens():
+def test_r4_grains_run_until_margin_after_data_loss():
     step = renewed(joined(100.0), 100.75, reply(100.75, LeaseCode.REGEN, generation=2, open_in=8.0), 100.8, CONFIG)
 
     ended = step.lease.past[0]
@@ -184,13 +184,13 @@ def test_r4_after_a_break_everything_goes_on_until_a_margin_before_the_shard_ope
     assert step.lease.reconciling
 
 
-def test_r4_a_row_that_had_run_out_in_an_older_picture_does_not_count_as_a_lapse():
+def test_r4_expired_row_in_snapshot_is_not_lapse():
     step = renewed(joined(100.0), 100.75, reply(100.75, LeaseCode.REVIVED, generation=2, open_in=8.0), 100.8, CONFIG)
 
     assert isinstance(step.actions[0], Restore)
 
 
-def test_r4_renewals_do_not_carry_an_unconfirmed_grain_past_its_time():
+def test_r4_renewal_does_not_extend_confirm_by():
     lease = renewed(
         joined(100.0), 100.75, reply(100.75, LeaseCode.REGEN, generation=2, open_in=8.0), 100.8, CONFIG
     ).lease
@@ -207,7 +207,7 @@ def test_r4_renewals_do_not_carry_an_unconfirmed_grain_past_its_time():
     assert may_run_until(lease, lease.past[0]) == NEVER
 
 
-def test_a_shard_that_opens_earlier_than_believed_shortens_the_time():
+def test_early_shard_opening_shortens_window():
     lease = renewed(
         joined(100.0), 100.75, reply(100.75, LeaseCode.REGEN, generation=2, open_in=8.0), 100.8, CONFIG
     ).lease
@@ -217,7 +217,7 @@ def test_a_shard_that_opens_earlier_than_believed_shortens_the_time():
     assert may_run_until(lease, lease.past[0]) == pytest.approx(101.5 + 3.0 - 1.25)
 
 
-def test_a_clock_that_was_set_forward_shortens_the_time_by_as_much():
+def test_forward_clock_jump_shortens_window():
     lease = renewed(
         joined(100.0), 100.75, reply(100.75, LeaseCode.REGEN, generation=2, open_in=8.0), 100.8, CONFIG
     ).lease
@@ -233,13 +233,13 @@ def test_a_clock_that_was_set_forward_shortens_the_time_by_as_much():
     assert after.confirm_by_max == pytest.approx(before.confirm_by_max - 2.0)
 
 
-def test_the_end_of_a_gap_window_is_no_promise_for_unconfirmed_grains():
+def test_gap_window_does_not_cover_unconfirmed_grains():
     step = renewed(joined(100.0), 101.9, reply(101.9, LeaseCode.REGEN, generation=2, open_in=8.0), 101.9, CONFIG)
 
     assert step.actions == (Restore(pytest.approx(100.0 + 8.0 - 1.25)),)
 
 
-def test_a_second_break_gives_running_grains_a_new_window_and_keeps_busy_ones_waiting():
+def test_second_data_loss_renews_window_unless_busy():
     lease = renewed(joined(100.0), 100.75, reply(100.75, generation=2, open_in=8.0), 100.8, CONFIG).lease
     window = lease.past[0].ownership
     assert isinstance(window, Unconfirmed)
@@ -257,7 +257,7 @@ def test_a_second_break_gives_running_grains_a_new_window_and_keeps_busy_ones_wa
 # --- R2: both at once
 
 
-def test_r2_lapsed_and_broken_drops_everything():
+def test_r2_lapse_with_data_loss_drops_everything():
     step = renewed(joined(100.0), 110.0, reply(110.0, LeaseCode.REGEN, generation=2, open_in=8.0), 110.0, CONFIG)
 
     assert isinstance(step.actions[0], DropAll)
@@ -267,7 +267,7 @@ def test_r2_lapsed_and_broken_drops_everything():
 
 
 @pytest.mark.parametrize("reason", ["past its confirm_by", "not verified since a lapse"])
-def test_r2_what_had_lapsed_by_itself_is_dropped_at_the_next_break(reason: str):
+def test_r2_lapsed_era_is_dropped_at_next_data_loss(reason: str):
     if reason == "past its confirm_by":
         early = reply(100.75, generation=2, open_in=2.0)
         lease = renewed(joined(100.0), 100.75, early, 100.75, CONFIG).lease  # confirm_by 101.5
@@ -300,9 +300,7 @@ ENDED_AT = 100.0
         (Forfeited("gone"), 100.0, Mode.DROP),
     ],
 )
-def test_r3_r5_what_is_asked_about_an_era_depends_on_its_standing_and_the_time(
-    ownership: Ownership, now: float, mode: Mode
-):
+def test_r3_r5_request_depends_on_ownership_and_time(ownership: Ownership, now: float, mode: Mode):
     assert mode_of(Era(1, ownership, ended_at=ENDED_AT), now, CONFIG) is mode
 
 
@@ -315,11 +313,11 @@ def test_r3_r5_what_is_asked_about_an_era_depends_on_its_standing_and_the_time(
         (ReassertCode.LOST, Verdict.DROP),
     ],
 )
-def test_an_answer_to_a_re_assertion_decides_about_the_activation(code: ReassertCode, expected: Verdict):
+def test_reassertion_reply_decides_activation(code: ReassertCode, expected: Verdict):
     assert verdict(code) is expected
 
 
-def test_busy_activations_of_one_window_share_an_era():
+def test_busy_activations_share_era_per_window():
     lease = renewed(joined(100.0), 100.75, reply(100.75, generation=2, open_in=8.0), 100.8, CONFIG).lease
     window = lease.past[0].ownership
     assert isinstance(window, Unconfirmed)
@@ -335,7 +333,7 @@ def test_busy_activations_of_one_window_share_an_era():
 # --- R8: the stretched window
 
 
-def test_r8_a_renewal_that_said_more_stretches_the_window_to_a_ttl():
+def test_r8_unfinished_reassertion_extends_window():
     lease = renewed(joined(100.0), 100.75, reply(100.75, generation=2, open_in=8.0), 100.8, CONFIG).lease
 
     lease = renewed(lease, 104.0, reply(104.0, generation=2, open_in=5.0), 104.0, CONFIG, extends_quarantine=True).lease
@@ -346,7 +344,7 @@ def test_r8_a_renewal_that_said_more_stretches_the_window_to_a_ttl():
     assert may_run_until(stretched, stretched.past[0]) == pytest.approx(105.0 + 5.0 - 1.25)
 
 
-def test_r8_no_stretch_goes_beyond_three_quarantines_of_the_break():
+def test_r8_extension_is_limited_to_three_quarantines():
     lease = renewed(joined(100.0), 100.75, reply(100.75, generation=2, open_in=8.0), 100.8, CONFIG).lease
     at = 100.75
     while at < 130.0:
@@ -357,7 +355,7 @@ def test_r8_no_stretch_goes_beyond_three_quarantines_of_the_break():
     assert lease.past[0].ownership.since <= 100.0 + 3 * 8.0
 
 
-def test_r8_only_records_that_are_younger_than_the_present_history_may_come_from_a_claim_under_way():
+def test_r8_only_current_generation_can_be_in_flight():
     lease = joined()
     before = replace(reply(100.8), token_floor=50)
     broken = replace(reply(101.6, generation=2), token_floor=1_050)
@@ -370,7 +368,7 @@ def test_r8_only_records_that_are_younger_than_the_present_history_may_come_from
     assert decide.may_be_of_this_generation(lease, 1_051)
 
 
-def test_requests_are_refused_a_second_after_the_lapse_and_only_while_the_storage_is_away():
+def test_rejection_starts_after_lapse_during_outage():
     lease = decide.failed(joined())
     assert decide.rejects_at(lease) == float("inf")  # one failure may be a bad connection
 
@@ -381,14 +379,14 @@ def test_requests_are_refused_a_second_after_the_lapse_and_only_while_the_storag
     assert decide.rejects_at(back) == float("inf")
 
 
-def test_reconciled_counts_only_for_the_generation_that_was_looked_through():
+def test_reconciliation_is_per_generation():
     lease = renewed(joined(100.0), 100.75, reply(100.75, generation=2, open_in=8.0), 100.8, CONFIG).lease
 
     assert decide.reconciled(lease, 1).reconciling
     assert not decide.reconciled(lease, 2).reconciling
 
 
-def test_a_settled_lease_has_no_past():
+def test_retiring_past_eras_settles_lease():
     lease = renewed(joined(100.0), 110.0, reply(110.0), 110.0, CONFIG).lease
 
     assert decide.is_settled(decide.retired(lease, lease.past[0].number))
@@ -411,9 +409,7 @@ RATE_ERROR_MAX = (CONFIG.margin_s - 0.5) / CONFIG.ttl_s  # assumption A4 of the 
 
 
 @given(rounds=rounds, rate=st.floats(1 - RATE_ERROR_MAX, 1 + RATE_ERROR_MAX))
-def test_a_member_is_suspended_before_any_other_can_win_its_identities(
-    rounds: list[tuple[float, float, float, str, bool]], rate: float
-):
+def test_member_is_suspended_before_any_takeover(rounds: list[tuple[float, float, float, str, bool]], rate: float):
     """
     Goal: at no moment may an era act after its records can be granted to another member.
     Method: a database with its own clock keeps a lease row and a closed window; renewals reach it or not.
@@ -456,7 +452,7 @@ def test_a_member_is_suspended_before_any_other_can_win_its_identities(
 
 
 @given(rounds=rounds)
-def test_what_was_verify_only_never_becomes_restorable_again(rounds: list[tuple[float, float, float, str, bool]]):
+def test_verify_only_never_becomes_restorable(rounds: list[tuple[float, float, float, str, bool]]):
     now, generation = 100.0, 1
     lease = joined(now)
     doomed: set[int] = set()
@@ -476,7 +472,7 @@ def test_what_was_verify_only_never_becomes_restorable_again(rounds: list[tuple[
 
 
 @given(rounds=rounds)
-def test_there_is_always_exactly_one_era_that_takes_new_grants(rounds: list[tuple[float, float, float, str, bool]]):
+def test_exactly_one_era_takes_grants(rounds: list[tuple[float, float, float, str, bool]]):
     now, generation = 100.0, 1
     lease = joined(now)
     for pause_s, there_s, back_s, _, breaks in rounds:
@@ -504,7 +500,7 @@ def test_there_is_always_exactly_one_era_that_takes_new_grants(rounds: list[tupl
     ],
     ids=lambda value: type(value).__name__ if not isinstance(value, float) else f"{value:g}",
 )
-def test_leniently_what_is_unknown_goes_on_for_a_while_and_what_is_known_does_not(ownership: Ownership, until: float):
+def test_leniency_covers_only_unknown_ownership(ownership: Ownership, until: float):
     lease = ShardLease(phase=Phase.LEASED, valid_until=10.0)
 
     assert decide.may_run_leniently_until(lease, Era(1, ownership), 5.0) == until

@@ -22,7 +22,7 @@ from dbgrains.testing import virtual_clock
 from tests.unit.lookups.db.members import CLUSTER, LEASE, TestMember, World, identity
 
 
-def test_a_member_is_joined_to_every_shard_when_start_returns():
+def test_start_joins_every_shard():
     async def story() -> None:
         world = World()
         member = await world.member("one", shards=7)
@@ -34,7 +34,7 @@ def test_a_member_is_joined_to_every_shard_when_start_returns():
     virtual_clock.run(story())
 
 
-def test_start_does_not_wait_for_an_empty_database_to_open_but_admit_says_so():
+def test_quarantine_delays_admit_but_not_start():
     async def story() -> None:
         world = World()
         member = await world.member("one")
@@ -48,7 +48,7 @@ def test_start_does_not_wait_for_an_empty_database_to_open_but_admit_says_so():
     virtual_clock.run(story())
 
 
-def test_a_storage_that_hiccups_during_join_is_given_one_ttl():
+def test_join_retries_for_one_ttl():
     async def story() -> None:
         world = World()
         member = TestMember(world, "one")
@@ -62,7 +62,7 @@ def test_a_storage_that_hiccups_during_join_is_given_one_ttl():
     virtual_clock.run(story())
 
 
-def test_a_storage_that_never_answers_fails_the_start_and_leaves_nothing_running():
+def test_unresponsive_storage_fails_start_cleanly():
     async def story() -> None:
         world = World()
         member = TestMember(world, "one", shards=3)
@@ -80,7 +80,7 @@ def test_a_storage_that_never_answers_fails_the_start_and_leaves_nothing_running
     virtual_clock.run(story())
 
 
-def test_a_member_id_that_another_process_uses_is_refused():
+def test_duplicate_member_id_is_rejected():
     async def story() -> None:
         world = World()
         await world.member("one")
@@ -92,7 +92,7 @@ def test_a_member_id_that_another_process_uses_is_refused():
     virtual_clock.run(story())
 
 
-def test_a_process_that_is_refused_because_of_its_id_leaves_the_records_of_the_first_one_alone():
+def test_duplicate_member_leaves_records_intact():
     async def story() -> None:
         world = World()
         first = await world.member("one")
@@ -108,7 +108,7 @@ def test_a_process_that_is_refused_because_of_its_id_leaves_the_records_of_the_f
     virtual_clock.run(story())
 
 
-def test_another_number_of_shards_than_the_clusters_is_refused():
+def test_shard_count_mismatch_is_rejected():
     async def story() -> None:
         world = World()
         await world.member("one", shards=2)
@@ -119,7 +119,7 @@ def test_another_number_of_shards_than_the_clusters_is_refused():
     virtual_clock.run(story())
 
 
-def test_a_start_that_is_cancelled_gives_the_leases_back():
+def test_cancelled_start_releases_leases():
     async def story() -> None:
         world = World()
         member = TestMember(world, "one")
@@ -136,7 +136,7 @@ def test_a_start_that_is_cancelled_gives_the_leases_back():
     virtual_clock.run(story())
 
 
-def test_starting_twice_is_refused():
+def test_second_start_is_rejected():
     async def story() -> None:
         world = World()
         member = await world.member("one")
@@ -147,7 +147,7 @@ def test_starting_twice_is_refused():
     virtual_clock.run(story())
 
 
-def test_stop_leaves_no_task_behind_and_may_be_called_twice():
+def test_stop_is_idempotent_and_leaks_no_task():
     async def story() -> None:
         world = World()
         member = await world.member("one")
@@ -162,7 +162,7 @@ def test_stop_leaves_no_task_behind_and_may_be_called_twice():
     virtual_clock.run(story())
 
 
-def test_a_cancelled_stop_runs_to_its_end():
+def test_cancelled_stop_completes():
     async def story() -> None:
         world = World()
         member = await world.member("one")
@@ -178,7 +178,7 @@ def test_a_cancelled_stop_runs_to_its_end():
     virtual_clock.run(story())
 
 
-def test_stop_ends_in_about_a_ttl_when_the_storage_is_away():
+def test_stop_during_outage_takes_about_one_ttl():
     async def story() -> None:
         world = World()
         member = await world.member("one")
@@ -198,7 +198,7 @@ def test_stop_ends_in_about_a_ttl_when_the_storage_is_away():
     virtual_clock.run(story())
 
 
-def test_claims_under_way_when_the_member_leaves_are_refused_and_given_back():
+def test_leave_rejects_and_releases_in_flight_claims():
     async def story() -> None:
         world = World()
         member = await world.member("one")
@@ -215,7 +215,7 @@ def test_claims_under_way_when_the_member_leaves_are_refused_and_given_back():
     virtual_clock.run(story())
 
 
-def test_a_client_needs_no_database():
+def test_client_needs_no_database():
     async def story() -> None:
         world = World()
         database = world.database
@@ -237,7 +237,7 @@ def test_a_client_needs_no_database():
     virtual_clock.run(story())
 
 
-def test_settings_are_the_same_before_and_after_the_start():
+def test_start_does_not_change_settings():
     async def story() -> None:
         world = World()
         member = TestMember(world, "one")

@@ -34,7 +34,7 @@ def weather(seed: int) -> tuple[str, ...]:
 
 
 @pytest.mark.parametrize("seed", thorough_after_first(SEEDS, 3))
-def test_no_identity_ever_has_two_that_may_act_and_all_answer_again_after_the_storm(seed: int):
+def test_single_activation_and_recovery_under_faults(seed: int):
     """
     Goal: I1, I2, I3 under random faults, and I12 after them.
     Method: four members, five identities, four clients; a fault every few seconds for most of a virtual minute

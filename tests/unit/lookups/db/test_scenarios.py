@@ -60,7 +60,7 @@ async def call_until_ok(world: World, member: TestMember, name: str, within_s: f
 # --- members
 
 
-def test_a_crashed_members_grain_is_taken_over_when_its_lease_has_run_out():
+def test_takeover_after_crashed_owners_lease_expires():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         token = one.active["x"].token
         one.crash()
@@ -73,7 +73,7 @@ def test_a_crashed_members_grain_is_taken_over_when_its_lease_has_run_out():
     play(story)
 
 
-def test_after_the_last_member_crashed_its_successor_names_it_as_the_reason_for_the_wait():
+def test_wait_reason_names_crashed_predecessor():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         await two.stop()
         one.crash()
@@ -94,7 +94,7 @@ def test_after_the_last_member_crashed_its_successor_names_it_as_the_reason_for_
     play(story)
 
 
-def test_a_member_that_leaves_gives_everything_back_at_once():
+def test_leave_releases_everything_immediately():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         await asyncio.gather(*(one.call(f"y{n}") for n in range(30)))
         await one.stop()
@@ -106,7 +106,7 @@ def test_a_member_that_leaves_gives_everything_back_at_once():
     play(story)
 
 
-def test_records_that_nobody_released_go_before_the_lease_of_a_leaving_member():
+def test_leave_removes_orphans_before_lease():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         await asyncio.gather(*(one.call(f"y{n}") for n in range(30)))
         one.active.clear()  # the activations ended without a release
@@ -119,7 +119,7 @@ def test_records_that_nobody_released_go_before_the_lease_of_a_leaving_member():
     play(story)
 
 
-def test_a_member_that_was_paused_beyond_its_lease_never_acts_again_with_the_old_grain():
+def test_pause_beyond_lease_fences_old_activation():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         grain = one.active["x"]
         one.pause(9)
@@ -133,7 +133,7 @@ def test_a_member_that_was_paused_beyond_its_lease_never_acts_again_with_the_old
     play(story)
 
 
-def test_a_grain_resumes_after_a_pause_when_nobody_took_it_over():
+def test_unclaimed_grain_resumes_after_pause():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         grain = one.active["x"]
         one.pause(9)
@@ -145,7 +145,7 @@ def test_a_grain_resumes_after_a_pause_when_nobody_took_it_over():
     play(story)
 
 
-def test_a_confirmation_that_arrives_after_another_lapse_is_asked_for_again():
+def test_confirmation_after_second_lapse_is_retried():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         grain = one.active["x"]
         one.wire.answers_after_s["reassert"] = 8
@@ -164,7 +164,7 @@ def test_a_confirmation_that_arrives_after_another_lapse_is_asked_for_again():
     play(story)
 
 
-def test_a_killed_member_drops_everything_and_comes_back_as_another_incarnation():
+def test_killed_member_rejoins_as_new_incarnation():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         grain, old_id = one.active["x"], one.id
         world.database.shard(CLUSTER, 0).kill(world.database.moment, [old_id], None)
@@ -177,7 +177,7 @@ def test_a_killed_member_drops_everything_and_comes_back_as_another_incarnation(
     play(story)
 
 
-def test_a_member_that_was_blocked_may_not_renew_and_its_grains_come_back_elsewhere():
+def test_blocked_member_loses_lease_and_grains():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         grain, old_id = one.active["x"], one.id
         two.hears_of_block(old_id)
@@ -189,7 +189,7 @@ def test_a_member_that_was_blocked_may_not_renew_and_its_grains_come_back_elsewh
     play(story)
 
 
-def test_who_is_cut_off_from_the_database_ends_the_lease_of_who_was_blocked_when_it_is_back():
+def test_blocked_lease_is_revoked_after_reconnect():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         two.wire.cut = True
         await asyncio.sleep(LEASE.ttl_s)
@@ -205,7 +205,7 @@ def test_who_is_cut_off_from_the_database_ends_the_lease_of_who_was_blocked_when
     play(story)
 
 
-def test_a_member_that_was_swept_drops_everything():
+def test_swept_member_drops_everything():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         one.wire.cut = True
         await asyncio.sleep(LEASE.ttl_s)
@@ -219,7 +219,7 @@ def test_a_member_that_was_swept_drops_everything():
     play(story)
 
 
-def test_what_a_dead_member_left_behind_is_swept_by_the_living():
+def test_survivors_sweep_dead_members_records():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         await asyncio.gather(*(one.call(f"y{n}") for n in range(250)))
         one.crash()
@@ -236,7 +236,7 @@ def test_what_a_dead_member_left_behind_is_swept_by_the_living():
 # --- the storage is away
 
 
-def test_a_storage_stall_shorter_than_the_lease_interrupts_nothing():
+def test_short_stall_interrupts_nothing():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         world.database.stall()
         asyncio.get_running_loop().call_later(LEASE.ttl_s - LEASE.margin_s - 1, world.database.resume)
@@ -247,7 +247,7 @@ def test_a_storage_stall_shorter_than_the_lease_interrupts_nothing():
     play(story)
 
 
-def test_a_storage_stall_longer_than_the_lease_suspends_and_then_resumes_the_same_grain():
+def test_long_stall_suspends_then_resumes_grain():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         grain = one.active["x"]
         world.database.stall()
@@ -263,7 +263,7 @@ def test_a_storage_stall_longer_than_the_lease_suspends_and_then_resumes_the_sam
     play(story)
 
 
-def test_nothing_new_is_activated_while_the_storage_is_away_and_callers_learn_it_at_once():
+def test_activation_fails_fast_during_outage():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         world.database.stall()
         await asyncio.sleep(2)  # two renewals were missed
@@ -279,7 +279,7 @@ def test_nothing_new_is_activated_while_the_storage_is_away_and_callers_learn_it
 # --- the storage forgets
 
 
-def test_a_flush_interrupts_no_running_grain_and_its_owner_restores_the_record():
+def test_flush_keeps_grain_and_restores_record():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         token = one.active["x"].token
         world.database.flush()
@@ -291,7 +291,7 @@ def test_a_flush_interrupts_no_running_grain_and_its_owner_restores_the_record()
     play(story)
 
 
-def test_a_record_that_the_storage_denied_is_restored_at_once_after_a_flush_and_not_when_it_was_deleted():
+def test_confirm_restores_flushed_but_not_deleted_record():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         grain = one.active["x"]
         assert grain.fence is not None
@@ -307,7 +307,7 @@ def test_a_record_that_the_storage_denied_is_restored_at_once_after_a_flush_and_
     play(story)
 
 
-def test_a_record_that_cannot_be_confirmed_soon_is_the_storages_fault():
+def test_slow_confirmation_is_storage_error():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         grain = one.active["x"]
         assert grain.fence is not None
@@ -320,7 +320,7 @@ def test_a_record_that_cannot_be_confirmed_soon_is_the_storages_fault():
     play(story)
 
 
-def test_the_timeout_of_one_confirmation_does_not_cancel_another():
+def test_confirmation_timeouts_are_independent():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         grain = one.active["x"]
         one.wire.losing.add("renew")
@@ -334,7 +334,7 @@ def test_the_timeout_of_one_confirmation_does_not_cancel_another():
     play(story)
 
 
-def test_after_a_flush_nothing_new_is_granted_for_a_quarantine():
+def test_flush_starts_quarantine():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         world.database.flush()
         began = world.now
@@ -346,7 +346,7 @@ def test_after_a_flush_nothing_new_is_granted_for_a_quarantine():
     play(story)
 
 
-def test_a_restart_that_lost_the_newest_records_gets_them_back_from_their_owners():
+def test_owners_restore_records_after_lossy_restart():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         snapshot = world.database.snapshot()
         assert await one.call("young") == "ok"
@@ -360,7 +360,7 @@ def test_a_restart_that_lost_the_newest_records_gets_them_back_from_their_owners
     play(story)
 
 
-def test_r1_what_lapsed_is_not_restored_even_while_the_shard_is_closed():
+def test_r1_lapsed_record_is_never_restored():
     """
     Goal: a record that is missing may have been somebody else's in between; only an exact match counts.
     Method: after a flush `one` learns of it but cannot re-assert, then is cut off beyond its lease. The shard
@@ -388,7 +388,7 @@ def test_r1_what_lapsed_is_not_restored_even_while_the_shard_is_closed():
     play(story)
 
 
-def test_r5_a_grain_that_cannot_be_verified_is_dropped_after_twice_the_quarantine():
+def test_r5_unverified_grain_drops_after_two_quarantines():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         one.wire.losing.add("reassert")
         one.pause(LEASE.ttl_s)
@@ -401,7 +401,7 @@ def test_r5_a_grain_that_cannot_be_verified_is_dropped_after_twice_the_quarantin
     play(story)
 
 
-def test_r8_what_is_re_asserted_late_is_still_restored_because_the_shard_was_kept_closed():
+def test_r8_extended_quarantine_allows_late_restore():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         one.wire.losing.add("reassert")
         asyncio.get_running_loop().call_later(LEASE.quarantine_s * 1.5, one.wire.losing.clear)
@@ -413,7 +413,7 @@ def test_r8_what_is_re_asserted_late_is_still_restored_because_the_shard_was_kep
     play(story)
 
 
-def test_a_restart_from_an_old_picture_interrupts_no_running_grain():
+def test_restart_from_old_snapshot_keeps_grains():
     """The lease row in it had run out long ago; our lease had not."""
 
     async def story(world: World, one: TestMember, two: TestMember) -> None:
@@ -428,7 +428,7 @@ def test_a_restart_from_an_old_picture_interrupts_no_running_grain():
     play(story)
 
 
-def test_r2_a_member_that_was_cut_off_while_the_storage_forgot_drops_what_it_had():
+def test_r2_lapse_with_data_loss_drops_grains():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         grain = one.active["x"]
         one.wire.cut = True
@@ -443,7 +443,7 @@ def test_r2_a_member_that_was_cut_off_while_the_storage_forgot_drops_what_it_had
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_r2_a_rolled_back_record_that_matches_exactly_proves_nothing(seed: int):
+def test_r2_matching_rolled_back_record_proves_nothing(seed: int):
     """
     Goal: lapsed and history broken means dropped, even if the record is there, with our token.
     Method: `one` is cut off, `two` takes its grain over, then the database is rolled back to before that.
@@ -468,7 +468,7 @@ def test_r2_a_rolled_back_record_that_matches_exactly_proves_nothing(seed: int):
     play(story, seed=seed)
 
 
-def test_r4_a_grain_that_cannot_be_confirmed_stops_before_the_shard_opens():
+def test_r4_unconfirmed_grain_stops_before_shard_opens():
     """
     Goal: a network that lets renewals pass and loses re-assertions does not keep two grains alive.
     Method: exactly that, after a flush. `two` gets the identity when the shard opens; `one` has stopped.
@@ -490,7 +490,7 @@ def test_r4_a_grain_that_cannot_be_confirmed_stops_before_the_shard_opens():
     play(story)
 
 
-def test_r8_unfinished_re_assertion_keeps_a_shard_closed_for_three_quarantines_at_most():
+def test_r8_extension_is_limited_to_three_quarantines():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         one.wire.losing.add("reassert")
         world.database.flush()
@@ -502,7 +502,7 @@ def test_r8_unfinished_re_assertion_keeps_a_shard_closed_for_three_quarantines_a
     play(story)
 
 
-def test_a_promotion_that_lost_a_grant_does_not_give_it_to_another():
+def test_grant_lost_in_failover_is_not_reassigned():
     """The old primary still serves its owner for a while; the new one knows nothing of the grant."""
 
     async def story(world: World, one: TestMember, two: TestMember) -> None:
@@ -521,7 +521,7 @@ def test_a_promotion_that_lost_a_grant_does_not_give_it_to_another():
     play(story)
 
 
-def test_r6_records_that_a_roll_back_brought_back_are_released():
+def test_r6_resurrected_records_are_released():
     """Without it they would block their identities for as long as the member lives."""
 
     async def story(world: World, one: TestMember, two: TestMember) -> None:
@@ -538,7 +538,7 @@ def test_r6_records_that_a_roll_back_brought_back_are_released():
     play(story)
 
 
-def test_a_record_held_by_a_live_member_after_a_roll_back_is_restored_when_it_lets_go():
+def test_busy_record_is_restored_after_release():
     """`two` owned it before, in the picture that came back; `one` waits, `two` releases its orphan."""
 
     async def story(world: World, one: TestMember, two: TestMember) -> None:
@@ -563,7 +563,7 @@ def test_a_record_held_by_a_live_member_after_a_roll_back_is_restored_when_it_le
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_r7_a_clock_that_is_set_forward_near_the_end_of_a_lease_does_no_harm(seed: int):
+def test_r7_forward_clock_jump_near_expiry_is_safe(seed: int):
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         one.wire.cut = True
         await asyncio.sleep(world.random.uniform(1, 5))
@@ -576,7 +576,7 @@ def test_r7_a_clock_that_is_set_forward_near_the_end_of_a_lease_does_no_harm(see
     play(story, seed=seed)
 
 
-def test_a_member_whose_clock_is_slow_still_stops_in_time():
+def test_member_with_slow_clock_stops_in_time():
     """A tenth too slow: the margin pays for it."""
 
     async def stage() -> World:
@@ -594,7 +594,7 @@ def test_a_member_whose_clock_is_slow_still_stops_in_time():
     assert virtual_clock.run(stage()).violations == []
 
 
-def test_a_clock_that_is_set_back_blocks_nobody_longer_than_a_quarantine():
+def test_backward_clock_jump_costs_at_most_one_quarantine():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         world.database.step_clock(-3600)
 
@@ -607,7 +607,7 @@ def test_a_clock_that_is_set_back_blocks_nobody_longer_than_a_quarantine():
 # --- what is lost on the way
 
 
-def test_a_claim_whose_reply_was_lost_is_repeated_and_granted_once():
+def test_claim_with_lost_reply_is_granted_once():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         one.wire.deaf_to.add("claim")
         calling = asyncio.create_task(one.call("new"))
@@ -625,7 +625,7 @@ def test_a_claim_whose_reply_was_lost_is_repeated_and_granted_once():
     play(story)
 
 
-def test_a_record_of_ours_that_nobody_knows_of_is_taken_over_from_ourselves():
+def test_own_orphan_record_is_reclaimed():
     """All replies to a claim were lost; the record names us, and the next request for it comes to us."""
 
     async def story(world: World, one: TestMember, two: TestMember) -> None:
@@ -641,7 +641,7 @@ def test_a_record_of_ours_that_nobody_knows_of_is_taken_over_from_ourselves():
     play(story)
 
 
-def test_a_release_that_got_lost_is_repeated_until_it_arrives():
+def test_lost_release_is_retried():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         one.wire.losing.add("release")
         await one.deactivate("x")
@@ -653,7 +653,7 @@ def test_a_release_that_got_lost_is_repeated_until_it_arrives():
     play(story)
 
 
-def test_a_grant_that_arrives_after_the_lease_lapsed_is_given_back_unused():
+def test_grant_after_lapse_is_released_unused():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         calling = asyncio.create_task(one.call("new"))
         await asyncio.sleep(0)
@@ -667,7 +667,7 @@ def test_a_grant_that_arrives_after_the_lease_lapsed_is_given_back_unused():
     play(story)
 
 
-def test_a_grain_whose_record_was_deleted_by_hand_is_dropped_within_a_minute():
+def test_deleted_record_drops_grain_within_minute():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         await asyncio.gather(*(one.call(f"y{n}") for n in range(30)))
         del world.database.shard(CLUSTER, 0).records["counter/x"]
@@ -679,7 +679,7 @@ def test_a_grain_whose_record_was_deleted_by_hand_is_dropped_within_a_minute():
     play(story)
 
 
-def test_records_that_nobody_stands_for_are_released_within_a_minute():
+def test_orphans_are_released_within_minute():
     """
     Goal: no identity is blocked by a member that lives but does not run it.
     Method: the answers to a claim get lost, and so do releases until they are given up.
@@ -704,7 +704,7 @@ def test_records_that_nobody_stands_for_are_released_within_a_minute():
     play(story)
 
 
-def test_an_audit_that_meets_a_roll_back_leaves_the_grains_to_be_restored():
+def test_audit_during_rollback_drops_no_grain():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         await asyncio.gather(*(one.call(f"y{n}") for n in range(30)))
         for _ in range(40):
@@ -721,7 +721,7 @@ def test_an_audit_that_meets_a_roll_back_leaves_the_grains_to_be_restored():
 
 
 @pytest.mark.thorough
-def test_an_audit_looks_at_a_few_of_many_activations_in_one_iteration_of_the_event_loop(monkeypatch):
+def test_audit_runs_in_slices(monkeypatch):
     looked = [0]
     era_of = Shard.era_of
 
@@ -742,7 +742,7 @@ def test_an_audit_looks_at_a_few_of_many_activations_in_one_iteration_of_the_eve
     assert max(looked) < 300  # a page of records has 256
 
 
-def test_thousands_of_lost_grains_are_dropped_a_few_in_each_iteration_of_the_event_loop(monkeypatch):
+def test_lost_grains_are_dropped_in_slices(monkeypatch):
     monkeypatch.setattr(Wire, "batch_max", 256)
     dropped = [0]
     drop = TestMember.drop
@@ -766,7 +766,7 @@ def test_thousands_of_lost_grains_are_dropped_a_few_in_each_iteration_of_the_eve
     assert max(dropped) <= 32
 
 
-def test_a_storage_that_raises_the_unexpected_does_not_end_the_renewals():
+def test_renewals_survive_unexpected_error():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         world.database.failure = KeyError("a defect")
         await asyncio.sleep(2)
@@ -778,7 +778,7 @@ def test_a_storage_that_raises_the_unexpected_does_not_end_the_renewals():
     play(story)
 
 
-def test_the_largest_token_survives_the_incarnation():
+def test_largest_token_survives_incarnation():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         token = one.active["x"].token
         world.database.shard(CLUSTER, 0).kill(world.database.moment, [one.id, two.id], None)
@@ -793,7 +793,7 @@ def test_the_largest_token_survives_the_incarnation():
     play(story)
 
 
-def test_a_lookup_is_a_lookup_again_after_it_was_stopped():
+def test_lookup_restarts_after_stop():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         await one.stop()
         assert isinstance(one.lookup, DbIdentityLookup)

@@ -27,7 +27,7 @@ async def ask(sender: Cluster, receiver: Cluster, message: object) -> Any:
 
 
 @pytest.mark.parametrize("by", ["a client", "another member"])
-async def test_nobody_ends_a_grain_in_the_name_of_the_member_that_runs_it(by: str):
+async def test_impersonator_cannot_deactivate_grain(by: str):
     witness = Witness()
     async with cluster_of(
         3, kinds=[grain_kind("near", witness, local_affinity=True)], messages=MESSAGES, client=True,
@@ -56,7 +56,7 @@ async def test_nobody_ends_a_grain_in_the_name_of_the_member_that_runs_it(by: st
         (ConsistentHashIdentityLookup, (Chunk, Pull)),
     ],
 )
-async def test_what_tells_of_a_member_is_taken_from_that_member_only(lookup: type, messages: Sequence[Any]):
+async def test_member_reports_only_on_own_behalf(lookup: type, messages: Sequence[Any]):
     async with cluster_of(3, client=True, site=MemorySite(lookup=lookup)) as cluster:
         receiver, forger, victim = cluster.members
 

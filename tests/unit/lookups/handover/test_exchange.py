@@ -10,7 +10,7 @@ from dbgrains.util.time_slice import TURNS_PER_STEP
 MANY = 3 * TURNS_PER_STEP
 
 
-async def test_those_who_wait_are_woken_in_order_and_some_at_a_time():
+async def test_waiters_wake_in_ordered_batches():
     waiting = WaitingRequests()
     futures = [waiting.add() for _ in range(MANY)]
 
@@ -21,7 +21,7 @@ async def test_those_who_wait_are_woken_in_order_and_some_at_a_time():
     assert all(future.done() for future in futures)
 
 
-async def test_who_comes_while_others_are_being_woken_is_woken_by_the_next_wake():
+async def test_late_waiter_gets_next_wake():
     """A first view wakes them, they ask again and wait again, and then the handover is complete."""
     waiting = WaitingRequests()
     first = [waiting.add() for _ in range(MANY)]
@@ -34,7 +34,7 @@ async def test_who_comes_while_others_are_being_woken_is_woken_by_the_next_wake(
     assert not left
 
 
-async def test_who_waits_again_sleeps_until_the_next_wake():
+async def test_returning_waiter_gets_next_wake():
     waiting = WaitingRequests()
     first = [waiting.add() for _ in range(MANY)]
     waiting.wake()

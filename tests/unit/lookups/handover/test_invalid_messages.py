@@ -68,7 +68,7 @@ def chunk(
     )
 
 
-def test_a_claim_by_another_view_or_by_a_stranger_grants_nothing():
+def test_claim_from_wrong_view_or_non_member_fails():
     async def story(world: World, members: list[SimulatedMember]) -> None:
         owner, other = members[:2]
         tag = owner.view.tag
@@ -88,7 +88,7 @@ def test_a_claim_by_another_view_or_by_a_stranger_grants_nothing():
     in_a_cluster(story)
 
 
-def test_an_owner_that_may_have_been_left_out_grants_nothing_and_knows_nothing():
+def test_possibly_evicted_owner_serves_nothing():
     async def story(world: World, members: list[SimulatedMember]) -> None:
         owner, one = members[:2]
         tag, (name, free, *_) = owner.view.tag, own_names(owner)
@@ -109,7 +109,7 @@ def test_an_owner_that_may_have_been_left_out_grants_nothing_and_knows_nothing()
     in_a_cluster(story)
 
 
-def test_the_first_who_claims_gets_it_and_the_others_learn_where_it_is():
+def test_first_claim_wins_and_others_get_location():
     async def story(world: World, members: list[SimulatedMember]) -> None:
         owner, one, other = members
         name = own_names(owner)[0]
@@ -126,7 +126,7 @@ def test_the_first_who_claims_gets_it_and_the_others_learn_where_it_is():
     in_a_cluster(story)
 
 
-def test_a_release_with_another_token_or_of_another_share_changes_nothing():
+def test_mismatched_release_is_ignored():
     async def story(world: World, members: list[SimulatedMember]) -> None:
         owner, one = members[:2]
         mine, foreign = own_names(owner)[0], own_names(one)[0]
@@ -146,7 +146,7 @@ def test_a_release_with_another_token_or_of_another_share_changes_nothing():
     in_a_cluster(story)
 
 
-def test_a_member_that_cannot_reach_an_owner_says_so_after_a_while_and_another_one_may_start_it():
+def test_unreachable_owner_lets_another_member_activate():
     async def story(world: World, members: list[SimulatedMember]) -> None:
         owner, one, other = members
         name = own_names(owner)[0]
@@ -163,7 +163,7 @@ def test_a_member_that_cannot_reach_an_owner_says_so_after_a_while_and_another_o
     in_a_cluster(story)
 
 
-def test_only_so_many_grants_wait_to_be_given_back_and_the_others_can_be_had_again(monkeypatch: pytest.MonkeyPatch):
+def test_pending_releases_are_limited(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(claims, "UNRELEASED_MAX", 5)
 
     async def story(world: World, members: list[SimulatedMember]) -> None:
@@ -185,7 +185,7 @@ def test_only_so_many_grants_wait_to_be_given_back_and_the_others_can_be_had_aga
     in_a_cluster(story)
 
 
-def test_pieces_that_are_missing_repeated_out_of_order_or_from_a_stranger():
+def test_missing_duplicate_and_invalid_chunks():
     async def story(world: World, members: list[SimulatedMember]) -> None:
         owner, one = members[:2]
         tag = owner.view.tag
@@ -214,7 +214,7 @@ def test_pieces_that_are_missing_repeated_out_of_order_or_from_a_stranger():
     in_a_cluster(story)
 
 
-def test_of_two_activations_the_older_one_stays_and_the_younger_one_is_told_and_reported():
+def test_younger_duplicate_is_notified_and_reported():
     async def story(world: World, members: list[SimulatedMember]) -> None:
         owner, one, other = members
         tag, (name, second, *_) = owner.view.tag, own_names(owner)
@@ -237,7 +237,7 @@ def test_of_two_activations_the_older_one_stays_and_the_younger_one_is_told_and_
     in_a_cluster(story, ordered=False)
 
 
-def test_an_owner_that_goes_by_ordered_lists_keeps_its_grant_against_a_late_row():
+def test_ordered_owner_keeps_grant_against_late_row():
     async def story(world: World, members: list[SimulatedMember]) -> None:
         owner, one, other = members
         name = own_names(owner)[0]
@@ -253,7 +253,7 @@ def test_an_owner_that_goes_by_ordered_lists_keeps_its_grant_against_a_late_row(
     in_a_cluster(story)
 
 
-def test_a_member_that_is_told_of_an_older_activation_ends_its_own():
+def test_member_deactivates_younger_duplicate():
     async def story(world: World, members: list[SimulatedMember]) -> None:
         owner, one, other = members
         name = own_names(owner)[0]
@@ -276,7 +276,7 @@ def test_a_member_that_is_told_of_an_older_activation_ends_its_own():
 
 
 @pytest.mark.parametrize("make", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
-def test_columns_that_do_not_fit_together_are_refused(make: type):
+def test_mismatched_columns_are_rejected(make: type):
     async def story(world: World, members: list[SimulatedMember]) -> None:
         owner, one = members[:2]
         broken = Identities(kinds=["a"], kind_rows=[0, 7], names=["x", "y"], tokens=[1, 2])
@@ -291,7 +291,7 @@ def test_columns_that_do_not_fit_together_are_refused(make: type):
 
 
 @pytest.mark.parametrize("column", ["kinds", "kind_rows", "names", "tokens"])
-def test_more_identities_than_members_send_at_once_are_refused_unread(column: str):
+def test_oversized_batch_is_rejected_unread(column: str):
     async def story(world: World, members: list[SimulatedMember]) -> None:
         owner, one = members[:2]
         columns: dict[str, Any] = {column: ["x" if column in ("kinds", "names") else 0] * 251}
@@ -303,7 +303,7 @@ def test_more_identities_than_members_send_at_once_are_refused_unread(column: st
 
 
 @pytest.mark.parametrize("make", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
-def test_who_is_reminded_by_a_stranger_or_an_older_view_sends_nothing(make: type):
+def test_stale_or_non_member_reminder_is_ignored(make: type):
     async def story(world: World, members: list[SimulatedMember]) -> None:
         owner, one = members[:2]
         tag = owner.view.tag
@@ -318,7 +318,7 @@ def test_who_is_reminded_by_a_stranger_or_an_older_view_sends_nothing(make: type
 
 
 @pytest.mark.parametrize("make", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
-def test_an_owner_says_where_its_identities_are(make: type):
+def test_owner_reports_locations(make: type):
     async def story(world: World, members: list[SimulatedMember]) -> None:
         owner = members[0]
         name = own_names(owner)[0]
@@ -333,7 +333,7 @@ def test_an_owner_says_where_its_identities_are(make: type):
     in_a_cluster(story, lambda: make(slots=SLOTS))
 
 
-def test_a_grant_is_not_used_when_members_change_between_the_answer_and_its_use():
+def test_view_change_invalidates_unused_grant():
     async def story(world: World, members: list[SimulatedMember]) -> None:
         owner, one = members[:2]
         ask = one.ask
@@ -357,7 +357,7 @@ def test_a_grant_is_not_used_when_members_change_between_the_answer_and_its_use(
     in_a_cluster(story)
 
 
-def test_grants_that_are_not_passed_on_yet_when_members_change_are_not_used():
+def test_view_change_invalidates_undelivered_grants():
     """What starts after a change is told to nobody: what runs here was counted at the change."""
 
     async def story(world: World, members: list[SimulatedMember]) -> None:
@@ -394,9 +394,7 @@ def test_grants_that_are_not_passed_on_yet_when_members_change_are_not_used():
 
 
 @pytest.mark.parametrize("transfer", ["push", "pull"])
-def test_an_owner_that_is_killed_while_it_takes_over_leaves_no_identity_behind(
-    transfer: Literal["push", "pull"], monkeypatch: pytest.MonkeyPatch
-):
+def test_crash_during_handover_loses_no_identity(transfer: Literal["push", "pull"], monkeypatch: pytest.MonkeyPatch):
     """
     Goal: the grains that a newcomer was just being told of are run once, and found again by whoever owns them next.
     Method: pieces of one identity, so that there are many. The newcomer dies when it knows some, and has not heard all.
@@ -428,7 +426,7 @@ def test_an_owner_that_is_killed_while_it_takes_over_leaves_no_identity_behind(
     in_a_cluster(story, lambda: PartitionIdentityLookup(slots=SLOTS, transfer=transfer))
 
 
-def test_a_member_that_does_not_answer_at_first_is_told_again_of_its_duplicate():
+def test_duplicate_notice_is_retried():
     async def story(world: World, members: list[SimulatedMember]) -> None:
         owner, one, other = members
         name, ask = own_names(owner)[0], owner.ask
@@ -450,7 +448,7 @@ def test_a_member_that_does_not_answer_at_first_is_told_again_of_its_duplicate()
     in_a_cluster(story, ordered=False)
 
 
-def test_a_piece_that_is_sent_again_is_answered_with_the_same_duplicates():
+def test_resent_chunk_returns_same_duplicates():
     async def story(world: World, members: list[SimulatedMember]) -> None:
         owner, one, other = members
         tag, name = owner.view.tag, own_names(owner)[0]
@@ -464,7 +462,7 @@ def test_a_piece_that_is_sent_again_is_answered_with_the_same_duplicates():
     in_a_cluster(story)
 
 
-def test_a_grant_is_not_used_if_its_owner_has_forgotten_it_and_was_told_again_before_it_arrived():
+def test_grant_predating_directory_rebuild_is_unused():
     async def story(world: World, members: list[SimulatedMember]) -> None:
         owner, one, other = members
         ask, view = one.ask, owner.view

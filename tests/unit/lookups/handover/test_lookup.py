@@ -72,7 +72,7 @@ async def joined(site: MemorySite, lookup: IdentityLookup) -> Cluster:
     ],
     ids=["other lookups", "other hash of partitions", "other hash"],
 )
-async def test_members_with_other_lookups_or_hashes_are_refused_with_both_named(
+async def test_lookup_or_hash_mismatch_is_rejected(
     first: Callable[[], IdentityLookup], second: Callable[[], IdentityLookup], names: str
 ):
     site = MemorySite()
@@ -86,18 +86,18 @@ async def test_members_with_other_lookups_or_hashes_are_refused_with_both_named(
 
 @pytest.mark.parametrize("make", LOOKUPS)
 @pytest.mark.parametrize("slots", [0, -1, 2.5, "many", True, 255])
-def test_a_number_of_slots_that_cannot_be_is_refused(make: type, slots: object):
+def test_invalid_slot_count_is_rejected(make: type, slots: object):
     with pytest.raises(ConfigError, match="slots: got"):
         make(slots=slots)
 
 
-def test_an_unknown_way_of_transfer_is_refused():
+def test_unknown_transfer_mode_is_rejected():
     with pytest.raises(ConfigError, match="transfer: got 'shove'; expected 'push' or 'pull'"):
         PartitionIdentityLookup(transfer="shove")  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("make", LOOKUPS)
-async def test_a_lookup_serves_one_cluster_and_only_while_that_runs(make: type):
+async def test_lookup_serves_one_running_cluster(make: type):
     lookup, name = make(), ClusterIdentity("user", "1")
     for question in (lookup.locate(name, frozenset()), lookup.admit(name), lookup.find(name)):
         with pytest.raises(ClusterNotRunningError, match="not started"):
@@ -111,7 +111,7 @@ async def test_a_lookup_serves_one_cluster_and_only_while_that_runs(make: type):
 
 
 @pytest.mark.parametrize("make", LOOKUPS)
-async def test_grains_in_one_process_need_no_provider(make: type):
+async def test_single_process_needs_no_provider(make: type):
     witness = Witness()
     async with Cluster(name="alone", lookup=make(), kinds=[grain_kind("user", witness)]) as cluster:
         assert [await cluster.request("1", "user", Add()) for _ in range(3)] == [1, 2, 3]
@@ -145,7 +145,7 @@ class WatchfulProvider(InMemoryProvider):
         await super().stop(graceful=graceful)
 
 
-async def test_grains_that_outlast_the_budget_may_not_act_once_their_member_is_off_the_list():
+async def test_grains_outlasting_leave_are_fenced():
     site = MemorySite()
     provider = WatchfulProvider(site.agent)
     cluster = Cluster(
@@ -180,7 +180,7 @@ async def filled(cluster: ClusterFixture, count: int) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("make", LOOKUPS)
-async def test_a_member_that_joins_moves_its_own_share_or_nothing(make: type):
+async def test_join_moves_at_most_joiners_partition(make: type):
     witness = Witness()
     async with cluster_of(
         3, kinds=[grain_kind("user", witness)], messages=MESSAGES, client=True, site=MemorySite(lookup=make)
@@ -201,7 +201,7 @@ async def test_a_member_that_joins_moves_its_own_share_or_nothing(make: type):
     assert witness.doubles == []
 
 
-async def test_what_belongs_elsewhere_finishes_its_turn_and_what_waits_is_run_by_the_new_owner():
+async def test_moved_grain_finishes_turn_and_forwards_queue():
     witness = Witness()
     async with cluster_of(
         1, kinds=[grain_kind("user", witness)], messages=MESSAGES, client=True,
@@ -221,7 +221,7 @@ async def test_what_belongs_elsewhere_finishes_its_turn_and_what_waits_is_run_by
     assert witness.doubles == []
 
 
-async def test_a_partition_tells_only_what_changed_hands():
+async def test_partition_transfers_only_delta():
     async with cluster_of(
         3, kinds=[grain_kind("user", Witness())], messages=MESSAGES, client=True,
         site=MemorySite(lookup=PartitionIdentityLookup),
@@ -247,7 +247,7 @@ async def test_a_partition_tells_only_what_changed_hands():
 
 
 @pytest.mark.parametrize("make", LOOKUPS)
-async def test_a_provider_without_an_order_is_warned_of_and_works_while_nothing_fails(make: type):
+async def test_unordered_provider_warns_but_works(make: type):
     witness = Witness()
     with capture_logs() as logs:
         async with cluster_of(

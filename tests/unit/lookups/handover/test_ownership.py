@@ -47,7 +47,7 @@ def owned(t: Tenure) -> set[str]:
 
 
 @pytest.mark.parametrize("count", thorough_after_first([3, 4, 8, 16, 32, 64], 5))
-def test_no_member_has_more_than_fifteen_percent_above_the_mean(count: int):
+def test_imbalance_is_at_most_15_percent(count: int):
     """10,000 identities, and more where a member would have so few that chance alone (1 / sqrt) exceeds the bound."""
     total = max(10_000, count * 1_000)
     ownership = Ownership(view(1, [f"node-{number}" for number in range(count)]))
@@ -58,7 +58,7 @@ def test_no_member_has_more_than_fifteen_percent_above_the_mean(count: int):
     assert max(shares.values()) / (total / count) <= 1.15
 
 
-def test_a_member_has_its_weights_share():
+def test_partition_size_follows_weight():
     topology = Topology([member("a"), member("b", weight="2"), member("c", weight="0.5"), member("d", weight="0")])
     ownership = Ownership(View(1, topology))
 
@@ -71,7 +71,7 @@ def test_a_member_has_its_weights_share():
 
 
 @pytest.mark.parametrize("count", [3, 8, 20])
-def test_a_newcomer_takes_its_share_and_moves_nothing_else(count: int):
+def test_join_moves_only_joiners_partition(count: int):
     names = [f"node-{number}" for number in range(count)]
     before, after = Ownership(view(1, names)), Ownership(view(2, [*names, "new"]))
 
@@ -82,7 +82,7 @@ def test_a_newcomer_takes_its_share_and_moves_nothing_else(count: int):
 
 
 @given(st.lists(st.sets(st.sampled_from(NAMES), min_size=1), min_size=2, max_size=6))
-def test_a_ring_built_on_another_one_is_the_same_ring(sets: list[set[str]]):
+def test_incremental_ring_equals_fresh_ring(sets: list[set[str]]):
     ring = Rendezvous([])
     for names in sets:
         ring = Rendezvous([member(n) for n in sorted(names)], {"b": 2.0}, slots=512, base=ring)
@@ -91,7 +91,7 @@ def test_a_ring_built_on_another_one_is_the_same_ring(sets: list[set[str]]):
         assert [ring.owner_of(i) for i in IDENTITIES] == [fresh.owner_of(i) for i in IDENTITIES]
 
 
-def test_a_changed_weight_is_noticed_by_a_ring_built_on_another_one():
+def test_incremental_ring_detects_weight_change():
     base = Rendezvous([member("a"), member("b")], {"a": 1.0}, slots=512)
     owners = [base.owner_of(i) for i in IDENTITIES]
     changed = Rendezvous([member("a"), member("b")], {"a": 5.0}, slots=512, base=base)
@@ -102,7 +102,7 @@ def test_a_changed_weight_is_noticed_by_a_ring_built_on_another_one():
     ]
 
 
-def test_only_members_that_host_the_kind_own_it():
+def test_only_hosts_of_kind_own_it():
     topology = Topology(
         [member("a"), member("b", kinds="order"), member("c", kinds="order user"), member("d", kinds="")]
     )
@@ -116,13 +116,13 @@ def test_only_members_that_host_the_kind_own_it():
 # --- tenure -----------------------------------------------------------------------------------------------
 
 
-def test_a_single_member_acts_at_once():
+def test_single_member_settles_immediately():
     t = install(tenure("a"), view(1, "a"), frozenset())
 
     assert settled(t) == set(IDENTITIES)
 
 
-def test_a_newcomer_acts_on_nothing_before_everybody_has_told():
+def test_joiner_waits_for_all_reports():
     t = install(tenure("a"), view(7, "abc"), frozenset("bc"))
     assert owned(t)
     assert settled(t) == set()
@@ -134,7 +134,7 @@ def test_a_newcomer_acts_on_nothing_before_everybody_has_told():
     assert settled(t) == owned(t)
 
 
-def test_what_is_kept_through_a_change_is_acted_on_all_the_time():
+def test_retained_identities_stay_settled():
     before = with_report_from(with_report_from(install(tenure("a"), view(1, "abc"), frozenset("bc")), "b"), "c")
     after = install(before, view(2, "ab"), frozenset("b"))
 
@@ -143,7 +143,7 @@ def test_what_is_kept_through_a_change_is_acted_on_all_the_time():
     assert settled(with_report_from(after, "b")) == owned(after)
 
 
-def test_what_was_somebody_elses_in_between_waits():
+def test_regained_identities_wait_for_reports():
     mine = with_report_from(with_report_from(install(tenure("a"), view(1, "abc"), frozenset("bc")), "b"), "c")
     between = install(mine, view(2, "abcd"), frozenset("bcd"))
     after = install(between, view(3, "abc"), frozenset("bc"))
@@ -152,14 +152,14 @@ def test_what_was_somebody_elses_in_between_waits():
     assert settled(after) == owned(mine) & owned(between) != owned(mine)
 
 
-def test_telling_twice_or_by_a_stranger_changes_nothing():
+def test_duplicate_or_non_member_report_is_ignored():
     t = install(tenure("a"), view(1, "abc"), frozenset("bc"))
 
     assert with_report_from(with_report_from(t, "b"), "b") == with_report_from(t, "b")
     assert with_report_from(t, "stranger") == t
 
 
-def test_a_tenure_does_not_span_more_views_than_it_may():
+def test_tenure_spans_limited_views():
     t = with_report_from(install(tenure("a"), view(1, "ab"), frozenset("b")), "b")
     for number in range(2, VIEWS_MAX + 1):
         t = install(t, view(number, "ab"), frozenset("b"))
@@ -174,7 +174,7 @@ def test_a_tenure_does_not_span_more_views_than_it_may():
 @pytest.mark.thorough
 @settings(max_examples=200, deadline=None)
 @given(st.data())
-def test_of_two_members_at_most_one_has_the_tenure_of_an_identity(data: st.DataObject):
+def test_tenure_is_exclusive(data: st.DataObject):
     """
     Goal: law 1, whatever views members skip and whoever lags behind.
     Method: a sequence of views; in random order members install a later view (and may skip some), or tell another
@@ -214,7 +214,7 @@ def test_of_two_members_at_most_one_has_the_tenure_of_an_identity(data: st.DataO
 # --- tokens -----------------------------------------------------------------------------------------------
 
 
-def test_tokens_grow_within_a_view_and_along_views():
+def test_tokens_grow_within_and_across_views():
     tokens = []
     last = 0
     for number in (1, 1, 1, 2, 9, 9):
@@ -225,5 +225,5 @@ def test_tokens_grow_within_a_view_and_along_views():
     assert next_token(0, view(10, "b"), time.time) > tokens[-1]
 
 
-def test_a_token_by_a_clock_in_milliseconds_fits_into_63_bits():
+def test_millisecond_token_fits_63_bits():
     assert next_token(0, view(8_000_000_000_000, "a"), time.time) < 1 << 63

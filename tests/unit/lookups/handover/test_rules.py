@@ -65,7 +65,7 @@ def header(number: int = 0, **named: object) -> ChunkHeader:
         "a stranger",
     ],
 )  # fmt: skip
-def test_each_piece_has_its_answer(arrives: ChunkHeader, progress: SourceProgress, verdict: Verdict, expected: int):
+def test_verdict_for_each_chunk(arrives: ChunkHeader, progress: SourceProgress, verdict: Verdict, expected: int):
     taken = receive_chunk(TENURE, progress, arrives, reported_in=BEFORE.tag)
 
     assert (taken.verdict, taken.progress.expected) == (verdict, expected)
@@ -82,13 +82,11 @@ def test_each_piece_has_its_answer(arrives: ChunkHeader, progress: SourceProgres
     ],
     ids=["everything", "both come from there", "nothing was told", "not told then", "we were elsewhere in between"],
 )
-def test_only_what_changed_is_enough_only_if_both_come_from_there(
-    since: ViewTag | None, reported_in: ViewTag | None, verdict: Verdict
-):
+def test_delta_needs_common_base_view(since: ViewTag | None, reported_in: ViewTag | None, verdict: Verdict):
     assert receive_chunk(TENURE, NO_PROGRESS, header(since=since), reported_in=reported_in).verdict is verdict
 
 
-def test_who_left_without_numbered_views_may_still_tell():
+def test_departed_member_may_report_if_unordered():
     tenure = install(TENURE, view(0, "ab"), frozenset("bc"))
 
     taken = receive_chunk(tenure, NO_PROGRESS, header(view=tenure.now.view.tag, source="c"), reported_in=None)
@@ -111,12 +109,12 @@ def test_who_left_without_numbered_views_may_still_tell():
         (Verdict.DIFFERENT, False, Resend(refresh=False)),
     ],
 )
-def test_each_answer_has_its_next_step(verdict: Verdict, last: bool, step: object):
+def test_next_step_for_each_reply(verdict: Verdict, last: bool, step: object):
     assert next_step(verdict, 2, 1, last=last) == step
 
 
 @given(st.integers(1, 12), st.integers())
-def test_every_piece_is_taken_over_once_by_a_network_that_loses_and_repeats(count: int, seed: int):
+def test_chunks_apply_once_despite_loss_and_duplicates(count: int, seed: int):
     draw = random.Random(seed)
     progress, number, steps = NO_PROGRESS, 0, 0
     taken_over: list[int] = []
@@ -158,7 +156,7 @@ OLD, YOUNG = DirectoryEntry("a", 10), DirectoryEntry("b", 20)
     ],
     ids=["first", "again", "a younger one", "an older one", "a later token", "an earlier token", "equal tokens"],
 )
-def test_of_two_activations_the_older_one_stays(
+def test_older_activation_wins(
     known: DirectoryEntry | None, offered: DirectoryEntry, keep: DirectoryEntry, end: DirectoryEntry | None
 ):
     merged = merge(known, offered)
@@ -167,7 +165,7 @@ def test_of_two_activations_the_older_one_stays(
 
 
 @given(st.permutations([DirectoryEntry("a", 5), DirectoryEntry("b", 3), DirectoryEntry("c", 8)]))
-def test_the_order_of_news_does_not_matter(entries: list[DirectoryEntry]):
+def test_update_order_is_irrelevant(entries: list[DirectoryEntry]):
     owned_throughout: DirectoryEntry | None = None
     for entry in entries:
         owned_throughout = merge(owned_throughout, entry).keep

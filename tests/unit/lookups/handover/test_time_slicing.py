@@ -54,7 +54,7 @@ class Steps:
             await asyncio.gather(task, return_exceptions=True)
 
 
-async def test_everything_comes_in_its_order_and_others_get_their_turn_between_the_parts():
+async def test_slices_keep_order_and_yield():
     steps = Steps()
     visit = steps.counted(lambda item: item)
 
@@ -67,7 +67,7 @@ async def test_everything_comes_in_its_order_and_others_get_their_turn_between_t
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("make", LOOKUPS)
-async def test_a_member_that_joins_or_leaves_blocks_nobodys_loop(make: type, monkeypatch: pytest.MonkeyPatch):
+async def test_join_and_leave_do_not_block_loop(make: type, monkeypatch: pytest.MonkeyPatch):
     """
     Goal: with any number of activations, a change of members costs others no more than a step at a time.
     Method: all members share one loop here. What is counted between two of its iterations is the finding of owners,
@@ -93,7 +93,7 @@ async def test_a_member_that_joins_or_leaves_blocks_nobodys_loop(make: type, mon
 
 
 @pytest.mark.parametrize("make", LOOKUPS)
-async def test_a_member_that_is_left_out_ends_its_grains_in_steps(make: type, monkeypatch: pytest.MonkeyPatch):
+async def test_evicted_member_deactivates_in_slices(make: type, monkeypatch: pytest.MonkeyPatch):
     drops = Steps()
     monkeypatch.setattr(ActivationStopper, "drop", drops.counted(ActivationStopper.drop))
     kinds = [grain_kind("user", Witness(), local_affinity=True)]
@@ -111,7 +111,7 @@ async def test_a_member_that_is_left_out_ends_its_grains_in_steps(make: type, mo
     assert 0 < drops.most <= TURNS_PER_STEP
 
 
-async def test_a_member_that_is_left_out_while_it_leaves_lets_nothing_act():
+async def test_eviction_during_leave_fences_everything():
     """Nobody calls it lost any more, and without leases nothing else would stop its grains."""
     kinds, site = [grain_kind("user", Witness(), local_affinity=True)], MemorySite(lookup=PartitionIdentityLookup)
     async with cluster_of(2, kinds=kinds, messages=MESSAGES, site=site) as cluster:

@@ -10,7 +10,7 @@ from dbgrains.testing.cluster_fixture import cluster_of
 
 
 @pytest.mark.short_lease
-async def test_another_member_is_asked_when_the_newest_one_is_dead_and_nobody_has_noticed():
+async def test_undetected_crash_falls_back_to_other_member():
     async with cluster_of(2, topics=True, client=True) as cluster:
         before = await inspect_topic(cluster.client, "news")
         dead = await cluster.add_member()
@@ -21,7 +21,7 @@ async def test_another_member_is_asked_when_the_newest_one_is_dead_and_nobody_ha
         assert dead.member_id in cluster.client.member_list.topology
 
 
-async def test_without_a_member_that_knows_the_answer_the_error_says_what_is_missing():
+async def test_error_names_missing_capability():
     async with cluster_of(1, client=True) as cluster:
         with pytest.raises(ClusterStateError, match=r"hosts topics; add them: Cluster\(extensions=\[Topics"):
             await inspect_topic(cluster.client, "news")

@@ -24,7 +24,7 @@ def summary(one: Bottleneck) -> tuple[str, int, str]:
     return f"{one.kind}/{one.identity}.{one.method}", one.waiting, victim
 
 
-def test_all_that_wait_for_one_grain_are_one_bottleneck(seed: int):
+def test_waiters_of_one_grain_are_grouped(seed: int):
     turns = [
         turn("bank/nordea.charge", 0.4, waiting=9),
         turn("till/1.pay", 7.0, "bank/nordea.charge"),
@@ -39,13 +39,13 @@ def test_all_that_wait_for_one_grain_are_one_bottleneck(seed: int):
     assert [summary(one) for one in found] == [("mail/1.send", 0, ""), ("bank/nordea.charge", 9, "order/1")]
 
 
-def test_a_grain_of_which_no_member_tells_is_a_bottleneck_too():
+def test_unreported_grain_can_be_bottleneck():
     [found] = find_bottlenecks([turn("order/1.pay", 8.0, "bank/nordea.charge")], {})
 
     assert (summary(found), found.runs_for_s) == (("bank/nordea.", 1, "order/1"), None)
 
 
-def test_a_long_line_before_short_turns_is_a_long_wait():
+def test_long_queue_of_short_turns_is_long_wait():
     quick, slow = turn("cart/1.add", 0.001, waiting=500), turn("bank/1.charge", 0.01, waiting=500)
 
     found = find_bottlenecks([quick, slow], {("cart", "add"): 0.001, ("bank", "charge"): 1.0})
@@ -53,7 +53,7 @@ def test_a_long_line_before_short_turns_is_a_long_wait():
     assert [round(one.longest_s, 1) for one in found] == [500.0, 0.5]
 
 
-def test_the_order_stays_when_ages_are_measured_some_milliseconds_apart():
+def test_order_is_stable_under_age_jitter():
     def look(early_s: float, late_s: float) -> list[tuple[str, int, str]]:
         waiting = [turn("order/1.pay", early_s, "bank/1.charge"), turn("order/2.pay", late_s, "bank/1.charge")]
         return [
@@ -63,7 +63,7 @@ def test_the_order_stays_when_ages_are_measured_some_milliseconds_apart():
     assert look(60.01, 60.02) == look(60.02, 60.01)
 
 
-def test_grains_that_wait_for_each_other_are_one_bottleneck():
+def test_deadlock_is_one_bottleneck():
     turns = [turn("a/1.go", 9.0, "b/1.go"), turn("b/1.go", 8.0, "a/1.back"), turn("c/1.go", 7.0, "b/1.go")]
 
     [found] = find_bottlenecks(turns, {})
@@ -71,7 +71,7 @@ def test_grains_that_wait_for_each_other_are_one_bottleneck():
     assert (found.ring, found.kind, found.waiting) == (["a/1", "b/1"], "a", 2)
 
 
-def test_a_grain_that_is_called_back_is_followed_to_what_the_call_waits_for():
+def test_wait_chain_follows_callback():
     turns = [
         turn("order/1.pay", 9.0, "till/1.charge"),
         turn("till/1.charge", 8.0, "order/1.sum"),

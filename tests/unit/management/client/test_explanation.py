@@ -61,7 +61,7 @@ def turn(*awaits: str) -> TurnReport:
         ),
     ],
 )
-def test_each_state_of_a_grain_has_a_sentence(found: GrainView, sentence: str, stuck: bool):
+def test_every_grain_state_is_explained(found: GrainView, sentence: str, stuck: bool):
     assert sentence in " ".join(findings([found], []))
     assert is_stuck(found) is stuck
 
@@ -75,7 +75,7 @@ def test_each_state_of_a_grain_has_a_sentence(found: GrainView, sentence: str, s
         ({"a": "bc", "b": "d", "c": "d", "d": ""}, []),
     ],
 )
-def test_grains_that_wait_for_each_other_are_named(waits: dict[str, str], cycle: list[str]):
+def test_deadlocked_grains_are_named(waits: dict[str, str], cycle: list[str]):
     views = [
         GrainView("node", name, report=ActivationReport("running", turns=[turn(*others)]))
         for name, others in waits.items()
@@ -84,7 +84,7 @@ def test_grains_that_wait_for_each_other_are_named(waits: dict[str, str], cycle:
     assert cycle_of(views) == cycle
 
 
-def test_a_call_that_runs_beside_its_callers_closes_no_ring():
+def test_interleaved_call_is_not_deadlock():
     """`order.pay` waits for the till, which asks the order for its sum, and that waits for no grain."""
     pay = TurnReport("pay", 9.0, awaits=[AwaitedRow("till", "1", "charge")])
     charge = TurnReport("charge", 8.0, ["order/7.pay"], [AwaitedRow("order", "7", "sum")])

@@ -15,11 +15,11 @@ def view_at(at, *, measured_s=10.0):
     return replace(merged("shop", at, {}, []), members=[busy, replace(busy, id="b"), silent], measured_s=measured_s)
 
 
-def test_a_point_adds_up_the_members_that_responded():
+def test_point_sums_responding_members():
     assert History().record(view_at(5), 90) == [Point(5, 40, 3, 90)]
 
 
-def test_a_view_without_rates_is_not_plotted_as_zero():
+def test_missing_rates_are_not_plotted_as_zero():
     assert History().record(view_at(5, measured_s=0), 90) == []
 
 
@@ -31,7 +31,7 @@ def test_a_view_without_rates_is_not_plotted_as_zero():
         pytest.param([1, 50, 52, 20], [1, 20], id="clock set back"),
     ],
 )
-def test_points_are_ordered_and_inside_the_window(times, expected):
+def test_points_are_ordered_and_inside_window(times, expected):
     history = History()
 
     *_, points = [history.record(view_at(at), None) for at in times]

@@ -36,7 +36,7 @@ KILLED = [event(60, "blocked", "b", "it does not answer"), event(60, "left", "b"
         ([event(60, "blocked", "here", "a mistake")], []),
     ],
 )
-def test_who_went_without_leaving_was_lost(events: list[SharedEvent], lost: list[tuple[str, str, bool]]):
+def test_removal_without_leave_counts_as_lost(events: list[SharedEvent], lost: list[tuple[str, str, bool]]):
     found = find_lost_members(events[::-1], {"here"}, NOW)
 
     assert [(one.id, one.reason, one.is_replaced) for one in found] == lost

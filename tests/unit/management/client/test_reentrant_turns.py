@@ -28,7 +28,7 @@ class Agent(Grain):
         await asyncio.sleep(10)
 
 
-def test_only_a_blocking_turn_makes_a_grain_stuck():
+def test_only_blocking_turn_makes_grain_stuck():
     async def scenario():
         async with Cluster("agents", kinds=[Agent]) as cluster:
             agent, inspector = cluster.grain(Agent, "ada", timeout=60), Inspector(cluster, 5.0)

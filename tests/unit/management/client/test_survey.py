@@ -23,7 +23,7 @@ class Stock(Grain):
         return 1 / count
 
 
-def test_from_a_busy_member_the_measured_calls_stand_for_all():
+def test_sampled_calls_are_extrapolated():
     busy, quiet = SecondOfCalls(0.0), SecondOfCalls(1.0)
     busy.lasted_s = quiet.lasted_s = 1.0
     busy.measured_s = 0.1  # then enough calls were measured
@@ -40,7 +40,7 @@ def test_from_a_busy_member_the_measured_calls_stand_for_all():
     assert summarize([]).calls_per_s == 0
 
 
-def test_the_busiest_and_the_slowest_grains_are_those_of_all_seconds_together(seed: int):
+def test_rankings_span_all_seconds(seed: int):
     random = Random(seed)
     seconds = [SecondOfCalls(float(number)) for number in range(10)]
     for second in seconds:
@@ -61,7 +61,7 @@ def test_the_busiest_and_the_slowest_grains_are_those_of_all_seconds_together(se
     assert [(row.identity, row.longest_s) for row in figures.slowest] == slowest
 
 
-async def test_a_call_that_a_method_refuses_is_no_error():
+async def test_rejected_call_is_not_an_error():
     async with Cluster("shop", kinds=[Stock]) as cluster:
         inspector = Inspector(cluster, 5.0)
         member = inspector.members[0]
@@ -82,7 +82,7 @@ async def test_a_call_that_a_method_refuses_is_no_error():
     assert report.errors_per_s == row.errors_per_s
 
 
-def test_of_a_hundred_members_that_tell_the_same_few_are_named():
+def test_common_report_names_few_members():
     events = {f"member-{number}": [EventRow(1, 100.0, "left", "c")] for number in range(100)}
 
     (event,) = shared_events(events)
@@ -90,7 +90,7 @@ def test_of_a_hundred_members_that_tell_the_same_few_are_named():
     assert (event.told_by, event.tellers) == (["member-0", "member-1", "member-2"], 100)
 
 
-def test_what_many_members_tell_of_is_one_event():
+def test_common_reports_merge_into_one_event():
     events = {
         "a": [EventRow(1, 100.0, "left", "c"), EventRow(2, 500.0, "left", "d")],
         "b": [EventRow(7, 101.0, "left", "c"), EventRow(8, 102.0, "lease lapsed", "b", "no answer", 64)],

@@ -71,7 +71,7 @@ class Silent:
         (Silent(), "(Silent, whose str() raised RuntimeError)"),
     ],
 )
-def test_each_value_has_a_form(value: Any, form: Any):
+def test_every_value_converts(value: Any, form: Any):
     shown = JsonForm(10_000)
 
     assert shown.of(value) == form
@@ -91,7 +91,7 @@ def test_each_value_has_a_form(value: Any, form: Any):
     ],
     ids=["text", "bytes", "list", "dict", "tree", "number"],
 )
-def test_of_a_large_value_a_small_part_is_shown_and_what_is_left_out_is_said(value: Any):
+def test_large_value_is_visibly_truncated(value: Any):
     shown = JsonForm(20_000)
 
     form = shown.of(value)
@@ -101,13 +101,13 @@ def test_of_a_large_value_a_small_part_is_shown_and_what_is_left_out_is_said(val
     assert "…" in str(form)
 
 
-def test_a_value_that_contains_itself_ends():
+def test_cyclic_value_terminates():
     ring: list[Any] = []
     ring.append(ring)
 
     assert "…" in str(JsonForm(10_000).of(ring))
 
 
-def test_the_number_of_items_that_are_left_out_is_told():
+def test_omitted_items_are_counted():
     assert JsonForm(10_000).of(list(range(ITEMS_MAX + 1000)))[-1] == "… and 1,000 more"
     assert JsonForm(10_000).of({str(n): n for n in range(ITEMS_MAX + 1000)})["…"] == "… and 1,000 more"

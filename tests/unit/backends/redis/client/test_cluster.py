@@ -55,7 +55,7 @@ def owner_after(*rounds: Mapping[str, Sequence[Primary]]) -> Address | None:
     return virtual_clock.run(story())
 
 
-def test_one_node_is_asked_as_long_as_it_knows_as_much_as_we_do():
+def test_one_up_to_date_node_is_enough():
     async def story() -> list[str]:
         nodes = Nodes("a", "b", "c")
         nodes.answers = {"a": NEW, "b": NEW}
@@ -75,11 +75,11 @@ def test_one_node_is_asked_as_long_as_it_knows_as_much_as_we_do():
         pytest.param({}, id="nobody answers"),
     ],
 )
-def test_an_owner_that_was_replaced_stays_replaced(answers: Mapping[str, Sequence[Primary]]):
+def test_replaced_owner_stays_replaced(answers: Mapping[str, Sequence[Primary]]):
     assert owner_after({"a": NEW}, *[answers] * 60) == ("new", 1)
 
 
-def test_a_cluster_that_was_made_anew_is_taken_over_when_no_node_has_known_the_old_one_for_a_while():
+def test_recreated_cluster_is_adopted_after_delay():
     patient = int(AGREED_FOR_S)
     with capture_logs() as logs:
         assert owner_after({"a": NEW}, *[{"b": ANEW}] * patient) == ("new", 1)
@@ -89,5 +89,5 @@ def test_a_cluster_that_was_made_anew_is_taken_over_when_no_node_has_known_the_o
     assert [log["event"] for log in logs] == ["the redis cluster was recreated: its epochs were reset"]
 
 
-def test_a_rest_of_the_old_cluster_does_not_hide_the_new_one():
+def test_leftover_node_does_not_hide_new_cluster():
     assert owner_after({"a": NEW}, *[{"a": CUT_OFF, "c": ANEW}] * 10) == ("other", 1)

@@ -13,20 +13,20 @@ e1 :0@0 master,noaddr - 0 0 1 disconnected 5
 """
 
 
-def test_primaries_with_slots_are_read_and_nothing_else():
+def test_only_primaries_with_slots_are_read():
     assert primaries_of(NODES, ("asked", 1)) == [
         Primary(("127.0.0.1", 7000), 3, ((0, 8191),)),
         Primary(("::1", 7001), 9, ((8192, 16382), (16383, 16383))),
     ]
 
 
-def test_a_node_that_does_not_know_its_own_address_is_where_it_was_reached():
+def test_missing_address_defaults_to_contacted_node():
     [found] = primaries_of("a1 :7000@17000 myself,master - 0 0 0 connected 0-16383", ("h", 1))
 
     assert found.address == ("h", 7000)
 
 
-def test_an_older_owner_never_replaces_a_newer_one():
+def test_older_owner_never_replaces_newer():
     slots = SlotMap()
     slots.learn([Primary(("new", 1), 9, ((0, 10),))])
 
@@ -37,7 +37,7 @@ def test_an_older_owner_never_replaces_a_newer_one():
     assert slots.unserved == 0
 
 
-def test_a_redirection_is_believed_until_somebody_lists_the_slot():
+def test_redirect_applies_until_slot_is_listed():
     slots = SlotMap()
     slots.learn([Primary(("a", 1), 9, ((0, 1),))])
 
@@ -48,7 +48,7 @@ def test_a_redirection_is_believed_until_somebody_lists_the_slot():
     assert slots.owner(1) == ("c", 1)
 
 
-def test_an_answer_that_was_heard_before_is_judged_by_what_is_known_now():
+def test_repeated_reply_is_reevaluated():
     slots = SlotMap()
     old, new = [Primary(("old", 1), 3, ((0, 1),))], [Primary(("new", 1), 9, ((0, 0),))]
 
@@ -58,14 +58,14 @@ def test_an_answer_that_was_heard_before_is_judged_by_what_is_known_now():
     assert [slots.learn(old), slots.owner(0)] == [True, ("old", 1)]
 
 
-def test_what_nobody_serves_is_counted():
+def test_unserved_slots_are_counted():
     slots = SlotMap()
 
     assert slots.unserved == 16384
     assert slots.owner(0) is None
 
 
-def test_nodes_are_reached_as_the_operator_prefers():
+def test_preferred_endpoint_is_used():
     slots = [
         [0, 8191, [b"host-a", 7000, b"a1", [b"ip", b"10.0.0.1"]], [b"host-c", 7002, b"c1", []]],
         [8192, 16382, [None, 7001, b"b1", []]],
@@ -78,7 +78,7 @@ def test_nodes_are_reached_as_the_operator_prefers():
     assert [one.address for one in primaries_of(NODES, ("seed", 1), endpoints)] == [("host-a", 7000), ("seed", 7001)]
 
 
-def test_a_node_that_misses_most_primaries_is_cut_off():
+def test_node_missing_most_primaries_is_isolated():
     def listed(*flags: str) -> list[Primary]:
         lines = [f"n{slot} h:1@2 {flag} - 0 0 1 connected {slot}" for slot, flag in enumerate(flags)]
         return primaries_of("\n".join(lines), ("h", 1))

@@ -91,7 +91,7 @@ class World:
 
 
 @pytest.mark.parametrize("sends_at_once", [True, False])
-async def test_a_queue_goes_on_with_as_many_tasks_after_they_were_cancelled_from_outside(sends_at_once):
+async def test_cancelled_tasks_are_replaced(sends_at_once):
     def tasks():
         return [task for task in asyncio.all_tasks() if task.get_name().startswith("redis test")]
 
@@ -108,7 +108,7 @@ async def test_a_queue_goes_on_with_as_many_tasks_after_they_were_cancelled_from
     assert not tasks()
 
 
-async def test_what_is_queued_together_leaves_together_and_answers_match():
+async def test_commands_are_pipelined_and_replies_match():
     world = World(lambda words: words[0] * 2)
     async with world.queue() as queue:
         answers = await asyncio.gather(*(queue.send(Command((n,))) for n in range(5)))
@@ -118,7 +118,7 @@ async def test_what_is_queued_together_leaves_together_and_answers_match():
     assert world.clients[0].closed
 
 
-async def test_a_pipeline_carries_no_more_than_its_weight():
+async def test_pipeline_weight_is_limited():
     world = World(lambda words: None)
     async with world.queue() as queue:
         await asyncio.gather(*(queue.send(Command((n,), weight=200)) for n in range(5)))
@@ -126,7 +126,7 @@ async def test_a_pipeline_carries_no_more_than_its_weight():
     assert [len(sent) for sent in world.clients[0].sent] == [2, 2, 1]
 
 
-async def test_connections_work_side_by_side():
+async def test_connections_run_concurrently():
     barrier = asyncio.Barrier(3)
 
     async def meet() -> str:
@@ -142,7 +142,7 @@ async def test_connections_work_side_by_side():
     assert len(world.clients) == 3
 
 
-async def test_an_unknown_script_is_sent_in_full_once():
+async def test_unknown_script_is_sent_in_full_once():
     def answer(words: tuple[Any, ...]) -> Any:
         return redis_errors.NoScriptError("no such script") if words[0] == "EVALSHA" else "done"
 
@@ -156,7 +156,7 @@ async def test_an_unknown_script_is_sent_in_full_once():
     assert world.outcomes == [None, None]
 
 
-async def test_an_error_reply_is_an_answer_and_keeps_the_connection():
+async def test_error_reply_keeps_connection():
     world = World(lambda words: redis_errors.ResponseError("WRONGTYPE"))
     async with world.queue() as queue:
         replies = [await queue.send(Command(("x",))) for _ in range(2)]
@@ -166,7 +166,7 @@ async def test_an_error_reply_is_an_answer_and_keeps_the_connection():
     assert world.outcomes == [None, None]
 
 
-async def test_a_lost_connection_is_thrown_away_and_the_next_command_gets_another():
+async def test_lost_connection_is_replaced():
     async def lose() -> None:
         raise redis_errors.ConnectionError("lost")
 
@@ -181,7 +181,7 @@ async def test_a_lost_connection_is_thrown_away_and_the_next_command_gets_anothe
     assert [type(outcome) for outcome in world.outcomes] == [redis_errors.ConnectionError, type(None)]
 
 
-async def test_an_exchange_without_an_answer_ends_at_its_deadline():
+async def test_exchange_times_out():
     world = World(lambda words: asyncio.sleep(60) if words == ("slow",) else "fine")
     async with world.queue() as queue:
         with pytest.raises(redis_errors.TimeoutError, match=r"within 0\.2 s"):
@@ -192,7 +192,7 @@ async def test_an_exchange_without_an_answer_ends_at_its_deadline():
     assert [type(outcome) for outcome in world.outcomes] == [redis_errors.TimeoutError, type(None)]
 
 
-def test_commands_wait_for_any_number_of_others_that_are_answered():
+def test_commands_wait_while_queue_makes_progress():
     async def story() -> None:
         async with World(lambda words: asyncio.sleep(TIMEOUT_S * 0.9, "done")).queue() as queue:
             answers = [queue.send(Command((n,), weight=512)) for n in range(10)]
@@ -202,7 +202,7 @@ def test_commands_wait_for_any_number_of_others_that_are_answered():
     virtual_clock.run(story())
 
 
-def test_a_command_that_waits_while_nothing_is_answered_is_not_sent():
+def test_stalled_queue_leaves_command_unsent():
     async def story() -> None:
         world = World(lambda words: asyncio.sleep(60))
         async with world.queue() as queue:
@@ -217,7 +217,7 @@ def test_a_command_that_waits_while_nothing_is_answered_is_not_sent():
     virtual_clock.run(story())
 
 
-async def test_a_blocked_event_loop_fails_no_unsent_command():
+async def test_blocked_event_loop_fails_no_unsent_command():
     async with World(lambda words: "done").queue() as queue:
         await queue.send(Command(("first",)))
         asyncio.get_running_loop().call_soon(time.sleep, 1.5 * TIMEOUT_S)
@@ -225,7 +225,7 @@ async def test_a_blocked_event_loop_fails_no_unsent_command():
         assert await queue.send(Command(("second",))) == "done"
 
 
-def test_commands_that_come_later_give_no_time_to_one_that_is_not_answered():
+def test_later_commands_do_not_extend_timeout():
     async def story() -> None:
         loop = asyncio.get_running_loop()
         async with World(lambda words: asyncio.sleep(60)).queue() as queue:
@@ -242,7 +242,7 @@ def test_commands_that_come_later_give_no_time_to_one_that_is_not_answered():
     virtual_clock.run(story())
 
 
-def test_large_commands_are_sent_one_after_the_other_and_waited_for():
+def test_large_commands_are_sent_sequentially():
     async def answer(words: tuple[Any, ...]) -> str:
         await asyncio.sleep(2 * TIMEOUT_S)
         return "stored"
@@ -257,7 +257,7 @@ def test_large_commands_are_sent_one_after_the_other_and_waited_for():
     virtual_clock.run(story())
 
 
-def test_a_large_command_has_time_to_reach_its_server():
+def test_large_command_gets_time_to_send():
     async def answer(words: tuple[Any, ...]) -> str:
         await asyncio.sleep(2 * TIMEOUT_S)
         return "stored"
@@ -271,7 +271,7 @@ def test_a_large_command_has_time_to_reach_its_server():
     virtual_clock.run(story())
 
 
-async def test_cancelling_a_caller_neither_stops_the_exchange_nor_mixes_up_answers():
+async def test_cancellation_keeps_replies_aligned():
     gate = asyncio.Event()
 
     async def answer(words: tuple[Any, ...]) -> Any:
@@ -291,7 +291,7 @@ async def test_cancelling_a_caller_neither_stops_the_exchange_nor_mixes_up_answe
     assert world.outcomes == [None]
 
 
-async def test_a_command_whose_caller_left_before_it_was_sent_is_dropped():
+async def test_abandoned_unsent_command_is_dropped():
     world = World(lambda words: words[0])
     async with world.queue() as queue:
         first, second = queue.send(Command(("a",))), queue.send(Command(("b",)))
@@ -302,7 +302,7 @@ async def test_a_command_whose_caller_left_before_it_was_sent_is_dropped():
     assert world.clients[0].sent == [[("b",)]]
 
 
-async def test_a_factory_that_raises_is_heard_by_callers_and_asked_again():
+async def test_factory_error_propagates_and_is_retried():
     world = World(lambda words: "fine")
     failures = [LookupError("no credentials yet")]
 
@@ -318,7 +318,7 @@ async def test_a_factory_that_raises_is_heard_by_callers_and_asked_again():
         assert await queue.send(Command(("x",))) == "fine"
 
 
-async def test_a_full_queue_refuses_the_newest():
+async def test_full_queue_rejects_newest():
     world = World(lambda words: asyncio.sleep(60))
     async with world.queue(waiting_max=3) as queue:
         waiting = [queue.send(Command((n,), weight=512)) for n in range(3)]
@@ -333,7 +333,7 @@ async def test_a_full_queue_refuses_the_newest():
             queue.send(Command((5,)))
 
 
-async def test_stopping_ends_although_the_client_swallows_the_cancellation():
+async def test_stop_survives_swallowed_cancellation():
     entered = asyncio.Event()
 
     async def swallow() -> None:
@@ -365,7 +365,7 @@ async def test_stopping_ends_although_the_client_swallows_the_cancellation():
     ],
     ids=lambda value: str(value)[:20],
 )
-async def test_a_server_that_may_have_been_replaced_is_connected_to_anew(reply: object, connections: int):
+async def test_possible_failover_forces_reconnect(reply: object, connections: int):
     world = World(lambda words: reply)
     async with world.queue() as queue:
         for _ in range(2):

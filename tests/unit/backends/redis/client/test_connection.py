@@ -40,13 +40,13 @@ def connection() -> Connection:
         ("SET", "key", b"x" * 200_000, "EX", 5),
     ],
 )
-def test_a_command_is_packed_as_redis_py_packs_it(words: tuple[Any, ...]):
+def test_packing_matches_redis_py(words: tuple[Any, ...]):
     ours = connection()
 
     assert b"".join(ours.pack_command(*words)) == b"".join(Connection.pack_command(ours, *words))
 
 
-def test_an_argument_that_redis_cannot_take_is_refused_as_redis_py_refuses_it():
+def test_invalid_argument_is_rejected_like_redis_py():
     with pytest.raises(DataError, match="NoneType"):
         connection().pack_command("SET", "key", None)
 
@@ -79,18 +79,18 @@ async def slow_server(parts: int, *, of: int) -> AsyncIterator[CommandQueue]:
 
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_INFO"), reason="only Linux tells when data came last")
-async def test_a_large_answer_is_waited_for_as_long_as_it_comes():
+async def test_large_reply_is_awaited_while_it_arrives():
     async with slow_server(6, of=6) as queue:
         assert await queue.send(Command(("GET", "pictures"))) == 6 * PART
 
 
-async def test_an_answer_that_stops_midway_is_given_up():
+async def test_stalled_reply_times_out():
     async with slow_server(2, of=6) as queue:
         with pytest.raises(TimeoutError):
             await queue.send(Command(("GET", "pictures")))
 
 
-async def test_the_silence_of_a_server_is_unknown_while_the_first_connection_is_made(monkeypatch):
+async def test_silence_is_unknown_during_first_connect(monkeypatch):
     is_dialing = asyncio.Event()
 
     async def never_connects(*_, **__):

@@ -13,14 +13,14 @@ from dbgrains.backends.redis.client.url import ClusterNodes, RedisTls, SingleSer
 from dbgrains.errors import ConfigError
 
 
-def test_one_server_is_what_it_was():
+def test_single_server_url():
     found = parse_deployment("redis://user:s3cret@h:7000/3")
 
     assert isinstance(found, SingleServer)
     assert str(found) == "redis://user:***@h:7000/3"
 
 
-def test_sentinels_are_named_with_their_primary():
+def test_sentinel_url():
     found = parse_deployment("redis+sentinel://user:s3cret@a,b:7000,[::1]:7001/shop/2", sentinel_password="0ther")
 
     assert isinstance(found, WatchedPrimary)
@@ -33,7 +33,7 @@ def test_sentinels_are_named_with_their_primary():
     assert "0ther" not in str(found) + repr(found)
 
 
-def test_a_cluster_is_named_by_some_of_its_nodes():
+def test_cluster_url():
     found = parse_deployment("rediss+cluster://:s3cret@a,b:7000", tls=RedisTls(ca_path="/ca.pem"))
 
     assert isinstance(found, ClusterNodes)
@@ -57,25 +57,25 @@ def test_a_cluster_is_named_by_some_of_its_nodes():
         ("redis+cluster://a?retry=1", "options retry"),
     ],
 )
-def test_what_is_wrong_is_said(url: str, problem: str):
+def test_invalid_url_is_explained(url: str, problem: str):
     with pytest.raises(ConfigError, match="redis url") as raised:
         parse_deployment(url)
 
     assert problem in str(raised.value)
 
 
-def test_credentials_of_sentinels_need_sentinels():
+def test_sentinel_credentials_need_sentinels():
     with pytest.raises(ConfigError, match=r"expected redis\+sentinel"):
         parse_deployment("redis://h", sentinel_password="x")
 
 
-def test_a_url_is_text():
+def test_url_must_be_string():
     with pytest.raises(TypeError, match="must be str, got NoneType"):
         parse_deployment(None)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("url", ["redis+sentinel://a/shop", "redis+cluster://a"])
-def test_a_factory_makes_connections_to_one_server_only(url: str):
+def test_factory_needs_single_server(url: str):
     deployment = parse_deployment(url)
 
     def factory() -> object:
@@ -85,7 +85,7 @@ def test_a_factory_makes_connections_to_one_server_only(url: str):
         client_for(deployment, timeout_s=1, needed="", connections=1, factory=factory)  # type: ignore[arg-type]
 
 
-async def test_a_connection_tries_nothing_twice():
+async def test_connection_never_retries():
     found = parse_deployment("redis://h")
     assert isinstance(found, SingleServer)
     retry = connection_to(found.target, 1.0).connection_pool.connection_kwargs["retry"]

@@ -57,14 +57,14 @@ def untrusted() -> Exception:
     ],
     ids=lambda value: value.__name__ if isinstance(value, type) else str(value)[:30],
 )
-def test_each_error_has_one_meaning(error: Exception, kind: type[StorageError]):
+def test_errors_are_classified(error: Exception, kind: type[StorageError]):
     found = translated(error, SERVER, needed="+eval")
 
     assert type(found) is kind
     assert "redis://:***@h:6379/0" in str(found)
 
 
-def test_a_missing_permission_names_what_to_grant():
+def test_missing_permission_names_what_to_grant():
     error = translated(
         redis_errors.NoPermissionError("no permissions to run 'evalsha'"), SERVER, needed="ACL SETUSER dg x"
     )
@@ -73,7 +73,7 @@ def test_a_missing_permission_names_what_to_grant():
     assert "ACL SETUSER dg x" in str(error)
 
 
-def test_a_password_in_the_clients_own_text_is_struck_out():
+def test_password_in_client_error_is_redacted():
     assert "s3cret" not in str(translated(redis_errors.ConnectionError("AUTH s3cret failed"), SERVER))
 
 
@@ -138,16 +138,14 @@ WHERE_7 = " script: 07c5bc0ebcda8af2fd47b98579b1fcbf88f2d181, on @user_script:1.
         (f"{CALL_62}attempt to index a nil value", redis_errors.ResponseError, StorageConfigError),
     ],
 )
-def test_an_error_inside_of_a_script_means_what_it_means_outside(
-    said: str, meant: type[Exception], kind: type[Exception]
-):
+def test_script_errors_are_classified_alike(said: str, meant: type[Exception], kind: type[Exception]):
     error = as_outside_of_scripts(redis_errors.ResponseError(said))
 
     assert type(error) is meant
     assert type(translated(error, SERVER)) is kind
 
 
-def test_an_error_that_already_says_what_it_means_stays_as_it_is():
+def test_classified_error_is_unchanged():
     error = redis_errors.ReadOnlyError(f"You can't write against a read only replica.{WHERE_7}")
 
     assert as_outside_of_scripts(error) is error

@@ -22,13 +22,13 @@ LARGE = b"x" * 100_000
     ],
     ids=range(5),
 )
-def test_the_bytes_are_those_of_redis_py(command):
+def test_bytes_match_redis_py(command):
     expected = PythonRespSerializer(6000, Encoder("utf-8", "strict", False).encode).pack(*command)
 
     assert b"".join(pack(command)) == b"".join(expected)
 
 
-def test_a_large_argument_is_not_copied():
+def test_large_argument_is_not_copied():
     assert any(chunk is LARGE for chunk in pack(("SET", "key", LARGE)))
 
 

@@ -10,7 +10,7 @@ from dbgrains.backends.redis.client.refresher import Refresher
 from dbgrains.testing import virtual_clock
 
 
-def test_it_looks_in_its_time_and_at_once_when_asked_but_never_all_the_time():
+def test_refresh_is_periodic_on_demand_and_throttled():
     async def story() -> list[float]:
         looked_at: list[float] = []
 
@@ -33,7 +33,7 @@ def test_it_looks_in_its_time_and_at_once_when_asked_but_never_all_the_time():
     assert virtual_clock.run(story()) == [5.0, 6.0, 6.1, 6.2, 11.3]
 
 
-def test_a_look_that_fails_is_told_and_not_the_last_one():
+def test_failed_refresh_is_reported_and_retried():
     async def story() -> int:
         looks = 0
 
@@ -53,7 +53,7 @@ def test_a_look_that_fails_is_told_and_not_the_last_one():
     assert [(line["where"], line["error"]) for line in logs] == [("h:1", "ZeroDivisionError: in a look")] * 3
 
 
-def test_what_a_look_has_started_ends_with_it():
+def test_tasks_end_with_their_refresh():
     async def story() -> list[str]:
         ended: list[str] = []
 
@@ -76,7 +76,7 @@ def test_what_a_look_has_started_ends_with_it():
     assert virtual_clock.run(story()) == ["work"]
 
 
-def test_servers_that_are_lost_for_some_rounds_are_told_of_once_and_when_they_are_back():
+def test_outage_and_recovery_are_reported_once():
     async def story() -> None:
         answers = iter(["", "away", "away", "", "away", "away", "away", "away", ""])
 

@@ -31,13 +31,13 @@ def after(rounds: list[list[NamedPrimary]], followed: NamedPrimary | None = None
         (NEW, [OLD, OLD, OLD], NEW),
     ],
 )
-def test_the_latest_epoch_is_followed_at_once(
+def test_latest_epoch_wins_immediately(
     followed: NamedPrimary | None, answers: list[NamedPrimary], expected: NamedPrimary | None
 ):
     assert after([answers], followed) == expected
 
 
-def test_sentinels_that_were_set_up_anew_are_followed_when_most_of_them_agree_for_a_while():
+def test_reset_sentinels_need_stable_majority():
     patient = int(AGREED_FOR_S)
 
     assert after([[ANEW, ANEW, NEW]] * patient, NEW) == NEW
@@ -45,7 +45,7 @@ def test_sentinels_that_were_set_up_anew_are_followed_when_most_of_them_agree_fo
     assert after([[ANEW]] * (patient + 1), NEW) == ANEW
 
 
-def test_an_epoch_that_began_again_at_the_same_address_does_not_hide_the_next_fail_over():
+def test_reset_epoch_does_not_hide_next_failover():
     same, next_one = NamedPrimary(0, "new", 1), NamedPrimary(1, "next", 1)
 
     assert after([[same] * 3] * 10 + [[same, next_one, same]], NEW) == next_one
@@ -61,11 +61,11 @@ def test_an_epoch_that_began_again_at_the_same_address_does_not_hide_the_next_fa
         pytest.param([[ANEW] * 3, [ANEW] * 3, []] * 20, id="they come and go"),
     ],
 )
-def test_who_has_merely_not_heard_of_a_fail_over_leads_nobody_back(rounds: list[list[NamedPrimary]]):
+def test_stale_sentinel_does_not_undo_failover(rounds: list[list[NamedPrimary]]):
     assert after(rounds, NEW) == NEW
 
 
-def test_in_the_middle_of_a_fail_over_the_address_is_the_new_one():
+def test_ongoing_failover_gives_new_address():
     master = [b"name", b"shop", b"ip", b"old", b"port", b"6999", b"config-epoch", b"4"]
 
     assert named_primary(master, [b"h", b"7000"]) == NamedPrimary(4, "h", 7000)
@@ -81,6 +81,6 @@ def test_in_the_middle_of_a_fail_over_the_address_is_the_new_one():
         ([b"config-epoch", b"4"], None),
     ],
 )
-def test_anything_else_is_not_an_answer(master: object, address: object):
+def test_malformed_reply_is_rejected(master: object, address: object):
     with pytest.raises(ValueError, match="not what a Sentinel answers"):
         named_primary(master, address)

@@ -32,7 +32,7 @@ from dbgrains.errors import ConfigError, StorageAuthError
         ("unix://user:s3cret@/run/redis.sock", "unix://user:***@/run/redis.sock"),
     ],
 )
-def test_a_url_names_its_server_and_hides_its_password(url: str, shown: str):
+def test_url_shows_server_and_hides_password(url: str, shown: str):
     target = RedisTarget.parse(url)
 
     assert str(target) == shown
@@ -65,7 +65,7 @@ def test_a_url_names_its_server_and_hides_its_password(url: str, shown: str):
         ("unix://run/redis.sock", "expected unix:///path/to/redis.sock"),
     ],
 )
-def test_what_is_wrong_with_a_url_is_said(url: str, problem: str):
+def test_invalid_url_is_explained(url: str, problem: str):
     with pytest.raises(ConfigError, match="redis url") as raised:
         RedisTarget.parse(url)
 
@@ -74,7 +74,7 @@ def test_what_is_wrong_with_a_url_is_said(url: str, problem: str):
 
 @pytest.mark.parametrize("scheme", ["redis", "rediss+cluster", "redis+sentinel"])
 @pytest.mark.parametrize("password", ["s3c/ret", "s3c#ret", "s3c?ret", "s3cret\u2100"])
-def test_a_password_that_is_not_encoded_is_explained_and_not_shown(scheme: str, password: str):
+def test_unencoded_password_is_explained_but_hidden(scheme: str, password: str):
     with pytest.raises(ConfigError, match=r"redis url: got .*; expected ") as raised:
         parse_deployment(f"{scheme}://:{password}@h/shop")
 
@@ -95,14 +95,14 @@ def test_a_password_that_is_not_encoded_is_explained_and_not_shown(scheme: str, 
         "sentinel://:s3cret@a;sentinel://:s3cret@b",
     ],
 )
-def test_the_error_for_a_malformed_url_hides_the_password(url: str):
+def test_malformed_url_error_hides_password(url: str):
     with pytest.raises(ConfigError, match="redis url") as raised:
         parse_deployment(url)
 
     assert "s3cret" not in str(raised.value)
 
 
-def test_a_password_in_the_place_of_the_user_name_is_hidden():
+def test_password_given_as_username_is_hidden():
     assert parse_deployment("redis://s3cret@h").username is None
     assert RedisTarget.parse("redis://s3cret@h").without_secrets("no user s3cret") == "no user ***"
     assert without_passwords("redis://s3cret@h redis://h?password=s3cret") == "redis://***@h redis://h?password=***"
@@ -112,13 +112,13 @@ def test_a_password_in_the_place_of_the_user_name_is_hidden():
     ("value", "verifies"),
     [("none", False), ("CERT_NONE", False), ("optional", True), ("CERT_REQUIRED", True), ("required", True)],
 )
-def test_only_an_explicit_none_turns_certificate_verification_off(value: str, verifies: bool):
+def test_only_explicit_none_disables_verification(value: str, verifies: bool):
     options = RedisTarget.parse(f"rediss://h?ssl_cert_reqs={value}").options()
 
     assert (options["ssl_cert_reqs"], options["ssl_check_hostname"]) == ("required" if verifies else "none", verifies)
 
 
-def test_tls_options_of_the_url_reach_the_connection():
+def test_tls_options_reach_connection():
     query = "ssl_ca_certs=%2Fca.pem&ssl_certfile=/c.pem&ssl_keyfile=/k.pem&ssl_min_version=772&ssl_check_hostname=no"
     options = RedisTarget.parse(f"rediss://h?{query}").options()
 
@@ -128,18 +128,18 @@ def test_tls_options_of_the_url_reach_the_connection():
         RedisTarget.parse(f"rediss://h?{query}", tls=RedisTls())
 
 
-def test_the_sentinel_url_of_celery_is_translated():
+def test_celery_sentinel_url_is_translated():
     celery = parse_deployment("sentinel://:p;w@a:1/2;sentinel://:p;w@b/2?master_name=shop")
 
     assert celery == parse_deployment("redis+sentinel://:p;w@a:1,b/shop/2")
 
 
-def test_a_url_is_text():
+def test_url_must_be_string():
     with pytest.raises(TypeError, match="must be str, got NoneType"):
         RedisTarget.parse(None)  # type: ignore[arg-type]
 
 
-def test_arguments_win_over_the_url_and_are_not_decoded():
+def test_arguments_override_url_undecoded():
     target = RedisTarget.parse("redis://a%40b:p%2Fw@h", username="other", password="100%25")
 
     assert (target.username, target.password) == ("other", "100%25")
@@ -152,7 +152,7 @@ def test_arguments_win_over_the_url_and_are_not_decoded():
     )
 
 
-def test_tls_settings_need_a_tls_url():
+def test_tls_settings_need_tls_url():
     with pytest.raises(ConfigError, match="expected rediss://"):
         RedisTarget.parse("redis://h", tls=RedisTls())
 
@@ -162,7 +162,7 @@ def test_tls_settings_need_a_tls_url():
     assert options["ssl_check_hostname"] is True
 
 
-def test_passwords_are_struck_out_of_the_urls_in_a_command_line():
+def test_passwords_are_redacted_in_command_line():
     command = "member --redis redis://user:s3@cret@h:6379/0 --other rediss://:s3cret@h --plain redis://h:1"
 
     assert without_passwords(command) == (
@@ -170,13 +170,13 @@ def test_passwords_are_struck_out_of_the_urls_in_a_command_line():
     )
 
 
-def test_a_password_is_struck_out_of_any_text():
+def test_password_is_redacted_in_any_string():
     target = RedisTarget.parse("redis://:s3cret@h")
 
     assert target.without_secrets("AUTH s3cret failed") == "AUTH *** failed"
 
 
-def test_a_password_may_be_a_function_that_knows_the_present_one():
+def test_password_can_be_callable():
     present = iter(["one-secret", "other-secret"])
     target = RedisTarget.parse("redis://h", password=lambda: next(present))
 
@@ -186,5 +186,5 @@ def test_a_password_may_be_a_function_that_knows_the_present_one():
     assert target.without_secrets("AUTH one-secret, AUTH other-secret") == "AUTH ***, AUTH ***", "and asks for none"
 
 
-def test_whitespace_around_a_pasted_url_is_ignored():
+def test_surrounding_whitespace_is_ignored():
     assert RedisTarget.parse(" rediss://db:6380/1\n") == RedisTarget.parse("rediss://db:6380/1")
