@@ -1,4 +1,4 @@
-"""The activator with a lookup that answers many requests at once: it asks once per identity, and keeps the order."""
+"""With a batching lookup, the activator claims each identity once and keeps its calls in order."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A call that ends while it waits for its turn in this process has certainly not started."""
+"""A local call that times out or is cancelled while queued is known not to have started."""
 
 from __future__ import annotations
 

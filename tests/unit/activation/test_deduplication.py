@@ -1,4 +1,4 @@
-"""An idempotency key runs once per activation; all requests with it get the same answer."""
+"""A call runs once per idempotency key and activation, and all duplicates get the same response."""
 
 from __future__ import annotations
 

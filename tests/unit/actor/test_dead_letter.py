@@ -1,4 +1,4 @@
-"""Dead letters are counted, published, logged a few times, and answered if the sender waits."""
+"""Dead letters are counted, published and logged at a limited rate. A waiting sender is notified."""
 
 from __future__ import annotations
 

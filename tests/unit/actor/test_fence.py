@@ -1,4 +1,4 @@
-"""Fences: an actor whose lease is gone starts no turn, and sends nothing."""
+"""An actor whose lease has expired starts no turn and sends nothing."""
 
 from __future__ import annotations
 

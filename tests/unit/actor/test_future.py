@@ -1,4 +1,4 @@
-"""Futures get one answer, or an error at their deadline."""
+"""A future resolves once, or fails at its deadline."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a receiver gets of a message: a copy of its data, and everything else as it is."""
+"""The receiver of a message gets a copy of its mutable data. Other objects are shared."""
 
 from __future__ import annotations
 

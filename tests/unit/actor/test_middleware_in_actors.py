@@ -1,4 +1,4 @@
-"""Middleware, decorators and behaviors with a system around them."""
+"""Middleware, context decorators and behaviors in a running actor system."""
 
 from __future__ import annotations
 

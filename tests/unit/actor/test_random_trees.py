@@ -1,8 +1,8 @@
-"""
-Goal: the promises of `lifecycle`, `cell`, `turns` and `workers` hold in situations that no test was written for.
-Method: trees of actors of every shape (plain, async, waiting; bounded, fenced, supervised in different ways) do random
-things to each other: send, ask, answer late, fail, stop, restart, spawn, watch. Each actor checks from inside what it
-can see. The whole tree is checked when all actors are idle, and after they have stopped. One seed repeats a run.
+"""Randomized test of the invariants of `lifecycle`, `cell`, `turns` and `workers`.
+
+Trees of actors (sync, async, waiting; bounded, fenced, variously supervised) randomly send, request, respond late,
+fail, stop, restart, spawn and watch. Each actor checks what it observes. The whole tree is checked when all actors are
+idle, and after they have stopped. The seed reproduces a run.
 """
 
 from __future__ import annotations

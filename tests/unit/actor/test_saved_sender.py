@@ -1,4 +1,4 @@
-"""The sender of a request that a handler keeps."""
+"""Using the sender of a request that a handler has retained."""
 
 import pytest
 

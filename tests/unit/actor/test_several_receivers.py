@@ -1,4 +1,4 @@
-"""A request with several receivers: each handles it, or there is a dead letter, unless the caller has given up."""
+"""Each receiver of a request handles or dead-letters it, unless the caller has abandoned it."""
 
 from __future__ import annotations
 

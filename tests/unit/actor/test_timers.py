@@ -1,4 +1,4 @@
-"""Timers and receive timeouts fire once per time, and end with their actor."""
+"""Timers and receive timeouts fire once per interval, and stop with their actor."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The dashboard answers its own page, and nobody else."""
+"""The dashboard's authentication, permissions and pages."""
 
 from __future__ import annotations
 

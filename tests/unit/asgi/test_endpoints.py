@@ -1,4 +1,4 @@
-"""Grains in endpoints, the lifespan around them, and the signal that comes late."""
+"""Grain injection into endpoints, the cluster's lifespan, and the lame-duck delay of shutdown signals."""
 
 from __future__ import annotations
 

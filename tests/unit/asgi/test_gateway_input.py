@@ -1,4 +1,4 @@
-"""What browsers, proxies and broken clients send to a gateway, and the short answers that say what is wrong."""
+"""The gateway responds to malformed requests with a short error that names the problem."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Topics for browsers: server-sent events that go on where a page was cut off."""
+"""Topics as server-sent events, which resume after a disconnect."""
 
 from __future__ import annotations
 

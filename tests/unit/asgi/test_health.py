@@ -1,4 +1,4 @@
-"""The probes: 200 while all is well, and 503 with the reason when it is not."""
+"""Health probes return 200 when healthy, and otherwise 503 with the reason."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What an exchange of gossip may weigh, whatever the size of the cluster."""
+"""The size of a gossip exchange is limited, regardless of the cluster's size."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The figures are what the verdicts say they are."""
+"""Benchmark targets, and the formatting of results as tables and JSON."""
 
 from __future__ import annotations
 

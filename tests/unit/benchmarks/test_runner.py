@@ -1,4 +1,4 @@
-"""Rounds are interleaved, and what counts is the median."""
+"""The runner interleaves rounds and reports the median."""
 
 from __future__ import annotations
 

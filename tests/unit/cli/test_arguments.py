@@ -1,4 +1,4 @@
-"""What the commands say about wrong arguments, and about a Redis that is not there or not fit."""
+"""Command-line options, and the errors for invalid arguments or an unreachable or misconfigured Redis."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Members in commands: how they are named, and what `dbgrains members` says below its table."""
+"""How commands resolve member names, and the notes below the table of `dbgrains members`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the doctor advises on a bad day of Redis, and which mistakes of a deployment it finds."""
+"""`dbgrains doctor` diagnoses Redis failures and deployment mistakes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How the commands print numbers, and what customers wrote."""
+"""Terminal output of numbers, tables and untrusted strings."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A Cluster checks its arguments when it is made, and not at the first call."""
+"""A Cluster validates its arguments in the constructor, not at the first call."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Full collections of garbage are rare while a cluster runs."""
+"""Full garbage collections are rare while a cluster runs."""
 
 import gc
 

@@ -1,4 +1,4 @@
-"""The kernel's timer, in processes that may be ended by it."""
+"""The hard fence's kernel timer, tested in subprocesses because it may kill them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Questions to a member that does not answer directly: directly or through a relay."""
+"""Requests to an unresponsive member fall back to a relay."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A cluster that is stopped while it joins: the start ends, and leaves nothing behind."""
+"""Stopping a cluster while it joins aborts the start and leaks nothing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A cluster object is made before there is an event loop: at the top of a module, or for `dbgrains.run`."""
+"""A Cluster can be constructed without an event loop: at module level, or for `dbgrains.run`."""
 
 from __future__ import annotations
 

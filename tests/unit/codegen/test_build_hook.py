@@ -1,4 +1,4 @@
-"""A user's project, built by hatch with the build hook in a process of its own: what is in the wheel works."""
+"""Hatch builds a working wheel with the build hook, in a subprocess."""
 
 from __future__ import annotations
 

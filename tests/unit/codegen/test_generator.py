@@ -1,4 +1,4 @@
-"""What is generated from a .proto, and what is refused."""
+"""Code generation from .proto files, and the errors for unsupported input."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""AccessPolicy: which names have which rights, and what the refused are told."""
+"""AccessPolicy: permissions by caller name, and the error for a denied caller."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A callback whose result is needed at once is refused when it is a coroutine function, where it is given."""
+"""A coroutine function is rejected at configuration time if the callback must be synchronous."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Settings of leases that cannot work, and the sentence that says why; each row of the table is one mistake."""
+"""Invalid lease settings and their error messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Arguments of the wrong type are refused where they are given, with the name of the argument and what to pass."""
+"""An argument of the wrong type is rejected early, with its name and the expected type."""
 
 from __future__ import annotations
 

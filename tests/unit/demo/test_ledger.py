@@ -1,4 +1,4 @@
-"""The demo's exit code is only as honest as its accounts."""
+"""The ledger detects lost and duplicated writes. The demo's exit code depends on it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is wrong with a grain class is said when it is defined, with its place and what to write instead."""
+"""Errors in a grain class are reported at definition time, with their location and a fix."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The arguments of typed methods as bytes."""
+"""Serialization of the arguments of typed methods."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""When two processes mean the same by a kind."""
+"""Compatibility of a kind's contract between two processes."""
 
 from __future__ import annotations
 

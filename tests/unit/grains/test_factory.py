@@ -1,4 +1,4 @@
-"""How a grain's object is made: factories, containers, resources."""
+"""Constructing grains with factories, dependency containers and resources."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Hooks of a grain class: plain functions work, and what nothing would call is told when the class is defined."""
+"""Grain hooks may be synchronous. A hook that would never be called is reported at definition time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A class that does not fit its .proto service is found when its kind is made, also behind a function."""
+"""A class that does not match its .proto service is detected when its kind is created, even inside a factory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is no kind is refused when the kind or the cluster is made, with what to write instead."""
+"""An invalid kind is rejected when the kind or the cluster is constructed, with a suggested fix."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Items that come in pages, for readers that may give up waiting."""
+"""Reading paged items, with readers that may be cancelled."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which calls of a grain may run beside which turns."""
+"""Which calls of a grain may interleave with which turns."""
 
 from __future__ import annotations
 

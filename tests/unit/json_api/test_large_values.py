@@ -1,4 +1,4 @@
-"""Large JSON leaves the event loop free."""
+"""Large JSON is encoded and decoded in a thread, so that it does not block the event loop."""
 
 from __future__ import annotations
 

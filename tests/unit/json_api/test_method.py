@@ -1,4 +1,4 @@
-"""Methods that are called with JSON, by web clients and at the prompt."""
+"""Calling methods with JSON, as web clients and the CLI do."""
 
 from __future__ import annotations
 

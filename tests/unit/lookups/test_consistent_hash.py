@@ -1,4 +1,4 @@
-"""Grains that have to move because the consistent hash names another owner: what time they get for it."""
+"""The timeout for grains that migrate because the consistent hash has changed their owner."""
 
 from __future__ import annotations
 

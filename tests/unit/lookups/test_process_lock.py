@@ -1,4 +1,4 @@
-"""Locks that outlive nothing but their process."""
+"""A process lock proves that its holder has died."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The block list as members agree on it."""
+"""Merging the block lists of members."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What members say to each other, as bytes: all of it arrives, or is passed on, and nothing is too big."""
+"""Gossip serialization: round trips, forwarding of unknown data, and size limits."""
 
 from __future__ import annotations
 

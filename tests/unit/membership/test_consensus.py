@@ -1,4 +1,4 @@
-"""Consensus: true only while every live member holds the same."""
+"""Consensus requires the same value from every live member."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The failure detector: what leads from a missed answer to a verdict, and each way back."""
+"""The failure detector: from a missed reply to a verdict, and how a suspicion is cleared."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A member that comes after several losses at its address gets no grains at first."""
+"""A member gets no grains at first if several predecessors at its address have failed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Gossip state: the laws of merging, and that what is sent is what is missing."""
+"""Gossip state: the algebraic laws of merging, and deltas that contain exactly the missing entries."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who has to go when a process doesn't fit into its cluster: the rules, as tables."""
+"""Which process stops when a joining process is incompatible with its cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who the members are: the provider's list and the members' own words, laid over each other."""
+"""The membership view combines the provider's list with the members' gossip."""
 
 from __future__ import annotations
 

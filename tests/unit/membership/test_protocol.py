@@ -1,4 +1,4 @@
-"""One member's machine, asked directly: what a suspicion costs, how it is contradicted, and what slowness changes."""
+"""One member's protocol state machine: suspicion, refutation, voting and local health."""
 
 from __future__ import annotations
 

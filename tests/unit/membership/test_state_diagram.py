@@ -1,4 +1,4 @@
-"""docs/explanation/membership.md draws the states that the code has."""
+"""The state diagram in docs/explanation/membership.md matches the code."""
 
 from __future__ import annotations
 

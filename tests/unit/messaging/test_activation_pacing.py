@@ -1,4 +1,4 @@
-"""Grains of a lost member start at a limited rate, the most wanted first; other grains start at once."""
+"""Grains of a failed member are reactivated at a limited rate, most requested first. Others are not delayed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Calls to a remembered place, also when the grain is not there any more."""
+"""Calls to a cached location, which may be stale."""
 
 from __future__ import annotations
 

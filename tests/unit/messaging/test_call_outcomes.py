@@ -1,6 +1,6 @@
-"""The table of docs/design/calls.md: what a caller hears, and whether the method runs, at each moment of a call.
+"""The table of docs/design/calls.md: the caller's result, and whether the method runs, at each stage of a call.
 
-Each moment is a function that holds a call up for `HELD_S`. Half-way through, the deadline passes, the caller is
+Each stage is a function that delays a call for `HELD_S`. Half-way through, the deadline passes, the caller is
 cancelled, or the connection is lost.
 """
 

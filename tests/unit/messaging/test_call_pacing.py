@@ -1,4 +1,4 @@
-"""Thousands of calls at once: they begin in turns, in their order, and within their deadlines."""
+"""Thousands of concurrent calls start in batches, in order, and within their deadlines."""
 
 from __future__ import annotations
 

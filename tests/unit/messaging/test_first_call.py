@@ -1,4 +1,4 @@
-"""A call to an unconfirmed place leaves at once, and later calls keep their order when the place was wrong."""
+"""A call to an unconfirmed location is sent immediately. Later calls stay in order if the location was wrong."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The PID cache is bounded, forgets what is not used, and forgets a lost member at once."""
+"""The location cache is bounded, expires unused entries, and evicts those of a failed member immediately."""
 
 from __future__ import annotations
 

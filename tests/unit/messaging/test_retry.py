@@ -1,4 +1,4 @@
-"""What follows on a failed attempt: nothing that may have run is sent again unasked, and it always ends."""
+"""A call that may have run is retried only if it opts in, and retries always terminate."""
 
 from __future__ import annotations
 

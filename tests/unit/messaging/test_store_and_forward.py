@@ -1,4 +1,4 @@
-"""One-way calls that go on without the grain that has made them."""
+"""One-way calls that the sender buffers while the calling grain continues."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What members tell each other about tokens: the largest, and only who knows more speaks."""
+"""Members gossip the largest fencing token of each shard, and publish only to raise it."""
 
 from __future__ import annotations
 

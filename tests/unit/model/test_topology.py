@@ -1,4 +1,4 @@
-"""Views: which of two lists of members is the newer one."""
+"""Ordering and tagging membership views."""
 
 from __future__ import annotations
 

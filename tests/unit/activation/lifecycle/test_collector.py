@@ -1,4 +1,4 @@
-"""Activations end after their idle timeout."""
+"""Grains are deactivated after their idle timeout."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Waiting lines: the order of calls that found a queue full, their bound, and what they hear in the end."""
+"""Wait queues for calls under backpressure: ordering, limits and timeout errors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Mailboxes: the order of waiting messages, and what happens without room."""
+"""Mailbox ordering, overflow and backpressure."""
 
 from __future__ import annotations
 

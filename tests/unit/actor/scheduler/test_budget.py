@@ -1,4 +1,4 @@
-"""The share of the event loop that long work of one process has."""
+"""Long-running work is time-sliced so that it does not block the event loop."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""First steps of turns that may wait: handlers notice no difference when their caller makes the step."""
+"""A handler behaves the same when its caller runs it inline up to its first suspension."""
 
 from __future__ import annotations
 

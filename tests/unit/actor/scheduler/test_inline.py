@@ -1,4 +1,4 @@
-"""`call_inline`: a local request that runs in its caller's step."""
+"""`call_inline` runs a local request without yielding to the event loop."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Turns that compute for long, and what else the event loop has to do."""
+"""CPU-bound turns do not starve the event loop."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Task factories of the event loop: tools that trace errors set one that awaits each coroutine in one of its own."""
+"""Actors work with a task factory that wraps every coroutine, as error-tracking tools do."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a turn does with context variables, and how it fails, stays with it."""
+"""A turn's context variables and exceptions do not affect other code."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""RegistryProvider in virtual time, over a registry that loses, delays and forgets.
+"""Randomized fault test of RegistryProvider in virtual time, with lost messages, delays and data loss.
 
-Five processes join, end and come back at their addresses. Meanwhile some stand still, are cut off, or are blocked by
-the others. At each list that gets a number it is checked that no member that was left out may still act.
+Five processes join, stop and restart at their addresses, while some are paused, partitioned or blocked by the others.
+No member that a numbered list omits may still hold a valid lease.
 """
 
 from __future__ import annotations

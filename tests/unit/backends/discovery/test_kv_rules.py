@@ -1,4 +1,4 @@
-"""What members conclude from the entries of a registry."""
+"""How members derive the membership list from the entries of a registry."""
 
 from __future__ import annotations
 

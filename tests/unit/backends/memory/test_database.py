@@ -1,4 +1,4 @@
-"""The ways in which the database in memory lets its members down."""
+"""Fault injection in the in-memory database."""
 
 from __future__ import annotations
 

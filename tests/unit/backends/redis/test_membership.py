@@ -1,4 +1,4 @@
-"""What the scripts of the member list conclude from their data and the server's clock, on fakeredis."""
+"""The Lua scripts of the membership list under data loss and clock jumps, on fakeredis."""
 
 from __future__ import annotations
 

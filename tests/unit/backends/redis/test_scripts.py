@@ -1,5 +1,7 @@
-"""What must hold for the text of every script. That scripts create no globals, write nothing when they only read
-and touch no key of another slot is told by real servers, in the conformance and integration tests.
+"""Static checks of the Lua scripts.
+
+The conformance and integration tests check on real servers that scripts create no globals, do not write if they are
+read-only, and access no key of another slot.
 """
 
 from __future__ import annotations

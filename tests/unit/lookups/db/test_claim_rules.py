@@ -1,4 +1,4 @@
-"""What follows an answered or failed claim, and that it always ends."""
+"""The next step after each outcome of a claim. Retries always terminate."""
 
 from __future__ import annotations
 

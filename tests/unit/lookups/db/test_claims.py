@@ -1,4 +1,4 @@
-"""Claims, lookups and releases: in bulk, once per identity, and never half-way because a caller went away."""
+"""Claims, lookups and releases are batched, deduplicated per identity, and safe to cancel."""
 
 from __future__ import annotations
 

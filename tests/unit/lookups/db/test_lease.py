@@ -1,4 +1,4 @@
-"""The member's state machine: what an answered, late or missing renewal means for what it holds."""
+"""The lease state machine: how timely, late and missing renewals affect a member's activations."""
 
 from __future__ import annotations
 

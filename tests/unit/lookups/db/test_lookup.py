@@ -1,4 +1,4 @@
-"""Starting and stopping the lookup: what it refuses, what it leaves behind, and that clients need no database."""
+"""Starting and stopping the database lookup: validation and cleanup. Clients need no database."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Seeded storms: real lookups, random faults, and the promise that no identity ever has two that may act."""
+"""Randomized fault test of real lookups: no identity ever has two activations with a valid lease."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Directed scenarios: each defence of the protocol has one in which the wrong thing would happen without it."""
+"""One scenario for each safeguard of the lease protocol, which would fail without that safeguard."""
 
 from __future__ import annotations
 

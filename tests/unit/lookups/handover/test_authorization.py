@@ -1,4 +1,4 @@
-"""Members believe what others tell them of their grains: each of its own, and no client."""
+"""A report about a member's grains is accepted only from that member, and never from a client."""
 
 from __future__ import annotations
 

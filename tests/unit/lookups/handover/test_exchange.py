@@ -1,4 +1,4 @@
-"""Requests that wait for members to agree: who may go on, and how many at a time."""
+"""Requests that wait for members to agree on a view are woken in order and in batches."""
 
 from __future__ import annotations
 

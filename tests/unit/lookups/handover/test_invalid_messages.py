@@ -1,4 +1,4 @@
-"""What an owner does with messages that it should not get: old, repeated, incomplete, from strangers, malformed."""
+"""How an owner handles stale, duplicate, incomplete and malformed messages, and messages from non-members."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The lookups without a database in whole clusters: who may join, what moves, and what is lost without an order."""
+"""Lookups without a database in whole clusters: join checks, rebalancing and unordered providers."""
 
 from __future__ import annotations
 

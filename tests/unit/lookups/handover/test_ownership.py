@@ -1,4 +1,4 @@
-"""Ownership: one owner per identity and view, who acts only when nobody else can."""
+"""Each identity has one owner per view, which serves it only when no other member can."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Handover: everything arrives once, whatever the network makes of it."""
+"""A handover applies each chunk exactly once, despite network faults."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""While members change nobody waits for the work that this makes: it is done in steps, with other work in between."""
+"""The work caused by a membership change is time-sliced, so that it does not block the event loop."""
 
 from __future__ import annotations
 

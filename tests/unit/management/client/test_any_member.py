@@ -1,4 +1,4 @@
-"""Operators are answered while members are dead, starting or leaving."""
+"""Management requests succeed while members are dead, starting or leaving."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Of many grains that hang, the one that they wait for is named."""
+"""Finding the grain that other stuck grains are waiting for."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is said about a grain, by what the cluster tells of it."""
+"""Explaining a grain's status from the members' reports."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A member that went without leaving is told of, although it is on no list."""
+"""A crashed member is reported even though it is no longer in the membership list."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The answers of many members become one view."""
+"""Aggregating the responses of many members into one view."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Any value has a JSON form, and a large one a small form that says what is left out."""
+"""Any value converts to JSON. Large values are truncated, and the omission is marked."""
 
 from __future__ import annotations
 

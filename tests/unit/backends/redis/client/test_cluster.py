@@ -1,4 +1,4 @@
-"""Which nodes of a Redis Cluster are asked for the map of its slots, and what becomes of their answers."""
+"""Which Redis Cluster nodes are queried for the slot map, and how their replies are merged."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who serves which slot, put together from what nodes say."""
+"""Building the slot map from the replies of Redis Cluster nodes."""
 
 from __future__ import annotations
 

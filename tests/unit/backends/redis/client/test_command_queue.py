@@ -1,4 +1,4 @@
-"""Command queues, where the client library is a stand-in that does what the test wants."""
+"""Command queues, with a scripted fake in place of the Redis client."""
 
 from __future__ import annotations
 

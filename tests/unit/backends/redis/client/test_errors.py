@@ -1,4 +1,4 @@
-"""What the client library's errors are to us."""
+"""Classification of redis-py's errors."""
 
 from __future__ import annotations
 

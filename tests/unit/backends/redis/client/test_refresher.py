@@ -1,4 +1,4 @@
-"""Refreshes: at their times, at once when asked for, and whatever fails in one."""
+"""Refreshes run periodically and on demand, and continue after a failure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which primary is followed, of those that Sentinels name."""
+"""Choosing the primary when Sentinels disagree."""
 
 from __future__ import annotations
 

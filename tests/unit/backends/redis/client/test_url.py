@@ -1,4 +1,4 @@
-"""Redis URLs: what they mean, what is wrong with them, and that they keep their secrets."""
+"""Parsing and validating Redis URLs, and redacting their passwords."""
 
 from __future__ import annotations
 
