@@ -15,10 +15,10 @@ from typing import Final
 
 from rich.console import Console
 
-from benchmarks import page
-from benchmarks.isolated import run_isolated
-from benchmarks.questions import NAMES, Effort, describe
-from benchmarks.report import LEGEND, Row, print_table, read_baseline, write_json
+from benchmarks.harness import page
+from benchmarks.harness.catalog import NAMES, Effort, describe
+from benchmarks.harness.isolated import run_isolated
+from benchmarks.harness.report import LEGEND, Row, print_table, read_baseline, write_json
 
 OVERVIEW: Final = ("local_request", "remote_request", "outbox", "durable_http", "workflows")
 """The benchmarks that run if none is named."""

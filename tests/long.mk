@@ -12,7 +12,7 @@ BENCH_WITH_PEERS = PATH="$(abspath $(PEERS_ENV))/bin:$$PATH" $(PEERS_ENV)/bin/py
 
 bench-page: peers-env  ## write docs/reference/benchmarks.md and the README's figures on an idle machine, in at most 30 minutes; ARGS=workflows
 	$(BENCH_WITH_PEERS) --page --peers $(ARGS)
-	$(PEERS_ENV)/bin/python -m benchmarks.readme
+	$(PEERS_ENV)/bin/python -m benchmarks.harness.readme
 
 chaos: $(VENV)/.dev  ## inject faults into real processes and servers, and print a table; ARGS="--rows 1,11 --lease default"
 	$(BIN)/python -m tests.chaos $(ARGS)

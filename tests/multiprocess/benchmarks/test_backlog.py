@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks.backlog_drain import MB, Scenario, drain
-from benchmarks.seeding import TEMPLATE, a_database, identity_of
-from benchmarks.storage import Order
+from benchmarks.fixtures.seeding import TEMPLATE, a_database, identity_of
+from benchmarks.state.storage import Order
+from benchmarks.workflows.backlog_drain import MB, Scenario, drain
 from dbgrains import Cluster
 from dbgrains.testing.postgres_server import binaries
 

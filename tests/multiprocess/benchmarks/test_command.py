@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.durable_http.wrk import Load
-from benchmarks.isolated import run_isolated
-from benchmarks.questions import Effort
+from benchmarks.harness.catalog import Effort
+from benchmarks.harness.isolated import run_isolated
+from benchmarks.http.durable_http.wrk import Load
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(300)]
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from benchmarks.gossip import EXCHANGE_SIZES, exchange_bytes
+from benchmarks.membership.gossip import EXCHANGE_SIZES, exchange_bytes
 
 
 def test_exchange_size_plateaus():

@@ -7,9 +7,9 @@ import json
 import pytest
 
 from benchmarks import __main__ as command
-from benchmarks import page
-from benchmarks.questions import NAMES, describe
-from benchmarks.report import Row, Target
+from benchmarks.harness import page
+from benchmarks.harness.catalog import NAMES, describe
+from benchmarks.harness.report import Row, Target
 
 
 @pytest.mark.parametrize("name", NAMES)

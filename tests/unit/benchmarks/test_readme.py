@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from benchmarks import page, readme
-from benchmarks.figure import Figure
-from benchmarks.report import Row, Target
+from benchmarks.harness import page, readme
+from benchmarks.harness.figure import Figure
+from benchmarks.harness.report import Row, Target
 
 
 def test_only_table_is_replaced():

@@ -9,8 +9,8 @@ import json
 import pytest
 from rich.console import Console
 
-from benchmarks.figure import Figure
-from benchmarks.report import Row, Target, figure_columns, print_table, quantity, read_baseline, write_json
+from benchmarks.harness.figure import Figure
+from benchmarks.harness.report import Row, Target, figure_columns, print_table, quantity, read_baseline, write_json
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 
-from benchmarks.runner import Case, Result, Sample, callers, interleave, measured
+from benchmarks.harness.runner import Case, Result, Sample, callers, interleave, measured
 
 
 async def test_cases_run_once_per_round_after_warmup():

@@ -1,0 +1,1 @@
+"""Benchmarks of activating, locating and hosting grains."""

@@ -1,0 +1,1 @@
+"""Benchmarks of local and remote calls."""

@@ -1,0 +1,124 @@
+"""Overload: the calls per second that succeed while twice a member's capacity arrives.
+
+A client calls one member in another process. Each call is a keyed transaction with 3 ms of CPU work and a timeout of
+2 s, on one of 1,000 grains. The baseline is the capacity, measured with 64 callers that each await their response.
+Calls then arrive at twice that rate, whatever becomes of them. The first half of the overload is not counted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import sys
+import time
+from collections import Counter
+from typing import Any, Final
+
+import structlog
+import uvloop
+
+from benchmarks.harness.catalog import Effort
+from benchmarks.harness.report import Row, Target
+from dbgrains import Cluster, DbgrainsError, Grain, Outcome, State, transaction
+from dbgrains.config import RemoteConfig
+from dbgrains.testing.member_process import MemberProcess, announce, parent_gone
+from dbgrains.testing.postgres_server import PostgresServer
+from dbgrains.testing.redis_server import EmbeddedRedis
+
+GRAINS: Final = 1000
+CALLERS: Final = 64
+WORK_S: Final = 0.003
+TIMEOUT_S: Final = 2.0
+OVERLOAD_S: Final = 16.0
+
+
+class Meter(Grain):
+    total = State(int, default=0)
+
+    @transaction
+    async def record(self, work_s: float) -> None:
+        done_at = time.process_time() + work_s
+        while time.process_time() < done_at:
+            pass
+        self.total.value += 1
+
+
+class Traffic:
+    """Calls the grains in rotation."""
+
+    def __init__(self, client: Cluster) -> None:
+        self._client = client
+        self._numbers = itertools.count()
+
+    async def capacity(self, count: int, work_s: float) -> float:
+        """The rate of `count` calls in a closed loop."""
+        calls = iter(range(count))
+
+        async def caller() -> None:
+            for _ in calls:
+                await self._call(work_s, timeout_s=30.0)
+
+        started_at = time.monotonic()
+        await asyncio.gather(*(caller() for _ in range(CALLERS)))
+        return count / (time.monotonic() - started_at)
+
+    async def offer(self, rate: float, duration_s: float) -> list[Outcome | None]:
+        """Call in an open loop. Returns each call's outcome in the order of sending, with None for a success."""
+        calls, started_at = [], time.monotonic()
+        for number in range(int(rate * duration_s)):
+            if (early_s := started_at + number / rate - time.monotonic()) > 0:
+                await asyncio.sleep(early_s)
+            calls.append(asyncio.create_task(self._outcome()))
+        return await asyncio.gather(*calls)
+
+    async def _outcome(self) -> Outcome | None:
+        try:
+            await self._call(WORK_S, TIMEOUT_S)
+        except DbgrainsError as error:
+            return error.outcome
+        return None
+
+    async def _call(self, work_s: float, timeout_s: float) -> None:
+        number = next(self._numbers)
+        meter = self._client.grain(Meter, str(number % GRAINS), timeout=timeout_s, idempotency_key=str(number))
+        await meter.record(work_s)
+
+
+async def rows(effort: Effort) -> list[Row]:
+    """Goodput on each store."""
+    async with EmbeddedRedis(skip_quarantine=True) as redis:
+        on_redis = await _row("Redis", "redis", redis.url, effort)
+    with PostgresServer() as postgres:
+        return [on_redis, await _row("PostgreSQL", "postgres", postgres.dsn, effort)]
+
+
+async def _row(name: str, store: str, url: str, effort: Effort) -> Row:
+    duration_s = OVERLOAD_S * effort.scale
+    member = await MemberProcess.start("benchmarks.calls.overload", store, url)
+    async with member, _cluster(store, url, client=True) as client:
+        traffic = Traffic(client)
+        await traffic.capacity(GRAINS, work_s=0.0)  # activates the grains
+        capacity = await traffic.capacity(effort.operations(GRAINS), WORK_S)
+        outcomes = await traffic.offer(2 * capacity, duration_s)
+    failures = Counter(outcomes[len(outcomes) // 2 :])
+    goodput = failures.pop(None, 0) / (duration_s / 2)
+    share = failures[Outcome.NOT_STARTED] / failures.total() if failures else 1.0
+    target = Target(ratio_at_least=0.7, also=(("95% of failures not started", share >= 0.95),))
+    return Row.of(name, goodput, "/s", target, floor=capacity, note=f"{share:.1%} of failures did not start")
+
+
+def _cluster(store: str, url: str, *, client: bool = False) -> Cluster:
+    database: dict[str, Any] = {store: url}
+    return Cluster("overload", kinds=[Meter], remote=RemoteConfig.bind_to_localhost(), client=client, **database)
+
+
+async def _serve(store: str, url: str) -> None:
+    async with _cluster(store, url):
+        announce()
+        await parent_gone()
+
+
+if __name__ == "__main__":
+    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
+    uvloop.run(_serve(*sys.argv[1:]))

@@ -1,0 +1,70 @@
+"""Durable HTTP calls: requests per second that are acknowledged only after fsync.
+
+wrk sends requests that each increment one of 1,000 counters. A *keyed* request has a new `Idempotency-Key`, which is
+stored with its result. The run fails unless the stored counters add up to the number of responses, with a retried key
+counted once. Each application is one Python process on uvloop, with FastAPI, uvicorn and httptools unless noted.
+All have the garbage collector's thresholds that a cluster sets. No key expires during the run; `steady_state` measures
+that.
+
+- **dbgrains:** a `@transaction` method behind the gateway, with default settings and keys retained for a day. The
+  gateway is a mounted ASGI app, so it skips FastAPI's parameter handling.
+- **asyncpg**, the baseline: one SQL statement through a pool of ten connections, without the default reset query.
+- **Restate:** a virtual object on granian, behind a server with one partition that retains no completed journals.
+- **DBOS:** a synchronous workflow with one `READ COMMITTED` transaction.
+
+Restate and DBOS also record each invocation so that they can resume it, which a grain call does not.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from benchmarks.harness.catalog import Effort
+from benchmarks.harness.report import Row
+from benchmarks.http.durable_http.comparison import compare
+from benchmarks.http.durable_http.service import COUNTERS
+from benchmarks.http.durable_http.systems import ASYNCPG, ASYNCPG_DEFAULT, available, running
+from benchmarks.http.durable_http.wrk import Load, alternate
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """One way to send the requests, and the ratio to the baseline that dbgrains aims for."""
+
+    title: str
+    connections: int
+    keyed: bool = False
+    ratio_target: float | None = None
+
+
+SCENARIOS: Final = (
+    Scenario("1 connection", 1, ratio_target=0.9),
+    Scenario("1 connection, keyed", 1, keyed=True),
+    Scenario("64 connections", 64, ratio_target=1.1),
+    Scenario("64 connections, keyed", 64, keyed=True, ratio_target=0.7),
+)
+
+
+async def rows(effort: Effort) -> list[Row]:
+    """Acknowledged requests per second of each system, in each scenario."""
+    from benchmarks.http.durable_http import upsert
+
+    if not (systems := available(peers=effort.peers)):
+        return []
+    systems |= {ASYNCPG: partial(upsert.start, "tuned"), ASYNCPG_DEFAULT: partial(upsert.start, "default")}
+    found: list[Row] = []
+    async with running(systems) as services:
+        loads = {name: Load(service.port, service.path) for name, service in services.items()}
+        for load in loads.values():
+            await load.run(64, seconds=5.0, requests_max=effort.operations(COUNTERS))  # creates the counters
+            await load.send_one_key_twice()
+        for one in SCENARIOS:
+            results = await alternate(loads, effort, one.connections, keyed=one.keyed)
+            found += compare(one.title, results, ASYNCPG, connections=one.connections, ratio_target=one.ratio_target)
+        totals = [await service.stored_total() for service in services.values()]
+    for (name, load), total in zip(loads.items(), totals, strict=True):
+        if total != load.acknowledged:
+            raise RuntimeError(f"{name}: acknowledged {load.acknowledged} requests, but its counters add up to {total}")
+    return found

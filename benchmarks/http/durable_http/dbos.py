@@ -1,0 +1,119 @@
+"""The counters and the workflow in DBOS. An increment is a workflow whose one transaction runs the upsert."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, nullcontext
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import Final
+
+import uvloop
+from dbos import DBOS, SetWorkflowID, SQLAlchemyDatasource
+from fastapi import FastAPI, Request
+from sqlalchemy import text
+
+from benchmarks import counter
+from benchmarks.http.durable_http.service import (
+    EXPIRING,
+    READY_S,
+    RETENTION_S,
+    STEPS,
+    WORKFLOW_PATH,
+    Databases,
+    Service,
+    serve,
+    serve_and_sweep,
+)
+from benchmarks.http.durable_http.upsert import query
+from dbgrains.testing.member_process import MemberProcess
+
+UPSERT: Final = text("INSERT INTO tally VALUES (:id, 1) ON CONFLICT (id) DO UPDATE SET n = tally.n + 1 RETURNING n")
+
+
+@asynccontextmanager
+async def start(databases: Databases) -> AsyncIterator[Service]:
+    await query(databases.postgres, "CREATE TABLE tally (id int PRIMARY KEY, n bigint NOT NULL)")
+    arguments = [databases.postgres, *databases.flags]
+    async with await MemberProcess.start(__name__, *arguments, ready_timeout_s=READY_S) as process:
+        stored_total = partial(query, databases.postgres, "SELECT sum(n) FROM tally")
+        has_retained = partial(query, databases.postgres, "SELECT 1 FROM dbos.workflow_status LIMIT 1")
+        yield Service(process.announcement["port"], "/workflows/%d/increment", stored_total, has_retained)
+
+
+def _add_approvals(app: FastAPI) -> None:
+    """Add the workflow that waits for a signal. It is async, because a synchronous one holds a thread as it waits."""
+    add_one = DBOS.step()(counter.add_one)
+
+    @DBOS.workflow()
+    async def count_if_approved() -> int:
+        value: int = await add_one(0)
+        await DBOS.recv_async("approval", READY_S)
+        for _ in range(STEPS - 1):
+            value = await add_one(value)
+        return value
+
+    @app.post("/approvals/{key}")
+    async def start_run(key: str) -> None:
+        with SetWorkflowID(key):
+            await DBOS.start_workflow_async(count_if_approved)
+
+    @app.post("/approvals/{key}/approve")
+    async def approve(key: str) -> None:
+        await DBOS.send_async(key, True, "approval")
+
+    @app.get("/approvals/{key}")
+    async def result(key: str) -> int:
+        run = await DBOS.retrieve_workflow_async(key, existing_workflow=False)
+        return int(await run.get_result(polling_interval_sec=0.1))  # the default would add up to a second
+
+
+async def _sweep() -> None:
+    cutoff = (datetime.now(UTC) - timedelta(seconds=RETENTION_S)).isoformat()
+    if expired := await DBOS.list_workflows_async(completed_before=cutoff, load_input=False, load_output=False):
+        await DBOS.delete_workflows_async([run.workflow_id for run in expired])
+
+
+def main() -> None:
+    url = sys.argv[1].replace("@/", "@localhost/")  # DBOS requires a host; the socket in the query takes precedence
+    DBOS(config={"name": "counters", "system_database_url": url, "log_level": "ERROR"})
+    database = SQLAlchemyDatasource.create(url)
+    app = FastAPI()
+
+    @database.transaction(isolation_level="READ COMMITTED")
+    def upsert(number: int) -> int:
+        return int(database.sql_session().execute(UPSERT, {"id": number}).scalar_one())
+
+    @DBOS.workflow()
+    def increment(number: int) -> int:
+        return int(upsert(number))
+
+    @app.post("/workflows/{number}/increment")
+    def increment_once(number: int, request: Request) -> int:
+        key = request.headers.get("idempotency-key")
+        with nullcontext() if key is None else SetWorkflowID(key):
+            return int(increment(number))
+
+    @DBOS.step()
+    def add_one(value: int) -> int:
+        return value + 1
+
+    @app.post(WORKFLOW_PATH)
+    @DBOS.workflow()
+    def run() -> int:
+        value = 0
+        for _ in range(STEPS):
+            value = add_one(value)
+        return value
+
+    _add_approvals(app)
+    DBOS.launch()
+    try:
+        uvloop.run(serve_and_sweep(app, _sweep) if EXPIRING in sys.argv else serve(app))
+    finally:
+        DBOS.destroy()
+
+
+if __name__ == "__main__":
+    main()

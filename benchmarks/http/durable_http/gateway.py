@@ -1,0 +1,132 @@
+"""The counters as grains behind the HTTP gateway, and the workflows behind routes, on Redis or PostgreSQL."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from datetime import timedelta
+from functools import partial
+from typing import Final
+
+import uvloop
+from fastapi import FastAPI
+
+from benchmarks.fixtures.counter import Chain, SavingCounter, add_one
+from benchmarks.http.durable_http.service import (
+    COUNTERS,
+    EXPIRING,
+    READY_S,
+    RETENTION_S,
+    STEPS,
+    WORKFLOW_PATH,
+    Databases,
+    Service,
+    post,
+    serve,
+)
+from dbgrains import Cluster, ClusterConfig, Grain, workflow
+from dbgrains.asgi import cluster_lifespan, gateway
+from dbgrains.grains.idempotency_key import TRAVEL_TIME_MAX_S
+from dbgrains.state.stored_keys import BUCKETS_PER_RETENTION
+from dbgrains.testing.member_process import MemberProcess
+
+EXPIRING_TIMEOUT_S: Final = 2.0
+"""A key is stored while its call can be resent, so a short timeout shortens each round of `steady_state`."""
+
+KEY_LIFETIME_S: Final = (EXPIRING_TIMEOUT_S + TRAVEL_TIME_MAX_S) * (1 + 1 / BUCKETS_PER_RETENTION)
+
+
+class ExpiringChain(Grain):
+    """Counts like `Chain`, in runs that are soon deleted."""
+
+    @workflow(keep=timedelta(seconds=RETENTION_S))
+    async def count_to(self, steps: int) -> int:
+        value = 0
+        for _ in range(steps):
+            value = await workflow.step("add", add_one, value)
+        return value
+
+
+class Approval(Grain):
+    """Counts in a workflow that waits for a signal after its first step."""
+
+    @workflow
+    async def count_to(self, steps: int) -> int:
+        value = await workflow.step("add", add_one, 0)
+        await workflow.wait("approval", bool)
+        for _ in range(steps - 1):
+            value = await workflow.step("add", add_one, value)
+        return value
+
+
+def new_cluster(url: str, *, expiring: bool = False) -> Cluster:
+    counters = SavingCounter.kind(keep_keys=None if expiring else timedelta(days=1))
+    config = ClusterConfig(idempotency_ttl_s=RETENTION_S) if expiring else ClusterConfig()
+    kinds = (counters, Chain, ExpiringChain, Approval)
+    if url.startswith("redis"):
+        return Cluster("on-redis", kinds=kinds, redis=url, config=config)
+    return Cluster("on-postgres", kinds=kinds, postgres=url, config=config)
+
+
+def on_redis(databases: Databases) -> AbstractAsyncContextManager[Service]:
+    return _start(databases.redis, databases.flags)
+
+
+def on_postgres(databases: Databases) -> AbstractAsyncContextManager[Service]:
+    return _start(databases.postgres, databases.flags)
+
+
+@asynccontextmanager
+async def _start(url: str, flags: list[str]) -> AsyncIterator[Service]:
+    async with await MemberProcess.start(__name__, url, *flags, ready_timeout_s=READY_S) as process:
+
+        async def stored_total() -> int:
+            await process.terminate()  # so that a new member loads the counters from the database
+            async with new_cluster(url) as cluster:
+                counters = [cluster.grain(SavingCounter, str(number), timeout=READY_S) for number in range(COUNTERS)]
+                return sum(await asyncio.gather(*(counter.get() for counter in counters)))
+
+        port = process.announcement["port"]
+        has_retained = partial(asyncio.to_thread, post, port, "/retained")
+        yield Service(port, "/grains/saving/%d/increment", stored_total, has_retained, KEY_LIFETIME_S)
+
+
+def _add_approvals(app: FastAPI, cluster: Cluster) -> None:
+    @app.post("/approvals/{key}")
+    async def start(key: str) -> None:
+        await cluster.grain(Approval, "one").count_to.options(key=key).start(STEPS)
+
+    @app.post("/approvals/{key}/approve")
+    async def approve(key: str) -> None:
+        await cluster.grain(Approval, "one").count_to.options(key=key).run.signal("approval", True)
+
+    @app.get("/approvals/{key}")
+    async def result(key: str) -> int:
+        return await cluster.grain(Approval, "one").count_to.options(key=key).run.result()
+
+
+def main() -> None:
+    expiring = EXPIRING in sys.argv
+    cluster = new_cluster(sys.argv[1], expiring=expiring)
+    app = FastAPI(lifespan=cluster_lifespan(cluster))
+    app.mount("/grains", gateway(kinds=[SavingCounter], timeout=EXPIRING_TIMEOUT_S if expiring else None))
+
+    @app.post(WORKFLOW_PATH)
+    async def run() -> int:
+        chain = cluster.grain(ExpiringChain, "one") if expiring else cluster.grain(Chain, "one")
+        return await chain.count_to(STEPS)
+
+    _add_approvals(app, cluster)
+
+    @app.post("/retained")
+    async def has_retained() -> bool:
+        store = cluster.reminders.store  # every pending deletion is a reminder
+        return bool(await store.used(list(range(store.queues))))
+
+    uvloop.run(serve(app))
+
+
+if __name__ == "__main__":
+    main()

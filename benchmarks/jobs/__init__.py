@@ -1,0 +1,1 @@
+"""Benchmarks of reminders, jobs and the outbox."""

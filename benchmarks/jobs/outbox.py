@@ -1,0 +1,137 @@
+"""Jobs and outbox: throughput of background jobs and of transfers between grains.
+
+In each round, 200 callers enqueue a burst of empty jobs for 1,000 grains on one member, with Redis and without
+fsync. Completion includes the enqueueing. A transfer is two transactions, linked by an outbox call. The baseline sends
+the minimal Redis commands and runs nothing. Celery has Redis as the broker, no result backend, one synchronous producer
+that holds its connection, and one `solo` worker that prefetches 128 jobs, without gossip or heartbeats.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import importlib.util
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from benchmarks.fixtures.redis_baselines import BareReminders
+from benchmarks.harness.catalog import Effort
+from benchmarks.harness.figure import Figure
+from benchmarks.harness.report import Row, Target, ratio_text
+from benchmarks.harness.runner import Case, Sample, callers, interleave
+from dbgrains import Cluster, ClusterConfig, Grain, State, transaction
+from dbgrains.reminders.rules import Plan
+from dbgrains.testing.redis_server import EmbeddedRedis
+
+CALLS: Final = 2_000
+GRAINS: Final = 1_000
+CALLERS: Final = 200
+TIMEOUT_S: Final = 300.0
+CELERY: Final = "Celery"
+
+
+class Worker(Grain):
+    """Does jobs, and has money."""
+
+    done = 0
+    """Jobs and payments that have arrived at all workers."""
+    balance = State(int, default=0)
+
+    async def work(self, number: int) -> None:
+        """Do a job."""
+        Worker.done += 1
+
+    async def pay(self, other: Worker, cents: int) -> None:
+        """Send money."""
+        async with transaction(self):
+            self.balance.value -= cents
+            await self.outbox.call(other.take, cents)
+
+    @transaction
+    async def take(self, cents: int) -> None:
+        """Get money."""
+        self.balance.value += cents
+        Worker.done += 1
+
+
+@dataclass
+class JobQueue:
+    """A way to enqueue a number of jobs, and to wait until that many have completed."""
+
+    enqueue: Callable[[int], Awaitable[object]]
+    drain: Callable[[int], Awaitable[object]]
+    enqueue_rates: list[float] = field(default_factory=list)
+    """Jobs enqueued per second in each round, starting with the warm-up."""
+
+    async def run(self, count: int) -> Sample:
+        """Run one round, from the first job enqueued to the last one completed."""
+        started = time.perf_counter()
+        async with asyncio.timeout(TIMEOUT_S):
+            await self.enqueue(count)
+            self.enqueue_rates.append(count / (time.perf_counter() - started))
+            await self.drain(count)
+        return Sample(count, time.perf_counter() - started)
+
+
+async def rows(effort: Effort) -> list[Row]:
+    """Jobs enqueued and completed per second."""
+    async with AsyncExitStack() as stack:
+        queues: dict[str, JobQueue] = {}
+        if effort.peers and importlib.util.find_spec("celery"):  # before the member starts: imports block the loop
+            queues[CELERY] = await stack.enter_async_context(
+                importlib.import_module("benchmarks.jobs.celery_jobs").start()
+            )
+        queues |= await stack.enter_async_context(_own_queues())
+        cases = [Case(name, partial(queue.run, effort.operations(CALLS))) for name, queue in queues.items()]
+        results = await interleave(cases, rounds=effort.rounds)
+    return [
+        *_compare("jobs enqueued", {name: Figure(queue.enqueue_rates[1:]) for name, queue in queues.items()}),
+        *_compare("jobs completed", {name: result.rate for name, result in results.items()}),
+        Row.of("transfers completed", results["transfers"].rate, "/s", Target()),
+    ]
+
+
+def _compare(title: str, rates: Mapping[str, Figure]) -> Iterator[Row]:
+    note = f"÷ Celery: {ratio_text(rates['jobs'].ratio_to(rates[CELERY]))}" if CELERY in rates else ""
+    yield Row.of(f"{title}: dbgrains on Redis", rates["jobs"], "/s", Target(), floor=rates["floor"], note=note)
+    if CELERY in rates:
+        yield Row.of(f"{title}: Celery", rates[CELERY], "/s", Target(), floor=rates["floor"])
+
+
+@asynccontextmanager
+async def _own_queues() -> AsyncIterator[dict[str, JobQueue]]:
+    config = ClusterConfig(request_timeout_s=TIMEOUT_S)
+    async with (
+        EmbeddedRedis(skip_quarantine=True) as server,
+        Cluster("outbox", kinds=[Worker], redis=server.url, config=config) as cluster,
+    ):
+        bare = BareReminders(server.url)
+        workers = [cluster.grain(Worker, str(number)) for number in range(GRAINS)]
+
+        async def store_bare(count: int) -> None:
+            await bare.set([str(number) for number in range(count)], 1, Plan("work").as_text())
+
+        async def store(numbers: Iterator[int]) -> None:
+            for number in numbers:
+                await cluster.outbox.call(workers[number % GRAINS].work, number)
+
+        async def pay(numbers: Iterator[int]) -> None:
+            for number in numbers:
+                await workers[number % GRAINS].pay(workers[(number + 7) % GRAINS], 5)
+
+        yield {
+            "floor": JobQueue(store_bare, lambda _: bare.call(2)),
+            "jobs": JobQueue(partial(callers, CALLERS, caller=store), _drain),
+            "transfers": JobQueue(partial(callers, CALLERS, caller=pay), _drain),
+        }
+        await bare.close()
+
+
+async def _drain(count: int) -> None:
+    while Worker.done < count:
+        await asyncio.sleep(0.01)
+    Worker.done = 0

@@ -1,0 +1,1 @@
+"""Benchmarks of gossip, failover and graceful shutdown."""

@@ -1,0 +1,1 @@
+"""Benchmarks of the cost of tracing and of the dashboard."""
