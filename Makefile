@@ -1,9 +1,11 @@
-# Every target works on a fresh machine: what it needs is installed into .venv first, once per pyproject.toml.
+# Every target works on a fresh machine: what it needs is installed into .venv first, in the versions of constraints.txt.
 
 PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
+LOCK := constraints.txt
+LOCKED := --constraint $(LOCK) --build-constraint $(LOCK)
 ARGS ?=
 WORKERS ?=
 
@@ -11,7 +13,7 @@ WORKERS ?=
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-all lint format docs api protos bench long release clean quick check site ci
+.PHONY: help demo test test-all lint format docs api lock protos bench long release clean quick check site ci
 
 # Prints the targets of a makefile that have a ## comment, each after a prefix.
 list = grep -E '^[a-z-]+:.*\#\#' $(1) | sed -E 's/^([a-z-]+):.*\#\#[[:space:]]*/  $(2)\1\t/' | expand -t 18
@@ -47,6 +49,12 @@ docs: $(VENV)/.dev  ## regenerate the generated pages, run the examples in READM
 
 api: $(VENV)/.dev  ## record additions to the public API; fails if a recorded entry is gone or incompatible
 	$(BIN)/python -m tests.architecture.api_list
+
+lock: | $(BIN)/pip-is-new  ## update constraints.txt from pyproject.toml; ARGS=--upgrade, or ARGS="--upgrade-package ruff"
+	@test -x $(BIN)/uv || $(PIP) install --quiet --constraint $(LOCK) uv
+	echo . | $(BIN)/uv pip compile - --quiet --python $(BIN)/python --universal --python-version 3.11 \
+	    --group dev --group install --no-emit-package dbgrains --no-annotate \
+	    --custom-compile-command "make lock" --output-file $(LOCK) $(ARGS)
 
 protos: $(VENV)/.dev  ## generate dbgrains/wire from protos/
 	$(BIN)/python protos/generate.py
@@ -92,18 +100,18 @@ $(BIN)/pip-is-new:
 	@$(PYTHON) -m venv $(VENV) 2>/dev/null || { \
 	    $(PYTHON) -m venv --clear --without-pip $(VENV) && \
 	    $(PYTHON) -m pip --python $(BIN)/python install --quiet pip; }
-	@$(PIP) install --quiet --upgrade "pip>=25.1"  # for dependency groups
+	@$(PIP) install --quiet --constraint $(LOCK) pip
 	@touch $@
 
-$(VENV)/.runtime: pyproject.toml | $(BIN)/pip-is-new
+$(VENV)/.runtime: pyproject.toml $(LOCK) | $(BIN)/pip-is-new
 	@echo "installing dbgrains and what the demo needs into $(VENV)"
-	@$(PIP) install --quiet --editable ".[cli,embedded,hiredis]"
+	@$(PIP) install --quiet $(LOCKED) --editable ".[cli,embedded,hiredis]"
 	@touch $@
 
 # uv saves a minute here. It ignores pip's configuration, so pip takes over where that names an index, or uv fails.
-$(VENV)/.dev: pyproject.toml | $(BIN)/pip-is-new
+$(VENV)/.dev: pyproject.toml $(LOCK) | $(BIN)/pip-is-new
 	@echo "installing dbgrains and what its development needs into $(VENV)"
-	@{ ! $(PIP) config list | grep -q index && $(PIP) install --quiet uv && \
-	    $(BIN)/uv pip install --quiet --python $(BIN)/python --editable . --group dev; } || \
-	    $(PIP) install --quiet --editable . --group dev
+	@{ ! $(PIP) config list | grep -q index && $(PIP) install --quiet $(LOCKED) uv && \
+	    $(BIN)/uv pip install --quiet --python $(BIN)/python $(LOCKED) --editable . --group dev; } || \
+	    $(PIP) install --quiet $(LOCKED) --editable . --group dev
 	@touch $@ $(VENV)/.runtime
