@@ -72,7 +72,7 @@ def simulate(scenario, seed=0):
     Simulation(Stage(kinds=lambda sim: [Conversation, Wallet]), seed=seed).run(start)
 
 
-def test_a_double_click_on_approve_books_and_charges_once():
+def test_double_approval_books_and_charges_once():
     async def scenario(sim, page):
         block = await page.shows("approval")
         assert page.shown == [*UNTIL_APPROVAL, ("approval", "book_flight(Lisbon)")]
@@ -88,7 +88,7 @@ def test_a_double_click_on_approve_books_and_charges_once():
     simulate(scenario)
 
 
-def test_a_declined_flight_is_not_booked():
+def test_declined_flight_is_not_booked():
     async def scenario(sim, page):
         await page.run(page.chat.decide(await page.shows("approval"), False))
         await page.shows("bill")
@@ -99,7 +99,7 @@ def test_a_declined_flight_is_not_booked():
     simulate(scenario)
 
 
-def test_an_approval_times_out_and_a_late_one_does_not_approve_the_next_question():
+def test_late_approval_skips_next_question():
     async def scenario(sim, page):
         block = await page.shows("approval")
         await sim.sleep(APPROVAL_TIMEOUT.total_seconds() + 5)
@@ -116,7 +116,7 @@ def test_an_approval_times_out_and_a_late_one_does_not_approve_the_next_question
     simulate(scenario)
 
 
-def test_a_model_may_be_slower_than_the_call_timeout(monkeypatch):
+def test_model_may_outlast_call_timeout(monkeypatch):
     async def scenario(sim, page):
         await page.shows("approval")
 
@@ -127,7 +127,7 @@ def test_a_model_may_be_slower_than_the_call_timeout(monkeypatch):
     simulate(scenario)
 
 
-def test_a_retried_question_is_answered_once():
+def test_retried_question_is_answered_once():
     async def scenario(sim, page):
         await page.run(page.chat.ask("ada", "q1", "Fly me to Lisbon"))
         await page.run(page.chat.decide(await page.shows("approval"), True))
@@ -138,7 +138,7 @@ def test_a_retried_question_is_answered_once():
     simulate(scenario)
 
 
-def test_a_cancelled_answer_withdraws_its_approval_and_bills_finished_work():
+def test_cancel_drops_approval_and_bills_finished_work():
     async def scenario(sim, page):
         await page.shows("approval")
         await page.run(page.chat.answer.options(key="q1").run.cancel())
@@ -150,7 +150,7 @@ def test_a_cancelled_answer_withdraws_its_approval_and_bills_finished_work():
     simulate(scenario)
 
 
-def test_an_empty_wallet_rejects_questions():
+def test_empty_wallet_rejects_questions():
     async def scenario(sim, page):
         await page.run(page.wallet.charge(100))
         with pytest.raises(GrainError, match="no credits"):
@@ -173,7 +173,7 @@ def test_an_empty_wallet_rejects_questions():
     ],
 )
 @pytest.mark.parametrize("member", ["one", "two"])
-def test_an_answer_survives_a_crash(events_before, crash_after_s, member):
+def test_answer_survives_crash(events_before, crash_after_s, member):
     async def crash(sim, page):
         await sim.until(lambda: page.ids[-1] >= events_before)
         await sim.sleep(crash_after_s)

@@ -24,7 +24,7 @@ async def cluster() -> AsyncIterator[Cluster]:
         yield cluster
 
 
-async def test_a_seat_is_sold_once_however_many_want_it(cluster: Cluster) -> None:
+async def test_contested_seat_is_sold_once(cluster: Cluster) -> None:
     concert = cluster.grain(Concert, "jazz")
 
     async def buy(number: int) -> str:
@@ -39,7 +39,7 @@ async def test_a_seat_is_sold_once_however_many_want_it(cluster: Cluster) -> Non
     assert (results.count("held"), results.count("taken")) == (1, 99)
 
 
-async def test_a_seat_that_is_not_paid_is_free_again_after_15_minutes(cluster: Cluster) -> None:
+async def test_unpaid_hold_expires(cluster: Cluster) -> None:
     concert = cluster.grain(Concert, "jazz")
     for seat in ("A1", "A2"):
         await concert.hold(seat, "Ada")
@@ -53,7 +53,7 @@ async def test_a_seat_that_is_not_paid_is_free_again_after_15_minutes(cluster: C
     assert (seats["A1"], seats["A2"]) == ("free", "sold")
 
 
-def test_errors_have_the_status_that_a_browser_expects() -> None:
+def test_errors_map_to_http_statuses() -> None:
     with TestClient(booking.app) as client:
 
         def post(path: str, buyer: str) -> tuple[int, Any]:
@@ -68,7 +68,7 @@ def test_errors_have_the_status_that_a_browser_expects() -> None:
         assert post("B1/payment", "Ada")[0] == 200
 
 
-def test_one_visitor_cannot_hold_all_seats_by_inventing_buyers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_holds_are_limited_per_visitor(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("BOOKING_HELD_MAX", "2")
     behind_proxy = ProxyHeadersMiddleware(booking.app, trusted_hosts="*")  # as `uvicorn --proxy-headers` does it
     with TestClient(behind_proxy) as client:
@@ -87,7 +87,7 @@ def test_one_visitor_cannot_hold_all_seats_by_inventing_buyers(monkeypatch: pyte
         assert post("A4", "buyer 4", "2001:db8::4") == 200
 
 
-def test_a_page_of_another_site_cannot_hold_a_seat_with_its_readers_browser() -> None:
+def test_cross_origin_hold_is_rejected() -> None:
     with TestClient(booking.app) as client:
 
         def hold(site: str) -> int:
@@ -97,7 +97,7 @@ def test_a_page_of_another_site_cannot_hold_a_seat_with_its_readers_browser() ->
         assert [hold(site) for site in ("cross-site", "same-site", "same-origin")] == [403, 403, 200]
 
 
-def test_nothing_of_a_concert_that_is_not_planned_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unknown_concert_is_not_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("BOOKING_CONCERTS", "jazz,opera")
     with TestClient(booking.app) as client:
         found = [client.get(f"/concerts/{path}").status_code for path in ("opera", "rock", "rock/events")]
@@ -106,12 +106,12 @@ def test_nothing_of_a_concert_that_is_not_planned_is_there(monkeypatch: pytest.M
     assert found == [200, 404, 404, 404]
 
 
-def test_a_seat_is_held_for_nobody_without_a_name() -> None:
+def test_hold_requires_buyer_name() -> None:
     with TestClient(booking.app) as client:
         assert client.post("/concerts/jazz/seats/A1", params={"buyer": ""}).status_code == 422
 
 
-async def test_a_seat_is_held_even_if_open_pages_cannot_be_told() -> None:
+async def test_hold_survives_failed_notification() -> None:
     class StoreThatIsAway(MemorySubscriberStore):
         async def open(self, topic: str) -> NoReturn:
             raise StorageUnavailableError(f"no subscribers of {topic}: the store is away")
@@ -125,7 +125,7 @@ async def test_a_seat_is_held_even_if_open_pages_cannot_be_told() -> None:
         assert (await concert.seats())["A1"] == "held"
 
 
-async def test_buyers_do_not_notice_that_a_member_is_killed() -> None:
+async def test_buyers_are_served_through_crash() -> None:
     async with cluster_of(
         3, kinds=[Concert], messages=[SeatChanged], client=True, topics=True, extensions=lambda: [Reminders()]
     ) as cluster:
@@ -140,7 +140,7 @@ async def test_buyers_do_not_notice_that_a_member_is_killed() -> None:
         assert set((await concert.seats()).values()) == {"held"}
 
 
-async def test_two_buyers_do_not_get_one_seat_while_a_member_leaves() -> None:
+async def test_no_double_booking_during_shutdown() -> None:
     async with cluster_of(
         2, kinds=[Concert], messages=[SeatChanged], client=True, topics=True, extensions=lambda: [Reminders()]
     ) as cluster:
@@ -161,7 +161,7 @@ async def test_two_buyers_do_not_get_one_seat_while_a_member_leaves() -> None:
     assert (results.count("held"), results.count("taken")) == (20, 20)
 
 
-async def test_a_page_that_was_closed_gets_no_more_news(cluster: Cluster) -> None:
+async def test_closed_page_gets_no_updates(cluster: Cluster) -> None:
     async def has_open_pages(count: int) -> bool:
         published = await cluster.publisher().publish(booking.topic_of("jazz"), booking.SeatChanged(booking.SEATS[0]))
         return published.subscribers == count

@@ -39,7 +39,7 @@ def client():
         yield client
 
 
-def test_everybody_gets_the_lines_in_order_and_sees_who_is_there(client: TestClient):
+def test_clients_get_ordered_lines_and_presence(client: TestClient):
     with client.websocket_connect("/rooms/tea/socket?who=Ada") as first:
         ada = Browser(first)
         ada.until(lambda: ada.people == ["Ada"])
@@ -55,7 +55,7 @@ def test_everybody_gets_the_lines_in_order_and_sees_who_is_there(client: TestCli
         ada.until(lambda: ada.people == ["Ada"])
 
 
-def test_a_page_that_connects_again_gets_what_it_missed_and_nothing_twice(client: TestClient):
+def test_reconnect_replays_missed_lines_once(client: TestClient):
     with client.websocket_connect("/rooms/tea/socket?who=Ada") as socket:
         ada = Browser(socket)
         for number in range(5):
@@ -71,7 +71,7 @@ def test_a_page_that_connects_again_gets_what_it_missed_and_nothing_twice(client
         assert again.lines == [("Ada", "line 3"), ("Ada", "line 4")]
 
 
-def test_the_last_lines_of_a_page_that_has_closed_reach_the_room(client: TestClient):
+def test_last_lines_arrive_after_disconnect(client: TestClient):
     texts = [f"line {number}" for number in range(20)]
     sent = [*texts[:5], "x" * (chat.TEXT_MAX + 1), *texts[5:]]
     events = [{"type": "websocket.connect"}, *({"type": "websocket.receive", "text": text} for text in sent)]
@@ -93,7 +93,7 @@ def test_the_last_lines_of_a_page_that_has_closed_reach_the_room(client: TestCli
         assert [text for _, text in bob.lines] == texts
 
 
-def test_a_refused_line_is_told_to_its_writer(client: TestClient):
+def test_writer_is_notified_of_rejected_line(client: TestClient):
     with client.websocket_connect("/rooms/tea/socket?who=Ada") as socket:
         ada = Browser(socket)
         socket.send_text("x" * (chat.TEXT_MAX + 1))
@@ -103,7 +103,7 @@ def test_a_refused_line_is_told_to_its_writer(client: TestClient):
     assert "1 to 2000 characters" in ada.error
 
 
-async def test_lines_and_people_are_all_there_when_the_member_of_the_room_leaves():
+async def test_room_survives_member_shutdown():
     store, messages = MemorySubscriberStore(), [chat.Line, chat.People]
     async with cluster_of(
         2,

@@ -42,7 +42,7 @@ def run_example(folder, *flags):
         ("hash", "ConsistentHashIdentityLookup", 0),
     ],
 )
-def test_the_grain_moves_after_a_kill(folder, lookup, lookup_class, surviving_count, transport):
+def test_grain_moves_after_kill(folder, lookup, lookup_class, surviving_count, transport):
     output = run_example(folder, "--lookup", lookup, "--transport", transport)
 
     before, after = (set(re.findall(r"Gossip: member (\S+)", part)) for part in output.split("kill -9"))

@@ -48,7 +48,7 @@ async def rows(postgres: PostgresServer, where: str) -> int:
         await database.close()
 
 
-async def test_a_report_that_is_sent_again_is_stored_once_and_hot_devices_raise_one_alarm(cluster, postgres):
+async def test_reports_and_alarms_are_deduplicated(cluster, postgres):
     alarms: list[devices.Alarm] = []
 
     async def alarmed(context) -> None:
@@ -65,7 +65,7 @@ async def test_a_report_that_is_sent_again_is_stored_once_and_hot_devices_raise_
     assert len({alarm.device for alarm in alarms}) == len(alarms) == 100
 
 
-async def test_a_hot_device_raises_no_second_alarm_when_its_member_leaves(postgres):
+async def test_no_second_alarm_after_member_leaves(postgres):
     alarms: list[devices.Alarm] = []
 
     async def alarmed(context) -> None:
@@ -92,7 +92,7 @@ async def test_a_hot_device_raises_no_second_alarm_when_its_member_leaves(postgr
     assert [alarm.celsius for alarm in alarms] == [95.0, 96.0]
 
 
-async def test_a_report_that_the_database_did_not_take_fails_and_may_be_sent_again(cluster, postgres):
+async def test_unstored_report_can_be_retried(cluster, postgres):
     device = cluster.grain(Device, "patient")
     await device.report(NOW, 20.0)
     postgres.stop(crashes=True)
@@ -106,7 +106,7 @@ async def test_a_report_that_the_database_did_not_take_fails_and_may_be_sent_aga
     assert await rows(postgres, "device = 'patient'") == 2
 
 
-async def test_without_its_database_it_says_what_helps(monkeypatch):
+async def test_missing_database_is_explained(monkeypatch):
     with socket.socket() as refusing:
         refusing.bind(("127.0.0.1", 0))
         monkeypatch.setenv("DEVICES_POSTGRES", f"postgresql://127.0.0.1:{refusing.getsockname()[1]}/devices")
@@ -115,7 +115,7 @@ async def test_without_its_database_it_says_what_helps(monkeypatch):
             await devices.new_cluster().start_member()
 
 
-async def test_the_simulation_counts_what_is_stored(postgres):
+async def test_simulation_counts_stored_reports(postgres):
     variables = {**os.environ, "DEVICES_POSTGRES": postgres.dsn}
     command = [sys.executable, "simulate.py", "--devices", "100", "--every", "0.5", "--chatty", "1", "--seconds", "2"]
 

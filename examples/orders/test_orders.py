@@ -65,7 +65,7 @@ async def run(orders: Any, client: Path, monkeypatch: pytest.MonkeyPatch) -> Asy
         yield start
 
 
-async def test_an_order_has_each_item_once_when_its_member_leaves(orders: Any):
+async def test_items_are_added_once_during_shutdown(orders: Any):
     async with cluster_of(2, kinds=[orders.Order], client=True) as cluster:
         order = importlib.import_module("orders_grain").get_order(cluster.client, "1001")
 
@@ -78,7 +78,7 @@ async def test_an_order_has_each_item_once_when_its_member_leaves(orders: Any):
         assert dict((await order.place()).items) == {"a": 10, "b": 10}
 
 
-async def test_what_is_shipped_leaves_the_stock_once(orders: Any, monkeypatch: pytest.MonkeyPatch):
+async def test_shipment_reduces_stock_once(orders: Any, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("ORDERS_PORT", "0")
     async with orders.new_cluster() as cluster:
         order = importlib.import_module("orders_grain").get_order(cluster, "1001")
@@ -93,7 +93,7 @@ async def test_what_is_shipped_leaves_the_stock_once(orders: Any, monkeypatch: p
         assert await cluster.grain(orders.Payment, "1001").get_receipt()
 
 
-async def test_a_slow_watcher_learns_that_the_order_was_shipped(orders, monkeypatch):
+async def test_slow_watcher_sees_shipment(orders, monkeypatch):
     monkeypatch.setenv("ORDERS_PORT", "0")
     async with orders.new_cluster() as cluster:
         order = importlib.import_module("orders_grain").get_order(cluster, "1001")
@@ -110,7 +110,7 @@ async def test_a_slow_watcher_learns_that_the_order_was_shipped(orders, monkeypa
         assert (last.status, last.items["tea"]) == (orders.Details.SHIPPED, 200)
 
 
-async def test_an_order_that_is_called_off_is_paid_back(orders: Any, monkeypatch: pytest.MonkeyPatch):
+async def test_cancelled_order_is_refunded(orders: Any, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("ORDERS_PORT", "0")
     async with orders.new_cluster() as cluster:
         order = importlib.import_module("orders_grain").get_order(cluster, "1001")
@@ -130,7 +130,7 @@ async def test_an_order_that_is_called_off_is_paid_back(orders: Any, monkeypatch
 
 @pytest.mark.thorough
 @pytest.mark.timeout(600)  # Go compiles gRPC when it is there for the first time
-async def test_a_program_in_go_fills_places_and_follows_an_order(run: Callable[..., Any]):
+async def test_go_client_places_and_watches_order(run: Callable[..., Any]):
     async def said(*arguments: str) -> str:
         output, _ = await (await run(*arguments)).communicate()
         return output.decode().strip()

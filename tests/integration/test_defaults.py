@@ -43,7 +43,7 @@ async def server() -> AsyncIterator[RedisServer]:
         yield server
 
 
-async def test_a_name_and_kinds_make_a_cluster_of_one_process_with_topics():
+async def test_minimal_cluster_is_local_with_topics():
     heard: list[object] = []
 
     async def hear(context) -> None:
@@ -58,7 +58,7 @@ async def test_a_name_and_kinds_make_a_cluster_of_one_process_with_topics():
     assert heard == ["open"]
 
 
-async def test_a_call_that_no_member_can_host_says_what_is_missing(server: RedisServer):
+async def test_unhosted_kind_is_explained(server: RedisServer):
     class Cart(Grain):
         async def add(self) -> int:
             return 1
@@ -71,7 +71,7 @@ async def test_a_call_that_no_member_can_host_says_what_is_missing(server: Redis
             await cluster.grain(Cart, "ada", timeout=0.3).add()
 
 
-async def test_the_address_of_a_redis_makes_members_that_share_grains_and_topics(server: RedisServer):
+async def test_redis_url_shares_grains_and_topics(server: RedisServer):
     config = ClusterConfig.for_tests()
     first = Cluster("shop", kinds=[Counter], redis=server.url, config=config)
     second = Cluster("shop", kinds=[Counter], redis=server.url, config=config)
@@ -94,7 +94,7 @@ async def test_the_address_of_a_redis_makes_members_that_share_grains_and_topics
         assert await later.grain(Counter, "clicks-0").increment() == 2
 
 
-async def test_topics_with_settings_and_without_a_store_are_kept_in_the_redis_of_the_cluster(server: RedisServer):
+async def test_topics_default_to_cluster_redis(server: RedisServer):
     topics, config = Topics(config=TopicsConfig(deliveries_max=3)), ClusterConfig.for_tests()
 
     async with Cluster("settings", redis=server.url, extensions=[topics], config=config) as cluster:
@@ -103,7 +103,7 @@ async def test_topics_with_settings_and_without_a_store_are_kept_in_the_redis_of
     assert result.accepted == 1
 
 
-def test_parts_that_are_passed_stay_as_they_are():
+def test_explicit_components_are_unchanged():
     provider, lookup, topics = InMemoryProvider(), PartitionIdentityLookup(), Topics()
 
     reminders = Reminders(MemoryReminderStore())
@@ -123,6 +123,6 @@ def test_parts_that_are_passed_stay_as_they_are():
         ({"client": True}, "a client needs a provider"),
     ],
 )
-def test_what_does_not_make_a_cluster_is_refused_by_name(wrong, told):
+def test_invalid_arguments_are_named(wrong, told):
     with pytest.raises(ConfigError, match=told):
         Cluster("shop", **wrong)

@@ -109,7 +109,7 @@ def test_calls_return_results_and_raise_errors(cluster: SyncCluster):
     assert {"increment", "upto"} <= set(dir(counter))
 
 
-def test_a_method_that_yields_returns_an_iterator_that_may_be_left_early(cluster: SyncCluster):
+def test_stream_iterator_allows_early_exit(cluster: SyncCluster):
     counter = cluster.grain(Counter, "clicks")
 
     assert list(counter.upto(3)) == [0, 1, 2]
@@ -119,7 +119,7 @@ def test_a_method_that_yields_returns_an_iterator_that_may_be_left_early(cluster
     assert counter.increment() == 1
 
 
-def test_many_threads_call_at_once(cluster: SyncCluster):
+def test_threads_call_concurrently(cluster: SyncCluster):
     counter = cluster.grain(Counter, "clicks")
 
     with ThreadPoolExecutor(16) as threads:
@@ -128,7 +128,7 @@ def test_many_threads_call_at_once(cluster: SyncCluster):
     assert sorted(counts) == list(range(1, 501))
 
 
-def test_the_first_call_starts_it_once_for_all_threads():
+def test_first_call_starts_cluster_once():
     cluster = SyncCluster("shop", kinds=[Counter])
     with ThreadPoolExecutor(8) as threads:
         counts = list(threads.map(lambda _: cluster.grain(Counter, "clicks").increment(), range(8)))
@@ -139,7 +139,7 @@ def test_the_first_call_starts_it_once_for_all_threads():
     cluster.close()
 
 
-def test_a_call_that_is_under_way_at_the_end_gets_an_error():
+def test_close_fails_in_flight_call():
     cluster = SyncCluster("shop", kinds=[Counter], config=ClusterConfig(shutdown_timeout_s=0.1))
     errors: list[BaseException] = []
 
@@ -164,7 +164,7 @@ async def active_grains(cluster: SyncCluster) -> int:
     return len(cluster.cluster.activations())
 
 
-def test_a_call_on_its_own_event_loop_is_refused_instead_of_waiting_for_itself(cluster: SyncCluster):
+def test_call_on_own_loop_is_rejected(cluster: SyncCluster):
     async def call() -> Any:
         return cluster.grain(Counter, "clicks").increment()
 
@@ -172,7 +172,7 @@ def test_a_call_on_its_own_event_loop_is_refused_instead_of_waiting_for_itself(c
         cluster.run(call())
 
 
-def test_wrong_arguments_and_a_failed_start_are_told_where_they_are():
+def test_bad_arguments_and_failed_start_raise():
     with pytest.raises(ConfigError, match="a client needs a provider"):
         SyncCluster("shop", client=True)
     with pytest.raises(TypeError, match="lokup"):
@@ -182,7 +182,7 @@ def test_wrong_arguments_and_a_failed_start_are_told_where_they_are():
         away.grain(Counter, "clicks").increment()
 
 
-def test_a_forked_process_has_no_second_copy_of_the_grains_of_one_process(cluster: SyncCluster):
+def test_fork_does_not_duplicate_local_grains(cluster: SyncCluster):
     def call(answer: Any) -> None:
         try:
             answer.send(cluster.grain(Counter, "clicks").increment())
@@ -211,7 +211,7 @@ def forked(work: Any) -> Any:
 
 
 @pytest.mark.parametrize("extensions", [[], [Topics()]], ids=["its own topics", "topics of the program"])
-def test_the_first_message_arrives_in_a_forked_process_and_after_a_close(extensions: list[Topics]):
+def test_first_message_arrives_after_fork_or_close(extensions: list[Topics]):
     cluster = SyncCluster("shop", kinds=[Counter], extensions=extensions)
 
     def publish() -> list[object]:
@@ -234,7 +234,7 @@ def refusal_of(work: Any) -> str:
     return str(refused.value)
 
 
-def test_a_forked_process_is_told_that_it_cannot_read_on_in_a_stream(cluster: SyncCluster):
+def test_fork_cannot_read_inherited_stream(cluster: SyncCluster):
     numbers = cluster.grain(Counter, "clicks").upto(1000)
     assert next(numbers) == 0
 
@@ -242,19 +242,19 @@ def test_a_forked_process_is_told_that_it_cannot_read_on_in_a_stream(cluster: Sy
     assert next(numbers) == 1
 
 
-def test_a_forked_process_is_told_what_helps_when_the_parent_uses_its_extensions():
+def test_fork_rejects_parent_extensions():
     with SyncCluster(
         "shop", provider=InMemoryProvider(InMemoryAgent()), lookup=PartitionIdentityLookup(), extensions=[Topics()]
     ) as cluster:
         assert "fork before its first call" in forked(lambda: refusal_of(cluster.start))
 
 
-def test_a_forked_process_is_told_what_helps_when_the_parent_uses_its_provider():
+def test_fork_rejects_parent_provider():
     with SyncCluster("shop", provider=InMemoryProvider(InMemoryAgent()), lookup=PartitionIdentityLookup()) as cluster:
         assert "fork before its first call" in forked(lambda: refusal_of(cluster.start))
 
 
-def test_a_call_during_a_close_starts_no_second_cluster_with_the_same_provider():
+def test_call_during_close_starts_no_second_cluster():
     is_stopping, may_stop = threading.Event(), threading.Event()
 
     class Slow(Grain):
@@ -278,7 +278,7 @@ def test_a_call_during_a_close_starts_no_second_cluster_with_the_same_provider()
         cluster.grain(Slow, "a").touch()
 
 
-def test_a_publisher_that_was_kept_across_a_close_says_that_its_cluster_has_stopped(cluster: SyncCluster):
+def test_stale_publisher_reports_stopped_cluster(cluster: SyncCluster):
     cluster.start()
     publisher = cluster.cluster.publisher()
     cluster.close()
@@ -289,7 +289,7 @@ def test_a_publisher_that_was_kept_across_a_close_says_that_its_cluster_has_stop
     assert raised.value.outcome is Outcome.NOT_STARTED
 
 
-def test_reminders_of_the_program_serve_the_cluster_that_follows_a_close():
+def test_reminders_work_after_close():
     alarms = threading.Semaphore(0)
 
     class Alarm(Grain):
@@ -306,7 +306,7 @@ def test_reminders_of_the_program_serve_the_cluster_that_follows_a_close():
             assert alarms.acquire(timeout=20)
 
 
-def test_a_stream_that_is_read_when_the_cluster_is_closed_ends_with_an_error(cluster: SyncCluster):
+def test_close_fails_open_stream(cluster: SyncCluster):
     numbers = cluster.grain(Counter, "clicks").upto(1000)
     assert next(numbers) == 0
 
@@ -317,7 +317,7 @@ def test_a_stream_that_is_read_when_the_cluster_is_closed_ends_with_an_error(clu
         list(numbers)
 
 
-def test_a_stream_of_a_closed_cluster_did_not_start_only_if_it_gave_no_item(cluster: SyncCluster):
+def test_stream_is_not_started_only_without_items(cluster: SyncCluster):
     begun, unread = cluster.grain(Counter, "clicks").upto(1000), cluster.grain(Counter, "clicks").upto(1000)
     assert next(begun) == 0
 
@@ -329,7 +329,7 @@ def test_a_stream_of_a_closed_cluster_did_not_start_only_if_it_gave_no_item(clus
         assert raised.value.outcome is outcome
 
 
-def test_work_that_has_begun_when_the_cluster_is_closed_may_have_run(cluster: SyncCluster):
+def test_work_interrupted_by_close_may_have_run(cluster: SyncCluster):
     has_begun = threading.Event()
 
     async def work() -> None:
@@ -347,7 +347,7 @@ def test_work_that_has_begun_when_the_cluster_is_closed_may_have_run(cluster: Sy
     assert error.outcome is Outcome.MAY_HAVE_RUN
 
 
-def test_a_stream_that_has_failed_never_looks_complete(cluster: SyncCluster):
+def test_failed_stream_is_never_complete(cluster: SyncCluster):
     numbers = cluster.grain(Counter, "clicks").upto_a_fault()
     assert next(numbers) == 0
 
@@ -359,7 +359,7 @@ def test_a_stream_that_has_failed_never_looks_complete(cluster: SyncCluster):
             next(numbers)
 
 
-def test_a_stream_that_was_closed_or_read_to_its_end_gives_nothing_more(cluster: SyncCluster):
+def test_finished_stream_yields_nothing(cluster: SyncCluster):
     closed, read = cluster.grain(Counter, "clicks").upto(1000), cluster.grain(Counter, "clicks").upto(2)
     assert next(closed) == 0
     assert list(read) == [0, 1]
@@ -370,7 +370,7 @@ def test_a_stream_that_was_closed_or_read_to_its_end_gives_nothing_more(cluster:
     assert [*closed, *read] == []
 
 
-def test_a_stream_that_was_read_in_part_starts_no_cluster_when_it_is_removed(cluster: SyncCluster):
+def test_discarded_stream_starts_no_cluster(cluster: SyncCluster):
     numbers = cluster.grain(Counter, "clicks").upto(1000)
     assert next(numbers) == 0
     cluster.close()
@@ -400,7 +400,7 @@ class Slow:
         """Nothing runs."""
 
 
-def test_threads_that_wait_for_a_start_that_fails_share_its_error(monkeypatch: pytest.MonkeyPatch):
+def test_waiting_threads_share_start_error(monkeypatch: pytest.MonkeyPatch):
     slow = Slow(ConfigError("not today"))
     cluster = SyncCluster("shop", kinds=[Counter], extensions=[slow])
     waiting = threading.Semaphore(0)
@@ -421,7 +421,7 @@ def test_threads_that_wait_for_a_start_that_fails_share_its_error(monkeypatch: p
     assert slow.starts == 1
 
 
-def test_a_start_that_was_interrupted_goes_on_for_the_next_call(monkeypatch: pytest.MonkeyPatch):
+def test_interrupted_start_continues(monkeypatch: pytest.MonkeyPatch):
     slow = Slow()
     cluster = SyncCluster("shop", kinds=[Counter], extensions=[slow])
 
@@ -440,7 +440,7 @@ def test_a_start_that_was_interrupted_goes_on_for_the_next_call(monkeypatch: pyt
     assert not [thread for thread in threading.enumerate() if thread.name == "cluster shop"]
 
 
-def test_a_process_that_had_no_thread_left_for_the_cluster_tries_again_with_the_next_call(
+def test_thread_exhaustion_is_retried(
     monkeypatch: pytest.MonkeyPatch,
 ):
     cluster = SyncCluster("shop", kinds=[Counter])
@@ -457,7 +457,7 @@ def test_a_process_that_had_no_thread_left_for_the_cluster_tries_again_with_the_
         assert cluster.grain(Counter, "clicks").increment() == 1
 
 
-def test_the_next_call_starts_another_cluster_when_this_one_has_ended_by_itself(cluster: SyncCluster):
+def test_next_call_replaces_stopped_cluster(cluster: SyncCluster):
     cluster.grain(Counter, "clicks").increment()
     ended = cluster.cluster
 
@@ -469,7 +469,7 @@ def test_the_next_call_starts_another_cluster_when_this_one_has_ended_by_itself(
 
 
 @pytest.mark.parametrize("is_closed", [False, True])
-def test_a_cluster_that_ends_by_itself_warns_of_the_functions_that_were_subscribed(is_closed: bool):
+def test_unexpected_stop_warns_of_subscriptions(is_closed: bool):
     async def handler(context: Any) -> None: ...
 
     with capture_logs() as logs, SyncCluster("shop", extensions=[Topics()]) as cluster:
@@ -487,7 +487,7 @@ def test_a_cluster_that_ends_by_itself_warns_of_the_functions_that_were_subscrib
     )
 
 
-def test_a_method_named_call_can_be_called():
+def test_method_named_call_can_be_called():
     with SyncCluster("office", kinds=[Phone]) as cluster:
         phone = cluster.grain(Phone, "desk")
 
@@ -507,7 +507,7 @@ def test_keyword_arguments_may_have_any_name():
         assert [greeter.greet(**words), greeter.call(Greeter.greet, **words)] == ["a b c"] * 2
 
 
-def test_grains_in_results_can_be_called_and_passed_on():
+def test_returned_references_are_usable():
     with SyncCluster("office", kinds=[Phone, Office]) as cluster:
         office = cluster.grain(Office, "hq")
 
@@ -517,7 +517,7 @@ def test_grains_in_results_can_be_called_and_passed_on():
         assert office.ring(office.phone()) == "desk calls 112"
 
 
-def test_a_reference_can_be_a_field_of_a_model_that_names_its_kind():
+def test_reference_works_as_model_field():
     with SyncCluster("shop", kinds=[Office, Phone]) as cluster:
         office = cluster.grain(Office, "a")
 
@@ -526,14 +526,14 @@ def test_a_reference_can_be_a_field_of_a_model_that_names_its_kind():
             Desk(phone=office)
 
 
-def test_references_to_one_grain_are_equal_and_can_be_copied(cluster: SyncCluster):
+def test_references_compare_and_copy(cluster: SyncCluster):
     one, same, other = (cluster.grain(Counter, name) for name in ("a", "a", "b"))
 
     assert len({one, same, other}) == 2
     assert copy.deepcopy({"counter": one}) == {"counter": copy.copy(same)}
 
 
-def test_a_coroutine_that_awaits_a_cancelled_task_is_not_taken_for_the_end_of_the_cluster(cluster: SyncCluster):
+def test_cancelled_task_is_not_taken_for_shutdown(cluster: SyncCluster):
     async def work() -> None:
         task = asyncio.create_task(asyncio.sleep(60))
         task.cancel()
@@ -543,7 +543,7 @@ def test_a_coroutine_that_awaits_a_cancelled_task_is_not_taken_for_the_end_of_th
         cluster.run(work())
 
 
-def test_a_close_on_its_own_event_loop_is_refused(cluster: SyncCluster):
+def test_close_on_own_loop_is_rejected(cluster: SyncCluster):
     async def close() -> None:
         cluster.close()
 
@@ -551,7 +551,7 @@ def test_a_close_on_its_own_event_loop_is_refused(cluster: SyncCluster):
         cluster.run(close())
 
 
-def test_work_that_comes_while_the_event_loop_is_closed_is_refused_and_never_left_unawaited(
+def test_work_during_loop_close_is_rejected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     cluster = SyncCluster("shop", kinds=[Counter])
@@ -580,7 +580,7 @@ def test_work_that_comes_while_the_event_loop_is_closed_is_refused_and_never_lef
     assert refused.value.outcome is Outcome.NOT_STARTED
 
 
-def test_a_cluster_of_one_process_does_not_start_a_grain_that_is_still_stopping():
+def test_stopping_local_grain_is_not_reactivated():
     stops, may_end = threading.Event(), threading.Event()
 
     class Slow(Grain):
@@ -606,7 +606,7 @@ def test_a_cluster_of_one_process_does_not_start_a_grain_that_is_still_stopping(
         assert grain.ping() == "here"
 
 
-def test_an_error_whose_length_is_zero_is_raised(cluster: SyncCluster):
+def test_falsy_error_is_raised(cluster: SyncCluster):
     class ProblemsError(Exception):
         def __len__(self) -> int:
             return 0
@@ -618,7 +618,7 @@ def test_an_error_whose_length_is_zero_is_raised(cluster: SyncCluster):
         cluster.run(fail())
 
 
-def test_an_async_stream_that_is_read_on_after_the_end_of_its_cluster_is_lost():
+def test_async_stream_fails_after_shutdown():
     class Feed(Grain):
         async def items(self) -> AsyncIterator[int]:
             yield 1
@@ -638,12 +638,12 @@ def test_an_async_stream_that_is_read_on_after_the_end_of_its_cluster_is_lost():
 
 
 @pytest.mark.parametrize("key", [False, uuid.uuid4])
-def test_a_key_that_would_be_the_same_for_all_calls_by_mistake_is_refused(cluster: SyncCluster, key):
+def test_accidentally_constant_key_is_rejected(cluster: SyncCluster, key):
     with pytest.raises(TypeError, match="idempotency_key must be str"):
         cluster.cluster.grain(Counter, "one", idempotency_key=key)
 
 
-def test_turns_begin_with_the_context_variables_of_the_moment_in_which_the_cluster_was_made():
+def test_turns_inherit_construction_context():
     class Till(Grain):
         async def rounded(self, price: Decimal) -> Decimal:
             return price.quantize(Decimal("0.01"))
@@ -656,7 +656,7 @@ def test_turns_begin_with_the_context_variables_of_the_moment_in_which_the_clust
             assert cluster.grain(Till, "one").rounded(Decimal("2.665")) == Decimal("2.67")
 
 
-def test_a_generator_of_message_types_counts_for_each_cluster_after_a_close():
+def test_message_type_generator_survives_close():
     @dataclass
     class Order:
         number: int
@@ -669,7 +669,7 @@ def test_a_generator_of_message_types_counts_for_each_cluster_after_a_close():
             assert cluster.cluster.remote.serializers.encode(Order(1))
 
 
-def test_none_is_an_argument_for_a_method_that_is_named_call():
+def test_method_named_call_accepts_none():
     class Phone(Grain):
         async def call(self, number: str | None) -> str:
             return number or "nobody"

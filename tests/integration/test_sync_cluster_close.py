@@ -15,7 +15,7 @@ class Idle(Grain):
         """Do nothing."""
 
 
-def test_close_waits_for_a_thread_that_is_about_to_start(monkeypatch: pytest.MonkeyPatch):
+def test_close_waits_for_starting_thread(monkeypatch: pytest.MonkeyPatch):
     cluster, start = SyncCluster("early", kinds=[Idle]), threading.Thread.start
     closing: list[Future[None]] = []
     with ThreadPoolExecutor(1) as pool:

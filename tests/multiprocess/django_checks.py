@@ -86,17 +86,17 @@ class Connections(TransactionTestCase):
                 pid = getattr(self.clerk, name)()
                 asyncio.run(until(lambda pid=pid: asyncio.to_thread(is_closed, pid)))
 
-    def test_each_turn_gets_a_new_connection(self):
+    def test_each_turn_gets_new_connection(self):
         assert self.clerk.in_method() != self.clerk.in_method()
 
-    def test_a_cursor_survives_other_turns(self):
+    def test_cursor_survives_other_turns(self):
         Invoice.objects.bulk_create(Invoice(order=number) for number in range(3))
 
         backends = self.clerk.iterate()
 
         assert backends == [backends[0]] * 3
 
-    def test_a_broken_connection_is_replaced_within_a_turn(self):
+    def test_broken_connection_is_replaced_within_turn(self):
         assert self.clerk.reconnects()
 
 
@@ -121,13 +121,13 @@ class Variables(TransactionTestCase):
         assert response.scoped == ("ada", 5)
         assert response.cluster.grain(Clerk, "one").variables() == ("none", 5)
 
-    def test_a_wsgi_request_leaves_none(self):
+    def test_wsgi_request_leaks_no_connection(self):
         self.check(self.client.get("/"))
 
-    def test_an_asgi_request_leaves_none(self):
+    def test_asgi_request_leaks_no_connection(self):
         self.check(asyncio.run(self.async_client.get("/")))
 
-    def test_those_of_the_startup_stay(self):
+    def test_startup_connections_stay_open(self):
         self.addCleanup(TENANT.reset, TENANT.set("all"))
         cluster = SyncCluster("test", kinds=[Clerk])
         self.addCleanup(cluster.close)

@@ -77,7 +77,7 @@ def notes_of_worker(folder, program, *, task, options=(), until_noted):
 
 
 @pytest.mark.parametrize("options", [[], ["--max-tasks-per-child=1"]], ids=["warm shutdown", "new process"])
-def test_a_process_of_the_pool_runs_its_accepted_calls_before_it_ends(tmp_path, options):
+def test_pool_process_drains_accepted_calls(tmp_path, options):
     last = "saved" if options else "accepted"
 
     notes = notes_of_worker(tmp_path, TASKS, task="tasks.send", options=options, until_noted=last)
@@ -85,7 +85,7 @@ def test_a_process_of_the_pool_runs_its_accepted_calls_before_it_ends(tmp_path, 
     assert notes == ["accepted", "0", "1", "2", "saved"]
 
 
-def test_a_shutdown_handler_that_makes_the_first_call_is_refused_unless_it_closes_the_cluster(tmp_path):
+def test_first_call_in_shutdown_handler_requires_close(tmp_path):
     notes = notes_of_worker(tmp_path, TASKS + LATE_HANDLER, task="tasks.start", until_noted="started")
 
     assert notes == ["started", "refused", "accepted", "0", "1", "2", "saved"]

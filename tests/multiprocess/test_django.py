@@ -106,7 +106,7 @@ def project(tmp_path):
         yield project
 
 
-def test_the_guides_tests_use_only_the_test_database(project):
+def test_guides_tests_use_only_test_database(project):
     output = project.python("-m", "django", "test")
 
     assert re.search(r"Ran [1-9]", output)
@@ -139,7 +139,7 @@ def test_loading_sets_up_django(project, preamble, settings, is_ready):
 
 
 @pytest.mark.parametrize(("installation", "host"), [("new", "run"), ("0.4.0", "run"), ("0.4.0", "gunicorn")])
-async def test_the_site_bills_orders(project, tmp_path, installation, host):
+async def test_site_bills_orders(project, tmp_path, installation, host):
     if installation != "new":  # the run cannot finish, because its table does not exist yet
         project.python("-c", LEAVE_A_RUN, PYTHONPATH=environment_of(unpack(installation, tmp_path))["PYTHONPATH"])
     project.python("-m", "django", "migrate", "--run-syncdb")

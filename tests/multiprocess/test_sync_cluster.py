@@ -45,7 +45,7 @@ def run(text, *, before=""):
     return subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
 
 
-def test_the_process_waits_for_a_cluster_whose_close_was_interrupted():
+def test_exit_waits_for_interrupted_close():
     ended = run("""
         notes.add_while_leaving()
         try:
@@ -57,7 +57,7 @@ def test_the_process_waits_for_a_cluster_whose_close_was_interrupted():
     assert ended.stdout.split() == ["added"]
 
 
-def test_a_call_that_was_interrupted_before_it_began_does_not_run_with_changed_arguments():
+def test_interrupted_call_ignores_later_mutations():
     ended = run("""
         from dbgrains.util.thread_call import ThreadCall
         shop.start()
@@ -76,7 +76,7 @@ def test_a_call_that_was_interrupted_before_it_began_does_not_run_with_changed_a
     assert ended.stdout.split() == ["[3]"]
 
 
-def test_calls_go_on_in_all_threads_wherever_an_interrupt_has_met_one():
+def test_calls_survive_interrupts_anywhere():
     ended = run("""
         import itertools
 
@@ -113,7 +113,7 @@ def test_calls_go_on_in_all_threads_wherever_an_interrupt_has_met_one():
     assert "Exception ignored" not in ended.stderr
 
 
-def test_sys_exit_in_a_coroutine_is_raised_in_its_thread_and_the_cluster_goes_on():
+def test_sys_exit_reaches_only_calling_thread():
     ended = run("""
         async def leave():
             sys.exit(3)
@@ -128,7 +128,7 @@ def test_sys_exit_in_a_coroutine_is_raised_in_its_thread_and_the_cluster_goes_on
     assert ended.stdout.split() == ["[1]", "[2]", "3", "2"]
 
 
-def test_a_late_atexit_handler_that_closes_the_cluster_itself_may_call():
+def test_late_atexit_handler_may_call_and_close():
     handler = """
         import atexit
 
@@ -142,14 +142,14 @@ def test_a_late_atexit_handler_that_closes_the_cluster_itself_may_call():
     assert ended.stdout.split() == ["[1]", "[2]"] or "at interpreter shutdown" in ended.stderr  # 3.12 has no threads
 
 
-def test_a_call_is_refused_when_nothing_would_wait_for_its_grain_any_more():
+def test_call_too_late_in_exit_is_rejected():
     ended = run("notes.add([1])", before="import atexit; atexit.register(lambda: (shop.start(), notes.add([2])))")
 
     assert ended.stdout.split() == ["[1]"]
     assert "can't start while the process ends" in ended.stderr
 
 
-def test_a_client_that_joins_while_its_process_ends_publishes_what_its_producer_has_taken():
+def test_producer_flushes_when_joining_at_exit():
     program = dedent("""
         import multiprocessing, sys, threading, time
         from multiprocessing.util import is_exiting
@@ -184,7 +184,7 @@ def test_a_client_that_joins_while_its_process_ends_publishes_what_its_producer_
     assert got == [*range(3000), -1] or "at interpreter shutdown" in ended.stderr  # 3.12 has no threads
 
 
-def test_a_call_is_refused_where_gevent_has_replaced_threads():
+def test_gevent_threads_are_rejected():
     ended = run(
         """
         from dbgrains import ConfigError
@@ -199,7 +199,7 @@ def test_a_call_is_refused_where_gevent_has_replaced_threads():
     assert "needs a real thread" in ended.stdout
 
 
-def test_a_call_is_refused_where_uwsgi_says_that_it_has_no_threads():
+def test_uwsgi_without_threads_is_rejected():
     ended = run("""
         from types import SimpleNamespace
         from dbgrains import ConfigError

@@ -149,7 +149,7 @@ class TestRedis:
     async def test_each_write_has_its_own_outcome(self, grains):
         await check_independent_outcomes(grains)
 
-    async def test_writes_share_a_script_call_and_are_counted_singly(self, server, grains):
+    async def test_writes_share_script_call_but_count_singly(self, server, grains):
         count = 2 * VALUES_MAX + 2
         await grains.create(count)
         before = scripts_run(server)
@@ -160,7 +160,7 @@ class TestRedis:
         assert grains.storage.operations["write"].succeeded == 2 * count
         assert await grains.values() == [b"new %d" % grain for grain in range(count)]
 
-    async def test_a_batch_stores_the_same_data_as_a_lone_write(self, server, grains):
+    async def test_batched_and_single_writes_store_same_data(self, server, grains):
         await grains.create(3)
         write = Write({"": b"1", "b": b"2"}, index=IndexWrite("~1234", {"b": b"x"}))
 
@@ -173,7 +173,7 @@ class TestRedis:
         assert batched == [alone, alone]
         assert server.reply_to("ZCARD", f"{tag}:X") == 3
 
-    async def test_writes_with_jobs_and_entries_share_a_script_call(self, server, grains):
+    async def test_jobs_and_entries_share_script_call(self, server, grains):
         await grains.create(4)
         await together(grains.write(0, older=1), grains.write(1, older=1))  # the server caches the script
         before = scripts_run(server)
@@ -193,7 +193,7 @@ class TestRedis:
         keys = ReminderKeys(grains.storage._cluster, 1)
         assert [server.reply_to("HLEN", keys.of(f"k/{grain}")[0]) for grain in range(4)] == [1, 0, 0, 1]
 
-    async def test_a_corrupt_map_is_not_mistaken_for_a_duplicate_job(self, server, grains):
+    async def test_corrupt_map_is_not_taken_for_duplicate_job(self, server, grains):
         await grains.create(2)
         cluster = grains.storage._cluster
         server.reply_to("HSET", ReminderKeys(cluster, 1).of("k/0")[0], "job", "7\n1\n{}\n{}")
@@ -205,7 +205,7 @@ class TestRedis:
         assert isinstance(corrupt, StorageCorruptError)
         assert other == SAVED
 
-    async def test_a_script_error_or_a_bad_value_fails_only_its_write(self, server, grains):
+    async def test_error_fails_only_its_own_write(self, server, grains):
         await grains.create(4)
         key = f"{{dg:{grains.storage._cluster}:0}}:S:k/1"
         server.reply_to("SET", key, "not a hash")
@@ -219,7 +219,7 @@ class TestRedis:
         assert key in str(corrupt)
         assert isinstance(invalid, UnicodeEncodeError)
 
-    async def test_a_full_server_accepts_only_the_removals_of_a_batch(self, server, grains):
+    async def test_full_server_accepts_only_removals(self, server, grains):
         await grains.create(3)
         server.reply_to("CONFIG", "SET", "maxmemory", "1")
         try:
@@ -232,7 +232,7 @@ class TestRedis:
         assert removed == SAVED
         assert all(isinstance(error, StorageUnavailableError) and "OOM" in str(error) for error in errors)
 
-    async def test_a_primary_that_refuses_writes_applies_nothing(self, server, grains):
+    async def test_rejected_batch_applies_nothing(self, server, grains):
         if isinstance(server, Redis62):
             pytest.skip("Redis 6.2 ignores min-replicas-to-write in scripts")
         await grains.create(2)
@@ -245,7 +245,7 @@ class TestRedis:
         assert all(isinstance(error, StorageUnavailableError) and "NOREPLICAS" in str(error) for error in errors)
         assert await grains.values() == [b"old", b"old"]
 
-    async def test_a_lost_reply_leaves_each_write_in_doubt(self, server):
+    async def test_lost_reply_leaves_each_write_in_doubt(self, server):
         async with (
             Proxy(server.port) as proxy,
             storage_on(proxy.url(server.url), cluster=new_name(), timeout_s=1, connections=1) as storage,
@@ -270,7 +270,7 @@ class TestRedis:
 
 
 @pytest.mark.thorough
-async def test_a_replicated_batch_needs_a_replica():
+async def test_replicated_batch_needs_replica():
     async with (
         replicated() as (primary, replica),
         storage_on(primary, timeout_s=2, durability="replicated") as storage,
@@ -291,7 +291,7 @@ async def test_batches_work_behind_sentinels():
 
 
 @pytest.mark.thorough
-async def test_a_batch_on_a_redis_cluster_is_split_while_its_slot_migrates(cluster_servers):
+async def test_batch_splits_during_slot_migration(cluster_servers):
     async with storage_on(cluster_servers.url, cluster="moving", shards=1) as storage:
         grains = RedisGrains(storage)
         await check_independent_outcomes(grains)
@@ -356,7 +356,7 @@ class TestPostgres:
 
         assert grains.batches == [3]
 
-    async def test_writes_with_jobs_and_entries_share_a_statement(self, grains, admin):
+    async def test_jobs_and_entries_share_statement(self, grains, admin):
         first, fenced, last = in_one_queue(3)
         await grains.create(last + 1)
         index = IndexWrite("~1234", {"b": b"x"})
@@ -378,7 +378,7 @@ class TestPostgres:
         assert await stored("name", "index_entries") == {f"k/{first}": "b"}
 
     @pytest.mark.parametrize("count", [1, 2])
-    async def test_a_job_is_never_stored_behind_the_cursor_of_its_queue(self, grains, admin, count):
+    async def test_job_is_never_stored_behind_cursor(self, grains, admin, count):
         senders, cluster = in_one_queue(count), grains.store.cluster
         assert queue_of("k/1") != queue_of("k/0")
         await grains.create(senders[-1] + 2)
@@ -397,7 +397,7 @@ class TestPostgres:
         first = "SELECT min(at_us) FROM dbgrains_reminders WHERE cluster = $1 AND plan = 'late'"
         assert await admin.fetchval(first, cluster) > cursor_us
 
-    async def test_writes_that_time_out_behind_a_queue_are_not_in_doubt(self, grains, admin):
+    async def test_timeout_in_queue_is_not_in_doubt(self, grains, admin):
         senders, cluster = in_one_queue(2), grains.store.cluster
         await grains.create(senders[-1] + 1)
         grains.store.pool.timeout_s = 0.05  # open connections keep their longer timeout
@@ -409,7 +409,7 @@ class TestPostgres:
         assert all(isinstance(error, StorageUnavailableError) and not error.was_sent for error in errors)
         assert set(await grains.values()) == {b"old"}
 
-    async def test_a_locked_row_delays_only_its_own_write(self, grains, admin):
+    async def test_locked_row_delays_only_its_own_write(self, grains, admin):
         await grains.create(3)
         async with admin.transaction():
             takeover = "UPDATE dbgrains_grains SET token = 6 WHERE cluster = $1 AND grain = 'k/1'"
@@ -423,7 +423,7 @@ class TestPostgres:
         assert grains.batches == [2]
         assert await grains.values() == [b"new 0", b"old", b"new 2"]
 
-    async def test_a_bad_value_fails_only_its_write(self, grains):
+    async def test_bad_value_fails_only_its_write(self, grains):
         await grains.create(3)
 
         first, invalid, last = await together(grains.write(0), grains.write(1, Write({"\0": b""})), grains.write(2))
@@ -432,7 +432,7 @@ class TestPostgres:
         assert isinstance(invalid, StateError)
         assert await grains.values() == [b"new 0", b"old", b"new 2"]
 
-    async def test_a_lost_reply_leaves_each_write_in_doubt(self, server, monkeypatch):
+    async def test_lost_reply_leaves_each_write_in_doubt(self, server, monkeypatch):
         run, lost = WriteStatement.run, []
 
         async def lose_reply(*arguments):
@@ -454,7 +454,7 @@ class TestPostgres:
             assert await ada.deposit() == 3
 
     @pytest.mark.thorough
-    async def test_a_batch_does_not_scan_a_table_that_has_grown(self, server, admin):
+    async def test_batch_does_not_scan_grown_table(self, server, admin):
         await admin.execute("CREATE DATABASE growing")
         store = PostgresStateStore(server.dsn.replace("/postgres?", "/growing?"), connections=1)
         store.attach(SimpleNamespace(name="shop"))

@@ -133,7 +133,7 @@ async def seen_in(cluster: Cluster, counts: Sequence[int]) -> list[object]:
 
 
 @pytest.mark.thorough
-async def test_grains_move_from_redis_to_postgres_and_to_a_redis_cluster(
+async def test_grains_move_between_backends(
     tmp_path: Path,
     valkey: RedisServer,
     name: str,
@@ -165,7 +165,7 @@ async def test_grains_move_from_redis_to_postgres_and_to_a_redis_cluster(
         assert await seen_in(cluster, counts) == before
 
 
-async def test_a_grain_is_exported_as_it_was_at_one_moment(tmp_path: Path, valkey: RedisServer, name: str):
+async def test_grain_snapshot_is_consistent(tmp_path: Path, valkey: RedisServer, name: str):
     path = tmp_path / "carts.jsonl"
     async with in_redis(name, valkey.url) as cluster:
         cart = cluster.grain(Cart, "ada")
@@ -186,9 +186,7 @@ async def test_a_grain_is_exported_as_it_was_at_one_moment(tmp_path: Path, valke
     assert (grain.values[""], len(grain.reminders)) == (b"\x03", 3)
 
 
-async def test_an_export_has_the_reminders_of_a_step_just_before_its_states_are_read(
-    tmp_path: Path, valkey: RedisServer, name: str
-):
+async def test_includes_reminders_of_concurrent_commit(tmp_path: Path, valkey: RedisServer, name: str):
     path = tmp_path / "carts.jsonl"
     async with in_redis(name, valkey.url) as cluster:
         cart = cluster.grain(Cart, "ada")
@@ -211,7 +209,7 @@ async def test_an_export_has_the_reminders_of_a_step_just_before_its_states_are_
 
 
 @pytest.mark.parametrize("has_saved_first", [False, True])
-async def test_an_export_has_a_grain_that_exchanges_its_reminder_and_its_state_meanwhile(
+async def test_includes_grain_swapping_reminder_and_state(
     tmp_path: Path, valkey: RedisServer, name: str, has_saved_first: bool
 ):
     path = tmp_path / "carts.jsonl"
@@ -235,9 +233,7 @@ async def test_an_export_has_a_grain_that_exchanges_its_reminder_and_its_state_m
     assert (bool(grain.values), bool(grain.reminders)) == (not has_saved_first, has_saved_first)
 
 
-async def test_an_export_has_a_grain_that_forgets_itself_and_saves_again_meanwhile(
-    tmp_path: Path, valkey: RedisServer, name: str
-):
+async def test_includes_concurrently_recreated_grain(tmp_path: Path, valkey: RedisServer, name: str):
     path = tmp_path / "carts.jsonl"
     async with in_redis(name, valkey.url) as cluster:
         ada = cluster.grain(Cart, "ada")
@@ -261,9 +257,7 @@ async def test_an_export_has_a_grain_that_forgets_itself_and_saves_again_meanwhi
     assert (bool(grain.values), grain.reminders) == (True, [])
 
 
-async def test_an_export_has_no_reminder_of_a_state_that_came_and_went_while_it_was_read(
-    tmp_path: Path, valkey: RedisServer, name: str
-):
+async def test_omits_reminder_of_transient_state(tmp_path: Path, valkey: RedisServer, name: str):
     path = tmp_path / "carts.jsonl"
     async with in_redis(name, valkey.url) as cluster:
         ada = cluster.grain(Cart, "ada")
@@ -284,9 +278,7 @@ async def test_an_export_has_no_reminder_of_a_state_that_came_and_went_while_it_
     assert list(read_export(path)) == []
 
 
-async def test_an_export_has_a_grain_without_states_whose_reminders_never_rest(
-    tmp_path: Path, valkey: RedisServer, name: str
-):
+async def test_includes_stateless_grain_with_busy_reminders(tmp_path: Path, valkey: RedisServer, name: str):
     path = tmp_path / "carts.jsonl"
     async with in_redis(name, valkey.url) as cluster:
         ada = cluster.grain(Cart, "ada")
@@ -302,7 +294,7 @@ async def test_an_export_has_a_grain_without_states_whose_reminders_never_rest(
         assert await exported(place, path, name) == Exported(grains=1)
 
 
-async def test_postgres_exports_small_grains_together(tmp_path, postgres):
+async def test_postgres_batches_small_grains(tmp_path, postgres):
     name = f"pages-{uuid.uuid4().hex[:8]}"
     async with in_postgres(name, postgres.dsn) as cluster:
         for count in (0, 1, 12, 199, 200):
@@ -325,7 +317,7 @@ async def test_postgres_exports_small_grains_together(tmp_path, postgres):
     assert looked_at == {"200"}
 
 
-async def test_an_export_from_postgres_is_one_snapshot(tmp_path, postgres):
+async def test_postgres_export_is_one_snapshot(tmp_path, postgres):
     name = f"snapshot-{uuid.uuid4().hex[:8]}"
     async with in_postgres(name, postgres.dsn) as cluster:
         ada, bob, eve = (cluster.grain(Cart, identity) for identity in ("ada", "bob", "eve"))
@@ -346,7 +338,7 @@ async def test_an_export_from_postgres_is_one_snapshot(tmp_path, postgres):
 
 
 @pytest.mark.thorough
-async def test_an_export_from_an_rdb_copy_has_the_moment_of_the_copy(tmp_path):
+async def test_rdb_copy_exports_its_snapshot(tmp_path):
     path = tmp_path / "carts.jsonl"
     async with EmbeddedRedis(options={"dir": str(tmp_path)}) as live, in_redis("shop", live.url) as cluster:
         await cluster.grain(Cart, "c 3").fill(3)
@@ -363,7 +355,7 @@ async def test_an_export_from_an_rdb_copy_has_the_moment_of_the_copy(tmp_path):
             assert await seen_in(restored, [3, 4]) == before
 
 
-async def test_an_export_has_maps_that_were_begun_after_it(tmp_path: Path, valkey: RedisServer, name: str):
+async def test_includes_maps_created_after_start(tmp_path: Path, valkey: RedisServer, name: str):
     path = tmp_path / "carts.jsonl"
     async with in_redis(name, valkey.url) as cluster:
         await cluster.grain(Cart, "ada").sell()
@@ -382,9 +374,7 @@ async def test_an_export_has_maps_that_were_begun_after_it(tmp_path: Path, valke
     assert {of: len(entries) for of, entries in grain.maps.items()} == {"lines": 3, "notes": 1}
 
 
-async def test_what_members_of_the_first_version_have_saved_is_exported_and_not_written_over(
-    tmp_path: Path, valkey: RedisServer, name: str
-):
+async def test_first_version_data_is_exported_and_preserved(tmp_path: Path, valkey: RedisServer, name: str):
     path = tmp_path / "carts.jsonl"
     async with in_redis(name, valkey.url) as cluster:
         assert (await cluster.grain(Cart, "new").seen())[0] == 0
@@ -397,7 +387,7 @@ async def test_what_members_of_the_first_version_have_saved_is_exported_and_not_
     assert await imported(redis_place(name, valkey.url), path) == Imported(others=["cart/old"])
 
 
-async def test_reminders_in_redis_are_exported_with_states_in_postgres(
+async def test_redis_reminders_with_postgres_state(
     tmp_path: Path,
     valkey: RedisServer,
     name: str,
@@ -428,7 +418,7 @@ async def test_reminders_in_redis_are_exported_with_states_in_postgres(
         assert await seen_in(cluster, [0, 3]) == before == [(0, 0, [], 1, 1), (3, 3, ["3 lines"], 1, 2)]
 
 
-async def test_a_grain_with_other_entries_is_left_alone(tmp_path: Path, valkey: RedisServer, name: str):
+async def test_import_skips_grain_with_other_entries(tmp_path: Path, valkey: RedisServer, name: str):
     path = tmp_path / "carts.jsonl"
     with ExportWriter(path, Head(FORMAT, "shop")) as writer:
         writer.write(ExportedGrain("cart", "ada", 1, maps={"lines": [(b"tea", b"\x01")]}))
@@ -439,9 +429,7 @@ async def test_a_grain_with_other_entries_is_left_alone(tmp_path: Path, valkey: 
     assert await imported(redis_place(name, valkey.url), path) == Imported(others=["cart/ada"])
 
 
-async def test_the_part_of_a_stopped_import_is_never_used_and_another_file_replaces_it(
-    tmp_path: Path, valkey: RedisServer, name: str
-):
+async def test_partial_import_is_unusable_and_replaceable(tmp_path: Path, valkey: RedisServer, name: str):
     old, new = tmp_path / "old.jsonl", tmp_path / "new.jsonl"
     with ExportWriter(old, Head(FORMAT, "shop")) as writer:
         writer.write(ExportedGrain("cart", "ada", 1, maps={"lines": [(b"tea", b"\x01")]}, more=True))
@@ -476,7 +464,7 @@ async def test_the_part_of_a_stopped_import_is_never_used_and_another_file_repla
 
 
 @pytest.mark.parametrize("database", ["redis", "postgres"])
-async def test_no_reminder_that_has_ended_comes_again_after_an_import(
+async def test_import_revives_no_finished_reminder(
     tmp_path: Path,
     valkey: RedisServer,
     name: str,
@@ -513,7 +501,7 @@ async def test_no_reminder_that_has_ended_comes_again_after_an_import(
     assert stored == {"over": 2, "failed": 3, "due": 4}
 
 
-async def test_a_grain_that_runs_or_has_saved_something_is_left_alone(tmp_path: Path, valkey: RedisServer, name: str):
+async def test_import_skips_active_or_saved_grain(tmp_path: Path, valkey: RedisServer, name: str):
     path = tmp_path / "carts.jsonl"
     with ExportWriter(path, Head(FORMAT, "shop")) as writer:
         for identity in ("runs", "saved", "new"):
@@ -531,7 +519,7 @@ async def test_a_grain_that_runs_or_has_saved_something_is_left_alone(tmp_path: 
         assert totals == [0, 1, 7]
 
 
-async def test_a_grain_is_restored_into_postgres_right_after_it_was_deleted(tmp_path, postgres):
+async def test_postgres_restores_just_deleted_grain(tmp_path, postgres):
     name, path = f"restore-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
     async with in_postgres(name, postgres.dsn) as cluster:
         await cluster.grain(Cart, "c 3").fill(3)
@@ -544,9 +532,7 @@ async def test_a_grain_is_restored_into_postgres_right_after_it_was_deleted(tmp_
         assert await seen_in(cluster, [3]) == before
 
 
-async def test_a_grain_that_has_saved_no_state_keeps_its_newer_reminders(
-    tmp_path: Path, valkey: RedisServer, name: str
-):
+async def test_stateless_grain_keeps_newer_reminders(tmp_path: Path, valkey: RedisServer, name: str):
     path = tmp_path / "carts.jsonl"
 
     async def set_reminder() -> int:
@@ -590,7 +576,7 @@ async def test_no_search_misses_imported_grains(
         assert await cluster.find(Shelf).count() == 2
 
 
-async def test_an_export_and_an_import_that_were_stopped_go_on(tmp_path: Path, valkey: RedisServer, name: str):
+async def test_interrupted_export_and_import_resume(tmp_path: Path, valkey: RedisServer, name: str):
     path = tmp_path / "carts.jsonl"
     async with in_redis(name, valkey.url) as cluster:
         await asyncio.gather(*(cluster.grain(Cart, f"c {count}").fill(count) for count in (1, 2, MANY)))
@@ -621,7 +607,7 @@ async def test_an_export_and_an_import_that_were_stopped_go_on(tmp_path: Path, v
         assert await seen_in(cluster, [MANY]) == [(MANY, MANY, [f"{MANY} lines"], 1, 2)]
 
 
-async def test_a_repeated_import_does_not_bring_back_the_calls_that_were_made_meanwhile(tmp_path, valkey):
+async def test_reimport_revives_no_finished_calls(tmp_path, valkey):
     name, path = f"parts-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
     with ExportWriter(path, Head(FORMAT, "shop")) as writer:
         for number in range(3):
@@ -650,7 +636,7 @@ async def test_a_repeated_import_does_not_bring_back_the_calls_that_were_made_me
     assert (found, sorted(one.name for one in stored)) == (Imported(1), ["pay 1", "pay 2"])
 
 
-async def test_an_import_into_postgres_goes_on_after_a_call_between_two_parts(tmp_path, postgres):
+async def test_postgres_import_survives_call_between_chunks(tmp_path, postgres):
     name, path = f"called-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
     async with in_postgres(name, postgres.dsn) as cluster:
         await cluster.grain(Cart, f"c {MANY}").fill(MANY)
@@ -673,11 +659,11 @@ async def test_an_import_into_postgres_goes_on_after_a_call_between_two_parts(tm
 
 
 @pytest.mark.parametrize(("version", "expected"), [(2, True), (3, True), (4, False)])
-def test_a_grain_is_partial_also_if_its_version_was_read_before_the_next_part_came(version, expected):
+def test_grain_is_partial_despite_stale_version_read(version, expected):
     assert is_partial(StoredValues(version, {IMPORTED: b"3"})) is expected
 
 
-async def test_an_import_into_a_new_redis_tells_that_it_waits_and_waits_once(tmp_path: Path, valkey: RedisServer):
+async def test_import_into_new_redis_waits_once(tmp_path: Path, valkey: RedisServer):
     name, path, waits = f"new-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl", list[float]()
     with ExportWriter(path, Head(FORMAT, name, "")) as writer:
         writer.write(ExportedGrain("cart", "ada"))
@@ -691,7 +677,7 @@ async def test_an_import_into_a_new_redis_tells_that_it_waits_and_waits_once(tmp
     assert time.monotonic() - began < 2 * sum(waits)
 
 
-async def test_a_failed_call_is_listed_after_an_import_that_was_stopped(tmp_path: Path, valkey: RedisServer, name: str):
+async def test_interrupted_import_lists_failed_call(tmp_path: Path, valkey: RedisServer, name: str):
     path = tmp_path / "carts.jsonl"
     failed = ExportedReminder("pay", 3, Plan("remind").as_text(), Progress(failed=True).as_text())
     with ExportWriter(path, Head(FORMAT, "shop")) as writer:
@@ -717,7 +703,7 @@ async def test_a_failed_call_is_listed_after_an_import_that_was_stopped(tmp_path
     assert [one.name for one in stored] == [one.name for one in page.reminders] == ["pay"]
 
 
-async def test_an_imported_waiting_job_is_not_due_before_its_deadline(tmp_path: Path, valkey: RedisServer, name: str):
+async def test_imported_job_waits_for_its_deadline(tmp_path: Path, valkey: RedisServer, name: str):
     path, until_us = tmp_path / "carts.jsonl", int(time.time() + 3600) * 1_000_000
     progress = Progress(waiting=Waiting("paid", until_us, job_version=1)).as_text()
     with ExportWriter(path, Head(FORMAT, "shop")) as writer:
@@ -734,7 +720,7 @@ async def test_an_imported_waiting_job_is_not_due_before_its_deadline(tmp_path: 
     assert (page.due, page.next_us) == ([], until_us)
 
 
-async def test_an_export_has_the_calls_of_a_grain_in_the_order_in_which_they_are_due(tmp_path, valkey):
+async def test_calls_are_exported_in_due_order(tmp_path, valkey):
     name, path = f"order-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
     async with in_redis(name, valkey.url) as cluster:
         for hours in range(20, 0, -1):

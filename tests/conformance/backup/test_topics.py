@@ -67,7 +67,7 @@ async def import_(database, path):
 
 
 @pytest.mark.parametrize("batches", [BATCHES, []], ids=["with messages", "without"])
-async def test_a_repeated_import_completes_a_topic(databases, path, batches):
+async def test_repeated_import_completes_topic(databases, path, batches):
     source, target = databases
     await fill(source, batches)
     await export(source, path)
@@ -84,7 +84,7 @@ async def test_a_repeated_import_completes_a_topic(databases, path, batches):
         assert await log.read(TOPIC, Position(0, 0), 10**7) == batches
 
 
-async def test_a_topic_in_use_is_neither_fenced_nor_overwritten(databases, path):
+async def test_active_topic_is_not_fenced_or_overwritten(databases, path):
     source, _ = databases
     await fill(source)
     await export(source, path)
@@ -96,7 +96,7 @@ async def test_a_topic_in_use_is_neither_fenced_nor_overwritten(databases, path)
         assert await source.store.find_missing(TOPIC, [GRAIN, ACTOR]) == []
 
 
-async def test_an_expired_log_keeps_its_end(databases, path):
+async def test_expired_log_keeps_its_end(databases, path):
     async def until_expired(log):
         async def is_empty():
             return not await log.read(TOPIC, Position(0, 0), 1)
@@ -120,7 +120,7 @@ async def test_an_expired_log_keeps_its_end(databases, path):
         assert await target.store.log.positions(TOPIC) == CURSORS
 
 
-async def test_topics_are_in_the_snapshot_of_postgres(path, postgres, monkeypatch):
+async def test_postgres_snapshot_includes_topics(path, postgres, monkeypatch):
     live = PostgresTopics("snapshot", PostgresSubscriberStore(postgres.dsn), None)
     await fill(live, BATCHES[:1])
     backend = postgres_place("snapshot", postgres.dsn)
@@ -138,7 +138,7 @@ async def test_topics_are_in_the_snapshot_of_postgres(path, postgres, monkeypatc
 
 
 @pytest.mark.timeout(200)
-async def test_a_program_supplies_the_stores_and_the_retention(path, valkey, postgres):
+async def test_application_supplies_stores_and_retention(path, valkey, postgres):
     name, program = uuid.uuid4().hex, path.with_suffix(".py")
     program.write_text(
         "from datetime import timedelta\n"

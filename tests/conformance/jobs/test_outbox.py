@@ -45,7 +45,7 @@ class OutboxSuite:
             while await balances() != expected:
                 await asyncio.sleep(0.05)
 
-    async def test_a_call_from_outside_is_repeated_without_its_steps(self, cluster: Cluster) -> None:
+    async def test_retried_external_call_skips_finished_steps(self, cluster: Cluster) -> None:
         CHARGED.clear()
         ada = cluster.grain(Account, "ada")
 
@@ -56,7 +56,7 @@ class OutboxSuite:
                 await asyncio.sleep(0.05)
         assert set(CHARGED.values()) == {1}
 
-    async def test_pruning_tells_ended_jobs_from_stored_ones(self, cluster: Cluster) -> None:
+    async def test_pruning_distinguishes_finished_jobs(self, cluster: Cluster) -> None:
         async def store(name, key=None):
             job = await cluster.outbox.options(key=key).call_later(timedelta(hours=1), cluster.grain(Account, name).buy)
             return CallId(*job.rsplit("/", 1))
@@ -109,7 +109,7 @@ class TestPostgres(OutboxSuite):
             yield cluster
 
 
-async def test_with_states_elsewhere_a_step_refuses_calls_and_its_receiver_still_counts_once(postgres: PostgresServer):
+async def test_split_stores_reject_outbox_but_deduplicate(postgres: PostgresServer):
     states = PostgresStateStore(postgres.dsn)
     name = f"outbox-{uuid.uuid4().hex[:12]}"
     async with Cluster(name, kinds=[Account], extensions=[states]) as cluster:

@@ -82,12 +82,12 @@ async def on_fakeredis(monkeypatch: pytest.MonkeyPatch, seed: int, operations: i
 
 
 @pytest.mark.thorough
-async def test_on_fakeredis_with_a_clock_that_is_stepped(monkeypatch: pytest.MonkeyPatch, seed: int):
+async def test_fakeredis_with_stepped_clock(monkeypatch: pytest.MonkeyPatch, seed: int):
     await on_fakeredis(monkeypatch, seed, OPERATIONS)
 
 
 @pytest.mark.thorough
-async def test_random_operations_meet_every_answer(monkeypatch: pytest.MonkeyPatch):
+async def test_random_operations_cover_every_result(monkeypatch: pytest.MonkeyPatch):
     seen = await on_fakeredis(monkeypatch, 2, 2000)
 
     assert seen >= ANSWERS
@@ -116,6 +116,6 @@ def with_debug(kind: Callable[..., RedisServer]) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("kind", ALL_SERVERS)
-async def test_on_a_server_with_changes_of_history(kind: Callable[..., RedisServer], seed: int):
+async def test_real_server_with_data_loss(kind: Callable[..., RedisServer], seed: int):
     async with kind(options=with_debug(kind)) as server:
         await on_server(server, seed, OPERATIONS)

@@ -30,7 +30,7 @@ class CarelessLookup(OneHostLookup):
         """Do nothing."""
 
 
-async def test_the_suite_rejects_a_lookup_that_grants_without_confirmation():
+async def test_unconfirmed_grants_fail_suite():
     witness = Witness()
     suite = IdentityLookupConformance()
     suite.spreads = False

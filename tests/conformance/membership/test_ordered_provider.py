@@ -26,7 +26,7 @@ class TestValkey(OrderedProviderConformance):
         return ServerProviderFactory(valkey)
 
     @pytest.mark.parametrize("uses_views", [True, False])
-    async def test_who_was_left_out_of_a_view_comes_back_only_where_views_do_not_decide(
+    async def test_dropped_member_returns_only_if_views_do_not_decide(
         self, scene: ProviderScene, valkey: RedisServer, uses_views: bool
     ) -> None:
         a, b = scene.services("a"), await scene.join("b")
@@ -44,9 +44,7 @@ class TestValkey(OrderedProviderConformance):
         if uses_views:
             await until(lambda: ids(b) == {"b"})
 
-    async def test_a_list_that_was_deleted_has_no_number_until_all_had_time_to_come_back(
-        self, scene: ProviderScene, valkey: RedisServer
-    ) -> None:
+    async def test_deleted_list_is_unnumbered_during_recovery(self, scene: ProviderScene, valkey: RedisServer) -> None:
         a, b = await scene.join("a"), await scene.join("b")
         await until(lambda: ids(a) == ids(b) == {"a", "b"})
         before = a.view.number

@@ -45,7 +45,7 @@ class TestSubscribers(SubscriberStoreSuite): ...
 class TestMessages(MessageLogSuite): ...
 
 
-async def test_a_write_without_an_answer_may_have_taken_effect(server: PostgresServer):
+async def test_unacknowledged_write_may_be_applied(server: PostgresServer):
     store = PostgresSubscriberStore(server.dsn, timeout_s=0.5)
     await store.start("unsure")
     try:
@@ -61,7 +61,7 @@ async def test_a_write_without_an_answer_may_have_taken_effect(server: PostgresS
 
 
 @pytest.mark.parametrize("in_transaction", [False, True])
-async def test_a_connection_that_falls_silent_is_replaced(server: PostgresServer, in_transaction: bool):
+async def test_silent_connection_is_replaced(server: PostgresServer, in_transaction: bool):
     store = PostgresSubscriberStore(server.dsn, timeout_s=0.5, connections=1)
     await store.start("silent")
     async with store.pool.connection() as connection:
@@ -82,7 +82,7 @@ async def test_a_connection_that_falls_silent_is_replaced(server: PostgresServer
         await store.stop()
 
 
-async def test_a_long_log_is_trimmed_to_its_size_also_after_others_have_changed_it(server: PostgresServer):
+async def test_log_is_trimmed_after_external_changes(server: PostgresServer):
     store = PostgresSubscriberStore(server.dsn, timeout_s=20.0)
     await store.start("long")
     count = 2 * MEASURE_BATCH + 500
@@ -156,7 +156,7 @@ async def until_empty(store, topic):
     await until(is_empty, 20)
 
 
-async def test_expired_messages_of_unused_topics_are_deleted(server, store):
+async def test_messages_of_unused_topics_expire(server, store):
     async with store.pool.connection() as connection:
         first_page = "INSERT INTO dbgrains_topics SELECT $1, $2::text || n, 1 FROM generate_series(1, $3) AS n"
         await connection.execute(first_page, *store.row_key("empty"), READ_BATCH)
@@ -174,7 +174,7 @@ async def test_expired_messages_of_unused_topics_are_deleted(server, store):
 
 
 @pytest.mark.parametrize("handled", [1, 3])
-async def test_a_subscriber_continues_after_its_unused_topic_has_expired(server, store, handled):
+async def test_subscriber_continues_after_topic_expires(server, store, handled):
     ada = TopicSubscription(ClusterIdentity("user", "ada"), AT_LEAST_ONCE)
     epoch = await leave_unused(store, "room/1", ages_h=[4, 3, 2])
     await store.change("room/1", epoch, [ada], [])
@@ -190,7 +190,7 @@ async def test_a_subscriber_continues_after_its_unused_topic_has_expired(server,
         assert (await anext(cluster.messages("room/1", start="first"))).value == "back"
 
 
-async def test_a_sweep_leaves_a_topic_that_was_activated_meanwhile(store):
+async def test_sweep_skips_reactivated_topic(store):
     epoch = await leave_unused(store, "room/1", ages_h=[3, 2])
     await store.open("room/1")
 

@@ -28,7 +28,7 @@ class TestValkey(SubscriberStoreSuite):
         return lambda: RedisSubscriberStore(valkey.url, timeout_s=TIMEOUT_S)
 
 
-async def test_a_list_without_subscribers_stays_in_redis_for_a_while_only(valkey: RedisServer):
+async def test_empty_list_expires(valkey: RedisServer):
     store = RedisSubscriberStore(valkey.url, timeout_s=TIMEOUT_S)
     await store.start("cluster")
     async with Redis.from_url(valkey.url) as client:
@@ -45,7 +45,7 @@ async def test_a_list_without_subscribers_stays_in_redis_for_a_while_only(valkey
     await store.stop()
 
 
-async def test_a_subscriber_that_is_added_after_an_empty_list_was_closed_stays_in_redis(valkey: RedisServer):
+async def test_new_subscriber_cancels_expiry(valkey: RedisServer):
     store = RedisSubscriberStore(valkey.url, timeout_s=TIMEOUT_S)
     await store.start("cluster")
     opened = await store.open("late")

@@ -26,7 +26,7 @@ HOUR_US = 3_600_000_000
 class ReminderWrites:
     """The tests; `factory` opens storages."""
 
-    async def test_reminders_change_with_the_states_or_not_at_all(self, factory: Factory) -> None:
+    async def test_reminders_commit_with_state(self, factory: Factory) -> None:
         storage: Any = await factory.open(f"both-{uuid.uuid4().hex[:12]}", LeaseTerms(3600, 3600, 0))
         shard = shard_of(GRAIN, storage.shards)
         await storage.join(shard, "m", "n", "h:1", 0)
@@ -72,7 +72,7 @@ class ReminderWrites:
         assert dict((await storage.open(shard, GRAIN)).values) == {"a": b"1"}
         await reminders.stop()
 
-    async def test_reminders_of_a_forgotten_grain_go_before_those_of_the_same_step(self, factory: Factory) -> None:
+    async def test_forget_precedes_reminders_of_same_write(self, factory: Factory) -> None:
         storage: Any = await factory.open(f"gone-{uuid.uuid4().hex[:12]}", LeaseTerms(3600, 3600, 0))
         shard = shard_of(GRAIN, storage.shards)
         await storage.join(shard, "m", "n", "h:1", 0)
@@ -132,7 +132,7 @@ class TestRedisCluster(ReminderWrites):
         await factory.close()
 
 
-def test_reminders_on_another_server_are_not_kept_with_the_states() -> None:
+def test_other_server_is_not_colocated() -> None:
     one = RedisIdentityStorage("redis://localhost")
 
     assert one.keeps(RedisReminderStore("redis://localhost"))

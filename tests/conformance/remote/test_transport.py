@@ -67,7 +67,7 @@ class TestHttp2TransportWithMutualTls(TestHttp2Transport):
         write(config, authority, "127.0.0.1", "one.member.shop")
         return config
 
-    async def test_both_sides_know_the_names_in_the_certificate_of_the_other(self, wire: Wire):
+    async def test_both_sides_see_peer_certificate_names(self, wire: Wire):
         names: list[tuple[str, ...]] = []
 
         async def accept(connection: Connection) -> None:

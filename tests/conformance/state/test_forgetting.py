@@ -113,7 +113,7 @@ KNOWN = ("ada@example.org", 1, 1, ["greet"], 2)
 class ForgettingSuite:
     """The tests; the fixture `cluster` has a caller, which is no grain."""
 
-    async def test_a_forgotten_grain_begins_as_a_new_one(self, cluster: Cluster) -> None:
+    async def test_deleted_grain_starts_empty(self, cluster: Cluster) -> None:
         ada, eve = cluster.grain(Customer, "ada"), cluster.grain(Customer, "eve")
         for customer in (ada, eve):
             await customer.register("ada@example.org")
@@ -124,7 +124,7 @@ class ForgettingSuite:
         assert await ada.register("ada@example.org") == NEW
         assert await ada.known() == await eve.known() == KNOWN
 
-    async def test_an_inactive_grain_is_deleted_without_being_loaded(self, cluster: Cluster) -> None:
+    async def test_deletion_does_not_load_inactive_grain(self, cluster: Cluster) -> None:
         ada = cluster.grain(Customer, "ada")
         await ada.register("ada@example.org")
         await ada.sleep()
@@ -133,7 +133,7 @@ class ForgettingSuite:
 
         assert await ada.known() == NEW
 
-    async def test_nothing_is_saved_after_a_grain_was_forgotten(self, cluster: Cluster) -> None:
+    async def test_nothing_is_saved_after_forget(self, cluster: Cluster) -> None:
         ada = cluster.grain(Customer, "ada")
         await ada.register("ada@example.org")
 
@@ -142,7 +142,7 @@ class ForgettingSuite:
 
         assert await ada.known() == NEW
 
-    async def test_a_step_forgets_a_grain_and_tells_others_or_does_neither(self, cluster: Cluster) -> None:
+    async def test_forget_and_outbox_calls_are_atomic(self, cluster: Cluster) -> None:
         ada, friend = cluster.grain(Customer, "ada"), cluster.grain(Friend, "bob")
         await ada.register("ada@example.org")
 
@@ -157,7 +157,7 @@ class ForgettingSuite:
         await until(is_told_and_gone, 30)
         assert kept == KNOWN
 
-    async def test_stored_calls_that_are_due_are_made_although_each_forgets_their_grain(self, cluster: Cluster) -> None:
+    async def test_due_outbox_calls_survive_forget(self, cluster: Cluster) -> None:
         ada, friend = cluster.grain(Customer, "ada"), cluster.grain(Friend, "bob")
         jobs = {f"job {number}" for number in range(100)}  # more than are under way at a time
 
@@ -168,7 +168,7 @@ class ForgettingSuite:
 
         await until(has_heard_all, 60)
 
-    async def test_a_due_call_goes_with_the_results_of_its_steps(self, cluster: Cluster) -> None:
+    async def test_due_call_is_deleted_with_its_journal(self, cluster: Cluster) -> None:
         ada, friend = cluster.grain(Customer, "ada"), cluster.grain(Friend, "bob")
 
         async def has_failed_once() -> bool:
@@ -214,7 +214,7 @@ class TestPostgres(ForgettingSuite):
             yield cluster
 
 
-async def test_no_key_of_redis_has_a_forgotten_grain(valkey: RedisServer):
+async def test_forget_leaves_no_redis_key(valkey: RedisServer):
     async with on_redis(valkey.url, 2, KINDS) as cluster, Redis.from_url(valkey.url) as client:
         ada = cluster.grain(Customer, "ada-lovelace")
         await ada.register("ada@example.org")
@@ -231,7 +231,7 @@ async def test_no_key_of_redis_has_a_forgotten_grain(valkey: RedisServer):
         assert not any(b"lovelace" in dump for dump in dumps if dump)
 
 
-async def test_reminders_in_another_database_go_as_well(postgres: PostgresServer, valkey: RedisServer):
+async def test_deletes_reminders_in_other_database(postgres: PostgresServer, valkey: RedisServer):
     name = f"customers-{uuid.uuid4().hex[:12]}"
     async with Cluster(name, kinds=KINDS, extensions=[PostgresStateStore(postgres.dsn)]) as cluster:
         ada = cluster.grain(Customer, "ada")
@@ -246,7 +246,7 @@ async def test_reminders_in_another_database_go_as_well(postgres: PostgresServer
         assert [row["version"] for row in left] == [0]
 
 
-async def test_a_transaction_that_forgets_removes_done_calls_without_a_second_connection(
+async def test_forget_needs_no_second_connection(
     postgres: PostgresServer,
     monkeypatch,
 ):

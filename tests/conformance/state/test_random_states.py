@@ -94,7 +94,7 @@ async def test_in_redis(seed: int, valkey: RedisServer):
 
 
 @pytest.mark.thorough
-async def test_in_a_redis_cluster(seed: int, cluster_servers):
+async def test_in_redis_cluster(seed: int, cluster_servers):
     await compare(seed, redis=cluster_servers.url, config=replace(ClusterConfig.for_tests(), lease=LeaseConfig()))
 
 

@@ -95,7 +95,7 @@ FORMS = {
 
 
 @pytest.mark.parametrize("new_cluster", ["memory", "redis", "postgres"], indirect=True)
-async def test_renamed_attributes_are_reported_once_and_name_restores_them(new_cluster):
+async def test_renamed_attribute_is_reported_and_restorable(new_cluster):
     for form, declare in FORMS.items():
         await store(new_cluster, grain(form.lower(), {"balance": 500}, balance=declare()))
         renamed, fixed = grain(form.lower(), credits=declare()), grain(form.lower(), credits=declare(name="balance"))
@@ -106,7 +106,7 @@ async def test_renamed_attributes_are_reported_once_and_name_restores_them(new_c
         assert await deploy(new_cluster, fixed, "credits") == ("500", [])
 
 
-async def test_one_renamed_state_among_several_is_reported(new_cluster):
+async def test_one_rename_among_several_is_reported(new_cluster):
     await store(new_cluster, grain(saves={"owner": "ada", "balance": 5}, owner=State(str), balance=State(int)))
 
     _, (warning,) = await deploy(new_cluster, grain(owner=State(str), credits=State(int), note=State(str)), "credits")
@@ -115,7 +115,7 @@ async def test_one_renamed_state_among_several_is_reported(new_cluster):
 
 
 @pytest.mark.parametrize(("before", "after"), [("State", "StateList"), ("StateMap", "State")])
-async def test_a_change_between_a_value_and_a_collection_is_reported(new_cluster, before, after):
+async def test_value_to_collection_change_is_reported(new_cluster, before, after):
     await store(new_cluster, grain(saves={"items": 5}, items=FORMS[before]()))
 
     _, (warning,) = await deploy(new_cluster, grain(items=FORMS[after]()), "items")
@@ -125,7 +125,7 @@ async def test_a_change_between_a_value_and_a_collection_is_reported(new_cluster
 
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("change", ["added", "removed", "removed, and another type added"])
-async def test_an_added_or_removed_attribute_is_not_reported(new_cluster, form, change):
+async def test_added_or_removed_attribute_is_not_reported(new_cluster, form, change):
     await store(new_cluster, grain(saves={"owner": "ada", "old": 5}, owner=State(str), old=FORMS[form]()))
     states = {
         "added": {"old": FORMS[form](), "new": FORMS[form]()},
@@ -155,7 +155,7 @@ def model_with(**defaults):
     "declare",
     [State, lambda cls, **more: StateMap(str, cls, **more), lambda cls, **more: StateList(cls, maxlen=5, **more)],
 )
-async def test_a_renamed_field_is_reported_once_and_upgrade_restores_it(new_cluster, class_with, declare):
+async def test_renamed_field_is_reported_and_upgradable(new_cluster, class_with, declare):
     old, new = class_with(role="", words=""), class_with(role="", content="")
     await store(new_cluster, grain(saves={"last": old(role="user", words="hello")}, last=declare(old)))
 
@@ -177,7 +177,7 @@ async def test_a_renamed_field_is_reported_once_and_upgrade_restores_it(new_clus
         ({"likes": 0}, True),
     ],
 )
-async def test_only_renames_are_reported_in_nested_objects(new_cluster, class_with, fields, is_reported):
+async def test_nested_objects_report_only_renames(new_cluster, class_with, fields, is_reported):
     old, new = class_with(role="", words=""), class_with(**fields)
     await store(
         new_cluster, grain(saves={"all": {"a": [old(role="user", words="hello")]}}, all=State(dict[str, list[old]]))
@@ -189,7 +189,7 @@ async def test_only_renames_are_reported_in_nested_objects(new_cluster, class_wi
 
 
 @pytest.mark.parametrize("alias", ["A1", pydantic.AliasChoices("A0", "A1"), pydantic.AliasPath("A1")])
-async def test_an_unchanged_model_with_aliases_is_not_reported(new_cluster, alias):
+async def test_unchanged_aliases_are_not_reported(new_cluster, alias):
     class Model(pydantic.BaseModel):
         amount: int = pydantic.Field(0, validation_alias=alias, serialization_alias="A1")
 
@@ -198,7 +198,7 @@ async def test_an_unchanged_model_with_aliases_is_not_reported(new_cluster, alia
     assert await deploy(new_cluster, grain(last=State(Model)), "last") == ("amount=5", [])
 
 
-async def test_a_renamed_class_of_a_tagged_union_fails_with_the_fix(new_cluster):
+async def test_renamed_union_member_is_explained(new_cluster):
     card, cash, coins = (msgspec.defstruct(name, [], tag=True) for name in ("Card", "Cash", "Coins"))
     await store(new_cluster, grain(saves={"way": cash()}, way=State(card | cash)))
 
@@ -207,7 +207,7 @@ async def test_a_renamed_class_of_a_tagged_union_fails_with_the_fix(new_cluster)
 
 
 @pytest.mark.parametrize("new_cluster", ["redis", "postgres"], indirect=True)
-async def test_a_renamed_kind_is_reported_and_a_new_kind_is_not(new_cluster):
+async def test_renamed_kind_is_reported_but_not_new_kind(new_cluster):
     wallet = grain("wallet", {"balance": 500}, balance=State(int))
     await store(new_cluster, wallet)
     purse = grain("purse", balance=State(int))

@@ -67,7 +67,7 @@ class OnAnIdentityStorage:
 
         return next_activation
 
-    async def test_a_record_stays_in_its_indexes_when_only_the_unnamed_value_changes(self, activate: Any) -> None:
+    async def test_unnamed_value_change_preserves_indexes(self, activate: Any) -> None:
         activation, store = await activate()
 
         async def lacking() -> list[str]:
@@ -156,7 +156,7 @@ class TestStatesInRedisCluster(InRedisCluster, StateStoreSuite, IndexedStoreSuit
     ends_pages_by_bytes = True
 
 
-async def test_to_ask_who_may_still_save_makes_no_index_complete(valkey: RedisServer):
+async def test_querying_writers_completes_no_index(valkey: RedisServer):
     storage, index = RedisIdentityStorage(valkey.url), Index("order", "status", "v1_a")
     await storage.start("asked", LeaseTerms(3600, 3600, 0), operation_timeout_s=5)
     try:

@@ -116,7 +116,7 @@ class TestPostgresWithRemindersInRedis(KeysSuite):
 
 
 @pytest.mark.thorough
-async def test_a_duplicate_is_not_acknowledged_without_a_replica():
+async def test_duplicate_is_unconfirmed_without_replica():
     async with replicated() as (primary, replica), bank_on(redis=primary.url, durability="replicated") as bank:
         await ada(bank, "a").deposit(5)
         await reactivate(bank)
@@ -128,7 +128,7 @@ async def test_a_duplicate_is_not_acknowledged_without_a_replica():
 
 
 @pytest.mark.thorough
-async def test_an_export_carries_keys_and_their_expiry(tmp_path, valkey, postgres):
+async def test_export_carries_keys_and_their_expiry(tmp_path, valkey, postgres):
     async with bank_on(redis=valkey.url) as old:
         await ada(old, "a").deposit(5)
         await exported(redis_place(old.name, valkey.url), tmp_path / "bank.jsonl", old.name)

@@ -101,7 +101,7 @@ async def until_balance(account: Account, balance: int) -> None:
 
 
 class TransactionSuite:
-    async def test_a_transaction_reads_its_writes_and_commits_them_without_a_save(self, cluster):
+    async def test_reads_own_writes_and_commits_without_save(self, cluster):
         ada, bob = cluster.grain(Account, "ada"), cluster.grain(Account, "bob")
 
         inside = await ada.pay(bob, 30)
@@ -112,7 +112,7 @@ class TransactionSuite:
         assert await ada.reminder_names() == ["audit"]
         await until_balance(bob, 132)
 
-    async def test_a_failed_transaction_changes_nothing(self, cluster):
+    async def test_failed_transaction_changes_nothing(self, cluster):
         ada, bob = cluster.grain(Account, "ada"), cluster.grain(Account, "bob")
 
         with pytest.raises(GrainError, match="not enough"):
@@ -133,7 +133,7 @@ class TransactionSuite:
 
         assert (await ada.view())[0] == 120
 
-    async def test_scans_and_counts_merge_uncommitted_entries_across_pages(self, cluster):
+    async def test_scans_merge_uncommitted_entries(self, cluster):
         ada, stored = cluster.grain(Account, "ada"), range(0, 1000, 2)
         await ada.edit_pages(list(stored), [])
         put, remove = [-1, 0, 397, 399, 601, 2000], [*range(400, 600), 398, 998, 5000]
@@ -176,7 +176,7 @@ class TestPostgres(TransactionSuite):
         async with Cluster(name, lookup=SingleNodeIdentityLookup(), kinds=[Account], extensions=extensions) as cluster:
             yield cluster
 
-    async def test_statements_on_the_connection_commit_and_roll_back_with_the_state(self, cluster, postgres):
+    async def test_sql_commits_and_rolls_back_with_state(self, cluster, postgres):
         ada, database = cluster.grain(Account, "ada"), await asyncpg.connect(postgres.dsn)
         await database.execute("CREATE TABLE bookings (amount integer)")
 

@@ -135,14 +135,14 @@ def server():
 
 
 @each_field
-async def test_memory_applies_the_field(cls, name):
+async def test_memory_applies_field(cls, name):
     without, with_field = await effect_of(cls, name, in_process)
 
     assert with_field != without
 
 
 @each_field
-async def test_the_simulated_database_agrees_with_memory(cls, name):
+async def test_simulated_database_agrees_with_memory(cls, name):
     found = await effect_of(cls, name, lambda: in_storage(MemoryIdentityStorage()))
 
     assert found == await effect_of(cls, name, in_process)

@@ -119,7 +119,7 @@ class TransportConformance:
             async with asyncio.timeout(30.0):
                 yield wire
 
-    async def test_frames_arrive_whole_and_in_order_in_both_directions(self, wire: Wire) -> None:
+    async def test_frames_arrive_intact_and_in_order(self, wire: Wire) -> None:
         near, far = await wire.pair()
         frames = [bytes([number % 256]) * (number * 37 % 5000) for number in range(200)]
 
@@ -135,7 +135,7 @@ class TransportConformance:
         assert at_far == frames
         assert at_near == frames
 
-    async def test_an_empty_frame_is_a_frame(self, wire: Wire) -> None:
+    async def test_empty_frame_arrives(self, wire: Wire) -> None:
         near, far = await wire.pair()
 
         await near.send(b"")
@@ -144,7 +144,7 @@ class TransportConformance:
         assert await far.receive() == b""
         assert await far.receive() == b"next"
 
-    async def test_a_second_frame_does_not_wait_for_the_acknowledgement_of_the_first(self, wire: Wire) -> None:
+    async def test_frames_are_pipelined(self, wire: Wire) -> None:
         """TCP holds small packets back that way (Nagle's algorithm), unless told otherwise; systems acknowledge after
         some 40 ms.
         """
@@ -162,7 +162,7 @@ class TransportConformance:
         for ends in ((near, far), (far, near)):
             assert statistics.median([await answer_time_s(*ends) for _ in range(25)]) < ACKNOWLEDGED_AFTER_S
 
-    async def test_a_large_frame_arrives(self, wire: Wire) -> None:
+    async def test_large_frame_arrives(self, wire: Wire) -> None:
         near, far = await wire.pair()
         large = b"\xff" * (5 * 1024 * 1024)
 
@@ -171,7 +171,7 @@ class TransportConformance:
         assert await far.receive() == large
         await sending
 
-    async def test_a_sender_waits_for_a_receiver_that_does_not_read(self, wire: Wire) -> None:
+    async def test_stalled_receiver_applies_backpressure(self, wire: Wire) -> None:
         near, far = await wire.pair()
         sent = 0
 
@@ -191,7 +191,7 @@ class TransportConformance:
         assert waited_at < 150
         assert len(received) == 300
 
-    async def test_closing_lets_what_was_sent_arrive(self, wire: Wire) -> None:
+    async def test_close_flushes_sent_frames(self, wire: Wire) -> None:
         near, far = await wire.pair()
 
         await near.send(b"one")
@@ -204,7 +204,7 @@ class TransportConformance:
         await wire.stop_serving()
         await closing
 
-    async def test_the_accepting_side_closes_by_returning(self, wire: Wire) -> None:
+    async def test_acceptor_closes_by_returning(self, wire: Wire) -> None:
         async def accept(connection: Connection) -> None:
             stream = AwaitableConnection(connection)
             await stream.receive()
@@ -217,7 +217,7 @@ class TransportConformance:
         assert await near.receive() is None
         await near.close()
 
-    async def test_closing_ends_ones_own_receive(self, wire: Wire) -> None:
+    async def test_close_ends_local_receive(self, wire: Wire) -> None:
         near, far = await wire.pair()
         near_receiving = asyncio.create_task(near.receive())
         far_receiving = asyncio.create_task(far.receive())
@@ -229,7 +229,7 @@ class TransportConformance:
         await near.close()
         assert await _end_of(near_receiving)
 
-    async def test_sending_on_a_closed_connection_is_an_error(self, wire: Wire) -> None:
+    async def test_send_after_close_raises(self, wire: Wire) -> None:
         near, _ = await wire.pair()
 
         await near.close()
@@ -238,7 +238,7 @@ class TransportConformance:
         with pytest.raises(ConnectionLostError):
             await near.send(b"late")
 
-    async def test_a_receiver_learns_that_the_other_side_was_stopped(self, wire: Wire) -> None:
+    async def test_receiver_detects_stopped_peer(self, wire: Wire) -> None:
         near, _ = await wire.pair()
         receiving = asyncio.create_task(near.receive())
 
@@ -246,7 +246,7 @@ class TransportConformance:
 
         assert await _end_of(receiving)
 
-    async def test_an_accepting_receiver_learns_that_the_other_side_broke_off(self, wire: Wire) -> None:
+    async def test_acceptor_detects_aborted_peer(self, wire: Wire) -> None:
         _, far = await wire.pair()
         receiving = asyncio.create_task(far.receive())
         await asyncio.sleep(0)
@@ -255,7 +255,7 @@ class TransportConformance:
 
         assert await _end_of(receiving)
 
-    async def test_a_connection_whose_stream_is_gone_can_still_be_asked(self, wire: Wire) -> None:
+    async def test_closed_connection_can_be_queried(self, wire: Wire) -> None:
         near, far = await wire.pair()
         peers = near.peer, far.peer
         await wire.here.close()
@@ -270,7 +270,7 @@ class TransportConformance:
                 await connection.send(b"late")
             await connection.close()
 
-    async def test_a_paused_connection_keeps_what_arrives_for_its_next_receiver(self, wire: Wire) -> None:
+    async def test_paused_connection_buffers_frames(self, wire: Wire) -> None:
         near, far = await wire.pair()
         first, second = Recorder(far.connection, pause_after=1), Recorder(far.connection, pause_after=99)
 
@@ -290,7 +290,7 @@ class TransportConformance:
         await wire.stop_serving()
         await closing
 
-    async def test_a_cancelled_receive_is_cancelled(self, wire: Wire) -> None:
+    async def test_receive_can_be_cancelled(self, wire: Wire) -> None:
         near, far = await wire.pair()
         for connection in (far, near):
             receiving = asyncio.create_task(connection.receive())
@@ -301,14 +301,14 @@ class TransportConformance:
             with pytest.raises(asyncio.CancelledError):
                 await receiving
 
-    async def test_nobody_there_is_unreachable(self, wire: Wire) -> None:
+    async def test_unused_address_is_unreachable(self, wire: Wire) -> None:
         address = await wire.serve()
         await wire.stop_serving()
 
         with pytest.raises(UnreachableError, match=address):
             await wire.here.connect(address)
 
-    async def test_a_port_in_use_is_a_config_error_that_names_it(self, wire: Wire) -> None:
+    async def test_port_in_use_is_config_error(self, wire: Wire) -> None:
         address = await wire.serve()
 
         async def accept(connection: Connection) -> None:
@@ -317,7 +317,7 @@ class TransportConformance:
         with pytest.raises(ConfigError, match=rf"cannot bind {address}: address already in use"):
             await wire.here.serve("127.0.0.1", wire.port, accept)
 
-    async def test_an_address_can_be_served_again(self, wire: Wire) -> None:
+    async def test_address_can_be_reused(self, wire: Wire) -> None:
         near, far = await wire.pair()
         await wire.stop_serving()
         await near.close()
@@ -327,7 +327,7 @@ class TransportConformance:
 
         assert await far.receive() == b"again"
 
-    async def test_many_connections_do_not_disturb_each_other(self, wire: Wire) -> None:
+    async def test_connections_are_independent(self, wire: Wire) -> None:
         pairs = [await wire.pair() for _ in range(5)]
 
         for number, (near, _) in enumerate(pairs):
@@ -336,7 +336,7 @@ class TransportConformance:
 
         assert received == [b"0", b"1", b"2", b"3", b"4"]
 
-    async def test_it_says_who_the_other_end_is(self, wire: Wire) -> None:
+    async def test_connection_identifies_peer(self, wire: Wire) -> None:
         near, far = await wire.pair()
 
         assert str(wire.port) in near.peer

@@ -61,7 +61,7 @@ def in_postgres(dsn: str, redis: str | None = None) -> Cluster:
     return Cluster(f"time-{uuid.uuid4().hex[:12]}", kinds=[Meter, Bill], redis=redis, extensions=extensions)
 
 
-async def test_each_due_time_comes_once_and_the_calls_that_follow_from_it_have_ended(postgres: PostgresServer):
+async def test_due_work_runs_once_to_completion(postgres: PostgresServer):
     async with in_postgres(postgres.dsn) as cluster:
         await cluster.grain(Meter, "cellar").begin()
 
@@ -71,7 +71,7 @@ async def test_each_due_time_comes_once_and_the_calls_that_follow_from_it_have_e
         assert [day - days[0] for day in days] == [number * DAY for number in range(5)]
 
 
-async def test_a_delay_counts_from_the_time_that_has_passed(postgres: PostgresServer):
+async def test_delay_starts_from_advanced_time(postgres: PostgresServer):
     async with in_postgres(postgres.dsn) as cluster:
         bill, day = cluster.grain(Bill, "all"), datetime.fromisoformat("2026-01-01T00:00Z")
         await cluster.reminders.pass_time(30 * DAY)
@@ -85,7 +85,7 @@ async def test_a_delay_counts_from_the_time_that_has_passed(postgres: PostgresSe
         assert (early, await bill.billed()) == ([], [day, day])
 
 
-async def test_time_passes_for_no_other_cluster_in_the_database(postgres: PostgresServer):
+async def test_other_clusters_are_unaffected(postgres: PostgresServer):
     async with in_postgres(postgres.dsn) as one, in_postgres(postgres.dsn) as other:
         await other.grain(Meter, "cellar").begin()
 
@@ -95,7 +95,7 @@ async def test_time_passes_for_no_other_cluster_in_the_database(postgres: Postgr
         assert await other.grain(Bill, "all").billed() == []
 
 
-async def test_time_cannot_pass_before_the_members_are_known(postgres: PostgresServer):
+async def test_requires_known_members(postgres: PostgresServer):
     cluster = in_postgres(postgres.dsn, "redis://127.0.0.1:1")  # is never started
 
     with pytest.raises(ConfigError, match="has not started; expected its only running member"):
@@ -104,7 +104,7 @@ async def test_time_cannot_pass_before_the_members_are_known(postgres: PostgresS
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(("client", "found"), [(False, "has 2 members"), (True, "is a client")])
-async def test_time_cannot_pass_in_a_second_process(postgres: PostgresServer, client, found):
+async def test_second_process_is_rejected(postgres: PostgresServer, client, found):
     name = uuid.uuid4().hex
     async with Cluster(name, postgres=postgres.dsn), Cluster(name, postgres=postgres.dsn, client=client) as second:
         with pytest.raises(ConfigError, match=found):
@@ -132,7 +132,7 @@ async def test_always_running_grains_start_first(postgres: PostgresServer, in_me
 
 
 @pytest.mark.thorough
-async def test_the_guides_fixture_isolates_tests(postgres: PostgresServer, monkeypatch):
+async def test_guides_fixture_isolates_tests(postgres: PostgresServer, monkeypatch):
     monkeypatch.setenv("TEST_DATABASE_URL", postgres.dsn)
     grains, recipe, *_ = examples(ROOT / "docs/guides/testing.md")
     guide = {"__name__": __name__}

@@ -91,9 +91,7 @@ class Desk(Grain):
         ("apply later", "ConfigError"),
     ],
 )
-async def test_a_task_of_an_earlier_turn_does_not_get_the_call_of_another_caller(
-    how, seen, waits_in_method, is_left_by_method, caplog
-):
+async def test_old_task_cannot_see_current_call(how, seen, waits_in_method, is_left_by_method, caplog):
     async with Cluster("office", kinds=[Desk]) as cluster:
         desk = cluster.grain(Desk, "1")
         await (desk.leave_task(how) if is_left_by_method else cluster.request("1", "desk", how))
@@ -104,7 +102,7 @@ async def test_a_task_of_an_earlier_turn_does_not_get_the_call_of_another_caller
         assert ("response dropped because its turn has ended" in caplog.text) == (how == "respond")
 
 
-async def test_a_task_of_an_earlier_turn_does_not_answer_a_call_that_waits_for_a_readonly_method():
+async def test_old_task_cannot_respond_to_waiting_call():
     async with Cluster("office", kinds=[Desk]) as cluster:
         desk = cluster.grain(Desk, "1")
         await desk.leave_task("respond")
@@ -117,7 +115,7 @@ async def test_a_task_of_an_earlier_turn_does_not_answer_a_call_that_waits_for_a
         assert await asyncio.gather(desk.look(), desk.has_seen(), let_act()) == [None, "None", None]
 
 
-async def test_a_task_has_no_message_to_forward_between_turns():
+async def test_nothing_to_forward_between_turns():
     async with Cluster("office", kinds=[Desk]) as cluster:
         await cluster.request("1", "desk", "forward")
 
@@ -128,7 +126,7 @@ async def test_a_task_has_no_message_to_forward_between_turns():
 
 
 @pytest.mark.parametrize("message", ["own task", "own task of a callback", "capture"])
-async def test_a_task_of_the_current_turn_answers_its_caller(message):
+async def test_current_task_responds_to_caller(message):
     async with Cluster("office", kinds=[Desk]) as cluster:
         assert await cluster.request("1", "desk", message) == "of the task"
 
@@ -140,7 +138,7 @@ def desk_within(middleware):
 
 
 @pytest.mark.parametrize("how", ["respond", "sender", "headers"])
-async def test_a_task_of_an_earlier_turn_does_not_get_the_call_for_which_middleware_waits(how):
+async def test_old_task_cannot_see_call_in_middleware(how):
     async def wait_first(context, following):
         if context.message == "wait":
             await Desk.last.wait()
@@ -155,7 +153,7 @@ async def test_a_task_of_an_earlier_turn_does_not_get_the_call_for_which_middlew
         assert (answer, await desk.has_seen()) == ("of the turn", "None")
 
 
-async def test_a_task_of_middleware_finds_the_headers_of_its_turn():
+async def test_middleware_task_sees_turn_headers():
     users = []
 
     async def note(context):

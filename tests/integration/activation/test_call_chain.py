@@ -96,7 +96,7 @@ class Busy:
 
 @pytest.mark.parametrize("words", ["call a", "gather a", "tell q call a"])
 @pytest.mark.parametrize("world", WORLDS)
-async def test_a_cycle_through_plain_actors_fails_at_once_and_names_the_chain(world: str, words: str):
+async def test_actor_cycle_fails_fast_and_names_chain(world: str, words: str):
     async with caller_in(world, KINDS) as caller:
         with pytest.raises(GrainError) as caught:
             await caller.grain(Asker, "a", timeout=30.0).ask("p", words)
@@ -106,7 +106,7 @@ async def test_a_cycle_through_plain_actors_fails_at_once_and_names_the_chain(wo
 
 
 @pytest.mark.parametrize("world", WORLDS)
-async def test_an_actor_that_asks_itself_is_told_at_once(world: str):
+async def test_self_request_fails_fast(world: str):
     async with caller_in(world, KINDS) as caller:
         with pytest.raises(ActorFailedError, match=r"CallCycleError: actor/p.str -> actor/q.str -> actor/p.str: "):
             await caller.request("p", "actor", "tell q tell p done", timeout=30.0)
@@ -114,25 +114,25 @@ async def test_an_actor_that_asks_itself_is_told_at_once(world: str):
         assert await caller.request("p", "actor", "done") == "done"
 
 
-async def test_an_actor_that_continues_later_may_be_asked_by_those_whom_it_asks():
+async def test_reentering_actor_may_be_called_back():
     async with caller_in("alone", KINDS) as caller:
         assert await caller.request("p", "actor", "continue q tell p done", timeout=30.0) == "done"
 
 
-async def test_a_message_to_a_typed_grain_is_a_part_of_the_chain_too():
+async def test_typed_grain_message_joins_chain():
     async with caller_in("alone", KINDS) as caller:
         with pytest.raises(GrainError, match=r"asker/a.str -> actor/p.str -> asker/a.quick: "):
             await caller.request("a", "asker", "call a", timeout=30.0)
 
 
-async def test_a_task_of_an_earlier_turn_is_not_taken_for_the_present_one():
+async def test_old_task_is_outside_current_chain():
     async with caller_in("alone", KINDS) as caller:
         assert await caller.request("p", "actor", "begin a") == "begun"
 
         assert await caller.request("p", "actor", "wait", timeout=30.0) == "quick"
 
 
-async def test_an_actor_that_was_asked_before_may_be_asked_again_by_those_whom_it_asked():
+async def test_finished_request_leaves_no_cycle():
     async with caller_in("alone", KINDS) as caller:
         assert await caller.request("p", "actor", "tell q done") == "done"
         assert await caller.request("q", "actor", "tell p done") == "done"
@@ -140,7 +140,7 @@ async def test_an_actor_that_was_asked_before_may_be_asked_again_by_those_whom_i
 
 
 @pytest.mark.parametrize("words", ["continue", "pass on"])
-async def test_a_question_to_an_actor_that_does_not_wait_for_it_is_answered_after_its_turn(words: str):
+async def test_unawaited_callback_runs_after_turn(words: str):
     door = asyncio.Event()
     async with caller_in("alone", [ClusterKind("busy", Props.from_producer(lambda: Busy(door)))]) as caller:
         assert await caller.request("p", "busy", words, timeout=30.0) == "said"

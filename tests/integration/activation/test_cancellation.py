@@ -121,7 +121,7 @@ async def called_off(call: Any, name: str) -> None:
 
 
 @pytest.mark.parametrize("method", ["ask", "look", "talk"])
-async def test_a_method_is_cancelled_when_its_caller_is(fixture: ClusterFixture, method: str):
+async def test_cancelling_caller_cancels_method(fixture: ClusterFixture, method: str):
     agent = fixture.client.grain(Agent, "a")
 
     await called_off(getattr(agent, method)(), method)
@@ -132,14 +132,14 @@ async def test_a_method_is_cancelled_when_its_caller_is(fixture: ClusterFixture,
 
 
 @pytest.mark.parametrize("key", [None, "k"])
-async def test_a_method_is_cancelled_at_the_deadline_of_its_caller(fixture: ClusterFixture, key: str | None):
+async def test_deadline_cancels_method(fixture: ClusterFixture, key: str | None):
     with pytest.raises(RequestTimeoutError):
         await fixture.client.grain(Agent, "a", idempotency_key=key, timeout=0.2).ask()
 
     await until(lambda: "ask cancelled" in seen)
 
 
-async def test_a_method_without_the_mark_runs_to_its_end(fixture: ClusterFixture):
+async def test_undecorated_method_runs_to_completion(fixture: ClusterFixture):
     await called_off(fixture.client.grain(Agent, "a").insist(), "insist")
     late = asyncio.ensure_future(fixture.client.grain(Agent, "a").count())
     await called_off(fixture.client.grain(Agent, "b").ask(), "ask")
@@ -151,7 +151,7 @@ async def test_a_method_without_the_mark_runs_to_its_end(fixture: ClusterFixture
     assert seen[-1] == "insist done"
 
 
-async def test_the_calls_that_a_cancelled_method_waits_for_are_cancelled_as_they_are_marked(fixture: ClusterFixture):
+async def test_only_cancellable_nested_calls_are_cancelled(fixture: ClusterFixture):
     planned = asyncio.ensure_future(fixture.client.grain(Planner, "p").plan())
     await until(lambda: {"inner begins", "insist begins"} <= set(seen))
     planned.cancel()
@@ -161,7 +161,7 @@ async def test_the_calls_that_a_cancelled_method_waits_for_are_cancelled_as_they
     await until(lambda: "insist done" in seen)
 
 
-async def test_an_atomic_step_is_finished_before_its_method_is_cancelled(fixture: ClusterFixture):
+async def test_transaction_finishes_before_cancellation(fixture: ClusterFixture):
     agent = fixture.client.grain(Agent, "a")
 
     await called_off(agent.write(), "write")
@@ -174,7 +174,7 @@ async def test_an_atomic_step_is_finished_before_its_method_is_cancelled(fixture
     assert "write cancelled" not in seen
 
 
-async def test_the_last_caller_with_an_idempotency_key_decides(fixture: ClusterFixture):
+async def test_last_keyed_caller_decides(fixture: ClusterFixture):
     first, second = (fixture.client.grain(Agent, "a", idempotency_key="k") for _ in range(2))
     waits = asyncio.ensure_future(second.ask())
     await called_off(first.ask(), "ask")
@@ -189,7 +189,7 @@ async def test_the_last_caller_with_an_idempotency_key_decides(fixture: ClusterF
     assert await first.ask() == "ask"  # the key has no answer yet
 
 
-async def test_a_cancelled_method_that_has_saved_is_not_run_again_with_its_key(fixture: ClusterFixture):
+async def test_keyed_method_is_not_rerun_after_save(fixture: ClusterFixture):
     agent = fixture.client.grain(Agent, "a", idempotency_key="k")
 
     await called_off(agent.pay(), "pay")
@@ -201,7 +201,7 @@ async def test_a_cancelled_method_that_has_saved_is_not_run_again_with_its_key(f
     assert await fixture.client.grain(Agent, "a").count() == 1
 
 
-async def test_a_method_is_cancelled_when_the_process_of_its_caller_is_lost():
+async def test_caller_crash_cancels_method():
     global go_on
     go_on = asyncio.Event()
     seen.clear()
@@ -214,7 +214,7 @@ async def test_a_method_is_cancelled_when_the_process_of_its_caller_is_lost():
         asked.cancel()
 
 
-async def test_a_turn_ends_after_the_limit_of_its_kind(fixture: ClusterFixture):
+async def test_turn_timeout_limits_calls(fixture: ClusterFixture):
     slow = fixture.client.grain(Slow, "s")
 
     with pytest.raises(GrainError, match=r"cancelled after 0\.2 s, the turn_timeout_s of its kind"):
@@ -224,14 +224,14 @@ async def test_a_turn_ends_after_the_limit_of_its_kind(fixture: ClusterFixture):
     assert await slow.ping() == "here"
 
 
-async def test_a_message_may_take_no_longer_than_the_limit_of_its_kind(fixture: ClusterFixture):
+async def test_turn_timeout_limits_messages(fixture: ClusterFixture):
     with pytest.raises(GrainError, match="turn_timeout_s"):
         await fixture.members[0].request("s", "slow", "a message")
 
     assert seen[-1] == "a message cancelled"
 
 
-def test_a_method_for_which_nobody_waits_cannot_be_cancellable():
+def test_one_way_method_cannot_be_cancellable():
     with pytest.raises(ConfigError, match="remove @cancellable"):
 
         class Wrong(Grain):
@@ -241,6 +241,6 @@ def test_a_method_for_which_nobody_waits_cannot_be_cancellable():
                 """Do nothing."""
 
 
-def test_a_limit_for_turns_is_a_positive_time():
+def test_turn_timeout_must_be_positive():
     with pytest.raises(ConfigError, match="kind 'slow': turn_timeout_s"):
         Slow.kind(turn_timeout_s=0)

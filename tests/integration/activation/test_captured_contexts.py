@@ -60,20 +60,20 @@ async def door_and_knock():
 
 
 @pytest.mark.parametrize("method", ["open", "open_late"])
-async def test_a_method_that_answers_a_captured_request_answers_its_own_caller_too(door_and_knock, method):
+async def test_method_responds_to_both_callers(door_and_knock, method):
     door, knock = door_and_knock
 
     assert (await getattr(door, method)(), await knock) == ("opened", "come in")
 
 
-async def test_the_result_of_a_method_does_not_go_to_the_caller_of_a_captured_request(door_and_knock):
+async def test_result_skips_captured_caller(door_and_knock):
     door, knock = door_and_knock
 
     assert await door.look() == "for the method's caller"
     assert (await door.open(), await knock) == ("opened", "come in")
 
 
-async def test_the_result_of_a_callback_answers_the_request_that_it_has_applied(door_and_knock):
+async def test_callback_result_goes_to_applied_request(door_and_knock):
     door, knock = door_and_knock
 
     await door.open_in_callback()
@@ -82,7 +82,7 @@ async def test_the_result_of_a_callback_answers_the_request_that_it_has_applied(
 
 
 @pytest.mark.parametrize("waits_first", [False, True])
-async def test_a_method_that_runs_beside_others_cannot_apply_a_context(door_and_knock, waits_first):
+async def test_concurrent_method_cannot_apply_context(door_and_knock, waits_first):
     door, knock = door_and_knock
 
     with pytest.raises(GrainError, match="can't apply a context, because it is interleaved"):

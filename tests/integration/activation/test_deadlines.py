@@ -78,7 +78,7 @@ async def _occupied(fixture: ClusterFixture) -> asyncio.Task[None]:
     return busy
 
 
-async def test_a_nested_call_is_not_run_after_the_time_of_the_first_caller(fixture: ClusterFixture):
+async def test_nested_call_inherits_deadline(fixture: ClusterFixture):
     busy = await _occupied(fixture)
 
     with pytest.raises((RequestTimeoutError, GrainError)):  # of the order, or of the warehouse, which ends with it
@@ -93,7 +93,7 @@ async def test_a_nested_call_is_not_run_after_the_time_of_the_first_caller(fixtu
     assert "limited by the deadline of the caller" in errors[0].__notes__[-1]
 
 
-async def test_a_shorter_time_of_the_program_itself_stays(fixture: ClusterFixture):
+async def test_shorter_explicit_timeout_wins(fixture: ClusterFixture):
     busy = await _occupied(fixture)
 
     with pytest.raises(GrainError, match="RequestTimeoutError"):
@@ -105,7 +105,7 @@ async def test_a_shorter_time_of_the_program_itself_stays(fixture: ClusterFixtur
 
 
 @pytest.mark.parametrize("gives_up", ["in time", "by cancelling"])
-async def test_a_method_finishes_its_calls_after_its_caller_gave_up(fixture: ClusterFixture, gives_up: str):
+async def test_abandoned_method_finishes_its_calls(fixture: ClusterFixture, gives_up: str):
     order = fixture.members[-1].grain(Order, "1", timeout=0.5 if gives_up == "in time" else 20.0)
 
     call = asyncio.create_task(order.place_late("tea"))
@@ -119,7 +119,7 @@ async def test_a_method_finishes_its_calls_after_its_caller_gave_up(fixture: Clu
     assert not errors
 
 
-async def test_a_start_that_ran_short_of_time_is_made_again_for_the_next_caller(fixture: ClusterFixture):
+async def test_timed_out_activation_is_retried(fixture: ClusterFixture):
     busy = await _occupied(fixture)
 
     with pytest.raises(RequestTimeoutError):

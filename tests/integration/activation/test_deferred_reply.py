@@ -137,7 +137,7 @@ async def begin_leaving(cluster: ClusterFixture, kind: str = "clerk") -> asyncio
         ("batching", "reenter", None),
     ],
 )
-async def test_a_leaving_member_lets_a_grain_give_the_answer_that_it_owes(kind: str, way: str, key: str | None):
+async def test_shutdown_awaits_pending_response(kind: str, way: str, key: str | None):
     async with cluster_of(2, kinds=KINDS, client=True, config=CONFIG) as cluster:
         call = asyncio.create_task(cluster.client.request("1", kind, way, idempotency_key=key))
         await until(lambda: Clerk.seen[way] or Clerk.seen["turn"] or Clerk.seen[MessageBatch])
@@ -154,7 +154,7 @@ async def test_a_leaving_member_lets_a_grain_give_the_answer_that_it_owes(kind: 
 
 
 @pytest.mark.parametrize("lookup", [None, PartitionIdentityLookup, ConsistentHashIdentityLookup])
-async def test_calls_that_come_while_a_grain_gives_its_last_answers_run_on_the_next_member(lookup: Any):
+async def test_calls_during_drain_run_on_next_member(lookup: Any):
     async with cluster_of(2, kinds=KINDS, client=True, config=CONFIG, site=MemorySite(lookup=lookup)) as cluster:
         first_place = await cluster.client.request("1", "clerk", "where")
         owed = asyncio.create_task(cluster.client.request("1", "clerk", "reenter"))
@@ -170,7 +170,7 @@ async def test_calls_that_come_while_a_grain_gives_its_last_answers_run_on_the_n
         await leaving
 
 
-async def test_a_call_that_an_owed_answer_needs_is_run_before_its_time_is_over():
+async def test_call_needed_by_pending_response_runs():
     async with cluster_of(2, kinds=KINDS, client=True, config=CONFIG) as cluster:
         owed = asyncio.create_task(cluster.client.request("1", "clerk", "reenter"))
         await until(lambda: Clerk.seen["reenter"])
@@ -182,7 +182,7 @@ async def test_a_call_that_an_owed_answer_needs_is_run_before_its_time_is_over()
         await leaving
 
 
-async def test_answers_that_never_come_leave_all_grains_time_to_stop(monkeypatch: pytest.MonkeyPatch):
+async def test_missing_responses_leave_time_to_stop(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(drain, "STOPPING_MAX", 2)
     async with cluster_of(1, kinds=KINDS, client=True, config=replace(CONFIG, shutdown_timeout_s=2.0)) as cluster:
         owed = [asyncio.create_task(cluster.client.request(name, "clerk", "reenter", timeout=60)) for name in "123"]
@@ -200,7 +200,7 @@ async def test_answers_that_never_come_leave_all_grains_time_to_stop(monkeypatch
             assert error.outcome is Outcome.MAY_HAVE_RUN
 
 
-async def test_a_grain_is_idle_again_as_soon_as_it_has_answered():
+async def test_grain_is_idle_after_responding():
     kind = ClusterKind("clerk", Props.from_producer(Clerk), idle_timeout_s=0.05)
     Clerk.door.set()
     async with cluster_of(1, kinds=[kind], config=CONFIG) as cluster:
@@ -210,7 +210,7 @@ async def test_a_grain_is_idle_again_as_soon_as_it_has_answered():
 
 
 @pytest.mark.parametrize("is_remote", [False, True])
-async def test_a_call_that_a_grain_has_forwarded_to_nobody_is_not_run_again(is_remote: bool):
+async def test_undeliverable_forwarded_call_is_not_rerun(is_remote: bool):
     async with cluster_of(1, kinds=KINDS, client=is_remote, config=CONFIG) as cluster:
         caller = cluster.client if is_remote else cluster.members[0]
 
@@ -221,7 +221,7 @@ async def test_a_call_that_a_grain_has_forwarded_to_nobody_is_not_run_again(is_r
 
 
 @pytest.mark.parametrize("is_remote", [False, True])
-async def test_a_call_whose_grain_passes_on_that_another_call_has_not_started_is_not_run_again(is_remote: bool):
+async def test_relayed_not_started_error_causes_no_rerun(is_remote: bool):
     turns = []
 
     def receive(context: Context) -> None:
@@ -239,7 +239,7 @@ async def test_a_call_whose_grain_passes_on_that_another_call_has_not_started_is
 
 @pytest.mark.parametrize("key", [None, "key"])
 @pytest.mark.parametrize("way", ["respond", "reenter", "keep"])
-async def test_an_answer_of_on_receive_stays_as_it_was_given(way: str, key: str | None):
+async def test_on_receive_response_is_copied(way: str, key: str | None):
     async with cluster_of(1, kinds=[Shelf], config=CONFIG) as cluster:
         caller = cluster.members[0]
         answer = await caller.request("1", "shelf", way, idempotency_key=key)
@@ -250,14 +250,14 @@ async def test_an_answer_of_on_receive_stays_as_it_was_given(way: str, key: str 
         assert key is None or await caller.request("1", "shelf", way, idempotency_key=key) == ["tea"]
 
 
-async def test_an_answer_that_was_sent_to_the_pid_of_the_sender_is_repeated_for_its_key():
+async def test_response_via_sender_pid_is_cached_by_key():
     async with cluster_of(1, kinds=KINDS, client=True, config=CONFIG) as cluster:
         answers = [await cluster.client.request("1", "clerk", "by pid", 2.0, idempotency_key="key") for _ in range(2)]
 
         assert (answers, Clerk.seen["by pid"]) == (["answer", "answer"], 1)
 
 
-async def test_a_method_that_was_interrupted_beside_the_mailbox_is_not_run_again(monkeypatch: pytest.MonkeyPatch):
+async def test_interrupted_concurrent_method_is_not_rerun(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("dbgrains.actor.lifecycle._raise", lambda _: None)  # or the interrupt would end the tests
     async with cluster_of(1, kinds=[Shelf], config=CONFIG) as cluster:
         with pytest.raises(RequestError) as raised:
@@ -266,7 +266,7 @@ async def test_a_method_that_was_interrupted_beside_the_mailbox_is_not_run_again
         assert (Clerk.seen["interrupted"], raised.value.outcome) == (1, Outcome.MAY_HAVE_RUN)
 
 
-async def test_calls_with_one_key_that_two_grains_forward_both_run_in_the_next_activation_of_their_receiver():
+async def test_forwarded_calls_with_same_key_both_run():
     door, targets = asyncio.Event(), []
 
     async def back(context: Any) -> str | None:

@@ -8,7 +8,7 @@ from dbgrains.actor.props import Props
 from tests.support.waiting import until
 
 
-async def test_what_send_wait_has_handed_over_reaches_the_next_activation():
+async def test_send_wait_reaches_next_activation():
     got = []
 
     async def receive(context):

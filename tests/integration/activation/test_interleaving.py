@@ -23,7 +23,7 @@ async def caller(request: pytest.FixtureRequest, watcher: Watcher) -> AsyncItera
         yield cluster
 
 
-async def test_a_method_keeps_others_out_until_it_has_ended(caller: Cluster, watcher: Watcher):
+async def test_plain_method_is_exclusive(caller: Cluster, watcher: Watcher):
     node = caller.grain(Node, "n")
 
     first = asyncio.create_task(node.write("a"))
@@ -37,7 +37,7 @@ async def test_a_method_keeps_others_out_until_it_has_ended(caller: Cluster, wat
     assert watcher.events == ["a waits", "a goes on", "b waits", "b goes on"]
 
 
-async def test_readonly_methods_run_side_by_side_and_keep_the_others_out(caller: Cluster, watcher: Watcher):
+async def test_readonly_methods_share_and_exclude_writers(caller: Cluster, watcher: Watcher):
     node = caller.grain(Node, "n")
 
     reads = [asyncio.create_task(node.read(name)) for name in "abc"]
@@ -61,9 +61,7 @@ async def test_readonly_methods_run_side_by_side_and_keep_the_others_out(caller:
 
 
 @pytest.mark.parametrize("first", ["read", "write"])
-async def test_a_call_that_waits_for_others_has_the_arguments_that_it_was_made_with(
-    caller: Cluster, watcher: Watcher, first: str
-):
+async def test_queued_call_keeps_original_arguments(caller: Cluster, watcher: Watcher, first: str):
     node, path = caller.grain(Node, "n"), ["other"]
     before = asyncio.create_task(getattr(node, first)("a"))
     await until(lambda: watcher.events == ["a waits"])
@@ -77,7 +75,7 @@ async def test_a_call_that_waits_for_others_has_the_arguments_that_it_was_made_w
     assert await visit == 0
 
 
-async def test_a_stream_that_is_opened_while_others_read_begins_after_them(caller: Cluster, watcher: Watcher):
+async def test_stream_waits_for_readers(caller: Cluster, watcher: Watcher):
     node = caller.grain(Node, "n")
 
     async def values() -> list[int]:
@@ -92,7 +90,7 @@ async def test_a_stream_that_is_opened_while_others_read_begins_after_them(calle
     assert (await read, await stream) == (0, [0, 0])
 
 
-async def test_a_reentrant_method_begins_while_another_one_waits(caller: Cluster, watcher: Watcher):
+async def test_reentrant_method_interleaves(caller: Cluster, watcher: Watcher):
     node = caller.grain(Node, "n")
     write = asyncio.create_task(node.write("a"))
     await until(lambda: watcher.events == ["a waits"])
@@ -103,7 +101,7 @@ async def test_a_reentrant_method_begins_while_another_one_waits(caller: Cluster
     assert await write == 1
 
 
-async def test_a_call_that_comes_back_to_its_own_turn_fails_at_once_and_names_the_chain(caller: Cluster):
+async def test_cycle_fails_fast_and_names_chain(caller: Cluster):
     with pytest.raises(GrainError) as caught:
         await caller.grain(Node, "a", timeout=30.0).visit(["b", "c", "a"], "quick")
 
@@ -111,12 +109,12 @@ async def test_a_call_that_comes_back_to_its_own_turn_fails_at_once_and_names_th
     assert "node/a.visit -> node/b.visit -> node/c.visit -> node/a.quick" in str(caught.value)
 
 
-async def test_a_grain_that_calls_itself_is_told_at_once(caller: Cluster):
+async def test_self_call_fails_fast(caller: Cluster):
     with pytest.raises(GrainError, match=r"CallCycleError: node/a.visit -> node/a.quick: .*call_chain_reentrancy=True"):
         await caller.grain(Node, "a", timeout=30.0).visit([], "quick")
 
 
-async def test_a_grain_may_be_called_back_by_those_whom_it_left_a_note(caller: Cluster, watcher: Watcher):
+async def test_one_way_receiver_may_call_back(caller: Cluster, watcher: Watcher):
     leaving = asyncio.create_task(caller.grain(Node, "a", timeout=30.0).leave_a_note("b"))
     await until(lambda: watcher.events.count("noted") == 1 and "a waits" in watcher.events)
     await until(lambda: watcher.queued("a") == 1)
@@ -126,7 +124,7 @@ async def test_a_grain_may_be_called_back_by_those_whom_it_left_a_note(caller: C
     await until(lambda: "a: 1" in watcher.events)
 
 
-async def test_a_one_way_call_that_waits_for_readers_runs_after_them(caller: Cluster, watcher: Watcher):
+async def test_one_way_call_waits_for_readers(caller: Cluster, watcher: Watcher):
     node = caller.grain(Node, "a")
     assert await node.look() == 0
     read = asyncio.create_task(node.read("a"))
@@ -139,7 +137,7 @@ async def test_a_one_way_call_that_waits_for_readers_runs_after_them(caller: Clu
     await until(lambda: "b: 1" in watcher.events)
 
 
-async def test_a_grain_may_leave_itself_a_note(caller: Cluster, watcher: Watcher):
+async def test_one_way_self_call_is_allowed(caller: Cluster, watcher: Watcher):
     leaving = asyncio.create_task(caller.grain(Node, "b", timeout=30.0).leave_a_note("b"))
     await until(lambda: "a waits" in watcher.events)
     assert "noted" not in watcher.events
@@ -149,7 +147,7 @@ async def test_a_grain_may_leave_itself_a_note(caller: Cluster, watcher: Watcher
     await until(lambda: "a: 1" in watcher.events)
 
 
-async def test_the_error_of_a_cycle_has_not_started_anything(watcher: Watcher):
+async def test_cycle_error_is_not_started(watcher: Watcher):
     async with caller_in("alone", kinds(watcher)) as caller:
         with pytest.raises(GrainError) as caught:
             await caller.grain(Node, "a").visit([], "quick")
@@ -162,7 +160,7 @@ async def test_the_error_of_a_cycle_has_not_started_anything(watcher: Watcher):
 
 
 @pytest.mark.parametrize("world", WORLDS)
-async def test_a_kind_may_let_calls_of_its_own_chain_in(world: str, watcher: Watcher):
+async def test_kind_may_allow_chain_reentrancy(world: str, watcher: Watcher):
     async with caller_in(world, kinds(watcher, call_chain_reentrancy=True)) as caller:
         assert await caller.grain(Node, "a").visit(["b", "c", "a"], "quick") == 1
         assert await caller.grain(Node, "a").visit([], "quick") == 2
@@ -176,7 +174,7 @@ async def test_a_kind_may_let_calls_of_its_own_chain_in(world: str, watcher: Wat
         assert (await stranger, await other) == (1, 2)
 
 
-async def test_readonly_and_reentrant_methods_may_come_back_to_readonly_and_reentrant_ones(caller: Cluster):
+async def test_readonly_and_reentrant_cycles_are_allowed(caller: Cluster):
     assert await caller.grain(Node, "a").tour(["a"], "look") == 0
     assert await caller.grain(Node, "a").visit(["a"], "ping") == "pong"
     assert await caller.grain(Node, "a").go(["a"], "quick") == 1
@@ -184,16 +182,14 @@ async def test_readonly_and_reentrant_methods_may_come_back_to_readonly_and_reen
         await caller.grain(Node, "a").tour(["a"], "quick")
 
 
-async def test_a_turn_that_has_ended_is_in_nobodys_way(caller: Cluster, watcher: Watcher):
+async def test_finished_turn_blocks_nothing(caller: Cluster, watcher: Watcher):
     """A task that a turn leaves behind may call the grain: it waits in line like anybody else."""
     for _ in range(3):
         assert await caller.grain(Node, "a").go(["b"], "quick") >= 1
     assert await caller.grain(Node, "b").look() == 3
 
 
-async def test_a_call_whose_caller_has_given_up_while_it_waited_for_readers_is_not_run(
-    caller: Cluster, watcher: Watcher
-):
+async def test_abandoned_call_behind_readers_is_skipped(caller: Cluster, watcher: Watcher):
     node = caller.grain(Node, "n")
     read = asyncio.create_task(node.read("a"))
     await until(lambda: watcher.events == ["a waits"])
@@ -208,7 +204,7 @@ async def test_a_call_whose_caller_has_given_up_while_it_waited_for_readers_is_n
 
 
 @pytest.mark.thorough
-async def test_a_grain_that_leaves_lets_its_readers_finish(watcher: Watcher):
+async def test_deactivation_waits_for_readers(watcher: Watcher):
     async with fixture_in("client", kinds(watcher)) as fixture:
         node = fixture.client.grain(Node, "n")
         read = asyncio.create_task(node.read("a"))
@@ -222,7 +218,7 @@ async def test_a_grain_that_leaves_lets_its_readers_finish(watcher: Watcher):
 
 
 @pytest.mark.thorough
-async def test_a_run_that_does_not_end_is_cut_off_with_its_member(watcher: Watcher):
+async def test_shutdown_cancels_stuck_method(watcher: Watcher):
     async with fixture_in("client", kinds(watcher), {"shutdown_timeout_s": 1.0}) as fixture:
         read = asyncio.create_task(fixture.client.grain(Node, "n").read("a"))
         await until(lambda: watcher.events == ["a waits"])
@@ -233,7 +229,7 @@ async def test_a_run_that_does_not_end_is_cut_off_with_its_member(watcher: Watch
         assert caught.value.outcome is Outcome.MAY_HAVE_RUN
 
 
-async def test_a_grain_with_a_running_reader_is_not_idle(watcher: Watcher):
+async def test_running_reader_prevents_idling(watcher: Watcher):
     async with fixture_in("alone", kinds(watcher, idle_timeout_s=0.05)) as fixture:
         member = fixture.members[0]
         read = asyncio.create_task(member.grain(Node, "n").read("a"))
@@ -248,7 +244,7 @@ async def test_a_grain_with_a_running_reader_is_not_idle(watcher: Watcher):
         await until(lambda: member.activation_count == 0)
 
 
-async def test_a_grain_was_in_use_until_its_last_reader_ended(watcher: Watcher):
+async def test_idle_time_starts_after_last_reader(watcher: Watcher):
     async with fixture_in("alone", kinds(watcher)) as fixture:
         node = fixture.members[0].grain(Node, "n")
         reads = [asyncio.create_task(node.read(name)) for name in "ab"]
@@ -263,7 +259,7 @@ async def test_a_grain_was_in_use_until_its_last_reader_ended(watcher: Watcher):
         assert context.last_used >= now
 
 
-async def test_a_reader_whose_caller_has_given_up_goes_on(caller: Cluster, watcher: Watcher):
+async def test_abandoned_reader_continues(caller: Cluster, watcher: Watcher):
     with pytest.raises(RequestTimeoutError):
         await caller.grain(Node, "n", timeout=0.1).read("a")
     watcher.door("a").set()

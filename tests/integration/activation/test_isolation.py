@@ -123,9 +123,7 @@ async def cluster() -> AsyncIterator[Cluster]:
 
 
 @pytest.mark.parametrize("cls", [Quick, Waiting])
-async def test_neither_caller_nor_other_grains_see_what_a_method_sets(
-    cluster: Cluster, cls: type[Quick] | type[Waiting]
-) -> None:
+async def test_context_changes_do_not_leak(cluster: Cluster, cls: type[Quick] | type[Waiting]) -> None:
     before = decimal.getcontext().prec
 
     for identity in ("new", "known", "known"):
@@ -136,9 +134,7 @@ async def test_neither_caller_nor_other_grains_see_what_a_method_sets(
 
 
 @pytest.mark.parametrize("cls", [Quick, Waiting])
-async def test_a_method_that_exits_or_awaits_a_cancelled_task_fails_and_its_grain_goes_on(
-    cluster: Cluster, cls: type[Quick] | type[Waiting]
-) -> None:
+async def test_exit_or_cancellation_fails_only_call(cluster: Cluster, cls: type[Quick] | type[Waiting]) -> None:
     grain = cluster.grain(cls, "g")
     await grain.look()
 
@@ -151,7 +147,7 @@ async def test_a_method_that_exits_or_awaits_a_cancelled_task_fails_and_its_grai
     assert await grain.counted() == 2
 
 
-async def test_so_do_methods_that_cancel_themselves_run_beside_others_or_are_streams(cluster: Cluster) -> None:
+async def test_self_cancel_concurrent_and_stream_fail_alone(cluster: Cluster) -> None:
     grain = cluster.grain(Waiting, "g")
     await grain.look()
 
@@ -170,14 +166,14 @@ async def test_so_do_methods_that_cancel_themselves_run_beside_others_or_are_str
 
 
 @pytest.mark.parametrize("cls", [Quick, Waiting])
-async def test_each_call_has_default_arguments_of_its_own(cluster: Cluster, cls: type[Quick] | type[Waiting]) -> None:
+async def test_default_arguments_are_not_shared(cluster: Cluster, cls: type[Quick] | type[Waiting]) -> None:
     for identity in ("a", "b", "b"):
         assert await cluster.grain(cls, identity).collect("tea") == ["tea"]
         assert await cluster.grain(cls, identity).collect_by_name("tea") == ["tea"]
         assert await cluster.grain(cls, identity).collect("tea", ["milk"]) == ["milk", "tea"]
 
 
-async def test_an_atomic_method_has_default_arguments_of_its_own_and_another_decorator_may_fill_them_in() -> None:
+async def test_atomic_defaults_are_fresh_and_injectable() -> None:
     def with_bag(method):
         @functools.wraps(method)
         async def wrapper(self, item):
@@ -204,7 +200,7 @@ async def test_an_atomic_method_has_default_arguments_of_its_own_and_another_dec
 
 
 @pytest.mark.parametrize("method", ["stop_all", "stop_all_in_a_task"])
-async def test_a_method_that_shuts_its_cluster_down_does_not_hold_the_shutdown_up(method: str) -> None:
+async def test_shutdown_from_method_does_not_block(method: str) -> None:
     cluster = Cluster(name="shop", lookup=SingleNodeIdentityLookup(), kinds=[Waiting])
     await cluster.start_member()
 
@@ -213,7 +209,7 @@ async def test_a_method_that_shuts_its_cluster_down_does_not_hold_the_shutdown_u
         await cluster.stopped
 
 
-async def test_callbacks_and_extensions_that_shut_the_cluster_down_do_not_hold_it_up() -> None:
+async def test_shutdown_from_callback_does_not_block() -> None:
     class Leaves:
         async def start(self, cluster: Cluster) -> None:
             self.cluster = cluster

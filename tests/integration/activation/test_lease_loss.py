@@ -103,14 +103,14 @@ def member(lookup: Leased, **options: Any) -> Cluster:
     return Cluster(**({"name": "shop", "lookup": lookup, "kinds": [Basket], "config": CONFIG} | options))
 
 
-async def test_a_grain_saves_and_cleans_up_when_it_ends_with_its_lease(lookup: Leased):
+async def test_valid_lease_allows_save_and_cleanup(lookup: Leased):
     async with member(lookup) as cluster:
         await cluster.grain(Basket, "ada").put("tea")
 
     assert Basket.log == ["started", "tea", "saved, may_act=True", "closed, may_act=True"]
 
 
-async def test_a_grain_that_was_lost_cleans_up_and_saves_nothing(lookup: Leased):
+async def test_lost_lease_allows_only_cleanup(lookup: Leased):
     async with member(lookup) as cluster:
         basket = cluster.grain(Basket, "ada")
         await basket.put("tea")
@@ -121,7 +121,7 @@ async def test_a_grain_that_was_lost_cleans_up_and_saves_nothing(lookup: Leased)
         assert Basket.log == ["started", "tea", "closed, may_act=False", "started", "milk"]
 
 
-async def test_no_answer_leaves_a_method_that_ran_beside_another_when_the_lease_has_ended(lookup: Leased):
+async def test_expiry_withholds_concurrent_response(lookup: Leased):
     class Reader(Grain, kind="reader"):
         running = 0
 
@@ -149,7 +149,7 @@ async def test_no_answer_leaves_a_method_that_ran_beside_another_when_the_lease_
         assert [type(answer) for answer in answers] == [FencedError] * 3
 
 
-async def test_a_one_way_call_with_a_key_runs_once_though_its_lease_was_in_doubt_when_its_turn_came(lookup: Leased):
+async def test_keyed_one_way_call_runs_once_in_doubt(lookup: Leased):
     go = asyncio.Event()
 
     class Diary(Basket):
@@ -183,7 +183,7 @@ async def test_a_one_way_call_with_a_key_runs_once_though_its_lease_was_in_doubt
 
 
 @pytest.mark.parametrize("extensions", [[], [RequestContext()], [Tracing(TracerProvider(shutdown_on_exit=False))]])
-async def test_no_one_way_call_leaves_a_grain_that_loses_its_lease_while_the_receiver_is_looked_for(
+async def test_expiry_during_lookup_drops_one_way_call(
     extensions: list[Extension],
 ):
     class Searching(Leased):
@@ -224,9 +224,7 @@ async def test_no_one_way_call_leaves_a_grain_that_loses_its_lease_while_the_rec
         assert Basket.log == ["started", "started", "tea"]
 
 
-async def test_cleaning_up_may_take_longer_than_the_next_activation_waits(
-    lookup: Leased, monkeypatch: pytest.MonkeyPatch
-):
+async def test_cleanup_may_outlast_reactivation(lookup: Leased, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(stopping, "CUT_OFF_AFTER_S", 0.05)
     go = asyncio.Event()
 
@@ -245,7 +243,7 @@ async def test_cleaning_up_may_take_longer_than_the_next_activation_waits(
 
 
 @pytest.mark.parametrize("closes", [False, True])
-async def test_a_class_that_may_leave_things_open_is_named_once(lookup: Leased, closes: bool):
+async def test_skipped_on_stopping_is_logged_once(lookup: Leased, closes: bool):
     class Saving(Grain):
         async def touch(self) -> None: ...
 
@@ -264,7 +262,7 @@ async def test_a_class_that_may_leave_things_open_is_named_once(lookup: Leased, 
         assert told == ([] if closes else ["saving"])
 
 
-async def test_a_grain_that_ends_while_its_lease_is_in_doubt_saves_when_it_is_confirmed(lookup: Leased):
+async def test_final_save_waits_for_lease_confirmation(lookup: Leased):
     async with member(lookup) as cluster:
         basket = cluster.grain(Basket, "ada")
         await basket.put("tea")
@@ -282,7 +280,7 @@ async def test_a_grain_that_ends_while_its_lease_is_in_doubt_saves_when_it_is_co
 
 
 @pytest.mark.thorough
-async def test_a_member_that_leaves_does_not_wait_long_for_leases_that_are_in_doubt(lookup: Leased):
+async def test_shutdown_limits_wait_for_uncertain_leases(lookup: Leased):
     async with member(lookup) as cluster:
         await asyncio.gather(*(cluster.grain(Basket, str(number)).put("tea") for number in range(300)))
         lookup.fence.shut()
@@ -296,9 +294,7 @@ async def test_a_member_that_leaves_does_not_wait_long_for_leases_that_are_in_do
         assert took_s < 0.7 * CONFIG.shutdown_timeout_s
 
 
-async def test_thousands_of_grains_that_are_lost_together_leave_time_for_the_rest_of_the_event_loop(
-    lookup: Leased, monkeypatch: pytest.MonkeyPatch
-):
+async def test_mass_expiry_does_not_block_loop(lookup: Leased, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(stopping, "CUT_OFF_AFTER_S", 0.05)
     go, loop, iteration = asyncio.Event(), asyncio.get_running_loop(), 0
     cut_off, cut_off_in = GrainCell.cut_off, Counter[int]()
@@ -333,7 +329,7 @@ async def test_thousands_of_grains_that_are_lost_together_leave_time_for_the_res
     assert max(cut_off_in.values()) < 1000
 
 
-async def test_an_idle_grain_whose_lease_is_in_doubt_stays_until_it_may_save(lookup: Leased):
+async def test_idle_grain_stays_until_it_can_save(lookup: Leased):
     async with member(lookup, kinds=[Basket.kind(idle_timeout_s=0.05)]) as cluster:
         await cluster.grain(Basket, "ada").put("tea")
         lookup.fence.shut()
@@ -345,7 +341,7 @@ async def test_an_idle_grain_whose_lease_is_in_doubt_stays_until_it_may_save(loo
         await until(lambda: Basket.log[2:] == ["saved, may_act=True", "closed, may_act=True"])
 
 
-async def test_the_children_of_an_available_grain_go_on_for_as_long_as_it_does(lookup: Leased):
+async def test_available_grain_keeps_its_children(lookup: Leased):
     async with member(lookup, kinds=[Basket.kind(guarantee="available")]) as cluster:
         await cluster.grain(Basket, "ada").put("tea")
         activation: Any = next(iter(lookup._running().activations()))
@@ -361,7 +357,7 @@ async def test_the_children_of_an_available_grain_go_on_for_as_long_as_it_does(l
         assert Basket.log[2:] == ["helped with one"]
 
 
-async def test_a_method_of_a_grain_that_listens_to_a_topic_ends_with_its_activation(lookup: Leased):
+async def test_deactivation_cancels_topic_listener(lookup: Leased):
     extensions = [Topics(MemorySubscriberStore())]
     async with member(lookup, extensions=extensions, config=replace(CONFIG, shutdown_timeout_s=2.0)) as cluster:
         await cluster.grain(Basket, "ada").listen()

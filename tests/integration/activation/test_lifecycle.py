@@ -38,7 +38,7 @@ def diary() -> Diary:
 
 @pytest.mark.parametrize("world", WORLDS)
 class TestInEveryWorld:
-    async def test_a_started_turn_comes_before_all_requests(self, world, diary):
+    async def test_started_turn_precedes_requests(self, world, diary):
         async def slowly(context) -> None:
             await diary.door.wait()
 
@@ -51,7 +51,7 @@ class TestInEveryWorld:
 
             assert diary.of("1") == ["started", *map(str, range(20))]
 
-    async def test_a_failing_start_tells_everybody_who_waits_and_is_not_tried_again_at_once(self, world, diary):
+    async def test_failed_start_fails_waiters_and_backs_off(self, world, diary):
         async def fail(context) -> None:
             raise RuntimeError("no database")
 
@@ -69,7 +69,7 @@ class TestInEveryWorld:
             with pytest.raises(ActivationFailedError):
                 await caller.request("1", "slow", Say("a"))
 
-    async def test_a_grain_whose_storage_is_away_when_it_starts_says_so_and_starts_later(self, world, diary):
+    async def test_storage_outage_postpones_activation(self, world, diary):
         away = True
 
         async def load(context) -> None:
@@ -86,7 +86,7 @@ class TestInEveryWorld:
         assert error.value.retryable
         assert error.value.retry_after_s == 0.25
 
-    async def test_a_grain_that_failed_to_start_can_start_after_a_pause(self, world, diary):
+    async def test_activation_is_retried_after_backoff(self, world, diary):
         async def fail_once(context) -> None:
             if diary.of("1").count("started") == 1:
                 raise RuntimeError("not yet")
@@ -104,7 +104,7 @@ class TestInEveryWorld:
 
             assert await until(again) == ["b"]
 
-    async def test_a_start_that_hangs_is_cut_off(self, world, diary):
+    async def test_stuck_activation_times_out(self, world, diary):
         async def hang(context) -> None:
             await asyncio.Event().wait()
 
@@ -115,7 +115,7 @@ class TestInEveryWorld:
 
             assert diary.of("1") == ["started", "stopping", "stopped"]
 
-    async def test_a_grain_that_leaves_comes_back_with_the_next_request(self, world, diary):
+    async def test_next_request_reactivates_grain(self, world, diary):
         async with caller_in(world, diary) as caller:
             await caller.request("1", "slow", Say("a"))
             assert await caller.request("1", "slow", Leave()) == "left"
@@ -123,7 +123,7 @@ class TestInEveryWorld:
             assert await caller.request("1", "slow", Say("b")) == ["b"]
             assert diary.of("1") == ["started", "a", "stopping", "stopped", "started", "b"]
 
-    async def test_what_waits_for_a_grain_that_leaves_is_run_by_the_next_activation_in_order(self, world, diary):
+    async def test_queued_requests_survive_deactivation_in_order(self, world, diary):
         async with caller_in(world, diary) as caller:
             first = asyncio.create_task(caller.request("1", "slow", Wait("w")))
             await until(lambda: diary.waiting)
@@ -137,7 +137,7 @@ class TestInEveryWorld:
             assert events[:5] == ["started", "w", "w done", "stopping", "stopped"]
             assert events[5:] == ["started", *map(str, range(10))]
 
-    async def test_an_idle_grain_goes_and_a_busy_one_stays(self, world, diary):
+    async def test_only_idle_grain_is_deactivated(self, world, diary):
         async with caller_in(world, diary, idle_timeout_s=0.3) as caller:
             await caller.request("idle", "slow", Say("a"))
             waiting = asyncio.create_task(caller.request("busy", "slow", Wait()))
@@ -155,7 +155,7 @@ class TestInEveryWorld:
             diary.door.set()
             await waiting
 
-    async def test_a_predicate_may_wait_and_is_cut_off_when_it_takes_too_long(self, world, diary):
+    async def test_slow_predicate_times_out(self, world, diary):
         async def ask(identity: str) -> bool:
             await asyncio.sleep(0 if identity != "slow" else 10)
             return identity != "no"
@@ -169,7 +169,7 @@ class TestInEveryWorld:
 
             assert [who for who, _ in diary.events] == ["yes", "yes"]
 
-    async def test_a_predicate_that_raises_fails_the_activation(self, world, diary):
+    async def test_raising_predicate_fails_activation(self, world, diary):
         def ask(identity: str) -> bool:
             raise KeyError(identity)
 
@@ -177,7 +177,7 @@ class TestInEveryWorld:
             with pytest.raises(ActivationFailedError, match="can_spawn of kind 'slow' raised KeyError"):
                 await caller.request("1", "slow", Say("a"))
 
-    async def test_a_request_with_an_idempotency_key_runs_once(self, world, diary):
+    async def test_keyed_request_runs_once(self, world, diary):
         async with caller_in(world, diary) as caller:
             first = asyncio.create_task(caller.request("1", "slow", Wait("w"), idempotency_key="k"))
             await until(lambda: diary.waiting)
@@ -193,7 +193,7 @@ class TestInEveryWorld:
             await caller.request("1", "slow", Wait("w"), idempotency_key="other")
             assert diary.of("1").count("w") == 2
 
-    async def test_a_key_whose_request_never_began_can_be_used_again(self, world, diary):
+    async def test_key_of_unstarted_request_is_reusable(self, world, diary):
         async with caller_in(world, diary) as caller:
             before = asyncio.create_task(caller.request("1", "slow", Wait("before")))
             await until(lambda: diary.waiting)
@@ -208,7 +208,7 @@ class TestInEveryWorld:
             assert await caller.request("1", "slow", Say("a"), 2.0, idempotency_key="k") == ["a"]
             assert await caller.request("1", "slow", Say("b"), 2.0, idempotency_key="l") == ["a", "b"]
 
-    async def test_who_joins_a_request_by_its_key_may_wait_longer_than_who_made_it(self, world, diary):
+    async def test_duplicate_request_has_its_own_deadline(self, world, diary):
         async with caller_in(world, diary) as caller:
             before = asyncio.create_task(caller.request("1", "slow", Wait("before")))
             await until(lambda: diary.waiting)
@@ -227,7 +227,7 @@ async def _when_stopped(probe) -> list[str] | None:
     return events if "stopped" in events else None
 
 
-async def test_the_least_recently_used_grain_goes_when_there_are_too_many(diary):
+async def test_least_recently_used_grain_is_evicted(diary):
     async with fixture_in("alone", diary, max_active=3) as fixture:
         caller = fixture.members[0]
         for identity in ["1", "2", "3", "1"]:
@@ -257,7 +257,7 @@ class AnswersLater:
 
 
 @pytest.mark.parametrize("way", ["reenter", "keep"])
-async def test_a_grain_that_owes_an_answer_is_not_idle(way: str):
+async def test_pending_response_prevents_idling(way: str):
     kind = ClusterKind("later", Props.from_producer(AnswersLater), idle_timeout_s=0.05)
     async with cluster_of(1, kinds=[kind], client=True) as cluster:
         assert await cluster.client.request("1", "later", way, timeout=1.0) == "answer"
@@ -265,7 +265,7 @@ async def test_a_grain_that_owes_an_answer_is_not_idle(way: str):
         await until(lambda: cluster.members[0].activation_count == 0)
 
 
-async def test_a_grain_that_owes_an_answer_stays_when_there_are_too_many():
+async def test_pending_response_prevents_eviction():
     kind = ClusterKind("later", Props.from_producer(AnswersLater), max_active=2)
     async with cluster_of(1, kinds=[kind]) as cluster:
         caller = cluster.members[0]
@@ -278,7 +278,7 @@ async def test_a_grain_that_owes_an_answer_stays_when_there_are_too_many():
         assert {name.identity for name in caller.activations()} == {"1", "4"}
 
 
-async def test_no_more_activations_than_allowed(diary):
+async def test_activations_are_limited(diary):
     async with caller_in("alone", diary, config={"activations_max": 2}) as caller:
         await caller.request("1", "slow", Say("a"))
         await caller.request("2", "quick", Say("a"))
@@ -291,7 +291,7 @@ async def test_no_more_activations_than_allowed(diary):
         assert await caller.request("3", "slow", Say("a")) == ["a"]
 
 
-async def test_a_grain_that_asks_itself_is_told_so_and_goes_on(diary):
+async def test_self_request_fails_and_grain_survives(diary):
     async with caller_in("alone", diary) as caller:
         with pytest.raises(ActorFailedError, match=r"CallCycleError: slow/1.Ask -> slow/1.Say: "):
             await caller.request("1", "slow", Ask("slow", "1", "me"), timeout=30.0)
@@ -321,7 +321,7 @@ class PatientSite(AloneSite):
         return Parts(provider=None, lookup=self.lookup)
 
 
-async def test_a_lookup_that_says_later_is_asked_again_while_somebody_can_wait(diary):
+async def test_deferred_lookup_is_retried_until_deadline(diary):
     site = PatientSite(0.05)
     async with cluster_of(1, kinds=kinds(diary), messages=MESSAGES, site=site) as fixture:
         caller = fixture.members[0]
@@ -332,7 +332,7 @@ async def test_a_lookup_that_says_later_is_asked_again_while_somebody_can_wait(d
         assert await patient == ["a"]
 
 
-async def test_who_cannot_wait_as_long_as_the_lookup_says_is_told_at_once(diary):
+async def test_lookup_delay_past_deadline_fails_fast(diary):
     site = PatientSite(5.0)
     async with cluster_of(1, kinds=kinds(diary), messages=MESSAGES, site=site) as fixture:
         with pytest.raises(
@@ -343,7 +343,7 @@ async def test_who_cannot_wait_as_long_as_the_lookup_says_is_told_at_once(diary)
         assert info.value.retry_after_s == 5.0
 
 
-async def test_leaving_does_not_wait_for_a_lookup_that_says_later(diary):
+async def test_shutdown_skips_deferred_lookup(diary):
     site = PatientSite(30.0)
     async with cluster_of(1, kinds=kinds(diary), messages=MESSAGES, site=site) as fixture:
         waiting = asyncio.create_task(fixture.members[0].request("1", "slow", Say("a"), timeout=60.0))
@@ -353,7 +353,7 @@ async def test_leaving_does_not_wait_for_a_lookup_that_says_later(diary):
         await waiting
 
 
-async def test_a_dropped_activation_is_cut_off_and_its_caller_told(diary):
+async def test_dropped_activation_fails_its_call(diary):
     async with fixture_in("alone", diary) as fixture:
         caller = fixture.members[0]
         waiting = asyncio.create_task(caller.request("1", "slow", Wait("w")))
@@ -368,7 +368,7 @@ async def test_a_dropped_activation_is_cut_off_and_its_caller_told(diary):
         assert "w done" not in diary.of("1")
 
 
-async def test_a_dropped_activation_that_ignores_its_cancellation_keeps_its_identity_from_nobody(diary):
+async def test_uncancellable_activation_frees_its_identity(diary):
     let_go = asyncio.Event()
     ended = asyncio.Event()
 
@@ -398,7 +398,7 @@ async def test_a_dropped_activation_that_ignores_its_cancellation_keeps_its_iden
         assert await caller.request("1", "stubborn", "next", timeout=8.0) == "done"
 
 
-async def test_a_bad_strategy_is_reported_and_harms_nobody_else(diary):
+async def test_bad_strategy_is_reported_and_isolated(diary):
     class Broken:
         def choose(self, request):
             raise ZeroDivisionError("oops")

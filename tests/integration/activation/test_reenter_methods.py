@@ -83,7 +83,7 @@ def desk_type(desks: ModuleType) -> type[Any]:
     return Desk
 
 
-async def test_a_method_that_answers_later_runs_when_its_readers_have_ended(desks: ModuleType, desk_type: type[Any]):
+async def test_deferred_method_waits_for_readers(desks: ModuleType, desk_type: type[Any]):
     made: list[Any] = []
     kind = desks.DeskActor.kind(lambda context, _: made.append(desk_type(context)) or made[-1])
     async with Cluster(name="desks", lookup=SingleNodeIdentityLookup(), kinds=[kind]) as cluster:
@@ -101,9 +101,7 @@ async def test_a_method_that_answers_later_runs_when_its_readers_have_ended(desk
         assert (await reading).value == 1
 
 
-async def test_an_error_of_a_method_that_answers_later_reaches_its_caller_beside_another_turn(
-    desks: ModuleType, desk_type: type[Any]
-):
+async def test_error_reaches_caller_during_other_turn(desks: ModuleType, desk_type: type[Any]):
     made: list[Any] = []
     kind = desks.DeskActor.kind(lambda context, _: made.append(desk_type(context)) or made[-1])
     async with Cluster(name="desks", lookup=SingleNodeIdentityLookup(), kinds=[kind]) as cluster:
@@ -120,7 +118,7 @@ async def test_an_error_of_a_method_that_answers_later_reaches_its_caller_beside
         assert (await holding).value == 1
 
 
-async def test_extensions_see_methods_that_answer_later(desks: ModuleType, desk_type: type[Any]):
+async def test_extensions_see_deferred_methods(desks: ModuleType, desk_type: type[Any]):
     measured = CallMetrics()
     async with Cluster("desks", kinds=[desks.DeskActor.kind(desk_type)], extensions=[measured]) as cluster:
         assert (await desks.get_desk(cluster, "d").sign()).value == 2
@@ -131,7 +129,7 @@ async def test_extensions_see_methods_that_answer_later(desks: ModuleType, desk_
     assert counted == {("sign", "ok"): 1, ("ask", "error"): 1}
 
 
-async def test_an_error_after_the_answer_is_logged(desks: ModuleType, desk_type: type[Any], caplog):
+async def test_error_after_response_is_logged(desks: ModuleType, desk_type: type[Any], caplog):
     class Desk(desk_type):
         def sign_reenter(self, respond, on_error):
             respond(Int32Value(value=2))
@@ -143,7 +141,7 @@ async def test_an_error_after_the_answer_is_logged(desks: ModuleType, desk_type:
     assert "after the answer" in caplog.text
 
 
-async def test_a_grain_stores_a_call_to_its_own_method_that_answers_later(desks: ModuleType, desk_type: type[Any]):
+async def test_outbox_calls_own_deferred_method(desks: ModuleType, desk_type: type[Any]):
     signed = []
 
     class Desk(desk_type):
@@ -163,7 +161,7 @@ async def test_a_grain_stores_a_call_to_its_own_method_that_answers_later(desks:
 
 
 @pytest.mark.parametrize("is_busy", [False, True])
-async def test_a_member_that_leaves_waits_for_a_one_way_method_that_ends_later(desks, desk_type, is_busy):
+async def test_shutdown_awaits_deferred_one_way_method(desks, desk_type, is_busy):
     steps = []
 
     class Desk(desk_type):
@@ -190,7 +188,7 @@ async def test_a_member_that_leaves_waits_for_a_one_way_method_that_ends_later(d
     assert steps == ["held", "begun", "filed"]
 
 
-async def test_the_log_warns_of_a_one_way_method_that_has_not_ended_when_its_grain_does(desks, desk_type, caplog):
+async def test_unfinished_one_way_method_warns(desks, desk_type, caplog):
     class Desk(desk_type):
         def file_reenter(self, respond, on_error):
             self.context.deactivate()
@@ -201,7 +199,7 @@ async def test_the_log_warns_of_a_one_way_method_that_has_not_ended_when_its_gra
         await until(lambda: "one-way call cancelled while it ran" in caplog.text)
 
 
-async def test_a_grain_whose_timer_calls_its_own_method_that_answers_later_ends_as_idle(desks, desk_type):
+async def test_timer_calls_do_not_prevent_idling(desks, desk_type):
     steps = []
 
     class Desk(desk_type):

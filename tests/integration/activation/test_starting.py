@@ -34,7 +34,7 @@ def alone(*kinds: Any) -> Cluster:
     return Cluster(name="test", lookup=SingleNodeIdentityLookup(), kinds=kinds)
 
 
-async def test_what_is_sent_to_a_grain_while_it_starts_waits_for_the_end_of_its_start():
+async def test_messages_wait_for_activation():
     go_on = asyncio.Event()
     handled: list[str] = []
 
@@ -105,7 +105,7 @@ def _finds_its_storage_away(context: Any) -> None:
         (_finds_its_storage_away, StorageUnavailableError, "no connection"),
     ],
 )
-async def test_a_grain_that_ends_while_it_starts_is_not_started_again_at_once_and_callers_learn_why(
+async def test_deactivation_in_start_fails_and_backs_off(
     ending: Callable[[Any], None], error: type[Exception], why: str
 ):
     starts: Counter[str] = Counter()
@@ -155,7 +155,7 @@ async def fail_later(*_: object) -> Any:
 
 @pytest.mark.parametrize("function", [fail, fail_later])
 @pytest.mark.parametrize("place", ["factory", "can_spawn", "on_started"])
-async def test_a_failed_start_whose_error_has_no_text_is_told_at_once(place: str, function: Callable[..., Any]):
+async def test_empty_start_error_fails_fast(place: str, function: Callable[..., Any]):
     class Session(Grain):
         on_started = function if place == "on_started" else Grain.on_started
 
@@ -169,7 +169,7 @@ async def test_a_failed_start_whose_error_has_no_text_is_told_at_once(place: str
             await cluster.grain(Session, "ada", timeout=5).visit()
 
 
-async def test_the_pause_after_failed_starts_grows_and_is_forgotten_after_a_good_one():
+async def test_backoff_grows_and_resets():
     is_broken = True
     starts: list[float] = []
 
@@ -204,7 +204,7 @@ async def test_the_pause_after_failed_starts_grows_and_is_forgotten_after_a_good
         assert not hosted.failures
 
 
-async def test_a_grain_that_ends_after_each_call_answers_all_that_wait():
+async def test_deactivating_after_each_call_loses_none():
     class Ticket(Grain):
         async def take(self, number: int) -> int:
             await asyncio.sleep(0)
@@ -254,7 +254,7 @@ async def _filled(context: Any) -> Basket:
 
 
 @pytest.mark.parametrize("members", [1, 2])
-async def test_grains_that_need_each_other_to_start_are_told_at_once(members: int):
+async def test_activation_cycle_fails_fast(members: int):
     kinds = [[Customer, Basket.kind(_filled)], [Account, Shelf]]
     async with cluster_of(0, config=ClusterConfig(lease=LEASE)) as fixture:
         for some in kinds if members == 2 else [[*kinds[0], *kinds[1]]]:
@@ -271,7 +271,7 @@ async def test_grains_that_need_each_other_to_start_are_told_at_once(members: in
     assert "CallCycleError" in str(through_hooks.value)
 
 
-async def test_a_grain_that_ends_cannot_wait_for_a_call_of_its_next_activation():
+async def test_stopping_grain_cannot_await_successor():
     errors: list[BaseException] = []
 
     class Session(Grain):
@@ -298,7 +298,7 @@ async def test_a_grain_that_ends_cannot_wait_for_a_call_of_its_next_activation()
     assert again == "here"
 
 
-async def test_an_actor_that_asks_for_a_grain_that_waits_for_its_start_is_told_at_once():
+async def test_actor_start_cycle_fails_fast():
     errors: list[BaseException] = []
 
     async def receive(context: Any) -> object:
@@ -318,7 +318,7 @@ async def test_an_actor_that_asks_for_a_grain_that_waits_for_its_start_is_told_a
     assert len(errors) == 1
 
 
-async def test_a_poisoned_grain_may_be_started_again_at_once():
+async def test_poisoned_grain_reactivates_immediately():
     class Cart(Grain):
         async def look(self) -> int:
             return self.context.token

@@ -58,7 +58,7 @@ def test_options_status_and_cancel(cluster):
     assert cluster.outbox.status(job) is None
 
 
-def test_a_job_starts_a_workflow(cluster):
+def test_job_starts_workflow(cluster):
     give = cluster.grain(Tally, "bob").give.options(key="gift")
 
     cluster.outbox.call(give, cluster.grain(Tally, "ada"), 5)
@@ -75,7 +75,7 @@ def test_publish(cluster):
     assert cluster.run(first_message()).value == "open"
 
 
-def test_an_outbox_outlives_close():
+def test_outbox_outlives_close():
     with SyncCluster("shop", kinds=[Tally]) as cluster:
         outbox, add = cluster.outbox.options(attempts=1), cluster.grain(Tally, "ada").add
 

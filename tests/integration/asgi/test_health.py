@@ -71,7 +71,7 @@ async def note(cluster: Cluster) -> str:
     return body.get("notes", {}).get("storage", "")
 
 
-async def test_a_client_is_ready_while_it_knows_a_member_that_hosts_something(server: RedisServer):
+async def test_client_needs_hosting_member(server: RedisServer):
     lookup = DbIdentityLookup(RedisIdentityStorage(server.url))
     async with cluster_on(server, client=True, lookup=lookup) as client:
         assert await readiness(client) == (503, {**READY, "members": "no members known"})
@@ -88,7 +88,7 @@ async def test_a_client_is_ready_while_it_knows_a_member_that_hosts_something(se
 
 
 @pytest.mark.parametrize("is_client", [True, False], ids=["client", "member"])
-async def test_who_has_only_its_list_of_members_in_redis_stays_ready_without_it(server: RedisServer, is_client: bool):
+async def test_membership_only_redis_is_not_required(server: RedisServer, is_client: bool):
     async with cluster_on(server, kinds=[Basket]) as member, cluster_on(server, client=True) as client:
         one = client if is_client else member
         await until(lambda: client.member_list.select("basket"))
@@ -114,9 +114,7 @@ async def test_who_has_only_its_list_of_members_in_redis_stays_ready_without_it(
     ],
     ids=["database", "partition", "consistent hash"],
 )
-async def test_a_member_on_a_new_redis_is_ready_when_grains_can_start_and_logs_how_long_calls_wait(
-    server: RedisServer, make: Callable[[RedisServer], IdentityLookup]
-):
+async def test_new_redis_delays_readiness(server: RedisServer, make: Callable[[RedisServer], IdentityLookup]):
     lease = LeaseConfig.fast()
     server.reply_to("CONFIG", "RESETSTAT")  # so that its uptime does not shorten the quarantine
     with capture_logs() as lines:
@@ -137,7 +135,7 @@ async def test_a_member_on_a_new_redis_is_ready_when_grains_can_start_and_logs_h
     assert 0 < line["for_s"] <= lease.quarantine_s
 
 
-async def test_a_member_stays_ready_while_redis_is_away():
+async def test_member_stays_ready_in_redis_outage():
     async with EmbeddedRedis(persistent=True) as server:
         lookup = DbIdentityLookup(RedisIdentityStorage(server.url))
         async with cluster_on(server, kinds=[Basket], lookup=lookup) as member:

@@ -125,7 +125,7 @@ async def retained(cluster, topic, count):
 @pytest.mark.parametrize(
     ("before", "after"), [("redis", "postgres"), ("redis", "redis+postgres"), ("postgres", "redis")]
 )
-async def test_a_move_loses_and_repeats_nothing(service, urls, tmp_path, before, after):
+async def test_move_loses_and_duplicates_nothing(service, urls, tmp_path, before, after):
     source, target = ({name: urls[name] for name in names.split("+")} for names in (before, after))
     file = str(tmp_path / "tickets.jsonl")
     async with service.member(source) as cluster:

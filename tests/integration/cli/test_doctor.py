@@ -32,7 +32,7 @@ def member_on(server: RedisServer, **remote: Any) -> Cluster:
     )
 
 
-async def test_a_member_that_died_is_called_dead_and_its_address_is_not_blamed(server: RedisServer):
+async def test_dead_member_is_reported_as_dead(server: RedisServer):
     member = member_on(server)
     await member.start_member()
     await member._abandon()
@@ -45,7 +45,7 @@ async def test_a_member_that_died_is_called_dead_and_its_address_is_not_blamed(s
     assert found.advice.startswith("no action needed: it stays listed ")
 
 
-async def test_a_living_member_that_advertises_a_wrong_port_is_told_so(server: RedisServer):
+async def test_wrong_advertised_port_is_reported(server: RedisServer):
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         async with member_on(server, advertised_host="127.0.0.1", advertised_port=unused.getsockname()[1]):

@@ -116,7 +116,7 @@ async def shop(tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pyte
         yield Shop(stack, tmp_path)
 
 
-async def test_each_caller_may_do_what_the_policy_gives_its_names_and_learns_what_it_lacks(shop: Shop):
+async def test_policy_applies_per_certificate_name(shop: Shop):
     first, second = await shop.start("a.members.shop"), await shop.start("b.members.shop")
     await until(lambda: len(first.member_list.members) == len(second.member_list.members) == 2)
     web, jobs, ops = await shop.client("web.shop"), await shop.client("jobs.shop"), await shop.client("ops.shop")
@@ -149,7 +149,7 @@ async def test_each_caller_may_do_what_the_policy_gives_its_names_and_learns_wha
     await first.stopped
 
 
-async def test_a_process_whose_certificate_is_not_that_of_a_member_cannot_join(shop: Shop):
+async def test_non_member_certificate_cannot_join(shop: Shop):
     member = await shop.start("a.members.shop")
 
     with pytest.raises(ConfigError, match=r"'web.shop' may not be a member"):
@@ -162,7 +162,7 @@ async def test_a_process_whose_certificate_is_not_that_of_a_member_cannot_join(s
     await until(lambda: [one.id for one in member.member_list.members] == [member.member_id])
 
 
-async def test_a_member_gives_no_calls_to_a_listed_process_that_may_not_be_one(shop: Shop):
+async def test_unauthorized_member_gets_no_calls(shop: Shop):
     """The other process is older and has no policy: nothing makes it leave."""
     stranger = await shop.start("web.shop", access=None)
     member = await shop.start("a.members.shop")
@@ -173,7 +173,7 @@ async def test_a_member_gives_no_calls_to_a_listed_process_that_may_not_be_one(s
     assert not member.remote.is_connected(stranger.member.address, stranger.member_id)  # type: ignore[union-attr]
 
 
-async def test_who_may_use_topics_publishes_and_subscribes_and_others_do_not(shop: Shop):
+async def test_topics_require_permission(shop: Shop):
     await shop.start("a.members.shop")
     news, web = await shop.client("news.shop"), await shop.client("web.shop")
     heard: list[object] = []
@@ -190,7 +190,7 @@ async def test_who_may_use_topics_publishes_and_subscribes_and_others_do_not(sho
 
 
 @pytest.mark.parametrize(("first", "until"), [(b"", b"cart/total0"), (b"cart/total/", b"price0")])
-async def test_a_search_cannot_leave_its_index(shop: Shop, first, until):
+async def test_search_cannot_leave_its_index(shop: Shop, first, until):
     await shop.start("a.members.shop")
     web = await shop.client("web.shop")
 
@@ -198,7 +198,7 @@ async def test_a_search_cannot_leave_its_index(shop: Shop, first, until):
         await find_entries(web, FindGrains("cart", "total", "", first, until, count=10))
 
 
-async def test_a_client_reaches_no_other_kinds_by_way_of_a_relay(shop: Shop):
+async def test_relay_does_not_bypass_policy(shop: Shop):
     first, second = await shop.start("a.members.shop"), await shop.start("b.members.shop")
     await until(lambda: len(first.member_list.members) == len(second.member_list.members) == 2)
     web = await shop.client("web.shop")
@@ -207,7 +207,7 @@ async def test_a_client_reaches_no_other_kinds_by_way_of_a_relay(shop: Shop):
         await send(web, first, relay_name(second.member_id, "@grain/price/x"), DescribeMember())
 
 
-async def test_a_client_that_may_only_call_grains_does_not_end_them(shop: Shop):
+async def test_call_permission_cannot_deactivate(shop: Shop):
     member = await shop.start("a.members.shop")
     web = await shop.client("web.shop")
     assert await web.grain(Cart, "ada").visits() == 1
@@ -220,7 +220,7 @@ async def test_a_client_that_may_only_call_grains_does_not_end_them(shop: Shop):
 
 
 @pytest.mark.parametrize("name", ["web.shop", "jobs.shop"])
-async def test_a_client_that_may_not_operate_stops_no_actor_by_a_system_message(shop: Shop, name: str):
+async def test_system_stop_requires_operate_permission(shop: Shop, name: str):
     member = await shop.start("a.members.shop")
     client = await shop.client(name)
     actor = member.system.root.spawn(Props.from_producer(Echo))

@@ -67,7 +67,7 @@ async def has(ledger, *entries):
     await until(is_so, 40)
 
 
-async def test_lost_work_is_done_again(database, monkeypatch):
+async def test_lost_work_is_redone(database, monkeypatch):
     monkeypatch.setattr(queue, "REREAD_S", 3600)
     options, lag, fail_over = database
     gate = asyncio.Event()
@@ -122,7 +122,7 @@ class Payee(Grain):
         return self.payments.value
 
 
-async def test_a_backlog_does_not_record_lost_steps():
+async def test_backlog_does_not_record_lost_steps():
     """The credits commit on the old primary, and the writes to the journals wait for a connection behind them."""
     barrier = asyncio.Barrier(100)
     with EmbeddedRedis(skip_quarantine=True) as redis, PostgresPair(synchronous=False) as pair:
@@ -143,7 +143,7 @@ async def test_a_backlog_does_not_record_lost_steps():
             assert [await shop.grain(Payee, str(number), timeout=60).count() for number in range(20)] == [1] * 20
 
 
-async def test_a_keyed_call_that_finds_the_loss_can_be_retried():
+async def test_keyed_call_is_retryable_after_loss():
     barrier = asyncio.Barrier(2)
     with EmbeddedRedis(skip_quarantine=True) as redis, Server() as server:
         kinds = [Payee.kind(lambda: Payee(barrier), keep_keys=timedelta(days=1))]

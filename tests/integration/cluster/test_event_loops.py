@@ -44,7 +44,7 @@ async def call(counter: Counter, times: int) -> None:
 
 
 @pytest.mark.parametrize(("identity", "times"), [("new", 1), ("known", 100)])
-async def test_a_call_from_another_thread_is_refused_and_told_how_it_works(identity: str, times: int):
+async def test_cross_thread_call_is_rejected(identity: str, times: int):
     async with Cluster(name="one", lookup=SingleNodeIdentityLookup(), kinds=[Counter]) as cluster:
         await cluster.grain(Counter, "known").increment()
         counter = cluster.grain(Counter, identity)
@@ -59,7 +59,7 @@ async def test_a_call_from_another_thread_is_refused_and_told_how_it_works(ident
 
 
 @pytest.mark.parametrize("part", ["cluster", "system"])
-async def test_a_shutdown_from_another_thread_runs_on_the_loop_of_the_cluster(part):
+async def test_cross_thread_shutdown_uses_cluster_loop(part):
     loops = []
 
     class Last(Counter):
@@ -87,7 +87,7 @@ class Till(Grain):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("database", ["redis", "postgres"])
-async def test_the_database_of_a_member_is_not_used_from_another_thread(database):
+async def test_cross_thread_database_use_is_rejected(database):
     with RedisServer() if database == "redis" else PostgresServer() as server:
         is_redis = database == "redis"
         options = {"redis": server.url} if is_redis else {"extensions": [PostgresStateStore(server.dsn)]}
@@ -103,7 +103,7 @@ async def test_the_database_of_a_member_is_not_used_from_another_thread(database
             assert await till.add() == 2
 
 
-async def test_a_call_from_another_thread_to_another_member_is_refused():
+async def test_cross_thread_remote_call_is_rejected():
     async with cluster_of(2, kinds=[Counter], client=True) as cluster:
         counter = cluster.client.grain(Counter, "far")
         await counter.increment()
@@ -119,7 +119,7 @@ async def use(cluster: Cluster) -> int:
         return await cluster.grain(Counter, "c").increment()
 
 
-def test_objects_that_were_made_before_work_in_one_event_loop_after_the_other():
+def test_objects_work_in_successive_loops():
     made_before = [Cluster(name="one", lookup=SingleNodeIdentityLookup(), kinds=[Counter]) for _ in range(2)]
     lookups = [SingleNodeIdentityLookup(), DbIdentityLookup(MemoryIdentityStorage())]
     provider = InMemoryProvider(InMemoryAgent())
@@ -138,7 +138,7 @@ def test_objects_that_were_made_before_work_in_one_event_loop_after_the_other():
             assert asyncio.run(use(cluster)) == 1
 
 
-def test_a_cluster_whose_event_loop_has_ended_refuses_calls_and_can_be_shut_down():
+def test_closed_loop_rejects_calls_but_allows_shutdown():
     cluster = Cluster(name="one", lookup=SingleNodeIdentityLookup(), kinds=[Counter])
 
     async def start() -> None:

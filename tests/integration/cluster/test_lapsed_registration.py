@@ -31,7 +31,7 @@ class Basket(Grain):
 
 
 @pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
-async def test_calls_fail_soon_when_the_registration_has_run_out(
+async def test_expired_registration_fails_calls_fast(
     lookup: Callable[[], IdentityLookup],
 ):
     async with EmbeddedRedis() as server:

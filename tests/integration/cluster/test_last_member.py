@@ -45,7 +45,7 @@ class Session(Grain):
 
 
 @pytest.mark.parametrize("site", [AloneSite(), None], ids=["alone", "with leases"])
-async def test_grains_of_the_last_member_call_others_when_they_end(site: Any):
+async def test_stopping_grains_can_call_others(site: Any):
     written.clear()
     config = ClusterConfig(lease=LEASE)
     async with cluster_of(1, kinds=[Archive, Journal, Session], site=site, config=config) as fixture:
@@ -58,7 +58,7 @@ async def test_grains_of_the_last_member_call_others_when_they_end(site: Any):
     assert sum(int(line.split()[0]) for line in written if line.endswith("archived")) == 600
 
 
-async def test_grains_that_call_each_other_when_they_end_do_not_keep_the_last_member():
+async def test_mutual_calls_do_not_block_shutdown():
     ended: list[str] = []
 
     class Left(Grain):
@@ -92,7 +92,7 @@ async def test_grains_that_call_each_other_when_they_end_do_not_keep_the_last_me
     assert len(ended) < 20
 
 
-async def test_a_grain_that_ends_with_the_last_member_may_use_the_cluster_of_the_application():
+async def test_stopping_grain_can_use_cluster():
     written.clear()
 
     class Till(Grain):

@@ -33,7 +33,7 @@ class Order(Grain):
             await asyncio.sleep(60)
 
 
-async def test_grains_that_do_not_stop_are_free_for_others_when_the_budget_is_over():
+async def test_stuck_grains_are_released_after_budget():
     config = ClusterConfig(lease=LEASE)
     async with cluster_of(1, kinds=[Order], config=replace(config, shutdown_timeout_s=BUDGET_S)) as cluster:
         (first,) = cluster.members

@@ -62,7 +62,7 @@ def alone(diary: Diary, **options) -> Cluster:
 
 
 class TestStates:
-    async def test_a_request_before_the_start_says_how_to_start(self, diary):
+    async def test_request_before_start_is_explained(self, diary):
         cluster = alone(diary)
 
         with pytest.raises(ClusterNotRunningError, match=r"slow/1.*'shop' is new\. Start it: await") as info:
@@ -73,7 +73,7 @@ class TestStates:
             cluster.member_list
         await cluster.shutdown()
 
-    async def test_a_request_after_the_shutdown_says_so(self, diary):
+    async def test_request_after_shutdown_is_explained(self, diary):
         async with alone(diary) as cluster:
             await cluster.request("1", "slow", Say("a"))
             await cluster.request("1", "quick", Say("a"))
@@ -84,7 +84,7 @@ class TestStates:
         with pytest.raises(ClusterNotRunningError):
             await cluster.get("1", "slow")
 
-    async def test_one_object_starts_once(self, diary):
+    async def test_cluster_starts_only_once(self, diary):
         async with alone(diary) as cluster:
             with pytest.raises(AlreadyStartedError, match="is running"):
                 await cluster.start_member()
@@ -92,7 +92,7 @@ class TestStates:
         with pytest.raises(AlreadyStartedError, match="is stopped"):
             await cluster.start_member()
 
-    async def test_shutting_down_twice_is_once(self, diary):
+    async def test_shutdown_is_idempotent(self, diary):
         cluster = alone(diary)
         await cluster.start_member()
 
@@ -112,7 +112,7 @@ class TestStates:
         await cluster.shutdown()
         await ending
 
-    async def test_a_start_that_fails_is_undone_and_told(self, diary):
+    async def test_failed_start_rolls_back_and_raises(self, diary):
         class Broken(InMemoryProvider):
             async def start(self, services):
                 await super().start(services)
@@ -138,7 +138,7 @@ class TestStates:
         )
         assert cluster.system.is_stopping
 
-    async def test_the_system_ends_with_the_cluster_and_the_cluster_with_its_system(self, diary):
+    async def test_system_and_cluster_stop_together(self, diary):
         async with alone(diary) as cluster:
             assert cluster.system.cluster is cluster
             await cluster.system.shutdown()
@@ -150,12 +150,12 @@ class TestStates:
         assert not system.is_stopping
         await system.shutdown()
 
-    async def test_a_system_belongs_to_one_cluster(self, diary):
+    async def test_system_belongs_to_one_cluster(self, diary):
         async with alone(diary) as cluster:
             with pytest.raises(ConfigError, match="belongs to cluster 'shop' already"):
                 alone(diary, system=cluster.system)
 
-    async def test_a_member_is_named_after_its_node_and_never_twice(self, diary):
+    async def test_member_id_is_unique_and_names_node(self, diary):
         ids = set()
         for _ in range(3):
             async with alone(diary, config=ClusterConfig(node_name="left-rack")) as cluster:
@@ -165,7 +165,7 @@ class TestStates:
 
         assert len(ids) == 3
 
-    async def test_extensions_live_with_the_cluster(self, diary):
+    async def test_extensions_follow_cluster_lifecycle(self, diary):
         told = []
 
         class Extension:
@@ -180,7 +180,7 @@ class TestStates:
 
         assert told[-1] == ("stop", None)
 
-    async def test_an_extension_can_add_kinds_and_ends_after_its_grains(self, diary):
+    async def test_extension_adds_kinds_and_outlives_its_grains(self, diary):
         class Audit:
             def attach(self, cluster):
                 return [ClusterKind("audit", Props.from_producer(lambda: Grain(diary)))]
@@ -199,7 +199,7 @@ class TestStates:
 
         assert diary.of("1") == ["started", "a", "stopping", "stopped", "detached"]
 
-    async def test_an_extension_that_does_not_stop_holds_up_nobody_else(self, diary):
+    async def test_stuck_extension_blocks_no_others(self, diary):
         class Stuck:
             async def start(self, cluster):
                 """Nothing to start."""
@@ -218,11 +218,11 @@ class TestStates:
 
 class TestBadInput:
     @pytest.mark.parametrize("name", ["", "Shop", "sh{op}", "x" * 49, "-shop"])
-    async def test_a_cluster_name_keeps_its_rule(self, diary, name):
+    async def test_invalid_cluster_name_is_rejected(self, diary, name):
         with pytest.raises(InvalidIdentityError, match="cluster name: got"):
             alone(diary, name=name)
 
-    async def test_a_kind_registered_twice_is_an_error_that_names_both(self, diary):
+    async def test_duplicate_kind_error_names_both(self, diary):
         one = ClusterKind("user", Props.from_producer(Diary))
         other = ClusterKind("user", Props.from_producer(dict))
 
@@ -230,7 +230,7 @@ class TestBadInput:
             alone(diary, kinds=[one, other])
 
     @pytest.mark.parametrize("kind", ["", "a\nb", "x" * 1025])
-    async def test_a_kind_keeps_the_rule_of_names(self, kind):
+    async def test_invalid_kind_name_is_rejected(self, kind):
         with pytest.raises(InvalidIdentityError, match="kind: got"):
             ClusterKind(kind, Props.from_function(lambda context: None))
 
@@ -238,15 +238,15 @@ class TestBadInput:
         "option", [{"idle_timeout_s": 0}, {"max_active": 0}, {"mailbox_count_max": -1}, {"can_spawn": 5},
                    {"member_strategy": "near"}, {"member_strategy": RoundRobinStrategy}]
     )  # fmt: skip
-    async def test_an_option_of_a_kind_that_cannot_work_is_refused(self, option):
+    async def test_invalid_kind_option_is_rejected(self, option):
         with pytest.raises(ConfigError, match=f"kind 'user': {next(iter(option))}"):
             ClusterKind("user", Props.from_function(lambda context: None), **option)
 
-    async def test_something_that_is_no_kind_is_refused(self, diary):
+    async def test_non_kind_is_rejected(self, diary):
         with pytest.raises(ConfigError, match=r"kinds: got 'user'"):
             alone(diary, kinds=["user"])
 
-    async def test_anything_that_describes_a_kind_can_be_registered(self):
+    async def test_any_kind_description_is_accepted(self):
         class Described:
             @staticmethod
             def cluster_kind():
@@ -256,7 +256,7 @@ class TestBadInput:
             assert cluster.get_kinds() == ["described"]
             assert await cluster.request("1", "described", "?") == "yes"
 
-    async def test_a_client_needs_somebody_to_ask(self, diary):
+    async def test_client_without_provider_is_rejected(self, diary):
         with pytest.raises(ConfigError, match="a client needs a provider"):
             alone(diary, client=True)
         cluster = alone(diary)
@@ -264,7 +264,7 @@ class TestBadInput:
             await cluster.start_client()
         await cluster.shutdown()
 
-    async def test_a_member_that_has_too_much_to_say_of_itself_is_refused(self, diary):
+    async def test_oversized_member_metadata_is_rejected(self, diary):
         proud = alone(diary, config=ClusterConfig(labels={"story": "once upon a time " * 20_000}))
 
         with pytest.raises(ConfigError, match=r"cannot join 'shop': its heartbeat has about \d+ bytes, .* is 262144"):
@@ -272,13 +272,13 @@ class TestBadInput:
 
         assert proud.state is ClusterState.STOPPED
 
-    async def test_links_that_are_too_narrow_for_gossip_are_refused(self, diary):
+    async def test_message_limit_must_allow_gossip(self, diary):
         with pytest.raises(
             ConfigError, match=r"message_bytes_max is 100000; expected at least four times .*\(262144\)"
         ):
             alone(diary, remote=RemoteConfig(message_bytes_max=100_000))
 
-    async def test_the_lookup_for_one_process_refuses_to_serve_two(self, diary):
+    async def test_local_lookup_rejects_second_member(self, diary):
         agent = InMemoryAgent()
         network = MemorySite().network
 
@@ -289,7 +289,7 @@ class TestBadInput:
             with pytest.raises(ConfigError, match="has 2 members, and SingleNodeIdentityLookup"):
                 await first.request("1", "slow", Say("a"))
 
-    async def test_a_port_in_use_is_named_and_nothing_is_left(self, diary):
+    async def test_port_in_use_fails_cleanly(self, diary):
         def member(port: int) -> Cluster:
             return alone(diary, provider=InMemoryProvider(InMemoryAgent()), remote=RemoteConfig(port=port))
 
@@ -300,7 +300,7 @@ class TestBadInput:
 
 
 class TestMembers:
-    async def test_two_clusters_in_one_process_share_nothing(self, diary):
+    async def test_clusters_in_one_process_are_isolated(self, diary):
         site = MemorySite()
         async with (
             cluster_of(2, name="one", kinds=kinds(diary), messages=MESSAGES, site=site) as one,
@@ -311,7 +311,7 @@ class TestMembers:
             assert len(one.members[0].member_list.members) == 2
             assert len(two.members[0].member_list.members) == 1
 
-    async def test_a_change_of_the_members_is_told_on_the_event_stream(self, diary):
+    async def test_topology_change_is_published(self, diary):
         async with cluster_of(1, kinds=kinds(diary), messages=MESSAGES) as fixture:
             changes: list[TopologyChanged] = []
             fixture.members[0].system.event_stream.subscribe(TopologyChanged, changes.append)
@@ -324,7 +324,7 @@ class TestMembers:
 
             assert [m.id for m in changes[0].joined] == [m.id for m in changes[1].left] == [id_]
 
-    async def test_a_member_whose_registration_was_removed_comes_back_as_another_one(self, diary):
+    async def test_deregistered_member_rejoins_with_new_id(self, diary):
         site = MemorySite()
         async with cluster_of(2, kinds=kinds(diary), messages=MESSAGES, client=True, site=site) as fixture:
             for number in range(20):
@@ -347,7 +347,7 @@ class TestMembers:
                 assert words == (["b"] if str(number) in lost else ["a", "b"])
             assert all(diary.of(identity).count("stopped") == 1 for identity in lost)
 
-    async def test_a_member_that_is_blocked_stops_all_its_grains_at_once_and_ends_them_in_steps(self, diary):
+    async def test_blocked_member_fences_then_deactivates_grains(self, diary):
         site = MemorySite()
         async with cluster_of(2, kinds=kinds(diary), messages=MESSAGES, site=site) as fixture:
             victim = fixture.members[0]
@@ -369,7 +369,7 @@ class TestMembers:
             assert [line["activations"] for line in logged if line["event"] == "lost"] == [len(grains)]
             assert 1 <= sum(line["event"] == "activation dropped" for line in logged) <= 10
 
-    async def test_the_member_port_says_serving_only_while_the_member_takes_part(self, diary):
+    async def test_health_status_follows_membership(self, diary):
         agent = InMemoryAgent()
         told = []
 
@@ -395,7 +395,7 @@ class TestMembers:
         assert told == [NOT_SERVING, NOT_SERVING]
 
     @pytest.mark.short_lease
-    async def test_a_member_that_may_not_come_back_stops(self, diary):
+    async def test_member_stops_if_rejoin_is_disabled(self, diary):
         site = MemorySite()
         async with cluster_of(1, kinds=kinds(diary), messages=MESSAGES, site=site) as fixture:
             proud = await fixture.add_member(config=replace(ClusterConfig.for_tests(), rejoin=False))
@@ -409,7 +409,7 @@ class TestMembers:
             fixture.members.remove(proud)
             await fixture.agreed()
 
-    async def test_of_two_members_on_one_address_the_later_one_is_seen(self, diary):
+    async def test_newer_member_wins_shared_address(self, diary):
         site = MemorySite()
         older, newer = (Member(f"ghost.01{letter * 24}", "127.0.0.1:9") for letter in "AB")
         async with cluster_of(1, kinds=kinds(diary), messages=MESSAGES, site=site) as fixture:
@@ -421,7 +421,7 @@ class TestMembers:
             assert older not in seen
 
     @pytest.mark.parametrize(("host", "warned"), [("10.0.0.9", True), ("127.0.0.1", False), ("[::1]", False)])
-    async def test_a_member_that_only_its_own_machine_can_reach_says_so(self, diary, host, warned):
+    async def test_loopback_only_member_is_reported(self, diary, host, warned):
         site = MemorySite()
         async with cluster_of(1, kinds=kinds(diary), messages=MESSAGES, site=site) as fixture:
             with structlog.testing.capture_logs() as logs:
@@ -434,7 +434,7 @@ class TestMembers:
 
     @pytest.mark.parametrize("as_client", [False, True])
     @pytest.mark.short_lease
-    async def test_who_does_not_fit_the_others_is_told_so_when_it_starts(self, diary, as_client):
+    async def test_incompatible_member_fails_at_startup(self, diary, as_client):
         site = MemorySite()
         async with cluster_of(2, kinds=kinds(diary), messages=MESSAGES, site=site) as fixture:
             parts = site.parts()
@@ -453,9 +453,7 @@ class TestMembers:
 
     @pytest.mark.parametrize("lookup", [PartitionIdentityLookup, None], ids=["partition", "database"])
     @pytest.mark.short_lease
-    async def test_a_process_that_no_member_can_connect_to_does_not_join_and_is_told_its_address(
-        self, diary, lookup, monkeypatch
-    ):
+    async def test_unreachable_process_cannot_join(self, diary, lookup, monkeypatch):
         monkeypatch.setattr("dbgrains.cluster.reachability.REACHED_WITHIN_S", 0.5)
         site = MemorySite(lookup=lookup)
         async with cluster_of(1, kinds=kinds(diary), messages=MESSAGES, site=site) as fixture:
@@ -470,7 +468,7 @@ class TestMembers:
 
             await fixture.agreed()
 
-    async def test_a_client_works_on_when_the_members_come_back_with_other_lease_times(self, diary):
+    async def test_client_survives_changed_lease_settings(self, diary):
         site = MemorySite()
         lease = replace(ClusterConfig.for_tests().lease, sweep_grace_s=2.0)
         async with cluster_of(1, client=True, kinds=kinds(diary), messages=MESSAGES, site=site) as fixture:
@@ -482,7 +480,7 @@ class TestMembers:
             await until(lambda: fixture.client.members)
             assert await fixture.client.request("2", "slow", Say("b")) == ["b"]
 
-    async def test_a_member_built_for_another_protocol_is_refused_with_both_named(self, diary, monkeypatch):
+    async def test_protocol_mismatch_is_rejected(self, diary, monkeypatch):
         site = MemorySite()
         async with cluster_of(1, kinds=kinds(diary), messages=MESSAGES, site=site) as fixture:
             there = fixture.members[0]
@@ -502,7 +500,7 @@ class TestMembers:
             await fixture.agreed()
             assert await there.request("1", "slow", Say("a")) == ["a"]
 
-    async def test_who_saw_nobody_when_it_started_leaves_when_those_before_it_refuse_it(self, diary):
+    async def test_lone_starter_leaves_if_older_members_reject_it(self, diary):
         site, elsewhere = MemorySite(), InMemoryAgent()
         async with cluster_of(1, kinds=kinds(diary), messages=MESSAGES, site=site) as fixture:
             parts = site.parts()
@@ -518,7 +516,7 @@ class TestMembers:
                 await misfit.stopped
             assert await fixture.members[0].request("1", "slow", Say("a")) == ["a"]
 
-    async def test_a_member_that_advertises_the_address_of_another_one_does_not_start(self, diary):
+    async def test_duplicate_address_fails_at_startup(self, diary):
         agent = InMemoryAgent()
 
         def member(port: int | None = None) -> Cluster:
@@ -535,7 +533,7 @@ class TestMembers:
             assert agent.members("shop") == (first.member,)
             assert await first.request("1", "slow", Say("a")) == ["a"]
 
-    async def test_a_client_stays_when_a_member_comes_that_does_not_fit(self, diary):
+    async def test_client_survives_incompatible_member(self, diary):
         site = MemorySite()
         async with cluster_of(1, client=True, kinds=kinds(diary), messages=MESSAGES, site=site) as fixture:
             client = fixture.client
@@ -553,7 +551,7 @@ class TestMembers:
 
 
 class TestLeaving:
-    async def test_a_turn_that_runs_may_finish(self, diary):
+    async def test_running_turn_may_finish(self, diary):
         async with fixture_in("client", diary) as fixture:
             waiting = asyncio.create_task(fixture.client.request("1", "slow", Wait("w")))
             await until(lambda: diary.waiting)
@@ -568,7 +566,7 @@ class TestLeaving:
             await leaving
             assert diary.of("1") == ["started", "w", "w done", "stopping", "stopped"]
 
-    async def test_what_waits_behind_the_last_turn_is_run_elsewhere(self, diary):
+    async def test_queued_requests_run_elsewhere(self, diary):
         async with fixture_in("client", diary) as fixture:
             waiting = asyncio.create_task(fixture.client.request("1", "slow", Wait("w")))
             await until(lambda: diary.waiting)
@@ -583,7 +581,7 @@ class TestLeaving:
             await leaving
             assert (await asyncio.gather(*rest))[-1] == ["0", "1", "2", "3", "4"]
 
-    async def test_a_turn_that_does_not_end_is_cut_off_within_the_budget(self, diary):
+    async def test_stuck_turn_is_cancelled_within_budget(self, diary):
         async with fixture_in("alone", diary, config={"shutdown_timeout_s": 0.6}) as fixture:
             waiting = asyncio.create_task(fixture.members[0].request("1", "slow", Wait("w")))
             await until(lambda: diary.waiting)
@@ -596,7 +594,7 @@ class TestLeaving:
             assert info.value.outcome is Outcome.MAY_HAVE_RUN
             assert "stopped" in diary.of("1")
 
-    async def test_a_turn_that_ignores_its_cancellation_does_not_hold_up_the_rest(self, diary):
+    async def test_uncancellable_turn_blocks_no_others(self, diary):
         async def stubborn(context) -> None:
             while not diary.door.is_set():
                 try:
@@ -614,7 +612,7 @@ class TestLeaving:
         finally:
             diary.door.set()
 
-    async def test_many_activations_are_given_back(self, diary):
+    async def test_many_activations_are_released(self, diary):
         async with fixture_in("member", diary) as fixture:
             first, second = fixture.members
             await asyncio.gather(*(first.request(str(n), "slow", Say("a")) for n in range(600)))
@@ -629,7 +627,7 @@ class TestLeaving:
             1 for _, event in diary.events if event == "started"
         )
 
-    async def test_requests_that_wait_for_a_place_end_with_the_cluster(self, diary):
+    async def test_shutdown_fails_unplaced_requests(self, diary):
         async with fixture_in("member", diary) as fixture:
             member = fixture.members[0]
             waiting = asyncio.create_task(member.request("1", "nobody-hosts-this", Say("a"), timeout=60.0))
@@ -638,7 +636,7 @@ class TestLeaving:
         with pytest.raises((ClusterNotRunningError, RequestError)):
             await waiting
 
-    async def test_a_send_to_a_grain_that_is_gone_is_refused(self, diary):
+    async def test_send_to_stopped_grain_is_rejected(self, diary):
         async with fixture_in("alone", diary) as fixture:
             caller = fixture.members[0]
             pid = await caller.get("1", "slow")
@@ -657,7 +655,7 @@ async def _waited(milestone) -> None:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("part", ["lookup", "provider"])
-async def test_a_cluster_that_is_refused_a_part_of_another_leaves_that_part_running(part):
+async def test_rejected_shared_component_stays_running(part):
     class Echo(dbgrains.Grain):
         async def ping(self) -> int:
             return 1

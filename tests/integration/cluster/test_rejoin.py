@@ -67,7 +67,7 @@ async def identity_on(cluster: ClusterFixture, member: Cluster) -> str:
     raise AssertionError("no room came to this member")
 
 
-async def test_calls_of_every_kind_wait_until_the_process_has_joined_again():
+async def test_all_calls_wait_for_rejoin():
     store = MemorySubscriberStore()
     async with cluster_of(3, kinds=[Room], extensions=lambda: [Topics(store)]) as cluster:
         web, other = cluster.members[:2]
@@ -97,7 +97,7 @@ async def test_calls_of_every_kind_wait_until_the_process_has_joined_again():
         assert Room.said["0"] == ["before", "meanwhile"]
 
 
-async def test_calls_that_waited_when_the_process_was_blocked_run_once_and_in_order():
+async def test_queued_calls_run_once_in_order():
     async with cluster_of(2, kinds=[Room]) as cluster:
         web = cluster.members[0]
         here = await identity_on(cluster, web)
@@ -116,7 +116,7 @@ async def test_calls_that_waited_when_the_process_was_blocked_run_once_and_in_or
         assert lost.value.outcome is Outcome.MAY_HAVE_RUN
 
 
-async def test_a_call_waits_for_the_process_no_longer_than_its_caller_does():
+async def test_wait_respects_caller_deadline():
     async with cluster_of(2, kinds=[Room], config=replace(CONFIG, rejoin_pause_s=1.0)) as cluster:
         web = cluster.members[0]
         give_up(web)
@@ -133,7 +133,7 @@ async def test_a_call_waits_for_the_process_no_longer_than_its_caller_does():
         assert Room.said["a"] == ["now"]
 
 
-async def test_calls_hear_of_it_when_the_process_does_not_join_again():
+async def test_calls_fail_without_rejoin():
     async with cluster_of(2, kinds=[Room], config=replace(CONFIG, rejoin=False)) as cluster:
         web = cluster.members[0]
         event = asyncio.create_task(web.joined_again())
@@ -150,7 +150,7 @@ async def test_calls_hear_of_it_when_the_process_does_not_join_again():
             await web.joined_again()
 
 
-async def test_a_process_joins_again_however_long_its_database_is_away_and_its_callers_do_not_wait_for_that(
+async def test_long_outage_fails_calls_then_rejoins(
     monkeypatch: pytest.MonkeyPatch,
 ):
     config = replace(CONFIG, rejoin_attempts_max=1, rejoin_pause_s=0.01)
@@ -179,7 +179,7 @@ async def test_a_process_joins_again_however_long_its_database_is_away_and_its_c
         assert Room.said == {"a": ["again"]}
 
 
-async def test_no_more_calls_wait_for_the_process_than_may_wait_for_grains():
+async def test_waiting_calls_are_limited():
     config = replace(CONFIG, parked_requests_max=5, waiting_line=None)
     async with cluster_of(2, kinds=[Room], config=config) as cluster:
         web = cluster.members[0]
@@ -192,7 +192,7 @@ async def test_no_more_calls_wait_for_the_process_than_may_wait_for_grains():
         assert [type(answer) for answer in answers[5:]] == [OverloadedError] * 3
 
 
-async def test_the_next_incarnation_sends_nothing_in_the_name_of_a_grain_that_the_former_one_lost():
+async def test_lost_grain_cannot_send_after_rejoin():
     async with cluster_of(2, kinds=[Room]) as cluster:
         web = cluster.members[0]
         here = await identity_on(cluster, web)
@@ -209,7 +209,7 @@ async def test_the_next_incarnation_sends_nothing_in_the_name_of_a_grain_that_th
         assert there not in Room.said
 
 
-async def test_an_application_hears_that_its_process_has_joined_again():
+async def test_application_is_notified():
     async with cluster_of(2, kinds=[Room]) as cluster:
         web = cluster.members[0]
         events: list[JoinedAgain] = []
@@ -227,7 +227,7 @@ async def test_an_application_hears_that_its_process_has_joined_again():
         assert former_id != web.member_id
 
 
-async def test_a_process_that_is_blocked_while_its_extensions_start_joins_again():
+async def test_rejoins_if_blocked_during_startup():
     class Slow:
         async def start(self, cluster: Cluster) -> None:
             node: Any = cluster._node
@@ -245,7 +245,7 @@ async def test_a_process_that_is_blocked_while_its_extensions_start_joins_again(
         assert [member.member_id] != ids
 
 
-async def test_a_process_that_is_blocked_in_the_moment_in_which_it_has_joined_again_joins_once_more():
+async def test_rejoins_if_blocked_right_after_rejoin():
     async with cluster_of(1, kinds=[Room]) as cluster:
         member = cluster.members[0]
         losses: list[str] = []

@@ -87,7 +87,7 @@ async def open_shop(pair, commit, reply):
 
 
 @pytest.mark.parametrize(("sender", "is_promoted"), [("run", True), ("queue", True), ("run", False)])
-async def test_only_a_promotion_repeats_a_call(pair, sender, is_promoted):
+async def test_only_promotion_resends_call(pair, sender, is_promoted):
     commit, reply = Gate(), Gate()
     async with open_shop(pair, commit, reply) as (bank, account):
         run = await (bank.pay.start(account) if sender == "run" else bank.send(account))
@@ -105,7 +105,7 @@ async def test_only_a_promotion_repeats_a_call(pair, sender, is_promoted):
         assert (reply.count > 1) is is_promoted
 
 
-async def test_a_lost_run_resends_nothing(pair, monkeypatch):
+async def test_lost_run_resends_nothing(pair, monkeypatch):
     monkeypatch.setattr(LossCheck, "joined", lambda _: None)  # as if it were busy with other grains
     commit = Gate()
     async with open_shop(pair, commit, Gate()) as (bank, account):

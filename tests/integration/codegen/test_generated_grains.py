@@ -131,7 +131,7 @@ async def caller(
         yield cluster
 
 
-async def test_a_counter_counts(caller: Cluster, protos: SimpleNamespace):
+async def test_counter_counts(caller: Cluster, protos: SimpleNamespace):
     counter = protos.counter.get_counter_grain(caller, "click-counter")
 
     assert await counter.increment(timeout=1.0) is None
@@ -142,7 +142,7 @@ async def test_a_counter_counts(caller: Cluster, protos: SimpleNamespace):
     assert await caller.request("click-counter", "CounterGrain", "hello") == "hello for CounterGrain/click-counter"
 
 
-async def test_messages_of_other_files_nested_ones_and_well_known_ones_travel(caller: Cluster, protos: SimpleNamespace):
+async def test_imported_nested_and_well_known_messages(caller: Cluster, protos: SimpleNamespace):
     stall = protos.market.get_stall(caller, "s")
     good = protos.goods.Good(name="tea", origin=protos.goods.Good.Origin(country="in"))
 
@@ -153,7 +153,7 @@ async def test_messages_of_other_files_nested_ones_and_well_known_ones_travel(ca
     assert (await protos.market.get_http_gate(caller, "g").get_http_status(Int32Value(value=199))).value == 200
 
 
-async def test_messages_are_never_shared_between_caller_and_grain(caller: Cluster, protos: SimpleNamespace):
+async def test_messages_are_never_shared(caller: Cluster, protos: SimpleNamespace):
     stall = protos.market.get_stall(caller, "s")
     offer = protos.market_messages.Offer(good=protos.goods.Good(name="tea"))
 
@@ -165,14 +165,14 @@ async def test_messages_are_never_shared_between_caller_and_grain(caller: Cluste
     assert [good.name async for good in stall.offers()] == ["tea"]
 
 
-async def test_a_one_way_method_is_answered_when_it_is_accepted(caller: Cluster, protos: SimpleNamespace):
+async def test_one_way_rpc_returns_on_acceptance(caller: Cluster, protos: SimpleNamespace):
     stall = protos.market.get_stall(caller, "s")
 
     assert await stall.ring(StringValue(value="now")) is None
     assert (await stall.closes_at()).seconds == 1
 
 
-async def test_a_method_has_its_own_timeout_unless_the_call_says_another(caller: Cluster, protos: SimpleNamespace):
+async def test_call_timeout_overrides_method_timeout(caller: Cluster, protos: SimpleNamespace):
     stall = protos.market.get_stall(caller, "s")
     slow = protos.goods.Good.Origin(country="slow")
 
@@ -183,7 +183,7 @@ async def test_a_method_has_its_own_timeout_unless_the_call_says_another(caller:
     assert (await protos.market.get_stall(caller, "s", timeout=5.0).import_(slow)).name == "imported"
 
 
-async def test_errors_of_methods_reach_the_caller_with_code_and_details(caller: Cluster, protos: SimpleNamespace):
+async def test_errors_carry_code_and_details(caller: Cluster, protos: SimpleNamespace):
     stall = protos.market.get_stall(caller, "s")
     price = stall.price_of_anything_that_has_a_very_long_name_indeed
 
@@ -200,7 +200,7 @@ async def test_errors_of_methods_reach_the_caller_with_code_and_details(caller: 
     assert (missing.value.code, missing.value.type_name) == ("failed", "KeyError")
 
 
-async def test_messages_of_the_wrong_type_are_named(caller: Cluster, protos: SimpleNamespace):
+async def test_wrong_message_type_is_named(caller: Cluster, protos: SimpleNamespace):
     stall = protos.market.get_stall(caller, "s")
 
     with pytest.raises(SerializationError, match=r"stall.Offer: got google.protobuf.Empty; expected shop.market.Offer"):
@@ -215,7 +215,7 @@ async def test_messages_of_the_wrong_type_are_named(caller: Cluster, protos: Sim
 
 
 @pytest.mark.parametrize("world", WORLDS)
-async def test_a_method_may_answer_later(world: str, protos: SimpleNamespace, grains: SimpleNamespace):
+async def test_method_may_defer_response(world: str, protos: SimpleNamespace, grains: SimpleNamespace):
     async with caller_in(world, [protos.counter.CounterGrainActor.kind(grains.LateCounter)]) as caller:
         counter = protos.counter.get_counter_grain(caller, "late")
         await counter.increment()
@@ -233,7 +233,7 @@ async def test_a_method_may_answer_later(world: str, protos: SimpleNamespace, gr
         assert (await late).value in (30, 40)
 
 
-async def test_a_method_that_answers_later_needs_no_other_form(protos: SimpleNamespace):
+async def test_reenter_form_alone_is_sufficient(protos: SimpleNamespace):
     class OnlyLate(protos.counter.CounterGrainBase):  # type: ignore[misc,name-defined]
         async def increment(self) -> None: ...
 
@@ -244,7 +244,7 @@ async def test_a_method_that_answers_later_needs_no_other_form(protos: SimpleNam
         assert (await protos.counter.get_counter_grain(caller, "late").get_current_value()).value == 4
 
 
-async def test_a_callback_that_raises_fails_the_call_of_the_method_that_answers_later(protos: SimpleNamespace):
+async def test_callback_error_fails_deferred_call(protos: SimpleNamespace):
     class Failing(protos.counter.CounterGrainBase):  # type: ignore[misc,name-defined]
         async def increment(self) -> None: ...
 
@@ -256,7 +256,7 @@ async def test_a_callback_that_raises_fails_the_call_of_the_method_that_answers_
             await protos.counter.get_counter_grain(caller, "failing").get_current_value()
 
 
-async def test_a_method_that_answers_later_may_do_so_while_its_member_leaves(protos: SimpleNamespace):
+async def test_deferred_response_during_shutdown(protos: SimpleNamespace):
     is_asked, door = asyncio.Event(), asyncio.Event()
 
     class Late(protos.counter.CounterGrainBase):  # type: ignore[misc,name-defined]
@@ -288,14 +288,14 @@ async def test_dispatch_is_by_name(protos: SimpleNamespace, grains: SimpleNamesp
     assert '"$ref":"#/$defs/CounterValue"' in contract.shape.plain()["methods"]["GetCurrentValue"]["result"]
 
 
-def test_the_options_of_the_service_are_those_of_its_kind(protos: SimpleNamespace, grains: SimpleNamespace):
+def test_service_options_apply_to_kind(protos: SimpleNamespace, grains: SimpleNamespace):
     kind = protos.market.StallActor.kind(grains.Stall)
 
     assert (kind.name, kind.idle_timeout_s, kind.call_chain_reentrancy) == ("stall", 90.5, True)
     assert protos.market.StallActor.kind(grains.Stall, idle_timeout_s=1.0).idle_timeout_s == 1.0
 
 
-def test_a_class_that_lacks_a_method_is_refused(protos: SimpleNamespace):
+def test_incomplete_class_is_rejected(protos: SimpleNamespace):
     class Half(protos.counter.CounterGrainBase):  # type: ignore[misc,name-defined]
         async def increment(self) -> None: ...
 
@@ -358,7 +358,7 @@ class KeeperClient(generated.ServiceClient):
         return response
 
 
-async def test_a_request_is_what_it_was_when_the_call_was_made(caller: Cluster, protos: SimpleNamespace):
+async def test_request_is_copied_at_call_time(caller: Cluster, protos: SimpleNamespace):
     stall = protos.market.get_stall(caller, "s")
     offer, calls = protos.market_messages.Offer(), []
 
@@ -372,7 +372,7 @@ async def test_a_request_is_what_it_was_when_the_call_was_made(caller: Cluster, 
 
 @pytest.mark.parametrize("made", [Keeper, LateKeeper])
 @pytest.mark.parametrize("world", WORLDS)
-async def test_an_answer_is_the_callers_own(world: str, made: type[Keeper]):
+async def test_response_is_copied(world: str, made: type[Keeper]):
     async with caller_in(world, [KeeperActor.kind(made)]) as caller:
         keeper = KeeperClient(caller, "k")
         await keeper.keep(StringValue(value="tea"))
@@ -383,7 +383,7 @@ async def test_an_answer_is_the_callers_own(world: str, made: type[Keeper]):
 
 
 @pytest.mark.parametrize("world", WORLDS)
-async def test_an_answer_that_has_no_bytes_is_refused_wherever_the_grain_lives(world: str):
+async def test_unserializable_response_is_rejected(world: str):
     async with caller_in(world, [KeeperActor.kind(Keeper)]) as caller:
         keeper = KeeperClient(caller, "k")
 
@@ -395,7 +395,7 @@ async def test_an_answer_that_has_no_bytes_is_refused_wherever_the_grain_lives(w
     assert ran.value.outcome is Outcome.RAN
 
 
-def test_a_one_way_request_that_is_nested_too_deeply_to_be_read_is_refused():
+def test_overnested_one_way_request_is_rejected():
     plant = generated.rpc("garden", "Plant", "plant", DescriptorProto, None, oneway=True)
     tree = branch = DescriptorProto()
     for _ in range(150):

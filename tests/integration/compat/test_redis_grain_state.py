@@ -61,7 +61,7 @@ def cluster(url: str, *, client: bool = False) -> Cluster:
     return made
 
 
-async def test_what_was_acknowledged_survives_the_member_that_held_it():
+async def test_acknowledged_state_survives_member():
     async with EmbeddedRedis() as server, AsyncExitStack() as stack:
         members = [cluster(server.url) for _ in range(2)]
         for member in members:

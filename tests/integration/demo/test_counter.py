@@ -23,7 +23,7 @@ async def states() -> AsyncIterator[TokenStates]:
         await states.stop()
 
 
-async def test_a_value_is_what_was_saved_last(states: TokenStates):
+async def test_load_returns_last_save(states: TokenStates):
     assert await states.load("counter", "1", 5) == 0
     await states.save("counter", "1", 5, 41)
     await states.save("counter", "1", 5, 42)
@@ -33,7 +33,7 @@ async def test_a_value_is_what_was_saved_last(states: TokenStates):
 
 
 @pytest.mark.parametrize(("old", "new"), [(9, 10), (BIG, BIG + 1), (BIG + 1, BIG + 10**6)])
-async def test_who_was_followed_by_another_writes_and_reads_nothing(states: TokenStates, old: int, new: int):
+async def test_superseded_token_is_fenced(states: TokenStates, old: int, new: int):
     await states.load("counter", "1", old)
     await states.load("counter", "1", new)
 

@@ -25,7 +25,7 @@ SLOW_TO_LOAD = {
 }
 
 
-async def test_a_redis_that_still_loads_its_data_is_not_healthy():
+async def test_loading_redis_is_unhealthy():
     [check] = re.findall(r'\["CMD-SHELL", "(redis-cli [^"]+)"\]', COMPOSE.read_text(encoding="utf-8"))
     async with DebianRedis(persistent=True, options=SLOW_TO_LOAD) as server:
 

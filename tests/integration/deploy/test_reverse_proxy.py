@@ -98,7 +98,7 @@ class Named(httpx.AsyncHTTPTransport):
 
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("name", PROXIES)
-async def test_a_proxy_passes_on_what_buyers_need_and_nothing_else(name: str, tmp_path: Path):
+async def test_only_buyer_routes_are_forwarded(name: str, tmp_path: Path):
     async with behind(name, tmp_path) as client:
         async with client.stream("GET", "/concerts/jazz/events") as events:
             lines = events.aiter_lines()
@@ -120,7 +120,7 @@ async def test_a_proxy_passes_on_what_buyers_need_and_nothing_else(name: str, tm
 
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("name", PROXIES)
-async def test_an_address_may_have_20_pages_open_and_can_still_buy(name: str, tmp_path: Path):
+async def test_client_can_buy_with_20_pages_open(name: str, tmp_path: Path):
     async with behind(name, tmp_path) as client, AsyncExitStack() as pages:
         opened = [await pages.enter_async_context(client.stream("GET", "/concerts/jazz/events")) for _ in range(21)]
         held = await client.post("/concerts/jazz/seats/A1", params={"buyer": "ada"})

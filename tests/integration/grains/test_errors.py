@@ -96,7 +96,7 @@ async def error_of(call: Any) -> RequestError:
     return caught.value
 
 
-async def test_a_subclass_of_grain_error_arrives_with_its_code_details_text_and_name(caller: Cluster):
+async def test_grain_error_subclass_round_trips(caller: Cluster):
     shelf = caller.grain(Shelf, "a")
     seen = {}
 
@@ -115,7 +115,7 @@ async def test_a_subclass_of_grain_error_arrives_with_its_code_details_text_and_
     }
 
 
-async def test_an_error_that_may_pass_is_still_one_after_it_came_out_of_a_method(caller: Cluster):
+async def test_transient_error_stays_transient(caller: Cluster):
     away, broken = [await error_of(caller.grain(Shelf, "a").refuse(how)) for how in ("away", "broken")]
 
     assert isinstance(away, GrainError)
@@ -126,7 +126,7 @@ async def test_an_error_that_may_pass_is_still_one_after_it_came_out_of_a_method
     assert (broken.raised, broken.retryable) == (None, False)
 
 
-async def test_errors_about_a_call_name_its_method(caller: Cluster):
+async def test_errors_name_method(caller: Cluster):
     """Too little time, too many calls: the text names the grain and the method as its class does."""
     Shelf.started = 0
     shelf = caller.grain(Shelf, "a", timeout=1.0)
@@ -142,7 +142,7 @@ async def test_errors_about_a_call_name_its_method(caller: Cluster):
 
 
 @pytest.mark.parametrize("world", WORLDS[1:])
-async def test_what_is_too_large_to_travel_is_named(world: str):
+async def test_oversized_payload_is_named(world: str):
     async with caller_in(world, [Shelf]) as caller:
         shelves = [caller.grain(Shelf, f"s{number}") for number in range(8)]  # some of them live elsewhere
         arguments = await asyncio.gather(*(shelf.label(bytes(TOO_LARGE)) for shelf in shelves), return_exceptions=True)

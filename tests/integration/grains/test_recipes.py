@@ -11,7 +11,7 @@ from tests.support.recipes import recipes
 RateLimit, Lock = recipes.RateLimit, recipes.Lock
 
 
-async def test_one_caller_holds_the_lock_even_if_its_member_leaves():
+async def test_lock_stays_exclusive_during_shutdown():
     async with cluster_of(2, kinds=[Lock], client=True) as cluster:
         lock = cluster.client.grain(Lock, "printer")
         assert set(await asyncio.gather(lock.acquire(60), lock.acquire(60))) == {1, None}
@@ -26,7 +26,7 @@ async def test_one_caller_holds_the_lock_even_if_its_member_leaves():
         assert await lock.acquire(60) is None
 
 
-async def test_a_customer_gains_one_burst_at_most_when_the_member_leaves():
+async def test_shutdown_grants_at_most_one_extra_burst():
     async with cluster_of(2, kinds=[RateLimit], client=True) as cluster:
         limit = cluster.client.grain(RateLimit, "ada")
 

@@ -17,7 +17,7 @@ def run_cell(*fields):
 
 
 @pytest.mark.parametrize("new_fields", [[], [("count", int, 1)]])
-async def test_the_log_warns_once_if_the_class_has_other_types_now(new_fields, caplog):
+async def test_changed_types_warn_once(new_fields, caplog):
     async with Cluster("notebook", kinds=[run_cell()[0]]) as cluster:
         book, order = run_cell(*new_fields)
 

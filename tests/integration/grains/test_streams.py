@@ -37,11 +37,11 @@ async def test_all_items_arrive_in_order(caller: Cluster, watcher: Watcher):
     assert watcher.events == ["exhausted", "closed"]
 
 
-async def test_a_stream_may_be_empty(caller: Cluster):
+async def test_stream_may_be_empty(caller: Cluster):
     assert [number async for number in caller.grain(Feed, "f").numbers(0)] == []
 
 
-async def test_items_before_an_error_arrive_and_then_the_error(caller: Cluster):
+async def test_items_precede_error(caller: Cluster):
     seen = []
     with pytest.raises(GrainError, match="ValueError: no 100"):
         async for number in caller.grain(Feed, "f").numbers(1000, fail_at=100):
@@ -50,7 +50,7 @@ async def test_items_before_an_error_arrive_and_then_the_error(caller: Cluster):
     assert seen == list(range(100))
 
 
-async def test_a_slow_reader_holds_the_grain_up(caller: Cluster):
+async def test_slow_reader_applies_backpressure(caller: Cluster):
     feed = caller.grain(Feed, "f")
     async with aclosing(feed.numbers(100_000)) as numbers:  # type: ignore[type-var]
         assert await anext(numbers) == 0
@@ -62,14 +62,14 @@ async def test_a_slow_reader_holds_the_grain_up(caller: Cluster):
     assert 0 < given <= 3 * stream_sources.ITEMS_MAX
 
 
-async def test_a_reader_that_ends_early_closes_the_generator(caller: Cluster, watcher: Watcher):
+async def test_early_exit_closes_generator(caller: Cluster, watcher: Watcher):
     async for _ in caller.grain(Feed, "f").numbers(100_000):
         break
 
     await until(lambda: watcher.events == ["closed"])
 
 
-async def test_an_item_arrives_when_there_is_one_and_other_calls_run_meanwhile(caller: Cluster, watcher: Watcher):
+async def test_items_interleave_with_calls(caller: Cluster, watcher: Watcher):
     feed = caller.grain(Feed, "f")
     numbers = feed.pushed()
     for number in range(3):
@@ -82,9 +82,7 @@ async def test_an_item_arrives_when_there_is_one_and_other_calls_run_meanwhile(c
     await until(lambda: watcher.events == ["closed"])
 
 
-async def test_a_stream_may_be_silent_for_longer_than_a_request_may_take(
-    caller: Cluster, monkeypatch: pytest.MonkeyPatch
-):
+async def test_silence_may_outlast_request_timeout(caller: Cluster, monkeypatch: pytest.MonkeyPatch):
     asked_s: list[float] = []
     serve = stream_sources.StreamSource.next
 
@@ -102,13 +100,13 @@ async def test_a_stream_may_be_silent_for_longer_than_a_request_may_take(
     assert max(asked_s) <= 10.0, "it asks to be answered, with no item if need be, long before its own deadline"
 
 
-async def test_large_items_come_a_few_at_a_time(caller: Cluster):
+async def test_large_items_use_small_batches(caller: Cluster):
     sizes = [len(item) async for item in caller.grain(Feed, "f").large(200_000, 20)]
 
     assert sizes == [200_000] * 20
 
 
-async def test_a_grain_that_leaves_ends_its_streams(caller: Cluster, watcher: Watcher):
+async def test_deactivation_ends_streams(caller: Cluster, watcher: Watcher):
     feed = caller.grain(Feed, "f")
     numbers = feed.pushed()
     await feed.push(1)
@@ -121,7 +119,7 @@ async def test_a_grain_that_leaves_ends_its_streams(caller: Cluster, watcher: Wa
     await until(lambda: watcher.events == ["closed"])
 
 
-async def test_a_reader_gets_no_items_of_a_stream_that_the_next_activation_has_opened(caller: Cluster):
+async def test_reader_ignores_next_activations_stream(caller: Cluster):
     feed = caller.grain(Feed, "f")
     first = feed.pushed()
     await feed.push(1)
@@ -137,7 +135,7 @@ async def test_a_reader_gets_no_items_of_a_stream_that_the_next_activation_has_o
             await anext(first)
 
 
-async def test_a_read_with_a_timeout_can_be_repeated_and_loses_nothing(caller: Cluster):
+async def test_timed_out_read_loses_nothing(caller: Cluster):
     feed = caller.grain(Feed, "f")
     numbers = feed.pushed()
     for number in range(3):
@@ -149,7 +147,7 @@ async def test_a_read_with_a_timeout_can_be_repeated_and_loses_nothing(caller: C
         assert await anext(numbers) == number
 
 
-async def test_two_tasks_may_read_one_stream_and_each_item_goes_to_one_of_them(caller: Cluster):
+async def test_concurrent_readers_split_items(caller: Cluster):
     numbers = caller.grain(Feed, "f").numbers(300)
 
     async def read() -> list[int]:
@@ -160,7 +158,7 @@ async def test_two_tasks_may_read_one_stream_and_each_item_goes_to_one_of_them(c
     assert sorted(first + second) == list(range(300))
 
 
-async def test_a_reader_may_work_on_an_item_for_as_long_as_it_needs(monkeypatch: pytest.MonkeyPatch, watcher: Watcher):
+async def test_slow_item_processing_is_allowed(monkeypatch: pytest.MonkeyPatch, watcher: Watcher):
     monkeypatch.setattr(grain_streams, "READER_TIMEOUT_S", 0.1)
     monkeypatch.setattr(stream_sources, "READER_TIMEOUT_S", 0.1)
     async with caller_in("alone", kinds(watcher)) as caller:
@@ -172,7 +170,7 @@ async def test_a_reader_may_work_on_an_item_for_as_long_as_it_needs(monkeypatch:
     assert read == list(range(100))
 
 
-async def test_a_reader_may_pause_after_a_read_that_had_a_timeout(monkeypatch: pytest.MonkeyPatch, watcher: Watcher):
+async def test_reader_may_pause_after_timed_read(monkeypatch: pytest.MonkeyPatch, watcher: Watcher):
     monkeypatch.setattr(grain_streams, "READER_TIMEOUT_S", 0.1)
     monkeypatch.setattr(stream_sources, "READER_TIMEOUT_S", 0.1)
     async with caller_in("alone", kinds(watcher)) as caller:
@@ -215,7 +213,7 @@ class Stubborn(Grain):
 
 
 @pytest.mark.parametrize("name", ["fails", "goes_on"])
-async def test_a_generator_that_does_not_end_well_leaves_its_grain_as_it_is(name: str):
+async def test_generator_failure_spares_grain(name: str):
     async with cluster_of(1, kinds=[Stubborn], site=AloneSite()) as fixture:
         grain = fixture.members[0].grain(Stubborn, "1")
         assert await grain.call() == 1
@@ -254,7 +252,7 @@ class Book(Grain):
 
 
 @pytest.mark.parametrize("members", [1, 2])
-async def test_a_stream_that_calls_its_reader_is_a_cycle(members: int):
+async def test_calling_reader_is_cycle(members: int):
     async with cluster_of(0, config=ClusterConfig(lease=LEASE)) as fixture:
         for some in [[Page], [Book]] if members == 2 else [[Page, Book]]:
             await fixture.add_member(some)
@@ -268,15 +266,13 @@ async def test_a_stream_that_calls_its_reader_is_a_cycle(members: int):
             assert await page.name() == "page"
 
 
-async def test_a_stream_may_call_its_reader_if_calls_may_return_to_their_chain():
+async def test_chain_reentrancy_allows_calling_reader():
     async with cluster_of(1, kinds=[Page.kind(call_chain_reentrancy=True), Book]) as fixture:
         async with asyncio.timeout(5):
             assert await fixture.members[0].grain(Page, "1").read() == ["page"] * 3
 
 
-async def test_a_reader_that_says_nothing_for_long_is_taken_for_gone(
-    caller: Cluster, watcher: Watcher, monkeypatch: pytest.MonkeyPatch
-):
+async def test_silent_reader_expires(caller: Cluster, watcher: Watcher, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(grain_streams, "READER_TIMEOUT_S", 0.5)
     monkeypatch.setattr(stream_sources, "READER_TIMEOUT_S", 0.5)
     monkeypatch.setattr(grain_streams, "PAUSE_MAX_S", 0.0)
@@ -289,9 +285,7 @@ async def test_a_reader_that_says_nothing_for_long_is_taken_for_gone(
             pass
 
 
-async def test_a_reader_that_gave_up_its_first_wait_is_not_taken_for_gone(
-    caller: Cluster, monkeypatch: pytest.MonkeyPatch
-):
+async def test_cancelled_first_read_does_not_expire_reader(caller: Cluster, monkeypatch: pytest.MonkeyPatch):
     signs = []
     send_keepalives = grain_streams._send_keepalives
     monkeypatch.setattr(grain_streams, "READER_TIMEOUT_S", 0.5)
@@ -307,7 +301,7 @@ async def test_a_reader_that_gave_up_its_first_wait_is_not_taken_for_gone(
     assert [number async for number in numbers] == list(range(1000))
 
 
-async def test_wrong_arguments_are_told_before_anything_is_streamed(caller: Cluster):
+async def test_invalid_arguments_fail_before_streaming(caller: Cluster):
     with pytest.raises(TypeError):
         caller.grain(Feed, "f").numbers()  # type: ignore[call-arg]
 
@@ -347,12 +341,12 @@ class Export(Grain):
         yield Row(1)
 
 
-async def test_a_stream_goes_on_after_a_task_group_whose_error_it_has_handled():
+async def test_survives_handled_task_group_error():
     async with cluster_of(1, kinds=[Export]) as fixture:
         assert [number async for number in fixture.members[0].grain(Export, "1").after_a_failed_task()] == [0, 1, 2]
 
 
-async def test_a_stream_whose_task_was_cancelled_does_not_look_complete():
+async def test_cancelled_stream_is_not_complete():
     async with cluster_of(1, kinds=[Export]) as fixture:
         numbers = fixture.members[0].grain(Export, "1").cancelled()
         assert await anext(numbers) == 0
@@ -361,7 +355,7 @@ async def test_a_stream_whose_task_was_cancelled_does_not_look_complete():
             await anext(numbers)
 
 
-async def test_a_stream_does_not_go_on_behind_an_item_that_could_not_be_read():
+async def test_undecodable_item_ends_stream():
     async with cluster_of(1, kinds=[Export]) as fixture:
         rows = fixture.members[0].grain(Export, "1").rows()
         with pytest.raises(SerializationError):
@@ -371,7 +365,7 @@ async def test_a_stream_does_not_go_on_behind_an_item_that_could_not_be_read():
             await anext(rows)
 
 
-async def test_an_error_in_the_clean_up_of_a_stream_is_logged_when_its_reader_has_left():
+async def test_cleanup_error_is_logged_after_reader_exits():
     class Meter(Grain):
         async def readings(self) -> AsyncIterator[int]:
             try:

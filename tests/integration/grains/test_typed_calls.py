@@ -88,7 +88,7 @@ VALUES: list[tuple[str, tuple[Any, ...], Any]] = [
 ]
 
 
-async def test_values_of_every_allowed_type_arrive_and_come_back(caller: Cluster):
+async def test_supported_types_round_trip(caller: Cluster):
     grain = caller.grain(Everything, "e")
 
     for method, arguments, result in VALUES:
@@ -97,7 +97,7 @@ async def test_values_of_every_allowed_type_arrive_and_come_back(caller: Cluster
         assert type(answer) is type(result), method
 
 
-async def test_arguments_are_passed_by_position_or_by_name_and_defaults_apply(caller: Cluster):
+async def test_positional_keyword_and_default_arguments(caller: Cluster):
     grain = caller.grain(Everything, "e")
 
     assert await grain.plain(1, "x") == [1, "x", 0.5, False, b""]
@@ -113,7 +113,7 @@ async def test_arguments_may_have_any_name(caller: Cluster):
     assert [item async for item in grain.odd_stream(5)] == [5, 2]
 
 
-async def test_arguments_that_do_not_fit_the_signature_are_a_type_error_of_the_caller(caller: Cluster):
+async def test_signature_mismatch_raises_type_error(caller: Cluster):
     grain: Any = caller.grain(Everything, "e")
 
     with pytest.raises(TypeError, match=r"Everything.plain\(\) missing 1 required positional argument: 'b'"):
@@ -124,7 +124,7 @@ async def test_arguments_that_do_not_fit_the_signature_are_a_type_error_of_the_c
         await grain.plain(1, "x", 2.0, True)
 
 
-async def test_an_argument_of_the_wrong_type_is_named_and_nothing_runs(caller: Cluster):
+async def test_wrong_argument_type_is_rejected(caller: Cluster):
     cart: Any = caller.grain(Cart, "c")
 
     with pytest.raises(SerializationError, match=r"cart.add: argument 'sku': Expected `str`, got `int`") as caught:
@@ -149,7 +149,7 @@ async def test_an_argument_of_the_wrong_type_is_named_and_nothing_runs(caller: C
     assert await cart.everything() == {}
 
 
-async def test_what_is_in_a_frozen_argument_has_to_fit_as_well(caller: Cluster):
+async def test_frozen_argument_is_validated(caller: Cluster):
     grain: Any = caller.grain(Everything, "e")
 
     for tag, text in ((Tag(5), "Expected `str`, got `int`"), (Tag(["a"]), "Expected `str`, got `array`")):  # type: ignore[arg-type]
@@ -158,7 +158,7 @@ async def test_what_is_in_a_frozen_argument_has_to_fit_as_well(caller: Cluster):
     assert type((await grain.tag(Tag("a", 2))).weight) is float
 
 
-async def test_a_moment_with_a_time_zone_arrives_with_its_offset(caller: Cluster):
+async def test_datetime_keeps_offset(caller: Cluster):
     grain = caller.grain(Everything, "e")
     morning = datetime.datetime(2026, 7, 2, 8, tzinfo=zoneinfo.ZoneInfo("Asia/Tokyo"))
 
@@ -166,13 +166,13 @@ async def test_a_moment_with_a_time_zone_arrives_with_its_offset(caller: Cluster
     assert (await grain.again(morning)).isoformat() == morning.isoformat()
 
 
-async def test_an_argument_may_be_left_out_between_others(caller: Cluster):
+async def test_middle_argument_may_be_omitted(caller: Cluster):
     grain = caller.grain(Everything, "e")
 
     assert await grain.plain(1, "x", e=b"y") == [1, "x", 0.5, False, b"y"]
 
 
-async def test_a_result_of_the_wrong_type_is_named_and_has_run(caller: Cluster):
+async def test_wrong_result_type_fails_after_running(caller: Cluster):
     grain = caller.grain(Everything, "e")
 
     for call, text in (
@@ -185,7 +185,7 @@ async def test_a_result_of_the_wrong_type_is_named_and_has_run(caller: Cluster):
         assert caught.value.outcome is Outcome.RAN
 
 
-async def test_what_can_be_changed_is_never_shared_between_caller_and_grain(caller: Cluster):
+async def test_mutable_values_are_never_shared(caller: Cluster):
     cart = caller.grain(Cart, "c")
     parcel = Parcel([Tag("a")])
 
@@ -199,7 +199,7 @@ async def test_what_can_be_changed_is_never_shared_between_caller_and_grain(call
     assert await cart.everything() == {}
 
 
-async def test_an_argument_is_what_it_was_when_the_call_was_made(caller: Cluster):
+async def test_argument_is_copied_at_call_time(caller: Cluster):
     cart = caller.grain(Cart, "c")
     parcel = Parcel([Tag("a")])
 
@@ -211,7 +211,7 @@ async def test_an_argument_is_what_it_was_when_the_call_was_made(caller: Cluster
     assert await cart.kept() == 4
 
 
-async def test_a_method_that_raises_fails_its_call_and_not_its_grain(caller: Cluster):
+async def test_exception_fails_only_call(caller: Cluster):
     cart = caller.grain(Cart, "c")
     await cart.add("tea")
 
@@ -224,7 +224,7 @@ async def test_a_method_that_raises_fails_its_call_and_not_its_grain(caller: Clu
     assert await cart.everything() == {"tea": 1}
 
 
-async def test_a_method_may_raise_an_error_with_a_code_and_details(caller: Cluster):
+async def test_error_carries_code_and_details(caller: Cluster):
     with pytest.raises(GrainError, match=r"^none left$") as caught:
         await caller.grain(Cart, "c").refuse("tea")
 
@@ -233,7 +233,7 @@ async def test_a_method_may_raise_an_error_with_a_code_and_details(caller: Clust
 
 
 @pytest.mark.parametrize("world", WORLDS)
-async def test_a_kind_may_tell_its_callers_where_its_methods_failed(world: str):
+async def test_kind_may_expose_tracebacks(world: str):
     async with caller_in(world, [Cart.kind(tracebacks=True)]) as caller:
         with pytest.raises(GrainError) as caught:
             await caller.grain(Cart, "c").fail("no tea")
@@ -243,7 +243,7 @@ async def test_a_kind_may_tell_its_callers_where_its_methods_failed(world: str):
     assert "ValueError: no tea" in caught.value.traceback
 
 
-async def test_messages_that_are_no_calls_come_to_on_receive(caller: Cluster):
+async def test_plain_messages_reach_on_receive(caller: Cluster):
     await caller.grain(Cart, "c").add("tea")
 
     assert await caller.request("c", "cart", "news", headers={"x": "y"}) == "heard news with {'x': 'y'}"
@@ -253,7 +253,7 @@ async def test_messages_that_are_no_calls_come_to_on_receive(caller: Cluster):
         await caller.request("c", "cart", 0)
 
 
-async def test_a_timer_whose_message_the_grain_does_not_take_is_a_line_in_the_log():
+async def test_unhandled_timer_message_is_logged():
     class Clock(Grain):
         async def wind(self) -> None:
             self.context.timers.send_once(0, self.context.self, "tick")
@@ -268,7 +268,7 @@ async def test_a_timer_whose_message_the_grain_does_not_take_is_a_line_in_the_lo
     assert "takes no str; override on_receive for it" in line["error"]
 
 
-async def test_calls_that_fail_alike_are_two_lines_in_the_log():
+async def test_identical_failures_log_two_lines():
     class Till(Grain):
         async def pay(self) -> None:
             raise OSError("the bank is closed")
@@ -284,7 +284,7 @@ async def test_calls_that_fail_alike_are_two_lines_in_the_log():
     assert (first["identity"], others["more"], len(others["examples"])) == ("0", 99, 3)
 
 
-async def test_a_one_way_call_is_answered_when_it_is_accepted(caller: Cluster):
+async def test_one_way_call_returns_on_acceptance(caller: Cluster):
     cart = caller.grain(Cart, "c")
 
     assert await cart.note("one") is None
@@ -294,14 +294,14 @@ async def test_a_one_way_call_is_answered_when_it_is_accepted(caller: Cluster):
     assert await cart.all_notes() == ["started", "one", "two"]
 
 
-async def test_a_grain_knows_its_place(caller: Cluster):
+async def test_grain_sees_its_context(caller: Cluster):
     kind, identity, name, member = await caller.grain(Cart, "c/1").where()
 
     assert (kind, identity, name) == ("cart", "c/1", "cart/c/1")
     assert member
 
 
-async def test_a_grain_comes_back_without_its_state_after_it_left(caller: Cluster):
+async def test_deactivation_discards_memory(caller: Cluster):
     cart = caller.grain(Cart, "c")
     await cart.add("tea")
     await cart.leave()
@@ -309,7 +309,7 @@ async def test_a_grain_comes_back_without_its_state_after_it_left(caller: Cluste
     assert await cart.everything() == {}
 
 
-async def test_a_call_with_an_idempotency_key_runs_once(caller: Cluster):
+async def test_keyed_call_runs_once(caller: Cluster):
     once = caller.grain(Cart, "c", idempotency_key="k1")
 
     assert await once.add("tea") == 1
@@ -319,7 +319,7 @@ async def test_a_call_with_an_idempotency_key_runs_once(caller: Cluster):
 
 
 @pytest.mark.parametrize("key", ["", "a\nb", "x" * 257])
-async def test_a_reference_with_an_idempotency_key_that_can_stand_for_no_call_is_refused(caller: Cluster, key: str):
+async def test_invalid_idempotency_key_is_rejected(caller: Cluster, key: str):
     with pytest.raises(ConfigError, match=r"idempotency_key: got .* expected 1 to 256 printable characters"):
         await asyncio.gather(*(caller.grain(Cart, "c", idempotency_key=key).add("tea") for _ in range(2)))
 
@@ -335,13 +335,13 @@ class Clerk:
         return await context.grain(Cart, "c", idempotency_key="k1").add("tea")
 
 
-async def test_a_plain_actor_calls_typed_grains_as_well():
+async def test_plain_actor_calls_typed_grain():
     async with caller_in("alone", [Cart, ClusterKind("clerk", Props.from_producer(Clerk))]) as caller:
         assert await caller.request("1", "clerk", "buy") == 1
         assert await caller.request("1", "clerk", "buy") == 1
 
 
-async def test_requests_with_the_headers_of_another_message_are_messages_of_their_own():
+async def test_copied_headers_do_not_deduplicate():
     heard: list[object] = []
 
     async def pass_on(context: GrainCell) -> None:
@@ -363,7 +363,7 @@ async def test_requests_with_the_headers_of_another_message_are_messages_of_thei
 
 
 @pytest.mark.parametrize("world", ["alone", "client"])
-async def test_another_message_with_the_same_idempotency_key_is_refused(world: str):
+async def test_key_reuse_for_other_message_is_rejected(world: str):
     heard: list[object] = []
 
     def hear(context: GrainCell) -> object:
@@ -380,7 +380,7 @@ async def test_another_message_with_the_same_idempotency_key_is_refused(world: s
     assert (answers, heard, refused.value.code) == (["ONE", "ONE"], ["one"], "idempotency_key_reused")
 
 
-async def test_what_is_no_method_of_the_contract_cannot_be_called(caller: Cluster):
+async def test_only_contract_methods_are_callable(caller: Cluster):
     cart: Any = caller.grain(Cart, "c")
 
     assert repr(cart) == "<grain cart/'c'>"
@@ -388,7 +388,7 @@ async def test_what_is_no_method_of_the_contract_cannot_be_called(caller: Cluste
         _ = cart.counts
 
 
-async def test_a_hundred_callers_at_once_are_all_answered(caller: Cluster):
+async def test_concurrent_callers_get_responses(caller: Cluster):
     cart = caller.grain(Cart, "c")
 
     answers = await asyncio.gather(*(cart.add("tea") for _ in range(100)))
@@ -397,7 +397,7 @@ async def test_a_hundred_callers_at_once_are_all_answered(caller: Cluster):
 
 
 @pytest.mark.short_lease
-async def test_a_call_without_bytes_keeps_no_later_one_from_finding_the_grain():
+async def test_unserializable_call_blocks_no_lookup():
     async with cluster_of(2, kinds=[Cart], client=True, config=ClusterConfig(lease=LEASE)) as fixture:
         await fixture.members[0].grain(Cart, "c").add("tea")
         cart: Any = fixture.client.grain(Cart, "c", timeout=20.0)
@@ -409,7 +409,7 @@ async def test_a_call_without_bytes_keeps_no_later_one_from_finding_the_grain():
         assert await cart.add("tea") == 1
 
 
-async def test_a_call_that_waits_for_its_process_to_come_back_has_the_arguments_that_it_was_made_with():
+async def test_call_awaiting_rejoin_keeps_arguments():
     site = MemorySite()
     async with cluster_of(1, kinds=[Cart], site=site, config=ClusterConfig(lease=LEASE)) as fixture:
         member, parcel = fixture.members[0], Parcel([Tag("tea")])
@@ -451,7 +451,7 @@ class Counting(Grain):
 
 
 @pytest.mark.parametrize("world", WORLDS)
-async def test_what_a_decorator_does_before_the_method_happens_once(world: str):
+async def test_decorator_runs_once(world: str):
     async with caller_in(world, [Counting]) as caller:
         grain = caller.grain(Counting, "c")
         assert await grain.put(["tea"]) == 1
@@ -464,7 +464,7 @@ async def test_what_a_decorator_does_before_the_method_happens_once(world: str):
 
 @pytest.mark.parametrize("world", ["alone", "client"])
 @pytest.mark.parametrize("by_sender", [False, True])
-async def test_a_reentrant_method_that_answers_early_answers_its_own_caller(world: str, by_sender: bool):
+async def test_early_reentrant_response_reaches_own_caller(world: str, by_sender: bool):
     has_begun, has_answered = asyncio.Event(), asyncio.Event()
 
     class Desk(Grain):
@@ -487,7 +487,7 @@ async def test_a_reentrant_method_that_answers_early_answers_its_own_caller(worl
         assert list(await asyncio.gather(desk.early(), desk.plain())) == ["for ann", "for bob"]
 
 
-async def test_a_stream_with_an_item_that_its_reader_refuses_has_run():
+async def test_stream_with_rejected_item_has_run():
     class Numbers(Grain):
         async def all(self) -> AsyncIterator[int]:
             yield "one"  # type: ignore[misc]

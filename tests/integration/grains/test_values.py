@@ -105,7 +105,7 @@ async def caller(request: pytest.FixtureRequest) -> AsyncIterator[Cluster]:
         yield cluster
 
 
-async def test_a_model_arrives_with_its_secrets_and_the_same_fields_set(caller: Cluster):
+async def test_model_keeps_secrets_and_fields_set(caller: Cluster):
     morning = datetime.datetime(2026, 7, 2, 8, tzinfo=zoneinfo.ZoneInfo("Asia/Tokyo"))
     change = Change(opens=morning, password=pydantic.SecretStr("not this one"))
 
@@ -117,7 +117,7 @@ async def test_a_model_arrives_with_its_secrets_and_the_same_fields_set(caller: 
     assert came.opens.isoformat() == "2026-07-02T08:00:00+09:00"
 
 
-async def test_a_broken_constraint_is_named_with_its_place(caller: Cluster):
+async def test_constraint_error_names_field(caller: Cluster):
     book = caller.grain(Book, "a")
 
     assert await book.order([Line("tea", 2)], 3) == 6
@@ -127,7 +127,7 @@ async def test_a_broken_constraint_is_named_with_its_place(caller: Cluster):
         await book.order([Line("tea", 1), Line("milk", -1)])
 
 
-async def test_numbers_have_no_limit_and_moments_keep_their_offset(caller: Cluster):
+async def test_big_numbers_and_offsets_round_trip(caller: Cluster):
     morning = datetime.datetime(2026, 7, 2, 8, tzinfo=zoneinfo.ZoneInfo("Asia/Tokyo"))
 
     number, at = await caller.grain(Book, "a").large(2**99, morning)
@@ -137,11 +137,11 @@ async def test_numbers_have_no_limit_and_moments_keep_their_offset(caller: Clust
 
 
 @pytest.mark.parametrize("exponent", [62, 63, 64, 65, 101])
-async def test_a_result_that_is_only_a_number_has_no_limit_either(caller: Cluster, exponent: int):
+async def test_big_number_result_round_trips(caller: Cluster, exponent: int):
     assert await caller.grain(Book, "a").power(-2, exponent) == (-2) ** exponent
 
 
-async def test_references_can_be_passed_returned_and_kept(caller: Cluster):
+async def test_references_round_trip(caller: Cluster):
     a, b, c = (caller.grain(Book, name) for name in "abc")
 
     assert await a.put_beside(b, Shelf([c])) == b
@@ -152,7 +152,7 @@ async def test_references_can_be_passed_returned_and_kept(caller: Cluster):
     assert await a.introduce(c) == "c knows a"
 
 
-async def test_a_one_way_call_may_have_references(caller: Cluster):
+async def test_one_way_call_accepts_references(caller: Cluster):
     a, b, c, d = (caller.grain(Book, name) for name in "abcd")
 
     await a.put_later(b, Shelf([c]), Loan(reader="Ada", books=[d]))
@@ -168,7 +168,7 @@ async def test_models_may_hold_references(caller: Cluster):
     assert [await book.name() for book in came.books] == ["b", "b"]
 
 
-async def test_a_state_may_hold_references():
+async def test_state_may_hold_references():
     class Reader(Grain):
         async def on_started(self) -> None:
             self.books = RedisGrainState(self.context, dict[str, Book], default={})
@@ -188,12 +188,12 @@ async def test_a_state_may_hold_references():
         assert await reader.last() == "a"
 
 
-async def test_an_identity_in_the_place_of_a_reference_is_refused_with_what_helps(caller: Cluster):
+async def test_identity_as_reference_is_rejected(caller: Cluster):
     with pytest.raises(SerializationError, match=r'`cluster.grain\(...\)`, in JSON \["book", "IDENTITY"\]'):
         await caller.grain(Book, "a").put_beside("b")  # type: ignore[arg-type]
 
 
-async def test_a_reference_of_the_wrong_kind_is_refused(caller: Cluster):
+async def test_wrong_reference_kind_is_rejected(caller: Cluster):
     class Author(Grain):
         async def name(self) -> str:
             return ""
@@ -204,7 +204,7 @@ async def test_a_reference_of_the_wrong_kind_is_refused(caller: Cluster):
         await caller.grain(Book, "a").put_beside(caller.grain(Author, "b"))  # type: ignore[arg-type]
 
 
-async def test_references_are_equal_when_they_mean_the_same_grain():
+async def test_references_compare_by_grain():
     async with Cluster(name="books", lookup=SingleNodeIdentityLookup(), kinds=[Book]) as cluster:
         a, again, b = cluster.grain(Book, "a"), cluster.grain(Book, "a", timeout=5), cluster.grain(Book, "b")
 
@@ -238,7 +238,7 @@ class MemoryCounter(Counter, kind="counter"):
 
 
 @pytest.mark.parametrize("world", WORLDS)
-async def test_callers_may_know_only_the_interface_of_a_grain(world: str):
+async def test_callers_need_only_interface(world: str):
     async with caller_in(world, [MemoryCounter]) as cluster:
         counter = cluster.grain(Counter, "a")
 
@@ -269,7 +269,7 @@ def defined(answer: Any, **methods: Any) -> type[Any]:
 
 
 @pytest.mark.parametrize("world", WORLDS)
-async def test_a_class_that_is_defined_again_can_be_called(world: str):
+async def test_redefined_class_is_callable(world: str):
     first, again, other, wrong = defined(int), defined(int), defined(None), defined(str)
     async with caller_in(world, [first]) as cluster:
         assert await cluster.grain(first, "a").ring(5) == 5
@@ -283,14 +283,14 @@ async def test_a_class_that_is_defined_again_can_be_called(world: str):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("world", WORLDS)
-async def test_a_method_that_came_later_is_named_to_its_caller(world: str):
+async def test_error_names_newly_added_method(world: str):
     first, edited = defined(None), defined(int)
     async with caller_in(world, [first]) as cluster:
         with pytest.raises(UnknownMessageTypeError, match="ring"):
             await cluster.grain(edited, "a").ring(5)
 
 
-async def test_a_method_may_be_named_like_a_type():
+async def test_method_may_share_type_name():
     class Basket(Grain):
         def __init__(self) -> None:
             self.items: Any = []
@@ -318,7 +318,7 @@ class Notice(pydantic.BaseModel):
     id: uuid.UUID = pydantic.Field(default_factory=uuid.uuid4)
 
 
-async def test_a_pydantic_model_is_a_message_as_it_is_an_argument():
+async def test_pydantic_model_works_as_message():
     class Board(Grain):
         async def on_receive(self, message: Any) -> object:
             return message
@@ -331,7 +331,7 @@ async def test_a_pydantic_model_is_a_message_as_it_is_an_argument():
     assert came.model_fields_set == notice.model_fields_set
 
 
-async def test_a_model_that_is_registered_with_the_serializers_of_a_cluster_keeps_its_secrets():
+async def test_registered_model_keeps_secrets():
     notice = Notice(text_="a", password=pydantic.SecretStr("b"), cost=5)  # type: ignore[call-arg]
     async with cluster_of(1) as fixture:
         remote = fixture.members[0].remote

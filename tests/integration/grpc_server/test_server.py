@@ -193,7 +193,7 @@ def details_of(error: aio.AioRpcError) -> tuple[ErrorInfo, RetryInfo | None]:
     return info, retry if status.details[1:] and status.details[1].Unpack(retry) else None
 
 
-async def test_a_call_reaches_the_grain_that_its_metadata_names(served, kitchen):
+async def test_metadata_selects_grain(served, kitchen):
     caller, Cake = served.caller, kitchen.Cake  # noqa: N806
 
     assert await caller.call("Bake", Cake(name="pie")) == Cake(name="pie of one", count=1)
@@ -203,7 +203,7 @@ async def test_a_call_reaches_the_grain_that_its_metadata_names(served, kitchen)
     assert await caller.call("Count") == Cake(count=0)
 
 
-async def test_a_missing_or_malformed_identity_says_what_to_send(served, kitchen):
+async def test_bad_identity_is_explained(served, kitchen):
     cake = kitchen.Cake(name="pie")
     for identity, said in (
         (None, "no metadata 'grain-identity'; expected the identity of the grain"),
@@ -220,7 +220,7 @@ async def test_a_missing_or_malformed_identity_says_what_to_send(served, kitchen
     assert served.cluster.activation_count == 0
 
 
-async def test_what_was_not_named_is_not_reachable(served, kitchen):
+async def test_unlisted_targets_are_unreachable(served, kitchen):
     hidden = await served.caller.error("Open", kitchen.Cake(), service="kitchen.v1.Cellar")
     takes_a_stream = await served.caller.error("Fill", kitchen.Cake())
     nonsense = await served.caller.error("Bake", b"\xff\xff")
@@ -235,7 +235,7 @@ async def test_what_was_not_named_is_not_reachable(served, kitchen):
     assert served.cluster.activation_count == 0
 
 
-async def test_internal_methods_are_only_for_the_cluster(served, kitchen):
+async def test_internal_methods_are_not_exposed(served, kitchen):
     refused = await served.caller.error("Expire", kitchen.Cake())
     called = await kitchen.OvenClient(served.cluster, "one").expire(kitchen.Cake(name="old"))
 
@@ -245,7 +245,7 @@ async def test_internal_methods_are_only_for_the_cluster(served, kitchen):
     assert [any(name in path.lower() for path in paths) for name in ("bake", "expire")] == [True, False]
 
 
-def test_a_mark_that_belongs_into_the_proto_is_refused(kitchen):
+def test_decorator_for_proto_option_is_rejected(kitchen):
     with pytest.raises(ConfigError, match=r"test_server.*Pantry.open: declare it in the .proto"):
 
         class Pantry(kitchen.Cellar):
@@ -254,7 +254,7 @@ def test_a_mark_that_belongs_into_the_proto_is_refused(kitchen):
                 return cake
 
 
-async def test_errors_of_grains_have_a_status_with_details(served, kitchen):
+async def test_errors_map_to_status_with_details(served, kitchen):
     found = {}
     for name in ("burnt", "own code", "broken", "no power", "no answer"):
         error = await served.caller.error("Bake", kitchen.Cake(name=name))
@@ -270,7 +270,7 @@ async def test_errors_of_grains_have_a_status_with_details(served, kitchen):
     assert found["no power"][3].retry_delay.ToMilliseconds() == 250
 
 
-async def test_deadlines_and_cancellation_reach_the_grain(served, kitchen):
+async def test_deadline_and_cancellation_propagate(served, kitchen):
     slow = kitchen.Cake(name="slow", count=30)
 
     assert (await served.caller.error("Bake", slow, timeout=0.2)).code() is grpc.StatusCode.DEADLINE_EXCEEDED
@@ -285,7 +285,7 @@ async def test_deadlines_and_cancellation_reach_the_grain(served, kitchen):
     assert served.log == ["begun", "begun"]
 
 
-async def test_a_stream_goes_as_fast_as_its_reader_and_ends_with_it(served, kitchen):
+async def test_stream_follows_its_reader(served, kitchen):
     everything = served.caller.call("Slices", kitchen.Cake(count=200))
     assert [cake.count async for cake in everything] == list(range(200))
     served.log.clear()
@@ -305,7 +305,7 @@ async def test_a_stream_goes_as_fast_as_its_reader_and_ends_with_it(served, kitc
     assert caught.value.code() is grpc.StatusCode.DATA_LOSS
 
 
-async def test_too_many_calls_at_once_are_sent_elsewhere(served, kitchen, monkeypatch):
+async def test_excess_calls_are_shed(served, kitchen, monkeypatch):
     slow = kitchen.Cake(name="slow", count=30)
     calls = [served.caller.call("Bake", slow, f"oven {number}") for number in range(3)]
     await until(lambda: served.server.running == 3)
@@ -320,7 +320,7 @@ async def test_too_many_calls_at_once_are_sent_elsewhere(served, kitchen, monkey
         call.cancel()
 
 
-async def test_a_repeated_key_runs_once(served, kitchen):
+async def test_duplicate_key_runs_once(served, kitchen):
     replies = [
         await served.caller.call("Bake", kitchen.Cake(name="pie"), metadata=[("grain-idempotency-key", key)])
         for key in "aaba"
@@ -329,7 +329,7 @@ async def test_a_repeated_key_runs_once(served, kitchen):
     assert [reply.count for reply in replies] == [1, 1, 2, 1]
 
 
-async def test_the_key_of_a_transaction_outlives_its_activation(kitchen):
+async def test_transaction_key_outlives_activation(kitchen):
     class Oven(kitchen.Oven):
         cakes = State(int, default=0)
 
@@ -354,7 +354,7 @@ async def test_the_key_of_a_transaction_outlives_its_activation(kitchen):
     assert late.count == 4, "only members can extend the retention"
 
 
-async def test_a_key_belongs_to_one_caller(kitchen):
+async def test_key_belongs_to_one_caller(kitchen):
     server = GrpcServer([kitchen.Oven], GrpcServerConfig(port=0), authenticate=lambda metadata: metadata.get("user"))
     async with (
         Cluster("k", kinds=[kitchen.Oven], extensions=[server]),
@@ -367,7 +367,7 @@ async def test_a_key_belongs_to_one_caller(kitchen):
     assert counts == [1, 2, 1, 3]
 
 
-async def test_a_caller_reads_no_text_of_an_exception_in_the_login(kitchen):
+async def test_login_exception_is_not_leaked(kitchen):
     def login(metadata: Any) -> str:
         raise ConnectionError("no route to postgresql://shop:k7Qw@db-7/users")
 
@@ -383,7 +383,7 @@ async def test_a_caller_reads_no_text_of_an_exception_in_the_login(kitchen):
     assert any("k7Qw" in line.get("reason", "") and "in login" in line["stack"] for line in lines)
 
 
-async def test_the_trace_of_a_caller_goes_on_with_and_without_a_tracer(served, kitchen):
+async def test_trace_context_propagates(served, kitchen):
     trace, span = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
     call, options = kitchen.Cake(name="values"), {"metadata": [("traceparent", f"00-{trace}-{span}-01")]}
     server = GrpcServer([kitchen.Oven], GrpcServerConfig(port=0))
@@ -401,7 +401,7 @@ async def test_the_trace_of_a_caller_goes_on_with_and_without_a_tracer(served, k
     assert traced.name.split("-")[2] != span  # a span of the tracer, which is a child of the caller's
 
 
-async def test_running_calls_end_when_the_member_leaves(served, kitchen):
+async def test_shutdown_ends_running_calls(served, kitchen):
     watch = served.caller.channel.unary_stream(
         "/grpc.health.v1.Health/Watch", response_deserializer=HealthAnswer.FromString
     )(HealthQuery(service=OVEN).SerializeToString())
@@ -420,7 +420,7 @@ async def test_running_calls_end_when_the_member_leaves(served, kitchen):
     await leaving
 
 
-async def test_tools_learn_the_services_and_no_others(served):
+async def test_reflection_lists_only_exposed_services(served):
     for name in ("v1", "v1alpha"):
         reflection = served.caller.channel.stream_stream(
             f"/grpc.reflection.{name}.ServerReflection/ServerReflectionInfo",
@@ -444,7 +444,7 @@ async def test_tools_learn_the_services_and_no_others(served):
         assert hidden.error_response.error_code == grpc.StatusCode.NOT_FOUND.value[0]
 
 
-async def test_with_tls_callers_need_a_certificate(kitchen, tmp_path: Path):
+async def test_tls_requires_client_certificate(kitchen, tmp_path: Path):
     authority = trustme.CA()
     config = GrpcServerConfig(port=0, tls=certificates.tls(tmp_path, authority))
     server = GrpcServer([kitchen.OvenActor], config)
@@ -461,7 +461,7 @@ async def test_with_tls_callers_need_a_certificate(kitchen, tmp_path: Path):
             assert error.code() is grpc.StatusCode.UNAVAILABLE
 
 
-async def test_a_policy_decides_who_may_call_which_kind(kitchen):
+async def test_policy_restricts_kinds(kitchen):
     async def by_token(metadata: Any) -> list[str]:
         if "token" not in metadata:
             raise GrainError("who are you?", code="unauthenticated")
@@ -488,7 +488,7 @@ async def test_a_policy_decides_who_may_call_which_kind(kitchen):
     ]
 
 
-async def test_mistakes_are_told_before_the_member_joins(kitchen):
+async def test_bad_config_fails_before_join(kitchen):
     class Plain(Grain):
         async def bake(self) -> None: ...
 
@@ -510,7 +510,7 @@ async def test_mistakes_are_told_before_the_member_joins(kitchen):
             await Cluster("kitchen", kinds=[kitchen.Oven], extensions=[second]).start_member()
 
 
-async def test_an_interceptor_may_iterate_over_the_handler_of_a_stream(kitchen):
+async def test_interceptor_may_iterate_stream_handler(kitchen):
     class Passing(aio.ServerInterceptor):
         async def intercept_service(self, continuation, details):
             handler = await continuation(details)

@@ -126,7 +126,7 @@ async def with_async_sqlalchemy(url, rolled_back, committed):
 
 
 @pytest.mark.parametrize("driver", [with_asyncpg, with_psycopg, with_sqlalchemy, with_async_sqlalchemy])
-async def test_only_the_committed_job_runs(url, driver):
+async def test_only_committed_job_runs(url, driver):
     schema = '"' + AWKWARD.replace('"', '""') + '"'
     execute(url, f"CREATE SCHEMA {schema}")
     async with member(f"{url}&search_path=missing,{quote(schema)}") as cluster:
@@ -137,7 +137,7 @@ async def test_only_the_committed_job_runs(url, driver):
         assert await lines_after_jobs(cluster, AWKWARD) == [AWKWARD + "\0"]
 
 
-async def test_an_open_transaction_blocks_nothing(url):
+async def test_open_transaction_blocks_nothing(url):
     async with member(url) as cluster:
         outbox, add = cluster.outbox.options(key="same"), ada(cluster).add
 
@@ -151,7 +151,7 @@ async def test_an_open_transaction_blocks_nothing(url):
         assert await lines_after_jobs(cluster) == ["fast", "direct", "slow"]
 
 
-async def test_each_execution_stores_a_job_in_order(url):
+async def test_each_execution_stores_job_in_order(url):
     lines = [str(number) for number in range(MOVED_MAX)]
     async with member(url) as cluster:
         statements = [cluster.outbox.sql(ada(cluster).add, line) for line in lines]
@@ -161,7 +161,7 @@ async def test_each_execution_stores_a_job_in_order(url):
         assert await lines_after_jobs(cluster) == lines * 2
 
 
-async def test_a_key_deduplicates(url):
+async def test_key_deduplicates(url):
     async with member(url) as cluster:
         stored, new, add = cluster.outbox.options(key="stored"), cluster.outbox.options(key="new"), ada(cluster).add
         job = await stored.call_later(timedelta(days=1), add, "tomorrow")
@@ -183,7 +183,7 @@ async def test_failure_options_apply(url):
 
 
 @pytest.mark.thorough
-async def test_a_client_starts_a_workflow(url, monkeypatch):
+async def test_client_starts_workflow(url, monkeypatch):
     monkeypatch.setattr(queue_activator, "TEND_S", 3600)  # only the client can make the idle member poll
     async with Cluster("shop", kinds=[Diary], postgres=url) as cluster:
 
@@ -197,7 +197,7 @@ async def test_a_client_starts_a_workflow(url, monkeypatch):
         assert await ada(cluster).shout.options(key="greeting").run.result() == "HELLO"
 
 
-async def test_restricted_roles_and_an_unstarted_client(url):
+async def test_restricted_roles_and_unstarted_client(url):
     execute(url, "CREATE SCHEMA grains")
     in_schema = f"{url}&options=-csearch_path%3Dgrains"
     async with member(in_schema):
@@ -235,7 +235,7 @@ async def command(*arguments):
     assert await process.wait() == 0
 
 
-async def test_it_needs_postgres():
+async def test_requires_postgres():
     async with Cluster("shop", kinds=[Diary]) as cluster:
         with pytest.raises(ConfigError, match="Pass postgres="):
             cluster.outbox.sql(ada(cluster).add, "hello")

@@ -67,7 +67,7 @@ async def answers(member: TestMember, name: str, timeout_s: float) -> None:
     await until(answered, timeout_s)
 
 
-async def test_a_crashed_members_grains_move_and_a_running_one_names_its_owner(world: Redises):
+async def test_grains_move_only_after_owner_crashes(world: Redises):
     one, two = world.members
     assert await one.call("x") == "ok"
     assert await two.call("x") == f"moved:{one.id}"
@@ -79,7 +79,7 @@ async def test_a_crashed_members_grains_move_and_a_running_one_names_its_owner(w
     assert two.active["x"].token > token
 
 
-async def test_a_flush_interrupts_nothing_that_runs(world: Redises):
+async def test_active_grains_survive_flush(world: Redises):
     one, two = world.members
     names = [f"x{n}" for n in range(40)]
     assert await asyncio.gather(*(one.call(name) for name in names)) == ["ok"] * 40
@@ -95,7 +95,7 @@ async def test_a_flush_interrupts_nothing_that_runs(world: Redises):
     assert {await two.call(name) for name in names} == {f"moved:{one.id}"}
 
 
-async def test_a_restart_interrupts_nothing_that_runs(world: Redises):
+async def test_active_grains_survive_restart(world: Redises):
     one, two = world.members
     assert await one.call("x") == "ok"
     grain = one.active["x"]
@@ -110,7 +110,7 @@ async def test_a_restart_interrupts_nothing_that_runs(world: Redises):
     assert await two.call("x") == f"moved:{one.id}"
 
 
-async def test_a_server_that_stands_still_beyond_the_lease_suspends_grains_which_then_go_on(world: Redises):
+async def test_long_server_pause_suspends_grains(world: Redises):
     one, _ = world.members
     assert await one.call("x") == "ok"
     grain = one.active["x"]
@@ -123,7 +123,7 @@ async def test_a_server_that_stands_still_beyond_the_lease_suspends_grains_which
     assert one.active["x"] is grain
 
 
-async def test_leaving_gives_the_identities_back_at_once(world: Redises):
+async def test_shutdown_releases_identities(world: Redises):
     one, two = world.members
     assert await one.call("x") == "ok"
     await one.stop()

@@ -59,7 +59,7 @@ async def state_of(fixture: ClusterFixture, name: str = "hall/main") -> StateVie
     return await inspect_state(inspector, (await explain(inspector, *name.split("/"))).grains[0])
 
 
-async def test_the_state_of_a_grain_that_hangs_comes_from_its_memory(fixture: ClusterFixture):
+async def test_stuck_grain_is_read_from_memory(fixture: ClusterFixture):
     hall = fixture.client.grain(Hall, "main", timeout=60)
     await hall.book(list(range(70)))
     hanging = asyncio.create_task(hall.hang())
@@ -82,7 +82,7 @@ async def shows(fixture: ClusterFixture, name: str, value: object) -> bool:
     return (name, value) in [(row.name, row.value) for row in (await state_of(fixture)).states]
 
 
-async def test_the_state_of_a_grain_that_is_not_active_is_read_and_the_grain_not_started(fixture: ClusterFixture):
+async def test_inactive_grain_is_read_without_activation(fixture: ClusterFixture):
     hall = fixture.client.grain(Hall, "main")
     await hall.book([7])
     await hall.end()
@@ -107,7 +107,7 @@ async def test_the_state_of_a_grain_that_is_not_active_is_read_and_the_grain_not
 
 
 @pytest.mark.short_lease
-async def test_a_member_may_refuse_and_no_other_member_tells_instead():
+async def test_rejection_has_no_fallback_member():
     silent = replace(ClusterConfig.for_tests(), operator_states=False)
     async with cluster_of(1, kinds=[Door], client=True) as fixture:
         member = await fixture.add_member(kinds=[Hall], config=silent)
@@ -121,7 +121,7 @@ async def test_a_member_may_refuse_and_no_other_member_tells_instead():
     assert found == StateView(f"member {member.member_id} shows no states: ClusterConfig.operator_states is off.")
 
 
-async def test_a_class_without_states_is_said_to_have_none(fixture: ClusterFixture):
+async def test_stateless_class_reports_no_state(fixture: ClusterFixture):
     await fixture.client.grain(Door, "front").knock()
 
     assert await state_of(fixture, "door/front") == StateView("Its class declares no state.")

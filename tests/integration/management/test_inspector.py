@@ -50,7 +50,7 @@ async def fixture() -> AsyncIterator[ClusterFixture]:
         yield fixture
 
 
-async def test_a_stuck_grain_is_found_and_explained_with_the_grain_that_it_waits_for(fixture: ClusterFixture):
+async def test_stuck_grain_shows_its_blocker(fixture: ClusterFixture):
     client = fixture.client
     calls = [asyncio.create_task(client.grain(Order, "7", timeout=20).pay("north")) for _ in range(3)]
     await until(lambda: "north" in Store.doors)
@@ -94,7 +94,7 @@ async def test_a_stuck_grain_is_found_and_explained_with_the_grain_that_it_waits
     assert await asyncio.gather(*calls) == ["taken"] * 3
 
 
-async def test_calls_are_measured_from_the_first_question_on_and_no_longer_when_nobody_asks(fixture: ClusterFixture):
+async def test_calls_are_measured_only_on_demand(fixture: ClusterFixture):
     client, member = fixture.client, fixture.members[0]
     order = client.grain(Order, "1")
     handlers = [
@@ -119,7 +119,7 @@ async def test_calls_are_measured_from_the_first_question_on_and_no_longer_when_
     assert all(handler.invoke is handler.own_invoke for handler in handlers)
 
 
-async def test_a_member_that_answers_late_is_shown_when_it_has_answered_and_holds_up_nobody(fixture: ClusterFixture):
+async def test_slow_member_blocks_no_others(fixture: ClusterFixture):
     late = fixture.members[0].member_id
     may_answer = asyncio.Event()
 
@@ -143,9 +143,7 @@ async def test_a_member_that_answers_late_is_shown_when_it_has_answered_and_hold
             pass
 
 
-async def test_a_late_answer_that_nobody_has_waited_for_is_not_shown_later(
-    fixture: ClusterFixture, monkeypatch: pytest.MonkeyPatch
-):
+async def test_abandoned_response_is_discarded(fixture: ClusterFixture, monkeypatch: pytest.MonkeyPatch):
     may_answer = asyncio.Event()
     asked: list[str] = []
 
@@ -167,7 +165,7 @@ async def test_a_late_answer_that_nobody_has_waited_for_is_not_shown_later(
     assert Counter(asked) == {member.member_id: 2 for member in fixture.members}
 
 
-async def test_an_operator_ends_a_grain_that_is_stuck_and_the_next_call_starts_it_again(fixture: ClusterFixture):
+async def test_operator_deactivates_stuck_grain(fixture: ClusterFixture):
     call = asyncio.create_task(fixture.client.grain(Store, "north", timeout=20).take())
     await until(lambda: "north" in Store.doors)
     inspector = Inspector(fixture.client, timeout_s=10.0)
@@ -186,7 +184,7 @@ async def test_an_operator_ends_a_grain_that_is_stuck_and_the_next_call_starts_i
     assert await fixture.client.grain(Store, "north", timeout=20).take() == "taken"
 
 
-async def test_members_tell_what_happened_to_the_others(fixture: ClusterFixture):
+async def test_members_report_peer_events(fixture: ClusterFixture):
     survey = Survey(Inspector(fixture.client, timeout_s=10.0))
     leaving = fixture.members.pop()
     gone = leaving.member_id
@@ -204,7 +202,7 @@ async def _holds(found: Awaitable[set[str]], wanted: set[str]) -> bool:
     return wanted <= await found
 
 
-async def test_a_grain_that_was_never_called_stays_inactive_when_somebody_asks_for_it(fixture: ClusterFixture):
+async def test_query_does_not_activate_grain(fixture: ClusterFixture):
     inspector = Inspector(fixture.client, timeout_s=10.0)
 
     why = await explain(inspector, "order", "nobody")

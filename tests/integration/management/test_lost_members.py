@@ -11,7 +11,7 @@ from tests.support.waiting import until
 
 
 @pytest.mark.short_lease
-async def test_a_killed_member_is_lost_and_one_that_left_is_not():
+async def test_only_crashed_member_is_reported_lost():
     async with cluster_of(4, client=True) as cluster:
         survey = Survey(Inspector(cluster.client, 5.0))
         left, killed = cluster.members[-2:]

@@ -38,7 +38,7 @@ async def fixture() -> AsyncIterator[ClusterFixture]:
         yield fixture
 
 
-async def test_a_member_describes_itself(fixture: ClusterFixture):
+async def test_member_describes_itself(fixture: ClusterFixture):
     for number in range(20):
         await fixture.client.request(str(number), "slow", Say("a"))
 
@@ -53,7 +53,7 @@ async def test_a_member_describes_itself(fixture: ClusterFixture):
     assert all(0 < one.up_s < 3600 for one in told)
 
 
-async def test_activations_are_listed_page_by_page(fixture: ClusterFixture):
+async def test_activations_are_paginated(fixture: ClusterFixture):
     owner = fixture.members[0].member
     names = set()
     for number in range(40):
@@ -76,7 +76,7 @@ async def test_activations_are_listed_page_by_page(fixture: ClusterFixture):
     assert other == ActivationList(rows=[], more=False)
 
 
-async def test_any_member_says_where_an_identity_is_and_its_owner_what_it_is_doing(fixture: ClusterFixture):
+async def test_any_member_locates_identity(fixture: ClusterFixture):
     await fixture.client.request("1", "slow", Say("a"))
     owner = fixture.owner_of("1", "slow")
 
@@ -94,7 +94,7 @@ async def test_any_member_says_where_an_identity_is_and_its_owner_what_it_is_doi
     assert 0 < details.may_act_s <= LEASE.ttl_s
 
 
-async def test_asking_where_an_identity_is_activates_nothing(fixture: ClusterFixture):
+async def test_locating_does_not_activate(fixture: ClusterFixture):
     member = fixture.members[0].member
 
     found = await ask_member(fixture.client, member, FindIdentity("slow", "never called"), IdentityFound, TIMEOUT_S)
@@ -107,7 +107,7 @@ async def test_asking_where_an_identity_is_activates_nothing(fixture: ClusterFix
     assert all(member.activation_count == 0 for member in fixture.members)
 
 
-async def test_a_member_that_is_asked_to_leave_leaves_in_good_order(fixture: ClusterFixture):
+async def test_drain_is_graceful(fixture: ClusterFixture):
     for number in range(10):
         await fixture.client.request(str(number), "slow", Say("a"))
     leaving, staying = fixture.members
@@ -125,7 +125,7 @@ async def test_a_member_that_is_asked_to_leave_leaves_in_good_order(fixture: Clu
     fixture.members.remove(leaving)
 
 
-async def test_another_incarnation_than_the_one_that_is_meant_stays(fixture: ClusterFixture):
+async def test_drain_spares_other_incarnation(fixture: ClusterFixture):
     member = fixture.members[0]
 
     with pytest.raises(ClusterStateError, match=r"former\.1 was asked to leave"):
@@ -133,7 +133,7 @@ async def test_another_incarnation_than_the_one_that_is_meant_stays(fixture: Clu
     assert member.state is ClusterState.RUNNING
 
 
-async def test_the_last_host_of_a_kind_leaves_only_when_forced(fixture: ClusterFixture):
+async def test_draining_last_host_requires_force(fixture: ClusterFixture):
     diary = Diary()
     alone = await fixture.add_member([*kinds(diary), ClusterKind("rare", Props.from_function(lambda context: None))])
     await fixture.agreed()
@@ -146,7 +146,7 @@ async def test_the_last_host_of_a_kind_leaves_only_when_forced(fixture: ClusterF
     fixture.members.remove(alone)
 
 
-async def test_a_member_that_takes_no_orders_stays(fixture: ClusterFixture):
+async def test_member_may_disallow_drain(fixture: ClusterFixture):
     proud = await fixture.add_member(config=replace(CONFIG, operator_drain=False))
     await fixture.agreed()
 
@@ -155,7 +155,7 @@ async def test_a_member_that_takes_no_orders_stays(fixture: ClusterFixture):
     assert proud.state is ClusterState.RUNNING
 
 
-async def test_a_process_that_was_told_to_leave_ends_as_one_that_was_signalled():
+async def test_drained_process_exits_as_if_signalled():
     async with cluster_of(1, kinds=kinds(Diary()), messages=MESSAGES, client=True, config=CONFIG) as fixture:
         member = fixture._make(fixture._kinds, None)
         serving = asyncio.create_task(serve(member))

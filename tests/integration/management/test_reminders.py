@@ -40,7 +40,7 @@ async def listed(cluster, kind=""):
     return [(row.kind, row.name) for row in await client.read_reminders(cluster, kind, 0, failed=False)]
 
 
-async def test_internal_entries_need_their_kind_or_an_error():
+async def test_internal_entries_need_their_kind_or_error():
     async with Cluster("shop", kinds=[Cart.kind(forget_after=timedelta(days=60))]) as cluster:
         await cluster.grain(Cart, "ada").buy()
         assert await cluster.reminders.store.get("cart/ada", "dbgrains.keys")
@@ -53,7 +53,7 @@ async def test_internal_entries_need_their_kind_or_an_error():
 
 
 @pytest.mark.parametrize(("pages", "names", "is_partial"), [(1, [], True), (2, ["run"], False)])
-async def test_the_dashboard_searches_a_limited_number_of_pages(monkeypatch, pages, names, is_partial):
+async def test_dashboard_search_is_limited(monkeypatch, pages, names, is_partial):
     monkeypatch.setattr(client, "VIEW_PAGES_MAX", pages)
     async with Cluster("shop", kinds=[Cart]) as cluster:
         await store_entries(cluster, PAGE_MAX, FORGET)
@@ -66,7 +66,7 @@ async def test_the_dashboard_searches_a_limited_number_of_pages(monkeypatch, pag
 
 @pytest.mark.thorough
 @pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
-async def test_postgres_pages_by_cursor_and_for_older_peers_by_offset():
+async def test_postgres_pages_by_cursor_or_offset():
     with PostgresServer() as server:
         states = PostgresStateStore(server.dsn)
         async with Cluster("shop", kinds=[Cart], extensions=[states, Reminders(states.reminder_store())]) as cluster:

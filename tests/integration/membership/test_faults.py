@@ -57,7 +57,7 @@ async def cluster(diary):
 
 
 class TestBlocked:
-    async def test_a_blocked_member_learns_it_drops_its_grains_and_comes_back_as_another_one(self, cluster, diary):
+    async def test_member_drops_grains_and_rejoins(self, cluster, diary):
         first, second = cluster.members[:2]
         for number in range(36):
             await cluster.client.request(str(number), "quick", Say("a"))
@@ -79,7 +79,7 @@ class TestBlocked:
         answers = [await cluster.client.request(str(n), "quick", Say("b"), timeout=20) for n in range(36)]
         assert all(answer[-1] == "b" for answer in answers)
 
-    async def test_a_blocked_member_never_answers_again(self):
+    async def test_member_never_responds_afterwards(self):
         """
         Goal: once callers know of the block, nothing that they ask is answered by the blocked incarnation.
         Method: grains that say where they are, asked from the block until their former host is somebody else.
@@ -109,7 +109,7 @@ class TestBlocked:
 
             assert old_id not in seen
 
-    async def test_a_blocked_member_that_may_not_come_back_stops(self, cluster, diary):
+    async def test_blocked_member_stops_without_rejoin(self, cluster, diary):
         strict = await cluster.add_member(config=config(rejoin=False))
         await cluster.agreed()
         cluster.members.remove(strict)
@@ -120,7 +120,7 @@ class TestBlocked:
             await strict.stopped
         await cluster.agreed()
 
-    async def test_a_block_can_be_taken_back_everywhere(self, cluster, diary):
+    async def test_unblock_propagates(self, cluster, diary):
         stranger = "x.01AAAAAAAAAAAAAAAAAAAAAAAA"
         first, *others = cluster.members
         cleared: list[MemberCleared] = []
@@ -134,7 +134,7 @@ class TestBlocked:
         assert cleared == [MemberCleared(stranger, others[0].member_id)]
         assert stranger not in first.remote.block_list
 
-    async def test_a_block_that_has_run_out_is_forgotten_by_the_links_too(self, diary):
+    async def test_expiry_unblocks_connections(self, diary):
         stranger = "x.01AAAAAAAAAAAAAAAAAAAAAAAA"
         brief = replace(config(), failure_detection=replace(TESTS.failure_detection, block_expiry_s=0.5))
         async with cluster_of(2, kinds=kinds(diary), messages=MESSAGES, config=brief) as cluster:
@@ -146,7 +146,7 @@ class TestBlocked:
 
             assert not any(stranger in each.remote.block_list for each in cluster.members)
 
-    async def test_what_is_no_id_or_no_text_is_refused(self, cluster, diary):
+    async def test_invalid_arguments_are_rejected(self, cluster, diary):
         first, second = cluster.members[:2]
 
         with pytest.raises(TypeError, match="member id must be str, got Member"):
@@ -160,13 +160,13 @@ class TestBlocked:
 
         assert first.block_list.blocked_members == ()
 
-    async def test_only_members_decide_who_is_blocked(self, cluster, diary):
+    async def test_only_members_can_block(self, cluster, diary):
         with pytest.raises(ClusterNotRunningError, match="only a running member"):
             cluster.client.block_list.block("x.1", "by a client")
 
 
 class TestPlacement:
-    async def test_each_kind_goes_where_its_strategy_says(self, diary):
+    async def test_each_kind_uses_its_strategy(self, diary):
         """
         Goal: what a strategy chooses is where the grain is activated, also by labels that came with the member list.
         Method: a member with a label beside two without; one kind per strategy, one of them written here.
@@ -216,7 +216,7 @@ class TestPlacement:
         ],
         ids=["nobody", "an id"],
     )
-    async def test_a_strategy_that_chooses_no_member_is_named(self, answer, said):
+    async def test_strategy_without_choice_is_named(self, answer, said):
         class Odd:
             def choose(self, request: PlacementRequest) -> Member:
                 return answer(request)
@@ -228,7 +228,7 @@ class TestPlacement:
 
 
 class TestSilence:
-    async def test_a_dead_member_goes_although_the_list_has_it(self, cluster, diary):
+    async def test_dead_listed_member_is_removed(self, cluster, diary):
         victim = cluster.members[1]
         dead_id = victim.member_id
 
@@ -238,7 +238,7 @@ class TestSilence:
         assert dead_id in {member.id for member in cluster.site.agent.members(cluster.name)}
         await until(lambda: all(dead_id in each.block_list for each in cluster.members))
 
-    async def test_a_member_that_nobody_hears_is_blocked_and_comes_back_as_another_one(self, cluster, diary):
+    async def test_silent_member_is_blocked_and_rejoins(self, cluster, diary):
         frozen, *others = cluster.members
         network, parts = cluster.site.network, cluster._parts
         names = [min(parts[each].transport.names) for each in (frozen, *others, *cluster.clients)]
@@ -253,7 +253,7 @@ class TestSilence:
         await until(lambda: frozen.state is ClusterState.RUNNING and frozen.member_id != old_id, timeout=20)
         await cluster.agreed()
 
-    async def test_the_grains_of_a_member_that_only_reaches_the_database_come_back_on_others(self, cluster, diary):
+    async def test_grains_move_off_isolated_member(self, cluster, diary):
         lonely, *others = cluster.members
         network, parts = cluster.site.network, cluster._parts
         names = [min(parts[each].transport.names) for each in (lonely, *others, *cluster.clients)]
@@ -269,7 +269,7 @@ class TestSilence:
         answers = [await cluster.client.request(str(n), "quick", Say("b"), timeout=60) for n in range(12)]
         assert all(answer[-1] == "b" for answer in answers)
 
-    async def test_the_grains_of_a_lost_member_are_started_at_a_pace(self, cluster, diary):
+    async def test_reactivation_is_paced(self, cluster, diary):
         stays, *_, victim = cluster.members
 
         await cluster.kill(victim, noticed=False)
@@ -279,7 +279,7 @@ class TestSilence:
 
 
 class TestLists:
-    async def test_an_empty_list_removes_nobody(self, cluster, diary):
+    async def test_empty_list_removes_no_member(self, cluster, diary):
         changes: list[TopologyChanged] = []
         member = cluster.members[0]
         rounds = member._node.gossiper.machine
@@ -295,7 +295,7 @@ class TestLists:
         assert changes == []
         assert len(member.member_list.members) == 3
 
-    async def test_an_incarnation_that_was_lost_is_not_listed_again_when_its_process_leaves(self, diary):
+    async def test_evicted_incarnation_is_not_relisted(self, diary):
         site = MemorySite()
         async with cluster_of(2, kinds=kinds(diary), messages=MESSAGES, site=site, config=config()) as cluster:
             first, second = cluster.members
@@ -310,7 +310,7 @@ class TestLists:
 
 
 class TestLeaving:
-    async def test_a_member_that_cannot_say_farewell_leaves_nevertheless(self, cluster, diary):
+    async def test_member_leaves_despite_failed_farewell(self, cluster, diary):
         def fails(*_: object) -> None:
             raise RuntimeError("no farewell")
 
@@ -323,7 +323,7 @@ class TestLeaving:
         assert leaving.state is ClusterState.STOPPED
         assert [log["what"] for log in logs if log["event"] == "stopping failed"] == ["announcement", "gossip"]
 
-    async def test_leaving_is_announced_before_the_first_grain_ends(self, cluster, diary):
+    async def test_announcement_precedes_deactivation(self, cluster, diary):
         for number in range(30):
             await cluster.client.request(str(number), "slow", Say("a"))
         leaving = cluster.members[0]
@@ -343,7 +343,7 @@ class TestLeaving:
         assert ended_then[0] == 0
         assert _ended(diary) == count
 
-    async def test_whoever_asks_a_leaving_member_is_told_where_to_go(self, cluster, diary):
+    async def test_callers_are_redirected(self, cluster, diary):
         first = cluster.members[0]
         busy = next(
             str(n) for n in range(100) if cluster.client._node.choose_member("slow", str(n)).id == first.member_id
@@ -365,7 +365,7 @@ class TestLeaving:
         assert moved.value.member_id in {member.member_id for member in cluster.members}
         assert await waiting == "waited"
 
-    async def test_nothing_is_placed_on_a_member_that_leaves(self, cluster, diary):
+    async def test_leaving_member_gets_no_grains(self, cluster, diary):
         first = cluster.members[0]
         held = asyncio.ensure_future(cluster.client.request("held", "slow", Wait()))
         await until(lambda: diary.waiting)

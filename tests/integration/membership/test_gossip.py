@@ -68,7 +68,7 @@ async def heard_by_all(cluster, key: str, count: int) -> list[dict]:
 
 
 class TestState:
-    async def test_what_a_member_publishes_is_heard_by_all_members_and_clients(self, cluster):
+    async def test_values_reach_members_and_clients(self, cluster):
         first = cluster.members[0]
         await first.gossip.set_state("shop:version", Version("1.4"))
 
@@ -77,7 +77,7 @@ class TestState:
         assert all(entries[first.member_id].value == Version("1.4") for entries in heard)
         assert await cluster.client.gossip.get_state(Version, "shop:version") == {first.member_id: Version("1.4")}
 
-    async def test_the_latest_value_counts_and_has_a_larger_number(self, cluster):
+    async def test_latest_value_wins(self, cluster):
         first, second = cluster.members[:2]
         await first.gossip.set_state("shop:version", Version("1"))
         await until(lambda: second.gossip.snapshot().get(first.member_id, {}).get("shop:version"))
@@ -90,7 +90,7 @@ class TestState:
         assert after.sequence > before.sequence
         assert 0 <= after.age_s < 10
 
-    async def test_each_update_is_on_the_event_stream(self, cluster):
+    async def test_updates_reach_event_stream(self, cluster):
         first, second = cluster.members[:2]
         seen: list[GossipUpdate] = []
         second.system.event_stream.subscribe(GossipUpdate, seen.append, where=lambda u: u.key == "shop:version")
@@ -100,7 +100,7 @@ class TestState:
 
         assert (seen[0].member_id, seen[0].value) == (first.member_id, "1.4")
 
-    async def test_values_of_other_types_are_left_out(self, cluster):
+    async def test_other_types_are_skipped(self, cluster):
         first = cluster.members[0]
         await first.gossip.set_state("shop:version", "1.4")
 
@@ -108,7 +108,7 @@ class TestState:
         assert await first.gossip.get_state(Version, "shop:version") == {}
         assert await first.gossip.get_state(Version, "unknown") == {}
 
-    async def test_a_value_whose_decoder_fails_is_left_out_whatever_it_raises(self, cluster):
+    async def test_undecodable_value_is_skipped(self, cluster):
         class Zone:
             pass
 
@@ -124,7 +124,7 @@ class TestState:
         assert entry.value is None
         assert await second.gossip.get_state(Zone, "shop:zone") == {}
 
-    async def test_a_member_that_joins_again_says_again_what_it_said(self, cluster):
+    async def test_rejoined_member_republishes(self, cluster):
         first, second = cluster.members[:2]
         await first.gossip.set_state("shop:version", "1.4")
         old_id = first.member_id
@@ -136,7 +136,7 @@ class TestState:
         await until(lambda: second.gossip.snapshot().get(first.member_id, {}).get("shop:version"))
         assert old_id not in second.gossip.snapshot()
 
-    async def test_values_that_cannot_travel_are_refused(self, cluster):
+    async def test_unserializable_value_is_rejected(self, cluster):
         gossip = cluster.members[0].gossip
 
         with pytest.raises(UnknownMessageTypeError):
@@ -145,17 +145,17 @@ class TestState:
             await gossip.set_state("x", b"." * 70_000)
 
     @pytest.mark.parametrize("key", ["", "a\nb", "dbgrains:heartbeat"])
-    async def test_a_key_keeps_its_rule(self, cluster, key):
+    async def test_invalid_key_is_rejected(self, cluster, key):
         with pytest.raises((InvalidIdentityError, ConfigError), match="gossip key"):
             await cluster.members[0].gossip.set_state(key, 1)
 
-    async def test_a_client_publishes_nothing(self, cluster):
+    async def test_client_cannot_publish(self, cluster):
         with pytest.raises(ConfigError, match="a client cannot publish"):
             await cluster.client.gossip.set_state("x", 1)
 
 
 class TestConsensus:
-    async def test_it_is_reached_when_all_say_the_same_and_lost_when_one_does_not(self, cluster):
+    async def test_requires_unanimity(self, cluster):
         first, second, third = cluster.members
         check = first.gossip.register_consensus_check("shop:version")
         assert not check.is_reached
@@ -173,7 +173,7 @@ class TestConsensus:
         assert await check.wait_for_consensus(10) == "1.5"
         check.close()
 
-    async def test_equal_values_agree_although_their_bytes_differ(self, cluster):
+    async def test_compares_values_not_bytes(self, cluster):
         first, *others = cluster.members
         check = first.gossip.register_consensus_check("shop:features")
 
@@ -183,7 +183,7 @@ class TestConsensus:
 
         assert await check.wait_for_consensus(10) == {"cart": 1, "search": 2}
 
-    async def test_a_member_more_has_to_agree_as_well(self, cluster):
+    async def test_new_member_must_agree(self, cluster):
         check = cluster.client.gossip.register_consensus_check("a", "b")
         for member in cluster.members:
             await member.gossip.set_state("a", 1)
@@ -198,11 +198,11 @@ class TestConsensus:
 
         await check.wait_for_consensus(10)
 
-    async def test_waiting_ends_with_its_time(self, cluster):
+    async def test_wait_times_out(self, cluster):
         with pytest.raises(TimeoutError):
             await cluster.client.gossip.register_consensus_check("nothing").wait_for_consensus(0.05)
 
-    async def test_values_that_cannot_be_read_are_no_agreement_and_harm_nobody(self, cluster):
+    async def test_undecodable_values_never_agree(self, cluster):
         first, second, third = cluster.members
         with capture_logs() as logs:
             check = first.gossip.register_consensus_check("shop:version", read=lambda value: value["major"])
@@ -216,11 +216,11 @@ class TestConsensus:
         assert not check.is_reached
         assert [log["event"] for log in logs if log["log_level"] == "error"] == ["consensus check cannot read a value"]
 
-    async def test_a_type_is_no_key(self, cluster):
+    async def test_type_as_key_is_rejected(self, cluster):
         with pytest.raises(ConfigError, match=r"got <class '.*Version'> as a key; expected a string"):
             cluster.client.gossip.register_consensus_check("shop:version", Version)
 
-    async def test_all_members_say_that_they_see_the_same_topology(self, cluster):
+    async def test_members_agree_on_topology(self, cluster):
         checks = [member.gossip.register_consensus_check(GossipKeys.TOPOLOGY) for member in cluster.members]
 
         hashes = [await check.wait_for_consensus(10) for check in checks]
@@ -229,7 +229,7 @@ class TestConsensus:
 
 
 class TestHeartbeat:
-    async def test_it_tells_how_a_member_is_doing(self, cluster):
+    async def test_reports_member_status(self, cluster):
         for number in range(6):
             await cluster.client.request(str(number), "quick", Say("a"))
 
@@ -251,7 +251,7 @@ class TestHeartbeat:
         assert all(beat.version and beat.loop_lag_s >= 0 for beat in heartbeats.values())
         assert all({"quick", "slow"} <= set(beat.actor_statistics.actor_count) for beat in heartbeats.values())
 
-    async def test_a_turn_that_blocks_the_loop_is_named(self):
+    async def test_blocking_turn_is_named(self):
         def block(context):
             if context.message == "block":
                 time.sleep(1.2)
@@ -281,7 +281,7 @@ class TestHeartbeat:
 
 
 class TestLane:
-    async def test_gossip_is_answered_while_the_data_lane_to_that_member_is_full(self, cluster):
+    async def test_gossip_bypasses_full_data_lane(self, cluster):
         one, other = cluster.members[:2]
         address, member_id = other.member.address, other.member_id
 
@@ -299,7 +299,7 @@ class TestLane:
 
 
 class TestWire:
-    async def test_a_message_of_another_cluster_is_refused_by_name(self, cluster):
+    async def test_other_cluster_is_rejected(self, cluster):
         one, other = cluster.members[:2]
         call = Call()
 
@@ -309,7 +309,7 @@ class TestWire:
 
         assert reply.refused == f"{other.member_id} belongs to cluster 'test', {one.member_id} to 'other'"
 
-    async def test_a_client_can_have_nobody_blocked(self, cluster):
+    async def test_client_cannot_block_members(self, cluster):
         one, victim = cluster.members[:2]
         blocks = ((victim.member_id, BlockEntry(1, True, 0.0, "a client said so", "nobody")),)
         deltas = (Delta("ghost", 0, ((GossipKeys.BLOCKED, StateEntry(1, blocks)),)),)
@@ -324,7 +324,7 @@ class TestWire:
             await call.answer()
         assert victim.member_id not in one.block_list
 
-    async def test_nobody_gossips_in_the_name_of_another_member(self, cluster):
+    async def test_forged_sender_is_rejected(self, cluster):
         one, other, third = cluster.members
         call = Call()
 
@@ -334,7 +334,7 @@ class TestWire:
         with pytest.raises(MessageError, match=f"{one.member_id} sent gossip on behalf of '{third.member_id}'"):
             await call.answer()
 
-    async def test_a_message_of_another_type_is_refused(self, cluster):
+    async def test_wrong_message_type_is_rejected(self, cluster):
         one, other = cluster.members[:2]
         call = Call()
 
@@ -353,7 +353,7 @@ class TestWire:
             ("@place/$topic/1", r"does not host kind '\$topic'"),
         ],
     )
-    async def test_what_a_client_may_not_say_is_refused_by_whom_it_was_said_to(self, cluster, target, said):
+    async def test_receiver_rejects_forbidden_client_message(self, cluster, target, said):
         member, call = cluster.members[0].member, Call()
 
         cluster.client.remote.post_request(member.address, member.id, target, {"a": 1}, call)

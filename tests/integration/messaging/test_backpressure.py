@@ -60,7 +60,7 @@ async def caller(request: pytest.FixtureRequest) -> AsyncIterator[Cluster]:
         yield fixture.client if world == "client" else fixture.members[0]
 
 
-async def test_all_calls_to_one_grain_run_in_their_order(caller: Cluster):
+async def test_calls_to_one_grain_run_in_order(caller: Cluster):
     Ledger.door.set()
     ledger = caller.grain(Ledger, "a", timeout=30)
 
@@ -70,14 +70,14 @@ async def test_all_calls_to_one_grain_run_in_their_order(caller: Cluster):
     assert await ledger.all() == [*range(COUNT)] * 2
 
 
-async def test_all_first_calls_to_many_grains_are_answered(caller: Cluster):
+async def test_first_calls_to_many_grains_succeed(caller: Cluster):
     Ledger.door.set()
     calls = [caller.grain(Ledger, str(number), timeout=30).add(number) for number in range(COUNT)]
 
     assert await asyncio.gather(*calls) == [1] * COUNT
 
 
-async def test_a_call_that_finds_no_room_in_its_time_hears_which_queue_was_full(caller: Cluster):
+async def test_timeout_names_full_queue(caller: Cluster):
     await caller.grain(Ledger, "a").all()
     ledger = caller.grain(Ledger, "a", timeout=1)
 
@@ -93,7 +93,7 @@ async def test_a_call_that_finds_no_room_in_its_time_hears_which_queue_was_full(
     assert await caller.grain(Ledger, "a").all() in ([0], [])
 
 
-async def test_one_way_calls_are_held_back_until_the_mailbox_has_room(caller: Cluster):
+async def test_one_way_calls_get_backpressure(caller: Cluster):
     ledger = caller.grain(Ledger, "a", timeout=30)
     await ledger.all()
     calls = [asyncio.create_task(ledger.note(number)) for number in range(COUNT)]

@@ -14,7 +14,7 @@ class Ticket(Grain):
 
 
 @pytest.mark.short_lease
-async def test_a_client_finds_grains_while_a_crashed_member_is_still_listed():
+async def test_client_skips_listed_crashed_member():
     async with cluster_of(2, kinds=[Ticket], client=True) as cluster:
         ticket = cluster.client.grain(Ticket, "1")
         await ticket.open()

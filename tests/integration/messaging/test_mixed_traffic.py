@@ -254,9 +254,7 @@ KINDS: list[Callable[[Cluster, random.Random, int], Awaitable[None]]] = [
 
 
 @pytest.mark.parametrize("is_kept", [False, True])
-async def test_a_mix_of_calls_and_messages_loses_doubles_and_changes_nothing_while_a_member_leaves(
-    seed: int, monkeypatch: pytest.MonkeyPatch, *, is_kept: bool
-):
+async def test_traffic_is_intact_during_shutdown(seed: int, monkeypatch: pytest.MonkeyPatch, *, is_kept: bool):
     monkeypatch.setitem(globals(), "book", Book())
     draw = random.Random(seed)
     keep = {"news": timedelta(hours=1)} if is_kept else {}

@@ -41,14 +41,14 @@ async def caller(world: str, diary: Diary) -> AsyncIterator[Cluster]:
 
 
 @pytest.mark.parametrize("kind", ["slow", "quick"])
-async def test_a_grain_keeps_what_it_was_told(caller, kind):
+async def test_grain_retains_state_between_requests(caller, kind):
     assert await caller.request("1", kind, Say("a")) == ["a"]
     assert await caller.request("1", kind, Say("b")) == ["a", "b"]
     assert await caller.request("2", kind, Say("c")) == ["c"]
 
 
 @pytest.mark.parametrize("identity", ["", "a%0Ab", "x" * 1025])
-async def test_a_name_that_callers_may_not_use_activates_nothing_either_when_a_peer_writes_it_itself(caller, identity):
+async def test_invalid_name_from_peer_activates_nothing(caller, identity):
     member = caller.member_list.members[0]
 
     for way in ("@place", "@enter"):
@@ -56,7 +56,7 @@ async def test_a_name_that_callers_may_not_use_activates_nothing_either_when_a_p
             await caller.system.root.request_async(PID(member.address, f"{way}/slow/{identity}", member.id), Say("a"))
 
 
-async def test_a_grain_knows_its_name(caller):
+async def test_grain_sees_its_identity(caller):
     kind, identity, member, pid, name = await caller.request("a/b", "slow", Self())
 
     assert (kind, identity, name) == ("slow", "a/b", "slow/a/b")
@@ -65,7 +65,7 @@ async def test_a_grain_knows_its_name(caller):
 
 
 @pytest.mark.parametrize("kind", ["slow", "quick"])
-async def test_a_handler_that_raises_tells_its_caller_and_the_grain_goes_on(caller, kind):
+async def test_handler_error_fails_only_request(caller, kind):
     with pytest.raises(ActorFailedError, match="no such luck") as info:
         await caller.request("1", kind, Raise("no such luck"))
 
@@ -74,14 +74,14 @@ async def test_a_handler_that_raises_tells_its_caller_and_the_grain_goes_on(call
 
 
 @pytest.mark.parametrize("kind", ["slow", "quick"])
-async def test_a_handler_without_an_answer_is_reported_at_once(caller, kind):
+async def test_missing_response_is_reported_immediately(caller, kind):
     with pytest.raises(NoReplyError):
         await caller.request("1", kind, Silent(), timeout=30.0)
 
     assert await caller.request_or_none("1", kind, Silent(), timeout=30.0) is None
 
 
-async def test_a_late_answer_is_a_timeout_that_may_have_run(caller, diary):
+async def test_timed_out_request_may_have_run(caller, diary):
     with pytest.raises(RequestTimeoutError, match=r"Wait to slow/1 got no response.*may have run") as info:
         await caller.request("1", "slow", Wait(), timeout=0.2)
 
@@ -91,7 +91,7 @@ async def test_a_late_answer_is_a_timeout_that_may_have_run(caller, diary):
     assert await caller.request("1", "slow", Say("still there")) == ["still there"]
 
 
-async def test_a_turn_whose_deadline_has_passed_is_not_started(caller, diary):
+async def test_expired_request_is_not_started(caller, diary):
     first = asyncio.create_task(caller.request("1", "slow", Wait()))
     await until(lambda: diary.waiting)
     loop = asyncio.get_running_loop()
@@ -106,7 +106,7 @@ async def test_a_turn_whose_deadline_has_passed_is_not_started(caller, diary):
     assert await caller.request("1", "slow", Say("in time")) == ["in time"]
 
 
-async def test_cancelling_the_caller_does_not_abort_a_turn_that_has_started(caller, diary):
+async def test_cancel_does_not_abort_started_turn(caller, diary):
     request = asyncio.create_task(caller.request("1", "slow", Wait("w")))
     await until(lambda: diary.waiting)
 
@@ -128,7 +128,7 @@ async def the_word_has_arrived(caller: Cluster, diary: Diary) -> None:
             return
 
 
-async def test_cancelling_the_caller_withdraws_a_request_that_waits(caller, diary):
+async def test_cancel_removes_queued_request(caller, diary):
     first = asyncio.create_task(caller.request("1", "slow", Wait()))
     await until(lambda: diary.waiting)
     second = asyncio.create_task(caller.request("1", "slow", Say("withdrawn")))
@@ -144,7 +144,7 @@ async def test_cancelling_the_caller_withdraws_a_request_that_waits(caller, diar
     assert await third == ["stays"]
 
 
-async def test_a_timeout_of_the_callers_own_works(caller, diary):
+async def test_callers_own_timeout_applies(caller, diary):
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.1):
             await caller.request("1", "slow", Wait())
@@ -153,23 +153,23 @@ async def test_a_timeout_of_the_callers_own_works(caller, diary):
 
 
 @pytest.mark.parametrize("kind", ["slow", "quick"])
-async def test_requests_of_one_caller_start_in_their_order(caller, kind):
+async def test_requests_start_in_order(caller, kind):
     await asyncio.gather(*(caller.request("1", kind, Say(str(number))) for number in range(200)))
 
     assert await caller.request("1", kind, Say("end")) == [*map(str, range(200)), "end"]
 
 
-async def test_one_grain_asks_another(caller):
+async def test_grain_calls_grain(caller):
     assert await caller.request("1", "slow", Ask("slow", "2", "hello")) == ["hello"]
     assert await caller.request("1", "slow", Ask("quick", "2", "hello")) == ["hello"]
 
 
-async def test_an_answer_can_be_handled_in_a_later_turn(caller, diary):
+async def test_response_is_handled_in_later_turn(caller, diary):
     assert await caller.request("1", "slow", Ask("slow", "2", "hello", reenter=True)) == ["hello"]
 
 
 @pytest.mark.parametrize("timeout", [0, -1, 0.0, math.nan, math.inf, True, "1", 3_601])
-async def test_a_timeout_that_is_no_time_is_refused_before_anything_happens(caller, diary, timeout):
+async def test_invalid_timeout_is_rejected(caller, diary, timeout):
     for call in (caller.request, caller.request_or_none):
         with pytest.raises(ConfigError, match="timeout: got"):
             await call("1", "slow", Say("a"), timeout=timeout)
@@ -195,7 +195,7 @@ async def test_a_timeout_that_is_no_time_is_refused_before_anything_happens(call
         (b"slow", "1", TypeError, "kind must be str, got bytes"),
     ],
 )
-async def test_names_that_cannot_be_are_refused_with_the_rule(caller, kind, identity, error, text):
+async def test_invalid_names_are_rejected(caller, kind, identity, error, text):
     with pytest.raises(error, match=text):
         await caller.request(identity, kind, Say("a"))
     with pytest.raises(error, match=text):
@@ -203,12 +203,12 @@ async def test_names_that_cannot_be_are_refused_with_the_rule(caller, kind, iden
 
 
 @pytest.mark.parametrize("identity", ["}{", "a/b", " ", "ünï", "%2F", "x" * 1024])
-async def test_any_other_text_is_an_identity(caller, identity):
+async def test_any_other_string_is_valid_identity(caller, identity):
     assert await caller.request(identity, "slow", Say("a")) == ["a"]
     assert (await caller.request(identity, "slow", Self()))[1] == identity
 
 
-async def test_headers_reach_the_grain_and_mean_nothing_else(caller):
+async def test_headers_pass_through_uninterpreted(caller):
     assert await caller.request("1", "slow", Say("a"), headers={"trace": "x"}) == ["a"]
 
 
@@ -216,7 +216,7 @@ class Unregistered:
     pass
 
 
-async def test_a_message_without_a_registered_type_fails_alone(caller, world):
+async def test_unregistered_message_fails_alone(caller, world):
     if world == "alone":
         pytest.skip("nothing travels here")
     others = asyncio.gather(*(caller.request(str(n), "slow", Say("a")) for n in range(20)))
@@ -235,7 +235,7 @@ async def test_a_message_without_a_registered_type_fails_alone(caller, world):
     assert await others == [["a"]] * 20
 
 
-async def test_a_full_mailbox_refuses_at_once_where_no_call_may_wait(world, diary):
+async def test_full_mailbox_rejects_without_wait_queue(world, diary):
     async with caller_in(world, diary, config={"waiting_line": None}, mailbox_count_max=3) as caller:
         waiting = [asyncio.create_task(caller.request("1", "slow", Wait()))]
         await until(lambda: diary.waiting)

@@ -73,7 +73,7 @@ async def _auction_on(member: Cluster, cluster: ClusterFixture) -> Auction:
 
 
 @pytest.mark.short_lease
-async def test_a_one_way_call_holds_no_turn_while_the_member_of_its_receiver_is_replaced():
+async def test_receiver_failover_blocks_no_turn():
     async with cluster_of(2, kinds=[Auction, Bidder]) as cluster:
         here = cluster.members[0]
         await here.grain(Bidder, "ann").outbid(0)
@@ -93,7 +93,7 @@ async def test_a_one_way_call_holds_no_turn_while_the_member_of_its_receiver_is_
 
 
 @pytest.mark.short_lease
-async def test_a_grain_publishes_without_a_pause_while_the_member_of_the_topic_is_replaced():
+async def test_topic_failover_blocks_no_publisher():
     got: list[int] = []
 
     async def note(context: Any) -> None:
@@ -114,7 +114,7 @@ async def test_a_grain_publishes_without_a_pause_while_the_member_of_the_topic_i
         assert (accepted, got) == ([1, 0, 0], [1, 2, 3])
 
 
-async def test_one_way_calls_for_which_a_leaving_member_has_no_time_run_on_another_one(monkeypatch):
+async def test_leftover_calls_run_on_other_member(monkeypatch):
     monkeypatch.setattr("dbgrains.cluster.leave.OTHERS_LEAVE_WITHIN_S", 0.0)
     async with cluster_of(2, kinds=[Busy]) as cluster:
         busy = cluster.members[0].grain(Busy, "b")
@@ -133,7 +133,7 @@ async def test_one_way_calls_for_which_a_leaving_member_has_no_time_run_on_anoth
         assert Busy.notes == [0, 1, 2, 3]
 
 
-async def test_the_last_member_runs_the_one_way_calls_that_it_has_accepted_before_it_leaves():
+async def test_last_member_drains_accepted_calls():
     notes = list[int]()
 
     class Slow(Grain):
@@ -149,7 +149,7 @@ async def test_the_last_member_runs_the_one_way_calls_that_it_has_accepted_befor
     assert notes == list(range(20))
 
 
-async def test_members_that_all_leave_at_once_run_the_one_way_calls_that_they_have_accepted():
+async def test_cluster_shutdown_drains_accepted_calls():
     notes: dict[str, list[int]] = {name: [] for name in "abcdef"}
     may_go_on = asyncio.Event()
 
@@ -172,7 +172,7 @@ async def test_members_that_all_leave_at_once_run_the_one_way_calls_that_they_ha
     assert notes == {name: list(range(20)) for name in notes}
 
 
-async def test_accepted_one_way_calls_are_dead_letters_if_the_next_activation_is_refused():
+async def test_rejected_activation_dead_letters_calls():
     is_open, may_close, letters = [True], asyncio.Event(), list[DeadLetter]()
 
     class Account(Grain):
@@ -196,7 +196,7 @@ async def test_accepted_one_way_calls_are_dead_letters_if_the_next_activation_is
         await until(lambda: len(letters) == 2)
 
 
-async def test_calls_that_a_grain_makes_at_once_start_in_order_whether_they_are_one_way_or_not():
+async def test_mixed_calls_start_in_order():
     async with cluster_of(2, kinds=[Auction, Busy]) as cluster:
         for receiver in "abcd":  # some of them run on the other member
             Busy.notes.clear()
@@ -229,7 +229,7 @@ class Usher(Grain):
         pass
 
 
-async def test_a_one_way_call_that_was_accepted_and_cannot_be_read_in_its_turn_is_logged():
+async def test_undecodable_accepted_call_is_logged():
     Ticket.is_valid = True
     async with cluster_of(1, kinds=[Usher]) as cluster:
         with capture_logs() as logs:
@@ -239,7 +239,7 @@ async def test_a_one_way_call_that_was_accepted_and_cannot_be_read_in_its_turn_i
 
 
 @pytest.mark.parametrize("error", [RequestTimeoutError("no answer"), GrainError("no register")])
-async def test_accepted_one_way_calls_run_although_a_call_of_can_spawn_has_failed_once(error: Exception):
+async def test_accepted_calls_survive_can_spawn_error(error: Exception):
     errors, may_close, notes = list[Exception](), asyncio.Event(), list[int]()
 
     def is_known(_: str) -> bool:
@@ -267,7 +267,7 @@ async def test_accepted_one_way_calls_run_although_a_call_of_can_spawn_has_faile
         await until(lambda: notes == [1, 2])
 
 
-async def test_an_on_stopping_that_is_cancelled_before_it_has_told_others_is_logged():
+async def test_cancelled_on_stopping_is_logged():
     class Stuck(Grain):
         async def open(self) -> None: ...
 

@@ -37,7 +37,7 @@ PATIENT = TopicsConfig(
 )
 
 
-async def test_what_a_topic_has_in_memory_dies_with_its_member_whatever_the_guarantee():
+async def test_crash_loses_in_memory_messages():
     async with several(2, client=True, config=PATIENT) as cluster:
         thrower = ThrowingCollector(lambda message: message == Number(0))
         await cluster.client.subscribe("news", thrower, guarantee="at_least_once")
@@ -53,7 +53,7 @@ async def test_what_a_topic_has_in_memory_dies_with_its_member_whatever_the_guar
         assert thrower.messages == [Number(3)]
 
 
-async def test_what_a_leaving_topic_could_not_deliver_goes_to_the_dead_letters_if_it_must_not_get_lost():
+async def test_shutdown_dead_letters_undelivered_messages():
     async with several(2, client=True, config=PATIENT) as cluster:
         slow, letters = SlowCollector(), Collector()
         await cluster.client.subscribe("dead-letters", letters)
@@ -72,9 +72,7 @@ async def test_what_a_leaving_topic_could_not_deliver_goes_to_the_dead_letters_i
 
 
 @pytest.mark.parametrize("is_resolved", [True, False], ids=["doubt ends", "doubt remains"])
-async def test_a_topic_that_ends_while_its_lease_is_in_doubt_loses_nothing_silently(
-    monkeypatch: pytest.MonkeyPatch, is_resolved: bool
-):
+async def test_uncertain_lease_causes_no_silent_loss(monkeypatch: pytest.MonkeyPatch, is_resolved: bool):
     async with several(2, client=True, config=PATIENT) as cluster:
         slow, letters = SlowCollector(), Collector()
         await cluster.client.subscribe("dead-letters", letters)
@@ -110,9 +108,7 @@ async def test_a_topic_that_ends_while_its_lease_is_in_doubt_loses_nothing_silen
     ("guarantee", "wait_for"),
     [("at_most_once", "accepted"), ("at_least_once", "accepted"), ("at_least_once", "delivered")],
 )
-async def test_a_grain_whose_member_dies_comes_back_and_with_at_least_once_it_has_missed_nothing(
-    guarantee: Guarantee, wait_for: WaitFor
-):
+async def test_at_least_once_grain_survives_crash(guarantee: Guarantee, wait_for: WaitFor):
     inbox: dict[str, list[Any]] = {}
     async with several(3, kinds=(user_kind(inbox),), client=True, config=PATIENT) as cluster:
         publisher = cluster.client.publisher()
@@ -137,7 +133,7 @@ async def test_a_grain_whose_member_dies_comes_back_and_with_at_least_once_it_ha
             assert len(received) == len(set(received))
 
 
-async def test_messages_that_a_killed_member_took_along_are_no_failed_attempts_however_many_they_are():
+async def test_crash_uses_up_no_attempts():
     received: list[int] = []
     held: list[int] = []
     go = asyncio.Event()
@@ -174,7 +170,7 @@ async def test_messages_that_a_killed_member_took_along_are_no_failed_attempts_h
 
 
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
-async def test_an_actor_dies_with_its_member_and_what_it_had_not_handled_is_reported(guarantee: Guarantee):
+async def test_actor_crash_reports_unhandled_messages(guarantee: Guarantee):
     async with several(2, config=PATIENT) as cluster:
         await cluster.members[0].publisher().publish("news", Chat("warm"))
         staying = cluster.owner_of("news", TOPIC_KIND)
@@ -203,7 +199,7 @@ async def test_an_actor_dies_with_its_member_and_what_it_had_not_handled_is_repo
 
 
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
-async def test_an_actor_whose_member_leaves_finishes_what_it_has_and_the_rest_is_reported(guarantee: Guarantee):
+async def test_leaving_actor_drains_and_reports_rest(guarantee: Guarantee):
     handled: list[Chat] = []
     is_over = asyncio.Event()
 
@@ -242,7 +238,7 @@ async def test_an_actor_whose_member_leaves_finishes_what_it_has_and_the_rest_is
 
 
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
-async def test_what_waited_for_a_client_that_vanished_is_reported_or_buried_when_it_is_given_up(guarantee: Guarantee):
+async def test_vanished_client_backlog_is_reported(guarantee: Guarantee):
     config = replace(PATIENT, client_gone_after_s=0.2, subscriber_timeout_s=0.5)
     async with several(1, config=config) as cluster:
         (member,) = cluster.members
@@ -278,7 +274,7 @@ class Unplugged(MemorySubscriberStore):
 
 
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
-async def test_while_the_database_is_away_live_topics_deliver_and_nobody_new_is_told_that_it_is_subscribed(
+async def test_outage_allows_delivery_but_not_subscribing(
     guarantee: Guarantee,
 ):
     store = Unplugged()
@@ -303,7 +299,7 @@ async def test_while_the_database_is_away_live_topics_deliver_and_nobody_new_is_
 
 
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
-async def test_with_database_and_topic_lost_together_actors_come_back_and_silent_grains_are_forgotten(
+async def test_total_loss_drops_only_silent_grains(
     guarantee: Guarantee,
 ):
     store = MemorySubscriberStore()
@@ -332,7 +328,7 @@ async def test_with_database_and_topic_lost_together_actors_come_back_and_silent
         assert [message for message, _ in inbox["silent"]] == [Number(0), Number(3)]
 
 
-async def test_a_topic_that_was_replaced_without_knowing_it_changes_nothing_and_ends():
+async def test_superseded_topic_is_fenced():
     store = MemorySubscriberStore()
     config = TopicsConfig(refresh_interval_s=0.1, subscriber_timeout_s=1.0)
     async with several(1, store=store, config=config) as cluster:

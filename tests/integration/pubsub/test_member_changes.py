@@ -16,7 +16,7 @@ from dbgrains.testing.waiting import until
 pytestmark = pytest.mark.thorough
 
 
-async def test_a_kept_topic_that_is_behind_goes_on_although_its_member_takes_long_to_leave():
+async def test_lagging_topic_survives_slow_shutdown():
     got, has_left = set(), asyncio.Event()
 
     class Session(Grain):
@@ -44,7 +44,7 @@ async def test_a_kept_topic_that_is_behind_goes_on_although_its_member_takes_lon
         await until(lambda: len(got) == 200)
 
 
-async def test_a_kept_topic_that_starts_on_a_leaving_member_goes_on_at_another_one(monkeypatch: pytest.MonkeyPatch):
+async def test_topic_started_during_shutdown_moves(monkeypatch: pytest.MonkeyPatch):
     got, is_starting, has_looked, has_left = [], asyncio.Event(), asyncio.Event(), asyncio.Event()
 
     class Billing(Grain):
@@ -85,7 +85,7 @@ async def test_a_kept_topic_that_starts_on_a_leaving_member_goes_on_at_another_o
         await until(lambda: len(set(got)) == 200)
 
 
-async def test_a_last_member_that_leaves_hears_of_one_that_joins_meanwhile():
+async def test_leaving_last_member_sees_newcomer():
     is_stopping, may_end = asyncio.Event(), asyncio.Event()
 
     class Session(Grain):
@@ -109,7 +109,7 @@ async def test_a_last_member_that_leaves_hears_of_one_that_joins_meanwhile():
             await leaving
 
 
-async def test_topics_in_redis_work_while_an_extension_of_the_program_starts():
+async def test_topics_work_during_extension_start():
     class Greeter:
         async def start(self, cluster):
             self.result = await cluster.publisher().publish("news", "hello", timeout=20)
@@ -122,7 +122,7 @@ async def test_topics_in_redis_work_while_an_extension_of_the_program_starts():
             assert greeter.result.accepted == 1
 
 
-async def test_the_outbox_of_a_client_without_members_raises_an_error_that_may_pass():
+async def test_outbox_error_without_members_is_transient():
     class Order(Grain):
         async def ship(self) -> None:
             pass
@@ -136,7 +136,7 @@ async def test_the_outbox_of_a_client_without_members_raises_an_error_that_may_p
             await client.outbox.call(client.grain(Order, "4711").ship)
 
 
-async def test_all_busy_grains_of_a_leaving_member_begin_to_stop_although_the_first_ones_are_still_in_their_turns():
+async def test_busy_grains_stop_concurrently():
     may_end = asyncio.Event()
 
     class Worker(Grain):

@@ -28,7 +28,7 @@ def member(agent):
 
 
 @pytest.mark.parametrize("unsubscribes", [False, True])
-async def test_a_function_follows_the_topics_that_move_to_a_new_member_until_it_is_unsubscribed(unsubscribes):
+async def test_function_follows_moving_topics(unsubscribes):
     agent, got = InMemoryAgent(), set()
 
     async def receive(context):

@@ -79,7 +79,7 @@ async def accepted(client: Any, number: int) -> None:
 
 @pytest.mark.timeout(60)
 @pytest.mark.short_lease
-async def test_no_accepted_message_is_lost_while_members_are_killed():
+async def test_crashes_lose_no_accepted_message():
     async with members(MemorySubscriberStore(), 4) as cluster:
         ledger = cluster.client.grain(Ledger, "all", timeout=20)
         for number in range(20):
@@ -100,7 +100,7 @@ async def test_no_accepted_message_is_lost_while_members_are_killed():
 
 @pytest.mark.timeout(60)
 @pytest.mark.short_lease
-async def test_a_batch_is_there_once_when_the_topic_is_killed_before_it_has_answered(monkeypatch: pytest.MonkeyPatch):
+async def test_unacknowledged_batch_is_stored_once(monkeypatch: pytest.MonkeyPatch):
     store, is_written = MemorySubscriberStore(), asyncio.Event()
     async with members(store, 2) as cluster:
         await accepted(cluster.client, 1)
@@ -123,7 +123,7 @@ async def test_a_batch_is_there_once_when_the_topic_is_killed_before_it_has_answ
             assert await producer.produce(Number(4)) == 4
 
 
-async def test_the_next_activation_of_a_topic_knows_a_key_for_the_same_messages_and_only_for_a_time(
+async def test_key_survives_reactivation_and_expires(
     monkeypatch: pytest.MonkeyPatch,
 ):
     async with members(MemorySubscriberStore(), 2) as cluster:
@@ -143,7 +143,7 @@ async def test_the_next_activation_of_a_topic_knows_a_key_for_the_same_messages_
 
 @pytest.mark.timeout(60)
 @pytest.mark.short_lease
-async def test_a_topic_that_was_killed_begins_again_by_itself_and_brings_the_rest():
+async def test_crashed_topic_resumes_automatically():
     async with members(MemorySubscriberStore()) as cluster:
         ledger = cluster.client.grain(Ledger, "all", timeout=20)
         await ledger.begin()
@@ -161,7 +161,7 @@ async def test_a_topic_that_was_killed_begins_again_by_itself_and_brings_the_res
                 await asyncio.sleep(0.05)
 
 
-async def test_a_message_that_comes_again_counts_once_in_an_atomic_method():
+async def test_atomic_handler_deduplicates():
     async with members(MemorySubscriberStore(), 1) as cluster:
         ledger = cluster.client.grain(Ledger, "all", timeout=20)
         await ledger.begin()
@@ -182,7 +182,7 @@ async def end_topic(member: Cluster) -> None:
 
 
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
-async def test_no_message_is_skipped_after_the_database_has_lost_its_newest_writes(guarantee: Any):
+async def test_database_rollback_skips_no_message(guarantee: Any):
     store, collector = MemorySubscriberStore(), Collector()
     async with members(store, 1) as cluster:
         client, ledger = cluster.client, cluster.client.grain(Ledger, "all")
@@ -204,7 +204,7 @@ async def test_no_message_is_skipped_after_the_database_has_lost_its_newest_writ
         assert [(await anext(messages)).value.value for _ in range(3)] == [4, 5, 6]
 
 
-async def test_messages_of_many_activations_that_come_again_count_once():
+async def test_deduplication_spans_activations():
     store, collector = MemorySubscriberStore(), Collector()
     async with members(store, 1) as cluster:
         client, ledger, gaps = cluster.client, cluster.client.grain(Ledger, "all"), list[Any]()
@@ -222,7 +222,7 @@ async def test_messages_of_many_activations_that_come_again_count_once():
         assert not gaps
 
 
-async def test_a_key_is_known_after_several_activations():
+async def test_key_survives_several_activations():
     async with members(MemorySubscriberStore(), 1) as cluster:
         publish, results = cluster.client.publisher().publish, []
         for number in (1, 2, 3, 1, 2, 3):
@@ -252,7 +252,7 @@ class Splitter(Grain, kind="splitter"):
         root.with_headers(headers).send(ledger, next(numbers))
 
 
-async def test_messages_that_a_subscriber_makes_of_one_message_all_count():
+async def test_derived_messages_are_all_applied():
     async with cluster_of(1, kinds=[Ledger, Splitter], messages=MESSAGES, topics=True) as cluster:
         member = cluster.members[0]
         await member.subscribe("news", member.grain(Splitter, "s"), guarantee="at_least_once")
@@ -263,7 +263,7 @@ async def test_messages_that_a_subscriber_makes_of_one_message_all_count():
 
 
 @pytest.mark.short_lease
-async def test_an_actor_whose_member_is_lost_is_unsubscribed_when_there_is_something_for_it():
+async def test_crashed_actor_is_unsubscribed_on_delivery():
     async with members(MemorySubscriberStore()) as cluster:
         await cluster.client.publisher().publish("kept", Number(0))
         owner = cluster.owner_of("kept", TOPIC_KIND)
@@ -278,7 +278,7 @@ async def test_an_actor_whose_member_is_lost_is_unsubscribed_when_there_is_somet
         assert owner.pubsub.statistics().removed == 1
 
 
-async def test_a_handler_goes_on_where_it_was_when_its_process_has_joined_again():
+async def test_handler_resumes_after_rejoin():
     async with members(MemorySubscriberStore()) as cluster:
         await accepted(cluster.client, 0)
         owner = cluster.owner_of("kept", TOPIC_KIND)
@@ -298,7 +298,7 @@ async def test_a_handler_goes_on_where_it_was_when_its_process_has_joined_again(
 
 
 @pytest.mark.parametrize("subscribes_again", [False, True])
-async def test_a_handler_that_has_had_no_message_misses_none_when_its_process_has_joined_again(subscribes_again: bool):
+async def test_new_handler_misses_nothing_after_rejoin(subscribes_again: bool):
     async with members(MemorySubscriberStore()) as cluster:
         await accepted(cluster.client, 0)
         web = next(one for one in cluster.members if one is not cluster.owner_of("kept", TOPIC_KIND))
@@ -336,7 +336,7 @@ class AwayStore(MemorySubscriberStore):
         self.log.append = losing  # type: ignore[method-assign]
 
 
-async def test_publishers_wait_for_a_log_that_is_away_and_each_message_is_there_once():
+async def test_publishers_wait_out_log_outage():
     store = AwayStore()
     async with members(store, 1) as cluster:
         collector = Collector()
@@ -351,7 +351,7 @@ async def test_publishers_wait_for_a_log_that_is_away_and_each_message_is_there_
         assert [origin.sequence for origin in collector.origins] == list(range(1, 7))
 
 
-async def test_an_at_most_once_subscriber_misses_nothing_when_the_member_of_the_topic_leaves(
+async def test_at_most_once_survives_topic_shutdown(
     monkeypatch: pytest.MonkeyPatch,
 ):
     store, answer, gaps = MemorySubscriberStore(), asyncio.Event(), list[Any]()
@@ -383,7 +383,7 @@ async def test_an_at_most_once_subscriber_misses_nothing_when_the_member_of_the_
 
 
 @pytest.mark.short_lease
-async def test_an_at_most_once_subscriber_that_is_away_keeps_its_place_when_the_topic_is_lost(
+async def test_absent_subscriber_keeps_position_after_crash(
     monkeypatch: pytest.MonkeyPatch,
 ):
     async with members(MemorySubscriberStore()) as cluster:
@@ -412,7 +412,7 @@ async def test_an_at_most_once_subscriber_that_is_away_keeps_its_place_when_the_
         assert collector.messages == [Number(0), Number(1), Number(2)]
 
 
-async def test_a_message_is_there_once_when_the_member_of_the_topic_leaves_without_the_answer_of_the_log(
+async def test_shutdown_with_uncertain_append_stores_once(
     monkeypatch: pytest.MonkeyPatch,
 ):
     monkeypatch.setattr("dbgrains.pubsub.topic.DRAIN_S", 0.01)
@@ -449,7 +449,7 @@ async def test_a_message_is_there_once_when_the_member_of_the_topic_leaves_witho
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-async def test_a_subscriber_that_was_behind_when_the_log_expired_is_reported(valkey_url: str, is_killed: bool):
+async def test_expiry_reports_lagging_subscriber(valkey_url: str, is_killed: bool):
     store = RedisSubscriberStore(valkey_url)
     ada = TopicSubscription(ClusterIdentity("user", "ada"), AT_LEAST_ONCE)
     name = f"expired-{is_killed:d}"
@@ -479,7 +479,7 @@ async def test_a_subscriber_that_was_behind_when_the_log_expired_is_reported(val
         assert (result.sequence, result.failed, cluster.pubsub.statistics().failed) == (8, 0, 5)
 
 
-async def test_nothing_stays_of_an_expired_log_without_subscribers(valkey_url: str):
+async def test_expired_unused_log_leaves_nothing(valkey_url: str):
     store = RedisSubscriberStore(valkey_url)
     await store.start("expired")
     try:
@@ -497,7 +497,7 @@ async def test_nothing_stays_of_an_expired_log_without_subscribers(valkey_url: s
 
 
 @pytest.mark.parametrize(("earlier", "later"), [(1, 3), (3, 1)])
-async def test_a_longer_keep_counts_without_another_publish(valkey_url: str, earlier: int, later: int):
+async def test_longer_retention_applies_without_publish(valkey_url: str, earlier: int, later: int):
     def keeping(hours: int) -> Cluster:
         topics = Topics(RedisSubscriberStore(valkey_url), keep={"kept": timedelta(hours=hours)})
         remote = RemoteConfig.bind_to_localhost()
@@ -514,7 +514,7 @@ async def test_a_longer_keep_counts_without_another_publish(valkey_url: str, ear
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-async def test_a_start_before_messages_that_have_expired_with_their_log_is_reported(valkey_url: str, is_killed: bool):
+async def test_expired_start_position_is_reported(valkey_url: str, is_killed: bool):
     store, name, got = RedisSubscriberStore(valkey_url), f"start-{is_killed:d}", []
     await store.start(name)
     try:

@@ -57,7 +57,7 @@ def other_than(cluster: ClusterFixture, member: Cluster) -> Cluster:
     return next(one for one in cluster.members if one is not member)
 
 
-async def test_subscribers_on_all_members_get_everything_in_order():
+async def test_all_members_receive_in_order():
     inbox: dict[str, list[Any]] = {}
     async with several(3, kinds=(user_kind(inbox),), client=True) as cluster:
         collectors = [Collector() for _ in range(12)]
@@ -122,7 +122,7 @@ class Wire:
         return [count for (_, kind), count in self.frames.items() if kind == f"dbgrains.{name}"]
 
 
-async def test_exactly_one_request_goes_to_each_member_and_batch(monkeypatch: pytest.MonkeyPatch):
+async def test_one_request_per_member_and_batch(monkeypatch: pytest.MonkeyPatch):
     async with several(3) as cluster:
         await cluster.agreed()
         collectors = [Collector() for _ in range(30)]
@@ -141,7 +141,7 @@ async def test_exactly_one_request_goes_to_each_member_and_batch(monkeypatch: py
         assert all(collector.count == 110 for collector in collectors)
 
 
-async def test_the_first_large_message_travels_to_each_member_once_although_its_grains_are_found_one_by_one(
+async def test_first_large_message_is_sent_once_per_member(
     monkeypatch: pytest.MonkeyPatch,
 ):
     inbox: dict[str, list[Any]] = {}
@@ -157,7 +157,7 @@ async def test_the_first_large_message_travels_to_each_member_once_although_its_
         assert max(wire.count("Deliver")) <= 2
 
 
-async def test_a_topic_looks_for_a_grain_once_and_not_for_each_batch(monkeypatch: pytest.MonkeyPatch):
+async def test_subscriber_location_is_cached(monkeypatch: pytest.MonkeyPatch):
     looked: Counter[str] = Counter()
     locate, find = DbIdentityLookup.locate, TopicRuntime.find
 
@@ -195,7 +195,7 @@ class NarrowSite(MemorySite):
         return replace(super().parts(), remote=RemoteConfig(message_bytes_max=64 * 1024))
 
 
-async def test_subscribers_whose_names_do_not_fit_into_one_message_get_several():
+async def test_long_subscriber_list_is_split():
     store, config = MemorySubscriberStore(), ClusterConfig.for_tests()
     config = replace(config, gossip=replace(config.gossip, message_bytes_max=16 * 1024))
     async with cluster_of(
@@ -214,7 +214,7 @@ async def test_subscribers_whose_names_do_not_fit_into_one_message_get_several()
         assert (result.subscribers, result.failed, len(received)) == (200, 0, 200)
 
 
-async def test_a_batch_with_a_type_that_the_topics_member_does_not_know_passes_through_it():
+async def test_unknown_type_passes_through():
     async with several(3, messages=()) as cluster:
         topics_member = None
         subscribers = []
@@ -240,7 +240,7 @@ async def test_a_batch_with_a_type_that_the_topics_member_does_not_know_passes_t
 
 
 @pytest.mark.short_lease
-async def test_subscriptions_outlive_the_death_of_the_topics_member():
+async def test_subscriptions_survive_topic_crash():
     inbox: dict[str, list[Any]] = {}
     async with several(3, kinds=(user_kind(inbox),), client=True) as cluster:
         await cluster.client.publisher().publish("news", Chat("first"))
@@ -269,7 +269,7 @@ async def test_subscriptions_outlive_the_death_of_the_topics_member():
         await until(only_the_living_are_left, timeout=15)
 
 
-async def test_a_grain_subscriber_that_moves_gets_what_comes_after():
+async def test_moved_subscriber_still_receives():
     inbox: dict[str, list[Any]] = {}
     async with several(3, kinds=(user_kind(inbox),), client=True) as cluster:
         publisher = cluster.client.publisher()
@@ -299,7 +299,7 @@ async def _publish_numbers(publisher: Any, start: int, stop: int) -> None:
         await asyncio.sleep(0.005)
 
 
-async def test_operators_see_what_subscribers_in_clients_and_members_have_handled():
+async def test_operators_see_subscriber_progress():
     async with several(2, client=True) as cluster:
         for process in (cluster.client, cluster.members[0]):
             await process.subscribe("news", Collector())
@@ -313,7 +313,7 @@ async def test_operators_see_what_subscribers_in_clients_and_members_have_handle
         assert (topic.row, topic.member_id) == (TopicRow("news", 2, 0), cluster.owner_of("news", TOPIC_KIND).member_id)
 
 
-async def test_a_topic_that_leaves_with_its_member_goes_on_with_its_numbers_and_no_gap():
+async def test_graceful_move_leaves_no_gap():
     async with several(2, client=True) as cluster:
         collector = Collector()
         gaps: list[Any] = []
@@ -333,7 +333,7 @@ async def test_a_topic_that_leaves_with_its_member_goes_on_with_its_numbers_and_
 
 
 @pytest.mark.short_lease
-async def test_a_topic_that_died_shows_its_subscribers_a_gap_of_unknown_size_however_long_it_was_quiet(
+async def test_crash_shows_gap_of_unknown_size(
     monkeypatch: pytest.MonkeyPatch,
 ):
     monkeypatch.setattr(delivery, "SWEEP_INTERVAL_S", 0.0)
@@ -352,7 +352,7 @@ async def test_a_topic_that_died_shows_its_subscribers_a_gap_of_unknown_size_how
         assert [(gap.topic, gap.missing) for gap in gaps] == [("news", None)]
 
 
-async def test_a_grain_may_subscribe_itself_when_it_starts_and_unsubscribe_when_it_stops():
+async def test_lifecycle_hooks_can_manage_subscription():
     received: list[Any] = []
 
     class Listener:
@@ -394,7 +394,7 @@ async def test_a_grain_may_subscribe_itself_when_it_starts_and_unsubscribe_when_
 
 
 @pytest.mark.short_lease
-async def test_actors_of_a_member_that_left_are_unsubscribed():
+async def test_leaving_member_unsubscribes_actors():
     async with several(3) as cluster:
         await cluster.members[0].publisher().publish("news", Chat("first"))
         staying = cluster.owner_of("news", TOPIC_KIND)
@@ -412,7 +412,7 @@ async def test_actors_of_a_member_that_left_are_unsubscribed():
         await until(gone, timeout=10)
 
 
-async def test_a_client_that_leaves_unsubscribes_its_actors():
+async def test_leaving_client_unsubscribes_actors():
     async with several(1) as cluster:
         client = await cluster.add_client()
         await client.subscribe("news", Collector())
@@ -426,7 +426,7 @@ async def test_a_client_that_leaves_unsubscribes_its_actors():
 
 
 @pytest.mark.short_lease
-async def test_a_client_that_vanishes_is_unsubscribed_after_a_while():
+async def test_vanished_client_is_unsubscribed():
     async with several(1) as cluster:
         client = await cluster.add_client()
         await client.subscribe("news", Collector())
@@ -444,7 +444,7 @@ async def test_a_client_that_vanishes_is_unsubscribed_after_a_while():
 
 
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
-async def test_a_database_that_forgot_everything_is_told_again_by_the_topic(guarantee: Guarantee):
+async def test_topic_restores_flushed_subscriptions(guarantee: Guarantee):
     store = MemorySubscriberStore()
     config = TopicsConfig(refresh_interval_s=0.2, subscriber_timeout_s=2.0)
     inbox: dict[str, list[Any]] = {}
@@ -462,7 +462,7 @@ async def test_a_database_that_forgot_everything_is_told_again_by_the_topic(guar
         assert [message for message, _ in inbox["1"]] == [Chat("still there")]
 
 
-async def test_a_topic_whose_store_does_not_answer_refuses_to_start_and_never_starts_empty():
+async def test_store_outage_prevents_activation():
     class Away(MemorySubscriberStore):
         is_away = False
 
@@ -494,7 +494,7 @@ async def test_a_topic_whose_store_does_not_answer_refuses_to_start_and_never_st
         await until(lambda: collector.messages == [Chat("first"), Chat("second")])
 
 
-async def test_an_idle_topic_leaves_memory_and_keeps_its_subscribers():
+async def test_idle_deactivation_keeps_subscribers():
     config = TopicsConfig(idle_timeout_s=0.2)
     async with several(1, config=config) as cluster:
         (member,) = cluster.members
@@ -510,7 +510,7 @@ async def test_an_idle_topic_leaves_memory_and_keeps_its_subscribers():
         assert gaps == []
 
 
-async def test_a_topic_is_idle_also_while_its_subscribers_look_after_their_subscriptions():
+async def test_subscription_checks_do_not_prevent_idling():
     class Asked(MemorySubscriberStore):
         questions = 0
 
@@ -539,7 +539,7 @@ async def test_a_topic_is_idle_also_while_its_subscribers_look_after_their_subsc
             assert collector.messages == [Number(1), Number(2)]
 
 
-async def test_a_client_that_was_not_reached_once_stays_subscribed_if_it_answers_later():
+async def test_briefly_unreachable_client_stays_subscribed():
     config = TopicsConfig(client_gone_after_s=0.2, subscriber_timeout_s=1.0)
     async with several(1, config=config, client=True) as cluster:
         collector = Collector()
@@ -555,7 +555,7 @@ async def test_a_client_that_was_not_reached_once_stays_subscribed_if_it_answers
         assert collector.messages == [Number(1)]
 
 
-async def test_a_client_that_subscribes_again_while_it_is_looked_for_stays_subscribed(monkeypatch: pytest.MonkeyPatch):
+async def test_resubscribe_during_probe_is_preserved(monkeypatch: pytest.MonkeyPatch):
     config = TopicsConfig(client_gone_after_s=0.2)
     async with several(1, config=config, client=True) as cluster:
         collector = Collector()
@@ -581,7 +581,7 @@ async def test_a_client_that_subscribes_again_while_it_is_looked_for_stays_subsc
         assert (await member.publisher().publish("news", Number(1), wait_for="delivered")).subscribers == 1
 
 
-async def test_a_subscription_that_only_the_store_has_lost_is_written_again():
+async def test_lost_subscription_is_rewritten():
     store = MemorySubscriberStore()
     async with several(1, config=TopicsConfig(refresh_interval_s=0.05), store=store) as cluster:
         subscriber = await cluster.members[0].subscribe("news", Collector())
@@ -596,7 +596,7 @@ async def test_a_subscription_that_only_the_store_has_lost_is_written_again():
         await until(is_known, timeout=5)
 
 
-async def test_who_is_subscribed_may_subscribe_again_while_the_store_is_away():
+async def test_resubscribe_works_in_store_outage():
     class Away(MemorySubscriberStore):
         is_away = False
 
@@ -618,7 +618,7 @@ async def test_who_is_subscribed_may_subscribe_again_while_the_store_is_away():
 
 
 @pytest.mark.short_lease
-async def test_a_process_without_a_store_asks_another_member_when_one_is_gone():
+async def test_storeless_process_tries_next_member():
     async with several(3, client=True) as cluster:
         await cluster.client.subscribe("news", Collector())
         await cluster.agreed()
@@ -632,7 +632,7 @@ async def test_a_process_without_a_store_asks_another_member_when_one_is_gone():
 
 
 @pytest.mark.parametrize("where", ["member", "client"])
-async def test_an_actor_that_another_process_unsubscribed_stays_unsubscribed(where: str):
+async def test_remote_unsubscribe_is_permanent(where: str):
     async with several(2, client=True) as cluster:
         other, home = cluster.members[0], cluster.members[1] if where == "member" else cluster.client
         pid = await home.subscribe("news", Collector())
@@ -644,7 +644,7 @@ async def test_an_actor_that_another_process_unsubscribed_stays_unsubscribed(whe
         assert (await other.publisher().publish("news", Chat("lost"))).subscribers == 0
 
 
-async def test_who_unsubscribes_just_after_its_process_has_joined_again_is_unsubscribed():
+async def test_unsubscribe_works_right_after_rejoin():
     site, store = MemorySite(), MemorySubscriberStore()
     async with cluster_of(1, messages=MESSAGES, site=site, extensions=lambda: [Topics(store)]) as cluster:
         (member,) = cluster.members
@@ -658,7 +658,7 @@ async def test_who_unsubscribes_just_after_its_process_has_joined_again_is_unsub
         assert not store._lists["news"].subscriptions
 
 
-async def test_an_actor_whose_process_has_joined_again_is_soon_subscribed_though_the_store_was_away():
+async def test_rejoin_resubscribes_despite_outage():
     class Away(MemorySubscriberStore):
         failures = 0
 
@@ -679,7 +679,7 @@ async def test_an_actor_whose_process_has_joined_again_is_soon_subscribed_though
         await until(lambda: any(member.member_id in key for key in store._lists["news"].subscriptions), timeout=10)
 
 
-async def test_backpressure_reaches_a_producer_in_another_process_and_everything_arrives_once():
+async def test_backpressure_reaches_remote_producer():
     class Careful(Collector):
         async def __call__(self, context: Any) -> None:
             await asyncio.sleep(0)
@@ -701,7 +701,7 @@ async def test_backpressure_reaches_a_producer_in_another_process_and_everything
 
 
 @pytest.mark.short_lease
-async def test_a_publisher_that_waits_for_deliveries_hears_when_the_topic_dies_before():
+async def test_topic_crash_fails_waiting_publisher():
     async with several(2, client=True) as cluster:
         slow = SlowCollector()
         await cluster.client.subscribe("news", slow)
@@ -734,7 +734,7 @@ class Slow:
 
 
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
-async def test_a_message_that_a_grain_handles_while_its_member_leaves_is_handled_once(guarantee: Guarantee):
+async def test_message_during_shutdown_is_handled_once(guarantee: Guarantee):
     got: list[Any] = []
     may_end = asyncio.Event()
     kind = ClusterKind("slow", Props.from_producer(lambda: Slow(got, may_end)))

@@ -59,7 +59,7 @@ class Joiner(Reader):
         return await self.context.cluster.unsubscribe("news", self)
 
 
-async def test_a_reference_to_a_typed_grain_is_subscribed_and_unsubscribed():
+async def test_reference_subscribes_and_unsubscribes():
     inbox: Inbox = {}
     async with several(2, kinds=(kind_of(Reader, inbox),), client=True) as cluster:
         client = cluster.client
@@ -75,7 +75,7 @@ async def test_a_reference_to_a_typed_grain_is_subscribed_and_unsubscribed():
         assert await client.unsubscribe("news", ClusterIdentity("reader", "1")) is False
 
 
-async def test_typed_grains_that_wait_receive_everything_in_order():
+async def test_awaiting_handlers_receive_in_order():
     inbox: Inbox = {}
     async with several(3, kinds=(kind_of(SlowReader, inbox),), client=True) as cluster:
         for number in range(6):
@@ -90,7 +90,7 @@ async def test_typed_grains_that_wait_receive_everything_in_order():
         assert inbox == {str(number): [(Number(n), n + 1) for n in range(300)] for number in range(6)}
 
 
-async def test_what_on_receive_raises_is_reported_or_sent_again_as_the_guarantee_says():
+async def test_handler_error_follows_guarantee():
     inbox: Inbox = {}
     async with several(1, kinds=(kind_of(Reader, inbox),), client=True) as cluster:
         client = cluster.client
@@ -113,7 +113,7 @@ async def test_what_on_receive_raises_is_reported_or_sent_again_as_the_guarantee
 
 
 @pytest.mark.short_lease
-async def test_a_typed_grain_subscribes_itself_and_comes_back_on_another_member():
+async def test_self_subscribed_grain_moves():
     inbox: Inbox = {}
     async with several(2, kinds=(kind_of(Joiner, inbox),), client=True) as cluster:
         client = cluster.client
@@ -158,7 +158,7 @@ class Guest(Grain):
 
 
 @pytest.mark.parametrize("members", [1, 2])
-async def test_a_grain_that_publishes_to_itself_and_waits_is_told_at_once_and_gets_the_message_later(members: int):
+async def test_awaited_self_publish_fails_but_delivers(members: int):
     inbox: Inbox = {}
     async with several(
         members, kinds=(kind_of(Guest, inbox),), config=replace(QUICK, subscriber_timeout_s=20.0)
@@ -177,7 +177,7 @@ async def test_a_grain_that_publishes_to_itself_and_waits_is_told_at_once_and_ge
         await until(lambda: inbox.get("speaker") == [(Number(1), 0), (Chat("hello"), 0)])
 
 
-async def test_a_call_from_a_subscriber_back_to_the_publisher_that_waits_for_it_is_a_cycle():
+async def test_calling_waiting_publisher_is_cycle():
     errors: list[BaseException] = []
 
     class Speaker(Grain):
@@ -206,7 +206,7 @@ async def test_a_call_from_a_subscriber_back_to_the_publisher_that_waits_for_it_
     assert isinstance(errors[0], CallCycleError)
 
 
-async def test_a_grain_that_publishes_to_itself_while_it_starts_is_told_at_once():
+async def test_self_publish_in_start_fails_fast():
     inbox: Inbox = {}
     failed: list[int] = []
 

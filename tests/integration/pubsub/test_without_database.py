@@ -39,7 +39,7 @@ from tests.support.waiting import until
 TOPICS = [f"t{number}" for number in range(8)]
 
 
-async def test_actors_are_subscribed_again_when_the_member_with_their_topic_has_left():
+async def test_actors_resubscribe_after_topic_moves():
     config, stores = TopicsConfig(refresh_interval_s=0.2), [MemorySubscriberStore() for _ in range(3)]
     for _ in range(50):
         await stores[2].open("an old topic of the member that leaves")
@@ -72,7 +72,7 @@ async def test_actors_are_subscribed_again_when_the_member_with_their_topic_has_
         await until(lambda: all_get(Chat("after")))
 
 
-async def test_an_actor_gets_nothing_of_the_topics_of_the_one_that_had_its_id_in_an_earlier_process():
+async def test_reused_actor_id_inherits_no_topics():
     store, got = MemorySubscriberStore(), []
 
     async def page_of_eve(context) -> None:
@@ -90,7 +90,7 @@ async def test_an_actor_gets_nothing_of_the_topics_of_the_one_that_had_its_id_in
 
 
 @pytest.mark.parametrize("name", ["page", "page$1"])
-async def test_the_next_actor_with_a_name_has_only_its_own_subscriptions_and_its_own_start(name):
+async def test_reused_actor_name_inherits_nothing(name):
     def page(got: list) -> Props:
         return Props.from_function(lambda context: got.append(context.message), messages_only=True)
 
@@ -113,13 +113,13 @@ async def test_the_next_actor_with_a_name_has_only_its_own_subscriptions_and_its
 @pytest.mark.parametrize(
     "message", ["tea", b"tea", {"id": 7}, urlsplit("a:b"), pydantic.create_model("Order", id=(int, 7))()], ids=repr
 )
-async def test_one_message_in_the_place_of_a_batch_is_refused_and_not_taken_apart(message):
+async def test_single_message_as_batch_is_rejected(message):
     async with Cluster("shop", extensions=[Topics()]) as cluster:
         with pytest.raises(ConfigError, match="expected a list of messages"):
             await cluster.publisher().publish_batch("orders", message)
 
 
-async def test_a_method_that_reads_a_topic_ends_when_its_caller_has_given_up():
+async def test_abandoned_call_stops_reading_topic():
     class Inbox(Grain):
         async def on_started(self) -> None:
             self.mail = self.context.cluster.messages("mail", start="first")
@@ -139,7 +139,7 @@ async def test_a_method_that_reads_a_topic_ends_when_its_caller_has_given_up():
         assert await cluster.grain(Inbox, "ada").wait_for_mail() == "hello"
 
 
-async def test_a_task_that_follows_a_topic_goes_on_when_the_caller_of_its_turn_has_given_up():
+async def test_background_reader_outlives_caller():
     got, may_end = [], asyncio.Event()
 
     class Follower(Grain):
@@ -159,7 +159,7 @@ async def test_a_task_that_follows_a_topic_goes_on_when_the_caller_of_its_turn_h
         await until(lambda: got == ["hello"])
 
 
-async def test_on_error_of_a_producer_may_save_after_the_step_that_made_it_has_failed():
+async def test_on_error_can_save_after_failed_transaction():
     class Feed(Grain):
         errors = State(int, default=0)
 
@@ -186,7 +186,7 @@ async def test_on_error_of_a_producer_may_save_after_the_step_that_made_it_has_f
         assert await cluster.grain(Feed, "one").send() == 1
 
 
-async def test_an_atomic_receiver_goes_on_with_a_message_in_a_callback_although_another_topic_came_between():
+async def test_atomic_callback_survives_interleaved_topic():
     async def priced(order: str) -> int:
         await both_came.wait()
         return len(order)
@@ -217,7 +217,7 @@ async def test_an_atomic_receiver_goes_on_with_a_message_in_a_callback_although_
         assert await till.sum() == 7
 
 
-async def test_a_part_that_a_callback_attempts_again_counts_once_although_another_topic_came_between():
+async def test_retried_block_in_callback_is_applied_once():
     fails, other_came = {"order", "mail"}, asyncio.Event()
 
     class Book(Grain):

@@ -30,7 +30,7 @@ def hand_over(cluster: ClusterFixture, identity: str) -> tuple[Cluster, Cluster]
     return before, after
 
 
-async def test_calls_that_come_while_a_grain_ends_or_later_are_answered_by_the_next_member():
+async def test_calls_reach_next_member():
     async with cluster_of(2, kinds=[Slow], client=True) as cluster:
         grain = cluster.client.grain(Slow, "a")
         await grain.place()
@@ -42,7 +42,7 @@ async def test_calls_that_come_while_a_grain_ends_or_later_are_answered_by_the_n
         assert cluster.owner_of("a", "slow") is after
 
 
-async def test_a_caller_that_remembers_the_former_place_does_not_start_the_grain_there():
+async def test_stale_location_does_not_reactivate():
     async with cluster_of(2, kinds=[Slow], client=True) as cluster:
         grain = cluster.client.grain(Slow, "a")
         await grain.place()
@@ -52,7 +52,7 @@ async def test_a_caller_that_remembers_the_former_place_does_not_start_the_grain
         assert await grain.place() == after.member_id
 
 
-async def test_a_message_without_a_sender_is_not_lost_when_its_grain_is_handed_over():
+async def test_senderless_message_is_not_lost():
     async with cluster_of(2, kinds=[Slow]) as cluster:
         await cluster.members[0].grain(Slow, "a").place()
         before = cluster.owner_of("a", "slow")

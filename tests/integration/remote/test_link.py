@@ -50,7 +50,7 @@ async def peers() -> AsyncIterator[Peers]:
         yield Peers(stack, None)
 
 
-async def test_a_thousand_concurrent_requests_are_answered_by_the_right_ones(peers: Peers):
+async def test_concurrent_responses_match_requests(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     pids = [b.echo(f"echo {number}") for number in range(100)]
 
@@ -60,7 +60,7 @@ async def test_a_thousand_concurrent_requests_are_answered_by_the_right_ones(pee
     assert a.remote.statistics.frames_sent < 100  # they share frames
 
 
-async def test_frames_stay_as_small_as_the_peer_accepts_whatever_frame_bytes_max_allows(peers: Peers):
+async def test_frames_respect_peer_limit(peers: Peers):
     a, b = await peers.start("a", frame_bytes_max=64 * 1024 * 1024), await peers.start("b")
     far, got = b.recorder()
 
@@ -70,7 +70,7 @@ async def test_frames_stay_as_small_as_the_peer_accepts_whatever_frame_bytes_max
     await until(lambda: len(got) == 25)
 
 
-async def test_callers_of_several_peers_go_on_sharing_frames(peers: Peers):
+async def test_batching_works_across_peers(peers: Peers):
     """
     Goal: calls do not get dearer with the number of members.
     Method: 240 callers that call again as soon as they are answered, each the next of three peers in turn. Handlers
@@ -102,7 +102,7 @@ async def test_callers_of_several_peers_go_on_sharing_frames(peers: Peers):
         assert peer.remote.statistics.messages_sent / peer.remote.statistics.frames_sent > 10
 
 
-async def test_ten_thousand_messages_arrive_in_order(peers: Peers):
+async def test_10000_messages_arrive_in_order(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     recorder, messages = b.recorder()
 
@@ -115,7 +115,7 @@ async def test_ten_thousand_messages_arrive_in_order(peers: Peers):
     assert messages == list(range(10_000))
 
 
-async def test_large_messages_travel_up_to_the_limit_and_are_refused_beyond(peers: Peers):
+async def test_message_size_limit_is_enforced(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     echo = b.echo()
     largest = b"x" * (4 * 1024 * 1024)
@@ -128,7 +128,7 @@ async def test_large_messages_travel_up_to_the_limit_and_are_refused_beyond(peer
     assert await a.ask(echo, "still").answer() == "still"
 
 
-async def test_a_message_that_the_receiver_does_not_accept_harms_no_other_one(peers: Peers):
+async def test_rejected_message_fails_alone(peers: Peers):
     a, b = await peers.start("a", message_bytes_max=2**26), await peers.start("b")
     echo = b.echo()
     huge = b"x" * 20_000_000  # more than gRPC lets through there
@@ -142,7 +142,7 @@ async def test_a_message_that_the_receiver_does_not_accept_harms_no_other_one(pe
     assert a.remote.statistics.connections_lost == 0
 
 
-async def test_both_sides_call_each_other_at_once(peers: Peers):
+async def test_peers_call_each_other_concurrently(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     at_a, at_b = a.echo(), b.echo()
 
@@ -162,7 +162,7 @@ async def test_clients_call_and_are_called(peers: Peers):
         assert await b.ask(mine, "down").answer() == "down"
 
 
-async def test_a_server_that_comes_back_is_found_again(peers: Peers):
+async def test_reconnects_to_restarted_server(peers: Peers):
     a, b = await peers.start("a", **QUICK), await peers.start("b")
     address = b.address
     b.echo()
@@ -180,7 +180,7 @@ async def test_a_server_that_comes_back_is_found_again(peers: Peers):
     assert caught.value.outcome is Outcome.NOT_STARTED
 
 
-async def test_a_killed_server_fails_what_it_had_at_once_and_the_rest_as_not_started(peers: Peers):
+async def test_server_crash_fails_requests_fast(peers: Peers):
     a, b = await peers.start("a", **QUICK, unreachable_after_s=0.5), await peers.start("b")
     kept: list[object] = []
     running = b.spawn("slow", lambda context: kept.append(context.sender))
@@ -212,7 +212,7 @@ async def _answered(peer: Peer, pid: PID) -> bool:
         return False
 
 
-async def test_a_port_in_use_is_named(peers: Peers):
+async def test_port_in_use_is_named(peers: Peers):
     a = await peers.start("a")
     port = int(a.address.rpartition(":")[2])
 
@@ -220,14 +220,14 @@ async def test_a_port_in_use_is_named(peers: Peers):
         await peers.start("b", port=port)
 
 
-async def test_another_cluster_on_the_port_is_refused_with_both_names(peers: Peers):
+async def test_other_cluster_is_rejected(peers: Peers):
     a, b = await peers.start("a", Hello(cluster="shop")), await peers.start("b", Hello(cluster="bank"))
 
     with pytest.raises(UnreachableError, match=r"'(shop|bank)'.*'(shop|bank)'"):
         await a.ask(PID(b.address, "x"), "q").answer()
 
 
-async def test_other_settings_and_another_incarnation_are_refused(peers: Peers):
+async def test_wrong_settings_or_incarnation_are_rejected(peers: Peers):
     a = await peers.start("a", Hello(settings="ttl=5"))
     b = await peers.start("b", Hello(settings="ttl=9"))
 
@@ -237,7 +237,7 @@ async def test_other_settings_and_another_incarnation_are_refused(peers: Peers):
         await a.ask(PID(b.address, "x", "b.of-yesterday"), "q").answer()
 
 
-async def test_random_bytes_from_a_raw_peer_end_its_stream_and_nothing_else(peers: Peers):
+async def test_garbage_closes_only_its_stream(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     raw = Http2Transport(RemoteConfig())
     connection = await raw.connect(b.address)
@@ -253,7 +253,7 @@ async def test_random_bytes_from_a_raw_peer_end_its_stream_and_nothing_else(peer
     await raw.close()
 
 
-async def test_a_raw_peer_with_a_message_beyond_all_limits_harms_only_itself(peers: Peers):
+async def test_oversized_message_affects_only_sender(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     options = [("grpc.max_send_message_length", -1)]
     async with grpc.aio.insecure_channel(b.address, options=options) as channel:
@@ -267,9 +267,7 @@ async def test_a_raw_peer_with_a_message_beyond_all_limits_harms_only_itself(pee
 
 
 @pytest.mark.parametrize("compression", [grpc.Compression.Gzip, grpc.Compression.Deflate])
-async def test_a_peer_that_compresses_is_refused_before_anything_is_inflated(
-    peers: Peers, compression: grpc.Compression
-):
+async def test_compressed_request_is_not_inflated(peers: Peers, compression: grpc.Compression):
     a, b = await peers.start("a"), await peers.start("b")
     async with grpc.aio.insecure_channel(b.address, compression=compression) as channel:
         call = channel.stream_stream(f"/{SERVICE}/{METHOD}")()  # type: ignore[call-arg]
@@ -279,7 +277,7 @@ async def test_a_peer_that_compresses_is_refused_before_anything_is_inflated(
     assert await a.ask(b.echo(), "still").answer() == "still"
 
 
-async def test_a_compressed_answer_breaks_its_stream_and_is_not_inflated():
+async def test_compressed_response_is_not_inflated():
     async def answer(_: object, context: grpc.aio.ServicerContext) -> None:  # type: ignore[type-arg]
         await context.read()
         with suppress(grpc.aio.BaseError):
@@ -301,7 +299,7 @@ async def test_a_compressed_answer_breaks_its_stream_and_is_not_inflated():
     await server.stop(None)
 
 
-async def test_a_peer_that_connects_and_says_nothing_is_closed(peers: Peers):
+async def test_silent_peer_is_disconnected(peers: Peers):
     b = await peers.start("b", handshake_timeout_s=0.1)
     async with grpc.aio.insecure_channel(b.address) as channel:
         call = channel.stream_stream(f"/{SERVICE}/{METHOD}")()  # type: ignore[call-arg]
@@ -310,7 +308,7 @@ async def test_a_peer_that_connects_and_says_nothing_is_closed(peers: Peers):
     assert b.remote.statistics.handshakes_refused == 1
 
 
-async def test_an_attempt_that_was_given_up_is_hung_up():
+async def test_abandoned_attempt_is_closed():
     """The error is kept, and with it what its traceback refers to."""
     hung_up = asyncio.Event()
 
@@ -330,7 +328,7 @@ async def test_an_attempt_that_was_given_up_is_hung_up():
     assert not kept.value.refused
 
 
-async def test_something_else_on_the_port_is_unreachable(peers: Peers):
+async def test_other_service_is_unreachable(peers: Peers):
     a = await peers.start("a", **QUICK)
     server = await asyncio.start_server(_greet_and_hang_up, "127.0.0.1", 0)
     address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
@@ -350,7 +348,7 @@ async def _greet_and_hang_up(_: asyncio.StreamReader, writer: asyncio.StreamWrit
         await writer.wait_closed()
 
 
-async def test_the_health_service_speaks_the_standard_protocol(peers: Peers):
+async def test_standard_health_protocol_works(peers: Peers):
     b = await peers.start("b")
     async with grpc.aio.insecure_channel(b.address) as channel:
         check = channel.unary_unary("/grpc.health.v1.Health/Check")  # type: ignore[call-arg]
@@ -367,7 +365,7 @@ async def test_the_health_service_speaks_the_standard_protocol(peers: Peers):
         assert HealthAnswer.FromString(await watch.read()).status == 2
 
 
-async def test_nothing_is_left_behind(peers: Peers):
+async def test_shutdown_leaks_nothing(peers: Peers):
     before = asyncio.all_tasks()
     a, b = await peers.start("a"), await peers.start("b")
     assert await a.ask(b.echo(), "q").answer() == "q"
@@ -380,7 +378,7 @@ async def test_nothing_is_left_behind(peers: Peers):
 
 
 @pytest.mark.parametrize("host", ["[::1]", "::1", "localhost"])
-async def test_other_spellings_of_this_machine_work(peers: Peers, host: str):
+async def test_localhost_aliases_work(peers: Peers, host: str):
     a = await peers.start("a")
     try:
         b = await peers.start("b", host=host)
@@ -393,7 +391,7 @@ async def test_other_spellings_of_this_machine_work(peers: Peers, host: str):
 
 
 @pytest.mark.parametrize("is_secure", [False, True], ids=["plain", "tls"])
-def test_the_event_loop_of_asyncio_serves_as_well(tmp_path: Path, is_secure: bool):
+def test_works_on_asyncio_loop(tmp_path: Path, is_secure: bool):
     async def talk() -> None:
         async with AsyncExitStack() as stack:
             peers = Peers(stack, None, tls=tls(tmp_path, trustme.CA()) if is_secure else None)
@@ -411,7 +409,7 @@ def test_the_event_loop_of_asyncio_serves_as_well(tmp_path: Path, is_secure: boo
 
 
 @pytest.mark.parametrize("way", ["member to member", "client to member", "member to client"])
-async def test_what_was_sent_before_a_shutdown_arrives_although_the_receiver_is_behind(peers: Peers, way: str):
+async def test_shutdown_flushes_to_lagging_receiver(peers: Peers, way: str):
     member = await peers.start("a", drain_timeout_s=60)
     other = await (peers.start if way == "member to member" else peers.start_client)("b", drain_timeout_s=60)
     await other.ask(member.echo(), "connect").answer()
@@ -426,7 +424,7 @@ async def test_what_was_sent_before_a_shutdown_arrives_although_the_receiver_is_
     assert sizes == [300_000] * 6
 
 
-async def test_an_actor_is_watched_under_another_name_of_its_host(peers: Peers):
+async def test_watch_works_through_host_alias(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     target = b.echo()
 
@@ -436,7 +434,7 @@ async def test_an_actor_is_watched_under_another_name_of_its_host(peers: Peers):
 
 
 @pytest.mark.parametrize("member_id", [False, True])
-async def test_a_client_that_knows_a_process_by_two_names_keeps_both_streams(peers: Peers, member_id: bool):
+async def test_host_aliases_keep_both_streams(peers: Peers, member_id: bool):
     client, b = await peers.start_client("c1"), await peers.start("b")
     names = [PID(b.address.replace("127.0.0.1", host), "echo", b.id * member_id) for host in ("127.0.0.1", "localhost")]
     b.echo()
@@ -451,7 +449,7 @@ async def test_a_client_that_knows_a_process_by_two_names_keeps_both_streams(pee
     )
 
 
-async def test_a_stop_just_before_shutdown_arrives(peers: Peers):
+async def test_stop_just_before_shutdown_arrives(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     target = b.echo()
 

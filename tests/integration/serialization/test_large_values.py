@@ -71,7 +71,7 @@ STEADY = replace(ClusterConfig.for_tests(), lease=LeaseConfig())
 """Comparing so many lines holds the event loop for as long as a short lease allows."""
 
 
-async def test_large_collections_of_objects_are_the_same_for_the_grain_and_for_its_caller():
+async def test_collections_round_trip():
     async with cluster_of(1, kinds=[Warehouse], client=True, config=STEADY) as fixture:
         warehouse = fixture.client.grain(Warehouse, "north")
 
@@ -83,7 +83,7 @@ async def test_large_collections_of_objects_are_the_same_for_the_grain_and_for_i
     assert content == LINES
 
 
-async def test_a_large_collection_within_an_object_is_the_same_for_both():
+async def test_collection_in_object_round_trips():
     delivery = Delivery(7, LINES, {line.sku: line.count for line in LINES})
     report = Report(tuple(LINES))
     async with cluster_of(1, kinds=[Warehouse], messages=[Report], client=True, config=STEADY) as fixture:
@@ -98,13 +98,13 @@ async def test_a_large_collection_within_an_object_is_the_same_for_both():
     assert answers == [delivery, Delivery(8, LINES), report]
 
 
-async def test_large_collections_within_collections_are_the_same_for_both():
+async def test_nested_collections_round_trip():
     shelves = {"small": LINES[:2], "large": LINES, "empty": []}
     async with cluster_of(1, kinds=[Warehouse], client=True, config=STEADY) as fixture:
         assert await fixture.client.grain(Warehouse, "north").sort(shelves) == list(shelves.values())
 
 
-async def test_several_large_calls_wait_for_a_busy_grain_and_all_arrive():
+async def test_large_calls_queue_at_busy_grain():
     async with cluster_of(1, kinds=[Warehouse], client=True, config=STEADY) as fixture:
         warehouse = fixture.client.grain(Warehouse, "north")
 
@@ -113,7 +113,7 @@ async def test_several_large_calls_wait_for_a_busy_grain_and_all_arrive():
     assert counts == [100_000 + number for number in range(12)]
 
 
-async def test_a_wrong_value_in_a_large_argument_is_named_as_in_a_small_one():
+async def test_invalid_item_is_named():
     async with cluster_of(1, kinds=[Warehouse], client=True, config=STEADY) as fixture:
         warehouse = fixture.client.grain(Warehouse, "north")
 
@@ -121,7 +121,7 @@ async def test_a_wrong_value_in_a_large_argument_is_named_as_in_a_small_one():
             await warehouse.count([*range(150_000), "many"])
 
 
-async def test_other_tasks_run_while_a_large_argument_is_decoded():
+async def test_decoding_does_not_block_loop():
     count = Warehouse.kind().contract.methods["count"]
     rounds = 0
 

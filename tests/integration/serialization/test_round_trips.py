@@ -92,7 +92,7 @@ def keeper(number: int, value: Any, got: list[Any]) -> Any:
 
 
 @pytest.mark.thorough
-async def test_no_value_arrives_changed_in_silence(monkeypatch: pytest.MonkeyPatch):
+async def test_no_value_changes_silently(monkeypatch: pytest.MonkeyPatch):
     got: list[Any] = []
     values = [(expected, value) for expected, some in CASES.items() for value in some]
     kinds = [keeper(number, value, got) for number, (_, value) in enumerate(values)]
@@ -147,7 +147,7 @@ async def test_no_value_arrives_changed_in_silence(monkeypatch: pytest.MonkeyPat
     assert not wrong, "\n".join(wrong)
 
 
-def test_models_within_each_other_are_not_tried_in_all_combinations():
+def test_nested_models_avoid_backtracking():
     checks = []
 
     class Link(zoo.Login):
@@ -175,7 +175,7 @@ def test_models_within_each_other_are_not_tried_in_all_combinations():
         (zoo.Insured(ssn="123-45", age=40), [["age"]]),
     ],
 )
-def test_a_serializer_that_encrypts_is_kept_and_one_that_is_left_out_is_logged_once(value, left_out):
+def test_encrypting_serializer_runs_and_skipped_one_logs(value, left_out):
     reset_warnings()
     codec = AnnotationCodec(type(value), is_stored=True, writes_defaults=True)
 
@@ -201,21 +201,21 @@ def for_grains_and_web(annotation: Any, value: Any) -> tuple[Any, bytes]:
     return codec.decode(payload), to_json(as_shown(codec.decode, payload))
 
 
-def test_web_clients_do_not_see_what_a_subclass_of_the_result_masks():
+def test_web_view_honors_subclass_masking():
     card = MaskedNumber(number="4111111111111234", tags="a")
 
     assert for_grains_and_web(list[Number], [card])[1] == b'[{"number":"****1234"}]'
     assert for_grains_and_web(MaskedNumber, card) == (card, b'{"number":"****1234","tags":"a"}')
 
 
-def test_models_in_extras_arrive_with_their_fields_and_web_clients_see_no_secrets():
+def test_models_in_extras_round_trip_and_mask_secrets():
     came, shown = for_grains_and_web(zoo.Envelope[int], zoo.Envelope[int](content=1, more=zoo.PASSWORD))
 
     assert came.more == {"kind": "password", "secret": "s3", "note": "n", "tries": None}
     assert shown == b'{"content":1,"more":{"kind":"password","secret":"**********","tries":null}}'
 
 
-def test_secrets_of_a_subclass_do_not_become_extras_of_its_base_that_web_clients_see():
+def test_subclass_secrets_do_not_leak_as_extras():
     class Public(BaseModel, extra="allow"):
         name: str
 
@@ -230,7 +230,7 @@ def test_secrets_of_a_subclass_do_not_become_extras_of_its_base_that_web_clients
     assert shown == b'{"name":"ada","more":1}'
 
 
-def test_extras_with_a_type_arrive_as_they_were():
+def test_typed_extras_round_trip():
     class Passwords(BaseModel, extra="allow"):
         __pydantic_extra__: dict[str, zoo.Password]
 
@@ -239,7 +239,7 @@ def test_extras_with_a_type_arrive_as_they_were():
     assert came.first.model_dump() == zoo.PASSWORD.model_dump()
 
 
-async def test_a_subclass_keeps_the_values_of_fields_that_it_gives_other_defaults_or_aliases():
+async def test_subclass_keeps_overridden_fields():
     class Account(BaseModel, extra="forbid"):
         user_name: str = ""
         role: str = "member"
@@ -256,7 +256,7 @@ async def test_a_subclass_keeps_the_values_of_fields_that_it_gives_other_default
         assert await cluster.members[0].grain(Door, "a").enter(Guest(userName="bob")) == "bob guest"
 
 
-def test_a_subclass_with_other_aliases_keeps_its_values_in_a_message():
+def test_subclass_aliases_survive_in_message():
     class Limits(BaseModel):
         items_max: int = 10
 
@@ -273,14 +273,14 @@ def test_a_subclass_with_other_aliases_keeps_its_values_in_a_message():
 
 
 @pytest.mark.parametrize("annotation", [zoo.Envelope, zoo.Envelope[Any]])
-def test_web_clients_see_no_secrets_in_a_generic_model_whose_annotation_leaves_its_parameter_open(annotation):
+def test_web_view_masks_open_generic(annotation):
     came, shown = for_grains_and_web(annotation, zoo.Envelope[zoo.Password](content=zoo.PASSWORD))
 
     assert came.content["secret"] == "s3"
     assert shown == b'{"content":{"kind":"password","secret":"**********","tries":null}}'
 
 
-def test_a_generic_model_that_is_made_without_parameters_arrives_as_one_with_those_of_the_annotation():
+def test_bare_generic_takes_annotated_parameters():
     class Change(BaseModel):
         at: datetime.datetime
         email: str | None = None
@@ -298,7 +298,7 @@ def test_a_generic_model_that_is_made_without_parameters_arrives_as_one_with_tho
     assert b"s3" not in for_grains_and_web(zoo.Envelope[dict], sent)[1]
 
 
-def test_a_generic_model_without_parameters_is_written_for_those_of_the_annotation_that_fit_it():
+def test_bare_generic_picks_matching_parameters():
     class Change(BaseModel):
         at: datetime.datetime
         email: str | None = None
@@ -312,7 +312,7 @@ def test_a_generic_model_without_parameters_is_written_for_those_of_the_annotati
     assert described([one.content for one in came]) == described(contents)
 
 
-def test_a_serializer_that_encrypts_is_kept_within_lists_and_beside_none():
+def test_encryption_applies_in_lists_and_optionals():
     sealed = Annotated[
         str,
         PlainSerializer(lambda text: f"sealed {text[::-1]}"),
@@ -332,7 +332,7 @@ def test_a_serializer_that_encrypts_is_kept_within_lists_and_beside_none():
     assert codec.decode(codec.pack(person)) == person
 
 
-def test_a_model_whose_validator_chooses_the_subclass_arrives_with_the_fields_of_that():
+def test_validator_chosen_subclass_keeps_fields():
     class Payment(BaseModel):
         fee_cents: int = 0
 
@@ -347,7 +347,7 @@ def test_a_model_whose_validator_chooses_the_subclass_arrives_with_the_fields_of
     assert for_grains_and_web(Payment, Card(feeCents=3, cents=500))[0] == Card(feeCents=3, cents=500)
 
 
-def test_a_validator_that_chooses_the_subclass_sees_the_defaults_of_that():
+def test_validator_sees_subclass_defaults():
     class Payment(BaseModel):
         kind: str = "cash"
 
@@ -364,13 +364,13 @@ def test_a_validator_that_chooses_the_subclass_sees_the_defaults_of_that():
     assert described(for_grains_and_web(Payment, Card(cents=500))[0]) == described(Card(cents=500))
 
 
-def test_web_clients_do_not_see_what_the_parameter_of_a_generic_result_masks():
+def test_web_view_honors_parameter_masking():
     masked = Annotated[str, PlainSerializer(lambda _: "****"), BeforeValidator(str)]
 
     assert for_grains_and_web(zoo.Envelope, zoo.Envelope[masked](content="1234"))[1] == b'{"content":"****"}'
 
 
-def test_a_generic_model_within_itself_keeps_its_secrets():
+def test_recursive_generic_keeps_secrets():
     class Tree(BaseModel, Generic[T]):
         content: T
         branches: "list[Tree[T]]" = []
@@ -384,14 +384,14 @@ def test_a_generic_model_within_itself_keeps_its_secrets():
     assert b"s3" not in shown
 
 
-def test_a_serializer_beside_none_does_not_round_under_any():
+def test_optional_serializer_does_not_round_under_any():
     class Price(BaseModel):
         amount: Annotated[float, PlainSerializer(lambda amount: round(amount, 2)), BeforeValidator(float)] | None
 
     assert for_grains_and_web(Any, Price(amount=1.2345))[0] == {"amount": 1.2345}
 
 
-def test_a_copy_keeps_the_order_of_a_cache_and_members_that_are_tuples():
+def test_copy_keeps_cache_order_and_tuple_members():
     class Cache(OrderedDict):
         def __setitem__(self, key, value):
             super().__setitem__(key, value)
@@ -418,7 +418,7 @@ class Invitation(BaseModel):
     text: zoo.Stripped
 
 
-async def test_a_reference_to_a_grain_is_not_taken_for_a_change():
+async def test_grain_reference_is_not_change():
     async with cluster_of(1, kinds=[Friend]) as cluster:
         invitation = Invitation(friend=cluster.members[0].grain(Friend, "a"), text="come")
 
@@ -438,7 +438,7 @@ class Logged(BaseModel):
         return read(plain)
 
 
-def test_a_subclass_is_written_for_a_base_whose_validator_does_not_choose_it():
+def test_unchosen_subclass_is_encoded_as_base():
     class Camel(Logged, alias_generator=to_camel):
         pass
 
@@ -452,7 +452,7 @@ def test_a_subclass_is_written_for_a_base_whose_validator_does_not_choose_it():
     assert b"s3" not in shown
 
 
-def test_a_model_whose_model_validate_chooses_the_subclass_arrives_with_the_fields_of_that():
+def test_model_validate_chosen_subclass_keeps_fields():
     class Payment(BaseModel):
         fee_cents: int = 0
 
@@ -466,7 +466,7 @@ def test_a_model_whose_model_validate_chooses_the_subclass_arrives_with_the_fiel
     assert for_grains_and_web(Payment, Card(feeCents=3))[0] == Card(feeCents=3)
 
 
-def test_a_subclass_with_other_aliases_and_a_union_keeps_the_fields_of_its_base():
+def test_aliased_subclass_with_union_keeps_base_fields():
     class Returned(Logged, alias_generator=to_camel):
         reason: zoo.Refund | zoo.Cancel = zoo.Refund.DAMAGED
 
@@ -474,7 +474,7 @@ def test_a_subclass_with_other_aliases_and_a_union_keeps_the_fields_of_its_base(
     assert for_grains_and_web(Logged, Returned(more=1))[0] == Logged(more=1)
 
 
-def test_subclasses_within_each_other_are_not_tried_in_all_combinations():
+def test_nested_subclasses_avoid_backtracking():
     checks = []
 
     class Link(BaseModel):
@@ -494,7 +494,7 @@ def test_subclasses_within_each_other_are_not_tried_in_all_combinations():
     assert len(checks) < 2**11
 
 
-def test_excluded_fields_of_types_that_only_pydantic_writes_arrive_and_are_not_shown():
+def test_excluded_pydantic_fields_arrive_but_are_hidden():
     class Upload(BaseModel):
         at: AwareDatetime | None = Field(None, exclude=True)
         content: Base64Bytes = Field(exclude=True)
@@ -508,7 +508,7 @@ def test_excluded_fields_of_types_that_only_pydantic_writes_arrive_and_are_not_s
     assert shown == b"{}"
 
 
-def test_the_validator_of_an_excluded_moment_gets_a_moment():
+def test_excluded_datetime_validates_as_datetime():
     class Upload(BaseModel):
         at: AwareDatetime = Field(exclude=True)
 
@@ -522,7 +522,7 @@ def test_the_validator_of_an_excluded_moment_gets_a_moment():
     assert for_grains_and_web(Upload, upload)[0] == upload
 
 
-def test_generic_models_without_parameters_within_each_other_are_not_tried_at_each_level_again():
+def test_nested_bare_generics_avoid_backtracking():
     checks = []
 
     class Thread(BaseModel, Generic[T]):
@@ -541,7 +541,7 @@ def test_generic_models_without_parameters_within_each_other_are_not_tried_at_ea
     assert len(checks) < 2**10
 
 
-def test_a_default_of_a_subclass_arrives_for_a_field_that_its_base_requires():
+def test_subclass_default_fills_required_field():
     class Event(BaseModel):
         kind: str
 
@@ -551,7 +551,7 @@ def test_a_default_of_a_subclass_arrives_for_a_field_that_its_base_requires():
     assert for_grains_and_web(Event, Paid())[0].kind == "paid"
 
 
-def test_a_root_of_a_type_that_only_pydantic_writes_arrives():
+def test_pydantic_only_root_round_trips():
     moments = RootModel[dict[str, AwareDatetime]]({"opens": "2026-01-02T09:00:00+09:00"})
     content = RootModel[Base64Bytes](b"WVdKalpBPT0=")
 
@@ -559,7 +559,7 @@ def test_a_root_of_a_type_that_only_pydantic_writes_arrives():
     assert for_grains_and_web(type(content), content)[0] == content
 
 
-def test_a_default_of_a_subclass_arrives_for_a_field_that_only_pydantic_writes():
+def test_subclass_default_fills_pydantic_only_field():
     end = datetime.datetime(2026, 1, 2, tzinfo=datetime.UTC)
 
     class Offer(BaseModel):

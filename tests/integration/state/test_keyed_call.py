@@ -56,7 +56,7 @@ class Till(Grain):
         return self.paid.value
 
 
-async def test_a_reentrant_method_does_not_run_again_after_a_worker_of_its_grain_has_saved():
+async def test_worker_save_prevents_reentrant_rerun():
     async with caller_in("alone", [Till]) as caller:
         for _ in range(2):
             with pytest.raises(GrainError) as caught:
@@ -66,7 +66,7 @@ async def test_a_reentrant_method_does_not_run_again_after_a_worker_of_its_grain
         assert await caller.grain(Till, "t").total() == 10
 
 
-async def test_what_another_method_sends_is_no_effect_of_a_reentrant_one():
+async def test_concurrent_send_is_not_reentrant_effect():
     async with caller_in("alone", [Till]) as caller:
         till = caller.grain(Till, "t")
 
@@ -76,7 +76,7 @@ async def test_what_another_method_sends_is_no_effect_of_a_reentrant_one():
 
 
 @pytest.mark.parametrize("world", WORLDS)
-async def test_a_method_that_has_started_a_timer_does_not_run_again(world: str):
+async def test_started_timer_prevents_rerun(world: str):
     async with caller_in(world, [Meter]) as caller:
         meter = caller.grain(Meter, "m", idempotency_key="k")
         for _ in range(2):

@@ -13,7 +13,7 @@ from tests.simulation.support.tills import KINDS, ProtoTill, Till, generated
 ORDER = StringValue(value="deactivate-1")
 
 
-def test_a_sync_cluster_applies_each_key_once():
+def test_sync_cluster_applies_each_key_once():
     with SyncCluster("shop", kinds=KINDS) as shop:
         positions = [shop.grain(Till, "x", idempotency_key=key).sell(ORDER.value) for key in "aaba"]
 
@@ -44,7 +44,7 @@ async def test_generated_http_and_grpc_clients_share_keys():
             assert [await way(first.__name__) for way in [first, *ways]] == [position] * 4
 
 
-async def test_a_generated_client_rejects_misused_keys():
+async def test_generated_client_rejects_misused_keys():
     async with Cluster("shop", kinds=KINDS) as cluster:
         till = generated.get_till(cluster, "x", idempotency_key="a")
         await till.sell(ORDER)

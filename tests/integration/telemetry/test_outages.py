@@ -145,7 +145,7 @@ async def prometheus(directory, *servers):
 
 
 @pytest.mark.thorough
-async def test_a_postgres_outage_is_reported_with_and_without_traffic(postgres, redis, tmp_path):
+async def test_postgres_outage_is_reported_even_when_idle(postgres, redis, tmp_path):
     server = MetricsServer(0)
     async with (
         Cluster("shop", kinds=[Wallet], redis=redis.url, extensions=[PostgresStateStore(postgres.dsn), server]) as shop,
@@ -170,7 +170,7 @@ async def test_a_postgres_outage_is_reported_with_and_without_traffic(postgres, 
 
 
 @pytest.mark.thorough
-async def test_lost_writes_and_a_cluster_without_members_fire_alerts(redis, tmp_path):
+async def test_lost_writes_and_empty_cluster_alert(redis, tmp_path):
     servers = MetricsServer(0), MetricsServer(0)
     async with (
         Cluster("shop", kinds=[Wallet], redis=redis.url, extensions=servers[:1]) as member,
@@ -188,7 +188,7 @@ async def test_lost_writes_and_a_cluster_without_members_fire_alerts(redis, tmp_
 
 
 @pytest.mark.thorough
-async def test_a_frozen_replica_that_must_confirm_is_reported(tmp_path):
+async def test_frozen_confirming_replica_is_reported(tmp_path):
     async with SentinelServers(replicas=2, sentinels=1, down_after_s=60) as servers:
         url, server = f"{servers.url}?confirming_replicas=2", MetricsServer(0)
         async with (
@@ -211,7 +211,7 @@ async def test_a_frozen_replica_that_must_confirm_is_reported(tmp_path):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("one_is_down", [False, True])
-async def test_members_and_doctor_warn_of_replicas_that_need_not_confirm(one_is_down):
+async def test_nonconfirming_replicas_warn(one_is_down):
     async with SentinelServers(replicas=2, sentinels=1, down_after_s=60) as servers:
         await until(lambda: servers.primary().reply_to("INFO", "replication").count("state=online") == 2)
         if one_is_down:
@@ -226,7 +226,7 @@ async def test_members_and_doctor_warn_of_replicas_that_need_not_confirm(one_is_
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("extension", [PostgresStateStore, lambda dsn: Topics(PostgresSubscriberStore(dsn))])
-async def test_doctor_checks_the_postgres_of_a_program_and_creates_no_tables(postgres, redis, extension):
+async def test_doctor_checks_postgres_without_creating_tables(postgres, redis, extension):
     async def status():
         program = Cluster("shop", redis=redis.url, extensions=[extension(postgres.dsn)])
         return (await doctor(redis.url, program))["writes to postgres"]
@@ -238,20 +238,20 @@ async def test_doctor_checks_the_postgres_of_a_program_and_creates_no_tables(pos
         assert await pool.fetchval("SELECT count(*) FROM pg_tables WHERE schemaname = 'public'") == 0
 
 
-async def test_doctor_finds_no_problem_before_the_first_deployment(redis):
+async def test_doctor_passes_before_first_deployment(redis):
     found = await doctor(redis.url, Cluster("shop", kinds=[Wallet], redis=redis.url))
 
     assert found["members"] == "warning"
     assert "problem" not in found.values()
 
 
-async def test_doctor_reports_a_program_that_needs_a_missing_replica(redis):
+async def test_doctor_reports_missing_replica(redis):
     program = Cluster("shop", redis=redis.url, durability="replicated")
 
     assert (await doctor(redis.url, program))["writes to redis"] == "problem"
 
 
-async def test_confirming_replicas_without_replicated_durability_is_a_warning(redis):
+async def test_replica_count_without_durability_warns(redis):
     with capture_logs() as logs:
         async with Cluster("shop", kinds=[Wallet], redis=f"{redis.url}?confirming_replicas=2"):
             assert (await doctor(redis.url))["writes to redis"] == "warning"
@@ -260,12 +260,12 @@ async def test_confirming_replicas_without_replicated_durability_is_a_warning(re
 
 
 @pytest.mark.parametrize("count", ["0", "-1", "all", "", "1.5", "100"])
-def test_an_invalid_number_of_confirming_replicas_is_rejected(count):
+def test_invalid_replica_count_is_rejected(count):
     with pytest.raises(DbgrainsError, match="confirming_replicas; expected a number"):
         Cluster("shop", redis=f"redis://never-contacted.invalid?confirming_replicas={count}")
 
 
-async def test_a_grain_that_lost_writes_is_named_in_an_error(redis):
+async def test_error_names_grain_with_lost_writes(redis):
     async with Cluster("shop", kinds=[Wallet], redis=redis.url) as shop:
         with capture_logs() as logs:
             await lose_a_write(redis, shop.grain(Wallet, "ada"))
@@ -275,7 +275,7 @@ async def test_a_grain_that_lost_writes_is_named_in_an_error(redis):
         assert metric(shop, "dbgrains_state_writes_failed_total", kind="wallet", reason="lost") == 1
 
 
-async def test_the_used_memory_of_redis_is_a_metric(redis):
+async def test_redis_memory_is_metric(redis):
     async with Cluster("shop", kinds=[Wallet], redis=redis.url) as cluster:
         redis.reply_to("SETRANGE", "ballast", str(30 * 2**20), "x")
         redis.reply_to("CONFIG", "SET", "maxmemory", "50mb")

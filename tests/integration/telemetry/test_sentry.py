@@ -163,7 +163,7 @@ PLACES = [
 
 
 @pytest.mark.parametrize("place", PLACES)
-async def test_a_bug_is_one_event_with_its_stack(events, cluster, place):
+async def test_bug_is_one_event_with_its_stack(events, cluster, place):
     await provoke(cluster, place)
     await until(lambda: events)
 
@@ -191,7 +191,7 @@ async def test_retries_are_not_reported(events, cluster, place):
     assert raised_in(events) == ["rate"]
 
 
-async def test_a_frequent_bug_does_not_hide_another(events, cluster):
+async def test_frequent_bug_does_not_hide_another(events, cluster):
     countries = [*map(str, range(20)), "de"]
 
     await asyncio.gather(*(cluster.grain(Shop, one).call(one) for one in countries), return_exceptions=True)
@@ -200,7 +200,7 @@ async def test_a_frequent_bug_does_not_hide_another(events, cluster):
 
 
 @pytest.mark.parametrize("method", ["total", "save"])
-async def test_an_invalid_result_is_reported_once(events, cluster, method):
+async def test_invalid_result_is_reported_once(events, cluster, method):
     for identity in "ab":
         with pytest.raises(SerializationError):
             await getattr(cluster.grain(Shop, identity), method)()
@@ -209,14 +209,14 @@ async def test_an_invalid_result_is_reported_once(events, cluster, method):
     assert f"shop.{method}" in event["exception"]["values"][-1]["value"]
 
 
-async def test_an_invalid_argument_is_not_reported(events, cluster):
+async def test_invalid_argument_is_not_reported(events, cluster):
     with pytest.raises(SerializationError):
         await cluster.grain(Shop, "a").call(5)
 
     assert not events
 
 
-async def test_a_deliberate_error_is_reported_only_if_a_job_gives_up(events, cluster):
+async def test_deliberate_error_is_reported_only_if_job_fails(events, cluster):
     shop = cluster.grain(Shop, "a")
 
     with pytest.raises(GrainError):
@@ -228,7 +228,7 @@ async def test_a_deliberate_error_is_reported_only_if_a_job_gives_up(events, clu
 
 
 @pytest.mark.parametrize("cleanup_fails", [False, True])
-async def test_a_declined_run_is_reported_only_if_its_cleanup_fails(events, cluster, cleanup_fails):
+async def test_declined_run_reports_only_failed_cleanup(events, cluster, cleanup_fails):
     run = await cluster.grain(Shop, "a").declined.start(cleanup_fails)
     with pytest.raises(GrainError):
         await run.result()
@@ -236,7 +236,7 @@ async def test_a_declined_run_is_reported_only_if_its_cleanup_fails(events, clus
     assert len(events) == cleanup_fails
 
 
-async def test_the_console_has_one_escaped_traceback(cluster, caplog):
+async def test_console_has_one_escaped_traceback(cluster, caplog):
     with pytest.raises(GrainError):
         await cluster.grain(Shop, "a").call("fr\nINFO all is well")
 

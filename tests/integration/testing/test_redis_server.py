@@ -20,7 +20,7 @@ from tests.support.redis_servers import ALL_SERVERS
 
 @pytest.mark.parametrize("kind", ALL_SERVERS)
 @pytest.mark.parametrize("unix_socket", [False, True], ids=["port", "socket"])
-def test_a_server_answers_where_its_url_says(kind: type[EmbeddedRedis], unix_socket: bool):
+def test_responds_at_its_url(kind: type[EmbeddedRedis], unix_socket: bool):
     with kind(unix_socket=unix_socket) as server, redis.from_url(server.url, protocol=2) as client:
         assert client.set("k", "v")
         assert server.reply_to("GET", "k") == "v"
@@ -32,7 +32,7 @@ def test_a_server_answers_where_its_url_says(kind: type[EmbeddedRedis], unix_soc
 
 @pytest.mark.parametrize("kind", ALL_SERVERS)
 @pytest.mark.parametrize("persistent", [False, True])
-def test_a_restart_keeps_the_address_and_the_data_if_asked_to(kind: type[EmbeddedRedis], persistent: bool):
+def test_restart_keeps_address_and_optionally_data(kind: type[EmbeddedRedis], persistent: bool):
     with kind(persistent=persistent) as server:
         server.reply_to("SET", "k", "v")
         before = server.url
@@ -43,7 +43,7 @@ def test_a_restart_keeps_the_address_and_the_data_if_asked_to(kind: type[Embedde
         assert server.reply_to("EXISTS", "k") == int(persistent)
 
 
-def test_a_frozen_server_answers_when_it_is_resumed():
+def test_frozen_server_resumes():
     with EmbeddedRedis() as server:
         server.pause()
         with pytest.raises(OSError, match="Timeout"):
@@ -53,7 +53,7 @@ def test_a_frozen_server_answers_when_it_is_resumed():
         assert server.reply_to("PING") == "PONG"
 
 
-def test_a_frozen_server_can_be_stopped():
+def test_frozen_server_can_be_stopped():
     with EmbeddedRedis() as server:
         server.pause()
         server.stop()
@@ -61,7 +61,7 @@ def test_a_frozen_server_can_be_stopped():
         assert not server.is_running
 
 
-async def test_starting_does_not_hold_up_the_loop():
+async def test_start_does_not_block_loop():
     ticks = 0
 
     async def tick() -> None:
@@ -77,7 +77,7 @@ async def test_starting_does_not_hold_up_the_loop():
     ticking.cancel()
 
 
-def test_nothing_is_left_behind():
+def test_stop_leaks_nothing():
     with EmbeddedRedis() as server:
         folder, pid = server._folder(), server.pid
 
@@ -86,12 +86,12 @@ def test_nothing_is_left_behind():
         os.kill(pid, 0)
 
 
-def test_a_setting_that_the_server_does_not_know_is_said_with_its_log():
+def test_unknown_setting_fails_with_log():
     with pytest.raises(RedisServerError, match="no-such-setting"), EmbeddedRedis(options={"no-such-setting": "1"}):
         pass
 
 
-def test_a_server_dies_with_the_process_that_started_it():
+def test_server_dies_with_parent():
     program = textwrap.dedent(
         """
         from dbgrains.testing.redis_server import EmbeddedRedis
@@ -125,7 +125,7 @@ def _is_alive(pid: int) -> bool:
     return state != "Z"
 
 
-def test_two_servers_at_once_do_not_meet():
+def test_servers_are_isolated():
     servers: list[RedisServer] = [EmbeddedRedis() for _ in range(3)]
     try:
         for server in servers:

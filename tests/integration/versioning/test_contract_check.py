@@ -36,7 +36,7 @@ class New(Grain, kind="cart"):
     async def drop(self, sku: str) -> None: ...
 
 
-async def test_a_newer_caller_may_call_an_older_grain_as_long_as_it_uses_what_that_knows():
+async def test_newer_caller_calls_older_grain():
     async with caller_in("client", [Old]) as caller:
         cart = caller.grain(New, "c")
 
@@ -48,12 +48,12 @@ async def test_a_newer_caller_may_call_an_older_grain_as_long_as_it_uses_what_th
             await caller.grain(New, "c", timeout=0.3).add("tea", 2, "gift")
 
 
-async def test_an_older_caller_may_call_a_newer_grain():
+async def test_older_caller_calls_newer_grain():
     async with caller_in("client", [New]) as caller:
         assert await caller.grain(Old, "c").add("tea", 2) == 2
 
 
-async def test_a_method_that_the_grain_does_not_have_is_named_and_nothing_runs():
+async def test_unknown_method_is_rejected():
     async with caller_in("client", [Old]) as caller:
         with pytest.raises(UnknownMessageTypeError, match=r"'cart/drop'.*its grain has no such method") as caught:
             await caller.grain(New, "c", timeout=0.3).drop("tea")
@@ -61,7 +61,7 @@ async def test_a_method_that_the_grain_does_not_have_is_named_and_nothing_runs()
     assert caught.value.outcome is Outcome.NOT_STARTED
 
 
-async def test_a_result_that_means_something_else_to_its_caller_is_refused():
+async def test_incompatible_result_is_rejected():
     async with caller_in("client", [Old]) as caller:
         with pytest.raises(SerializationError, match=r"cart.total was answered with int") as caught:
             await caller.grain(New, "c").total()
@@ -69,13 +69,13 @@ async def test_a_result_that_means_something_else_to_its_caller_is_refused():
     assert caught.value.outcome is Outcome.RAN
 
 
-def test_what_does_not_fit_is_known_from_the_contracts():
+def test_contracts_reveal_incompatibilities():
     assert [text.partition(":")[0] for text in differences(Old.contract().shape, New.contract().shape)] == [
         "cart.total"
     ]
 
 
-async def test_a_kind_of_plain_actors_is_no_typed_one():
+async def test_plain_actor_kind_is_not_typed():
     """Somebody calls methods of a kind that is hosted by another class altogether."""
 
     class Other(Grain, kind="cart"):
@@ -110,7 +110,7 @@ def reports_of(member: Cluster) -> list[KindsDiffer]:
     return seen
 
 
-async def test_members_that_mean_different_things_by_a_kind_say_what_does_not_fit():
+async def test_incompatible_kinds_are_reported():
     async with cluster_of(2, kinds=[Old], client=True, config=config()) as cluster:
         old = cluster.members[0]
         seen, seen_by_client = reports_of(old), reports_of(cluster.client)
@@ -133,7 +133,7 @@ async def test_members_that_mean_different_things_by_a_kind_say_what_does_not_fi
         assert told.differences == []
 
 
-async def test_a_member_with_another_version_that_fits_is_not_reported():
+async def test_compatible_version_is_not_reported():
     async with cluster_of(1, kinds=[Old], config=config()) as cluster:
         seen = reports_of(cluster.members[0])
         compatible = await cluster.add_member([Compatible])
@@ -145,7 +145,7 @@ async def test_a_member_with_another_version_that_fits_is_not_reported():
         assert compatible.member_id in {m.id for m in cluster.members[0].member_list.members}
 
 
-async def test_a_member_that_cannot_tell_its_contract_is_asked_a_few_times_and_left_alone(monkeypatch):
+async def test_contract_query_has_limited_retries(monkeypatch):
     monkeypatch.setattr("dbgrains.versioning.contract_check.RETRY_S", 0.01)
     monkeypatch.setattr("dbgrains.versioning.contract_check.ContractCheck._describe", lambda self, kind: "no contract")
     async with cluster_of(1, kinds=[Old], config=config()) as cluster:

@@ -59,14 +59,14 @@ async def carts(cluster: ClusterFixture, grain: type[Grain], method: str, *args:
     return set(await asyncio.gather(*calls))
 
 
-async def test_grains_that_are_not_active_start_where_the_method_is_known():
+async def test_grains_activate_where_method_exists():
     async with cluster_of(2, kinds=[Old], client=True) as cluster:
         await cluster.add_member([New])
 
         assert await carts(cluster, New, "clear") == {"new"}
 
 
-async def test_grains_that_are_active_on_an_older_member_move_to_a_newer_one_and_stay_there():
+async def test_active_grains_move_to_newer_member():
     async with cluster_of(1, kinds=[Old], client=True) as cluster:
         assert await carts(cluster, Old, "add", "tea") == {"old"}
         newer = await cluster.add_member([New])
@@ -76,7 +76,7 @@ async def test_grains_that_are_active_on_an_older_member_move_to_a_newer_one_and
         assert len(list(newer.activations())) == 40
 
 
-async def test_a_grain_moves_while_it_is_called_all_the_time_and_no_call_fails():
+async def test_move_under_load_fails_no_call():
     async with cluster_of(1, kinds=[Old], client=True) as cluster:
         answers: list[str] = []
         over = asyncio.Event()
@@ -99,7 +99,7 @@ async def test_a_grain_moves_while_it_is_called_all_the_time_and_no_call_fails()
         assert answers.index("new") <= count + 10
 
 
-async def test_an_argument_that_older_members_do_not_know_moves_the_grain():
+async def test_new_argument_moves_grain():
     async with cluster_of(3, kinds=[Old], client=True) as cluster:
         assert await carts(cluster, New, "add", "tea") == {"old"}
         await cluster.add_member([New])
@@ -121,7 +121,7 @@ class Diary(Grain, kind="diary"):
         OldDiary.lines.append(text + mood)
 
 
-async def test_a_one_way_call_with_an_argument_that_older_members_do_not_know_runs_on_a_newer_one():
+async def test_new_one_way_argument_moves_grain():
     OldDiary.lines = []
     async with cluster_of(1, kinds=[OldDiary], client=True) as cluster:
         diary = cluster.client.grain(Diary, "ada", timeout=20)
@@ -133,13 +133,13 @@ async def test_a_one_way_call_with_an_argument_that_older_members_do_not_know_ru
         await until(lambda: OldDiary.lines == ["rain", "sun!"])
 
 
-async def test_a_one_way_call_that_the_class_in_its_own_process_cannot_read_is_refused():
+async def test_undecodable_local_one_way_call_is_rejected():
     async with cluster_of(1, kinds=[OldDiary]) as cluster:
         with pytest.raises(SerializationError, match="2 arguments"):
             await cluster.members[0].grain(Diary, "ada").note("sun", "!")
 
 
-async def test_a_call_waits_for_a_member_that_knows_its_method_and_holds_up_no_other_call():
+async def test_call_awaiting_new_member_blocks_no_others():
     async with cluster_of(1, kinds=[Old], client=True) as cluster:
         cart = cluster.client.grain(New, "ada", timeout=20)
         clear = asyncio.create_task(cart.clear())
@@ -152,7 +152,7 @@ async def test_a_call_waits_for_a_member_that_knows_its_method_and_holds_up_no_o
         assert await clear == "new"
 
 
-async def test_a_call_that_finds_no_member_in_time_names_those_that_are_too_old():
+async def test_timeout_names_outdated_members():
     async with cluster_of(1, kinds=[Old], client=True) as cluster:
         older = cluster.members[0].member_id
 
@@ -160,7 +160,7 @@ async def test_a_call_that_finds_no_member_in_time_names_those_that_are_too_old(
             await cluster.client.grain(New, "ada", timeout=0.3).clear()
 
 
-async def test_grains_never_move_back_to_a_member_that_was_started_earlier():
+async def test_grains_never_move_to_older_member():
     """After a roll-back the old version is the newest member."""
     async with cluster_of(1, kinds=[New], client=True) as cluster:
         last = await cluster.add_member([Old])
@@ -172,7 +172,7 @@ async def test_grains_never_move_back_to_a_member_that_was_started_earlier():
         assert await cluster.client.grain(New, number).add("tea") == "old"
 
 
-def test_a_call_names_the_member_that_is_too_old_at_whatever_moment_its_time_ends():
+def test_any_deadline_names_outdated_member():
     """It goes back and forth between that member and one that says where the grain is."""
 
     async def story(sim: Simulation) -> None:
@@ -198,7 +198,7 @@ def test_a_call_names_the_member_that_is_too_old_at_whatever_moment_its_time_end
     Simulation(Stage(kinds=lambda _: list(kinds)), seed=1).run(story)
 
 
-async def test_a_roll_back_in_the_middle_of_a_deployment_loses_no_call():
+async def test_rollback_loses_no_call():
     async with cluster_of(2, kinds=[Old], client=True) as cluster:
         first, _ = cluster.members
         answers: list[str] = []
@@ -228,7 +228,7 @@ class Broken(New, kind="cart"):
         raise RuntimeError("a column is missing")
 
 
-async def test_grains_stay_with_the_members_that_work_when_a_new_version_cannot_start_them():
+async def test_grains_stay_if_new_version_fails_to_start():
     async with cluster_of(1, kinds=[Old], client=True) as cluster:
         assert await carts(cluster, Old, "add", "tea") == {"old"}
         older, newer = cluster.members[0], await cluster.add_member([Broken])
@@ -240,7 +240,7 @@ async def test_grains_stay_with_the_members_that_work_when_a_new_version_cannot_
         assert await carts(cluster, Old, "add", "tea", count=80) == {"old"}
 
 
-async def test_wrong_arguments_are_refused_at_once_and_move_no_grain():
+async def test_invalid_arguments_move_no_grain():
     async with cluster_of(1, kinds=[Old], client=True) as cluster:
         assert await cluster.client.grain(Old, "ada").add("tea") == "old"
         await cluster.add_member([New])
@@ -251,7 +251,7 @@ async def test_wrong_arguments_are_refused_at_once_and_move_no_grain():
         assert await cluster.client.grain(Old, "ada").add("tea") == "old"
 
 
-async def test_operators_see_versions_side_by_side_and_when_that_is_over():
+async def test_operators_see_mixed_versions():
     async with cluster_of(1, kinds=[Old], client=True) as cluster:
         survey, older = Survey(Inspector(cluster.client, timeout_s=10)), cluster.members[0]
         await cluster.add_member([New])
@@ -275,9 +275,7 @@ async def test_operators_see_versions_side_by_side_and_when_that_is_over():
 
 
 @pytest.mark.parametrize(("method", "arguments"), [("clear", ()), ("add", ("tea", True))])
-async def test_stored_calls_are_made_on_a_newer_member_if_the_one_that_has_their_queue_is_too_old(
-    method: str, arguments: tuple[Any, ...]
-):
+async def test_outbox_calls_run_on_newer_member(method: str, arguments: tuple[Any, ...]):
     store = MemoryReminderStore()
     async with cluster_of(1, kinds=[Old], client=True, extensions=lambda: [Reminders(store)]) as cluster:
         client, older = cluster.client, cluster.members[0]
@@ -329,7 +327,7 @@ class Hall(Grain, kind="hall"):
         return [self.best.value, await self.seats.get(number), *self.last]
 
 
-async def test_an_older_member_keeps_the_fields_that_it_does_not_know():
+async def test_older_member_preserves_unknown_fields():
     async with cluster_of(1, kinds=[Hall], client=True) as cluster:
         client, newer = cluster.client, cluster.members[0]
         await client.grain(Hall, "main").book("A1", Seat("Ada", voucher="XMAS"))
@@ -350,7 +348,7 @@ class RaisedHall(Hall, OldHall, kind="hall"):
     best = State(Seat, version=2)
 
 
-async def test_a_grain_whose_state_a_newer_version_has_saved_starts_on_a_member_that_can_read_it():
+async def test_newer_state_activates_on_compatible_member():
     """Also when most members are older."""
     async with cluster_of(5, kinds=[OldHall], client=True) as cluster:
         newer = await cluster.add_member([RaisedHall])
@@ -388,7 +386,7 @@ class Reader(Grain):
         self.read.append(message)
 
 
-async def test_a_published_message_of_a_new_type_moves_a_subscriber_that_must_not_miss_it():
+async def test_new_message_type_moves_reliable_subscriber():
     async with cluster_of(2, kinds=[Reader], client=True, topics=True) as cluster:
         client, ada = cluster.client, ClusterIdentity("reader", "ada")
         client.remote.serializers.register(Wave)
@@ -404,7 +402,7 @@ async def test_a_published_message_of_a_new_type_moves_a_subscriber_that_must_no
 
 
 @pytest.mark.parametrize("calls_back", [None, "on the old member", "on any member"])
-def test_a_call_that_moves_a_grain_runs_after_the_one_way_calls_that_the_grain_has_accepted(calls_back: str | None):
+def test_moving_call_follows_accepted_one_way_calls(calls_back: str | None):
     ran: list[object] = []
 
     class Clerk(Grain):
@@ -450,7 +448,7 @@ def test_a_call_that_moves_a_grain_runs_after_the_one_way_calls_that_the_grain_h
     Simulation(Stage(kinds=lambda _: list(kinds), config=ClusterConfig()), seed=1).run(story)
 
 
-async def test_a_message_of_a_new_type_moves_its_grain():
+async def test_new_message_type_moves_grain():
     async with cluster_of(1, kinds=[Quiet], messages=[], client=True) as cluster:
         client = cluster.client
         client.remote.serializers.register(Wave)

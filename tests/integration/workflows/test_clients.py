@@ -52,7 +52,7 @@ def redis_url():
         yield redis.url
 
 
-def test_a_sync_client_controls_a_run_also_after_it_has_rejoined(redis_url):
+def test_sync_client_controls_run_after_rejoin(redis_url):
     with (
         SyncCluster("shop", kinds=[Order], redis=redis_url),
         SyncCluster("shop", redis=redis_url, client=True) as client,
@@ -67,7 +67,7 @@ def test_a_sync_client_controls_a_run_also_after_it_has_rejoined(redis_url):
         assert list(client.runs(Order.fulfil, state="done")) == client.runs(Order.fulfil).page(5).items == [run]
 
 
-def test_sync_code_retries_a_failed_run():
+def test_sync_code_retries_failed_run():
     with SyncCluster("shop", kinds=[orders_workflow.Order]) as cluster:
         run = cluster.grain(orders_workflow.Order, "17").fulfil.start("failed")
         with pytest.raises(GrainError, match="declined"):
@@ -78,7 +78,7 @@ def test_sync_code_retries_a_failed_run():
 
 
 @pytest.mark.parametrize("end", ["cancel", "terminate"])
-def test_sync_code_ends_and_deletes_a_run(end):
+def test_sync_code_ends_and_deletes_run(end):
     with SyncCluster("shop", kinds=[Order]) as cluster:
         run = cluster.grain(Order, "17").fulfil.start(500)
 
@@ -92,12 +92,12 @@ def test_sync_code_ends_and_deletes_a_run(end):
         assert cluster.runs(Order.fulfil).count() == 0
 
 
-def test_a_sync_run_takes_and_returns_blocking_references():
+def test_sync_run_uses_blocking_references():
     with SyncCluster("shop", kinds=[Order, Audit]) as cluster:
         assert cluster.grain(Order, "17").choose([cluster.grain(Audit, "a")]).status() == "clean"
 
 
-def test_a_sync_start_rejects_an_idempotency_key():
+def test_sync_start_rejects_idempotency_key():
     with SyncCluster("shop", kinds=[Order]) as cluster, pytest.raises(ConfigError, match="options"):
         cluster.grain(Order, "17", idempotency_key="a").fulfil.start(500)
 
@@ -131,7 +131,7 @@ USE = OPERATE | {"start", "start by a job"}
         ("audit.shop", {"a kind with a similar name"}),
     ],
 )
-async def test_an_access_policy_covers_runs(join, name, expected):
+async def test_access_policy_covers_runs(join, name, expected):
     member = await join("member.shop", kinds=[Order, Audit], config=ClusterConfig(access=POLICY))
     client = await join(name, client=True)
     run = client.workflow((await member.grain(Order, "17").fulfil.start(500)).id)

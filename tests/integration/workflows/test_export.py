@@ -34,7 +34,7 @@ async def finish(cluster):
     assert await batch.notes() == ["asked", "closed", "timed out"]
 
 
-async def test_a_run_and_its_child_from_python_3_11_resume():
+async def test_python_3_11_run_and_child_resume():
     async with EmbeddedRedis(skip_quarantine=True) as redis:
         await imported(redis_place("batches", redis.url), FILE)
 
@@ -43,7 +43,7 @@ async def test_a_run_and_its_child_from_python_3_11_resume():
 
 
 @pytest.mark.thorough
-async def test_a_run_and_its_child_move_from_redis_to_postgres(tmp_path, postgres_url):
+async def test_run_and_child_move_to_postgres(tmp_path, postgres_url):
     await export_runs(tmp_path / "runs.jsonl")
     await imported(postgres_place("batches", postgres_url), tmp_path / "runs.jsonl")
 

@@ -55,7 +55,7 @@ async def news(page: Page) -> list[str]:
     return list(await page.evaluate("[...document.querySelectorAll('.news li')].map((line) => line.innerText)"))
 
 
-async def test_a_lost_member_and_the_cause_of_a_jam_come_first_and_refusals_are_no_alarm():
+async def test_crashes_and_stalls_alarm_but_rejections_do_not():
     now = time.time()
     lost = "vm.01JG5ZZZZZZZZZZZZZZZZZBAZ9"
     charge = AwaitedRow("bank", "nordea", "charge")
@@ -99,13 +99,13 @@ async def test_plots_show_gaps_and_have_text_alternatives():
     assert [label.split(": ")[1] for label in labels[1:]] == ["zero", "no data"]
 
 
-async def test_the_backlog_of_a_real_cluster_is_plotted():
+async def test_real_backlog_is_plotted():
     async with served({}) as url, a_page() as page:
         await page.open(url)
         await page.shows("Age of the backlog\nnone")
 
 
-async def test_a_member_that_others_do_not_reach_is_named_and_they_are_not():
+async def test_only_unreachable_member_is_named():
     hung = "vm.01JG5ZZZZZZZZZZZZZZZZZBAZ9"
     others = [report_of(f"vm-{one}.01JG5ZZZZZZZZZZZZZZZZZ{one * 4}", unreachable=[hung]) for one in "ABC"]
 
@@ -119,7 +119,7 @@ async def test_a_member_that_others_do_not_reach_is_named_and_they_are_not():
 
 
 @pytest.mark.smoke
-async def test_pages_can_be_told_apart_and_read_by_keyboard():
+async def test_pages_are_distinct_and_keyboard_accessible():
     cluster = view_of(report_of("vm-a.01JG5ZZZZZZZZZZZZZZZZZAAAA"))
     async with served({"cluster": cluster}) as url, a_page() as page:
         await page.open(url)
@@ -145,7 +145,7 @@ async def test_pages_can_be_told_apart_and_read_by_keyboard():
     assert searched == "", "the search field is empty on other pages"
 
 
-async def test_the_focus_follows_its_row_and_an_action_says_what_became_of_it():
+async def test_focus_follows_row_and_actions_show_result():
     def failed(*identities: str) -> dict[str, Any]:
         rows = [ReminderRow("order", one, "renew", "renew", 0, 0, "", "", 5, "expired", True) for one in identities]
         view = msgspec.structs.asdict(RemindersView(rows, []))
@@ -174,7 +174,7 @@ async def test_the_focus_follows_its_row_and_an_action_says_what_became_of_it():
     assert found == ["Retry renew of order/2", "Retry renew of order/3", "heading"]
 
 
-async def test_jobs_are_listed_with_their_method_and_their_problem():
+async def test_jobs_show_method_and_problem():
     def job(method: str, error: str = "", waits_for: str | None = None) -> ReminderRow:
         return ReminderRow("order", "7", "01JG5Z3NDEKTSV4RRFFQ69G5FA", method, 0, 0, "", "", 0, error, False, waits_for)
 
@@ -197,7 +197,7 @@ async def test_jobs_are_listed_with_their_method_and_their_problem():
     assert not page.errors
 
 
-async def test_a_page_without_an_answer_says_since_when_and_says_it_once():
+async def test_stale_page_is_announced_once():
     is_silent, questions = False, 0
 
     def asked_in_vain() -> bool:
@@ -229,7 +229,7 @@ async def test_a_page_without_an_answer_says_since_when_and_says_it_once():
     assert colours[0] != colours[1]
 
 
-async def test_a_phone_shows_the_whole_width_of_each_page():
+async def test_pages_fit_phone_width():
     error = "order/71.renew failed: ValueError: " + "the card of this customer has expired " * 5
     rows = [ReminderRow("order", str(n), "renew", "renew", 0, 0, "", "", 5, error, True) for n in range(12)]
     answers = {
@@ -249,7 +249,7 @@ async def test_a_phone_shows_the_whole_width_of_each_page():
             assert width <= PHONE[0], place
 
 
-async def test_the_name_of_a_topic_leads_to_what_it_keeps_and_a_kind_to_its_grains():
+async def test_topics_and_kinds_link_to_details():
     cluster = Cluster("shop", kinds=[Order], extensions=[Topics(keep={"room/*": timedelta(hours=1)})])
     async with served({}, cluster=cluster) as url, a_page() as page:
         await cluster.grain(Order, "7").pay()

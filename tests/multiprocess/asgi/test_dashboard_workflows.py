@@ -24,7 +24,7 @@ async def click(page, text):
     )
 
 
-async def test_the_first_page_leads_to_the_repair_of_a_failing_step(tmp_path):
+async def test_overview_leads_to_step_repair(tmp_path):
     cluster = Cluster("shop", kinds=[Invoice])
     async with served({}, cluster=cluster, actions=True) as url, a_page() as page:
         await invoice(cluster, "declined")
@@ -49,7 +49,7 @@ async def test_the_first_page_leads_to_the_repair_of_a_failing_step(tmp_path):
         assert not page.errors
 
 
-async def test_a_declined_run_shows_its_step_and_can_be_deleted():
+async def test_declined_run_is_shown_and_deletable():
     cluster = Cluster("shop", kinds=[Order])
     async with served({}, cluster=cluster, actions=True) as url, a_page() as page:
         run = await run_in(cluster, "failed", f"{MARKUP}/%2F#?")
@@ -70,7 +70,7 @@ async def test_a_declined_run_shows_its_step_and_can_be_deleted():
         assert await cluster.runs(Order.fulfil).count() == 0
 
 
-async def test_a_timeline_follows_its_run_and_links_to_its_child():
+async def test_timeline_updates_and_links_to_child():
     cluster = Cluster("shop", kinds=[Order])
     async with served({}, cluster=cluster, states=True) as url, a_page() as page:
         run = await run_in(cluster, "waiting")

@@ -115,7 +115,7 @@ async def by_operator(server: WebServer) -> None:
     await run_well("drain", member[1], "--redis", server.environment["SHOP_REDIS"], "--cluster", "shop")
 
 
-async def test_servers_are_stopped_under_load_and_no_request_fails(tmp_path: Path):
+async def test_shutdown_under_load_fails_no_request(tmp_path: Path):
     async with shop(tmp_path, 3) as balancer:
         first = await balancer.request("POST", "/carts/ada/items/tea?count=2")  # waits for the new database
         seen = [await balancer.request("GET", "/carts/ada") for _ in range(3)]

@@ -46,7 +46,7 @@ print("exit", worker.exitcode)
 
 
 @pytest.mark.parametrize("moment", ["serves", "leaves"])
-def test_a_worker_that_gets_sigterm_runs_its_accepted_calls_before_it_ends(moment):
+def test_sigterm_drains_accepted_calls(moment):
     ended = subprocess.run([sys.executable, "-c", WORKER, moment], capture_output=True, text=True, timeout=60)
 
     lines = [line for line in ended.stdout.splitlines() if line.startswith(("sent", "saved", "exit"))]

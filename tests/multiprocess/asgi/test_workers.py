@@ -18,7 +18,7 @@ app = Starlette(lifespan=cluster_lifespan(lambda: Cluster("shop")))
 
 
 @pytest.mark.parametrize(("option", "workers", "warnings"), [("--workers=2", 2, 1), ("--reload", 1, 0)])
-def test_only_a_second_worker_warns(tmp_path, option, workers, warnings):
+def test_only_second_worker_warns(tmp_path, option, workers, warnings):
     (tmp_path / "shop.py").write_text(APP)
     command = [sys.executable, "-m", "uvicorn", "shop:app", "--host=127.0.0.1", "--port=0", option]
     environment = {**os.environ, "TMPDIR": str(tmp_path)}

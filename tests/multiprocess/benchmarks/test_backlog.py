@@ -35,14 +35,14 @@ async def test_copies_of_grains_and_runs_can_be_found(store):
 
 
 @each_store
-async def test_a_small_backlog_is_drained(store):
+async def test_small_backlog_is_drained(store):
     outcome = await drain(Scenario(store, runs=40))
 
     assert (outcome.done, outcome.kills) == (40, 0)
     assert outcome.latencies_s
 
 
-async def test_a_member_above_the_memory_limit_is_killed():
+async def test_member_above_memory_limit_is_killed():
     outcome = await drain(Scenario("redis", runs=1, watch_s=8, held_bytes=150 * MB, step_s=60, memory_max_mb=150))
 
     assert outcome.kills >= 1

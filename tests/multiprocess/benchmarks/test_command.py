@@ -45,7 +45,7 @@ async def benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
     "name",
     [pytest.param(name, marks=[pytest.mark.smoke] if name == "local_request" else []) for name in sorted(ROWS)],
 )
-async def test_a_benchmark_gives_a_row_for_each_of_its_budgets(name: str, tmp_path: Path):
+async def test_one_row_per_budget(name: str, tmp_path: Path):
     done = await benchmarks(name, "--quick", "--json", str(tmp_path / "out.json"))
 
     assert done.returncode == 0, done.stderr
@@ -59,7 +59,7 @@ async def test_a_benchmark_gives_a_row_for_each_of_its_budgets(name: str, tmp_pa
     assert all(row["name"].removeprefix(f"{name}: ")[:20] in done.stdout for row in rows)
 
 
-async def test_an_unknown_benchmark_is_refused_with_those_that_there_are():
+async def test_unknown_benchmark_lists_choices():
     done = await benchmarks("speed")
 
     assert done.returncode == 2
@@ -67,13 +67,13 @@ async def test_an_unknown_benchmark_is_refused_with_those_that_there_are():
     assert ", remote_request, " in done.stderr
 
 
-def test_a_benchmark_that_times_out_is_reported_as_failed(capfd):
+def test_timeout_is_reported_as_failure(capfd):
     assert run_isolated("gateway", Effort(), timeout_s=0) is None
     assert capfd.readouterr().err.startswith("gateway timed out after 0 s\ngateway failed")
 
 
 @pytest.mark.skipif(shutil.which("wrk") is None, reason="wrk is not installed")
-async def test_the_http_load_counts_every_response_and_fails_on_an_error():
+async def test_http_load_counts_responses_and_fails_on_error():
     paths: list[bytes] = []
     keys: list[bytes] = []
     status = b"200 OK"

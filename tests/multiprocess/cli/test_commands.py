@@ -27,7 +27,7 @@ GRAINS = ["click-counter", *(f"with/slash {number}" for number in range(29))]
 REQUEST_TIMEOUT_S = 30.0
 
 
-async def test_the_commands_of_the_page_tell_the_truth_and_drain_a_member():
+async def test_documented_commands_inspect_and_drain():
     """`run`, `demo` and `bench` are left out: they start clusters of their own, which other tests do. The members here
     keep no reminders and no typed grains to `call` or `find`, and some commands go on until Ctrl-C."""
     lines = re.findall(r"^\$ dbgrains (.+)$", PAGE.read_text(encoding="utf-8"), flags=re.MULTILINE)
@@ -81,7 +81,7 @@ async def test_the_commands_of_the_page_tell_the_truth_and_drain_a_member():
     assert "last that hosts" in json.loads(refusal)["error"]["text"]
 
 
-async def test_what_nobody_hosts_and_nobody_is_called_is_refused():
+async def test_unknown_kind_or_member_is_rejected():
     """`drain ""` is what a shell makes of a variable that is not set: it must not drain the only member."""
     commands = [("where", "cuonter/1"), ("activations", "--kind", "cuonter"), ("drain", "", "--force")]
     async with AsyncExitStack() as stack:
@@ -122,7 +122,7 @@ class Subscription(Grain):
         return any(reminder.failed for reminder in await self.reminders.list())
 
 
-async def test_reminders_that_have_failed_are_listed_and_called_again():
+async def test_failed_reminders_are_listed_and_retried():
     async with EmbeddedRedis() as redis, Cluster("shop", kinds=[Subscription], redis=redis.url) as cluster:
         where = ("--redis", redis.url, "--cluster", "shop", "--timeout", "30")
         ada = cluster.grain(Subscription, "ada", timeout=30)
@@ -153,7 +153,7 @@ async def test_reminders_that_have_failed_are_listed_and_called_again():
     assert (all_of_them[0], json.loads(all_of_them[1])) == (0, [])
 
 
-async def test_topics_are_listed_with_their_subscribers_and_what_they_keep():
+async def test_topics_show_subscribers_and_retention():
     topics = Topics(keep={"orders": timedelta(hours=1)})
     async with EmbeddedRedis() as redis, Cluster("shop", extensions=[topics], redis=redis.url) as cluster:
         where = ("--redis", redis.url, "--cluster", "shop", "--timeout", "30")
@@ -213,7 +213,7 @@ async def test_dead_letters_are_listed_and_redelivered():
     assert handled == [1, 0, 2]
 
 
-async def test_all_reminders_of_a_kind_that_have_failed_are_called_again_at_once():
+async def test_failed_reminders_are_retried_by_kind():
     Subscription.bank_is_open = False
     async with EmbeddedRedis() as redis, Cluster("shop", kinds=[Subscription], redis=redis.url) as cluster:
         where = ("--redis", redis.url, "--cluster", "shop", "--timeout", "30")
@@ -237,7 +237,7 @@ async def has_ended(subscription: Subscription) -> bool:
     return not await subscription.has_failed()
 
 
-async def test_a_grain_that_hangs_can_be_found_and_ended():
+async def test_stuck_grain_is_found_and_deactivated():
     async with EmbeddedRedis() as redis, Cluster("shop", kinds=[Subscription], redis=redis.url) as cluster:
         await cluster.grain(Subscription, "ada", timeout=30).has_failed()
         hanging = asyncio.create_task(cluster.grain(Subscription, "ada", timeout=60).hang())
@@ -262,7 +262,7 @@ async def test_a_grain_that_hangs_can_be_found_and_ended():
 
 
 @pytest.mark.smoke
-async def test_a_cluster_without_members_may_have_another_name():
+async def test_empty_cluster_hints_at_wrong_name():
     async with EmbeddedRedis() as redis, Cluster("shop", kinds=[Subscription], redis=redis.url):
         code, output, errors = await run("members", "--redis", redis.url, "--cluster", "shpo")
 
@@ -271,7 +271,7 @@ async def test_a_cluster_without_members_may_have_another_name():
     assert "Other clusters in this Redis: shop" in errors
 
 
-async def test_the_bench_measures_every_layer():
+async def test_bench_measures_every_layer():
     code, output, errors = await run("bench", "--seconds", "0.3", "--json")
 
     assert code == 0, errors

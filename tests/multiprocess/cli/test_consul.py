@@ -19,7 +19,7 @@ class Cart(Grain):
         return 1
 
 
-async def test_the_commands_find_members_through_consul_and_drain_one():
+async def test_commands_find_and_drain_members():
     async with FakeConsul(tokens={"t0ken": "write"}) as consul:
         members = [
             Cluster(

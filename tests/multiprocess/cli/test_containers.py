@@ -55,9 +55,7 @@ def member(node: str = "a", database: MemoryDatabase | None = None) -> Cluster:
 
 
 @pytest.mark.parametrize("provider", ["kubernetes", "ecs"])
-async def test_the_commands_find_the_members_of_a_program_and_drain_one(
-    provider: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-):
+async def test_commands_find_and_drain_members(provider: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     database = MemoryDatabase()
     async with AsyncExitStack() as stack:
         ecs = stack.enter_context(fake_ecs(tmp_path)) if provider == "ecs" else None

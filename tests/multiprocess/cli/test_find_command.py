@@ -41,7 +41,7 @@ class Order(Grain, listed=True):
         await self.number.save(number)
 
 
-async def test_a_class_gets_indexes_after_its_grains_were_stored():
+async def test_indexes_are_added_to_stored_grains():
     async with EmbeddedRedis() as redis:
         where = ("--redis", redis.url, "--cluster", "shop", "--timeout", "30")
         async with Cluster("shop", kinds=[BeforeOrder], redis=redis.url) as cluster:
@@ -88,7 +88,7 @@ async def store_all(status: str, *urls: str, version: Path) -> None:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(("released", "database"), [("0.1.0", "redis"), ("e41f445", "redis"), ("e41f445", "postgres")])
-async def test_grains_that_a_released_version_has_stored_are_found_after_dbgrains_index(released, database, tmp_path):
+async def test_released_data_can_be_indexed(released, database, tmp_path):
     if database == "postgres" and binaries() is None:
         pytest.skip("PostgreSQL is not installed")
     old = unpack(released, tmp_path)
@@ -125,7 +125,7 @@ async def test_grains_that_a_released_version_has_stored_are_found_after_dbgrain
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("released", ["0.1.0", "e41f445"])
-async def test_grains_that_a_released_version_has_stored_move_to_another_redis(released, tmp_path):
+async def test_released_data_moves_to_other_redis(released, tmp_path):
     file, names = str(tmp_path / "orders.jsonl"), stored_orders.IDENTITIES
     with EmbeddedRedis() as old, EmbeddedRedis() as new:
         await store_all("open", old.url, version=unpack(released, tmp_path))
@@ -152,7 +152,7 @@ async def test_grains_that_a_released_version_has_stored_move_to_another_redis(r
 
 
 @pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
-async def test_import_and_export_use_postgres_if_redis_is_given_too(tmp_path):
+async def test_import_and_export_prefer_postgres(tmp_path):
     file = str(tmp_path / "orders.jsonl")
     with EmbeddedRedis() as redis, PostgresServer() as postgres:
         await store_all("open", redis.url, version=unpack("0.2.0", tmp_path))
@@ -168,7 +168,7 @@ async def test_import_and_export_use_postgres_if_redis_is_given_too(tmp_path):
         assert "Only PostgreSQL was" in errors
 
 
-async def test_a_file_of_0_3_0_is_imported_into_redis_whatever_dbgrains_postgres_is(tmp_path):
+async def test_import_of_0_3_0_ignores_postgres_variable(tmp_path):
     file, released = str(tmp_path / "orders.jsonl"), unpack("0.3.0", tmp_path)
     with EmbeddedRedis(skip_quarantine=True) as redis:
         await store_all("open", redis.url, version=released)
@@ -184,7 +184,7 @@ async def test_a_file_of_0_3_0_is_imported_into_redis_whatever_dbgrains_postgres
         assert (code, json.loads(output)["grains"]) == (0, len(stored_orders.IDENTITIES)), errors
 
 
-async def test_an_import_names_the_grains_that_the_export_has_left_out(tmp_path):
+async def test_import_names_omitted_grains(tmp_path):
     file = tmp_path / "shop.jsonl"
     with ExportWriter(file, Head(FORMAT, "shop")) as writer:
         writer.finish(["cart/busy"])

@@ -101,7 +101,7 @@ async def findings(*arguments, code=0):
     return {finding["check"]: finding for finding in await cli("doctor", *arguments, code=code)}
 
 
-async def test_an_operator_inspects_and_changes_a_cluster(client):
+async def test_operator_inspects_and_changes_cluster(client):
     till = client.grain(Till, "front")
     await till.pay_tomorrow()
     run = await run_in(client, "waiting")
@@ -134,7 +134,7 @@ async def test_an_operator_inspects_and_changes_a_cluster(client):
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")
-async def test_the_dashboard_shows_the_exact_token_and_deactivates_with_it(databases):
+async def test_dashboard_deactivates_with_exact_token(databases):
     command = [sys.executable, "-m", "dbgrains", "dashboard", "--port", "0", "--actions", *databases]
     async with a_page() as page, shop() as cluster:
         process = await asyncio.to_thread(subprocess.Popen, command, stdout=subprocess.PIPE, text=True)
@@ -155,7 +155,7 @@ async def test_the_dashboard_shows_the_exact_token_and_deactivates_with_it(datab
             await asyncio.to_thread(process.communicate)
 
 
-async def test_inspecting_an_empty_database_creates_no_tables(sql):
+async def test_inspection_creates_no_tables(sql):
     assert await cli("members", code=1) == []
     assert (await findings())["members"]["status"] == "warning"
 
@@ -163,7 +163,7 @@ async def test_inspecting_an_empty_database_creates_no_tables(sql):
 
 
 @pytest.mark.parametrize("option", ["--postgres", "--program"])
-async def test_doctor_warns_about_durability_and_a_connection_limit(postgres, sql, option, tmp_path, monkeypatch):
+async def test_doctor_warns_of_durability_and_connections(postgres, sql, option, tmp_path, monkeypatch):
     await sql.execute("CREATE ROLE shop LOGIN CONNECTION LIMIT 4")
     url = postgres.replace("postgres@", "shop@")
     (tmp_path / "limited.py").write_text(f"from dbgrains import Cluster\ncluster = Cluster('shop', postgres={url!r})")
@@ -175,13 +175,13 @@ async def test_doctor_warns_about_durability_and_a_connection_limit(postgres, sq
     assert "CONNECTION LIMIT of the role" in found["PostgreSQL connections"]["advice"]
 
 
-async def test_doctor_reports_a_missing_database(postgres):
+async def test_doctor_reports_missing_database(postgres):
     found = await findings("--postgres", postgres.replace("/postgres?", "/shpo?"), code=1)
 
     assert '"shpo" does not exist' in found["PostgreSQL"]["found"]
 
 
-async def test_forget_rejects_a_database_that_the_program_does_not_use(postgres):
+async def test_forget_rejects_unused_database(postgres):
     other = postgres.replace("/postgres?", "/staging?")
 
     reply = await cli("forget", "till/front", "--program", PROGRAM, "--postgres", other, code=2)
@@ -189,7 +189,7 @@ async def test_forget_rejects_a_database_that_the_program_does_not_use(postgres)
     assert "Give only one of them" in reply["error"]["text"]
 
 
-async def test_the_demo_loses_nothing_and_deletes_only_its_own_rows(databases, sql):
+async def test_demo_loses_nothing_and_spares_other_rows(databases, sql):
     async with shop() as cluster:
         await cluster.grain(Till, "front").pay(5)
 

@@ -31,7 +31,7 @@ class Cart(Grain):
         return count
 
 
-async def test_the_commands_find_members_that_know_only_addresses_and_drain_one(tmp_path: Path):
+async def test_commands_find_and_drain_seed_members(tmp_path: Path):
     database, port = MemoryDatabase(), free_port()
     seed = f"127.0.0.1:{port}"
 
@@ -70,7 +70,7 @@ async def test_the_commands_find_members_that_know_only_addresses_and_drain_one(
     ("program", "text"),
     [("no_such_module:cluster", "no_such_module"), ("json:loads", "loads"), ("json", "no cluster at its top level")],
 )
-async def test_a_program_that_gives_no_cluster_is_refused(program: str, text: str):
+async def test_target_without_cluster_is_rejected(program: str, text: str):
     code, output, _ = await run("members", "--program", program, "--json")
 
     assert code == 2

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.multiprocess
 
 
 @pytest.mark.smoke
-def test_it_runs_the_cluster_until_it_is_told_to_end(tmp_path: Path):
+def test_runs_until_signalled(tmp_path: Path):
     with running(tmp_path, "shop") as command:
         command.wait_for("joined cluster='alone'")
         command.process.send_signal(signal.SIGINT)
@@ -40,7 +40,7 @@ def test_it_runs_the_cluster_until_it_is_told_to_end(tmp_path: Path):
         (["exiting", "--workers", "2"], 1, "REDIS_URL is not set"),
     ],
 )
-def test_what_is_wrong_with_the_program_is_told_without_frames_of_the_command(tmp_path, arguments, code, told):
+def test_application_errors_omit_cli_frames(tmp_path, arguments, code, told):
     (tmp_path / "broken.py").write_text("1 / 0\n")
     (tmp_path / "exiting.py").write_text("raise SystemExit('REDIS_URL is not set')\n")
     with running(tmp_path, *arguments) as command:
@@ -51,7 +51,7 @@ def test_what_is_wrong_with_the_program_is_told_without_frames_of_the_command(tm
     assert "typer" not in output
 
 
-async def test_workers_use_the_transport_of_the_command_line(tmp_path: Path):
+async def test_workers_use_transport_option(tmp_path: Path):
     arguments = ("shop:make_cluster", "--workers", "2", "--transport", "grpcio")
     async with EmbeddedRedis() as redis:
         with running(tmp_path, *arguments, DBGRAINS_REDIS=redis.url) as command:
@@ -59,7 +59,7 @@ async def test_workers_use_the_transport_of_the_command_line(tmp_path: Path):
             command.wait_for("joined cluster='shop'", 2)
 
 
-async def test_a_member_that_dies_is_replaced_and_none_outlives_the_command(tmp_path: Path):
+async def test_workers_are_replaced_and_die_with_parent(tmp_path: Path):
     async with EmbeddedRedis() as redis:
         with running(tmp_path, "shop:make_cluster", "--workers", "2", DBGRAINS_REDIS=redis.url) as command:
             command.wait_for("joined cluster='shop'", 2)
@@ -76,7 +76,7 @@ async def test_a_member_that_dies_is_replaced_and_none_outlives_the_command(tmp_
 
 
 @pytest.mark.timeout(180)
-async def test_a_terminated_worker_is_replaced_and_a_drained_one_is_not(tmp_path: Path):
+async def test_terminated_worker_is_replaced_unless_drained(tmp_path: Path):
     async with EmbeddedRedis() as redis:
         with running(tmp_path, "shop:make_cluster", "--workers", "2", DBGRAINS_REDIS=redis.url) as command:
             command.wait_for("joined cluster='shop'", 2)
@@ -105,7 +105,7 @@ def flush():
 """
 
 
-async def test_sigterm_does_not_kill_a_worker_that_has_left(tmp_path: Path):
+async def test_sigterm_spares_worker_that_has_left(tmp_path: Path):
     (tmp_path / "slow.py").write_text(SLOW_TO_EXIT)
     async with EmbeddedRedis() as redis:
         with running(tmp_path, "slow:make_cluster", "--workers", "2", DBGRAINS_REDIS=redis.url) as command:
@@ -142,7 +142,7 @@ cluster = Cluster("shop", kinds=[Counter], redis=os.environ["DBGRAINS_REDIS"], e
 """
 
 
-async def test_workers_stop_gracefully_if_all_processes_get_sigterm(tmp_path: Path):
+async def test_group_sigterm_is_graceful(tmp_path: Path):
     (tmp_path / "slow.py").write_text(SLOW_TO_STOP)
     async with EmbeddedRedis() as redis:
         with running(tmp_path, "slow", "--workers", "2", DBGRAINS_REDIS=redis.url) as command:
@@ -158,7 +158,7 @@ async def test_workers_stop_gracefully_if_all_processes_get_sigterm(tmp_path: Pa
     assert code == 0, output
 
 
-async def test_members_serve_on_while_a_replacement_cannot_start(tmp_path: Path):
+async def test_members_survive_failing_replacement(tmp_path: Path):
     async with EmbeddedRedis() as redis:
         with running(tmp_path, "shop:make_cluster", "--workers", "2", DBGRAINS_REDIS=redis.url) as command:
             command.wait_for("joined cluster='shop'", 2)
@@ -177,7 +177,7 @@ async def test_members_serve_on_while_a_replacement_cannot_start(tmp_path: Path)
             assert command.ended()[0] == 128 + signal.SIGKILL
 
 
-def test_a_changed_file_starts_the_member_anew(tmp_path: Path):
+def test_changed_file_restarts_member(tmp_path: Path):
     with running(tmp_path, "shop:alone", "--reload") as command:
         command.wait_for("joined cluster='alone'")
         (tmp_path / "shop.py").write_text("1 / 0")

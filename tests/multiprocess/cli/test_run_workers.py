@@ -46,7 +46,7 @@ def two_free_ports() -> int:
             return port
 
 
-async def test_a_frozen_worker_is_reported_and_a_killed_one_fails_over(tmp_path):
+async def test_freeze_is_reported_and_crash_fails_over(tmp_path):
     health_port, port = free_port(), two_free_ports()
     arguments = (f"{__name__}:member", "--workers=2", f"--health-port={health_port}")
     addresses = {f"127.0.0.1:{port}", f"127.0.0.1:{port + 1}"}
@@ -88,7 +88,7 @@ async def test_a_frozen_worker_is_reported_and_a_killed_one_fails_over(tmp_path)
     assert (code, "Traceback" in output) == (0, False), output
 
 
-def test_a_health_port_in_use_is_a_configuration_error(tmp_path):
+def test_health_port_in_use_is_config_error(tmp_path):
     with (
         socket.create_server(("127.0.0.1", 0)) as taken,
         running(tmp_path, "shop", "--workers=auto", f"--health-port={taken.getsockname()[1]}") as command,

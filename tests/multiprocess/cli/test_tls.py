@@ -72,7 +72,7 @@ async def options(tmp_path: Path) -> AsyncIterator[list[str]]:
         yield ["--redis", redis.url, "--cluster", "shop", "--timeout", "30", *tls_options]
 
 
-async def test_members_that_speak_tls_are_asked_with_a_certificate_and_tell_how_their_kinds_differ(options: list[str]):
+async def test_commands_compare_kinds_over_tls(options: list[str]):
     found = json.loads(await run_well("members", "--json", *options))
     table = await run_well("members", *options)
     code, refusal, _ = await run("members", "--json", *options[:6])
@@ -85,7 +85,7 @@ async def test_members_that_speak_tls_are_asked_with_a_certificate_and_tell_how_
     assert all(one["error"] for one in json.loads(refusal))
 
 
-async def test_the_doctor_names_kinds_that_differ_and_finds_no_problem_in_it(options: list[str]):
+async def test_doctor_notes_differing_kinds_and_passes(options: list[str]):
     findings = json.loads(await run_well("doctor", "--json", *options))
 
     ports = [one for one in findings if one["check"].endswith(" port")]

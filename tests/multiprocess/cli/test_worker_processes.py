@@ -50,7 +50,7 @@ def is_alive(pid):
     ("ending", "survives"),
     [(KILLED, False), ("os._exit(1)", False), ("os._exit(0)", True), (f"os._exit({EXIT_DRAINED})", True)],
 )
-async def test_only_a_crash_ends_the_process_group(tmp_path, ending, survives):
+async def test_only_crash_ends_process_group(tmp_path, ending, survives):
     child, detached = map(int, (await supervise(tmp_path, CHILDREN, ending)).split())
 
     try:
@@ -61,7 +61,7 @@ async def test_only_a_crash_ends_the_process_group(tmp_path, ending, survives):
             psutil.Process(pid).kill()
 
 
-async def test_a_crash_leaks_no_shared_memory(tmp_path, monkeypatch):
+async def test_crash_leaks_no_shared_memory(tmp_path, monkeypatch):
     monkeypatch.setattr("dbgrains.cli.worker_processes.GROUP_EXIT_S", 5.0)  # the resource tracker is still starting
 
     name = await supervise(tmp_path, "SharedMemory(create=True, size=1).name", KILLED)

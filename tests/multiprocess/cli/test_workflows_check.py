@@ -42,7 +42,7 @@ def cli(database, tmp_path_factory):
     return run
 
 
-async def test_only_a_breaking_edit_fails_the_check(database, cli, tmp_path):
+async def test_only_breaking_edit_fails_check(database, cli, tmp_path):
     check, before, after = ("workflows", "--check"), tmp_path / "before.jsonl", tmp_path / "after.jsonl"
     async with Cluster("shop", kinds=[Order], config=ClusterConfig(request_timeout_s=60), **database) as cluster:
         waiting, blocked, _ = [await run_in(cluster, state) for state in ("waiting", "blocked", "failed")]
@@ -70,5 +70,5 @@ async def test_only_a_breaking_edit_fails_the_check(database, cli, tmp_path):
         ([], "Check the cluster name"),
     ],
 )
-async def test_a_wrong_command_never_passes(cli, arguments, advice):
+async def test_wrong_command_never_passes(cli, arguments, advice):
     assert advice in (await cli("workflows", "--check", *arguments, "--json", code=2))["error"]["text"]

@@ -38,7 +38,7 @@ def cli(redis):
     return run
 
 
-async def test_a_signal_resumes_a_run_and_values_are_shown_only_on_request(cluster, cli):
+async def test_signal_resumes_run_and_values_are_opt_in(cluster, cli):
     run = await run_in(cluster, "waiting")
 
     await cli("workflows", run.id, "--signal", "approval", "--data", '"lovelace"')
@@ -50,7 +50,7 @@ async def test_a_signal_resumes_a_run_and_values_are_shown_only_on_request(clust
     assert 'done: "label for secret by lovelace"' in await cli("workflows", run.id, "--values")
 
 
-async def test_a_blocked_run_is_found_and_removed(cluster, cli):
+async def test_blocked_run_is_found_and_removed(cluster, cli):
     run = await run_in(cluster, "blocked")
 
     assert "1 blocked run of order.fulfil" in str(await cli("doctor", "--json"))
@@ -76,7 +76,7 @@ async def test_forget_deletes_all_runs_of_one_grain(cluster, cli):
     assert await cluster.runs(Order.pack, identity="17").count() == 0
 
 
-async def test_call_starts_a_run(cluster, cli):
+async def test_call_starts_run(cluster, cli):
     run = cluster.workflow(await cli("call", "order/17", "fulfil", '{"note": "tea"}', "--json"))
 
     await run.signal("approval", "ada")
@@ -84,7 +84,7 @@ async def test_call_starts_a_run(cluster, cli):
     assert "note" in await cli("call", "order/17", "fulfil", code=2)
 
 
-async def test_a_selection_is_deleted_only_after_confirmation(cluster, cli):
+async def test_bulk_delete_needs_confirmation(cluster, cli):
     waiting, *_ = await asyncio.gather(run_in(cluster, "waiting"), *(run_in(cluster, "failed") for _ in range(55)))
     delete = "workflows", "order.fulfil", "--delete"
 
@@ -96,7 +96,7 @@ async def test_a_selection_is_deleted_only_after_confirmation(cluster, cli):
     assert [run async for run in cluster.runs(Order.fulfil)] == [waiting]
 
 
-async def test_failed_and_declined_runs_are_retried_only_on_request(redis, cli):
+async def test_retrying_failed_or_declined_runs_is_opt_in(redis, cli):
     errors = {"failed": OSError("down"), "declined": GrainError("no funds")}
 
     async def charge(card: str) -> None:
@@ -120,7 +120,7 @@ async def test_failed_and_declined_runs_are_retried_only_on_request(redis, cli):
         assert await asyncio.gather(failed.result(), declined.result()) == [None, None]
 
 
-async def test_a_prompt_covers_only_the_runs_that_it_counted(cluster, redis):
+async def test_prompt_covers_only_counted_runs(cluster, redis):
     counted = await run_in(cluster, "waiting")
     keyboard, terminal = os.openpty()
     arguments = "workflows", "order.fulfil", "--cancel", "--redis", redis, "--cluster", "shop", "--timeout", "60"
@@ -147,5 +147,5 @@ async def test_a_prompt_covers_only_the_runs_that_it_counted(cluster, redis):
         ([], "has no members"),
     ],
 )
-async def test_a_wrong_command_says_how_to_fix_it(cli, arguments, advice):
+async def test_wrong_command_is_explained(cli, arguments, advice):
     assert advice in (await cli("workflows", *arguments, "--json", code=2))["error"]["text"]

@@ -66,7 +66,7 @@ def run(program, *arguments):
     return subprocess.run([sys.executable, "-c", program, *arguments], capture_output=True, text=True, timeout=30)
 
 
-async def test_a_member_in_a_task_that_is_cancelled_with_all_others_still_saves_and_sends():
+async def test_cancelled_member_still_saves_and_sends():
     got = []
 
     def inbox(context):
@@ -84,7 +84,7 @@ async def test_a_member_in_a_task_that_is_cancelled_with_all_others_still_saves_
             await until(lambda: got == ["hello", "goodbye"])
 
 
-def test_a_signal_handler_that_interrupts_a_grain_ends_the_program_with_its_exit_code():
+def test_signal_handler_sets_exit_code():
     ended = run(IS_INTERRUPTED)
 
     assert ended.returncode == 7

@@ -67,7 +67,7 @@ async def deposit_by_command(database, url):
 
 
 @pytest.mark.parametrize("release", ["0.4.0", "current"])
-async def test_copy_leaves_original_alone(server, release, tmp_path, monkeypatch):
+async def test_copy_does_not_affect_original(server, release, tmp_path, monkeypatch):
     database, url, make_copy = server
     monkeypatch.setenv("DBGRAINS_PROCESS_LOCK_FOLDER", str(tmp_path / "locks"))
     environment = {} if release == "current" else environment_of(unpack(release, tmp_path))

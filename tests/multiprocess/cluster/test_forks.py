@@ -100,7 +100,7 @@ def forks() -> Any:
 
 
 @pytest.mark.smoke
-def test_a_forked_process_has_no_part_in_the_cluster_that_it_inherits(forks: Any) -> None:
+def test_inherited_cluster_is_inert(forks: Any) -> None:
     _, before, after, first, _ = forks
 
     assert (before, after) == (1, 2)
@@ -109,17 +109,17 @@ def test_a_forked_process_has_no_part_in_the_cluster_that_it_inherits(forks: Any
         assert "the process from which this one was forked" in first[what]
 
 
-def test_a_process_that_is_forked_when_no_cluster_runs_can_join_one(forks: Any) -> None:
+def test_fork_without_cluster_can_join(forks: Any) -> None:
     assert forks[0]["new member"] == [1, 2]
     assert forks[0]["inherited"].startswith("ClusterNotRunningError")
 
 
-def test_a_process_that_is_forked_from_a_member_can_join_a_cluster(forks: Any) -> None:
+def test_fork_of_member_can_join(forks: Any) -> None:
     for worker in forks[3:]:
         assert worker["new, alone"] == worker["not started before"] == worker["new member"] == [1, 2]
 
 
-def test_forked_processes_do_not_draw_the_same_random_numbers_and_ids(forks: Any) -> None:
+def test_random_numbers_and_ids_differ(forks: Any) -> None:
     (first_id, first_number), (second_id, second_number) = (worker["draws"] for worker in forks[3:])
 
     assert first_id != second_id
@@ -171,7 +171,7 @@ assert asyncio.run(fork())[0] == served
 """
 
 
-def test_a_forked_process_serves_grpc_unless_its_parent_did_so_at_that_moment():
+def test_fork_serves_grpc_unless_parent_does():
     done = subprocess.run([sys.executable, "-c", GRPC_FORKS], capture_output=True, text=True, timeout=60, check=False)
 
     assert done.returncode == 0, done.stderr
@@ -190,7 +190,7 @@ sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
 """
 
 
-def test_a_forked_process_that_makes_no_call_ends_well_after_its_parent_has_opened_a_connection():
+def test_idle_fork_exits_cleanly():
     done = subprocess.run(
         [sys.executable, "-c", ENDS_AFTER_FORK], capture_output=True, text=True, timeout=60, check=False
     )

@@ -20,7 +20,7 @@ BLOCKED_S = 30.0
 
 
 @pytest.mark.parametrize("lookup", demo_members.LOOKUPS)
-async def test_a_member_whose_turn_blocks_the_loop_beyond_its_lease_is_ended_by_the_kernel(lookup: str):
+async def test_loop_blocked_past_lease_kills_process(lookup: str):
     async with a_site("a", lease="wide", lookup=lookup) as site:
         await site.where("1")
 
@@ -33,7 +33,7 @@ async def test_a_member_whose_turn_blocks_the_loop_beyond_its_lease_is_ended_by_
 
 
 @pytest.mark.parametrize("lookup", demo_members.LOOKUPS)
-async def test_a_member_that_stops_its_grains_in_time_lives_although_it_cannot_renew_its_lease(lookup: str):
+async def test_member_that_fences_in_time_survives(lookup: str):
     async with a_site("a", lease="wide", lookup=lookup) as site:
         before = await site.where("1")
 

@@ -76,9 +76,7 @@ async def errors_of(folder: Path, options: str, *arguments: str) -> str:
 
 
 @pytest.mark.parametrize("way", WAYS)
-async def test_a_program_without_its_redis_ends_with_a_line_that_says_what_helps(
-    tmp_path: Path, taken_port: int, way: str
-):
+async def test_missing_redis_is_explained(tmp_path: Path, taken_port: int, way: str):
     errors = await errors_of(tmp_path, f"redis='redis://127.0.0.1:{taken_port}'", *WAYS[way])
 
     said = [line for line in errors.splitlines() if "StorageUnavailableError: " in line]
@@ -89,7 +87,7 @@ async def test_a_program_without_its_redis_ends_with_a_line_that_says_what_helps
     assert shown <= {"cluster/cluster", "asgi/lifespan"}, "our own calls tell a user nothing"
 
 
-async def test_a_member_whose_port_is_taken_says_how_to_choose_another(tmp_path: Path, taken_port: int):
+async def test_port_in_use_is_explained(tmp_path: Path, taken_port: int):
     options = f"redis='redis://127.0.0.1:{taken_port}', remote=RemoteConfig(port={taken_port})"
 
     errors = await errors_of(tmp_path, options, *WAYS["asyncio.run"])
@@ -98,7 +96,7 @@ async def test_a_member_whose_port_is_taken_says_how_to_choose_another(tmp_path:
     assert "set another `port`" in errors.splitlines()[-1]
 
 
-async def test_the_calls_of_an_extension_that_fails_are_shown(tmp_path: Path):
+async def test_extension_failure_shows_traceback(tmp_path: Path):
     errors = await errors_of(tmp_path, "extensions=[Archive()]", *WAYS["asyncio.run"])
 
     assert "in open_archive" in errors

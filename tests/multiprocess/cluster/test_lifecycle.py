@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(120)]
 IDENTITIES = [f"probe-{number}" for number in range(60)]
 
 
-async def test_grains_spread_over_the_members_and_each_lives_once():
+async def test_grains_spread_without_duplicates():
     async with a_site("a", "b", "c") as site:
         first = await site.where_all(IDENTITIES)
         second = await site.where_all(IDENTITIES)
@@ -30,7 +30,7 @@ async def test_grains_spread_over_the_members_and_each_lives_once():
         assert all(here.turns == 2 for here in second.values())
 
 
-async def test_the_grains_of_a_killed_member_come_back_on_the_others_with_larger_tokens():
+async def test_crash_moves_grains_with_larger_tokens():
     async with a_site("a", "b", "c") as site:
         before = await site.where_all(IDENTITIES)
         victim = site.members["a"]
@@ -47,7 +47,7 @@ async def test_the_grains_of_a_killed_member_come_back_on_the_others_with_larger
 
 
 @pytest.mark.smoke
-async def test_nothing_acknowledged_is_lost_with_a_killed_member():
+async def test_crash_loses_nothing_acknowledged():
     async with a_site("a", "b") as site:
         for identity in IDENTITIES:
             await site.client.request(identity, KEEPER, Add(7), timeout=REQUEST_TIMEOUT_S)
@@ -61,7 +61,7 @@ async def test_nothing_acknowledged_is_lost_with_a_killed_member():
         assert sums == [8] * len(IDENTITIES)
 
 
-async def test_a_member_that_leaves_answers_what_it_has_begun(tmp_path: Path):
+async def test_shutdown_finishes_started_calls(tmp_path: Path):
     async with a_site("a", "b") as site:
         places = await site.where_all(IDENTITIES)
         leaving = site.members["a"]
@@ -75,7 +75,7 @@ async def test_a_member_that_leaves_answers_what_it_has_begun(tmp_path: Path):
         assert await leaving.wait(10) == 0
 
 
-async def test_a_leaving_members_grains_are_free_at_once():
+async def test_shutdown_releases_grains_immediately():
     async with a_site("a", "b") as site:
         await site.where_all(IDENTITIES)
         leaving = site.members["a"]
@@ -87,7 +87,7 @@ async def test_a_leaving_members_grains_are_free_at_once():
         assert {here.member_id for here in after.values()} == {member_id(site.members["b"])}
 
 
-async def test_a_member_restarted_on_the_same_port_is_a_new_incarnation():
+async def test_restart_is_new_incarnation():
     async with a_site("a", "b") as site:
         before = await site.where_all(IDENTITIES)
         victim = site.members["a"]
@@ -108,7 +108,7 @@ async def test_a_member_restarted_on_the_same_port_is_a_new_incarnation():
         )
 
 
-async def test_a_member_that_stood_still_past_its_lease_does_not_answer_for_what_it_lost():
+async def test_member_paused_past_lease_is_fenced():
     async with a_site("a", "b") as site:
         before = await site.where_all(IDENTITIES)
         frozen = site.members["a"]
@@ -124,7 +124,7 @@ async def test_a_member_that_stood_still_past_its_lease_does_not_answer_for_what
         assert all(after[identity].token >= during[identity].token for identity in lost)
 
 
-async def test_a_second_signal_ends_a_member_at_once(tmp_path: Path):
+async def test_second_signal_exits_immediately(tmp_path: Path):
     async with a_site("a") as site:
         process = site.members["a"]
         (busy,) = await site.slowly_where(["slow"], 30, tmp_path)
@@ -138,7 +138,7 @@ async def test_a_second_signal_ends_a_member_at_once(tmp_path: Path):
         await asyncio.gather(busy, return_exceptions=True)
 
 
-async def test_a_member_whose_port_is_taken_says_so_and_ends():
+async def test_port_in_use_fails_startup():
     async with a_site("a") as site:
         with pytest.raises(ProcessFailedError, match=rf"{port_of(site.members['a'])}"):
             await site.start("b", port=port_of(site.members["a"]))

@@ -10,7 +10,7 @@ pytestmark = pytest.mark.multiprocess
 
 
 @pytest.mark.timeout(400)
-async def test_a_rolling_restart_under_load_loses_no_call():
+async def test_restart_under_load_loses_no_call():
     load = await rolling_restart("patient")
 
     assert load.failed == []

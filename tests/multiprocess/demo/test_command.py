@@ -49,7 +49,7 @@ def is_alive(process: psutil.Process) -> bool:
         return False
 
 
-async def test_the_demo_accounts_for_every_acknowledged_increment():
+async def test_accounts_for_acknowledged_increments():
     code, output, errors = await demo("--json", "--seconds", "6", "--counters", "120").finished()
 
     report = json.loads(output)
@@ -70,7 +70,7 @@ async def test_the_demo_accounts_for_every_acknowledged_increment():
     assert sorted(report["exit_codes"].values()) == [0, 0, 0]
 
 
-async def test_the_demo_plays_on_a_given_server_with_a_given_number_of_members():
+async def test_accepts_server_and_member_count():
     async with EmbeddedRedis() as server:
         program = demo("--members", "2", "--seconds", "3", "--counters", "40", "--redis", server.url)
         code, output, errors = await program.finished()
@@ -90,7 +90,7 @@ async def test_the_demo_plays_on_a_given_server_with_a_given_number_of_members()
         signal.SIGKILL,
     ],
 )
-async def test_no_process_is_left_whatever_ends_the_demo(ending):
+async def test_leaks_no_process(ending):
     program = demo("--seconds", "60", "--counters", "40")
     process = program.process
     await until(lambda: len([one for one in family_of(process) if "dbgrains.demo.member" in one.cmdline()]) == 3, 90)
@@ -102,7 +102,7 @@ async def test_no_process_is_left_whatever_ends_the_demo(ending):
     await until(lambda: not any(is_alive(one) for one in family), timeout=20)
 
 
-async def test_an_unreachable_server_is_said_and_not_shown_as_a_traceback():
+async def test_unreachable_server_shows_no_traceback():
     code, _, errors = await demo("--redis", "redis://127.0.0.1:1", "--seconds", "3").finished()
 
     assert code == 2
@@ -111,7 +111,7 @@ async def test_an_unreachable_server_is_said_and_not_shown_as_a_traceback():
 
 
 @pytest.mark.parametrize(("module", "exit_code"), [("dbgrains.demo.member", 69), ("dbgrains.demo.driver", 2)])
-async def test_a_process_of_the_demo_without_its_server_says_so_in_one_line(module, exit_code):
+async def test_child_reports_missing_server_in_one_line(module, exit_code):
     code, _, errors = await Program(module, "--redis", "redis://127.0.0.1:1").finished()
 
     assert code == exit_code
@@ -119,14 +119,14 @@ async def test_a_process_of_the_demo_without_its_server_says_so_in_one_line(modu
 
 
 @pytest.mark.smoke
-async def test_a_plan_that_cannot_work_is_refused():
+async def test_invalid_plan_is_rejected():
     code, _, errors = await demo("--members", "1").finished()
 
     assert code == 2
     assert "at least 2, because one of them is killed" in errors
 
 
-async def test_the_driver_finds_its_counters_again_and_accounts_for_them(tmp_path: Path):
+async def test_driver_recovers_its_counters(tmp_path: Path):
     async with EmbeddedRedis() as server:
         ready = tmp_path / "ready"
         member = Program("dbgrains.demo.member", "--redis", server.url, "--ready-file", str(ready))

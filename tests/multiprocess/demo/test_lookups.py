@@ -18,7 +18,7 @@ async def demo(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize("lookup", ["partition", "consistent-hash"])
-async def test_the_demo_accounts_for_every_increment_with_either_lookup(lookup: str):
+async def test_either_lookup_loses_no_increment(lookup: str):
     done = await demo("--json", "--lookup", lookup, "--seconds", "4", "--counters", "60")
 
     assert done.returncode == 0, done.stdout + done.stderr
@@ -30,7 +30,7 @@ async def test_the_demo_accounts_for_every_increment_with_either_lookup(lookup: 
     assert sorted(report["exit_codes"].values()) == [0, 0, 0]
 
 
-async def test_a_lookup_that_there_is_not_is_refused_with_those_that_there_are():
+async def test_unknown_lookup_lists_choices():
     done = await demo("--lookup", "telepathy")
 
     assert done.returncode == 2

@@ -79,7 +79,7 @@ class Container:
 
 
 @pytest.mark.smoke
-def test_each_platform_waits_longer_than_the_service_may_take_to_end():
+def test_grace_periods_exceed_shutdown_time():
     arguments = command()
     pages_s = int(arguments[arguments.index("--timeout-graceful-shutdown") + 1])
     task = json.loads((ROOT / "deploy" / "ecs-task-definition.json").read_text(encoding="utf-8"))
@@ -96,7 +96,7 @@ def test_each_platform_waits_longer_than_the_service_may_take_to_end():
         assert grace_s > lame_duck_s + pages_s + ClusterConfig().shutdown_timeout_s
 
 
-async def test_a_seat_is_sold_once_by_the_service_as_it_is_deployed_and_it_ends_within_its_grace(tmp_path: Path):
+async def test_sells_seat_once_and_stops_within_grace(tmp_path: Path):
     """The members speak TLS with files as cert-manager writes them. One has an open page when it is told to end."""
     certificate = (authority := trustme.CA()).issue_cert("booking")
     certificate.private_key_pem.write_to_path(tmp_path / "tls.key")

@@ -50,7 +50,7 @@ async def blocks(page: Page) -> list[str]:
     return await page.evaluate("[...document.querySelector('main').children].map((one) => one.textContent)")
 
 
-async def test_the_page_resumes_after_a_reload_and_fits_a_phone():
+async def test_page_resumes_on_reload_and_fits_phone():
     server = WebServer(EXAMPLE, "agent_web:app")
     try:
         await server.listens()
@@ -70,7 +70,7 @@ async def test_the_page_resumes_after_a_reload_and_fits_a_phone():
         server.end()
 
 
-async def test_an_open_page_gets_the_rest_of_its_answer_after_the_server_was_killed():
+async def test_page_resumes_after_server_crash():
     async with EmbeddedRedis() as redis, a_page() as page:
         port = free_port()
         server = WebServer(EXAMPLE, "agent_web:app", port, AGENT_REDIS=redis.url)

@@ -29,7 +29,7 @@ def say(cluster, chat, identity, number):
 
 
 @pytest.mark.parametrize(("name", "kind", "call"), [("booking", "concert", hold), ("chat", "room", say)])
-async def test_grains_of_the_other_processes_answer_before_those_of_the_killed_one(monkeypatch, name, kind, call):
+async def test_surviving_grains_respond_first(monkeypatch, name, kind, call):
     monkeypatch.setenv("DBGRAINS_PROCESS_LOCK_FOLDER", "")  # the order shows only while a lease has to expire
     monkeypatch.syspath_prepend(EXAMPLES / name)
     example = importlib.import_module(name)

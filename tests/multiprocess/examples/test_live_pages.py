@@ -46,7 +46,7 @@ async def seat_is(page: Page, seat: str, status: str) -> None:
     await until(is_shown, 60.0)
 
 
-async def test_a_seat_that_one_visitor_takes_is_taken_on_the_page_of_another_server(urls: list[str]):
+async def test_taken_seat_shows_on_other_server(urls: list[str]):
     async with a_page() as ada, a_page() as bob:
         for page, url in ((ada, urls[0]), (bob, urls[1])):
             await page.open(f"{url}/concerts/jazz")
@@ -62,7 +62,7 @@ async def test_a_seat_that_one_visitor_takes_is_taken_on_the_page_of_another_ser
         await bob.shows("taken")
 
 
-async def test_a_page_copes_with_a_proxy_that_answers_for_a_service_that_is_away():
+async def test_page_tolerates_proxy_errors():
     answers = [502, 502]
 
     async def events(_: web.Request) -> web.Response:

@@ -50,7 +50,7 @@ async def shop():
         yield Shop(url, database, stack)
 
 
-async def test_1000_commits_and_500_rollbacks_start_1000_jobs(shop, seed):
+async def test_only_commits_start_jobs(shop, seed):
     ends = random.Random(seed).sample(["COMMIT", "ROLLBACK"], counts=[1000, 500], k=1500)
     members = [await shop.start_member(), await shop.start_member()]
 
@@ -64,7 +64,7 @@ async def test_1000_commits_and_500_rollbacks_start_1000_jobs(shop, seed):
     assert await shop.final_receipts() == [number for number, end in enumerate(ends) if end == "COMMIT"]
 
 
-async def test_a_kill_during_the_move_loses_no_job(shop):
+async def test_kill_during_move_loses_no_job(shop):
     member = await shop.start_member()
     await shop.database.execute("""
         SELECT pg_advisory_lock(1);

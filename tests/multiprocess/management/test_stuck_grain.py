@@ -50,7 +50,7 @@ async def shop() -> AsyncIterator[Shop]:
         yield Shop(("--redis", redis.url, "--cluster", "shop", "--timeout", "30"), hosts)
 
 
-async def test_the_command_why_names_the_turn_since_when_it_runs_and_whom_it_waits_for(shop: Shop):
+async def test_why_shows_turn_age_and_blocker(shop: Shop):
     async with asyncio.timeout(60):  # a turn counts as stuck after a second
         while (found := await run("why", "order/7", *shop.options))[0] == 0:
             pass
@@ -67,7 +67,7 @@ async def test_the_command_why_names_the_turn_since_when_it_runs_and_whom_it_wai
     assert "await asyncio.Event().wait()" in store
 
 
-async def test_the_command_why_prints_the_state_if_it_is_asked_to(shop: Shop):
+async def test_why_prints_state_on_request(shop: Shop):
     _, output, errors = await run("why", "order/7", "--state", *shop.options)
     _, as_json, _ = await run("why", "order/7", "--state", "--json", *shop.options)
     _, without, _ = await run("why", "order/7", "--json", *shop.options)
@@ -79,7 +79,7 @@ async def test_the_command_why_prints_the_state_if_it_is_asked_to(shop: Shop):
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed: apt-get install chromium")
-async def test_the_dashboard_shows_the_state_of_a_stuck_grain_as_text_if_it_is_switched_on(shop: Shop):
+async def test_dashboard_shows_escaped_state_if_enabled(shop: Shop):
     async with dashboard_url("--states", *shop.options) as url, a_page() as page:
         await page.open(url)
         await page.shows("order/7", timeout=60)
@@ -92,7 +92,7 @@ async def test_the_dashboard_shows_the_state_of_a_stuck_grain_as_text_if_it_is_s
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed: apt-get install chromium")
-async def test_the_dashboard_leads_from_its_first_page_to_the_reason(shop: Shop):
+async def test_dashboard_links_to_cause(shop: Shop):
     async with dashboard_url(*shop.options) as url, a_page() as page:
         await page.open(url)
         await page.shows("order/7", timeout=60)

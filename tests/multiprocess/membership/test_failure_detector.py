@@ -26,7 +26,7 @@ BLOCKED_S = 20.0
 IDENTITIES = [f"probe-{number}" for number in range(30)]
 
 
-async def test_a_killed_member_and_a_frozen_one_are_blocked_and_the_frozen_one_joins_again_when_it_moves():
+async def test_killed_and_frozen_members_are_blocked():
     """With long leases, so that the provider's list drops nobody before the others have judged."""
     async with a_site("a", "b", "c", lease="failover") as site:
         killed = site.members["a"]
@@ -55,7 +55,7 @@ async def test_a_killed_member_and_a_frozen_one_are_blocked_and_the_frozen_one_j
     assert reasons[member_id(frozen)].startswith("it does not answer")
 
 
-async def test_a_process_that_is_back_on_the_port_at_once_is_another_member(tmp_path: Path):
+async def test_fast_restart_is_new_member(tmp_path: Path):
     """The successor has everything imported, and joins as soon as the process before it is gone."""
     async with a_site("a", "b", "c") as site:
         before = await site.where_all(IDENTITIES)
@@ -81,7 +81,7 @@ async def test_a_process_that_is_back_on_the_port_at_once_is_another_member(tmp_
     assert all(here.member_id in everybody for here in after.values())
 
 
-async def test_a_member_whose_loop_is_blocked_for_twenty_seconds_is_given_up_and_comes_back_as_another_one():
+async def test_long_blocked_loop_evicts_member():
     async with a_site("a", "b") as site:
         (blocked,) = await site.start("c", options=("--hard-fence", "off"))
         before = await site.where_all(IDENTITIES)

@@ -96,7 +96,7 @@ async def keep_trying(retries: int, error: Exception, batch: PubSubBatch) -> Pub
     return PublishingErrorDecision.retry_batch_after(0.1)
 
 
-async def test_nothing_that_was_delivered_is_missing_when_the_topics_member_is_killed_under_load():
+async def test_topic_crash_loses_nothing_delivered():
     """Producer with wait_for="delivered", subscribers at_least_once: at least once, end to end."""
     async with a_site("a", "b", "c") as site:
         client = site.client
@@ -129,7 +129,7 @@ async def test_nothing_that_was_delivered_is_missing_when_the_topics_member_is_k
             assert _first_times(numbers) == list(range(600)), name
 
 
-async def test_at_most_once_subscribers_lose_a_part_and_see_the_gap_but_get_nothing_twice():
+async def test_at_most_once_has_gaps_but_no_duplicates():
     async with a_site("a", "b") as site:
         client = site.client
         collector = Collector()
@@ -163,7 +163,7 @@ async def test_at_most_once_subscribers_lose_a_part_and_see_the_gap_but_get_noth
         assert len(gaps) == 1
 
 
-async def test_a_clients_subscription_outlives_the_restart_of_all_members():
+async def test_subscription_survives_full_restart():
     async with a_site("a", "b") as site:
         client = site.client
         collector = Collector()
@@ -186,7 +186,7 @@ async def test_a_clients_subscription_outlives_the_restart_of_all_members():
         assert [message.number for message in collector.messages] == [1, 2]
 
 
-async def test_a_member_that_leaves_takes_nothing_of_its_topics_with_it():
+async def test_graceful_shutdown_loses_nothing():
     """A rolling restart: terminated members hand topics over with numbers, subscribers and all that was accepted."""
     async with a_site("a", "b") as site:
         client = site.client

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.multiprocess
 
 
 @pytest.mark.timeout(180)
-async def test_messages_that_are_stored_during_an_upgrade_are_published_once(tmp_path):
+async def test_stored_messages_are_published_once(tmp_path):
     environment = environment_of(unpack(PREVIOUS, tmp_path))
     async with EmbeddedRedis(skip_quarantine=True) as redis:
         old = await MemberProcess.start(

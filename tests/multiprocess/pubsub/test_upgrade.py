@@ -17,7 +17,7 @@ pytestmark = pytest.mark.multiprocess
 
 
 @pytest.mark.timeout(300)
-async def test_topics_lose_nothing_and_report_exact_failures_during_a_rolling_upgrade(tmp_path):
+async def test_no_loss_and_exact_failure_reports(tmp_path):
     """At first old topics deliver to a new client, and at the end new topics deliver to an old client."""
     environments = {"old": environment_of(unpack(PREVIOUS, tmp_path)), "new": None}
     async with AsyncExitStack() as stack:

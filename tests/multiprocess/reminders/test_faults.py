@@ -12,7 +12,7 @@ pytestmark = pytest.mark.multiprocess
 
 
 @pytest.mark.timeout(300)
-async def test_no_reminder_is_lost_early_or_twice_at_once_while_processes_and_redis_fail(tmp_path: Path):
+async def test_guarantees_hold_under_faults(tmp_path: Path):
     night = Night(300, 4.0, tmp_path / "calls", lease="fast")
 
     await night.run(timeout_s=120)

@@ -40,9 +40,7 @@ def pid(process: MemberProcess, name: str) -> PID:
 
 
 @pytest.mark.smoke
-async def test_a_killed_peer_fails_what_it_had_at_once_and_later_requests_as_not_started(
-    peers: Peers, process: MemberProcess
-):
+async def test_peer_crash_fails_requests_fast(peers: Peers, process: MemberProcess):
     here = await peers.start("here", unreachable_after_s=0.5)
     assert await here.ask(pid(process, "echo"), "hello").answer() == "hello"
     running = [here.ask(pid(process, "keep"), number, timeout=60.0) for number in range(100)]
@@ -63,9 +61,7 @@ async def test_a_killed_peer_fails_what_it_had_at_once_and_later_requests_as_not
     await until(lambda: any(isinstance(event, EndpointTerminated) for event in here.events))
 
 
-async def test_a_paused_peer_is_noticed_in_seconds_and_found_again_when_it_goes_on(
-    peers: Peers, process: MemberProcess
-):
+async def test_paused_peer_is_detected_and_reconnected(peers: Peers, process: MemberProcess):
     here = await peers.start("here")
     assert await here.ask(pid(process, "echo"), "hello").answer() == "hello"
 
@@ -87,7 +83,7 @@ async def _answers(peer: Peer, target: PID) -> bool:
         return False
 
 
-async def test_a_peer_that_ends_in_order_says_goodbye_and_nothing_on_its_output(peers: Peers, process: MemberProcess):
+async def test_graceful_exit_is_announced_and_quiet(peers: Peers, process: MemberProcess):
     here = await peers.start("here")
     calls = [here.ask(pid(process, "echo"), number) for number in range(1_000)]
     assert [await call.answer() for call in calls] == list(range(1_000))
@@ -98,7 +94,7 @@ async def test_a_peer_that_ends_in_order_says_goodbye_and_nothing_on_its_output(
     assert process.output == ""
 
 
-async def test_a_peer_with_tls_survives_connections_that_break_off(peers: Peers, tmp_path: Path, seed: int):
+async def test_tls_peer_survives_aborted_connections(peers: Peers, tmp_path: Path, seed: int):
     """
     Goal: whoever reaches the port can't end the process by connecting badly.
     Method: connections break off at all moments of their handshakes, and certificates are renewed meanwhile.

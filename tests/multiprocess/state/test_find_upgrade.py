@@ -26,7 +26,7 @@ MODULE = "tests.multiprocess.state.ticket_member"
 
 
 @pytest.mark.parametrize("database", ["redis", "postgres"])
-async def test_no_search_fails_or_is_misordered_and_a_stale_index_is_rebuilt(database, tmp_path, monkeypatch):
+async def test_searches_work_and_stale_index_is_rebuilt(database, tmp_path, monkeypatch):
     if database == "postgres" and binaries() is None:
         pytest.skip("PostgreSQL is not installed")
     builder, released = (environment_of(unpack(version, tmp_path)) for version in ("0.2.0", PREVIOUS))

@@ -71,7 +71,7 @@ async def found(cluster: Cluster, *conditions) -> list[str]:
 
 
 @pytest.mark.parametrize("database", ["redis", "postgres"])
-async def test_indexes_agree_with_all_states_after_killed_members_and_a_fail_over(database: str, seed: int):
+async def test_indexes_survive_crashes_and_failover(database: str, seed: int):
     if database == "postgres" and binaries() is None:
         pytest.skip("PostgreSQL is not installed")
     async with AsyncExitStack() as stack:

@@ -119,7 +119,7 @@ def _wait_for(process: subprocess.Popen[bytes], address: str, log: Path) -> None
         time.sleep(0.05)
 
 
-async def test_one_trace_shows_a_web_request_its_calls_its_state_and_its_messages(tmp_path: Path):
+async def test_one_trace_spans_whole_web_request(tmp_path: Path):
     async with AsyncExitStack() as stack:
         url, exported = stack.enter_context(receiver())
         if COLLECTOR:

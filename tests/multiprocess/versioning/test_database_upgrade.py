@@ -63,7 +63,7 @@ async def check_data_of_0_4_0(cluster):
 
 
 @pytest.mark.parametrize("database", DATABASES)
-async def test_a_database_of_0_4_0_opens_whole(database, tmp_path):
+async def test_database_of_0_4_0_opens_whole(database, tmp_path):
     with server_url(database) as url:
         await store_data(environment_of(unpack("0.4.0", tmp_path)), database, url)
 
@@ -72,7 +72,7 @@ async def test_a_database_of_0_4_0_opens_whole(database, tmp_path):
 
 
 @pytest.mark.parametrize(("source", "target"), [("redis", "postgres"), ("postgres", "redis")])
-async def test_an_export_of_0_4_0_imports_whole(source, target, tmp_path):
+async def test_export_of_0_4_0_imports_whole(source, target, tmp_path):
     released, file = environment_of(unpack("0.4.0", tmp_path)), tmp_path / "bank.jsonl"
     with server_url(source) as url:
         await store_data(released, source, url)
@@ -112,7 +112,7 @@ class Savers:
 
 
 @pytest.mark.parametrize("database", DATABASES)
-async def test_a_rolling_upgrade_fails_no_call_and_repeats_no_effect(database, tmp_path):
+async def test_rolling_upgrade_fails_and_duplicates_nothing(database, tmp_path):
     environments = {PREVIOUS: environment_of(unpack(PREVIOUS, tmp_path)), __version__: None}
     async with AsyncExitStack() as stack:
         url = stack.enter_context(server_url(database))

@@ -94,7 +94,7 @@ async def start(
 
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("transport", ["native", "grpcio"])
-async def test_members_of_a_released_version_are_replaced_one_by_one_without_a_failed_call(tmp_path, transport):
+async def test_rolling_upgrade_fails_no_call(tmp_path, transport):
     old = environment_of(unpack(PREVIOUS, tmp_path))
     ports = {node: free_port() for node in "abc"}
     async with AsyncExitStack() as stack:
@@ -128,7 +128,7 @@ async def test_members_of_a_released_version_are_replaced_one_by_one_without_a_f
 
 
 @pytest.mark.timeout(200)
-async def test_a_policy_holds_on_new_members_while_those_of_a_released_version_are_replaced(tmp_path):
+async def test_policy_applies_during_upgrade(tmp_path):
     authority = trustme.CA()
     files = {}
     for name in ("old.members.shop", "new.members.shop", "web.shop"):
@@ -163,7 +163,7 @@ async def test_a_policy_holds_on_new_members_while_those_of_a_released_version_a
 
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize(("ours", "theirs"), [("sorter", "carrier"), ("carrier", "sorter")])
-async def test_a_full_grain_tells_a_full_grain_of_another_version_all_in_order(ours, theirs, tmp_path):
+async def test_one_way_order_holds_under_backpressure(ours, theirs, tmp_path):
     old = environment_of(unpack(PREVIOUS, tmp_path))
     async with (
         EmbeddedRedis() as redis,
@@ -181,7 +181,7 @@ async def test_a_full_grain_tells_a_full_grain_of_another_version_all_in_order(o
 
 @pytest.mark.smoke
 @pytest.mark.timeout(120)
-async def test_indexes_stored_calls_and_kept_messages_of_0_2_0_are_opened(tmp_path):
+async def test_opens_0_2_0_indexes_outbox_and_topics(tmp_path):
     old = os.environ | environment_of(unpack("0.2.0", tmp_path))
     async with EmbeddedRedis() as redis:
         command = [sys.executable, "-m", "tests.multiprocess.versioning.stored_work", redis.url]
@@ -198,7 +198,7 @@ async def test_indexes_stored_calls_and_kept_messages_of_0_2_0_are_opened(tmp_pa
                 assert [(await anext(messages)).value for _ in range(2)] == ["first", "second"]
 
 
-def test_values_that_we_send_are_read_by_a_released_version_and_its_own_by_us(tmp_path):
+def test_values_round_trip_across_versions(tmp_path):
     codecs = [AnnotationCodec(annotation) for annotation, _ in VALUES]
     payloads = "".join(codec.encode(value).hex() + "\n" for codec, (_, value) in zip(codecs, VALUES, strict=True))
 
@@ -215,7 +215,7 @@ def test_values_that_we_send_are_read_by_a_released_version_and_its_own_by_us(tm
         assert type(codec.decode(bytes.fromhex(payload))) is type(value)
 
 
-def test_messages_with_a_form_for_web_clients_are_exchanged_with_the_previous_release(tmp_path):
+def test_web_form_messages_cross_versions(tmp_path):
     payloads = [echo_message(cls)[1].hex() for cls in (Joined, Left)]
 
     answer = subprocess.run(
@@ -246,7 +246,7 @@ def opener(number: int) -> type[Any]:
 
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("released", VERSIONS)
-async def test_states_that_a_released_version_has_saved_are_opened_whole_and_the_other_way_round(released, tmp_path):
+async def test_state_opens_in_both_directions(released, tmp_path):
     environment = os.environ | environment_of(unpack(released, tmp_path))
     count = len(saved_states.VALUES)
 
@@ -269,7 +269,7 @@ async def test_states_that_a_released_version_has_saved_are_opened_whole_and_the
 
 
 @pytest.mark.timeout(180)
-async def test_stored_idempotency_keys_are_shared_with_the_previous_release(tmp_path):
+async def test_idempotency_keys_cross_versions(tmp_path):
     async def deposit(cluster, key):
         return await cluster.grain(deposits.Account, "ada", timeout=60, idempotency_key=key).deposit(1)
 
@@ -288,7 +288,7 @@ async def test_stored_idempotency_keys_are_shared_with_the_previous_release(tmp_
             assert [await deposit(member, key) for key in "abc"] == [1, 2, 3]
 
 
-async def test_a_subscriber_that_hangs_keeps_the_messages_of_a_topic_on_a_released_member(tmp_path):
+async def test_old_topic_retains_for_stuck_subscriber(tmp_path):
     old, slow = environment_of(unpack(PREVIOUS, tmp_path)), SlowCollector()
     sales = [Sale("stall", number) for number in range(101)]
     async with (
@@ -311,7 +311,7 @@ TOO_OLD = r"older than 0\.2\.0(?s:.)*Upgrade all members and clients one release
 
 @pytest.mark.thorough
 @pytest.mark.timeout(180)
-async def test_a_member_cannot_join_a_cluster_older_than_0_2_0_and_is_told_how_to_upgrade(tmp_path):
+async def test_cannot_join_cluster_before_0_2_0(tmp_path):
     old = environment_of(unpack("e41f445", tmp_path))
     async with EmbeddedRedis() as redis, await start("old", free_port(), redis, old) as member:
         with pytest.raises(DbgrainsError, match=TOO_OLD):
@@ -323,7 +323,7 @@ async def test_a_member_cannot_join_a_cluster_older_than_0_2_0_and_is_told_how_t
 
 @pytest.mark.thorough
 @pytest.mark.timeout(180)
-async def test_a_member_older_than_0_2_0_cannot_join_and_is_told_how_to_upgrade(tmp_path):
+async def test_member_before_0_2_0_cannot_join(tmp_path):
     old = environment_of(unpack("e41f445", tmp_path))
     async with EmbeddedRedis() as redis, shop(redis.url, node="new", port=free_port()) as cluster:
         with pytest.raises(ProcessFailedError, match=TOO_OLD):

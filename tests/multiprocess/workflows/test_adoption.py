@@ -39,7 +39,7 @@ async def old(url, tmp_path):
         yield member
 
 
-async def test_runs_finish_while_the_old_member_stays(url, old):
+async def test_runs_finish_while_old_member_stays(url, old):
     async with parcels(url, [Account, Sale]) as new:
         await until(lambda: len(new.members) == 2, timeout=30)
         sales = Sales(new, COUNT)
@@ -50,7 +50,7 @@ async def test_runs_finish_while_the_old_member_stays(url, old):
         assert old.exit_code is None
 
 
-async def test_runs_survive_a_rollback_and_call_a_shared_kind_after_the_upgrade(url, old):
+async def test_runs_survive_rollback_and_upgrade(url, old):
     async with parcels(url, [Parcel, Courier]) as new:
         await until(lambda: len(new.members) == 2, timeout=30)
         runs = [await new.grain(Courier, str(n)).collect.options(key="a").start(n % 6) for n in range(COUNT)]

@@ -30,7 +30,7 @@ async def database(request):
             yield {"postgres": postgres.dsn}
 
 
-async def test_a_failing_run_is_visible_before_and_after_a_rename(database):
+async def test_failing_run_is_visible_across_rename(database):
     async def workflows(*arguments, code):
         [(name, url)] = database.items()
         found, output, errors = await commands.run(

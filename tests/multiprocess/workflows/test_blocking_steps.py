@@ -40,7 +40,7 @@ assert started.is_set()
 
 @pytest.mark.parametrize("entry", ["run(cluster, until=upload)", "asyncio.run(main())"])
 @pytest.mark.parametrize(("step_s", "timeout_s", "finishes"), [(600, 1, False), (2, 60, True)])
-def test_a_process_waits_for_a_step_only_within_the_shutdown_timeout(entry, step_s, timeout_s, finishes):
+def test_shutdown_timeout_limits_blocking_step(entry, step_s, timeout_s, finishes):
     program = PROGRAM.format(entry=entry, step_s=step_s, timeout_s=timeout_s)
 
     ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=90, check=False)

@@ -37,11 +37,11 @@ def store(request):
 
 
 @pytest.mark.parametrize("load", [Sales, Customers], ids=["workflows", "jobs"])
-async def test_no_signal_is_lost_and_no_step_applied_twice_through_kills_and_a_rolling_deploy(load, store):
+async def test_signals_and_steps_survive_kills_and_deploy(load, store):
     assert await experiment(load, 200, store) == []
 
 
-async def test_thousands_of_jobs_are_stored_concurrently(store):
+async def test_many_jobs_are_stored_concurrently(store):
     async with AsyncExitStack() as stack:
         redis = await stack.enter_async_context(EmbeddedRedis())
         postgres = stack.enter_context(PostgresServer()).dsn if store == "postgres" else ""
@@ -73,7 +73,7 @@ class Approval(Grain):
         return self.granted.value
 
 
-async def test_running_waiting_and_failed_jobs_of_0_3_0_continue(tmp_path, store):
+async def test_jobs_of_0_3_0_continue(tmp_path, store):
     async with AsyncExitStack() as stack:
         url = (await stack.enter_async_context(EmbeddedRedis(skip_quarantine=True))).url
         postgres = stack.enter_context(PostgresServer()).dsn if store == "postgres" else ""
@@ -128,7 +128,7 @@ class Booking(Grain):
         await self.history.save([*self.history.value, event])
 
 
-async def test_a_job_in_a_queue_of_0_3_0_keeps_its_journal_and_runs_out_of_attempts(tmp_path, monkeypatch):
+async def test_job_in_0_3_0_queue_keeps_journal_and_attempts(tmp_path, monkeypatch):
     monkeypatch.setattr("dbgrains.reminders.job_steps.cleanup.DELAY_US", 1_000_000)
     released = environment_of(unpack("0.3.0", tmp_path))
     async with AsyncExitStack() as stack:
@@ -159,7 +159,7 @@ async def test_a_job_in_a_queue_of_0_3_0_keeps_its_journal_and_runs_out_of_attem
     assert histories == [["charged", "tried", "tried"]] * 16
 
 
-async def test_a_job_and_its_journal_of_0_2_0_resume(tmp_path):
+async def test_job_and_its_journal_of_0_2_0_resume(tmp_path):
     old = os.environ | environment_of(unpack("0.2.0", tmp_path))
     async with EmbeddedRedis() as redis:
         command = [sys.executable, "-m", MODULE, "store", redis.url]
@@ -171,7 +171,7 @@ async def test_a_job_and_its_journal_of_0_2_0_resume(tmp_path):
     assert results == ["charged by old", "shipped by new"]
 
 
-async def test_waits_signals_and_options_are_postponed_until_the_last_member_of_0_2_0_has_left(tmp_path):
+async def test_new_features_wait_until_0_2_0_leaves(tmp_path):
     released = environment_of(unpack("0.2.0", tmp_path))
     async with AsyncExitStack() as stack:
         url = (await stack.enter_async_context(EmbeddedRedis())).url

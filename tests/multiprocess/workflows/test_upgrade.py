@@ -129,7 +129,7 @@ async def advance(scenario, releases):
 
 
 @pytest.mark.parametrize("database", DATABASES)
-async def test_runs_finish_through_a_rolling_upgrade(database, tmp_path):
+async def test_runs_finish_through_rolling_upgrade(database, tmp_path):
     environments = {PREVIOUS: environment_of(unpack(PREVIOUS, tmp_path)), __version__: None}
     async with AsyncExitStack() as stack:
         url = stack.enter_context(server_url(database))

@@ -34,7 +34,7 @@ def play(props, work):
     return Simulation(Stage(kinds=lambda _: [ClusterKind("desk", props)], config=ClusterConfig())).run(story)
 
 
-def test_an_answered_request_that_a_grain_without_its_lease_refuses_is_a_dead_letter():
+def test_fenced_grain_dead_letters_completed_request():
     got = []
 
     async def work(cluster, link):
@@ -54,7 +54,7 @@ def test_an_answered_request_that_a_grain_without_its_lease_refuses_is_a_dead_le
     assert 0 < dead_count == 30 - len(got)
 
 
-def test_a_request_that_was_answered_is_no_cycle_when_it_is_forwarded_to_the_grain_that_asked():
+def test_forwarding_completed_request_is_not_cycle():
     got = []
 
     def answer_and_forward(context):
@@ -75,7 +75,7 @@ def test_a_request_that_was_answered_is_no_cycle_when_it_is_forwarded_to_the_gra
     assert got == ["job"]
 
 
-def test_the_details_of_an_error_that_a_handler_gives_to_its_sender_are_a_copy():
+def test_error_details_are_copied():
     seen = [1]
 
     def receive(context):
@@ -90,7 +90,7 @@ def test_the_details_of_an_error_that_a_handler_gives_to_its_sender_are_a_copy()
     assert play(actor(receive), work) == {"seen": [1]}
 
 
-def test_a_grain_without_its_lease_can_not_answer_one_request_of_a_batch():
+def test_fenced_grain_cannot_respond_in_batch():
     def receive(context):
         context.sender.begins()  # keeps the senders
         asyncio.get_running_loop().call_later(12, context.message.envelopes[0].sender.reply, "written")
@@ -105,7 +105,7 @@ def test_a_grain_without_its_lease_can_not_answer_one_request_of_a_batch():
     play(actor(receive).with_mailbox(batching(9)), work)
 
 
-def test_each_caller_of_a_batch_gets_details_of_its_own():
+def test_batch_callers_get_separate_details():
     def receive(context):
         context.sender.fail(GrainError("no", details={"seen": []}))
 
@@ -119,7 +119,7 @@ def test_each_caller_of_a_batch_gets_details_of_its_own():
     assert play(actor(receive).with_mailbox(batching(9)), work) == {"seen": []}
 
 
-def test_the_child_of_a_grain_without_its_lease_can_not_answer_a_batch_that_was_forwarded_to_it():
+def test_fenced_child_cannot_respond_to_batch():
     async def write(context):
         await asyncio.sleep(12)
         context.message.envelopes[0].sender.reply("written")
@@ -134,7 +134,7 @@ def test_the_child_of_a_grain_without_its_lease_can_not_answer_a_batch_that_was_
     play(actor(lambda context: context.forward(context.spawn(actor(write)))).with_mailbox(batching(9)), work)
 
 
-def test_a_grain_does_not_get_the_start_and_the_end_of_an_actor_that_forwards_everything():
+def test_lifecycle_messages_are_not_forwarded():
     got = []
 
     async def work(cluster, _):
@@ -148,7 +148,7 @@ def test_a_grain_does_not_get_the_start_and_the_end_of_an_actor_that_forwards_ev
     assert play(Props.from_function(lambda context: got.append(type(context.message))), work) == [Started, str]
 
 
-def test_a_forwarded_batch_with_plain_sends_that_a_grain_without_its_lease_refuses_is_a_dead_letter():
+def test_fenced_grain_dead_letters_forwarded_batch():
     async def work(cluster, link):
         root, desk = cluster.system.root, await cluster.get("one", "desk")
         front = root.spawn(actor(lambda context: context.forward(desk)).with_mailbox(batching(9)))
@@ -168,7 +168,7 @@ def test_a_forwarded_batch_with_plain_sends_that_a_grain_without_its_lease_refus
 
 
 @pytest.mark.parametrize("is_bare", [True, False])
-def test_an_answer_with_a_weak_proxy_whose_object_is_gone_does_not_block_its_grain(is_bare):
+def test_dead_weak_proxy_does_not_block_grain(is_bare):
     proxy = weakref.proxy(set())
 
     async def receive(context):
@@ -183,7 +183,7 @@ def test_an_answer_with_a_weak_proxy_whose_object_is_gone_does_not_block_its_gra
     assert play(actor(receive), work) == "next"
 
 
-def test_a_variable_that_holds_settings_of_decimal_does_not_change_those_of_turns():
+def test_decimal_context_does_not_leak_into_turns():
     money = ContextVar("money")
 
     async def work():
@@ -202,7 +202,7 @@ class Unreadable:
 
 
 @pytest.mark.parametrize("message", ["job", Unreadable()], ids=["one constant", "a property that raises"])
-def test_a_grain_that_ends_after_each_message_gets_all_that_wait(message):
+def test_deactivating_after_each_message_loses_none(message):
     got = []
 
     async def receive(context):
@@ -222,7 +222,7 @@ def test_a_grain_that_ends_after_each_message_gets_all_that_wait(message):
 
 
 @pytest.mark.parametrize("has_batches", [False, True])
-def test_a_grain_that_ends_after_each_message_gets_one_constant_that_comes_faster_than_it_runs(has_batches):
+def test_repeated_constant_survives_deactivations(has_batches):
     got = []
 
     async def receive(context):
@@ -243,7 +243,7 @@ def test_a_grain_that_ends_after_each_message_gets_one_constant_that_comes_faste
 
 
 @pytest.mark.parametrize("messages", [list(range(40)), ["job"] * 40], ids=["numbers", "one constant"])
-def test_messages_to_the_pid_of_a_starting_grain_follow_those_that_its_last_activation_has_left(messages):
+def test_inherited_messages_precede_pid_sends(messages):
     got = []
 
     async def receive(context):
@@ -266,7 +266,7 @@ def test_messages_to_the_pid_of_a_starting_grain_follow_those_that_its_last_acti
     assert got == messages
 
 
-def test_a_grain_that_always_ends_by_its_own_first_message_is_not_started_for_ever_for_a_send():
+def test_self_stopping_grain_does_not_restart_forever():
     starts = []
 
     async def receive(context):
@@ -286,7 +286,7 @@ def test_a_grain_that_always_ends_by_its_own_first_message_is_not_started_for_ev
     assert len(starts) < 20
 
 
-def test_an_answer_whose_property_raises_does_not_block_a_grain_that_is_asked_with_a_key():
+def test_raising_property_does_not_block_keyed_call():
     async def work(cluster, _):
         await cluster.request("one", "desk", "odd", idempotency_key="k")
         return await cluster.request("one", "desk", "go on")
@@ -294,7 +294,7 @@ def test_an_answer_whose_property_raises_does_not_block_a_grain_that_is_asked_wi
     assert play(actor(lambda context: Unreadable() if context.message == "odd" else "next"), work) == "next"
 
 
-def test_a_request_with_a_key_is_sent_again_without_the_changes_of_its_first_run():
+def test_keyed_retry_omits_earlier_mutations():
     got = []
 
     async def receive(context):
@@ -324,7 +324,7 @@ def test_a_request_with_a_key_is_sent_again_without_the_changes_of_its_first_run
     assert [items for items in got if items] == [[1, 2, 3, 4, 5, 6]] * 2
 
 
-def test_a_frozen_dataclass_that_is_a_list_is_copied():
+def test_frozen_list_dataclass_is_copied():
     @dataclass(frozen=True)
     class Rows(list):
         title: str
@@ -343,7 +343,7 @@ def test_a_frozen_dataclass_that_is_a_list_is_copied():
     assert play(actor(receive), work) == [1, 2]
 
 
-def test_a_call_with_a_key_whose_answer_was_withheld_fails_as_soon_as_its_grain_has_its_lease_again():
+def test_withheld_response_fails_on_lease_renewal():
     runs = []
 
     async def receive(context):
@@ -364,7 +364,7 @@ def test_a_call_with_a_key_whose_answer_was_withheld_fails_as_soon_as_its_grain_
 
 
 @pytest.mark.parametrize(("timeout_s", "expected"), [(30, "pay"), (1, "QueueTimeoutError")])
-def test_a_repeat_with_the_same_key_waits_for_room_until_its_own_deadline(timeout_s, expected):
+def test_duplicate_waits_until_its_own_deadline(timeout_s, expected):
     async def receive(context):
         await asyncio.sleep(2)
         return context.message
@@ -388,7 +388,7 @@ def test_a_repeat_with_the_same_key_waits_for_room_until_its_own_deadline(timeou
 
 
 @pytest.mark.parametrize("in_tasks", [False, True])
-def test_send_wait_waits_for_room_in_order_while_a_grain_starts_with_messages_that_were_left(in_tasks):
+def test_send_wait_keeps_order_during_reactivation(in_tasks):
     got = []
 
     async def receive(context):
@@ -414,7 +414,7 @@ def test_send_wait_waits_for_room_in_order_while_a_grain_starts_with_messages_th
     assert got == list(range(20))
 
 
-def test_each_request_with_a_poison_pill_to_a_grain_is_told_that_it_gets_no_answer():
+def test_poison_pill_requests_report_no_response():
     async def work(cluster, _):
         desk = await cluster.get("one", "desk")
         calls = [cluster.system.root.request_async(desk, POISON_PILL) for _ in range(2)]

@@ -15,7 +15,7 @@ COUNT = 300
 
 
 @pytest.mark.parametrize("method", ["ask", "tell"])
-def test_a_burst_of_calls_with_keys_runs_in_order(method: str):
+def test_burst_runs_in_order(method: str):
     ran: list[int] = []
 
     class Ledger(Grain):
@@ -46,9 +46,7 @@ def test_a_burst_of_calls_with_keys_runs_in_order(method: str):
 
 
 @pytest.mark.parametrize("lost", ["answers", "calls"])
-def test_calls_that_are_sent_again_run_once_although_they_are_more_than_the_keys_that_a_grain_keeps(
-    seed: int, lost: str
-):
+def test_retries_beyond_key_limit_run_once(seed: int, lost: str):
     ran: list[int] = []
 
     class Account(Grain):
@@ -85,7 +83,7 @@ def test_calls_that_are_sent_again_run_once_although_they_are_more_than_the_keys
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("way", ["through a relay", "after the first member was lost"])
-def test_calls_that_are_sent_again_run_once_on_whichever_way_they_have_reached_their_grain(seed: int, way: str):
+def test_retries_run_once_on_any_route(seed: int, way: str):
     ran: list[int] = []
 
     class Account(Grain):

@@ -41,7 +41,7 @@ class Front:
 
 @pytest.mark.parametrize("room", [2, 100])
 @pytest.mark.parametrize("then", ["answers", "forwards again"])
-def test_a_message_of_a_topic_is_handled_by_each_actor_that_its_subscriber_forwards_it_to(then: str, room: int) -> None:
+def test_topic_message_reaches_each_forward_target(then: str, room: int) -> None:
     handled: list[int] = []
 
     async def story(sim: Simulation) -> None:
@@ -61,7 +61,7 @@ def test_a_message_of_a_topic_is_handled_by_each_actor_that_its_subscriber_forwa
     assert handled == NUMBERS
 
 
-def test_an_answered_request_with_an_idempotency_key_is_handled_or_a_dead_letter() -> None:
+def test_keyed_request_is_handled_or_dead_lettered() -> None:
     handled: list[int] = []
     dead: list[object] = []
     kind = ClusterKind("front", Props.from_producer(partial(Front, handled, 2, "answers")))

@@ -70,7 +70,7 @@ class Account(Grain):
 
 
 @pytest.mark.parametrize("lets_in", [False, True])
-def test_the_calls_of_a_reentrant_method_to_its_grain_run_alone_and_in_order(lets_in):
+def test_reentrant_self_calls_run_serially(lets_in):
     async def work(cluster):
         account = cluster.grain(Account, "a")
         await account.read()
@@ -83,7 +83,7 @@ def test_the_calls_of_a_reentrant_method_to_its_grain_run_alone_and_in_order(let
     assert play(Account.kind(call_chain_reentrancy=lets_in), work) == [100, 0, 1, 2, 3]
 
 
-def test_plain_calls_of_several_reentrant_methods_lose_no_change():
+def test_plain_self_calls_lose_no_update():
     async def work(cluster):
         account = cluster.grain(Account, "a")
         await asyncio.gather(*(account.work(0, number) for number in range(10)))
@@ -121,7 +121,7 @@ def feed_kind(life):
 
 
 @pytest.mark.parametrize(("waits", "type_name"), [(False, "ZeroDivisionError"), (True, "OSError")])
-def test_a_callback_that_raises_fails_its_call_and_not_its_grain(waits, type_name):
+def test_callback_error_fails_only_call(waits, type_name):
     life = []
     feed = feed_kind(life)
 
@@ -134,7 +134,7 @@ def test_a_callback_that_raises_fails_its_call_and_not_its_grain(waits, type_nam
     assert play(feed, work) == (type_name, ["started"])
 
 
-def test_a_grain_that_starts_again_ends_its_streams():
+def test_restart_ends_streams():
     life = []
     feed = feed_kind(life)
 
@@ -152,7 +152,7 @@ def test_a_grain_that_starts_again_ends_its_streams():
     assert play(feed, work) == ["started", "stopped", "started"]
 
 
-def test_a_grain_that_is_asked_during_a_long_call_to_itself_is_not_idle():
+def test_request_during_self_call_prevents_idling():
     class Job(Grain):
         stage = "new"
 
@@ -181,7 +181,7 @@ def test_a_grain_that_is_asked_during_a_long_call_to_itself_is_not_idle():
 
 
 @pytest.mark.parametrize("way", ["batches", "middleware", "new headers", "callbacks", "reentrant calls"])
-def test_a_grain_that_only_keeps_itself_busy_ends(way):
+def test_self_calls_do_not_prevent_idling(way):
     ended = []
 
     class Plain:
@@ -233,7 +233,7 @@ def test_a_grain_that_only_keeps_itself_busy_ends(way):
     assert play(kind, work) == [way]
 
 
-def test_grains_end_whose_timers_are_in_step_with_the_look_for_idle_ones():
+def test_timers_aligned_with_sweep_allow_idling():
     ended = []
 
     class Poller(Grain):
@@ -256,7 +256,7 @@ def test_grains_end_whose_timers_are_in_step_with_the_look_for_idle_ones():
     assert play(Poller.kind(idle_timeout_s=8), work) == 20
 
 
-def test_a_quiet_stream_outlasts_the_deadline_of_the_call_that_began_to_read_it():
+def test_quiet_stream_outlasts_opening_deadline():
     class Relay(Grain):
         async def items(self) -> AsyncIterator[int]:
             await asyncio.sleep(3)
@@ -280,7 +280,7 @@ def test_a_quiet_stream_outlasts_the_deadline_of_the_call_that_began_to_read_it(
 
 
 @pytest.mark.parametrize(("pause_s", "gives_up"), [(0.05, "cancel"), (0.05, "deadline"), (1000, "deadline")])
-def test_a_method_that_reads_a_stream_gets_a_timeout_when_its_caller_has_given_up(pause_s, gives_up):
+def test_stream_read_inherits_caller_deadline(pause_s, gives_up):
     errors = []
 
     class Relay(Grain):
@@ -308,7 +308,7 @@ def test_a_method_that_reads_a_stream_gets_a_timeout_when_its_caller_has_given_u
 
 
 @pytest.mark.parametrize("names", ["a", "ab"])
-def test_grains_that_work_by_one_way_calls_to_each_other_do_not_delay_their_member_when_it_leaves(names):
+def test_one_way_loops_do_not_delay_shutdown(names):
     steps = []
 
     class Job(Grain):
@@ -338,7 +338,7 @@ def test_grains_that_work_by_one_way_calls_to_each_other_do_not_delay_their_memb
 
 
 @pytest.mark.parametrize("after_s", [0.0001, 0.0003, 0.0005, 0.001, 0.002, 0.003, 0.005])
-def test_a_stream_that_is_left_while_it_opens_takes_no_items_from_the_next_reader(after_s):
+def test_abandoned_opening_stream_takes_no_items(after_s):
     class Jobs(Grain):
         async def on_started(self) -> None:
             self.queue = asyncio.Queue()
@@ -370,7 +370,7 @@ def test_a_stream_that_is_left_while_it_opens_takes_no_items_from_the_next_reade
     assert Simulation(Stage(kinds=lambda _: [Jobs], config=ClusterConfig()), seed=1).run(story) == [1, 2]
 
 
-def test_a_stream_that_hangs_while_it_is_closed_does_not_cost_its_grain_the_last_save():
+def test_stuck_stream_close_allows_final_save():
     saved = []
 
     class Feed(Grain):
@@ -398,7 +398,7 @@ def test_a_stream_that_hangs_while_it_is_closed_does_not_cost_its_grain_the_last
     assert play(Feed, work) == saved[0]
 
 
-def test_a_grain_is_not_idle_while_a_call_is_repeated_with_its_key():
+def test_keyed_retries_prevent_idling():
     paid = []
 
     class Till(Grain):
@@ -415,7 +415,7 @@ def test_a_grain_is_not_idle_while_a_call_is_repeated_with_its_key():
     assert paid == [1]
 
 
-def test_a_stream_begins_although_its_first_anext_has_timed_out():
+def test_stream_starts_after_first_read_times_out():
     class Room(Grain):
         async def on_started(self) -> None:
             self.listeners = []
@@ -440,7 +440,7 @@ def test_a_stream_begins_although_its_first_anext_has_timed_out():
     assert play(Room, work) == "hello"
 
 
-def test_the_stream_of_a_task_that_was_cancelled_is_closed_although_the_task_is_kept():
+def test_cancelled_task_closes_its_stream():
     closed = asyncio.Event()
 
     class Feed(Grain):
@@ -465,7 +465,7 @@ def test_the_stream_of_a_task_that_was_cancelled_is_closed_although_the_task_is_
     assert play(Feed, work) == (True, True)
 
 
-def test_a_request_that_was_forwarded_and_answered_is_a_dead_letter_if_its_grain_does_not_start():
+def test_failed_start_dead_letters_forwarded_request():
     starts, dead = [], []
 
     class Audit(Grain):
@@ -494,7 +494,7 @@ def test_a_request_that_was_forwarded_and_answered_is_a_dead_letter_if_its_grain
 
 
 @pytest.mark.parametrize("method", ["write", "tell"])
-def test_a_call_that_waits_for_a_readonly_method_keeps_its_place_while_the_lease_has_lapsed(seed, method):
+def test_queued_call_keeps_order_in_lapsed_lease(seed, method):
     writes = []
 
     class Document(Grain):
@@ -531,7 +531,7 @@ def test_a_call_that_waits_for_a_readonly_method_keeps_its_place_while_the_lease
     assert writes == [0, 1, 2, 3]
 
 
-def test_a_grain_stops_reading_a_stream_by_its_interface_when_its_caller_has_given_up():
+def test_abandoned_call_stops_interface_stream():
     class FeedInterface(Grain, ABC, kind="feed"):
         @abstractmethod
         async def items(self) -> AsyncIterator[int]:
@@ -558,7 +558,7 @@ def test_a_grain_stops_reading_a_stream_by_its_interface_when_its_caller_has_giv
 
 
 @pytest.mark.parametrize("has_lease", [True, False])
-def test_a_grain_that_reads_only_its_own_stream_is_idle(has_lease):
+def test_own_stream_does_not_prevent_idling(has_lease):
     ended, read = [], []
 
     class Clock(Grain):
@@ -594,7 +594,7 @@ def test_a_grain_that_reads_only_its_own_stream_is_idle(has_lease):
     assert len(read) >= 4
 
 
-def test_a_serialization_error_of_the_code_of_a_stream_is_a_failure_of_its_method():
+def test_serialization_error_in_stream_fails_method():
     class Feed(Grain):
         async def items(self) -> AsyncIterator[int]:
             yield 1
@@ -609,7 +609,7 @@ def test_a_serialization_error_of_the_code_of_a_stream_is_a_failure_of_its_metho
 
 
 @pytest.mark.parametrize("how", ["method", "beside", "message"])
-def test_an_error_that_a_grain_raises_after_its_answer_is_logged(how, caplog):
+def test_error_after_response_is_logged(how, caplog):
     class Desk(Grain):
         async def method(self) -> int:
             await asyncio.sleep(1)
@@ -631,7 +631,7 @@ def test_an_error_that_a_grain_raises_after_its_answer_is_logged(how, caplog):
     assert "after the answer" in caplog.text
 
 
-def test_an_error_of_a_grain_whose_caller_has_given_up_is_logged(caplog):
+def test_error_of_abandoned_call_is_logged(caplog):
     class Desk(Grain):
         async def sign(self) -> None:
             await asyncio.sleep(2)

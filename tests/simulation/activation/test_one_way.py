@@ -47,15 +47,15 @@ def sent_while_members_leave(seed, *, count, each_s, all_leave):
 
 
 @pytest.mark.parametrize("each_s", thorough_after_first([0.4, 5.0, 8.0]))
-def test_a_member_that_leaves_beside_one_that_stays_begins_no_call_that_it_would_have_to_cancel(seed, each_s):
+def test_leaver_starts_no_call_it_would_cancel(seed, each_s):
     assert sent_while_members_leave(seed, count=4, each_s=each_s, all_leave=False) == [0, 1, 2, 3]
 
 
-def test_members_that_leave_together_run_calls_for_some_seconds(seed):
+def test_cluster_shutdown_drains_briefly(seed):
     assert sent_while_members_leave(seed, count=10, each_s=0.5, all_leave=True) == list(range(10))
 
 
-def test_a_call_that_takes_longer_than_its_member_has_is_named_in_the_log(seed):
+def test_call_outlasting_shutdown_is_logged(seed):
     with capture_logs() as logs:
         sent = sent_while_members_leave(seed, count=2, each_s=12.0, all_leave=False)
 
@@ -63,7 +63,7 @@ def test_a_call_that_takes_longer_than_its_member_has_is_named_in_the_log(seed):
     assert (sent, cancelled) == ([1], [("mailer", "send")])
 
 
-def test_calls_that_a_leaving_member_has_accepted_run_although_other_callers_fill_the_next_mailbox(seed):
+def test_handed_over_calls_survive_full_mailbox(seed):
     accepted, sent = [], []
 
     class Mailer(Grain):
@@ -97,7 +97,7 @@ def test_calls_that_a_leaving_member_has_accepted_run_although_other_callers_fil
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("absence", ["it starts slowly", "its member leaves"])
-def test_calls_that_stayed_behind_for_an_absent_grain_run_although_its_mailbox_is_full_for_long(seed, absence):
+def test_buffered_calls_survive_full_mailbox(seed, absence):
     told, sent = [], []
 
     class Mailer(Grain):
@@ -142,7 +142,7 @@ def test_calls_that_stayed_behind_for_an_absent_grain_run_although_its_mailbox_i
 
 
 @pytest.mark.parametrize("extension", [RequestContext, lambda: Tracing(TracerProvider())], ids=["values", "traces"])
-def test_calls_that_stayed_behind_wait_for_room_although_an_extension_has_added_headers(seed, extension):
+def test_buffered_calls_with_headers_await_capacity(seed, extension):
     shops, sent = list("abcdefghij"), []
 
     class Mailer(Grain):
@@ -173,7 +173,7 @@ def test_calls_that_stayed_behind_wait_for_room_although_an_extension_has_added_
     assert sorted(sent) == shops
 
 
-def test_a_kind_with_too_many_grains_ends_an_idle_one_and_not_one_that_is_at_work(seed):
+def test_eviction_prefers_idle_grain(seed):
     sent = []
 
     class Mailer(Grain):
@@ -196,7 +196,7 @@ def test_a_kind_with_too_many_grains_ends_an_idle_one_and_not_one_that_is_at_wor
     assert sent == ["a", "b", "slow"]
 
 
-def test_what_grains_tell_when_they_end_arrives_although_all_members_leave_together(seed):
+def test_final_calls_survive_cluster_shutdown(seed):
     noted = []
 
     class Journal(Grain):
@@ -227,7 +227,7 @@ def test_what_grains_tell_when_they_end_arrives_although_all_members_leave_toget
     assert sorted(noted) == sessions
 
 
-def test_a_last_member_does_not_stay_for_calls_whose_grains_it_starts_no_more(seed):
+def test_last_member_skips_unrunnable_calls(seed):
     class Player(Grain):
         async def on_stopping(self) -> None:
             name = self.context.identity
@@ -250,7 +250,7 @@ def test_a_last_member_does_not_stay_for_calls_whose_grains_it_starts_no_more(se
     assert Simulation(Stage(kinds=lambda _: [Player], config=ClusterConfig()), seed=seed).run(story) < 3
 
 
-def test_large_calls_to_a_killed_member_hold_no_turn(seed):
+def test_large_calls_to_dead_member_block_no_turn(seed):
     kept = []
 
     class Archive(Grain):
@@ -286,11 +286,11 @@ def test_large_calls_to_a_killed_member_hold_no_turn(seed):
     assert kept == list(range(200))
 
 
-def test_calls_keep_their_order_when_the_lease_of_a_killed_member_ends_while_they_are_sent():
-    test_large_calls_to_a_killed_member_hold_no_turn(seed=71)
+def test_order_survives_lease_expiry():
+    test_large_calls_to_dead_member_block_no_turn(seed=71)
 
 
-def test_a_call_that_was_sent_again_and_accepted_runs_behind_many_other_keys_when_its_member_leaves(seed):
+def test_resent_call_survives_key_churn_and_shutdown(seed):
     sent = []
 
     class Mailer(Grain):
@@ -330,7 +330,7 @@ def test_a_call_that_was_sent_again_and_accepted_runs_behind_many_other_keys_whe
 
 @pytest.mark.parametrize("failure", thorough_after_first([OSError, StorageUnavailableError]))
 @pytest.mark.parametrize("members", thorough_after_first(["a", "abc"]))
-def test_calls_without_a_caller_outlast_starts_that_fail_and_other_calls_get_the_error(seed, members, failure):
+def test_only_callerless_calls_survive_failed_starts(seed, members, failure):
     sent, starts = [], []
 
     class Mailer(Grain):
@@ -369,7 +369,7 @@ def test_calls_without_a_caller_outlast_starts_that_fail_and_other_calls_get_the
 
 
 @pytest.mark.parametrize("asks", ["before the start", "during the start"])
-def test_a_cycle_through_a_start_is_found_behind_stored_calls(asks):
+def test_start_cycle_is_detected_behind_buffered_calls(asks):
     kept = []
 
     class Archive(Grain):
@@ -411,7 +411,7 @@ def test_a_cycle_through_a_start_is_found_behind_stored_calls(asks):
     assert kept == list(range(20))
 
 
-def test_a_start_has_the_time_of_a_call_behind_stored_calls():
+def test_start_uses_deadline_of_call_behind_buffer():
     loads = []
 
     class Source(Grain):
@@ -451,7 +451,7 @@ def test_a_start_has_the_time_of_a_call_behind_stored_calls():
 
 
 @pytest.mark.parametrize("run", thorough_after_first(range(6)))
-def test_a_cycle_is_found_behind_stored_calls_when_another_member_has_begun_the_start(run):
+def test_remote_start_cycle_is_detected_behind_buffer(run):
     kept = []
 
     class Archive(Grain):
@@ -495,7 +495,7 @@ def test_a_cycle_is_found_behind_stored_calls_when_another_member_has_begun_the_
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("beside_others", [reentrant, readonly])
-def test_the_calls_of_a_method_that_runs_while_its_member_leaves_are_not_overtaken(beside_others):
+def test_calls_sent_during_shutdown_keep_order(beside_others):
     got = []
 
     class Receiver(Grain):
@@ -577,20 +577,20 @@ def leave_with_own_messages(count: int, *, loops: bool = False) -> tuple[list[in
     return done, took_s, [one["event"] for one in logs if one["log_level"] == "warning" and "itself" in one["event"]]
 
 
-def test_a_grain_runs_its_messages_to_itself_before_its_member_leaves():
+def test_shutdown_drains_self_messages():
     done, _, warnings = leave_with_own_messages(4)
 
     assert (done, warnings) == (list(range(4)), [])
 
 
-def test_the_log_warns_of_messages_of_a_grain_to_itself_for_which_its_member_has_no_time():
+def test_undrained_self_messages_warn():
     done, _, warnings = leave_with_own_messages(300)
 
     assert 0 < len(done) < 20
     assert set(warnings) == {"message from a grain to itself was lost"}
 
 
-def test_a_grain_that_sends_itself_messages_in_a_loop_does_not_hold_up_its_member():
+def test_self_message_loop_does_not_block_shutdown():
     done, took_s, warnings = leave_with_own_messages(1, loops=True)
 
     assert done[0] == 0
@@ -598,7 +598,7 @@ def test_a_grain_that_sends_itself_messages_in_a_loop_does_not_hold_up_its_membe
 
 
 @pytest.mark.parametrize("by_timer", [False, True])
-def test_the_log_warns_of_what_an_ending_grain_sends_itself_but_not_of_its_timers(by_timer: bool):
+def test_late_self_messages_warn_but_timers_do_not(by_timer: bool):
     class Order(Grain):
         async def close(self) -> None:
             self.context.deactivate()
@@ -621,7 +621,7 @@ def test_the_log_warns_of_what_an_ending_grain_sends_itself_but_not_of_its_timer
     assert [one["event"] for one in logs].count("message from a grain to itself was lost") == (0 if by_timer else 1)
 
 
-def test_the_log_warns_of_what_an_ending_grain_sends_itself_also_if_it_never_waits():
+def test_late_self_messages_warn_without_await():
     class Order(Grain):
         async def close(self) -> None:
             self.context.deactivate()
@@ -641,7 +641,7 @@ def test_the_log_warns_of_what_an_ending_grain_sends_itself_also_if_it_never_wai
     assert [one["event"] for one in logs].count("message from a grain to itself was lost") == 1
 
 
-def test_a_grain_may_call_others_while_its_member_is_still_joining(monkeypatch):
+def test_grain_can_call_during_join(monkeypatch):
     await_acceptance = CompatibilityCheck.wait_until_accepted
 
     async def slowly(joining: CompatibilityCheck) -> None:
@@ -706,13 +706,13 @@ def called_back_while_leaving(clerks: list[str], *, each_s: float, is_reentrant:
     return Simulation(Stage(kinds=lambda _: [Till, Clerk], config=ClusterConfig()), seed=1).run(story)
 
 
-def test_one_way_calls_that_are_called_back_succeed_while_their_member_leaves():
+def test_callbacks_succeed_during_shutdown():
     checked = called_back_while_leaving(["a"] * 15, each_s=0.05, is_reentrant=False, after_s=20)
 
     assert checked == list(range(15))
 
 
-def test_a_reentrant_one_way_method_may_be_called_back_while_its_member_leaves():
+def test_reentrant_callback_works_during_shutdown():
     done = called_back_while_leaving(list("012345"), each_s=0.3, is_reentrant=True, after_s=0)
 
     assert sorted(done) == list(range(6))

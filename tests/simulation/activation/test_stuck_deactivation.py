@@ -31,7 +31,7 @@ from dbgrains.testing.simulation.simulation import Simulation, Stage
     ],
     ids=" and ".join,
 )
-def test_each_step_that_holds_up_the_end_of_a_grain_is_cancelled_after_its_time(hanging: list[str]):
+def test_each_stuck_stage_times_out(hanging: list[str]):
     cancelled = []
 
     async def step(name: str) -> None:
@@ -85,7 +85,7 @@ def test_each_step_that_holds_up_the_end_of_a_grain_is_cancelled_after_its_time(
     Simulation(Stage(config=config, kinds=lambda sim: [Job]), seed=1).run(story)
 
 
-def test_a_child_has_time_to_save_after_a_slow_on_stopping():
+def test_child_can_save_after_slow_on_stopping():
     saved = asyncio.Event()
 
     async def child(context) -> None:
@@ -112,7 +112,7 @@ def test_a_child_has_time_to_save_after_a_slow_on_stopping():
     assert saved.is_set()
 
 
-def test_a_grain_that_ends_after_a_slow_restart_has_its_full_time_to_stop():
+def test_slow_restart_leaves_full_stop_timeout():
     ended = []
 
     async def receive(context) -> None:
@@ -136,7 +136,7 @@ def test_a_grain_that_ends_after_a_slow_restart_has_its_full_time_to_stop():
 
 
 @pytest.mark.parametrize("hanging", [Restarting, Started])
-def test_a_grain_whose_restart_hangs_ends_and_the_next_activation_gets_what_waits(hanging: type):
+def test_stuck_restart_passes_calls_to_successor(hanging: type):
     events = []
 
     async def receive(context) -> int | None:

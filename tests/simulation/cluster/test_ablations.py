@@ -56,7 +56,7 @@ NAMES = [defence.name for defence in DEFENCES]
 
 
 @pytest.mark.parametrize("defence", thorough_after_first(DEFENCES, 4), ids=NAMES)
-def test_nothing_happens_where_the_defence_is(defence: Defence):
+def test_scenario_passes_with_defence(defence: Defence):
     for seed in SEEDS:
         violations = play(defence.scene, seed, rate=defence.rate)
 
@@ -64,7 +64,7 @@ def test_nothing_happens_where_the_defence_is(defence: Defence):
 
 
 @pytest.mark.parametrize("defence", thorough_after_first(DEFENCES, 4), ids=NAMES)
-def test_without_the_defence_the_wrong_thing_happens_and_is_noticed(defence: Defence):
+def test_scenario_fails_without_defence(defence: Defence):
     found = []
     with without(defence.ablation):
         for seed in SEEDS:
@@ -75,7 +75,7 @@ def test_without_the_defence_the_wrong_thing_happens_and_is_noticed(defence: Def
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("ablation", [ablations.no_versions, ablations.writes_that_are_not_kept])
-def test_storms_notice_states_that_are_written_over_or_not_kept(ablation: Ablation):
+def test_storms_detect_lost_state(ablation: Ablation):
     found = set()
     with without(ablation):
         for seed in range(1, 13):
@@ -85,7 +85,7 @@ def test_storms_notice_states_that_are_written_over_or_not_kept(ablation: Ablati
 
 
 @pytest.mark.thorough
-def test_storms_notice_a_list_of_members_that_has_forgotten_some():
+def test_storms_detect_incomplete_member_list():
     found = set()
     with without(ablations.no_history_of_the_list):
         for seed in (0, 12):

@@ -16,7 +16,7 @@ from tests.simulation.support.scenarios import LEASE, STAGE
 
 
 @pytest.mark.parametrize(("members", "misfits"), [("a", "xy"), ("ab", "xyz")])
-def test_processes_with_other_settings_that_start_together_harm_no_member(members: str, misfits: str):
+def test_concurrent_mismatches_harm_no_member(members: str, misfits: str):
     config = replace(STAGE.config, lease=replace(LEASE, quarantine_s=LEASE.quarantine_s + 1))
 
     async def story(sim: Simulation) -> None:
@@ -38,7 +38,7 @@ def test_processes_with_other_settings_that_start_together_harm_no_member(member
 
 
 @pytest.mark.parametrize("members", ["a", "abc"])
-def test_a_process_with_other_settings_is_refused_before_the_list_of_members_has_it(members: str):
+def test_mismatch_is_rejected_before_registration(members: str):
     """Grains would move to it, and wait there."""
     stage = replace(STAGE, registry=OrderedRegistry, lookup=lambda *_: PartitionIdentityLookup())
     config = replace(STAGE.config, lease=replace(LEASE, quarantine_s=LEASE.quarantine_s + 1))
@@ -60,7 +60,7 @@ def test_a_process_with_other_settings_is_refused_before_the_list_of_members_has
 
 
 @pytest.mark.parametrize("members", ["ab", "abc"])
-def test_one_member_with_the_former_settings_that_comes_back_stops_none_of_those_that_started_meanwhile(members: str):
+def test_returning_outdated_member_stops_no_others(members: str):
     config = replace(STAGE.config, lease=replace(LEASE, quarantine_s=LEASE.quarantine_s + 1))
 
     async def story(sim: Simulation) -> None:

@@ -18,7 +18,7 @@ BLOCK = 25
 @pytest.mark.parametrize(
     "first", thorough_after_first(SEEDS[::BLOCK]), ids=lambda first: f"seeds {first} to {first + BLOCK - 1}"
 )
-def test_nothing_is_broken_in_a_storm_and_everything_answers_after_it(first: int):
+def test_cluster_survives_storm(first: int):
     answered = answered_in(storm_of, SEEDS[first : first + BLOCK])
 
     assert answered > 10 * BLOCK

@@ -25,7 +25,7 @@ def unordered(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.thorough
-def test_newcomers_to_which_no_member_can_connect_do_not_join_although_they_reach_each_other(unordered: Simulation):
+def test_unreachable_group_cannot_join(unordered: Simulation):
     async def story(sim: Simulation) -> None:
         members = [await sim.add_member(name) for name in "ab"]
         ids = {member.id for member in members}
@@ -43,7 +43,7 @@ def test_newcomers_to_which_no_member_can_connect_do_not_join_although_they_reac
         unordered.run(story)
 
 
-def test_all_members_of_a_new_cluster_can_start_at_once(unordered: Simulation):
+def test_all_members_start_concurrently(unordered: Simulation):
     async def story(sim: Simulation) -> None:
         members = await asyncio.gather(*(sim.add_member(name) for name in "abcde"))
 
@@ -57,7 +57,7 @@ def test_all_members_of_a_new_cluster_can_start_at_once(unordered: Simulation):
 @pytest.mark.thorough
 @pytest.mark.parametrize("lookup", [None, PartitionIdentityLookup])
 @pytest.mark.parametrize(("running", "newcomers"), [("abc", "xy"), ("ab", "xy")], ids=["fewer", "as many"])
-def test_no_more_newcomers_than_members_throw_out_none_if_they_reach_only_each_other(lookup, running, newcomers):
+def test_isolated_newcomers_evict_no_member(lookup, running, newcomers):
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         open_list(sim)
@@ -79,7 +79,7 @@ def test_no_more_newcomers_than_members_throw_out_none_if_they_reach_only_each_o
 
 
 @pytest.mark.thorough
-def test_newcomers_to_which_no_member_can_connect_do_not_join_while_the_members_pause(unordered: Simulation):
+def test_unreachable_group_cannot_join_paused_cluster(unordered: Simulation):
     async def story(sim: Simulation) -> None:
         members = [await sim.add_member(name) for name in "ab"]
         await sim.sleep(9)
@@ -97,7 +97,7 @@ def test_newcomers_to_which_no_member_can_connect_do_not_join_while_the_members_
         unordered.run(story)
 
 
-def test_with_seeds_no_call_fails_while_a_process_starts_to_which_no_member_can_connect():
+def test_unreachable_newcomer_fails_no_call_with_seeds():
     async def story(sim: Simulation) -> None:
         members = [await sim.add_member(name) for name in "ab"]
         await sim.until(lambda: len(members[0].cluster.members) == 2)
@@ -116,7 +116,7 @@ def test_with_seeds_no_call_fails_while_a_process_starts_to_which_no_member_can_
         Simulation(replace(SEEDED, config=simulated_config(LeaseConfig()))).run(story)
 
 
-def test_a_process_that_is_blocked_while_no_member_can_connect_to_it_names_its_address():
+def test_blocked_unreachable_process_names_address():
     async def story(sim: Simulation) -> None:
         for old in "ab":
             await sim.add_member(old)

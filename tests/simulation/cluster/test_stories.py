@@ -8,7 +8,7 @@ from tests.simulation.cluster.stories import PAGE, STORIES, section
 
 
 @pytest.mark.parametrize("happens", STORIES, ids=[happens.__name__ for happens in STORIES])
-def test_the_page_tells_what_happens(happens):
+def test_page_matches_scenario(happens):
     told = section(happens)
 
     page = PAGE.read_text(encoding="utf-8")
@@ -23,7 +23,7 @@ def _events(story: str) -> list[str]:
     return sorted(story.strip().splitlines())
 
 
-def test_the_page_has_no_other_story():
+def test_page_has_no_extra_scenario():
     page = PAGE.read_text(encoding="utf-8")
 
     assert page.count("\n## ") == len(STORIES)

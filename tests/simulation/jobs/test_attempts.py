@@ -67,7 +67,7 @@ async def outlast_lease(sim):
 
 @pytest.mark.parametrize(("fault", "members"), thorough_after_first([(crash, 1), (crash, 3), (outlast_lease, 3)]))
 @pytest.mark.parametrize(("attempts", "runs"), [(1, 3), (4, 4)])
-def test_a_job_fails_after_its_lost_attempts_and_the_job_behind_it_does_not(fault, members, attempts, runs):
+def test_lost_attempts_fail_only_their_job(fault, members, attempts, runs):
     async def story(sim, client):
         run, ada = client.process.run, client.cluster.grain(Worker, "ada")
         outbox = client.cluster.outbox.options(attempts=attempts, on_failure=ada.report)
@@ -84,7 +84,7 @@ def test_a_job_fails_after_its_lost_attempts_and_the_job_behind_it_does_not(faul
     simulate(story, [Worker], members=members)
 
 
-def test_a_job_that_blocks_the_only_member_succeeds_when_its_lease_is_back():
+def test_blocking_job_succeeds_after_lease_returns():
     async def story(sim, client):
         ada = client.cluster.grain(Worker, "ada")
         await client.process.run(client.cluster.outbox.options(attempts=1).call(ada.work, "report"))
@@ -108,7 +108,7 @@ class StoredPicture(Picture):
 
 
 @pytest.mark.parametrize("kind", [Picture, StoredPicture])
-def test_crashes_count_for_a_method_that_never_awaits(kind):
+def test_crashes_count_without_await(kind):
     async def story(sim, client):
         outbox = client.cluster.outbox
         job = await client.process.run(
@@ -128,7 +128,7 @@ def test_crashes_count_for_a_method_that_never_awaits(kind):
     simulate(story, [kind], members=1)
 
 
-def test_crashes_do_not_add_up_while_steps_finish():
+def test_finished_steps_reset_crash_count():
     async def story(sim, client):
         ada = client.cluster.grain(Worker, "ada")
         await client.process.run(client.cluster.outbox.options(attempts=1).call(ada.work_in_steps))
@@ -146,7 +146,7 @@ def test_crashes_do_not_add_up_while_steps_finish():
 @pytest.mark.parametrize("method", ["credit", "credit_in_step"])
 @pytest.mark.parametrize("timeout", [None, timedelta(seconds=0.2)])
 @pytest.mark.parametrize("outage_s", thorough_after_first([0.1, 10]))
-def test_a_commit_without_a_reply_does_not_run_the_failure_handler(method, timeout, outage_s):
+def test_lost_commit_reply_skips_failure_handler(method, timeout, outage_s):
     async def story(sim, client):
         run, link = client.process.run, sim.members[0].link
         await run(client.cluster.grain(Worker, "ada").pay(method, timeout))
@@ -163,7 +163,7 @@ def test_a_commit_without_a_reply_does_not_run_the_failure_handler(method, timeo
 
 
 @pytest.mark.parametrize("options", [{}, {"key": "once", "attempts": 2}])
-def test_a_finished_job_is_not_rerun_if_its_removal_is_lost(options):
+def test_lost_removal_does_not_rerun_job(options):
     async def story(sim, client):
         ada, link = client.cluster.grain(Worker, "ada"), sim.members[0].link
         await client.process.run(client.cluster.outbox.options(**options).call_later(SOON, ada.work, "mail"))
@@ -179,7 +179,7 @@ def test_a_finished_job_is_not_rerun_if_its_removal_is_lost(options):
     assert SEEN == ["mail"]
 
 
-def test_a_client_waits_for_a_member_until_its_request_timeout():
+def test_client_waits_for_member_until_timeout():
     async def story(sim, client):
         outbox, ada = client.cluster.outbox, client.cluster.grain(Worker, "ada")
         await sim.members[0].leave()

@@ -45,7 +45,7 @@ class Account(Grain):
 
 @pytest.mark.parametrize("seed", thorough_after_first(range(6)))
 @pytest.mark.parametrize("shards", [1, 3])
-def test_no_money_is_made_or_lost_while_members_and_the_database_fail(seed: int, shards: int):
+def test_money_is_conserved_under_faults(seed: int, shards: int):
     """Also when the database loses its last seconds: it loses both ends of a payment, or none."""
 
     async def story(sim: Simulation) -> None:
@@ -76,7 +76,7 @@ def test_no_money_is_made_or_lost_while_members_and_the_database_fail(seed: int,
     Simulation(stage, seed=seed).run(story)
 
 
-def test_a_payment_that_the_database_has_lost_is_made_again_though_its_end_was_known():
+def test_lost_completed_payment_is_redone():
     """The queue could not write that the call had ended before the database went back to a moment before the call."""
 
     async def story(sim: Simulation) -> None:
@@ -104,7 +104,7 @@ def test_a_payment_that_the_database_has_lost_is_made_again_though_its_end_was_k
     Simulation(stage, seed=1).run(story)
 
 
-def test_a_payment_whose_save_had_no_answer_is_not_undone_by_a_method_that_does_not_know_it():
+def test_unacknowledged_payment_is_not_undone():
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         member = await sim.add_member("one")
@@ -127,7 +127,7 @@ def test_a_payment_whose_save_had_no_answer_is_not_undone_by_a_method_that_does_
     Simulation(stage, seed=1).run(story)
 
 
-def test_the_log_warns_when_calls_wait_for_a_busy_receiver_for_longer_than_they_may(caplog):
+def test_long_wait_for_busy_receiver_warns(caplog):
     begun = []
 
     class Printer(Grain):
@@ -150,7 +150,7 @@ def test_the_log_warns_when_calls_wait_for_a_busy_receiver_for_longer_than_they_
     assert "job timed out waiting for its turn" in caplog.text
 
 
-def test_calls_that_are_read_while_the_lease_has_lapsed_keep_their_order():
+def test_order_survives_lapsed_lease():
     lines = []
 
     class Book(Grain):
@@ -176,7 +176,7 @@ def test_calls_that_are_read_while_the_lease_has_lapsed_keep_their_order():
     assert list(dict.fromkeys(lines)) == list(range(100))
 
 
-def test_a_step_that_has_waited_for_an_earlier_attempt_does_not_run_after_its_own_attempt():
+def test_waiting_step_does_not_outlive_its_attempt():
     attempts, charges = [], []
 
     async def reserve() -> None:

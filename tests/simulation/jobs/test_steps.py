@@ -17,7 +17,7 @@ from tests.support.parameters import thorough_after_first
 
 
 @pytest.mark.parametrize("seed", thorough_after_first(range(4)))
-def test_no_signal_is_lost_and_no_step_applied_twice_under_random_faults(seed):
+def test_signals_and_steps_survive_faults(seed):
     async def story(sim, client):
         draw, customers = sim.random("faults"), Customers(client.cluster, 24)
         for member in sim.members:
@@ -36,7 +36,7 @@ def test_no_signal_is_lost_and_no_step_applied_twice_under_random_faults(seed):
     simulate(story, [Order, Shop], seed=seed, shards=3)
 
 
-def test_a_client_and_an_operator_see_what_a_job_waits_for_and_can_cancel_it():
+def test_waiting_job_is_visible_and_cancellable():
     async def story(sim, client):
         cluster, run = client.cluster, client.process.run
         await run(cluster.grain(Shop, "7").place())
@@ -54,7 +54,7 @@ def test_a_client_and_an_operator_see_what_a_job_waits_for_and_can_cancel_it():
 
 
 @pytest.mark.parametrize("jobs_max", [None, 1])
-def test_a_job_that_outlasts_the_call_timeout_runs_once_and_can_call_other_grains(jobs_max):
+def test_job_may_outlast_call_timeout(jobs_max):
     events = Counter()
 
     class Progress(Grain):
@@ -79,7 +79,7 @@ def test_a_job_that_outlasts_the_call_timeout_runs_once_and_can_call_other_grain
     assert events == {"start": 4, "report": 28}
 
 
-def test_jobs_max_limits_each_member_and_its_backlog_blocks_no_other_kind():
+def test_jobs_max_is_per_member_and_kind():
     running, peak, done = Counter(), Counter(), []
 
     class Render(Grain):

@@ -15,13 +15,13 @@ BLOCK = 10
 
 
 @pytest.mark.parametrize("first", SEEDS[::BLOCK], ids=lambda first: f"seeds {first} to {first + BLOCK - 1}")
-def test_clusters_without_records_break_nothing_in_a_storm_and_answer_after_it(first: int):
+def test_recordless_lookups_survive_storm(first: int):
     answered = answered_in(storm_of, SEEDS[first : first + BLOCK])
 
     assert answered > 20 * BLOCK
 
 
-def test_time_goes_on_when_a_registration_has_less_left_than_its_timer_can_tell():
+def test_tiny_ttl_does_not_stall_time():
     seed = 38_540
 
     report = run_storm(storm_of(seed // 20), seed)

@@ -26,7 +26,7 @@ async def receive(context):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", thorough_after_first([1, 12, 18, 27], 2))
-def test_a_late_piece_does_not_bring_back_a_grain_that_has_started_elsewhere(seed):
+def test_late_chunk_revives_no_moved_grain(seed):
     kind = ClusterKind(KIND, Props.from_function(receive), member_strategy=LocalAffinityStrategy())
     sim = Simulation(replace(stage_of(PartitionIdentityLookup, OrderedRegistry), kinds=lambda _: [kind]), seed=seed)
 

@@ -11,7 +11,7 @@ from dbgrains.testing.simulation.storm import quiet
 from tests.simulation.lookups.unordered import KIND, stage_of
 
 
-def test_a_handover_of_long_identities_fits_into_the_smallest_messages():
+def test_handover_fits_smallest_message_limit():
     stage = replace(
         stage_of(PartitionIdentityLookup, OrderedRegistry),
         config=ClusterConfig(gossip=GossipConfig(message_bytes_max=16 * 1024)),

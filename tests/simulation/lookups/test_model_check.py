@@ -56,7 +56,7 @@ RULES = [
 
 
 @pytest.mark.parametrize("rule", thorough_after_first(RULES, 3), ids=[rule.name for rule in RULES])
-def test_without_the_rule_a_second_activation_is_found(rule: Rule):
+def test_removing_rule_duplicates_activation(rule: Rule):
     with without(rule.ablation):
         seen = walk(rule.start, events_max=rule.events_max, faults=rule.faults)
 
@@ -81,7 +81,7 @@ def test_without_the_rule_a_second_activation_is_found(rule: Rule):
     ),
     ids=["short", "longer", "three members", "running", "taken over", "back", "late"],
 )
-def test_no_order_of_events_gives_a_second_activation(start: World, events_max: int, faults: list[str]):
+def test_no_order_duplicates_activation(start: World, events_max: int, faults: list[str]):
     seen = walk(start, events_max=events_max, faults=faults)
 
     say(f"{seen.states:,} states")
@@ -89,14 +89,14 @@ def test_no_order_of_events_gives_a_second_activation(start: World, events_max: 
     assert seen.states > 1_000
 
 
-def test_a_violation_is_found_that_needs_no_event():
+def test_initial_violation_is_detected():
     with without(ablations.no_soft_fence):
         assert walk(TAKEN_OVER, events_max=0).violation
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("start", STARTS.values(), ids=STARTS)
-def test_the_same_follows_from_worlds_with_one_fingerprint(start: World):
+def test_equal_fingerprints_behave_equally(start: World):
     faults = [fault for fault in FAULTS if fault != "clock"]  # `fingerprint` says what it leaves out there
 
     def what_follows(world: World) -> set[int]:
@@ -119,7 +119,7 @@ def test_the_same_follows_from_worlds_with_one_fingerprint(start: World):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("start", STARTS.values(), ids=STARTS)
-def test_no_two_worlds_are_one_only_because_of_their_hash(start: World, monkeypatch: pytest.MonkeyPatch):
+def test_hash_collisions_merge_no_worlds(start: World, monkeypatch: pytest.MonkeyPatch):
     states = walk(start, events_max=3).states
 
     numbers: dict[object, int] = {}

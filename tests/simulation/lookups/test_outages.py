@@ -85,9 +85,7 @@ def without_its_data(database: SimulatedDatabase) -> None:
 
 @pytest.mark.parametrize("comes_back", thorough_after_first([with_its_data, without_its_data]))
 @pytest.mark.parametrize("seed", thorough_after_first(range(5)))
-def test_an_outage_that_outlasts_the_leases_costs_one_quarantine(
-    comes_back: Callable[[SimulatedDatabase], None], seed: int
-):
+def test_long_outage_costs_one_quarantine(comes_back: Callable[[SimulatedDatabase], None], seed: int):
     """
     Goal: grains that are called all the time don't keep their shard closed.
     Method: callers with long and with short deadlines ask for each basket without a pause while the database is away
@@ -152,7 +150,7 @@ class Ended:
 
 @pytest.mark.parametrize("members", thorough_after_first([1, 3]))
 @pytest.mark.parametrize("seed", thorough_after_first(range(3)))
-def test_calls_that_cannot_start_while_the_database_is_away_fail_soon(members: int, seed: int):
+def test_unstartable_calls_fail_fast(members: int, seed: int):
     """
     Goal: whoever calls, and whatever is called, learns within two seconds that the call has not started.
     Method: the database is away for good. Each process makes each kind of call: while the lease still runs and the
@@ -210,7 +208,7 @@ def test_calls_that_cannot_start_while_the_database_is_away_fail_soon(members: i
 
 
 @pytest.mark.parametrize("seed", thorough_after_first(range(5)))
-def test_a_process_that_alone_has_lost_the_database_calls_its_grains_where_they_are_now(seed: int):
+def test_isolated_process_finds_moved_grains(seed: int):
     """
     Goal: such a process serves requests from outside as well as any other, so it may stay ready.
     Method: one of three members is cut off from the database for good. Its calls to the grains that it had never fail,

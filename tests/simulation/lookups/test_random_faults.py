@@ -45,7 +45,7 @@ def _quiet() -> Iterator[None]:
 @pytest.mark.parametrize(
     "first", thorough_after_first(SEEDS[::BLOCK]), ids=lambda first: f"seeds {first} to {first + BLOCK - 1}"
 )
-def test_no_identity_runs_twice_in_a_storm_and_all_answer_after_it(first: int):
+def test_storm_duplicates_no_activation(first: int):
     """
     Goal: I1 to I3 of `lookup_members` under random faults, and what must be so in peace.
     Method: three to six members, eight identities, three callers; joins, leaves, crashes, cuts between members and
@@ -61,14 +61,14 @@ def test_no_identity_runs_twice_in_a_storm_and_all_answer_after_it(first: int):
 
 
 @pytest.mark.parametrize("seed", thorough_after_first(range(30), 10))
-def test_without_an_order_of_lists_there_is_one_of_each_again_in_peace(seed: int):
+def test_unordered_provider_converges(seed: int):
     run = storm(seed, ordered=False)
 
     assert run.world.violations[:3] == [], f"seed {seed}, schedule: {run.schedule}"
 
 
 @pytest.mark.parametrize(("law", "instead"), [("settled", Tenure.owns), ("owned_throughout", lambda *_: True)])
-def test_the_judge_sees_what_an_owner_does_that_does_not_wait(law: str, instead: object, monkeypatch):
+def test_checker_detects_impatient_owner(law: str, instead: object, monkeypatch):
     """Without one of the two laws of a tenure the storms must fail, or they would prove nothing."""
     monkeypatch.setattr(Tenure, law, instead)
 
@@ -85,7 +85,7 @@ Scene = Callable[[int, Callable[[], IdentityLookup]], Coroutine[Any, Any, World]
     ),
 )
 @pytest.mark.parametrize("lookup", LOOKUPS)
-def test_no_identity_runs_twice_or_waits_in_the_scenes_that_storms_seldom_hit(lookup: str, scene: Scene):
+def test_rare_scenarios_are_safe_and_live(lookup: str, scene: Scene):
     for seed in range(3):
         assert virtual_clock.run(scene(seed, LOOKUPS[lookup])).violations[:3] == [], f"seed {seed}"
 
@@ -108,7 +108,7 @@ def _accept_gaps(
     ),
     ids=["grants that outlive their view", "what changed, taken for everything", "nobody relays"],
 )
-def test_the_judge_sees_in_these_scenes_what_storms_do_not(
+def test_scenarios_catch_bugs_storms_miss(
     where: object, name: str, instead: object, scene: Scene, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(where, name, instead)
@@ -123,7 +123,7 @@ CUT_S = 10.0
 
 @pytest.mark.parametrize("ordered", [True, False], ids=["lists in order", "lists without an order"])
 @pytest.mark.parametrize("lookup", LOOKUPS)
-def test_the_window_in_which_two_can_act_while_a_member_is_cut_off(lookup: str, ordered: bool):
+def test_overlap_window_during_partition(lookup: str, ordered: bool):
     """
     Goal: measure how long two activations can overlap.
     Method: a member is cut off from the registry and from all others for ten seconds, and all that it ran is called

@@ -25,7 +25,7 @@ def stage_with(lookup: type) -> Stage:
 
 @pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
 @pytest.mark.parametrize(("left_s", "is_left_out"), [(0.1, True), (2.9, False)], ids=["late", "in time"])
-def test_no_grain_runs_twice_when_a_registration_runs_out_on_the_old_primary_only(lookup, left_s, is_left_out):
+def test_stale_primary_registration_expiry_is_safe(lookup, left_s, is_left_out):
     """`a` renews on the new primary, `left_s` before its time is over. `b` stays with the old one while it may."""
 
     async def story(sim: Simulation) -> None:
@@ -63,7 +63,7 @@ def test_no_grain_runs_twice_when_a_registration_runs_out_on_the_old_primary_onl
 
 
 @pytest.mark.parametrize(("left_s", "is_left_out"), [(0.3, True), (2.9, False)], ids=["late", "in time"])
-def test_no_grain_runs_twice_when_a_lease_runs_out_on_the_old_primary_only(left_s, is_left_out):
+def test_stale_primary_lease_expiry_is_safe(left_s, is_left_out):
     """The same with the database lookup."""
 
     async def story(sim: Simulation) -> None:
@@ -93,7 +93,7 @@ def test_no_grain_runs_twice_when_a_lease_runs_out_on_the_old_primary_only(left_
     assert not list(one_at_a_time(sim.history))
 
 
-def test_a_member_that_renews_late_on_a_restarted_server_goes_on_with_its_grains():
+def test_late_renewal_after_restart_keeps_grains():
     async def story(sim: Simulation) -> None:
         open_list(sim)
         a = await sim.add_member("a")
@@ -111,7 +111,7 @@ def test_a_member_that_renews_late_on_a_restarted_server_goes_on_with_its_grains
         Simulation(stage_with(PartitionIdentityLookup)).run(story)
 
 
-def test_a_client_finds_the_new_members_on_a_new_server_whose_clock_is_slower():
+def test_client_tolerates_slower_server_clock():
     async def story(sim: Simulation) -> None:
         open_list(sim)
         a, client = await sim.add_member("a"), await sim.add_client("client")

@@ -31,7 +31,7 @@ async def call_all(member, message):
     return await asyncio.gather(*(member.request(name, KIND, message, 20) for name in NAMES))
 
 
-def test_a_release_that_waits_for_a_dead_owner_does_not_free_the_next_activation_with_the_same_token(monkeypatch):
+def test_delayed_release_spares_next_activation(monkeypatch):
     claim, grants = Directory.claim, Counter()
 
     def claim_with_equal_tokens(directory, member_id, kind, identity):
@@ -63,7 +63,7 @@ def test_a_release_that_waits_for_a_dead_owner_does_not_free_the_next_activation
     assert not list(one_at_a_time(sim.history))
 
 
-def test_the_entry_of_a_member_that_leaves_does_not_end_an_activation_on_one_that_stays():
+def test_leavers_entry_spares_other_activation():
     async def story(_):
         a, leaving = [await sim.add_member(name, offset_s=0) for name in "ac"]
         await sim.sleep(3)
@@ -89,7 +89,7 @@ def test_the_entry_of_a_member_that_leaves_does_not_end_an_activation_on_one_tha
 
 
 @pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
-def test_with_equal_clocks_tokens_grow_when_a_member_joins_and_when_all_are_started_again(lookup):
+def test_tokens_grow_across_joins_and_restarts(lookup):
     async def story(_):
         a = await sim.add_member("a", offset_s=0)
         first = await call_all(a, "end")

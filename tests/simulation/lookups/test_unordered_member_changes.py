@@ -111,7 +111,7 @@ def simulation_of(seed: int, monkeypatch: pytest.MonkeyPatch) -> Simulation:
 
 
 @pytest.mark.parametrize(("seed", "hiccups"), thorough_after_first(STORMS))
-def test_no_grain_runs_twice_while_members_join_and_leave_gracefully(monkeypatch, seed: int, hiccups: bool):
+def test_graceful_churn_duplicates_no_grain(monkeypatch, seed: int, hiccups: bool):
     """With `hiccups`, leaving members also pause or lose their connections."""
     sim = simulation_of(seed, monkeypatch)
 
@@ -153,9 +153,7 @@ async def split(sim: Simulation, one: str, other: str, newcomers: str, for_s: fl
     ("seed", "one", "other", "newcomers", "staying"),
     [(2, "a", "b", "c", "bc"), pytest.param(3, "ab", "cd", "e", "cde", marks=pytest.mark.thorough)],
 )
-def test_of_two_parts_that_have_blocked_each_other_the_larger_one_stays(
-    monkeypatch, seed: int, one: str, other: str, newcomers: str, staying: str
-):
+def test_larger_side_wins_mutual_block(monkeypatch, seed: int, one: str, other: str, newcomers: str, staying: str):
     async def story(sim: Simulation) -> None:
         assert await split(sim, one, other, newcomers, 15) == set(staying)
 
@@ -165,7 +163,7 @@ def test_of_two_parts_that_have_blocked_each_other_the_larger_one_stays(
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", MORE_SEEDS)
-def test_a_cluster_is_one_again_after_a_split_during_which_members_have_joined(monkeypatch, seed: int):
+def test_partition_with_joins_heals(monkeypatch, seed: int):
     async def story(sim: Simulation) -> None:
         draw = sim.random("split")
         parts = draw.choice([("a", "b", "c"), ("a", "b", "cd"), ("ab", "c", "de"), ("ab", "cd", "e"), ("a", "bc", "d")])
@@ -176,7 +174,7 @@ def test_a_cluster_is_one_again_after_a_split_during_which_members_have_joined(m
         simulation_of(seed, monkeypatch).run(story)
 
 
-def test_a_single_member_that_has_blocked_all_others_takes_none_of_them_with_it(monkeypatch):
+def test_lone_blocker_evicts_no_member(monkeypatch):
     async def story(sim: Simulation) -> None:
         a, b, c = [await sim.add_member(name) for name in "abc"]
         await sim.sleep(6)  # until each has heard of each
@@ -195,7 +193,7 @@ def test_a_single_member_that_has_blocked_all_others_takes_none_of_them_with_it(
         simulation_of(2, monkeypatch).run(story)
 
 
-def test_a_member_that_has_left_is_not_waited_for_until_its_port_refuses_connections(monkeypatch):
+def test_departed_member_is_not_awaited(monkeypatch):
     async def story(sim: Simulation) -> None:
         a, b = [await sim.add_member(name) for name in "ab"]
         await call_all(b)
@@ -226,7 +224,7 @@ async def leave_during_turns(sim: Simulation, member: SimulatedMember, turn_s: f
 
 
 @pytest.mark.parametrize("fault", thorough_after_first(["reject", "cut"]))
-def test_a_leaving_member_is_waited_for_while_a_third_one_reaches_it(monkeypatch, fault: str):
+def test_indirectly_reachable_leaver_is_awaited(monkeypatch, fault: str):
     async def story(sim: Simulation) -> None:
         _, b, c = [await sim.add_member(name) for name in "abc"]
         leaving = await leave_during_turns(sim, c, 9.0)
@@ -241,7 +239,7 @@ def test_a_leaving_member_is_waited_for_while_a_third_one_reaches_it(monkeypatch
     assert not list(one_at_a_time(sim.history))
 
 
-def test_a_leaving_member_drops_its_grains_when_it_hears_that_it_is_blocked(monkeypatch):
+def test_blocked_leaver_drops_grains(monkeypatch):
     async def story(sim: Simulation) -> None:
         a, b, c = [await sim.add_member(name) for name in "abc"]
         leaving = await leave_during_turns(sim, c, 9.0)
@@ -256,7 +254,7 @@ def test_a_leaving_member_drops_its_grains_when_it_hears_that_it_is_blocked(monk
     assert not list(one_at_a_time(sim.history))
 
 
-def test_a_member_that_has_more_time_to_leave_than_the_others_keeps_its_connections(monkeypatch):
+def test_slow_leaver_keeps_connections(monkeypatch):
     async def story(sim: Simulation) -> None:
         a = sim.make_member("a", config=ClusterConfig(shutdown_timeout_s=2))
         await a.process.run(a.cluster.start_member())
@@ -275,7 +273,7 @@ def test_a_member_that_has_more_time_to_leave_than_the_others_keeps_its_connecti
 
 
 @pytest.mark.thorough
-def test_a_lost_member_that_none_can_connect_to_is_not_listed_while_it_tries_to_join_again(monkeypatch):
+def test_unreachable_rejoiner_is_not_listed(monkeypatch):
     async def story(sim: Simulation) -> None:
         a, _, c = [await sim.add_member(name) for name in "abc"]
         await sim.sleep(6)  # until each has heard of each
@@ -295,7 +293,7 @@ def test_a_lost_member_that_none_can_connect_to_is_not_listed_while_it_tries_to_
 
 
 @pytest.mark.thorough
-def test_a_lost_member_that_only_one_other_can_connect_to_runs_again(monkeypatch):
+def test_one_connection_suffices_to_rejoin(monkeypatch):
     async def story(sim: Simulation) -> None:
         a, _, _, d = [await sim.add_member(name) for name in "abcd"]
         await sim.sleep(6)  # until each has heard of each
@@ -311,7 +309,7 @@ def test_a_lost_member_that_only_one_other_can_connect_to_runs_again(monkeypatch
         simulation_of(0, monkeypatch).run(story)
 
 
-def test_duplicates_end_when_a_piece_is_repeated_without_a_grain_that_has_ended(monkeypatch):
+def test_resent_chunk_still_resolves_duplicates(monkeypatch):
     answer = Handover._on_chunk
     sim, ended = simulation_of(0, monkeypatch), []
 
@@ -345,7 +343,7 @@ def test_duplicates_end_when_a_piece_is_repeated_without_a_grain_that_has_ended(
 
 
 @pytest.mark.thorough
-def test_the_row_of_a_member_runs_out_when_all_answers_of_redis_to_it_get_lost(monkeypatch):
+def test_registration_expires_if_replies_are_lost(monkeypatch):
     run, deaf = SimulatedAccess.run, set[str]()
 
     async def lose_answer(access: SimulatedAccess, *arguments: Any, lease: bool) -> Any:

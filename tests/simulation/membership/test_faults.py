@@ -45,7 +45,7 @@ def blocked(world: SimulatedMembers) -> set[str]:
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 10, 50])
-def test_members_that_start_together_see_the_same_topology(size):
+def test_concurrent_starters_agree_on_topology(size):
     world = SimulatedMembers(size, seed=size)
 
     took = world.run_until(world.topology_consensus, 10)
@@ -55,7 +55,7 @@ def test_members_that_start_together_see_the_same_topology(size):
     assert len({m.view.hash for m in world.members}) == 1
 
 
-def test_a_block_expires_and_is_not_brought_back_by_those_who_forget_it_later():
+def test_expired_block_is_not_revived():
     config = ClusterConfig.for_lan()
     config = replace(config, failure_detection=replace(config.failure_detection, block_expiry_s=30.0))
     world = settled(5, 1, config=config)
@@ -72,7 +72,7 @@ def test_a_block_expires_and_is_not_brought_back_by_those_who_forget_it_later():
     assert world.agree()
 
 
-def test_a_block_that_is_cleared_is_cleared_everywhere():
+def test_unblock_propagates():
     world = settled(5, 1)
     stranger = "x.0000000001AAAAAAAAAAAAAAAA"
 
@@ -89,7 +89,7 @@ def test_a_block_that_is_cleared_is_cleared_everywhere():
 
 
 @pytest.mark.thorough
-def test_three_hundred_members_agree_within_ten_rounds():
+def test_300_members_agree_in_ten_rounds():
     world = SimulatedMembers(300, seed=1)
 
     took = world.run_until(world.topology_consensus, 10)
@@ -99,7 +99,7 @@ def test_three_hundred_members_agree_within_ten_rounds():
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_members_that_are_well_are_never_suspected(seed):
+def test_healthy_members_are_never_suspected(seed):
     world = settled(10, seed)
 
     world.run(40)
@@ -111,7 +111,7 @@ def test_members_that_are_well_are_never_suspected(seed):
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("size", [2, 3, 10])
-def test_a_killed_member_is_blocked_in_time(size, seed):
+def test_killed_member_is_blocked_in_time(size, seed):
     world = settled(size, seed)
     candidates = world.members if size > 2 else [max(world.members, key=lambda process: by_age(process.id))]
     victim = world.random.choice(candidates)
@@ -125,7 +125,7 @@ def test_a_killed_member_is_blocked_in_time(size, seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_the_older_of_two_members_is_left_to_the_list_when_it_is_killed(seed):
+def test_provider_removes_older_of_two_members(seed):
     """A firewall that rejects connections looks the same, and then each of the two would end the other one."""
     world = settled(2, seed)
     older, newer = sorted(world.members, key=lambda process: by_age(process.id))
@@ -142,7 +142,7 @@ def test_the_older_of_two_members_is_left_to_the_list_when_it_is_killed(seed):
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("rejects", [False, True], ids=["silent", "refused"])
 @pytest.mark.parametrize("size", [3, 10])
-def test_a_member_that_no_other_one_can_connect_to_is_blocked_with_its_address_although_it_speaks(size, rejects, seed):
+def test_outbound_only_member_is_blocked(size, rejects, seed):
     world = settled(size, seed)
     victim = world.random.choice(world.members)
     others, former_id = [process for process in world.members if process is not victim], victim.id
@@ -160,7 +160,7 @@ def test_a_member_that_no_other_one_can_connect_to_is_blocked_with_its_address_a
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("size", thorough_after_first([3, 10]))
-def test_a_member_that_most_can_connect_to_stays(size, seed):
+def test_mostly_reachable_member_stays(size, seed):
     world = settled(size, seed)
 
     world.network.reject(world.members[0], world.members[1])
@@ -171,7 +171,7 @@ def test_a_member_that_most_can_connect_to_stays(size, seed):
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("size", [3, 10])
-def test_a_frozen_member_is_blocked_in_time_and_comes_back_as_another_one(size, seed):
+def test_frozen_member_is_blocked_and_rejoins(size, seed):
     world = settled(size, seed)
     victim = world.random.choice(world.members)
     frozen_id = victim.id
@@ -191,7 +191,7 @@ def test_a_frozen_member_is_blocked_in_time_and_comes_back_as_another_one(size, 
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_machine_without_power_that_refuses_nothing_is_blocked_as_a_frozen_one(seed):
+def test_power_loss_is_treated_as_freeze(seed):
     world = settled(5, seed)
 
     world.kill(world.members[2], refuses=False)
@@ -200,7 +200,7 @@ def test_a_machine_without_power_that_refuses_nothing_is_blocked_as_a_frozen_one
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_pause_of_three_seconds_costs_nobody_anything(seed):
+def test_short_pause_is_harmless(seed):
     world = settled(5, seed)
     ids = {m.id for m in world.members}
 
@@ -216,7 +216,7 @@ def test_a_pause_of_three_seconds_costs_nobody_anything(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_member_whose_loop_was_blocked_for_twenty_seconds_blames_nobody(seed):
+def test_paused_member_blames_no_peer(seed):
     world = settled(5, seed)
     slow = world.members[0]
 
@@ -232,7 +232,7 @@ def test_a_member_whose_loop_was_blocked_for_twenty_seconds_blames_nobody(seed):
 
 @pytest.mark.parametrize("both", [True, False], ids=["both directions", "one direction"])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_two_members_that_cannot_talk_to_each_other_are_kept_by_the_others(seed, both: bool):
+def test_one_broken_link_evicts_no_member(seed, both: bool):
     world = settled(5, seed)
 
     world.cut(world.members[0], world.members[1], both=both)
@@ -245,7 +245,7 @@ def test_two_members_that_cannot_talk_to_each_other_are_kept_by_the_others(seed,
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("rejects", thorough_after_first([False, True]), ids=["silent", "refused"])
 @pytest.mark.parametrize("sizes", [(1, 2), (2, 3), (1, 9)])
-def test_the_larger_part_of_a_split_cluster_goes_on_and_the_smaller_one_judges_nobody(sizes, rejects, seed):
+def test_majority_continues_and_minority_blocks_none(sizes, rejects, seed):
     world = settled(sum(sizes), seed)
     small, large = world.members[: sizes[0]], world.members[sizes[0] :]
     small_ids = {m.id for m in small}
@@ -266,7 +266,7 @@ def test_the_larger_part_of_a_split_cluster_goes_on_and_the_smaller_one_judges_n
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("rejects", [False, True], ids=["silent", "refused"])
-def test_of_two_halves_the_one_with_the_oldest_member_goes_on(rejects, seed):
+def test_oldest_member_breaks_tie(rejects, seed):
     world = SimulatedMembers(1, seed=seed)
     world.run(1)
     for _ in range(3):
@@ -282,7 +282,7 @@ def test_of_two_halves_the_one_with_the_oldest_member_goes_on(rejects, seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_members_that_are_all_cut_off_from_each_other_never_block_one(seed):
+def test_total_partition_blocks_no_member(seed):
     world = settled(3, seed)
     world.run(2)
     for member in world.members:
@@ -298,7 +298,7 @@ def test_members_that_are_all_cut_off_from_each_other_never_block_one(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_member_that_died_while_all_were_cut_off_is_blocked_when_the_others_are_back(seed):
+def test_crash_in_partition_is_detected_after_heal(seed):
     world = settled(3, seed)
     first, second, dead = world.members
     world.split([first], [second, dead])
@@ -315,7 +315,7 @@ def test_a_member_that_died_while_all_were_cut_off_is_blocked_when_the_others_ar
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_cut_that_heals_in_time_is_forgotten(seed):
+def test_short_partition_is_harmless(seed):
     world = settled(5, seed)
 
     for _ in range(3):
@@ -330,7 +330,7 @@ def test_a_cut_that_heals_in_time_is_forgotten(seed):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", thorough_after_first(range(4)))
-def test_a_third_of_all_messages_may_be_lost(seed):
+def test_tolerates_one_third_message_loss(seed):
     world = settled(10, seed)
 
     world.network.loss = 0.3
@@ -345,7 +345,7 @@ def test_a_third_of_all_messages_may_be_lost(seed):
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("fault", ["empty", "partial", "hangs"])
-def test_a_provider_that_tells_too_little_removes_nobody(fault, seed):
+def test_incomplete_list_removes_no_member(fault, seed):
     world = settled(5, seed)
     world.run(2)  # until all have heard of all more than once
     before = len(world.views)
@@ -368,7 +368,7 @@ def test_a_provider_that_tells_too_little_removes_nobody(fault, seed):
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("size", [5, 40])
-def test_a_member_that_no_list_names_is_kept_through_a_short_pause_and_lost_messages(size, seed):
+def test_unlisted_member_survives_short_faults(size, seed):
     world = settled(size, seed)
     world.run(2)
     for member in world.members:
@@ -387,7 +387,7 @@ def test_a_member_that_no_list_names_is_kept_through_a_short_pause_and_lost_mess
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_member_that_is_told_of_one_other_member_finds_them_all(seed):
+def test_one_peer_reveals_all_members(seed):
     world = settled(5, seed)
     for member in world.members:
         member.list_hangs = True
@@ -400,7 +400,7 @@ def test_a_member_that_is_told_of_one_other_member_finds_them_all(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_list_that_still_has_a_dead_member_keeps_it_for_nobody(seed):
+def test_stale_list_keeps_no_dead_member(seed):
     world = settled(5, seed)
     victim = world.members[1]
     stale = tuple(world.registered.values())
@@ -415,7 +415,7 @@ def test_a_list_that_still_has_a_dead_member_keeps_it_for_nobody(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_when_a_list_drops_a_silent_member_it_is_not_waited_for(seed):
+def test_delisted_silent_member_is_not_awaited(seed):
     world = SimulatedMembers(1, seed=seed)
     world.run(1)
     world.add()
@@ -447,7 +447,7 @@ def test_clocks_may_jump(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_of_two_members_with_one_address_the_newer_one_counts(seed):
+def test_newer_member_wins_shared_address(seed):
     world = settled(3, seed)
     first = world.members[2]
 
@@ -462,7 +462,7 @@ def test_of_two_members_with_one_address_the_newer_one_counts(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_while_both_members_with_one_address_run_the_others_see_the_newer_one_and_do_not_waver(seed):
+def test_shared_address_does_not_flap(seed):
     world = settled(3, seed)
     *others, first = world.members
     world.run(1)
@@ -479,7 +479,7 @@ def test_while_both_members_with_one_address_run_the_others_see_the_newer_one_an
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_process_that_is_back_on_its_port_at_once_is_another_member(seed):
+def test_fast_restart_is_new_member(seed):
     world = settled(5, seed)
     process = world.members[3]
     old_id = process.id
@@ -496,7 +496,7 @@ def test_a_process_that_is_back_on_its_port_at_once_is_another_member(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_member_that_leaves_is_gone_at_once_and_not_blocked(seed):
+def test_leaver_is_removed_without_block(seed):
     world = settled(10, seed)
     leaving = world.members[4]
 
@@ -510,7 +510,7 @@ def test_a_member_that_leaves_is_gone_at_once_and_not_blocked(seed):
     assert world.agree()
 
 
-def test_a_member_whose_values_do_not_fit_into_one_message_is_gone_at_once_when_it_leaves():
+def test_leaver_with_large_values_is_removed():
     config = ClusterConfig.for_lan()
     config = replace(config, gossip=replace(config.gossip, message_bytes_max=16 * 1024))
     world = settled(3, 1, config=config)
@@ -526,7 +526,7 @@ def test_a_member_whose_values_do_not_fit_into_one_message_is_gone_at_once_when_
 
 
 @pytest.mark.parametrize("seed", thorough_after_first(range(4)))
-def test_whatever_happens_all_agree_once_it_is_over(seed):
+def test_members_converge_after_faults(seed):
     """
     Goal: no member is blocked to which nothing ever happened, and ten rounds after all faults the members agree.
     Method: seven members; every second or so one of eight faults begins or ends, for a virtual minute.
@@ -575,7 +575,7 @@ def test_whatever_happens_all_agree_once_it_is_over(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_member_of_another_cluster_is_refused_by_name(seed):
+def test_other_cluster_is_rejected(seed):
     world = settled(2, seed)
     machine = world.members[0].machine
 
@@ -586,7 +586,7 @@ def test_a_member_of_another_cluster_is_refused_by_name(seed):
 
 
 @pytest.mark.parametrize("limit", [16 * 1024])
-def test_values_that_do_not_fit_into_one_message_arrive_nevertheless(limit):
+def test_oversized_values_propagate(limit):
     config = ClusterConfig.for_lan()
     config = replace(config, gossip=replace(config.gossip, message_bytes_max=limit, max_send=3))
     world = settled(10, 1, config=config)
@@ -605,7 +605,7 @@ def test_values_that_do_not_fit_into_one_message_arrive_nevertheless(limit):
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("listed_s", [0.0, 1.0, 3.0])
-def test_a_frozen_member_that_the_list_forgets_first_is_blocked_all_the_same(listed_s, seed):
+def test_delisted_frozen_member_is_blocked(listed_s, seed):
     """
     Goal: how long a provider lists a silent member changes nothing about whether the others judge it.
     Method: its row runs out before, while and after it is suspected.
@@ -631,7 +631,7 @@ def test_a_frozen_member_that_the_list_forgets_first_is_blocked_all_the_same(lis
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize(("listed_s", "apart_s"), [(0.0, 0.0), (4.0, 0.4)])
-def test_the_smaller_part_of_a_split_cluster_judges_nobody_whom_the_list_forgets(listed_s, apart_s, seed):
+def test_minority_blocks_no_delisted_member(listed_s, apart_s, seed):
     world = settled(5, seed)
     world.run(2)
     small, large = world.members[:2], world.members[2:]

@@ -19,7 +19,7 @@ BLOCK = 10
 @pytest.mark.thorough
 @pytest.mark.parametrize("storm", STORMS)
 @pytest.mark.parametrize("first", SEEDS[::BLOCK], ids=lambda first: f"seeds {first} to {first + BLOCK - 1}")
-def test_members_that_are_wrong_about_each_other_break_nothing_and_answer_after_it(first: int, storm):
+def test_false_suspicions_break_nothing(first: int, storm):
     answered = answered_in(storm, SEEDS[first : first + BLOCK])
 
     assert answered > 5 * BLOCK

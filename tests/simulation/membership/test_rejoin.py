@@ -43,7 +43,7 @@ def unreachable_from(member: SimulatedMember) -> set[str]:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_member_knows_whom_it_cannot_reach_although_others_can(seed: int):
+def test_member_tracks_unreachable_peers(seed: int):
     async def story(sim: Simulation) -> None:
         a, b, c = await trio(sim)
         assert not any(unreachable_from(one) for one in (a, b, c))
@@ -61,7 +61,7 @@ def test_a_member_knows_whom_it_cannot_reach_although_others_can(seed: int):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_member_that_is_cut_off_reaches_nobody(seed: int):
+def test_isolated_member_reaches_no_peer(seed: int):
     async def story(sim: Simulation) -> None:
         a, *_ = await trio(sim)
 
@@ -75,7 +75,7 @@ def test_a_member_that_is_cut_off_reaches_nobody(seed: int):
 
 @pytest.mark.parametrize("expiry_s", [1.0, 60.0])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_member_that_was_blocked_and_joined_again_calls_the_others_and_is_called(seed: int, expiry_s: float):
+def test_rejoined_member_calls_and_is_called(seed: int, expiry_s: float):
     stage = replace(STAGE, registry=lambda timeline: SimulatedRegistry(timeline, expiry_s=expiry_s))
 
     async def story(sim: Simulation) -> None:
@@ -98,7 +98,7 @@ def test_a_member_that_was_blocked_and_joined_again_calls_the_others_and_is_call
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_member_that_is_listed_again_under_its_old_id_is_called(seed: int):
+def test_relisted_member_is_called(seed: int):
     """
     Goal: a member that dropped out of the list, and out of the links, is a member like any other when it is back.
     Method: nobody may judge the older of two members that stands still, so the list alone says that it is gone. Its row
@@ -123,7 +123,7 @@ def test_a_member_that_is_listed_again_under_its_old_id_is_called(seed: int):
         Simulation(stage, seed=seed).run(story)
 
 
-def test_a_member_that_missed_its_list_in_redis_for_long_keeps_its_grains():
+def test_member_with_stale_list_keeps_grains():
     async def story(sim: Simulation) -> None:
         open_list(sim)
         members = a, b, _ = await trio(sim)
@@ -144,7 +144,7 @@ def test_a_member_that_missed_its_list_in_redis_for_long_keeps_its_grains():
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_healthy_member_is_not_blocked_for_what_another_one_remembers_of_it(seed: int):
+def test_old_suspicion_blocks_no_healthy_member(seed: int):
     """
     Goal: no member is blocked because another one took it for gone before.
     Method: one of three is off the list and cut off for a while, but not blocked; then another one leaves in good
@@ -171,7 +171,7 @@ def test_a_healthy_member_is_not_blocked_for_what_another_one_remembers_of_it(se
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_two_halves_that_have_blocked_each_other_are_one_cluster_again_after_a_heal(seed: int):
+def test_mutually_blocked_halves_merge(seed: int):
     """
     Goal: a block on both sides, of which no side hears from the other one, does not part a cluster for a day.
     Method: connections between two pairs are refused, for which no majority is needed; here each pair says so by hand.
@@ -204,7 +204,7 @@ def test_two_halves_that_have_blocked_each_other_are_one_cluster_again_after_a_h
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_client_that_stood_still_goes_on_calling(seed: int):
+def test_paused_client_resumes_calls(seed: int):
     async def story(sim: Simulation) -> None:
         await trio(sim)
         client = await sim.add_client("client")
@@ -221,7 +221,7 @@ def test_a_client_that_stood_still_goes_on_calling(seed: int):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_member_that_restarts_at_its_address_at_once_is_called_and_counted_once(seed: int):
+def test_fast_restart_is_counted_once(seed: int):
     async def story(sim: Simulation) -> None:
         a, b, c = await trio(sim)
         await call_all(a, b, c)
@@ -243,7 +243,7 @@ def test_a_member_that_restarts_at_its_address_at_once_is_called_and_counted_onc
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_no_member_is_blocked_when_the_network_comes_back_for_all_of_them(seed: int):
+def test_network_recovery_blocks_no_member(seed: int):
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         members = [await sim.add_member(name) for name in "abcde"]

@@ -185,7 +185,7 @@ def as_client(seed, program, *, members="a", desk=Desk):
         lambda shop: shop.request("a", "account", "fail", idempotency_key="k"),
     ],
 )
-def test_a_call_that_has_done_a_part_of_its_work_is_not_run_again_with_its_key(seed, call):
+def test_partial_keyed_call_is_not_rerun(seed, call):
     async def program(shop, simulation):
         await shop.subscribe("payments", shop.grain(Account, "a"))
         for _attempt in range(2):
@@ -200,7 +200,7 @@ def test_a_call_that_has_done_a_part_of_its_work_is_not_run_again_with_its_key(s
 
 
 @pytest.mark.parametrize("method", ["balance", "fail", "read_all"])
-def test_a_call_whose_own_calls_have_changed_nothing_may_be_repeated(seed, method):
+def test_call_without_effects_is_retryable(seed, method):
     async def program(shop, _):
         with pytest.raises(GrainError) as raised:
             await shop.grain(Account, "front").call_and_fail(method)
@@ -211,7 +211,7 @@ def test_a_call_whose_own_calls_have_changed_nothing_may_be_repeated(seed, metho
 
 
 @pytest.mark.parametrize("key", [None, "k"])
-def test_a_request_that_is_passed_to_a_dead_actor_by_the_pid_of_its_sender_runs_once(seed, key):
+def test_request_passed_to_dead_actor_runs_once(seed, key):
     async def program(shop, _):
         with pytest.raises(NotHereError) as raised:
             await shop.request("a", "account", "pass on", idempotency_key=key)
@@ -222,7 +222,7 @@ def test_a_request_that_is_passed_to_a_dead_actor_by_the_pid_of_its_sender_runs_
     as_client(seed, program)
 
 
-def test_a_call_is_not_sent_again_into_an_activation_whose_key_has_expired(seed):
+def test_no_retry_after_key_expiry(seed):
     async def program(shop, simulation):
         await shop.grain(Desk, "d").begun()
         loop = asyncio.get_running_loop()
@@ -239,7 +239,7 @@ def test_a_call_is_not_sent_again_into_an_activation_whose_key_has_expired(seed)
 
 
 @pytest.mark.parametrize("is_active", [False, True])
-def test_a_reentrant_call_wakes_a_turn_that_arrived_together_with_it(seed, is_active):
+def test_reentrant_call_wakes_simultaneous_turn(seed, is_active):
     async def program(shop, _):
         desk = shop.grain(Desk, "d")
         if is_active:
@@ -253,7 +253,7 @@ def test_a_reentrant_call_wakes_a_turn_that_arrived_together_with_it(seed, is_ac
 
 
 @pytest.mark.parametrize("first_takes_s", [0.0, 0.3])
-def test_reentrant_calls_begin_in_the_order_in_which_they_were_made(seed, first_takes_s):
+def test_reentrant_calls_start_in_order(seed, first_takes_s):
     async def program(shop, _):
         desk = shop.grain(Desk, "d")
         await desk.begun()
@@ -267,7 +267,7 @@ def test_reentrant_calls_begin_in_the_order_in_which_they_were_made(seed, first_
     as_client(seed, program)
 
 
-def test_a_stream_works_in_a_kind_with_a_turn_timeout(seed):
+def test_stream_works_with_turn_timeout(seed):
     async def program(shop, _):
         await shop.grain(Desk, "d").put(1)
 
@@ -277,7 +277,7 @@ def test_a_stream_works_in_a_kind_with_a_turn_timeout(seed):
 
 
 @pytest.mark.parametrize("offset", thorough_after_first(range(7)))
-def test_relayed_calls_keep_their_order_while_the_relay_connects_again(seed, offset):
+def test_order_survives_relay_reconnect(seed, offset):
     async def program(shop, simulation):
         desk = shop.grain(Desk, "d", timeout=20)
         await desk.begun()
@@ -301,7 +301,7 @@ def test_relayed_calls_keep_their_order_while_the_relay_connects_again(seed, off
     as_client(seed + offset, program, members="abc")
 
 
-def test_a_reentrant_method_sees_the_headers_of_its_own_call(seed):
+def test_reentrant_method_sees_own_headers(seed):
     async def program(shop, _):
         ann, bob = (shop.grain(Desk, "d", idempotency_key=name) for name in ("ann", "bob"))
 
@@ -312,7 +312,7 @@ def test_a_reentrant_method_sees_the_headers_of_its_own_call(seed):
     as_client(seed, program)
 
 
-def test_a_cancelled_method_that_has_paid_is_not_run_again_with_its_key(seed):
+def test_cancelled_call_with_effects_is_not_rerun(seed):
     async def program(shop, simulation):
         for _ in range(2):
             with pytest.raises(DbgrainsError):
@@ -324,7 +324,7 @@ def test_a_cancelled_method_that_has_paid_is_not_run_again_with_its_key(seed):
     as_client(seed, program)
 
 
-def test_the_name_of_a_foreign_error_does_not_make_it_retryable(seed):
+def test_error_name_does_not_imply_retryable(seed):
     async def program(shop, _):
         with pytest.raises(GrainError) as raised:
             await shop.grain(Account, "a").fail_like_a_library()
@@ -334,7 +334,7 @@ def test_the_name_of_a_foreign_error_does_not_make_it_retryable(seed):
     as_client(seed, program)
 
 
-def test_a_reentrant_call_behind_a_deactivate_runs_in_the_next_activation(seed):
+def test_reentrant_call_after_deactivate_reactivates(seed):
     async def program(shop, _):
         desk = shop.grain(Desk, "d")
 

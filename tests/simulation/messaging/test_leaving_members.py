@@ -64,12 +64,12 @@ def told_while_a_member_leaves(seed, *, asks):
 
 
 @pytest.mark.parametrize("asks", [False, True])
-def test_later_calls_do_not_overtake_one_that_is_on_its_way_to_a_leaving_member(seed, asks):
+def test_in_flight_call_is_not_overtaken(seed, asks):
     assert told_while_a_member_leaves(seed, asks=asks) == [0, 1, 2]
 
 
 @pytest.mark.parametrize("next_call", [None, "is cancelled before", "is cancelled meanwhile", "times out meanwhile"])
-def test_a_call_that_is_awaited_is_not_overtaken_on_its_way_to_a_leaving_member(seed, next_call):
+def test_awaited_call_is_not_overtaken(seed, next_call):
     """A queue makes the calls of the outbox in this way: without waiting for the one before."""
     got = []
 
@@ -120,7 +120,7 @@ def test_a_call_that_is_awaited_is_not_overtaken_on_its_way_to_a_leaving_member(
 @pytest.mark.parametrize("way", thorough_after_first(["to the member", "from the member", "both"]))
 @pytest.mark.parametrize("stop_s", thorough_after_first([0, 0.3, 2]))
 @pytest.mark.parametrize("is_goodbye_first", thorough_after_first([False, True]))
-def test_calls_keep_their_order_when_the_links_of_a_leaving_member_stall(seed, way, stop_s, is_goodbye_first):
+def test_order_survives_stalled_connections(seed, way, stop_s, is_goodbye_first):
     got = []
 
     class Sink(Grain):
@@ -171,7 +171,7 @@ def test_calls_keep_their_order_when_the_links_of_a_leaving_member_stall(seed, w
     assert got == list(range(200))
 
 
-def test_a_long_call_holds_up_no_others_for_long_when_its_member_was_missing_in_the_list(seed):
+def test_long_call_to_unlisted_member_delays_briefly(seed):
     class Room(Grain):
         @reentrant
         async def wait(self) -> None:
@@ -200,7 +200,7 @@ def test_a_long_call_holds_up_no_others_for_long_when_its_member_was_missing_in_
     Simulation(stage, seed=seed).run(story)
 
 
-def test_a_request_that_a_grain_has_forwarded_before_its_end_holds_up_no_calls_while_its_member_leaves(seed):
+def test_forwarded_request_blocks_no_calls(seed):
     class Worker(Grain):
         async def on_receive(self, _: object) -> None:
             await asyncio.sleep(25)
@@ -239,7 +239,7 @@ def test_a_request_that_a_grain_has_forwarded_before_its_end_holds_up_no_calls_w
     Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(), links=RemoteConfig()), seed=seed).run(story)
 
 
-def test_with_the_hash_lookup_a_leaving_grain_ends_in_time_although_its_calls_wait_for_one_that_moves(seed, caplog):
+def test_hash_lookup_move_does_not_delay_stop(seed, caplog):
     got, identities = [], [str(number) for number in range(20)]
 
     class Sink(Grain):
@@ -290,7 +290,7 @@ def test_with_the_hash_lookup_a_leaving_grain_ends_in_time_although_its_calls_wa
 
 
 @pytest.mark.parametrize("pause_s", [0.2, 5], ids=["the member is leaving", "it has just left"])
-def test_a_cycle_through_the_start_at_the_next_member_is_found_among_calls_that_have_stayed_behind(seed, pause_s):
+def test_start_cycle_is_detected_among_buffered_calls(seed, pause_s):
     kept, cycles = [], []
 
     class Archive(Grain):

@@ -14,7 +14,7 @@ COUNT = 50
 
 
 @pytest.mark.parametrize("pause_s", [0.0002, 0.001])
-def test_new_calls_do_not_overtake_those_that_are_on_their_way_to_the_old_place(pause_s: float):
+def test_calls_keep_order_across_stale_location(pause_s: float):
     ran: list[int] = []
 
     class Log(Grain):

@@ -48,7 +48,7 @@ def simulate(story, turn_s=0.01, **settings):
     return got
 
 
-def test_stored_calls_keep_their_order_at_a_full_mailbox():
+def test_outbox_order_survives_full_mailbox():
     async def story(sim, _, shop):
         member = await sim.add_member("only")
         for number in range(100):
@@ -58,7 +58,7 @@ def test_stored_calls_keep_their_order_at_a_full_mailbox():
 
 
 @pytest.mark.thorough
-def test_one_way_calls_that_a_leaving_member_has_accepted_wait_at_the_next_activation():
+def test_one_way_calls_wait_at_next_activation():
     accepted = []
 
     async def story(sim, stock, _):
@@ -85,7 +85,7 @@ def test_one_way_calls_that_a_leaving_member_has_accepted_wait_at_the_next_activ
 
 
 @pytest.mark.thorough
-def test_messages_of_a_topic_that_an_activation_leaves_wait_at_the_next_one():
+def test_topic_messages_wait_at_next_activation():
     async def story(sim, stock, _):
         member = await sim.add_member("only")
         cluster, run = member.cluster, member.process.run

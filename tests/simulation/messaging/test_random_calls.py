@@ -223,7 +223,7 @@ SEEDS = (7, 71, 177, *range(40, 70))
 
 
 @pytest.mark.parametrize("seed", thorough_after_first(SEEDS, 3))
-def test_each_call_ends_in_time_runs_once_and_says_what_has_become_of_it(seed: int):
+def test_calls_run_once_with_timely_true_outcome(seed: int):
     book = Book()
 
     def story(sim: Simulation):

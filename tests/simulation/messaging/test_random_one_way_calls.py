@@ -186,5 +186,5 @@ def play(seed: int) -> Record:
     return record
 
 
-def test_one_way_calls_of_healthy_grains_run_once_and_in_order(seed: int):
+def test_calls_run_once_in_order(seed: int):
     assert play(seed).wrong == []

@@ -90,7 +90,7 @@ def play(seed: int, kind: str, story: Callable[[Simulation, Any, str], Awaitable
     Simulation(stage, seed=seed).run(whole)
 
 
-def test_a_grain_waits_for_room_in_a_topic_on_another_member(seed: int):
+def test_grain_waits_for_full_remote_topic(seed: int):
     async def slow(context: Any) -> None:
         await asyncio.sleep(1)
 
@@ -105,7 +105,7 @@ def test_a_grain_waits_for_room_in_a_topic_on_another_member(seed: int):
     play(seed, TOPIC_KIND, story)
 
 
-def test_a_grain_gets_the_error_of_a_receiver_on_another_member_that_stays_full(seed: int):
+def test_permanently_full_receiver_fails_sender(seed: int):
     async def story(sim: Simulation, client: Any, name: str) -> None:
         clerk = client.cluster.grain(Clerk, name, timeout=60)
 
@@ -116,7 +116,7 @@ def test_a_grain_gets_the_error_of_a_receiver_on_another_member_that_stays_full(
     play(seed, "clerk", story)
 
 
-def test_a_grain_that_waits_for_room_goes_on_when_that_member_freezes_and_the_log_warns_of_its_call(seed: int):
+def test_frozen_receiver_releases_sender_with_warning(seed: int):
     async def story(sim: Simulation, client: Any, name: str) -> None:
         clerk = client.cluster.grain(Clerk, name)
         for number in range(ROOM + 1):
@@ -138,7 +138,7 @@ def test_a_grain_that_waits_for_room_goes_on_when_that_member_freezes_and_the_lo
     assert (first["log_level"], first["kind"], first["identity"]) == ("warning", "clerk", "news")
 
 
-def test_two_full_grains_that_tell_each_other_go_on(seed: int):
+def test_mutual_senders_do_not_deadlock(seed: int):
     async def story(sim: Simulation, client: Any, name: str) -> None:
         one, other = client.cluster.grain(Clerk, name), client.cluster.grain(Clerk, "news")
         for number in range(ROOM + 3):
@@ -153,7 +153,7 @@ def test_two_full_grains_that_tell_each_other_go_on(seed: int):
 
 
 @pytest.mark.thorough
-def test_a_full_grain_loses_no_call_to_a_slow_receiver(seed: int):
+def test_slow_receiver_loses_no_call(seed: int):
     async def story(sim: Simulation, client: Any, name: str) -> None:
         for number in range(30):
             await client.process.run(client.cluster.grain(Clerk, name).have_printed(number))
@@ -165,7 +165,7 @@ def test_a_full_grain_loses_no_call_to_a_slow_receiver(seed: int):
     play(seed, "printer", story)
 
 
-def test_the_calls_of_many_grains_for_a_receiver_that_starts_slowly_all_run(seed: int):
+def test_slow_starting_receiver_runs_all_calls(seed: int):
     got: list[str] = []
 
     class Archive(Grain):
@@ -195,7 +195,7 @@ def test_the_calls_of_many_grains_for_a_receiver_that_starts_slowly_all_run(seed
     assert sorted(got) == names
 
 
-def test_two_full_grains_that_tell_each_other_much_go_on_after_a_short_silence(seed: int):
+def test_heavy_mutual_senders_resume_after_stall(seed: int):
     got: dict[str, list[int]] = {"east": [], "west": []}
 
     class East(Grain):
@@ -272,7 +272,7 @@ def relay(seed: int, members: str, way: str, turn_s: dict[str, float], count: in
     [("xyz", {"y": 0.6}), ("xyz", {"z": 0.6}), ("xyx", {"y": 0.6}), ("xyzx", {"x": 0.1, "z": 0.1}), ("xx", {"x": 0.1})],
     ids=["slow in the middle", "slow at the end", "there and back", "a circle", "to itself"],
 )
-def test_full_grains_pass_all_calls_on_and_hold_back_their_callers(seed: int, members: str, way: str, turn_s: Any):
+def test_backpressure_propagates_through_chain(seed: int, members: str, way: str, turn_s: Any):
     done, most = relay(seed, members, way, turn_s, 300)
 
     assert sorted(done) == list(range(300))
@@ -281,14 +281,14 @@ def test_full_grains_pass_all_calls_on_and_hold_back_their_callers(seed: int, me
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("way", ["xxxxx", "xyxyxyx"])
-def test_grains_that_take_several_turns_for_each_call_hold_back_their_callers(seed: int, way: str):
+def test_multi_turn_calls_apply_backpressure(seed: int, way: str):
     done, most = relay(seed, "a", way, {"x": 0.01, "y": 0.01}, 800)
 
     assert sorted(done) == list(range(800))
     assert most < 300
 
 
-def test_a_call_that_waits_for_room_at_a_grain_that_ends_slowly_runs_in_its_next_life(seed: int):
+def test_waiting_call_reaches_next_activation(seed: int):
     got: list[int] = []
 
     class Mailer(Grain):
@@ -321,7 +321,7 @@ def test_a_call_that_waits_for_room_at_a_grain_that_ends_slowly_runs_in_its_next
 
 
 @pytest.mark.parametrize("has_keys", [False, True])
-async def test_calls_that_waited_for_room_keep_their_order_when_their_grain_starts_again_at_once(has_keys: bool):
+async def test_order_survives_reactivation(has_keys: bool):
     got: list[int] = []
     may_end, may_go_on = asyncio.Event(), asyncio.Event()
 
@@ -354,7 +354,7 @@ async def test_calls_that_waited_for_room_keep_their_order_when_their_grain_star
     assert got == [0, 1, 2, 3, 4]
 
 
-async def test_a_call_that_begins_as_soon_as_it_has_room_gives_its_own_calls_their_full_time():
+async def test_admitted_call_has_full_nested_timeout():
     ends: list[str] = []
     may_go_on = asyncio.Event()
 
@@ -386,7 +386,7 @@ async def test_a_call_that_begins_as_soon_as_it_has_room_gives_its_own_calls_the
 
 
 @pytest.mark.parametrize("key", [None, "order-7"])
-def test_a_call_that_is_cancelled_while_it_waits_for_room_does_not_run(seed: int, key: str | None):
+def test_cancelled_waiting_call_does_not_run(seed: int, key: str | None):
     async def story(sim: Simulation, client: Any, name: str) -> None:
         run, printer = client.process.run, client.cluster.grain(Printer, "news", timeout=60)
         for number in range(ROOM + 1):
@@ -400,7 +400,7 @@ def test_a_call_that_is_cancelled_while_it_waits_for_room_does_not_run(seed: int
     play(seed, "printer", story)
 
 
-def test_many_grains_that_wait_for_room_are_looked_at_less_often(seed: int, monkeypatch: pytest.MonkeyPatch):
+def test_many_waiters_are_polled_less_often(seed: int, monkeypatch: pytest.MonkeyPatch):
     looks: list[None] = []
     look = StoreAndForward._check_waiting
     monkeypatch.setattr("dbgrains.messaging.store_and_forward.CHECK_INTERVAL_PER_CALLER_S", 1e-3)

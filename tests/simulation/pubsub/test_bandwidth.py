@@ -60,18 +60,18 @@ def bytes_sent(monkeypatch: pytest.MonkeyPatch, seed: int, topic: str, client_co
 
 
 @pytest.mark.parametrize("topic", ["volatile", "persistent"])
-def test_each_message_is_sent_once_to_a_process_with_uneven_subscribers(monkeypatch, seed: int, topic: str):
+def test_uneven_subscribers_share_one_copy(monkeypatch, seed: int, topic: str):
     assert 1 < bytes_sent(monkeypatch, seed, topic, TopicsConfig()) / (MESSAGES * SIZE) < 1.1
 
 
 @pytest.mark.parametrize("topic", ["volatile", "persistent"])
-def test_a_cache_miss_costs_a_copy_and_loses_nothing(monkeypatch, seed: int, topic: str):
+def test_cache_miss_costs_copy_and_loses_nothing(monkeypatch, seed: int, topic: str):
     small_cache = TopicsConfig(subscriber_queue_bytes_max=int(2.5 * SIZE))
 
     assert bytes_sent(monkeypatch, seed, topic, small_cache) > 2 * MESSAGES * SIZE
 
 
-def test_a_cache_miss_that_a_flush_has_overtaken_is_reported_as_a_loss(monkeypatch, seed: int):
+def test_cache_miss_after_flush_reports_loss(monkeypatch, seed: int):
     """It cannot be resent then: the inbox would skip it as a duplicate, and nothing would report the loss."""
     received, missed = list[int](), list[range]()
 

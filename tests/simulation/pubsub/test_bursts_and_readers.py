@@ -12,7 +12,7 @@ from tests.simulation.pubsub.test_slow_subscribers import play
 
 
 @pytest.mark.thorough
-def test_publishes_that_begin_just_after_a_burst_do_not_overtake_it(seed: int):
+def test_publishes_do_not_overtake_burst(seed: int):
     got: list[int] = []
 
     async def handler(context: Any) -> None:
@@ -33,7 +33,7 @@ def test_publishes_that_begin_just_after_a_burst_do_not_overtake_it(seed: int):
 
 
 @pytest.mark.thorough
-def test_a_reader_goes_on_although_its_quiet_topic_ends_during_each_wait(seed: int):
+def test_reader_survives_topic_deactivations(seed: int):
     async def work(cluster: Any) -> None:
         first = asyncio.ensure_future(anext(cluster.messages("kept", start="first")))
         await asyncio.sleep(200)

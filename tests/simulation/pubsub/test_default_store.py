@@ -29,14 +29,14 @@ async def story(sim: Simulation) -> tuple[str, str]:
     return await client.process.run(read())
 
 
-def test_a_kept_message_outlives_its_member_and_has_the_same_position_in_each_run():
+def test_retained_message_survives_deterministically():
     first, second = (Simulation(STAGE, seed=1).run(story) for _ in range(2))
 
     assert first[0] == "tea"
     assert first == second
 
 
-def test_the_end_of_a_simulation_is_no_failure_of_its_producers():
+def test_simulation_end_fails_no_producer():
     with logged() as events:
         Simulation(STAGE, seed=1).run(story)
 

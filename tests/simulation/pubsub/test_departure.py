@@ -58,7 +58,7 @@ def dead_letters_of_a_leave(seed, topics, *, start_s=0.0):
     return sorted(dead)
 
 
-def test_more_topics_than_may_stop_together_wait_for_their_subscribers_side_by_side(seed, monkeypatch, caplog):
+def test_topics_drain_concurrently(seed, monkeypatch, caplog):
     monkeypatch.setattr("dbgrains.activation.lifecycle.drain.STOPPING_MAX", 2)
     topics = [f"t{number:02}" for number in range(20)]
 
@@ -66,7 +66,7 @@ def test_more_topics_than_may_stop_together_wait_for_their_subscribers_side_by_s
     assert "grains did not stop" not in caplog.text
 
 
-def test_topics_that_are_cut_off_leave_dead_letters(seed, monkeypatch, caplog):
+def test_interrupted_topics_leave_dead_letters(seed, monkeypatch, caplog):
     # No topic begins to stop, and the time is over when the first one has been cut off.
     monkeypatch.setattr("dbgrains.activation.lifecycle.deactivate.ActivationStopper.working_count", 1_000)
     monkeypatch.setattr("dbgrains.activation.lifecycle.drain.CUT_OFF_SHARE", 0)
@@ -78,5 +78,5 @@ def test_topics_that_are_cut_off_leave_dead_letters(seed, monkeypatch, caplog):
 
 
 @pytest.mark.parametrize("start_s", [0, 2.5])
-def test_a_leaving_member_waits_for_its_dead_letters_after_its_topics_have_ended(seed, start_s):
+def test_shutdown_waits_for_dead_letters(seed, start_s):
     assert dead_letters_of_a_leave(seed, ["news"], start_s=start_s) == ["news"]

@@ -227,5 +227,5 @@ def play(seed: int) -> list[Subscriber]:
 
 
 @pytest.mark.thorough
-def test_healthy_subscribers_get_everything_once_and_in_order(seed: int):
+def test_messages_arrive_once_in_order(seed: int):
     assert [(one, one.wrong) for one in play(seed) if one.wrong] == []

@@ -54,14 +54,14 @@ def missing_and_counted(end, *, turn_s):
 
 
 @pytest.mark.parametrize("first_turn_s", thorough_after_first([3.9, 3.95, 4.0, 4.1]))
-def test_messages_that_a_grain_gives_back_just_before_its_topic_ends_are_not_lost_in_silence(first_turn_s):
+def test_returned_messages_are_not_silently_lost(first_turn_s):
     missing, counted = missing_and_counted(lambda _, member: member.leave(), turn_s=lambda n: first_turn_s * (n == 0))
 
     assert missing == counted
 
 
 @pytest.mark.thorough
-def test_messages_that_are_lost_with_a_member_that_stood_still_are_counted():
+def test_paused_member_losses_are_counted():
     async def stand_still(sim, member):
         await sim.sleep(1)
         member.pause(30)
@@ -71,7 +71,7 @@ def test_messages_that_are_lost_with_a_member_that_stood_still_are_counted():
     assert 0 < missing == counted
 
 
-def test_messages_whose_position_never_reached_the_database_are_not_counted_as_lost():
+def test_unsaved_position_is_not_loss():
     store, got = MemorySubscriberStore(), []
 
     async def away(*_):

@@ -52,7 +52,7 @@ def burst(count, *, guarantee="at_most_once", keeps=False, members=1, turn_s=0.0
 @pytest.mark.parametrize("members", [1, 2])
 @pytest.mark.parametrize("keeps", [False, True])
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
-def test_each_grain_gets_a_burst_in_order_and_is_started_a_few_times_only(guarantee, keeps, members):
+def test_burst_is_ordered_with_few_activations(guarantee, keeps, members):
     got, starts, _ = burst(5, guarantee=guarantee, keeps=keeps, members=members)
 
     assert got == [[0, 1, 2, 3, 4]] * SUBSCRIBERS
@@ -61,7 +61,7 @@ def test_each_grain_gets_a_burst_in_order_and_is_started_a_few_times_only(guaran
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("keeps", [False, True])
-def test_grains_do_not_wait_until_slow_ones_have_ended_their_turns(keeps):
+def test_slow_grains_block_no_others(keeps):
     got, _, took_s = burst(1, keeps=keeps, turn_s=3.0)
 
     assert got == [[0]] * SUBSCRIBERS

@@ -282,12 +282,12 @@ def _is_in_order(notes: list[tuple[int, int]]) -> bool:
 @pytest.mark.thorough
 @pytest.mark.parametrize("is_kept", [False, True])
 @pytest.mark.parametrize("seed", thorough_after_first(range(20), 2))
-def test_topics_lose_and_double_only_what_the_table_of_guarantees_allows(seed: int, is_kept: bool):
+def test_documented_guarantees_hold(seed: int, is_kept: bool):
     assert History(seed, is_kept=is_kept).broken_promises() == []
 
 
 @pytest.mark.thorough
-def test_deliveries_that_are_late_at_nearly_the_same_moment_do_not_keep_the_event_loop_busy():
+def test_close_deadlines_do_not_spin_loop():
     assert History(436, is_kept=False).broken_promises() == []
 
 
@@ -309,7 +309,7 @@ def kill_member_of(sim: Simulation, topic: str) -> None:
 KEEPING = Stage(extensions=lambda _: [Topics(None, TopicsConfig(deliveries_max=1), keep={"*": timedelta(days=1)})])
 
 
-def test_the_next_activation_knows_the_key_of_a_small_message_that_follows_large_ones(seed: int):
+def test_key_after_large_messages_survives_move(seed: int):
     async def story(sim: Simulation) -> tuple[int, int]:
         client = await kept_topics(sim)
         publish = client.cluster.publisher().publish
@@ -326,7 +326,7 @@ def test_the_next_activation_knows_the_key_of_a_small_message_that_follows_large
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_publish_that_is_sent_again_is_found_although_others_have_used_many_keys_meanwhile(seed: int):
+def test_retry_is_deduplicated_despite_key_churn(seed: int):
     async def slow(context: Any) -> None:
         await asyncio.sleep(0.5 if context.message == "order" else 0)
 
@@ -348,7 +348,7 @@ def test_a_publish_that_is_sent_again_is_found_although_others_have_used_many_ke
     assert Simulation(stage, seed=seed).run(story) == 1
 
 
-def test_a_kept_message_is_not_lost_with_the_member_on_which_its_dead_letter_waits(seed: int):
+def test_pending_dead_letter_survives_crash(seed: int):
     tried, dead = list[str](), list[str]()
 
     async def fail(context: Any) -> None:
@@ -379,7 +379,7 @@ def test_a_kept_message_is_not_lost_with_the_member_on_which_its_dead_letter_wai
 
 
 @pytest.mark.parametrize("seed", thorough_after_first(range(4)))
-def test_a_message_that_waited_at_a_grain_of_a_frozen_member_does_not_run_after_a_later_one(seed: int):
+def test_frozen_member_does_not_reorder(seed: int):
     begun = list[int]()
 
     class Reader(Grain):
@@ -417,7 +417,7 @@ def test_a_message_that_waited_at_a_grain_of_a_frozen_member_does_not_run_after_
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("is_kept", [False, True])
-def test_the_publishes_of_a_grain_keep_their_order_when_it_leaves_together_with_the_topic(is_kept):
+def test_order_survives_joint_shutdown(is_kept):
     class Ticker(Grain):
         async def tick(self, numbers: list[int]) -> None:
             for number in numbers:
@@ -456,7 +456,7 @@ def test_the_publishes_of_a_grain_keep_their_order_when_it_leaves_together_with_
         assert Simulation(stage, seed=seed).run(story) == list(range(60)), f"seed {seed}"
 
 
-def test_a_kept_topic_loses_no_message_after_its_log_has_raised_an_unknown_error():
+def test_unknown_log_error_loses_no_message():
     store = MemorySubscriberStore()
 
     async def append_and_raise(*arguments):

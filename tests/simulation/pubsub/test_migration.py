@@ -82,9 +82,7 @@ class Scene:
 @both_kinds
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
 @pytest.mark.parametrize("how", ["leaves", "deactivates"])
-def test_a_producer_is_told_of_a_slow_subscriber_and_does_not_publish_again(
-    seed: int, how: str, guarantee: Guarantee, is_kept: bool
-):
+def test_slow_subscriber_causes_no_republish(seed: int, how: str, guarantee: Guarantee, is_kept: bool):
     scene = Scene(is_kept=is_kept, guarantee=guarantee)
 
     async def produce() -> list[Any]:
@@ -110,7 +108,7 @@ def test_a_producer_is_told_of_a_slow_subscriber_and_does_not_publish_again(
 
 @pytest.mark.thorough
 @both_kinds
-def test_publishers_with_keys_notice_nothing_when_the_topic_of_a_quick_subscriber_moves(seed: int, is_kept: bool):
+def test_move_is_transparent_to_keyed_publishers(seed: int, is_kept: bool):
     scene = Scene(is_kept=is_kept, work_s=0.005, guarantee="at_least_once")
 
     async def publish(first: int) -> int:
@@ -133,7 +131,7 @@ def test_publishers_with_keys_notice_nothing_when_the_topic_of_a_quick_subscribe
 
 
 @pytest.mark.thorough
-def test_kept_messages_behind_the_delivery_that_is_under_way_come_from_the_next_activation(seed: int):
+def test_next_activation_delivers_retained_backlog(seed: int):
     scene = Scene(is_kept=True)
 
     async def story(sim: Simulation) -> None:
@@ -152,7 +150,7 @@ def test_kept_messages_behind_the_delivery_that_is_under_way_come_from_the_next_
 
 @pytest.mark.thorough
 @both_kinds
-def test_a_backlog_that_is_handled_after_its_topic_has_moved_is_no_loss(seed: int, is_kept: bool):
+def test_backlog_handled_after_move_is_not_loss(seed: int, is_kept: bool):
     scene = Scene(is_kept=is_kept)
 
     scene.run(seed, scene.fall_behind)
@@ -162,7 +160,7 @@ def test_a_backlog_that_is_handled_after_its_topic_has_moved_is_no_loss(seed: in
 
 @both_kinds
 @pytest.mark.parametrize("is_together", thorough_after_first([False, True]))
-def test_a_backlog_that_is_lost_in_a_rolling_restart_is_counted_and_logged(
+def test_rolling_restart_reports_lost_backlog(
     seed: int, is_together: bool, is_kept: bool, caplog: pytest.LogCaptureFixture
 ):
     scene = Scene(is_kept=is_kept)
@@ -180,7 +178,7 @@ def test_a_backlog_that_is_lost_in_a_rolling_restart_is_counted_and_logged(
 
 @both_kinds
 @pytest.mark.parametrize("mishap", thorough_after_first(["raises", "deactivates"]))
-def test_what_a_grain_loses_after_its_topic_has_moved_is_counted(seed: int, mishap: str, is_kept: bool):
+def test_loss_after_move_is_counted(seed: int, mishap: str, is_kept: bool):
     scene = Scene(is_kept=is_kept)
 
     def after_work(context: Any, number: int) -> None:
@@ -198,7 +196,7 @@ def test_what_a_grain_loses_after_its_topic_has_moved_is_counted(seed: int, mish
 
 @pytest.mark.thorough
 @both_kinds
-def test_a_loss_whose_report_crosses_the_end_of_its_topic_is_counted_once(seed: int, is_kept: bool):
+def test_loss_during_move_is_counted_once(seed: int, is_kept: bool):
     scene = Scene(is_kept=is_kept, work_s=1.0)
 
     def after_work(context: Any, number: int) -> None:
@@ -217,7 +215,7 @@ def test_a_loss_whose_report_crosses_the_end_of_its_topic_is_counted_once(seed: 
     assert scene.failed == 1
 
 
-def test_numbers_go_on_without_a_gap_when_the_topic_of_a_subscriber_that_is_behind_moves(seed: int):
+def test_lagging_subscriber_sees_no_gap(seed: int):
     scene, numbers = Scene(is_kept=False), list[int]()
     scene.stage = replace(scene.stage, config=ClusterConfig())  # a topic that ends has its time
     scene.after_work = lambda context, _: numbers.append(TopicMessage.of(context).sequence)
@@ -235,9 +233,7 @@ def test_numbers_go_on_without_a_gap_when_the_topic_of_a_subscriber_that_is_behi
 @pytest.mark.parametrize("seed", thorough_after_first(range(2)))
 @pytest.mark.parametrize("guarantee", thorough_after_first(["at_most_once", "at_least_once"]))
 @pytest.mark.parametrize("unsubscribes", thorough_after_first([False, True]))
-def test_a_grain_that_subscribes_in_each_start_gets_the_messages_of_a_topic_that_leaves(
-    seed: int, guarantee: Guarantee, unsubscribes: bool
-):
+def test_resubscribing_grain_gets_messages(seed: int, guarantee: Guarantee, unsubscribes: bool):
     got = list[int]()
 
     class User(Grain):
@@ -272,7 +268,7 @@ def test_a_grain_that_subscribes_in_each_start_gets_the_messages_of_a_topic_that
 @pytest.mark.parametrize(
     ("first", "then"), [("at_most_once", None), ("at_most_once", "at_least_once"), ("at_least_once", "at_most_once")]
 )
-def test_a_late_subscribe_of_a_starting_grain_undoes_none_of_its_later_changes(
+def test_late_subscribe_preserves_later_changes(
     first: Guarantee, then: Guarantee | None, monkeypatch: pytest.MonkeyPatch
 ):
     change, delays_s, seen = SubscriptionClient.send, [0.0, 1.0, 0.0], list[list[str]]()

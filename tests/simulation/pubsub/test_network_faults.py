@@ -44,7 +44,7 @@ async def user_on(sim: Simulation, member: Any, prefix: str) -> ClusterIdentity:
 
 @pytest.mark.parametrize("is_kept", thorough_after_first([False, True]))
 @pytest.mark.parametrize("seed", thorough_after_first(range(20), 3))
-def test_subscribers_get_each_message_in_order_or_its_publisher_is_told(seed: int, is_kept: bool):
+def test_no_silent_loss_or_reordering(seed: int, is_kept: bool):
     """
     Goal: no fault of the network loses a message in silence, changes the order, or doubles an at-most-once message.
     Method: grains and functions with both guarantees are on another member than their topic. They are slow, raise and
@@ -118,7 +118,7 @@ def test_subscribers_get_each_message_in_order_or_its_publisher_is_told(seed: in
         assert results.keys() - told - set(got[name]) == set(), name
 
 
-def test_a_message_that_cannot_leave_for_an_at_least_once_grain_waits_until_it_can(seed: int):
+def test_at_least_once_waits_for_network(seed: int):
     """A third member still finds the grains, so the topic tries again and again."""
     got, store = defaultdict[str, list[int]](list), MemorySubscriberStore()
 
@@ -149,7 +149,7 @@ def test_a_message_that_cannot_leave_for_an_at_least_once_grain_waits_until_it_c
     assert (list(got.values()), list(result.failures)) == ([[0, 1]] * 12, [])
 
 
-def test_messages_that_were_overtaken_do_not_come_to_the_next_activation_of_an_at_most_once_grain(seed: int):
+def test_at_most_once_drops_overtaken_messages(seed: int):
     got, store, last = list[int](), MemorySubscriberStore(), 55
 
     class User(Grain):

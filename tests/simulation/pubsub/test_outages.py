@@ -52,7 +52,7 @@ class User:
 
 @pytest.mark.parametrize("away_s", thorough_after_first([0.5 * LEASE.ttl_s, 1.1 * LEASE.ttl_s, 3 * LEASE.ttl_s]))
 @pytest.mark.parametrize("seed", thorough_after_first(range(3)))
-def test_a_member_with_busy_topics_answers_again_soon_after_any_pause_of_the_database(away_s: float, seed: int):
+def test_busy_member_recovers_quickly(away_s: float, seed: int):
     """
     Goal: topics that cannot deliver don't keep their member from working.
     Method: topics with at-least-once subscribers get messages before and during a pause of the database. After it a
@@ -127,7 +127,7 @@ class AwayStore(MemorySubscriberStore):
 
 
 @pytest.mark.parametrize("is_stored", [False, True])
-def test_a_starting_grain_whose_subscription_only_the_store_knows_becomes_known_to_its_topic(is_stored: bool):
+def test_stored_subscription_reaches_topic(is_stored: bool):
     got = list[int]()
 
     class SlowStore(MemorySubscriberStore):
@@ -167,7 +167,7 @@ def test_a_starting_grain_whose_subscription_only_the_store_knows_becomes_known_
 
 
 @pytest.mark.thorough
-def test_a_kept_topic_whose_member_is_lost_goes_on_without_a_publish_however_long_its_store_was_away():
+def test_persistent_topic_resumes_after_long_outage():
     store, got = AwayStore(), set[int]()
 
     class Slow(Grain):
@@ -197,7 +197,7 @@ def test_a_kept_topic_whose_member_is_lost_goes_on_without_a_publish_however_lon
 
 
 @pytest.mark.parametrize("topic", thorough_after_first(["news", "kept"]))
-def test_a_dead_letter_waits_for_the_database_whose_outage_has_made_its_subscriber_fail(topic: str):
+def test_dead_letter_waits_for_database(topic: str):
     store, letters = AwayStore(), list[str]()
 
     async def save(context: Any) -> None:
@@ -228,7 +228,7 @@ def test_a_dead_letter_waits_for_the_database_whose_outage_has_made_its_subscrib
 
 @pytest.mark.parametrize("away_s", thorough_after_first([4, 30]))
 @pytest.mark.parametrize("database", thorough_after_first(["of the cluster", "of the grain"]))
-def test_grains_that_cannot_start_while_a_database_is_away_get_their_messages_afterwards(database: str, away_s: int):
+def test_failed_activations_get_messages_later(database: str, away_s: int):
     store, got = AwayStore(), {"at_most_once": list[int](), "at_least_once": list[int]()}
 
     class Sleeper(Grain):
@@ -276,9 +276,7 @@ def test_grains_that_cannot_start_while_a_database_is_away_get_their_messages_af
         ("a", 0.5, True, True),
     ],
 )
-def test_grains_whose_starts_wait_for_their_database_in_vain_get_their_messages_afterwards(
-    members: str, fails_after_s: float, is_called: bool, is_kept: bool
-):
+def test_timed_out_activations_get_messages_later(members: str, fails_after_s: float, is_called: bool, is_kept: bool):
     is_away, got = True, {"at_most_once": list[int](), "at_least_once": list[int]()}
 
     class Sleeper(Grain):
@@ -332,7 +330,7 @@ def test_grains_whose_starts_wait_for_their_database_in_vain_get_their_messages_
 
 @pytest.mark.parametrize("topic", thorough_after_first(["news", "kept"]))
 @pytest.mark.parametrize("saver", thorough_after_first(["the subscriber", "a grain that it calls"]))
-def test_turns_that_fail_while_a_database_is_away_use_up_no_attempts(topic: str, saver: str):
+def test_outage_uses_up_no_attempts(topic: str, saver: str):
     store, tried, saved = AwayStore(), list[int](), list[int]()
 
     class Saver(Grain):
@@ -364,7 +362,7 @@ def test_turns_that_fail_while_a_database_is_away_use_up_no_attempts(topic: str,
 
 
 @pytest.mark.parametrize("topic", ["news", "kept"])
-def test_after_a_long_restart_of_the_database_each_message_is_handled_or_a_dead_letter(topic: str):
+def test_long_restart_handles_or_dead_letters_all(topic: str):
     store, got, letters = MemorySubscriberStore(), set[int](), set[int]()
 
     class Slow(Grain):

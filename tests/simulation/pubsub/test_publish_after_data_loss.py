@@ -11,7 +11,7 @@ from dbgrains.testing.simulation.storm import quiet
 
 
 @pytest.mark.parametrize("is_job_deleted", [True, False])
-def test_a_lost_message_is_stored_and_applied_once(is_job_deleted):
+def test_lost_message_is_stored_and_applied_once(is_job_deleted):
     attempts, has_failed_over = [], False
 
     class Ledger(Grain):

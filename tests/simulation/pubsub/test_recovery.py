@@ -92,7 +92,7 @@ async def dead_letters(process: Any) -> list[TopicDeadLetter]:
 
 
 @pytest.mark.parametrize("topic", thorough_after_first(["kept", "news"]))
-def test_a_dead_letter_has_its_message_on_a_member_that_has_only_passed_it_on(topic: str):
+def test_relayed_dead_letter_keeps_message(topic: str):
     async def story(sim: Simulation, client: Any) -> None:
         letters = await dead_letters(sim.members[0])
         await client.process.run(client.cluster.subscribe(topic, fails, guarantee="at_least_once"))
@@ -106,7 +106,7 @@ def test_a_dead_letter_has_its_message_on_a_member_that_has_only_passed_it_on(to
 
 
 @pytest.mark.thorough
-def test_a_dead_letter_has_a_message_with_its_own_codec_as_it_was_published():
+def test_dead_letter_preserves_custom_codec():
     async def story(sim: Simulation, client: Any) -> None:
         member, price = sim.members[0], Price(0)
         member.cluster.remote.serializers.register(
@@ -125,7 +125,7 @@ def test_a_dead_letter_has_a_message_with_its_own_codec_as_it_was_published():
     play(story, "a")
 
 
-def test_a_reader_goes_on_behind_a_message_that_it_cannot_decode():
+def test_reader_continues_past_undecodable_message():
     async def story(sim: Simulation, client: Any) -> None:
         async def read() -> None:
             wire, _ = client.cluster.remote.serializers.encode(Order(2))
@@ -159,9 +159,7 @@ async def revenue_after_a_kill(sim: Simulation, client: Any, guarantee: str, pub
 @pytest.mark.parametrize(
     ("guarantee", "first", "failed"), [("at_least_once", 0, 0), ("at_least_once", -1, 1), ("at_most_once", 0, 1)]
 )
-def test_a_publish_with_a_key_that_waits_for_deliveries_is_kept_once_and_hides_no_failure(
-    guarantee: str, first: int, failed: int
-):
+def test_keyed_publish_stores_once_and_reports_failure(guarantee: str, first: int, failed: int):
     async def story(sim: Simulation, client: Any) -> None:
         numbers = range(first, 60)
         publish = client.cluster.publisher().publish_batch(
@@ -177,7 +175,7 @@ def test_a_publish_with_a_key_that_waits_for_deliveries_is_kept_once_and_hides_n
 
 
 @pytest.mark.thorough
-def test_a_publish_that_comes_again_is_told_of_a_failure_just_before_the_topic_was_lost(monkeypatch):
+def test_retry_reports_failure_before_crash(monkeypatch):
     handled: list[int] = []
 
     async def picky(context: Any) -> None:
@@ -210,7 +208,7 @@ def test_a_publish_that_comes_again_is_told_of_a_failure_just_before_the_topic_w
 
 
 @pytest.mark.thorough
-def test_a_publisher_goes_on_waiting_for_a_function_whose_member_joins_again():
+def test_publisher_waits_through_subscriber_rejoin():
     handled: list[int] = []
 
     async def handler(context: Any) -> None:
@@ -235,7 +233,7 @@ def test_a_publisher_goes_on_waiting_for_a_function_whose_member_joins_again():
 
 
 @pytest.mark.parametrize("topic", ["news", "kept"])
-def test_a_function_is_one_subscriber_after_its_client_has_joined_again(topic: str):
+def test_rejoin_does_not_duplicate_subscriber(topic: str):
     handled: list[int] = []
 
     async def handler(context: Any) -> None:
@@ -255,7 +253,7 @@ def test_a_function_is_one_subscriber_after_its_client_has_joined_again(topic: s
     play(story)
 
 
-def test_a_producer_that_closes_waits_for_a_full_topic_also_after_a_retry():
+def test_close_waits_for_full_topic_after_retry():
     async def slow(context: Any) -> None:
         await asyncio.sleep(2)
 
@@ -288,7 +286,7 @@ def test_a_producer_that_closes_waits_for_a_full_topic_also_after_a_retry():
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("topic", ["news", "kept"])
-def test_a_full_subscriber_queue_is_no_failed_attempt(topic: str):
+def test_full_queue_uses_no_attempt(topic: str):
     handled: list[int] = []
 
     async def slow(context: Any) -> None:
@@ -318,7 +316,7 @@ def test_a_full_subscriber_queue_is_no_failed_attempt(topic: str):
 
 
 @pytest.mark.thorough
-def test_a_key_counts_from_the_moment_at_which_the_database_has_taken_its_message(monkeypatch):
+def test_key_lifetime_starts_at_commit(monkeypatch):
     append, is_away = MemoryMessageLog.append, [True]
 
     async def append_or_fail(*arguments):
@@ -345,7 +343,7 @@ def test_a_key_counts_from_the_moment_at_which_the_database_has_taken_its_messag
 
 
 @pytest.mark.thorough
-def test_the_batch_of_a_producer_that_waits_for_deliveries_is_kept_once():
+def test_batch_awaiting_delivery_is_stored_once():
     async def story(sim: Simulation, client: Any) -> None:
         async def produce() -> list[int]:
             async with client.cluster.batching_producer("kept", BatchingProducerConfig(wait_for="delivered")) as one:
@@ -358,7 +356,7 @@ def test_the_batch_of_a_producer_that_waits_for_deliveries_is_kept_once():
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("fault", [None, StorageUnavailableError("away"), StorageCorruptError("damaged")])
-def test_batches_in_flight_are_kept_once_also_if_the_next_activation_has_not_read_their_keys(monkeypatch, fault):
+def test_in_flight_batches_deduplicate_with_unread_keys(monkeypatch, fault):
     monkeypatch.setattr("dbgrains.pubsub.engine.persistent_log.RECENT_COUNT_MAX", 2)
     monkeypatch.setattr("dbgrains.pubsub.engine.persistent_log.BATCH_COUNT_MAX", 2)
     faults = [fault] if fault else []
@@ -415,7 +413,7 @@ async def publish_while_it_joins_again(sim: Simulation, client: Any, member: Any
 
 
 @pytest.mark.thorough
-def test_each_message_is_handled_or_a_dead_letter_when_the_member_of_a_function_joins_again():
+def test_rejoin_handles_or_dead_letters_each_message():
     handled: list[int] = []
 
     async def handler(context: Any) -> None:
@@ -434,7 +432,7 @@ def test_each_message_is_handled_or_a_dead_letter_when_the_member_of_a_function_
 
 
 @pytest.mark.thorough
-def test_the_log_warns_when_an_actor_is_unsubscribed_with_its_member(caplog: pytest.LogCaptureFixture):
+def test_unsubscribe_with_member_warns(caplog: pytest.LogCaptureFixture):
     async def story(sim: Simulation, client: Any) -> None:
         member = await other_member(sim, client)
 
@@ -455,7 +453,7 @@ def test_the_log_warns_when_an_actor_is_unsubscribed_with_its_member(caplog: pyt
 @pytest.mark.parametrize(
     "lease", thorough_after_first([LeaseConfig(), LeaseConfig.failover()]), ids=["default", "failover"]
 )
-def test_a_producer_goes_on_after_the_member_of_its_topic_was_killed(lease):
+def test_producer_survives_topic_crash(lease):
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         for name in "abc":
@@ -477,7 +475,7 @@ def test_a_producer_goes_on_after_the_member_of_its_topic_was_killed(lease):
 
 
 @pytest.mark.parametrize("topic", ["kept", "news"])
-def test_messages_that_an_actor_has_handled_before_it_stopped_do_not_count_as_failed(topic):
+def test_handled_messages_do_not_fail_on_stop(topic):
     async def receive(context: Any) -> None:
         await asyncio.sleep(0.01)
         if context.message == 4:

@@ -44,7 +44,7 @@ def position_in(context: Any) -> str:
 
 @pytest.mark.parametrize("seed", thorough_after_first(range(4)))
 @pytest.mark.parametrize("forwards", thorough_after_first([False, True]))
-def test_a_function_that_is_subscribed_again_at_its_position_handles_each_message_once(seed: int, forwards: bool):
+def test_resubscribed_function_handles_messages_once(seed: int, forwards: bool):
     got, positions, has_begun = list[int](), list[str](), asyncio.Event()
 
     async def worker(context: Any) -> None:
@@ -74,7 +74,7 @@ def test_a_function_that_is_subscribed_again_at_its_position_handles_each_messag
     assert got == list(range(200))
 
 
-def test_a_grain_that_resumes_at_its_position_needs_no_notice_of_its_topic(monkeypatch: pytest.MonkeyPatch):
+def test_resuming_grain_needs_no_notice(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(TopicRuntime, "notify_unsubscribed", lambda *_: None)
     got = list[int]()
 
@@ -94,7 +94,7 @@ def test_a_grain_that_resumes_at_its_position_needs_no_notice_of_its_topic(monke
     assert got == list(range(10))
 
 
-def test_a_starting_grain_waits_for_a_silent_store_once_and_not_for_each_topic():
+def test_activation_waits_for_silent_store_once():
     class Silent(MemorySubscriberStore):
         async def find_missing(self, *arguments: Any) -> Any:
             await asyncio.Event().wait()
@@ -115,7 +115,7 @@ def test_a_starting_grain_waits_for_a_silent_store_once_and_not_for_each_topic()
 
 
 @pytest.mark.parametrize("topic", ["news", "kept"])
-def test_a_publisher_learns_how_many_messages_are_only_overdue(seed: int, topic: str):
+def test_publisher_gets_overdue_count(seed: int, topic: str):
     async def handler(context: Any) -> None:
         await asyncio.sleep(12 if context.message == 1 else 0)
 

@@ -62,11 +62,11 @@ def play(
 @pytest.mark.parametrize("topic", thorough_after_first(["news", "kept"]))
 @pytest.mark.parametrize("guarantee", thorough_after_first(["at_most_once", "at_least_once"]))
 @pytest.mark.parametrize("sizes", thorough_after_first([[50_000] * 100, [1_000_000] * 3]), ids=["many", "large"])
-def test_a_slow_connection_loses_no_message(topic: str, guarantee: str, sizes: list[int]):
+def test_no_message_is_lost(topic: str, guarantee: str, sizes: list[int]):
     assert play(topic, guarantee, sizes, TopicsConfig()) == (list(range(len(sizes))), 0)
 
 
-def test_a_slow_connection_applies_backpressure_instead_of_overflowing_the_backlog():
+def test_backpressure_prevents_overflow():
     config = TopicsConfig(
         redelivery_bytes_max=2_000_000, subscriber_queue_bytes_max=2_000_000, backlog_bytes_max=300_000
     )
@@ -76,14 +76,14 @@ def test_a_slow_connection_applies_backpressure_instead_of_overflowing_the_backl
     assert (got, failed) == (list(range(100)), 0)
 
 
-def test_what_has_not_arrived_when_the_member_of_its_topic_has_left_is_reported(caplog: pytest.LogCaptureFixture):
+def test_shutdown_reports_undelivered_messages(caplog: pytest.LogCaptureFixture):
     got, failed = play("news", "at_most_once", [50_000] * 100, TopicsConfig(), leaves=True)
 
     assert failed >= 100 - len(got) > 0
     assert "topic messages not delivered" in caplog.text
 
 
-def test_a_kept_message_that_has_not_arrived_when_the_member_of_its_topic_has_left_is_reported():
+def test_shutdown_reports_undelivered_retained_message():
     assert play("kept", "at_most_once", [1_500_000], TopicsConfig(), leaves=True) == ([], 1)
 
 
@@ -93,7 +93,7 @@ class Page:
 
 
 @pytest.mark.thorough
-def test_a_grain_loses_no_large_one_way_call_on_a_slow_connection():
+def test_large_one_way_calls_are_not_lost():
     got: list[int] = []
 
     class Archive(Grain):

@@ -64,20 +64,20 @@ def produced(seed: int, pause_s: float, config: BatchingProducerConfig | None = 
 
 
 @pytest.mark.parametrize("pause_s", [0.03, 0.2], ids=["longer than a close", "longer than an attempt"])
-def test_a_producer_waits_for_a_slow_subscriber(seed: int, pause_s: float):
+def test_producer_waits_for_slow_subscriber(seed: int, pause_s: float):
     got, _ = produced(seed, pause_s)
 
     assert got == list(range(600))
 
 
-def test_a_close_that_was_given_a_time_keeps_to_it(seed: int):
+def test_close_respects_timeout(seed: int):
     _, took_s = produced(seed, 0.03, BatchingProducerConfig(close_timeout_s=4.0))
 
     assert took_s == pytest.approx(4.0, abs=0.5)
 
 
 @pytest.mark.thorough
-def test_a_close_ends_although_the_topic_stays_full_and_batches_are_retried_for_ever(seed: int):
+def test_close_ends_despite_endless_retries(seed: int):
     config = BatchingProducerConfig(on_error=lambda *_: PublishingErrorDecision.RETRY_BATCH_IMMEDIATELY)
 
     _, took_s = produced(seed, 1000.0, config)
@@ -102,7 +102,7 @@ def play(seed: int, work: Callable[[Any], Coroutine[Any, Any, None]], *kinds: An
 
 
 @pytest.mark.thorough
-def test_a_producer_that_lingers_lets_virtual_time_go_on(seed: int):
+def test_linger_does_not_stall_virtual_time(seed: int):
     async def work(cluster: Any) -> None:
         async with cluster.batching_producer("news", BatchingProducerConfig(linger_s=0.05)) as producer:
             assert [await producer.produce(number) for number in range(20)] == list(range(1, 21))
@@ -116,9 +116,7 @@ DELIVERED = BatchingProducerConfig(wait_for="delivered")
 @pytest.mark.thorough
 @pytest.mark.parametrize("topic", ["news", "kept"])
 @pytest.mark.parametrize(("guarantee", "pause_s"), [("at_most_once", 0.1), ("at_least_once", 0.4)])
-def test_a_producer_waits_until_a_slow_subscriber_has_handled_its_batch(
-    seed: int, topic: str, guarantee: str, pause_s: float
-):
+def test_producer_waits_for_batch_delivery(seed: int, topic: str, guarantee: str, pause_s: float):
     got: list[int] = []
 
     async def handler(context: Any) -> None:
@@ -138,7 +136,7 @@ def test_a_producer_waits_until_a_slow_subscriber_has_handled_its_batch(
 
 
 @pytest.mark.thorough
-def test_a_producer_waits_for_deliveries_behind_the_messages_of_others(seed: int):
+def test_delivery_wait_includes_others_backlog(seed: int):
     async def handler(_: Any) -> None:
         await asyncio.sleep(0.1)
 
@@ -153,9 +151,7 @@ def test_a_producer_waits_for_deliveries_behind_the_messages_of_others(seed: int
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("is_killed", [True, False], ids=["no member", "hanging"])
-def test_a_producer_that_waits_for_deliveries_gives_up_in_the_end(
-    seed: int, monkeypatch: pytest.MonkeyPatch, *, is_killed: bool
-):
+def test_delivery_wait_times_out(seed: int, monkeypatch: pytest.MonkeyPatch, *, is_killed: bool):
     if not is_killed:
         monkeypatch.setattr("dbgrains.pubsub.producer.DELIVERED_TIMEOUT_S", 150.0)
 
@@ -183,9 +179,7 @@ def test_a_producer_that_waits_for_deliveries_gives_up_in_the_end(
 
 @pytest.mark.parametrize("topic", thorough_after_first(["news", "kept"]))
 @pytest.mark.parametrize("retries", thorough_after_first([False, True]), ids=["fails", "retries"])
-def test_only_its_error_handler_lets_a_producer_publish_a_batch_again_that_the_topic_has_forgotten(
-    seed: int, topic: str, *, retries: bool
-):
+def test_only_error_handler_republishes_expired_batch(seed: int, topic: str, *, retries: bool):
     got: list[int] = []
     outcomes: list[Outcome] = []
 
@@ -225,7 +219,7 @@ def test_only_its_error_handler_lets_a_producer_publish_a_batch_again_that_the_t
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("topic", ["news", "kept"])
-def test_a_grain_that_ends_while_it_is_behind_gets_the_rest_in_its_next_life(seed: int, topic: str):
+def test_backlog_reaches_next_activation(seed: int, topic: str):
     got: list[int] = []
 
     class User(Grain):
@@ -249,7 +243,7 @@ def test_a_grain_that_ends_while_it_is_behind_gets_the_rest_in_its_next_life(see
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("topic", ["news", "kept"])
-def test_a_message_on_which_a_subscriber_fails_slowly_is_the_only_dead_letter(seed: int, topic: str):
+def test_slow_failure_is_only_dead_letter(seed: int, topic: str):
     got: list[int] = []
     letters: list[int] = []
 
@@ -277,9 +271,7 @@ def test_a_message_on_which_a_subscriber_fails_slowly_is_the_only_dead_letter(se
 @pytest.mark.parametrize(
     ("batch", "count"), [([0] * 300, 50), ([bytes(100_000)], 400)], ids=["uneven batches", "large messages"]
 )
-def test_publishers_wait_before_subscribers_of_the_same_pace_lose_a_message(
-    seed: int, guarantee: str, batch: list[Any], count: int
-):
+def test_backpressure_precedes_loss_at_equal_pace(seed: int, guarantee: str, batch: list[Any], count: int):
     got = {"ada": 0, "eve": 0}
 
     class User(Grain):
@@ -305,7 +297,7 @@ TINY = TopicsConfig(backlog_count_max=20, batch_count_max=10, subscriber_queue_m
 @pytest.mark.thorough
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
 @pytest.mark.parametrize("other_s", [1.0, 3600.0], ids=["slow", "hanging"])
-def test_the_fastest_subscriber_loses_nothing_because_another_one_does(seed: int, guarantee: str, other_s: float):
+def test_fastest_subscriber_loses_nothing(seed: int, guarantee: str, other_s: float):
     got: list[int] = []
 
     async def fastest(context: Any) -> None:
@@ -327,7 +319,7 @@ def test_the_fastest_subscriber_loses_nothing_because_another_one_does(seed: int
 
 
 @pytest.mark.thorough
-def test_publishers_go_on_when_a_subscriber_is_back_that_has_hung_on_what_fills_the_backlog(seed: int):
+def test_publishers_resume_after_subscriber_recovers(seed: int):
     got: list[int] = []
 
     async def hanging(_: Any) -> None:
@@ -349,7 +341,7 @@ def test_publishers_go_on_when_a_subscriber_is_back_that_has_hung_on_what_fills_
     assert got == list(range(300))
 
 
-def test_a_grain_that_was_found_has_all_the_time_for_what_came_while_it_started(seed: int):
+def test_timeout_excludes_activation_time(seed: int):
     got: list[int] = []
 
     class User(Grain):
@@ -372,7 +364,7 @@ def test_a_grain_that_was_found_has_all_the_time_for_what_came_while_it_started(
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("topic", ["news", "kept"])
-def test_a_subscriber_that_goes_on_with_another_topic_is_not_stuck(seed: int, topic: str):
+def test_progress_on_other_topic_is_not_stuck(seed: int, topic: str):
     got: list[int] = []
 
     class User(Grain):
@@ -391,7 +383,7 @@ def test_a_subscriber_that_goes_on_with_another_topic_is_not_stuck(seed: int, to
 
 
 @pytest.mark.thorough
-def test_other_messages_give_a_subscriber_no_more_time_for_an_answer(seed: int):
+def test_other_messages_do_not_extend_response_timeout(seed: int):
     senders: list[Any] = []
 
     async def handler(context: Any) -> None:
@@ -408,7 +400,7 @@ def test_other_messages_give_a_subscriber_no_more_time_for_an_answer(seed: int):
 
 
 @pytest.mark.thorough
-def test_a_grain_that_has_slept_keeps_what_was_accepted_when_the_member_of_the_topic_leaves(seed: int):
+def test_woken_grain_keeps_messages_in_topic_shutdown(seed: int):
     got: dict[str, list[int]] = {str(number): [] for number in range(12)}
 
     class User(Grain):
@@ -440,7 +432,7 @@ def test_a_grain_that_has_slept_keeps_what_was_accepted_when_the_member_of_the_t
 
 
 @pytest.mark.thorough
-def test_a_subscriber_that_hangs_lets_in_no_more_than_a_very_slow_one_has_room_for(seed: int):
+def test_stuck_subscriber_does_not_overflow_slow_one(seed: int):
     got: list[int] = []
 
     async def slow(context: Any) -> None:
@@ -463,7 +455,7 @@ def test_a_subscriber_that_hangs_lets_in_no_more_than_a_very_slow_one_has_room_f
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("topic", ["news", "kept"])
-def test_a_router_whose_routees_go_on_with_another_topic_is_not_stuck(seed: int, topic: str):
+def test_router_busy_with_other_topic_is_not_stuck(seed: int, topic: str):
     got: list[int] = []
 
     async def routee(context: Any) -> None:
@@ -483,7 +475,7 @@ def test_a_router_whose_routees_go_on_with_another_topic_is_not_stuck(seed: int,
 
 
 @pytest.mark.thorough
-def test_a_router_is_stuck_if_one_routee_hangs_while_the_others_go_on(seed: int):
+def test_one_stuck_routee_marks_router_stuck(seed: int):
     async def routee(context: Any) -> None:
         if isinstance(context.message, str):
             await asyncio.sleep(3600 if context.message == "news" else 1)
@@ -506,9 +498,7 @@ def test_a_router_is_stuck_if_one_routee_hangs_while_the_others_go_on(seed: int)
 @pytest.mark.thorough
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
 @pytest.mark.parametrize("topic", ["news", "kept"])
-def test_a_grain_is_not_stuck_while_its_next_activation_works_on_what_came_before(
-    seed: int, topic: str, guarantee: str
-):
+def test_grain_draining_old_backlog_is_not_stuck(seed: int, topic: str, guarantee: str):
     got: list[int] = []
 
     class User(Grain):
@@ -532,7 +522,7 @@ def test_a_grain_is_not_stuck_while_its_next_activation_works_on_what_came_befor
 
 
 @pytest.mark.parametrize("topic", ["news", "kept"])
-def test_a_short_standstill_of_its_process_is_no_failure_of_a_slow_subscriber(seed: int, topic: str):
+def test_short_process_pause_is_not_failure(seed: int, topic: str):
     async def handler(_: Any) -> None:
         await asyncio.sleep(0.1)
 
@@ -554,7 +544,7 @@ def test_a_short_standstill_of_its_process_is_no_failure_of_a_slow_subscriber(se
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("topic", ["news", "kept"])
-def test_a_message_is_no_dead_letter_because_its_grain_has_often_ended_before_it_came(seed: int, topic: str):
+def test_earlier_deactivations_cause_no_dead_letter(seed: int, topic: str):
     got: dict[str, list[str]] = {str(number): [] for number in range(6)}
 
     class User(Grain):
@@ -589,7 +579,7 @@ def test_a_message_is_no_dead_letter_because_its_grain_has_often_ended_before_it
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("batch", [1, 10])
-def test_a_grain_loses_no_publish_because_the_member_of_a_full_topic_stands_still_for_a_moment(seed: int, batch: int):
+def test_paused_full_topic_loses_no_publish(seed: int, batch: int):
     got: list[int] = []
     published: list[int] = []
 
@@ -637,9 +627,7 @@ def test_a_grain_loses_no_publish_because_the_member_of_a_full_topic_stands_stil
 
 
 @pytest.mark.thorough
-def test_grains_lose_no_publish_because_their_topic_starts_slowly_and_is_full_then(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-):
+def test_slow_starting_full_topic_loses_no_publish(seed: int, monkeypatch: pytest.MonkeyPatch):
     got: list[int] = []
     start = TopicActor._start
 
@@ -675,7 +663,7 @@ def test_grains_lose_no_publish_because_their_topic_starts_slowly_and_is_full_th
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("topic", ["news", "kept"])
-def test_a_subscriber_that_fails_on_several_messages_of_a_batch_counts_once(seed: int, topic: str):
+def test_failing_subscriber_is_counted_once_per_batch(seed: int, topic: str):
     results: list[Any] = []
 
     async def handler(context: Any) -> None:
@@ -691,7 +679,7 @@ def test_a_subscriber_that_fails_on_several_messages_of_a_batch_counts_once(seed
 
 
 @pytest.mark.thorough
-def test_a_slow_subscriber_holds_publishers_for_a_minute_at_most_when_a_fast_one_is_back(seed: int):
+def test_slow_subscriber_blocks_fast_one_at_most_60_s(seed: int):
     got: list[int] = []
 
     async def failing(_: Any) -> None:
@@ -713,9 +701,7 @@ def test_a_slow_subscriber_holds_publishers_for_a_minute_at_most_when_a_fast_one
     assert got[-100:] == list(range(100, 200))
 
 
-def test_dead_letters_that_are_under_way_when_their_member_leaves_are_logged_as_lost(
-    seed: int, caplog: pytest.LogCaptureFixture
-):
+def test_shutdown_logs_in_flight_dead_letters(seed: int, caplog: pytest.LogCaptureFixture):
     async def handler(context: Any) -> None:
         await asyncio.sleep(1)
 
@@ -729,7 +715,7 @@ def test_dead_letters_that_are_under_way_when_their_member_leaves_are_logged_as_
     assert len([text for text in caplog.messages if "dead letters lost" in text and "count=100" in text]) == 1
 
 
-def test_a_producer_does_not_end_with_the_caller_of_the_method_that_has_made_it():
+def test_producer_outlives_creating_call():
     got = []
 
     class Importer(Grain):
@@ -765,7 +751,7 @@ def on_one_member(kinds, work, *, then_s):
     return Simulation(Stage(kinds=lambda _: kinds, extensions=lambda _: [Topics()])).run(story)
 
 
-def test_a_subscriber_that_awaits_its_own_producer_is_told_of_the_cycle_at_once():
+def test_awaiting_own_producer_is_cycle():
     class Echo(Grain):
         async def say(self) -> str:
             await self.context.cluster.subscribe("news", self, guarantee="at_least_once")

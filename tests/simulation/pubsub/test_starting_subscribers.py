@@ -13,7 +13,7 @@ from dbgrains.testing.simulation.simulation import Simulation, Stage
 COUNT = 40
 
 
-def test_messages_of_a_topic_do_not_overtake_a_call_that_waits_for_the_start():
+def test_messages_do_not_overtake_waiting_call():
     got: list[int] = []
 
     class User(Grain):
@@ -54,7 +54,7 @@ def test_messages_of_a_topic_do_not_overtake_a_call_that_waits_for_the_start():
 
 
 @pytest.mark.parametrize("keep", [{}, {"news": timedelta(days=1)}])
-def test_a_grain_that_a_call_starts_slowly_does_not_count_as_hanging(keep: dict[str, timedelta]):
+def test_slow_activation_is_not_stuck(keep: dict[str, timedelta]):
     got: list[int] = []
 
     class User(Grain):

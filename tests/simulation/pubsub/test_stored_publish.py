@@ -21,7 +21,7 @@ def jobs(sim):
 
 
 @pytest.mark.parametrize("seed", thorough_after_first(range(6)))
-def test_each_committed_message_is_published_once_through_faults(seed):
+def test_commits_publish_once_under_faults(seed):
     async def story(sim):
         draw = sim.random("faults")
         sim.add_member = partial(sim.add_member, offset_s=0)  # the search for duplicates needs clocks that agree
@@ -45,7 +45,7 @@ def test_each_committed_message_is_published_once_through_faults(seed):
     Simulation(STAGE, seed=seed).run(story)
 
 
-def test_a_backlog_is_published_once_and_in_order_after_a_long_outage():
+def test_backlog_publishes_in_order_after_outage():
     """The member crashes after it has published a message, and before it has deleted that message's job."""
     numbers = list(range(200))
 

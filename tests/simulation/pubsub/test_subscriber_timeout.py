@@ -59,7 +59,7 @@ async def publish_hundreds(cluster: Any, topic: str, batches: int) -> None:
 @pytest.mark.thorough
 @TOPICS
 @pytest.mark.parametrize("in_client", [False, True])
-def test_a_subscriber_that_hangs_is_reported_in_time_and_loses_nothing(seed: int, topic: str, *, in_client: bool):
+def test_stuck_subscriber_is_reported_without_loss(seed: int, topic: str, *, in_client: bool):
     slow = SlowCollector()
 
     async def work(cluster: Any) -> None:
@@ -82,7 +82,7 @@ def test_a_subscriber_that_hangs_is_reported_in_time_and_loses_nothing(seed: int
 
 
 @TOPICS
-def test_a_long_call_costs_a_subscribed_grain_no_message(seed: int, topic: str):
+def test_long_call_loses_no_message(seed: int, topic: str):
     got: list[int] = []
 
     class Agent(Grain):
@@ -104,7 +104,7 @@ def test_a_long_call_costs_a_subscribed_grain_no_message(seed: int, topic: str):
 
 @TOPICS
 @pytest.mark.parametrize("config", [SMALL, TopicsConfig(subscriber_queue_bytes_max=250_000)], ids=["count", "bytes"])
-def test_a_subscriber_that_hangs_loses_only_the_newest_beyond_its_bound(seed: int, topic: str, config: TopicsConfig):
+def test_overflow_drops_only_newest(seed: int, topic: str, config: TopicsConfig):
     slow, gaps = SlowCollector(), list[TopicGap]()
 
     async def work(cluster: Any) -> None:
@@ -123,7 +123,7 @@ def test_a_subscriber_that_hangs_loses_only_the_newest_beyond_its_bound(seed: in
     assert counts == (402, 600, 2)
 
 
-def test_a_subscriber_that_catches_up_after_it_hung_sets_the_pace_of_publishers_again(seed: int):
+def test_recovery_restores_backpressure(seed: int):
     async def handler(context: Any) -> None:
         await asyncio.sleep(0.01 if context.message else 12)
 
@@ -135,7 +135,7 @@ def test_a_subscriber_that_catches_up_after_it_hung_sets_the_pace_of_publishers_
     assert play(seed, work, config=SMALL) == (1000, 0, 0)
 
 
-def test_a_circle_through_a_full_topic_goes_on_without_a_loss(seed: int):
+def test_cycle_through_full_topic_loses_nothing(seed: int):
     noted: list[int] = []
 
     class Source(Grain):
@@ -159,7 +159,7 @@ def test_a_circle_through_a_full_topic_goes_on_without_a_loss(seed: int):
 
 
 @TOPICS
-def test_answers_that_never_come_stop_no_message_and_are_no_gap(seed: int, topic: str):
+def test_missing_responses_cause_no_stall_or_gap(seed: int, topic: str):
     senders: dict[int, Any] = {}
 
     async def handler(context: Any) -> None:
@@ -177,7 +177,7 @@ def test_answers_that_never_come_stop_no_message_and_are_no_gap(seed: int, topic
 
 
 @TOPICS
-def test_errors_before_and_after_a_long_turn_count_once_each(seed: int, topic: str):
+def test_errors_around_long_turn_are_counted_once(seed: int, topic: str):
     async def handler(context: Any) -> None:
         if context.message in (1, 3, 150):
             raise ValueError("cannot bear it")
@@ -191,7 +191,7 @@ def test_errors_before_and_after_a_long_turn_count_once_each(seed: int, topic: s
 
 
 @TOPICS
-def test_what_a_grain_loses_by_ending_after_it_hung_is_counted_and_later_messages_come(seed: int, topic: str):
+def test_deactivation_losses_are_counted(seed: int, topic: str):
     got: list[int] = []
 
     class Agent(Grain):
@@ -214,9 +214,7 @@ def test_what_a_grain_loses_by_ending_after_it_hung_is_counted_and_later_message
 @TOPICS
 @pytest.mark.parametrize("in_client", thorough_after_first([False, True]))
 @pytest.mark.parametrize("end", thorough_after_first(["unsubscribe", "shutdown"]))
-def test_messages_that_still_wait_for_a_hanging_subscriber_are_counted_as_lost_at_its_end(
-    seed: int, topic: str, end: str, *, in_client: bool
-):
+def test_backlog_at_stop_is_counted_as_lost(seed: int, topic: str, end: str, *, in_client: bool):
     slow = SlowCollector()
 
     async def work(cluster: Any) -> None:

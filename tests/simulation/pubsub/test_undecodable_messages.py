@@ -25,7 +25,7 @@ NewOrder: Any = make_dataclass("Order", [("price", str)])
     thorough_after_first([((), "UnknownMessageTypeError"), ((OldOrder,), "SerializationError")]),
     ids=["unknown type", "other version"],
 )
-def test_a_message_that_cannot_be_decoded_is_a_failure_and_a_gap_and_the_others_arrive(
+def test_undecodable_message_fails_alone_with_gap(
     seed: int, topic: str, guarantee: str, known: tuple[type, ...], error_type: str
 ):
     got: list[int] = []
@@ -66,7 +66,7 @@ def test_a_message_that_cannot_be_decoded_is_a_failure_and_a_gap_and_the_others_
 
 
 @pytest.mark.parametrize("topic", ["news", "kept"])
-def test_a_grain_that_moves_gets_the_rest_of_a_batch_with_messages_that_cannot_be_decoded(seed: int, topic: str):
+def test_moved_grain_gets_rest_of_batch(seed: int, topic: str):
     got: list[int] = []
 
     class User(Grain):

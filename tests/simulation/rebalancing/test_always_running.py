@@ -52,7 +52,7 @@ def run(story: Callable[[Simulation], Any], *lists: Iterable[str], cls: type[Gra
         Simulation(Stage(kinds=kinds)).run(story)
 
 
-def test_grains_that_always_run_start_without_a_call_and_are_spread():
+def test_grains_start_unprompted_and_spread():
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         await sim.add_member("a")
@@ -63,7 +63,7 @@ def test_grains_that_always_run_start_without_a_call_and_are_spread():
     run(story, PARTITIONS)
 
 
-def test_they_start_elsewhere_when_their_member_is_lost_and_are_spread_again_with_a_new_one():
+def test_grains_fail_over_and_rebalance():
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         first = await sim.add_member("a")
@@ -79,7 +79,7 @@ def test_they_start_elsewhere_when_their_member_is_lost_and_are_spread_again_wit
     run(story, PARTITIONS)
 
 
-def test_idle_limits_do_not_end_them():
+def test_idle_limits_do_not_apply():
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         member = await sim.add_member("a")
@@ -91,7 +91,7 @@ def test_idle_limits_do_not_end_them():
     run(story, PARTITIONS, idle_timeout_s=2.0, max_active=3)
 
 
-def test_the_list_of_the_newest_member_counts():
+def test_newest_members_list_wins():
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         await sim.add_member("old")
@@ -102,7 +102,7 @@ def test_the_list_of_the_newest_member_counts():
     run(story, ["0", "1"], ["1", "2"])
 
 
-def test_one_that_fails_to_start_is_tried_again_after_longer_and_longer_pauses():
+def test_failed_start_backs_off():
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         await sim.add_member("a")
@@ -141,7 +141,7 @@ async def _resumes_after_one_restart(sim: Simulation) -> None:
     assert Poller.starts == 2
 
 
-def test_polling_resumes_after_a_database_outage():
+def test_polling_resumes_after_database_outage():
     Poller.starts = Poller.polls = 0
 
     async def story(sim: Simulation) -> None:
@@ -158,7 +158,7 @@ def test_polling_resumes_after_a_database_outage():
     run(story, ["0"], cls=Poller)
 
 
-def test_a_crashed_background_task_is_logged_and_its_grain_restarted():
+def test_task_crash_logs_and_restarts_grain():
     Poller.starts = Poller.polls = 0
 
     async def story(sim: Simulation) -> None:

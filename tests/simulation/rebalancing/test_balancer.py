@@ -104,7 +104,7 @@ def after_a_second_member_came(
 
 
 @pytest.mark.parametrize("kind", thorough_after_first([Plain, Saving]))
-def test_a_new_member_gets_its_share_of_the_grains_that_run(kind: type[Plain]):
+def test_new_member_gets_active_grains(kind: type[Plain]):
     left, moved = after_a_second_member_came(kind)
 
     assert left + moved == GRAINS
@@ -112,7 +112,7 @@ def test_a_new_member_gets_its_share_of_the_grains_that_run(kind: type[Plain]):
 
 
 @pytest.mark.parametrize("kind", thorough_after_first([Cart, Ticking, Parent]))
-def test_grains_stay_that_would_be_missed_or_would_forget_something(kind: type[Plain]):
+def test_grains_unsafe_to_move_stay(kind: type[Plain]):
     assert after_a_second_member_came(kind) == (GRAINS, 0)
 
 
@@ -129,7 +129,7 @@ class Working(Plain):
 
 
 @pytest.mark.parametrize("streams", thorough_after_first([False, True]), ids=["a turn", "a stream"])
-def test_grains_stay_while_they_work_and_operators_are_told(streams: bool):
+def test_busy_grains_stay_and_are_reported(streams: bool):
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         first = await sim.add_member("first")
@@ -157,7 +157,7 @@ def test_grains_stay_while_they_work_and_operators_are_told(streams: bool):
     assert "load stays uneven" in lines
 
 
-def test_operators_are_not_told_that_three_grains_are_divided_unevenly():
+def test_tiny_imbalance_is_not_reported():
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         first = await sim.add_member("first")
@@ -176,7 +176,7 @@ def test_operators_are_not_told_that_three_grains_are_divided_unevenly():
 
 
 @pytest.mark.thorough
-def test_members_that_get_grains_and_hand_over_others_at_the_same_time_soon_have_their_shares():
+def test_concurrent_migrations_converge():
     """As after a rolling restart: the later a member has joined, the fewer it has."""
 
     async def story(sim: Simulation) -> None:
@@ -210,11 +210,11 @@ def test_members_that_get_grains_and_hand_over_others_at_the_same_time_soon_have
     assert "load evened out" in lines
 
 
-def test_grains_stay_if_their_kind_says_so():
+def test_kind_can_opt_out():
     assert after_a_second_member_came(Plain, stays=True) == (GRAINS, 0)
 
 
-def test_no_grain_moves_while_members_differ_in_its_methods():
+def test_mixed_versions_prevent_moves():
     class Newer(Plain, kind="plain"):
         async def more(self) -> None: ...
 
@@ -222,7 +222,7 @@ def test_no_grain_moves_while_members_differ_in_its_methods():
 
 
 @pytest.mark.thorough
-def test_grains_go_on_where_they_were_if_the_new_member_cannot_start_them():
+def test_failed_migration_returns_grain():
     tried: set[str] = set()
 
     class Faulty(Plain, kind="plain"):
@@ -253,26 +253,26 @@ class Account(Plain):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("options", [{}, {"forget_after": timedelta(days=3)}], ids=["", "forget_after"])
-def test_grains_move_that_get_stored_calls_all_the_time(options: dict[str, Any]):
+def test_busy_outbox_receivers_move(options: dict[str, Any]):
     assert after_a_second_member_came(Account, **options)[1] > GRAINS / 4
 
 
-def test_grains_that_keep_values_in_memory_move_if_their_kind_says_so():
+def test_in_memory_kind_can_opt_in():
     assert after_a_second_member_came(Cart, stays=False)[1] > GRAINS / 4
 
 
-def test_a_member_without_weight_gets_no_grains():
+def test_zero_weight_gets_no_grains():
     idle = replace(CONFIG, labels={"weight": "0"})
 
     assert after_a_second_member_came(Plain, other=idle) == (GRAINS, 0)
 
 
-def test_no_grain_moves_at_a_rate_of_0():
+def test_zero_rate_disables_moves():
     assert after_a_second_member_came(Plain, replace(CONFIG, balance_per_s=0)) == (GRAINS, 0)
 
 
 @pytest.mark.thorough
-def test_a_member_that_was_lost_again_and_again_gets_no_grains_until_it_has_stayed():
+def test_flapping_member_gets_no_grains():
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         steady = await sim.add_member("steady")
@@ -302,7 +302,7 @@ def test_a_member_that_was_lost_again_and_again_gets_no_grains_until_it_has_stay
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(("busy", "expected"), [(0.9, (10, 25)), (0.2, (25, 35))])
-def test_a_member_that_is_much_busier_than_others_gets_fewer_grains(busy: float, expected: tuple[int, int]):
+def test_busy_member_gets_fewer_grains(busy: float, expected: tuple[int, int]):
     """The first of two members uses so much of a processor, whatever it has to do; the other one a tenth."""
     much_busier = "this member is much busier than others"
 
@@ -330,7 +330,7 @@ def test_a_member_that_is_much_busier_than_others_gets_fewer_grains(busy: float,
 
 
 @pytest.mark.thorough
-def test_after_a_rolling_restart_each_member_has_its_share_and_no_grain_has_moved_twice_for_it():
+def test_rolling_restart_balances_without_second_move():
     seen = rolling_restart(3, 600)
 
     assert seen.largest_difference < 0.1

@@ -106,7 +106,7 @@ def stage(logs: list[Log]) -> Stage:
 
 
 @pytest.mark.parametrize("seed", thorough_after_first(range(2)))
-def test_no_reminder_is_lost_early_or_twice_at_once_while_members_and_redis_fail(seed: int):
+def test_guarantees_hold_under_faults(seed: int):
     logs: list[Log] = []
     alarm = stage(logs)
 
@@ -140,7 +140,7 @@ def test_no_reminder_is_lost_early_or_twice_at_once_while_members_and_redis_fail
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", thorough_after_first(range(2)))
-def test_a_state_that_is_saved_with_the_acknowledgement_changes_once_for_each_due_time(seed: int):
+def test_atomic_reminder_applies_once(seed: int):
     """Also when the database loses its last seconds: it loses both, and the call is repeated."""
     alarm = stage([])
 
@@ -165,7 +165,7 @@ def test_a_state_that_is_saved_with_the_acknowledgement_changes_once_for_each_du
 
 
 @pytest.mark.thorough
-def test_after_a_rolling_restart_each_reminder_goes_on():
+def test_reminders_survive_rolling_restart():
     logs: list[Log] = []
     alarm = stage(logs)
 
@@ -195,7 +195,7 @@ def test_after_a_rolling_restart_each_reminder_goes_on():
     Simulation(alarm, seed=2).run(story)
 
 
-def test_after_the_database_was_emptied_a_reminder_that_is_set_again_comes():
+def test_reminder_can_be_reset_after_flush():
     logs: list[Log] = []
     alarm = stage(logs)
 
@@ -220,7 +220,7 @@ def test_after_the_database_was_emptied_a_reminder_that_is_set_again_comes():
 
 
 @pytest.mark.thorough
-def test_members_that_start_together_share_the_reminders_that_are_late():
+def test_new_members_share_late_reminders():
     logs: list[Log] = []
     alarm = stage(logs)
 
@@ -249,7 +249,7 @@ def test_members_that_start_together_share_the_reminders_that_are_late():
     Simulation(alarm, seed=3).run(story)
 
 
-def test_a_clock_that_was_set_back_silences_no_reminder_and_one_set_forward_floods_nobody():
+def test_clock_jumps_neither_drop_nor_flood():
     logs: list[Log] = []
     alarm = stage(logs)
 
@@ -274,7 +274,7 @@ def test_a_clock_that_was_set_back_silences_no_reminder_and_one_set_forward_floo
     Simulation(alarm, seed=1).run(story)
 
 
-def test_a_queue_whose_lease_has_ended_neither_calls_nor_writes_although_it_can_read():
+def test_fenced_queue_neither_calls_nor_writes():
     logs: list[Log] = []
     alarm = stage(logs)
 
@@ -300,7 +300,7 @@ def test_a_queue_whose_lease_has_ended_neither_calls_nor_writes_although_it_can_
     Simulation(alarm, seed=5).run(story)
 
 
-def test_a_call_that_waited_for_its_grain_does_not_leave_after_the_lease_of_its_queue():
+def test_waiting_call_is_dropped_on_lease_expiry():
     logs: list[Log] = []
     searching: set[str] = set()
     is_found = False
@@ -352,7 +352,7 @@ def test_a_call_that_waited_for_its_grain_does_not_leave_after_the_lease_of_its_
 @pytest.mark.parametrize(
     "takes_s", thorough_after_first([6, 40]), ids=["some seconds", "longer than a member may take to leave"]
 )
-def test_reminders_at_work_are_finished_and_not_repeated_when_the_members_change(change: str, takes_s: float):
+def test_running_reminders_finish_once_during_churn(change: str, takes_s: float):
     began: Counter[str] = Counter()
     places: dict[str, str] = {}
     done: set[str] = set()

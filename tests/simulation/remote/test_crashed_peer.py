@@ -7,7 +7,7 @@ from dbgrains.actor.dead_letter import DeadLetterResponse
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 
 
-def test_each_request_that_was_not_sent_is_answered_by_a_dead_letter_response():
+def test_unsent_requests_get_dead_letter_response():
     heard = []
 
     async def spawn(member, receive):

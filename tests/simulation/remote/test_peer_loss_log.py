@@ -14,7 +14,7 @@ class Bell(Grain):
 
 
 @pytest.mark.parametrize("kills", [1, 2])
-def test_each_killed_peer_is_logged_once_as_lost_and_once_as_not_reached(kills: int):
+def test_crash_and_unreachability_are_logged_once(kills: int):
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         one = await sim.add_member("one")

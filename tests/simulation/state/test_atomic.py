@@ -35,12 +35,12 @@ class AtomicLedger(Ledger):
 
 @pytest.mark.parametrize("count", [1, 30])
 @pytest.mark.parametrize("arrives", [False, True])
-def test_a_message_whose_writes_have_no_answer_counts_once(count: int, arrives: bool):
+def test_unacknowledged_writes_apply_once(count: int, arrives: bool):
     assert publish_in_outage(AtomicLedger, "a", count, arrives) == ("a", 1)
 
 
 @pytest.mark.parametrize("arrives", [False, True])
-def test_parts_within_one_step_whose_write_has_no_answer_count_once(arrives: bool):
+def test_unacknowledged_nested_blocks_apply_once(arrives: bool):
     class Together(AtomicLedger):
         async def on_receive(self, text: str) -> None:
             async with atomic(self):
@@ -51,7 +51,7 @@ def test_parts_within_one_step_whose_write_has_no_answer_count_once(arrives: boo
 
 
 @pytest.mark.parametrize("is_one_step", [False, True])
-def test_parts_that_are_done_in_another_order_count_once(is_one_step: bool):
+def test_reordered_blocks_apply_once(is_one_step: bool):
     errors = {"a": ValueError("this part is attempted again"), "abc": ValueError("the message comes again")}
 
     class Late(AtomicLedger):
@@ -78,7 +78,7 @@ def test_parts_that_are_done_in_another_order_count_once(is_one_step: bool):
 
 @pytest.mark.parametrize("late_s", [0.001, 2])
 @pytest.mark.parametrize("has_own_step", [False, True])
-def test_a_task_that_outlasts_its_failed_step_saves_nothing(late_s, has_own_step, caplog):
+def test_task_of_failed_block_saves_nothing(late_s, has_own_step, caplog):
     errors = [ValueError("the message comes again")]
 
     class Gathers(AtomicLedger):
@@ -100,7 +100,7 @@ def test_a_task_that_outlasts_its_failed_step_saves_nothing(late_s, has_own_step
 
 
 @pytest.mark.parametrize("are_parts", [False, True])
-def test_a_slow_step_does_not_undo_what_later_ones_have_counted(are_parts):
+def test_slow_block_preserves_later_commits(are_parts):
     class Hits(AtomicLedger):
         hits = State(int, default=0, index=True)
 
@@ -130,7 +130,7 @@ def test_a_slow_step_does_not_undo_what_later_ones_have_counted(are_parts):
     assert play(work, Hits) == ("", 3)
 
 
-def test_a_request_whose_change_stays_in_memory_is_not_retryable():
+def test_unsaved_mutation_is_not_retryable():
     class Keeps(AtomicLedger):
         async def on_receive(self, text: str) -> None:
             session_of(self).store.write = refuse
@@ -144,7 +144,7 @@ def test_a_request_whose_change_stays_in_memory_is_not_retryable():
     assert play(work, Keeps) == ("a", 0)
 
 
-def test_a_reentrant_step_does_not_undo_a_write_that_is_found_meanwhile():
+def test_reentrant_block_preserves_discovered_write():
     class Slow(AtomicLedger):
         @reentrant
         @atomic
@@ -176,7 +176,7 @@ class Busy(AtomicLedger):
 
 
 @pytest.mark.parametrize("last_takes_s", [0, 1])
-def test_a_step_that_fails_leaves_the_change_of_an_open_one(last_takes_s):
+def test_failure_preserves_concurrent_mutation(last_takes_s):
     async def work(cluster):
         grain = cluster.grain(Busy, "x")
         await asyncio.gather(
@@ -190,7 +190,7 @@ def test_a_step_that_fails_leaves_the_change_of_an_open_one(last_takes_s):
     assert play(work, Busy) == ("ac", 2)
 
 
-def test_two_steps_that_fail_beside_each_other_leave_nothing():
+def test_concurrent_failures_leave_nothing():
     async def work(cluster):
         add = cluster.grain(Busy, "x").add_slowly
         await asyncio.gather(add("a", takes_s=1, fails=True), add("b", after_s=0.2, fails=True), return_exceptions=True)
@@ -198,7 +198,7 @@ def test_two_steps_that_fail_beside_each_other_leave_nothing():
     assert play(work, Busy) == ("", 0)
 
 
-def test_a_failed_step_whose_change_another_has_stored_is_not_retryable():
+def test_failure_saved_by_other_block_is_not_retryable():
     class Cut(Busy):
         async def disconnect(self) -> None:
             session_of(self).store.write = refuse
@@ -215,7 +215,7 @@ def test_a_failed_step_whose_change_another_has_stored_is_not_retryable():
     assert play(work, Cut) == ("ab", 1)
 
 
-def test_a_slow_step_that_sets_a_state_to_its_present_value_is_stored_whole():
+def test_slow_block_with_unchanged_value_commits_fully():
     class Pair(AtomicLedger):
         level = State(int, default=0)
 
@@ -237,7 +237,7 @@ def test_a_slow_step_that_sets_a_state_to_its_present_value_is_stored_whole():
 
 
 @pytest.mark.parametrize("flushes_again", [False, True])
-def test_a_flush_without_an_answer_does_not_cost_what_is_collected_later(flushes_again):
+def test_unacknowledged_flush_keeps_later_items(flushes_again):
     class Collects(AtomicLedger):
         async def add(self, text: str) -> None:
             self.seen.value.append(text)
@@ -266,7 +266,7 @@ def test_a_flush_without_an_answer_does_not_cost_what_is_collected_later(flushes
     assert play(work, Collects) == ("ab", 2)
 
 
-def test_a_slow_step_that_passes_its_changed_number_to_save_undoes_no_later_count():
+def test_slow_explicit_save_preserves_later_count():
     class Counts(AtomicLedger):
         total = State(int, default=0)
 
@@ -288,7 +288,7 @@ def test_a_slow_step_that_passes_its_changed_number_to_save_undoes_no_later_coun
     assert play(work, Counts) == ("", 3)
 
 
-def test_a_step_that_fails_leaves_the_order_of_the_open_ones():
+def test_failure_preserves_order_of_open_blocks():
     class Copies(Busy):
         @reentrant
         @atomic
@@ -341,12 +341,12 @@ class FailsFirst(AtomicLedger):
 
 @pytest.mark.parametrize("way", thorough_after_first(["topic", "reminder", "outbox"]))
 @pytest.mark.parametrize(("text", "count"), thorough_after_first([("saved", 1), ("unsaved", 2)]))
-def test_a_step_that_comes_again_is_warned_of_if_it_has_raised_before_its_save(way, text, count, caplog):
+def test_retry_warns_after_error_before_save(way, text, count, caplog):
     assert play(lambda cluster: cluster.grain(FailsFirst, "x").add_by(way, text), FailsFirst) == (text * count, 0)
     assert ("may be applied twice" in caplog.text) == (count == 2)
 
 
-def test_a_step_that_empties_a_buffer_and_raises_before_its_save_loses_nothing():
+def test_error_before_save_restores_buffer():
     buffer = ["a", "b"]
 
     class Flushes(FailsFirst):
@@ -367,7 +367,7 @@ class Waits(Busy):
         await self.seen.save()
 
 
-def test_the_save_of_a_change_that_has_gone_back_meanwhile_is_an_error():
+def test_saving_rolled_back_mutation_raises():
     async def work(cluster):
         grain = cluster.grain(Waits, "x")
         waiting = asyncio.ensure_future(grain.add_and_wait("a"))
@@ -380,7 +380,7 @@ def test_the_save_of_a_change_that_has_gone_back_meanwhile_is_an_error():
     assert play(work, Waits) == ("c", 0)
 
 
-def test_a_change_that_another_call_has_stored_before_the_value_went_back_is_no_error():
+def test_mutation_saved_before_rollback_is_accepted():
     async def work(cluster):
         grain = cluster.grain(Waits, "x")
         waiting = asyncio.ensure_future(grain.add_and_wait("a"))
@@ -392,7 +392,7 @@ def test_a_change_that_another_call_has_stored_before_the_value_went_back_is_no_
     assert play(work, Waits) == ("ab", 1)
 
 
-def test_an_override_may_call_its_atomic_method_several_times_for_one_call_of_an_outbox():
+def test_override_may_call_atomic_method_repeatedly():
     class Splits(FailsFirst):
         has_failed = True
 
@@ -404,7 +404,7 @@ def test_an_override_may_call_its_atomic_method_several_times_for_one_call_of_an
 
 
 @pytest.mark.parametrize(("busy_s", "count"), [(0, 1), (9, 2)])
-def test_a_reentrant_step_is_warned_of_if_it_may_come_again_before_its_value_goes_back(busy_s, count, caplog):
+def test_possible_retry_before_rollback_warns(busy_s, count, caplog):
     class Beside(FailsFirst):
         @reentrant
         @atomic
@@ -420,7 +420,7 @@ def test_a_reentrant_step_is_warned_of_if_it_may_come_again_before_its_value_goe
     assert ("may be applied twice" in caplog.text) == (count == 2)
 
 
-def test_an_override_may_call_its_atomic_method_in_several_blocks():
+def test_override_may_use_several_blocks():
     class Splits(FailsFirst):
         has_failed = True
 
@@ -432,7 +432,7 @@ def test_an_override_may_call_its_atomic_method_in_several_blocks():
     assert play(lambda cluster: cluster.grain(Splits, "x").add_by("outbox", "abc"), Splits) == ("abc", 0)
 
 
-def test_a_step_is_warned_of_if_one_beside_it_has_acknowledged_their_call(caplog):
+def test_concurrent_acknowledgement_warns(caplog):
     class Gathers(FailsFirst):
         async def add(self, text: str) -> None:
             await asyncio.gather(*(AtomicLedger.add(self, part) for part in text))
@@ -441,7 +441,7 @@ def test_a_step_is_warned_of_if_one_beside_it_has_acknowledged_their_call(caplog
     assert "another one has acknowledged its call" in caplog.text
 
 
-def test_a_failed_inner_step_is_warned_of_if_another_call_has_stored_its_change(caplog):
+def test_failed_inner_block_warns_if_already_saved(caplog):
     class Inner(FailsFirst):
         @atomic
         async def add(self, text: str) -> None:

@@ -35,7 +35,7 @@ def test_keyed_transactions_are_applied_once(seed):
     ("way", "violation"),
     [("reference", "applied twice"), ("request", "applied twice"), ("http", "stored result hidden")],
 )
-def test_the_checks_fail_on_0_4_0(way, violation, tmp_path):
+def test_checks_fail_on_0_4_0(way, violation, tmp_path):
     environment = os.environ | environment_of(unpack("0.4.0", tmp_path))
 
     done = subprocess.run(

@@ -100,7 +100,7 @@ def counts_around(
 
 @pytest.mark.parametrize("lose", thorough_after_first([flush, restart]))
 @pytest.mark.parametrize("seed", thorough_after_first(range(5)))
-def test_the_grain_continues_from_the_stored_state(lose, seed):
+def test_grain_continues_from_stored_state(lose, seed):
     counts = counts_around(lose, Counter.kind(), seed)
 
     if counts[3] == "found 0, known 3":  # the write came before the member's own check
@@ -110,7 +110,7 @@ def test_the_grain_continues_from_the_stored_state(lose, seed):
 
 @pytest.mark.parametrize("lose", thorough_after_first([flush, restart]))
 @pytest.mark.parametrize("seed", thorough_after_first(range(5)))
-def test_a_grain_that_saves_goes_on_when_the_database_forgets(lose, seed):
+def test_saving_grain_survives_data_loss(lose, seed):
     losses: list[tuple[int, int]] = []
 
     counts = counts_around(lose, ClusterKind("counter", Props.from_producer(lambda: RestoringCounter(losses))), seed)

@@ -20,7 +20,7 @@ from dbgrains.state.session import session_of
 from tests.simulation.state.ledger import Ledger, lose_a_write, play, store_is_back
 
 
-def test_a_method_that_began_before_a_lost_write_was_found_does_not_undo_it():
+def test_earlier_method_preserves_discovered_write():
     class TwoSaves(Ledger):
         note = State(int, default=0)
 
@@ -42,7 +42,7 @@ def test_a_method_that_began_before_a_lost_write_was_found_does_not_undo_it():
 
 
 @pytest.mark.parametrize("at_once", [False, True])
-def test_a_turn_with_outdated_values_does_not_undo_a_lost_write_by_saving_again(at_once):
+def test_stale_resave_preserves_uncertain_write(at_once):
     errors = []
 
     class Stubborn(Ledger):
@@ -68,7 +68,7 @@ def test_a_turn_with_outdated_values_does_not_undo_a_lost_write_by_saving_again(
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_a_grain_that_stops_after_a_lost_write_saves_its_other_states_only(order):
+def test_deactivation_saves_only_other_fields(order):
     class Stops(Ledger):
         last = State(int, default=0)
 
@@ -88,7 +88,7 @@ def test_a_grain_that_stops_after_a_lost_write_saves_its_other_states_only(order
     assert play(work, Stops) == ("a", 7)
 
 
-def test_a_turn_that_has_missed_an_item_of_a_list_does_not_add_it_again():
+def test_missed_item_is_not_appended_twice():
     class Journal(Ledger):
         entries = StateList(tuple[str, float], maxlen=9)
 
@@ -109,7 +109,7 @@ def test_a_turn_that_has_missed_an_item_of_a_list_does_not_add_it_again():
     assert play(work, Journal) == ("", 1)
 
 
-def test_a_put_without_an_answer_does_not_cost_the_next_message():
+def test_unacknowledged_put_spares_next_message():
     class Puts(Ledger):
         async def on_receive(self, text: str) -> None:
             with suppress(StorageUnavailableError):
@@ -125,7 +125,7 @@ def test_a_put_without_an_answer_does_not_cost_the_next_message():
     assert play(work, Puts) == ("", 1)
 
 
-def test_a_method_may_save_after_two_of_its_own_writes_had_no_answer():
+def test_save_works_after_two_lost_replies():
     class Persistent(Ledger):
         async def add(self, text: str) -> None:
             store = session_of(self).store
@@ -147,7 +147,7 @@ def test_a_method_may_save_after_two_of_its_own_writes_had_no_answer():
     assert play(lambda cluster: cluster.grain(Persistent, "x").add("c"), Persistent) == ("c", 0)
 
 
-def test_a_save_from_a_stale_read_does_not_undo_a_transaction():
+def test_stale_save_preserves_transaction():
     class Counts(Ledger):
         total = State(int, default=0)
 

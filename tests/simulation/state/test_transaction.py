@@ -25,12 +25,12 @@ from tests.simulation.state.ledger import Ledger, lose_a_write, play, publish_in
 
 @pytest.mark.parametrize("count", [1, 30])
 @pytest.mark.parametrize("arrives", [False, True])
-def test_a_message_whose_writes_have_no_answer_counts_once(count: int, arrives: bool):
+def test_unacknowledged_writes_apply_once(count: int, arrives: bool):
     assert publish_in_outage(Ledger, "a", count, arrives) == ("a", 1)
 
 
 @pytest.mark.parametrize("arrives", [False, True])
-def test_parts_within_one_transaction_whose_write_has_no_answer_count_once(arrives: bool):
+def test_unacknowledged_nested_blocks_apply_once(arrives: bool):
     class Together(Ledger):
         async def on_receive(self, text: str) -> None:
             async with transaction(self):
@@ -41,7 +41,7 @@ def test_parts_within_one_transaction_whose_write_has_no_answer_count_once(arriv
 
 
 @pytest.mark.parametrize("is_one_transaction", [False, True])
-def test_parts_that_are_done_in_another_order_count_once(is_one_transaction: bool):
+def test_reordered_blocks_apply_once(is_one_transaction: bool):
     errors = {"a": ValueError("this part is attempted again"), "abc": ValueError("the message comes again")}
 
     class Late(Ledger):
@@ -68,7 +68,7 @@ def test_parts_that_are_done_in_another_order_count_once(is_one_transaction: boo
 
 @pytest.mark.parametrize("late_s", [0.001, 2])
 @pytest.mark.parametrize("has_own_transaction", [False, True])
-def test_a_task_that_outlasts_its_failed_transaction_saves_nothing(late_s, has_own_transaction, caplog):
+def test_task_of_failed_transaction_saves_nothing(late_s, has_own_transaction, caplog):
     errors = [ValueError("the message comes again")]
 
     class Gathers(Ledger):
@@ -91,7 +91,7 @@ def test_a_task_that_outlasts_its_failed_transaction_saves_nothing(late_s, has_o
 
 @pytest.mark.parametrize("arrives", [False, True])
 @pytest.mark.parametrize("retries", [False, True])
-def test_a_part_that_failed_before_others_were_done_counts_once(arrives: bool, retries: bool):
+def test_block_that_failed_first_applies_once(arrives: bool, retries: bool):
     errors = [ValueError("the message comes again")] * 2
 
     class Parts(Ledger):
@@ -109,7 +109,7 @@ def test_a_part_that_failed_before_others_were_done_counts_once(arrives: bool, r
 
 
 @pytest.mark.parametrize("arrives", [False, True])
-def test_the_note_of_a_call_whose_write_has_no_answer_says_what_is_stored(arrives: bool):
+def test_dedup_record_matches_uncertain_write(arrives: bool):
     found = list[bool]()
 
     class Called(Ledger):
@@ -127,9 +127,7 @@ def test_the_note_of_a_call_whose_write_has_no_answer_says_what_is_stored(arrive
 
 
 @pytest.mark.parametrize(("topic", "count"), [("news", 2), ("kept", 2)])
-def test_a_message_that_two_subscribers_forward_is_not_skipped_in_silence(
-    topic: str, count: int, caplog: pytest.LogCaptureFixture
-):
+def test_twice_forwarded_message_is_not_silently_skipped(topic: str, count: int, caplog: pytest.LogCaptureFixture):
     async def work(cluster: Cluster) -> None:
         pid = await cluster.get("x", "ledger")
         for _ in range(2):
@@ -144,7 +142,7 @@ def test_a_message_that_two_subscribers_forward_is_not_skipped_in_silence(
     assert caplog.text.count("topic messages skipped") == 2 - count
 
 
-def test_parts_that_run_beside_each_other_count_once():
+def test_concurrent_blocks_apply_once():
     class Beside(Ledger):
         async def on_receive(self, text: str) -> None:
             await asyncio.gather(*map(super().on_receive, text), return_exceptions=True)
@@ -156,7 +154,7 @@ def test_parts_that_run_beside_each_other_count_once():
     assert (sorted(seen), count) == (["a", "b", "c"], 3)
 
 
-def test_a_transaction_around_all_parts_can_be_attempted_again():
+def test_outer_transaction_can_be_retried():
     class Again(Ledger):
         async def on_receive(self, text: str) -> None:
             for _ in range(2):
@@ -169,7 +167,7 @@ def test_a_transaction_around_all_parts_can_be_attempted_again():
     assert publish_in_outage(Again, "abc", 1, arrives=False) == ("abc", 3)
 
 
-def test_a_task_that_outlasts_a_transaction_which_succeeded_saves_by_itself():
+def test_task_saves_independently_after_commit():
     class Starts(Ledger):
         async def add(self, text: str) -> None:
             self.task = asyncio.create_task(super().add(text))
@@ -177,7 +175,7 @@ def test_a_task_that_outlasts_a_transaction_which_succeeded_saves_by_itself():
     assert publish_in_outage(Starts, "a", 0, arrives=False) == ("a", 1)
 
 
-def test_a_task_of_a_cancelled_transaction_saves_nothing():
+def test_task_of_cancelled_transaction_saves_nothing():
     pauses = [0, 3]
 
     class Impatient(Ledger):
@@ -196,7 +194,7 @@ def test_a_task_of_a_cancelled_transaction_saves_nothing():
     assert publish_in_outage(Impatient, "a", 0, arrives=False) == ("a", 1)
 
 
-def test_a_message_counts_once_if_the_function_of_on_receive_has_another_name():
+def test_aliased_on_receive_applies_once():
     class Named(Ledger):
         on_receive = Ledger.add
 
@@ -210,7 +208,7 @@ def test_a_message_counts_once_if_the_function_of_on_receive_has_another_name():
     assert play(work, Named) == ("a", 1)
 
 
-def test_a_background_task_that_calls_on_receive_does_not_take_the_note_of_the_current_message():
+def test_background_on_receive_takes_no_dedup_record():
     class Both(Ledger):
         async def on_started(self) -> None:
             self.has_message = asyncio.Event()
@@ -231,7 +229,7 @@ def test_a_background_task_that_calls_on_receive_does_not_take_the_note_of_the_c
 
 
 @pytest.mark.parametrize("are_parts", [False, True])
-def test_a_slow_transaction_does_not_undo_what_later_ones_have_counted(are_parts):
+def test_slow_transaction_preserves_later_commits(are_parts):
     class Hits(Ledger):
         hits = State(int, default=0, index=True)
 
@@ -278,7 +276,7 @@ class Sender(Ledger):
 
 
 @pytest.mark.parametrize("way", ["topic", "reminder", "outbox"])
-def test_a_transaction_that_raises_after_its_changes_counts_once(way):
+def test_error_after_changes_applies_once(way):
     errors = [GrainError("not now")]
 
     class FailsFirst(Sender):
@@ -292,7 +290,7 @@ def test_a_transaction_that_raises_after_its_changes_counts_once(way):
 
 
 @pytest.mark.parametrize("at_once", [False, True])
-def test_an_override_may_run_several_transactions_for_one_outbox_call(at_once):
+def test_override_may_run_several_transactions(at_once):
     class Splits(Sender):
         async def add(self, text: str) -> None:
             for parts in [text] if at_once else text:
@@ -301,7 +299,7 @@ def test_an_override_may_run_several_transactions_for_one_outbox_call(at_once):
     assert play(lambda cluster: cluster.grain(Splits, "x").add_by("outbox", "abc"), Splits) == ("abc", 3)
 
 
-def test_a_failed_transaction_leaves_the_changes_of_concurrent_calls():
+def test_failure_preserves_concurrent_mutations():
     class Busy(Ledger):
         @reentrant
         @transaction
@@ -317,7 +315,7 @@ def test_a_failed_transaction_leaves_the_changes_of_concurrent_calls():
     assert play(work, Busy) == ("ac", 2)
 
 
-def test_a_request_whose_commit_was_not_sent_changes_nothing_and_is_retryable():
+def test_unsent_commit_is_retryable():
     class Disconnected(Ledger):
         async def on_receive(self, text: str) -> None:
             session_of(self).store.write = refuse
@@ -331,7 +329,7 @@ def test_a_request_whose_commit_was_not_sent_changes_nothing_and_is_retryable():
     assert play(work, Disconnected) == ("", 0)
 
 
-def test_a_transaction_that_times_out_while_it_waits_for_another_does_not_run():
+def test_timed_out_waiter_does_not_run():
     class Impatient(Ledger):
         @reentrant
         async def add_within(self, text: str, timeout_s: float, takes_s: float) -> None:
@@ -347,7 +345,7 @@ def test_a_transaction_that_times_out_while_it_waits_for_another_does_not_run():
     assert play(work, Impatient) == ("a", 1)
 
 
-def test_a_check_that_missed_a_commit_without_a_reply_does_not_repeat_it():
+def test_stale_check_does_not_duplicate_commit():
     class Checks(Ledger):
         async def add_if_new(self, text: str) -> None:
             if text not in self.seen.value:
@@ -362,7 +360,7 @@ def test_a_check_that_missed_a_commit_without_a_reply_does_not_repeat_it():
     assert play(work, Checks) == ("a", 1)
 
 
-def test_a_mutation_of_an_object_that_was_rolled_back_meanwhile_is_not_lost_in_silence():
+def test_rolled_back_mutation_is_not_silently_lost():
     class Holds(Ledger):
         @reentrant
         async def add_later(self) -> None:
@@ -385,7 +383,7 @@ def test_a_mutation_of_an_object_that_was_rolled_back_meanwhile_is_not_lost_in_s
     assert play(work, Holds) == ("", 0)
 
 
-def test_an_assignment_that_a_transaction_replaced_before_its_save_is_not_lost_in_silence():
+def test_replaced_assignment_is_not_silently_lost():
     class Assigns(Ledger):
         @reentrant
         async def set_slowly(self) -> None:
@@ -406,7 +404,7 @@ def test_an_assignment_that_a_transaction_replaced_before_its_save_is_not_lost_i
     assert play(work, Assigns) == ("b", 0)
 
 
-def test_a_rejected_save_says_that_a_transaction_may_have_stored_its_mutation():
+def test_rejected_save_reports_possible_commit():
     class Mutates(Ledger):
         @reentrant
         async def add_and_wait(self) -> None:

@@ -54,31 +54,31 @@ def saved(at: float, token: int, version: int, before: Saved | None, *, lost_at:
 # --- I1 to I3
 
 
-def test_activations_that_follow_each_other_are_fine(history: History):
+def test_sequential_activations_pass(history: History):
     history.intervals += [interval("a", 1, 0, 2), interval("b", 2, 2, 3), interval("a", 1, 5, 6, "y")]
 
     assert rules(one_at_a_time(history)) == []
 
 
-def test_two_that_can_act_at_once_are_found_whoever_is_listed_first(history: History):
+def test_overlap_is_detected_in_any_order(history: History):
     history.intervals += [interval("b", 2, 1.9, 3), interval("a", 1, 0, 2)]
 
     assert rules(one_at_a_time(history)) == ["I1 two activations can act"]
 
 
-def test_one_that_lies_within_another_is_found_and_so_is_what_follows(history: History):
+def test_nested_overlap_is_detected(history: History):
     history.intervals += [interval("a", 1, 0, 10), interval("b", 2, 1, 2), interval("c", 3, 5, 6)]
 
     assert len(rules(one_at_a_time(history))) == 2
 
 
-def test_a_token_that_two_members_have_had_is_found(history: History):
+def test_shared_token_is_detected(history: History):
     history.intervals += [interval("a", 1, 0, 1), interval("a", 1, 2, 3), interval("b", 1, 5, 6)]
 
     assert rules(tokens_are_one_members(history)) == ["I2 a token of two members"]
 
 
-def test_a_turn_with_an_older_token_is_found(history: History):
+def test_stale_token_turn_is_detected(history: History):
     history.turns += [Turn(1, "k", "x", 5, "a", 0), Turn(2, "k", "y", 3, "a", 0), Turn(3, "k", "x", 4, "b", 0)]
 
     assert rules(tokens_never_fall(history)) == ["I3 an older activation acts after a newer one"]
@@ -87,7 +87,7 @@ def test_a_turn_with_an_older_token_is_found(history: History):
 # --- calls
 
 
-def test_a_call_that_is_answered_once_and_run_once_is_fine(history: History):
+def test_single_run_and_response_pass(history: History):
     call = history.begin("c", "k", "x", "add")
     history.turns.append(Turn(0.1, "k", "x", 1, "a", call.number))
     call.answered(0.2, 1)
@@ -95,7 +95,7 @@ def test_a_call_that_is_answered_once_and_run_once_is_fine(history: History):
     assert rules(calls_end_once(history)) == []
 
 
-def test_a_call_without_an_end_is_found_but_not_if_it_could_still_end(history: History):
+def test_unfinished_call_fails_only_after_deadline(history: History):
     history.begin("c", "k", "x", "add")
     assert rules(calls_end_once(history)) == ["a call never ended"]
 
@@ -103,7 +103,7 @@ def test_a_call_without_an_end_is_found_but_not_if_it_could_still_end(history: H
     assert rules(calls_end_once(history)) == []
 
 
-def test_a_call_is_judged_by_its_own_deadline(history: History):
+def test_call_is_judged_by_its_own_deadline(history: History):
     history.begin("c", "k", "x", "add", 5.0).answered(2.0, 1)
     history.begin("c", "k", "x", "add", 5.0).answered(7.0, 1)
 
@@ -111,13 +111,13 @@ def test_a_call_is_judged_by_its_own_deadline(history: History):
 
 
 @pytest.mark.parametrize("checker", [Totals(lambda _: False, int, {}), Linearizable(None, lambda _: None)])
-def test_a_checker_that_was_shown_no_call_says_so(history: History, checker):
+def test_checker_reports_no_calls(history: History, checker):
     history.begin("c", "k", "x", "add").answered(0.1, 1)
 
     assert rules(checker(history)) == ["none of the calls is one that is checked"]
 
 
-def test_a_call_with_two_ends_two_turns_or_a_late_end_is_found(history: History):
+def test_duplicate_or_late_call_is_detected(history: History):
     twice, run_twice, late = (history.begin("c", "k", "x", "add") for _ in range(3))
     twice.answered(0.1, 1)
     twice.answered(0.2, 1)
@@ -130,7 +130,7 @@ def test_a_call_with_two_ends_two_turns_or_a_late_end_is_found(history: History)
     ]  # fmt: skip
 
 
-def test_a_call_that_did_not_start_must_not_have_been_run(history: History):
+def test_not_started_call_must_not_run(history: History):
     call = history.begin("c", "k", "x", "add")
     call.failed(0.1, OverloadedError("full"))
     history.turns.append(Turn(0.2, "k", "x", 1, "a", call.number))
@@ -145,14 +145,14 @@ def totals(history: History, stored: int) -> list[str]:
     return rules(Totals(lambda call: call.operation == "add", int, {"x": stored})(history))
 
 
-def test_totals_that_are_all_there_are_fine_and_what_may_have_run_may_count(history: History):
+def test_totals_may_include_uncertain_calls(history: History):
     history.begin("c", "k", "x", "add").answered(1, 1)
     history.begin("c", "k", "x", "add").failed(2, TimeoutError())
 
     assert totals(history, 1) == totals(history, 2) == []
 
 
-def test_a_lost_acknowledgement_is_found_in_the_answers_and_at_the_end(history: History):
+def test_lost_acknowledgement_is_detected(history: History):
     history.begin("c", "k", "x", "add").answered(1, 1)
     history.begin("c", "k", "x", "add").answered(2, 2)
     assert totals(history, 1) == ["an acknowledged increment is missing"]
@@ -161,7 +161,7 @@ def test_a_lost_acknowledgement_is_found_in_the_answers_and_at_the_end(history: 
     assert totals(history, 2) == ["an increment was lost"]
 
 
-def test_more_than_was_asked_is_found(history: History):
+def test_excess_total_is_detected(history: History):
     history.begin("c", "k", "x", "add").failed(1, OverloadedError("full"))
 
     assert totals(history, 1) == ["more was counted than was asked"]
@@ -194,12 +194,12 @@ def read(value: int | None, began: float, ended: float) -> Operation:
         ([write(1, 5, 6, answered=False), read(1, 1, 2)], False),
     ],
 )
-def test_a_register_is_linearizable_exactly_when_some_order_explains_it(operations: list[Operation], expected: bool):
+def test_linearizable_iff_some_order_exists(operations: list[Operation], expected: bool):
     assert is_linearizable(operations, REGISTER) is expected
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_what_one_object_answered_in_some_order_is_always_linearizable(seed: int):
+def test_sequential_results_are_linearizable(seed: int):
     """
     Goal: no history of a real object is called wrong.
     Method: operations with overlapping intervals take effect at a random instant within each; some are not answered.
@@ -220,7 +220,7 @@ def test_what_one_object_answered_in_some_order_is_always_linearizable(seed: int
     assert is_linearizable(operations, COUNTER) is True
 
 
-def test_one_wrong_answer_is_enough():
+def test_one_wrong_result_fails():
     operations = [Operation(("add", 1), n, n + 0.5, n + 1) for n in range(20)]
     operations[10] = Operation(("add", 1), 10, 10.5, 10)
 
@@ -228,7 +228,7 @@ def test_one_wrong_answer_is_enough():
 
 
 @pytest.mark.thorough
-def test_a_question_with_too_many_orders_stays_open(history: History):
+def test_oversized_search_is_inconclusive(history: History):
     for number in range(24):
         history.begin("c", "k", "x", ("write", number)).failed(1.0, TimeoutError())
     history.begin("c", "k", "x", ("read",)).answered(200.0, "nobody wrote this")
@@ -241,7 +241,7 @@ def test_a_question_with_too_many_orders_stays_open(history: History):
 # --- I11
 
 
-def test_writes_on_top_of_each_other_by_rising_tokens_are_fine_and_so_are_their_readers(history: History):
+def test_chained_writes_with_rising_tokens_pass(history: History):
     first = saved(1, 1, 1, None)
     second = saved(2, 2, 2, first)
     history.states.saved += [first, second]
@@ -253,14 +253,14 @@ def test_writes_on_top_of_each_other_by_rising_tokens_are_fine_and_so_are_their_
     assert rules(states_are_lines(history)) == []
 
 
-def test_a_version_that_does_not_follow_on_what_it_stands_on_is_found(history: History):
+def test_broken_version_chain_is_detected(history: History):
     first = saved(1, 1, 1, None)
     history.states.saved += [first, saved(2, 1, 3, first)]
 
     assert rules(states_are_lines(history)) == ["I11 the versions of a state are no line"]
 
 
-def test_a_write_by_an_older_token_than_wrote_or_acted_before_is_found(history: History):
+def test_stale_token_write_is_detected(history: History):
     newer = saved(1, 5, 1, None)
     history.states.saved += [newer, saved(2, 4, 2, newer)]
     history.turns += [Turn(2.5, "kind", "y", 7, "m7", 0)]
@@ -269,7 +269,7 @@ def test_a_write_by_an_older_token_than_wrote_or_acted_before_is_found(history: 
     assert rules(states_are_lines(history)) == ["I11 an older activation wrote after a newer one"] * 2
 
 
-def test_what_acted_before_the_database_lost_something_or_on_another_one_does_not_count(history: History):
+def test_activity_before_data_loss_is_ignored(history: History):
     history.turns += [Turn(2, "kind", "x", 7, "m7", 0)]
     history.states.saved += [saved(3, 6, 1, None, lost_at=2.5), saved(4, 6, 1, None, lost_at=float("inf"))]
 
@@ -277,7 +277,7 @@ def test_what_acted_before_the_database_lost_something_or_on_another_one_does_no
 
 
 @pytest.mark.parametrize("found", [StoredValues(0, {}), StoredValues(1, {"count": b"other"})])
-def test_a_reader_that_does_not_find_what_was_accepted_is_found(history: History, found: StoredValues):
+def test_stale_read_is_detected(history: History, found: StoredValues):
     first = saved(1, 1, 1, None)
     history.states.saved += [first]
     history.states.loaded += [Loaded(2, "kind/x", found, first)]

@@ -19,7 +19,7 @@ SUITE = sorted(name for name in dir(TransportConformance) if name.startswith("te
 
 
 @pytest.mark.parametrize("name", SUITE)
-def test_the_transport_suite_passes(name: str):
+def test_transport_suite_passes(name: str):
     timeline = Timeline()
     process = timeline.process("both ends")
     network = SimulatedNetwork(timeline, "suite")
@@ -84,7 +84,7 @@ def play(story: Callable[[Pair], Coroutine[Any, Any, None]]) -> Pair:
     return pair
 
 
-def test_what_was_under_way_when_a_link_was_cut_arrives_when_it_heals():
+def test_in_flight_frames_arrive_after_heal():
     async def story(pair: Pair) -> None:
         pair.network.cut("near", "far")
         await pair.send(b"one")
@@ -96,7 +96,7 @@ def test_what_was_under_way_when_a_link_was_cut_arrives_when_it_heals():
     assert play(story).received == [b"one"]
 
 
-def test_keepalive_gives_a_stream_up_that_is_cut_for_long():
+def test_keepalive_detects_long_partition():
     async def story(pair: Pair) -> None:
         pair.network.cut("near", "far")
         await asyncio.sleep(1.1)
@@ -119,7 +119,7 @@ def test_one_direction_can_be_blocked():
     play(story)
 
 
-def test_a_crash_resets_streams_soon_and_refuses_new_ones():
+def test_crash_resets_and_refuses_connections():
     async def story(pair: Pair) -> None:
         pair.far.crash()
         await asyncio.sleep(0.01)
@@ -131,7 +131,7 @@ def test_a_crash_resets_streams_soon_and_refuses_new_ones():
     play(story)
 
 
-def test_a_loss_of_power_is_found_out_by_keepalive():
+def test_keepalive_detects_power_loss():
     async def story(pair: Pair) -> None:
         pair.network.powerless.add("far")
         pair.far.crash()
@@ -144,7 +144,7 @@ def test_a_loss_of_power_is_found_out_by_keepalive():
     play(story)
 
 
-def test_a_process_that_stands_still_finds_what_came_meanwhile():
+def test_paused_process_receives_on_resume():
     async def story(pair: Pair) -> None:
         pair.far.pause(0.5)
         await pair.send(b"one")
@@ -155,7 +155,7 @@ def test_a_process_that_stands_still_finds_what_came_meanwhile():
     assert play(story).received == [b"one"]
 
 
-def test_nobody_answers_across_a_cut():
+def test_partition_prevents_responses():
     async def story(pair: Pair) -> None:
         pair.network.cut("far")
         began = pair.timeline.now
@@ -166,7 +166,7 @@ def test_nobody_answers_across_a_cut():
     play(story)
 
 
-def test_frames_that_were_lost_come_late_and_keep_their_order():
+def test_lost_frames_are_resent_in_order():
     async def story(pair: Pair) -> None:
         pair.network.loss = 0.3
         for number in range(50):
@@ -176,7 +176,7 @@ def test_frames_that_were_lost_come_late_and_keep_their_order():
     assert play(story).received == [bytes([number]) for number in range(50)]
 
 
-def test_a_process_that_comes_back_under_its_name_has_its_port_again():
+def test_restarted_process_regains_port():
     timeline = Timeline()
     network = SimulatedNetwork(timeline, "ports")
 

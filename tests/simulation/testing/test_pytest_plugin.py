@@ -63,7 +63,7 @@ def suite(pytester: pytest.Pytester) -> pytest.Pytester:
 
 
 @pytest.mark.thorough
-def test_a_storm_over_a_users_grain_runs_once_for_each_seed(suite: pytest.Pytester):
+def test_storm_runs_once_per_seed(suite: pytest.Pytester):
     suite.makepyfile(
         GRAINS
         + """
@@ -80,14 +80,14 @@ def test_counting(simulation):
     suite.runpytest_inprocess("--simulation-seeds", "3").assert_outcomes(passed=3)
 
 
-def test_no_seeds_at_all_are_refused(suite: pytest.Pytester):
+def test_zero_seeds_are_rejected(suite: pytest.Pytester):
     result = suite.runpytest_inprocess("--simulation-seeds", "-1")
 
     assert result.ret is pytest.ExitCode.USAGE_ERROR
     result.stderr.fnmatch_lines(["*got -1; expected 1 or more*"])
 
 
-def test_a_broken_promise_fails_the_test_with_its_story(suite: pytest.Pytester):
+def test_violation_fails_test_with_report(suite: pytest.Pytester):
     suite.makepyfile(
         GRAINS
         + """
@@ -110,7 +110,7 @@ def test_counting(simulation):
     result.stdout.fnmatch_lines(["*seed 0: 1 violations*", "*more than three at 1.0000 s*", "*smallest schedule*"])
 
 
-def test_a_story_of_ones_own_is_judged_as_well(suite: pytest.Pytester):
+def test_custom_scenario_is_checked(suite: pytest.Pytester):
     suite.makepyfile(
         GRAINS
         + """
@@ -135,7 +135,7 @@ def test_a_crash(simulation):
 
 
 @pytest.mark.thorough
-def test_a_marker_says_how_many_seeds_or_is_refused(suite: pytest.Pytester):
+def test_marker_sets_and_validates_seed_count(suite: pytest.Pytester):
     def outcomes(marker: str) -> dict[str, int]:
         suite.makepyfile(f"import pytest\n@pytest.mark.simulation({marker})\ndef test_nothing(simulation): ...\n")
         found = suite.runpytest_inprocess("-q").parseoutcomes()

@@ -43,7 +43,7 @@ def _printed(program: str, hashes: str) -> str:
 
 
 @pytest.mark.thorough
-def test_a_seed_is_the_same_run_in_another_process_whatever_its_hashes():
+def test_seed_replays_with_any_hash_seed():
     here = [run_storm(storm_of(seed), seed).fingerprint for seed in SEEDS]
 
     for hashes in ("0", "4711"):
@@ -51,7 +51,7 @@ def test_a_seed_is_the_same_run_in_another_process_whatever_its_hashes():
 
 
 @pytest.mark.thorough
-def test_a_seed_of_the_storms_over_lookups_is_the_same_run_whatever_the_hashes():
+def test_lookup_storm_replays_with_any_hash_seed():
     assert _printed(PRINT_LOOKUP_STORMS, "1") == _printed(PRINT_LOOKUP_STORMS, "2")
 
 
@@ -59,14 +59,14 @@ def test_seeds_differ():
     assert len({run_storm(STORM, seed).fingerprint for seed in SEEDS}) == len(SEEDS)
 
 
-def test_every_kind_of_fault_is_drawn_and_named_in_the_schedule():
+def test_schedules_cover_every_fault():
     faults = [fault for seed in range(200) for fault in STORM.schedule(seed)]
 
     assert {fault.kind for fault in faults} == set(ALL_FAULTS)
     assert all(fault.kind in str(fault) for fault in faults)
 
 
-def test_leaving_a_fault_out_leaves_the_others_as_they_were():
+def test_omitting_fault_preserves_others():
     schedule = STORM.schedule(3)
 
     assert run_storm(STORM, 3, schedule).fingerprint == run_storm(STORM, 3).fingerprint
@@ -80,7 +80,7 @@ ISOLATE = Fault(0.5, "isolate", 0, 1.5)
 
 
 @pytest.mark.thorough
-def test_a_failure_names_its_seed_its_schedule_and_the_few_faults_that_suffice(monkeypatch: pytest.MonkeyPatch):
+def test_failure_reports_seed_and_minimal_faults(monkeypatch: pytest.MonkeyPatch):
     ablations.no_soft_fence(monkeypatch)
     storm = replace(STORM, storm_s=2.5)
     schedules = [[STALL, *sorted([CUT, ISOLATE], key=lambda fault: fault.who), CRASH]] * 6
@@ -98,7 +98,7 @@ def test_a_failure_names_its_seed_its_schedule_and_the_few_faults_that_suffice(m
     assert "acts" in text.partition("s before:")[2]
 
 
-def test_what_a_report_tells_can_be_run_again():
+def test_report_is_reproducible():
     report = run_storm(STORM, 5)
 
     assert run_storm(STORM, report.seed, report.schedule).fingerprint == report.fingerprint

@@ -25,7 +25,7 @@ async def ticks(times: list[float], every_s: float = 1.0) -> None:
         times.append(round(loop.time(), 6))
 
 
-def test_an_hour_passes_at_once_in_every_process(timeline: Timeline):
+def test_time_advances_instantly_everywhere(timeline: Timeline):
     one, two = timeline.process("one"), timeline.process("two")
     times: list[float] = []
     two.spawn(ticks(times, 600))
@@ -36,7 +36,7 @@ def test_an_hour_passes_at_once_in_every_process(timeline: Timeline):
     assert timeline.now == 3600
 
 
-def test_a_slow_clock_makes_timers_late(timeline: Timeline):
+def test_slow_clock_makes_timers_late(timeline: Timeline):
     one, slow = timeline.process("one"), timeline.process("slow", rate=0.5, offset_s=100)
     times: list[float] = []
     slow.spawn(ticks(times))
@@ -48,7 +48,7 @@ def test_a_slow_clock_makes_timers_late(timeline: Timeline):
     assert slow.true_time(103) == 6
 
 
-def test_a_clock_that_changes_its_rate_does_not_jump(timeline: Timeline):
+def test_rate_change_does_not_jump_clock(timeline: Timeline):
     one = timeline.process("one", rate=0.5, offset_s=7)
 
     async def story() -> None:
@@ -63,7 +63,7 @@ def test_a_clock_that_changes_its_rate_does_not_jump(timeline: Timeline):
     assert timeline.now == pytest.approx(3)
 
 
-def test_nothing_runs_in_a_process_that_stands_still_and_its_timers_are_late(timeline: Timeline):
+def test_paused_process_runs_nothing(timeline: Timeline):
     one, two = timeline.process("one"), timeline.process("two")
     times: list[float] = []
     two.spawn(ticks(times))
@@ -80,7 +80,7 @@ def test_nothing_runs_in_a_process_that_stands_still_and_its_timers_are_late(tim
     assert times == [1, 4.5, 5.5]
 
 
-def test_a_pause_within_a_pause_ends_with_the_later_one(timeline: Timeline):
+def test_overlapping_pauses_end_with_last(timeline: Timeline):
     one, two = timeline.process("one"), timeline.process("two")
 
     async def story() -> None:
@@ -94,7 +94,7 @@ def test_a_pause_within_a_pause_ends_with_the_later_one(timeline: Timeline):
     timeline.run(one, story())
 
 
-def test_a_process_that_crashed_does_nothing_any_more_not_even_its_finally_blocks(timeline: Timeline):
+def test_crash_skips_finally_blocks(timeline: Timeline):
     one, two = timeline.process("one"), timeline.process("two")
     seen: list[str] = []
 
@@ -114,7 +114,7 @@ def test_a_process_that_crashed_does_nothing_any_more_not_even_its_finally_block
     timeline.run(one, story())
 
 
-def test_whoever_waits_for_a_process_that_crashes_is_told(timeline: Timeline):
+def test_crash_fails_waiters(timeline: Timeline):
     one, two = timeline.process("one"), timeline.process("two")
 
     async def story() -> None:
@@ -127,7 +127,7 @@ def test_whoever_waits_for_a_process_that_crashes_is_told(timeline: Timeline):
     timeline.run(one, story())
 
 
-def test_work_in_another_process_is_done_there_and_answers_here(timeline: Timeline):
+def test_work_runs_in_target_process(timeline: Timeline):
     one, two = timeline.process("one"), timeline.process("two")
 
     async def name() -> str:
@@ -145,7 +145,7 @@ def test_work_in_another_process_is_done_there_and_answers_here(timeline: Timeli
     assert timeline.run(one, story()) == "two"
 
 
-def test_an_exception_that_nobody_consumes_is_known(timeline: Timeline):
+def test_unretrieved_exception_is_recorded(timeline: Timeline):
     one = timeline.process("one")
 
     async def story() -> None:
@@ -158,7 +158,7 @@ def test_an_exception_that_nobody_consumes_is_known(timeline: Timeline):
     assert "ZeroDivisionError" in one.errors[0]
 
 
-def test_a_program_that_waits_for_nothing_is_stuck(timeline: Timeline):
+def test_deadlock_is_detected(timeline: Timeline):
     one = timeline.process("one")
 
     async def story() -> None:
@@ -168,7 +168,7 @@ def test_a_program_that_waits_for_nothing_is_stuck(timeline: Timeline):
         timeline.run(one, story())
 
 
-def test_a_program_that_never_lets_time_pass_is_stuck_too(timeline: Timeline):
+def test_livelock_is_detected(timeline: Timeline):
     one = timeline.process("one")
 
     async def story() -> None:
@@ -179,7 +179,7 @@ def test_a_program_that_never_lets_time_pass_is_stuck_too(timeline: Timeline):
         timeline.run(one, story())
 
 
-def test_sets_of_tasks_have_the_same_order_in_every_run():
+def test_task_set_order_is_deterministic():
     def order() -> list[str]:
         timeline = Timeline()
         process = timeline.process("one")
@@ -199,7 +199,7 @@ def test_sets_of_tasks_have_the_same_order_in_every_run():
     assert len(keep) == 1000
 
 
-async def test_a_simulation_can_run_inside_of_an_async_test(timeline: Timeline):
+async def test_runs_inside_async_test(timeline: Timeline):
     around = asyncio.get_running_loop()
 
     timeline.run(timeline.process("one"), asyncio.sleep(3600))
@@ -207,7 +207,7 @@ async def test_a_simulation_can_run_inside_of_an_async_test(timeline: Timeline):
     assert asyncio.get_running_loop() is around
 
 
-def test_outside_of_a_simulation_there_is_no_running_process():
+def test_no_current_process_outside_simulation():
     async def ask() -> None:
         running_process()
 

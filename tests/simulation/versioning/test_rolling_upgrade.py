@@ -29,7 +29,7 @@ class Newer(Assistant, kind="assistant"):
 
 
 @pytest.mark.parametrize("seed", thorough_after_first([1, 2]))
-def test_a_grain_moves_after_its_turn_although_that_is_long_and_others_wait_for_the_next(seed: int):
+def test_busy_grain_moves_after_long_turn(seed: int):
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         await sim.add_member("older")
@@ -59,7 +59,7 @@ def is_outdated(member: SimulatedMember) -> bool:
     return bool(member.cluster._running_node("test").plugin(Versioning).contracts.outdated_kinds())
 
 
-def test_operators_see_a_roll_back_and_which_members_are_still_to_be_replaced():
+def test_operators_see_rollback_progress():
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         events = events_of(await sim.add_member("first"))
@@ -80,7 +80,7 @@ def test_operators_see_a_roll_back_and_which_members_are_still_to_be_replaced():
     assert lines.count("back to an earlier version") == 1
 
 
-def test_an_older_member_warns_less_and_less_often_while_two_versions_stay(monkeypatch: pytest.MonkeyPatch):
+def test_mixed_version_warning_backs_off(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(contract_check, "FIRST_WARNING_S", 2.0)
 
     async def story(sim: Simulation) -> None:
@@ -96,7 +96,7 @@ def test_an_older_member_warns_less_and_less_often_while_two_versions_stay(monke
     assert lines.count("this member still runs an older version") == 3  # after 2, 6 and 14 s
 
 
-def test_operators_are_told_when_grains_do_not_start_in_a_new_version():
+def test_failing_new_version_is_reported():
     class Broken(Newer, kind="assistant"):
         async def on_started(self) -> None:
             raise RuntimeError("a column is missing")
@@ -153,14 +153,14 @@ def move_during_a_poll(*, poll_s: float, save_s: float) -> tuple[float, BaseExce
     return Simulation(stage, seed=1).run(story)
 
 
-def test_a_long_poll_holds_up_the_move_of_its_grain_for_no_longer_than_the_time_to_stop():
+def test_long_poll_delays_move_only_until_timeout():
     took_s, error, _ = move_during_a_poll(poll_s=60, save_s=0)
 
     assert error is not None
     assert took_s < ClusterConfig().activation_timeout_s + 2
 
 
-def test_on_stopping_is_not_cancelled_when_the_time_for_the_polls_of_a_moving_grain_is_over():
+def test_poll_timeout_spares_on_stopping():
     _, error, has_saved = move_during_a_poll(poll_s=11, save_s=3)
 
     assert (error, has_saved) == (None, True)

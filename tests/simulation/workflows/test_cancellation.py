@@ -29,7 +29,7 @@ def test_cleanup_finishes(first):
         ("cpython.timeout_of", None, "never ends"),
     ],
 )
-def test_a_check_fails_without_its_mechanism(mechanism, finds, violation, monkeypatch):
+def test_check_fails_without_its_mechanism(mechanism, finds, violation, monkeypatch):
     monkeypatch.setattr(f"dbgrains.workflows.{mechanism}", lambda *_: finds)
 
     assert any(str(violation_of(seed)).startswith(violation) for seed in range(500))
@@ -69,7 +69,7 @@ def test_journals_of_0_4_0_replay_under_its_rule(tmp_path):
 
 
 @pytest.mark.thorough
-def test_0_4_0_replays_what_is_written_during_an_upgrade(tmp_path):
+def test_0_4_0_replays_upgrade_journals(tmp_path):
     results = [CancelledRun(seed, may_scope=False).execute(inputs=60) for seed in range(PROGRAMS)]
 
     for seed, old in enumerate(on_0_4_0([new.journal for new in results], tmp_path)):

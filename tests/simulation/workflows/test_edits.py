@@ -17,20 +17,20 @@ from tests.simulation.workflows.offline_run import Result, execute
 
 
 @pytest.mark.parametrize("edit", SAFE + BLOCKING)
-def test_the_past_stands(edit):
+def test_edits_preserve_recorded_history(edit):
     for seed in range(8):
         violation = violation_of(edit, seed)
         assert not violation, violation
 
 
-def test_the_check_fails_if_the_clock_fires_timers(monkeypatch):
+def test_check_fails_if_clock_fires_timers(monkeypatch):
     set_timers = WorkflowLoop.set_timers
     monkeypatch.setattr(WorkflowLoop, "set_timers", lambda loop, _recorded, fired: set_timers(loop, None, fired))
 
     assert any(violation_of(change_all_durations, seed).startswith("rewritten") for seed in range(100))
 
 
-def test_the_check_fails_if_waits_are_not_compared(monkeypatch):
+def test_check_fails_if_waits_are_not_compared(monkeypatch):
     monkeypatch.setattr(WaitMatcher, "check", lambda *_: True)
 
     assert any(violation_of(add_required_field, seed).startswith("rewritten") for seed in range(100))

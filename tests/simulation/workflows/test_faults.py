@@ -146,7 +146,7 @@ async def story(sim: Simulation) -> None:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(4))
-def test_each_transaction_is_applied_once_and_each_replay_takes_one_branch(seed: int) -> None:
+def test_commits_apply_once_and_replays_agree(seed: int) -> None:
     global world
     world = World(seed)
 

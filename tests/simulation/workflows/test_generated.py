@@ -70,7 +70,7 @@ ABLATIONS = {
 @pytest.mark.thorough
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("violation", ABLATIONS)
-def test_a_check_fails_without_its_mechanism(violation, monkeypatch):
+def test_check_fails_without_its_mechanism(violation, monkeypatch):
     monkeypatch.setattr("dbgrains.workflows.probe.failed_probes", list)  # or members would notice, and not start
     if violation != "never ends":
         monkeypatch.setattr("tests.simulation.workflows.generated.PATIENCE_S", 50)
@@ -83,7 +83,7 @@ def test_a_check_fails_without_its_mechanism(violation, monkeypatch):
 
 @pytest.mark.thorough
 @pytest.mark.timeout(600)
-def test_a_retry_after_a_compensation_is_noticed(monkeypatch):
+def test_retry_after_compensation_is_noticed(monkeypatch):
     monkeypatch.setattr("dbgrains.workflows.rewind._irreversible_event", lambda _: "")
     monkeypatch.setattr(Execution, "awaits_attempt", lambda *_: True)
 

@@ -64,7 +64,7 @@ def simulate(recipes, monkeypatch, seed):
     return run
 
 
-def test_a_fan_out_keeps_its_results_through_a_crash(recipes, simulate):
+def test_fan_out_results_survive_crash(recipes, simulate):
     async def scenario(world, site):
         run = await world.call(site.sizes.start(["missing", *URLS]))
         await world.sim.sleep(7)
@@ -76,7 +76,7 @@ def test_a_fan_out_keeps_its_results_through_a_crash(recipes, simulate):
     simulate(recipes.Site, scenario)
 
 
-def test_a_cancelled_fan_out_starts_no_more_downloads(recipes, simulate):
+def test_cancelled_fan_out_starts_no_more_downloads(recipes, simulate):
     async def scenario(world, site):
         run = await world.call(site.sizes.start(URLS))
         await world.sim.sleep(2)
@@ -101,7 +101,7 @@ def test_progress_never_goes_backwards(recipes, simulate):
     simulate(recipes.Backup, scenario)
 
 
-def test_progress_stops_after_a_cancellation(recipes, simulate):
+def test_progress_stops_after_cancellation(recipes, simulate):
     async def scenario(world, backup):
         run = await world.call(backup.copy.start(URLS[:4]))
         await world.sim.sleep(7)
@@ -113,7 +113,7 @@ def test_progress_stops_after_a_cancellation(recipes, simulate):
     simulate(recipes.Backup, scenario)
 
 
-def test_the_queue_keeps_its_limit_and_rate_across_members(recipes, simulate):
+def test_queue_limits_apply_across_members(recipes, simulate):
     async def scenario(world, crawler):
         await world.sim.add_member("two")
         for url in ["missing"] * 3 + URLS[:6]:
@@ -127,7 +127,7 @@ def test_the_queue_keeps_its_limit_and_rate_across_members(recipes, simulate):
 
 
 @pytest.mark.parametrize("fault", ["crash", "cancel"])
-def test_the_queue_neither_loses_nor_gains_a_slot(recipes, simulate, fault):
+def test_queue_neither_loses_nor_gains_slot(recipes, simulate, fault):
     async def cancel_all(cluster):
         return [await run.cancel() async for run in cluster.runs(recipes.Crawler.crawl)]
 
@@ -148,7 +148,7 @@ def test_the_queue_neither_loses_nor_gains_a_slot(recipes, simulate, fault):
 
 
 @pytest.mark.thorough
-async def test_a_computation_replaces_a_broken_pool(recipes):
+async def test_computation_replaces_broken_pool(recipes):
     with recipes.pool() as broken:
         with pytest.raises(BrokenProcessPool):
             await asyncio.wrap_future(broken.submit(os._exit, 1))
@@ -161,7 +161,7 @@ async def test_a_computation_replaces_a_broken_pool(recipes):
 
 
 @pytest.mark.parametrize(("is_approved", "answer"), [(True, "refunded"), (False, "denied")])
-def test_an_agent_waits_for_its_approval_through_a_crash(recipes, simulate, capsys, is_approved, answer):
+def test_approval_wait_survives_crash(recipes, simulate, capsys, is_approved, answer):
     async def scenario(world, support):
         run = await world.call(support.answer.start("It leaks"))
         await world.sim.sleep(5)
@@ -177,7 +177,7 @@ def test_an_agent_waits_for_its_approval_through_a_crash(recipes, simulate, caps
     simulate(recipes.Support, scenario)
 
 
-def test_an_agent_that_crashes_after_its_tool_refunds_once(recipes, simulate):
+def test_crash_after_tool_refunds_once(recipes, simulate):
     class SlowModel(recipes.TestModel):
         async def request(self, *args, **kwargs):
             await asyncio.sleep(5)
@@ -198,7 +198,7 @@ def test_an_agent_that_crashes_after_its_tool_refunds_once(recipes, simulate):
         simulate(recipes.Support, scenario)
 
 
-def test_a_cancelled_agent_does_not_run_its_tool(recipes, simulate):
+def test_cancelled_agent_does_not_run_its_tool(recipes, simulate):
     async def scenario(world, support):
         run = await world.call(support.answer.start("It leaks"))
         await world.sim.sleep(5)

@@ -48,7 +48,7 @@ def test_queues_call_only_long_runs(monkeypatch, count, calls):
     assert (len(steps), len(started)) == (count, calls)
 
 
-def test_a_leaving_member_hands_its_runs_over():
+def test_leaving_member_hands_its_runs_over():
     async def story(sim, process, chain):
         await asyncio.sleep(10)
         await process.run(chain.run.start(50))

@@ -116,14 +116,14 @@ async def test_only_current_writers_remove_rows(store, admin, transactions, remo
         assert transactions == {f"k/{number}" for number in fallbacks}
 
 
-async def test_a_deletion_fences_its_own_activation(store):
+async def test_deletion_fences_its_own_activation(store):
     await write_all(store, range(2), 0, PUT)
     await write_all(store, range(3), 1, FORGET)
 
     assert await codes(store.write(grain(0), 0, PUT), store.write(grain(1, token=6), 0, PUT)) == [FENCED, OK]
 
 
-async def test_a_large_deletion_gets_a_transaction(store, admin, transactions):
+async def test_large_deletion_gets_transaction(store, admin, transactions):
     for number, count in enumerate([FORGOTTEN_ENTRIES_MAX, FORGOTTEN_ENTRIES_MAX + 1]):
         await store.write(grain(number), 0, Write(maps={"m": MapWrite({b"%d" % key: b"" for key in range(count)})}))
     await store.write(grain(2), 0, replace(PUT, reminders={"other": JOB}))
@@ -134,7 +134,7 @@ async def test_a_large_deletion_gets_a_transaction(store, admin, transactions):
 
 
 @pytest.mark.parametrize(("token", "code"), [(4, CONFLICT), (6, FENCED)])
-async def test_a_rival_first_save_blocks_only_its_grain(store, admin, token, code):
+async def test_rival_first_save_blocks_only_its_grain(store, admin, token, code):
     async with admin.transaction():
         await admin.execute("INSERT INTO dbgrains_grains VALUES ('shop', 'k/0', $1, 1)", token)
         raced, other = (asyncio.ensure_future(store.write(grain(number), 0, PUT)) for number in range(2))
@@ -168,7 +168,7 @@ async def pause(store, admin):
     return start
 
 
-async def test_a_first_save_after_the_snapshot_is_not_overwritten(store, admin, pause):
+async def test_concurrent_first_save_is_not_overwritten(store, admin, pause):
     resume = await pause(write_all(store, range(2), 0, PUT))
     await admin.execute("INSERT INTO dbgrains_grains VALUES ('shop', 'k/0', 4, 1)")
 
@@ -176,7 +176,7 @@ async def test_a_first_save_after_the_snapshot_is_not_overwritten(store, admin, 
 
 
 @removals
-async def test_an_index_build_after_the_snapshot_leaves_no_entry(store, admin, pause, removal):
+async def test_concurrent_index_build_leaves_no_entry(store, admin, pause, removal):
     await write_all(store, range(2), 0, replace(PUT, index=None))
     resume = await pause(write_all(store, range(2), 1, removal))
     assert await store.add_to_indexes(grain(0), 1, PUT.index)
@@ -185,7 +185,7 @@ async def test_an_index_build_after_the_snapshot_leaves_no_entry(store, admin, p
     assert await grains_by_table(admin) == [set()] * 4
 
 
-async def test_an_open_sees_a_write_after_its_snapshot(store, admin, pause):
+async def test_open_sees_write_after_its_snapshot(store, admin, pause):
     await store.write(grain(0), 0, PUT)
     resume = await pause(open_in_batch(store, grain(0, token=6)))
     await admin.execute("UPDATE dbgrains_grains SET version = 2; UPDATE dbgrains_values SET value = '2'")
@@ -194,7 +194,7 @@ async def test_an_open_sees_a_write_after_its_snapshot(store, admin, pause):
 
 
 @removals
-async def test_a_reminder_that_its_queue_rewrites_is_removed(store, admin, transactions, removal):
+async def test_rewritten_reminder_is_removed(store, admin, transactions, removal):
     await write_all(store, range(2), 0, PUT)
     async with admin.transaction():
         await admin.execute("SELECT pg_advisory_xact_lock($1, $2)", *queue_lock("shop", queue_of("k/0")))
@@ -226,7 +226,7 @@ async def test_opens_fence_older_activations(store, admin):
     assert await store.stored_token("k/4") == 0
 
 
-async def test_a_deletion_from_before_a_failover_fails_alone(store, admin):
+async def test_pre_failover_deletion_fails_alone(store, admin):
     await write_all(store, range(2), 0, PUT)
 
     async def outdated():
@@ -299,7 +299,7 @@ async def test_removals_reuse_their_plan(store, admin, numbers):
     assert sum(reuses for sql, reuses in statements if "saved AS" in sql) >= 4
 
 
-async def test_a_transaction_writes_once_after_a_table_has_grown(store, admin):
+async def test_transaction_writes_once_after_table_growth(store, admin):
     await store.write(grain(0), 0, PUT)
     await admin.execute("INSERT INTO dbgrains_grains SELECT 'shop', n, 1, 1 FROM generate_series(1, 2000) AS n")
 
@@ -339,7 +339,7 @@ asyncio.run(main())
 
 
 @pytest.mark.thorough
-async def test_rivals_of_the_previous_release_lose_no_update(store, admin, dsn, tmp_path):
+async def test_previous_release_rivals_lose_no_update(store, admin, dsn, tmp_path):
     async with admin.transaction():
         await admin.execute("SELECT pg_advisory_xact_lock(1)")
         members = [

@@ -99,7 +99,7 @@ async def pgbouncer(server: PostgresServer, request: Any) -> AsyncIterator[str]:
         process.wait()
 
 
-async def test_members_work_behind_pgbouncer_with_the_defaults(database: Any, pgbouncer: str):
+async def test_defaults_work_behind_pgbouncer(database: Any, pgbouncer: str):
     async with asyncio.timeout(30), cluster_on(database.dsn + pgbouncer) as cluster:
         tills = [cluster.grain(Till, str(number), timeout=20) for number in range(20)]
         for _ in range(5):
@@ -110,7 +110,7 @@ async def test_members_work_behind_pgbouncer_with_the_defaults(database: Any, pg
     assert await database.fetchval("SELECT count(*) FROM outbox") == 20
 
 
-async def test_a_cluster_without_redis_works_behind_pgbouncer(database: Any, pgbouncer: str):
+async def test_pgbouncer_works_without_redis(database: Any, pgbouncer: str):
     url = database.dsn + pgbouncer
     first, second = (Cluster("shop", kinds=[Till], postgres=url, postgres_connections=3) for _ in range(2))
 
@@ -120,7 +120,7 @@ async def test_a_cluster_without_redis_works_behind_pgbouncer(database: Any, pgb
     assert sold == [3] * 8
 
 
-async def test_a_member_and_a_client_stay_within_their_connection_limit(database: Any):
+async def test_connection_limit_is_respected(database: Any):
     role = database.name
     await database.execute(f"CREATE ROLE {role} LOGIN CONNECTION LIMIT 4; GRANT ALL ON SCHEMA public TO {role}")
     url = database.dsn.replace("postgres@", f"{role}@")
@@ -148,7 +148,7 @@ asyncio.run(main())
 
 
 @pytest.mark.timeout(120)
-async def test_several_processes_start_behind_pgbouncer(database: Any, pgbouncer: str):
+async def test_processes_start_behind_pgbouncer(database: Any, pgbouncer: str):
     for _ in range(2):  # each process numbers its prepared statements from 1
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-c", PAYING_PROCESS, database.dsn + pgbouncer, cwd=Path(__file__).parents[4]
@@ -184,14 +184,14 @@ async def test_batches_work_behind_pgbouncer(database: Any, pgbouncer: str):
     await store.detach()
 
 
-async def test_more_transactions_than_connections_can_call_grains_that_save(database: Any):
+async def test_nested_saves_work_with_exhausted_pool(database: Any):
     async with cluster_on(database.dsn) as cluster:
         calls = [cluster.grain(Till, str(number), timeout=20).forward(f"safe {number}") for number in range(30)]
 
         assert await asyncio.gather(*calls) == [1] * 30
 
 
-async def test_a_poll_wakes_only_the_queue_with_a_due_reminder(database: Any):
+async def test_poll_wakes_only_due_queue(database: Any):
     states = store_on(database.dsn)
     store = states.reminder_store()
     await store.start("shop")
@@ -210,7 +210,7 @@ async def test_a_poll_wakes_only_the_queue_with_a_due_reminder(database: Any):
     await states.detach()
 
 
-async def test_a_member_that_stands_still_behind_pgbouncer_keeps_its_topic_for_a_limited_time(
+async def test_frozen_member_loses_topic_behind_pgbouncer(
     database: Any, pgbouncer: str, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(postgres_pool, "IDLE_S", 1)
@@ -236,7 +236,7 @@ async def test_a_member_that_stands_still_behind_pgbouncer_keeps_its_topic_for_a
         await store.stop()
 
 
-async def test_steps_that_hold_all_connections_can_read(database: Any):
+async def test_reads_work_with_exhausted_pool(database: Any):
     async with asyncio.timeout(20), cluster_on(database.dsn, connections=2) as cluster:
         tills = [cluster.grain(Till, str(number), timeout=20) for number in range(10)]
 
@@ -244,7 +244,7 @@ async def test_steps_that_hold_all_connections_can_read(database: Any):
         assert await asyncio.gather(*(till.sell(f"again {number}") for number, till in enumerate(tills))) == [7] * 10
 
 
-async def test_a_role_without_tables_of_its_own_can_be_a_member_while_others_vacuum(database: Any):
+async def test_member_role_need_not_own_tables(database: Any):
     async with cluster_on(database.dsn) as cluster:
         await cluster.grain(Till, "door").pay(5)
     role = f"r{uuid.uuid4().hex[:12]}"
@@ -262,7 +262,7 @@ async def test_a_role_without_tables_of_its_own_can_be_a_member_while_others_vac
     await database.execute(f"COMMIT; DROP OWNED BY {role}; DROP ROLE {role}")
 
 
-async def test_a_role_that_may_not_create_the_tables_is_told_which_are_missing(database: Any):
+async def test_missing_tables_are_named(database: Any):
     role = f"r{uuid.uuid4().hex[:12]}"
     await database.execute(f"CREATE ROLE {role} LOGIN; REVOKE CREATE ON SCHEMA public FROM PUBLIC")
 
@@ -272,7 +272,7 @@ async def test_a_role_that_may_not_create_the_tables_is_told_which_are_missing(d
     await database.execute(f"DROP ROLE {role}")
 
 
-async def test_a_connection_to_a_former_primary_is_given_up(database: Any):
+async def test_former_primary_connection_is_dropped(database: Any):
     store = store_on(database.dsn, connections=1)
     version = (await store.open(Activation(1))).version
     async with store.pool.connection() as connection:
@@ -285,28 +285,26 @@ async def test_a_connection_to_a_former_primary_is_given_up(database: Any):
     await store.detach()
 
 
-async def test_a_server_that_takes_no_writes_is_not_used(database: Any):
+async def test_read_only_server_is_not_used(database: Any):
     await database.execute(f"ALTER DATABASE {database.name} SET default_transaction_read_only = on")
 
     with pytest.raises(StorageUnavailableError, match="no server there accepts writes"):
         await cluster_on(database.dsn).start_member()
 
 
-async def test_a_server_that_is_missing_is_named():
+async def test_missing_server_is_named():
     with pytest.raises(StorageUnavailableError, match=r"\(127\.0\.0\.1:1/shop\): nothing answers there") as caught:
         await cluster_on("postgresql://anna:s3cret@127.0.0.1:1/shop").start_member()
 
     assert "s3cret" not in str(caught.value)
 
 
-def test_an_option_that_the_driver_does_not_know_is_refused():
+def test_unknown_driver_option_is_rejected():
     with pytest.raises(ConfigError, match="got colour, which asyncpg"):
         PostgresStateStore("postgresql://localhost/shop", colour="red")
 
 
-async def test_a_member_that_stands_still_in_a_step_keeps_its_grain_for_a_limited_time(
-    database: Any, monkeypatch: pytest.MonkeyPatch
-):
+async def test_member_frozen_in_transaction_loses_grain(database: Any, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(postgres_pool, "IDLE_S", 1)
     frozen, next_one = store_on(database.dsn), store_on(database.dsn, timeout_s=10)
     version = (await frozen.write(Activation(1), 0, Write({"total": b"4"}))).version
@@ -324,7 +322,7 @@ async def test_a_member_that_stands_still_in_a_step_keeps_its_grain_for_a_limite
 
 
 @pytest.mark.parametrize("isolation", ["repeatable read", "serializable"])
-async def test_another_default_isolation_changes_nothing_for_reminders_and_saves(database: Any, isolation: str):
+async def test_default_isolation_level_is_irrelevant(database: Any, isolation: str):
     await database.execute(f"ALTER DATABASE {database.name} SET default_transaction_isolation = '{isolation}'")
     async with asyncio.timeout(30), cluster_on(database.dsn) as cluster:
         tills = [cluster.grain(Till, str(number), timeout=20) for number in range(30)]
@@ -332,7 +330,7 @@ async def test_another_default_isolation_changes_nothing_for_reminders_and_saves
         assert await asyncio.gather(*(till.pay(2) for till in tills)) == [2] * 30
 
 
-async def test_a_commit_that_the_server_has_rolled_back_may_be_repeated(database: Any):
+async def test_rolled_back_commit_is_retryable(database: Any):
     await database.execute(f"ALTER DATABASE {database.name} SET default_transaction_isolation = 'serializable'")
     store = store_on(database.dsn)
     first, second = [await store.begin(Activation(1)) for _ in range(2)]
@@ -349,7 +347,7 @@ async def test_a_commit_that_the_server_has_rolled_back_may_be_repeated(database
     await store.detach()
 
 
-async def test_a_stored_call_whose_commit_gets_no_answer_is_not_reported_as_never_stored(database: Any):
+async def test_lost_commit_reply_leaves_outbox_call_in_doubt(database: Any):
     async with cluster_on(database.dsn) as cluster:
         await database.execute(
             "CREATE FUNCTION hang_up() RETURNS trigger LANGUAGE plpgsql AS"
@@ -364,9 +362,7 @@ async def test_a_stored_call_whose_commit_gets_no_answer_is_not_reported_as_neve
     assert caught.value.outcome is Outcome.MAY_HAVE_RUN
 
 
-async def test_the_server_ends_the_wait_for_a_queue_because_the_member_that_waits_may_be_frozen(
-    database: Any, monkeypatch: pytest.MonkeyPatch
-):
+async def test_server_times_out_wait_for_queue(database: Any, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(postgres_reminders, "IDLE_S", 1)
     async with (
         cluster_on(database.dsn, timeout_s=15) as cluster,
@@ -379,7 +375,7 @@ async def test_the_server_ends_the_wait_for_a_queue_because_the_member_that_wait
             await cluster.outbox.call(cluster.grain(Till, "north").pay, 3)
 
 
-async def test_a_broken_rule_of_the_applications_tables_is_no_outage(database: Any):
+async def test_constraint_violation_is_not_outage(database: Any):
     async with cluster_on(database.dsn) as cluster:
         till = cluster.grain(Till, "door")
         await till.pay(5)
@@ -392,7 +388,7 @@ async def test_a_broken_rule_of_the_applications_tables_is_no_outage(database: A
 
 
 @pytest.mark.parametrize("lookup", [SingleNodeIdentityLookup, PartitionIdentityLookup])
-async def test_a_process_without_others_saves_after_a_restart_whatever_its_tokens_were(database: Any, lookup: Any):
+async def test_lone_process_saves_after_restart(database: Any, lookup: Any):
     async with cluster_on(database.dsn, lookup()) as cluster:
         for name in "abc":
             await cluster.grain(Till, name).pay(1)
@@ -406,7 +402,7 @@ async def test_a_process_without_others_saves_after_a_restart_whatever_its_token
             assert [await till.pay(1), await till.pay(1)] == [2, 3]
 
 
-async def test_a_map_is_counted_and_cleared_in_pieces(database: Any, monkeypatch: pytest.MonkeyPatch):
+async def test_map_is_counted_and_cleared_in_chunks(database: Any, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(postgres_maps, "PIECE", 3)
     store, activation = store_on(database.dsn), Activation(1)
     version = (await store.open(activation)).version
@@ -422,7 +418,7 @@ async def test_a_map_is_counted_and_cleared_in_pieces(database: Any, monkeypatch
     await store.detach()
 
 
-async def test_a_connection_that_the_server_ends_is_replaced(database: Any):
+async def test_terminated_connection_is_replaced(database: Any):
     store = store_on(database.dsn, connections=1)
 
     for _ in range(3):

@@ -99,14 +99,14 @@ async def rows_by_operation(store, before, after):
 
 
 @pytest.mark.parametrize("statistics", thorough_after_first(list(STATISTICS)))
-async def test_no_operation_reads_the_whole_map(store, statistics):
+async def test_no_operation_reads_whole_map(store, statistics):
     rows = await rows_by_operation(store, *STATISTICS[statistics])
 
     assert SCAN_MAX <= rows.pop("first page") < 2 * SCAN_MAX
     assert {name: count for name, count in rows.items() if count > 50} == {}
 
 
-async def test_statistics_of_a_tiny_table_cause_no_scan_per_key(store):
+async def test_tiny_table_statistics_cause_no_scans(store):
     rows = await rows_by_operation(store, before="ANALYZE dbgrains_entries", after=None)
 
     assert max(rows["get many"], rows["remove"]) <= 50

@@ -180,7 +180,7 @@ async def outbox(server: PostgresServer) -> AsyncIterator[Any]:
     await run("DROP TABLE outbox")
 
 
-async def test_own_tables_change_with_the_state_or_not_at_all(server: PostgresServer, outbox: Any):
+async def test_application_tables_commit_with_state(server: PostgresServer, outbox: Any):
     async with cluster_on(server.dsn) as cluster:
         hall = cluster.grain(Hall, uuid.uuid4().hex)
         assert await hall.book("A1", "Ada") == 1
@@ -192,7 +192,7 @@ async def test_own_tables_change_with_the_state_or_not_at_all(server: PostgresSe
         assert await outbox() == ["A1 Ada"]
 
 
-async def test_a_fenced_activation_writes_to_no_table(server: PostgresServer, outbox: Any):
+async def test_fenced_activation_writes_to_no_table(server: PostgresServer, outbox: Any):
     async with cluster_on(server.dsn) as cluster:
         hall = cluster.grain(Hall, uuid.uuid4().hex)
         await hall.book("A1", "Ada")
@@ -217,9 +217,7 @@ def lose_commit(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
     return lambda: monkeypatch.setattr(asyncpg.transaction.Transaction, "commit", lose_answer)
 
 
-async def test_a_grain_saves_on_after_a_commit_without_an_answer(
-    server: PostgresServer, outbox: Any, lose_commit: Callable[[], None]
-):
+async def test_save_works_after_lost_commit_reply(server: PostgresServer, outbox: Any, lose_commit: Callable[[], None]):
     async with cluster_on(server.dsn) as cluster:
         hall = cluster.grain(Hall, uuid.uuid4().hex)
         await hall.book("A1", "Ada")
@@ -230,7 +228,7 @@ async def test_a_grain_saves_on_after_a_commit_without_an_answer(
         assert await hall.count() == (2, 2)
 
 
-async def test_a_transaction_after_a_commit_without_an_answer_undoes_no_half_of_it(
+async def test_uncertain_commit_is_not_partly_undone(
     server: PostgresServer, outbox: Any, lose_commit: Callable[[], None]
 ):
     async with cluster_on(server.dsn) as cluster:
@@ -244,7 +242,7 @@ async def test_a_transaction_after_a_commit_without_an_answer_undoes_no_half_of_
         assert await hall.count() == (1, 1)
 
 
-async def test_a_save_is_not_taken_for_the_repeat_of_a_step_with_rows_of_the_application(
+async def test_save_is_not_taken_for_sql_transaction_retry(
     server: PostgresServer, outbox: Any, lose_commit: Callable[[], None]
 ):
     async with cluster_on(server.dsn) as cluster:
@@ -265,7 +263,7 @@ class Till(Grain):
         return self.cents.value
 
 
-async def test_a_save_without_an_answer_may_have_run(server: PostgresServer, monkeypatch: pytest.MonkeyPatch):
+async def test_unacknowledged_save_may_have_run(server: PostgresServer, monkeypatch: pytest.MonkeyPatch):
     fetch = asyncpg.Connection.fetch
 
     async def lose_answer(connection: Any, query: str, *arguments: Any, **options: Any) -> Any:
@@ -285,7 +283,7 @@ async def test_a_save_without_an_answer_may_have_run(server: PostgresServer, mon
         assert await till.pay_in(0) == 15
 
 
-async def test_a_grain_goes_on_after_a_restart_of_the_server(server: PostgresServer, outbox: Any):
+async def test_grain_survives_server_restart(server: PostgresServer, outbox: Any):
     async with cluster_on(server.dsn) as cluster:
         hall = cluster.grain(Hall, uuid.uuid4().hex)
         await hall.book("A1", "Ada")
@@ -297,7 +295,7 @@ async def test_a_grain_goes_on_after_a_restart_of_the_server(server: PostgresSer
         assert await hall.book("A2", "Bob") == 2
 
 
-async def test_a_server_that_cannot_be_used_is_named(server: PostgresServer):
+async def test_unusable_server_is_named(server: PostgresServer):
     for dsn, error in [
         (server.dsn.replace("/postgres?", "/other?"), StorageConfigError),
         ("postgresql://postgres@/postgres?host=/nowhere", StorageUnavailableError),
@@ -306,12 +304,12 @@ async def test_a_server_that_cannot_be_used_is_named(server: PostgresServer):
             await cluster_on(dsn).start_member()
 
 
-def test_an_address_that_is_no_text_is_refused_before_anything_starts():
+def test_non_string_url_is_rejected():
     with pytest.raises(ConfigError, match=r"dsn: got a value of type int; expected a string"):
         PostgresStateStore(5)
 
 
-async def test_a_store_serves_one_cluster():
+async def test_store_serves_one_cluster():
     store = PostgresStateStore("postgresql://localhost/shop")
     Cluster(name="a", lookup=SingleNodeIdentityLookup(), extensions=[store])
 
@@ -343,7 +341,7 @@ class Account(Grain):
         return self.paid.value, len(await self.reminders.list())
 
 
-async def test_a_reminder_is_set_and_acknowledged_in_one_transaction_with_states(server: PostgresServer, outbox: Any):
+async def test_reminders_commit_with_state(server: PostgresServer, outbox: Any):
     states = PostgresStateStore(server.dsn)
     cluster = Cluster(
         name="bank",
@@ -365,7 +363,7 @@ async def test_a_reminder_is_set_and_acknowledged_in_one_transaction_with_states
         assert await outbox() == ["opened"]
 
 
-async def test_a_queue_is_not_read_past_a_reminder_whose_transaction_has_not_ended(server: PostgresServer):
+async def test_queue_stops_at_uncommitted_reminder(server: PostgresServer):
     states = PostgresStateStore(server.dsn)
     states.attach(SimpleNamespace(name="bank"))  # type: ignore[arg-type]
     reminders = states.reminder_store()
@@ -385,7 +383,7 @@ async def test_a_queue_is_not_read_past_a_reminder_whose_transaction_has_not_end
     await states.detach()
 
 
-async def test_reminders_beside_states_that_the_cluster_has_not_are_refused(server: PostgresServer):
+async def test_reminders_on_unused_state_store_are_rejected(server: PostgresServer):
     store = PostgresStateStore(server.dsn).reminder_store()
     cluster = Cluster(name="bank", lookup=SingleNodeIdentityLookup(), kinds=[Account], extensions=[Reminders(store)])
 
@@ -393,7 +391,7 @@ async def test_reminders_beside_states_that_the_cluster_has_not_are_refused(serv
         await cluster.start_member()
 
 
-async def test_grains_that_never_saved_anything_have_no_rows(server: PostgresServer, outbox: Any):
+async def test_unsaved_grains_have_no_rows(server: PostgresServer, outbox: Any):
     async with cluster_on(server.dsn) as cluster:
         halls = [cluster.grain(Hall, f"guess {number}") for number in range(5)]
         await asyncio.gather(*(hall.count() for hall in halls))
@@ -409,9 +407,7 @@ async def test_grains_that_never_saved_anything_have_no_rows(server: PostgresSer
         assert await halls[4].book("A1", "Ada") == 1
 
 
-async def test_who_waits_for_a_connection_may_wait_as_long_as_others_get_one(
-    server: PostgresServer, monkeypatch: pytest.MonkeyPatch
-):
+async def test_pool_wait_lasts_while_pool_progresses(server: PostgresServer, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(postgres_pool, "QUEUE_S", 1.0)
     states = PostgresStateStore(server.dsn, connections=1)
     states.serve("queue")
@@ -428,7 +424,7 @@ async def test_who_waits_for_a_connection_may_wait_as_long_as_others_get_one(
 
 
 @pytest.mark.parametrize("has_own_rows", [(True, True), (True, False), (False, True)])
-async def test_a_step_with_own_rows_does_not_append_again_what_an_unanswered_one_has(server, has_own_rows):
+async def test_sql_transaction_does_not_duplicate_append(server, has_own_rows):
     class Ledger(Grain):
         lines = StateList(str, maxlen=9)
         failures = State(int, default=0)

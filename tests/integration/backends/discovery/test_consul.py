@@ -70,9 +70,7 @@ def never_lost(*everybody: RecordingServices) -> bool:
 
 
 @pytest.mark.parametrize("trouble", ["silent", "failing", "read-only", "proxy"])
-async def test_while_consul_cannot_be_used_the_last_list_stays(
-    scene: ProviderScene, consul: FakeConsul, trouble: Trouble
-):
+async def test_outage_preserves_member_list(scene: ProviderScene, consul: FakeConsul, trouble: Trouble):
     a, b, client = await three(scene)
 
     with capture_logs() as logs:
@@ -88,9 +86,7 @@ async def test_while_consul_cannot_be_used_the_last_list_stays(
     assert noticed >= {a.member.id, b.member.id}
 
 
-async def test_after_a_loss_of_all_data_members_register_again_and_nobody_is_missed(
-    scene: ProviderScene, consul: FakeConsul
-):
+async def test_members_reregister_after_data_loss(scene: ProviderScene, consul: FakeConsul):
     a, b, client = await three(scene)
     before = a.view.number
 
@@ -104,7 +100,7 @@ async def test_after_a_loss_of_all_data_members_register_again_and_nobody_is_mis
     assert never_lost(a, b, client)
 
 
-async def test_data_from_a_backup_is_replaced_and_nobody_is_missed(scene: ProviderScene, consul: FakeConsul):
+async def test_members_survive_restored_backup(scene: ProviderScene, consul: FakeConsul):
     a, b, client = await three(scene)
     backup, before = deepcopy(consul.entries), a.view.number
     c = await scene.join("c")
@@ -118,7 +114,7 @@ async def test_data_from_a_backup_is_replaced_and_nobody_is_missed(scene: Provid
     assert never_lost(a, b, c, client)
 
 
-async def test_a_member_that_died_with_the_list_is_gone_after_its_lease(scene: ProviderScene, consul: FakeConsul):
+async def test_dead_member_expires_after_data_loss(scene: ProviderScene, consul: FakeConsul):
     a, b, client = await three(scene)
     await scene.leave(b, graceful=False)
 
@@ -128,7 +124,7 @@ async def test_a_member_that_died_with_the_list_is_gone_after_its_lease(scene: P
     assert a.losses == []
 
 
-async def test_the_newer_of_two_members_with_one_address_stays_and_the_older_does_not_come_back(scene: ProviderScene):
+async def test_newer_member_permanently_wins_address(scene: ProviderScene):
     older = scene.services("older")
     provider = await scene.start(older)
     other = await scene.join("other")
@@ -146,7 +142,7 @@ async def test_the_newer_of_two_members_with_one_address_stays_and_the_older_doe
     await until(lambda: other.seen == ["older", "other"])
 
 
-async def test_a_process_with_the_id_of_a_living_member_does_not_start(scene: ProviderScene):
+async def test_duplicate_member_id_is_rejected(scene: ProviderScene):
     first, copy = await scene.join("a"), scene.services("a")
     copy.member = replace(copy.member, id=first.member.id)
 
@@ -158,7 +154,7 @@ async def test_a_process_with_the_id_of_a_living_member_does_not_start(scene: Pr
     assert first.losses == []
 
 
-async def test_of_many_members_that_start_at_once_with_one_address_one_stays(scene: ProviderScene):
+async def test_race_for_address_has_one_winner(scene: ProviderScene):
     everybody = await asyncio.gather(*(scene.join(f"m{n}", address="127.0.0.1:7999") for n in range(5)))
 
     await until(lambda: sum(not one.losses for one in everybody) == 1)
@@ -168,9 +164,7 @@ async def test_of_many_members_that_start_at_once_with_one_address_one_stays(sce
     assert len(stays.seen) == 1
 
 
-async def test_an_entry_that_cannot_be_read_is_reported_once_and_belongs_to_nobody(
-    scene: ProviderScene, consul: FakeConsul
-):
+async def test_corrupt_entry_is_skipped_and_reported_once(scene: ProviderScene, consul: FakeConsul):
     a, b, client = await three(scene)
 
     with capture_logs() as logs:
@@ -183,7 +177,7 @@ async def test_an_entry_that_cannot_be_read_is_reported_once_and_belongs_to_nobo
     assert a.seen == b.seen == client.seen == ["a", "b"]
 
 
-async def test_a_client_learns_that_the_last_member_has_left(scene: ProviderScene):
+async def test_client_sees_last_member_leave(scene: ProviderScene):
     a, client = await scene.join("a"), await scene.join("client", is_client=True)
     await until(lambda: ids(client) == {"a"})
 
@@ -192,14 +186,14 @@ async def test_a_client_learns_that_the_last_member_has_left(scene: ProviderScen
     await until(lambda: client.seen == [])
 
 
-async def test_a_provider_serves_one_cluster(scene: ProviderScene):
+async def test_provider_serves_one_cluster(scene: ProviderScene):
     provider = await scene.start(scene.services("a"))
 
     with pytest.raises(AlreadyStartedError):
         await provider.start(scene.services("b"))
 
 
-async def test_an_agent_without_answers_is_said_at_start_and_holds_up_no_end(scene: ProviderScene, consul: FakeConsul):
+async def test_silent_agent_fails_start_but_not_shutdown(scene: ProviderScene, consul: FakeConsul):
     provider = await scene.start(scene.services("a"))
     consul.trouble = "silent"
 
@@ -212,7 +206,7 @@ async def test_an_agent_without_answers_is_said_at_start_and_holds_up_no_end(sce
     assert "failed to deregister" in logs[-1]["event"]
 
 
-async def test_a_start_survives_an_agent_that_is_just_starting(scene: ProviderScene, consul: FakeConsul):
+async def test_start_tolerates_starting_agent(scene: ProviderScene, consul: FakeConsul):
     consul.trouble = "failing"
     asyncio.get_running_loop().call_later(0.1, setattr, consul, "trouble", "")
 
@@ -221,7 +215,7 @@ async def test_a_start_survives_an_agent_that_is_just_starting(scene: ProviderSc
     assert a.seen == ["a"]
 
 
-async def test_each_refusal_says_what_to_change_and_shows_no_token():
+async def test_rejections_are_explained_without_token():
     async with FakeConsul(tokens={"s3cret-writer": "write", "s3cret-reader": "read"}) as consul:
         scene = ProviderScene(FakeServerFactory(consul))
         cases: list[tuple[ConsulProvider, type[Exception], str]] = [
@@ -248,20 +242,20 @@ async def test_each_refusal_says_what_to_change_and_shows_no_token():
         await scene.close()
 
 
-async def test_a_proxy_that_answers_for_consul_is_named_at_start(scene: ProviderScene, consul: FakeConsul):
+async def test_proxy_response_is_reported_at_startup(scene: ProviderScene, consul: FakeConsul):
     consul.trouble = "proxy"
 
     with pytest.raises(StorageConfigError, match=r"Please log in.*not a response of this API.*proxy"):
         await ConsulProvider(consul.url).start(scene.services("a"))
 
 
-async def test_a_proxy_that_knows_no_such_page_is_not_taken_for_an_empty_list(scene: ProviderScene):
+async def test_proxy_404_is_not_empty_list(scene: ProviderScene):
     async with TestServer(web.Application()) as proxy:
         with pytest.raises(StorageConfigError, match=r"status 404.*not a response of this API.*proxy"):
             await scene.start(scene.services("client", is_client=True), ConsulProvider(str(proxy.make_url(""))))
 
 
-async def test_https_needs_a_certificate_of_the_right_authority(tmp_path: Path):
+async def test_https_requires_trusted_ca(tmp_path: Path):
     authority, other = trustme.CA(), trustme.CA()
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     authority.issue_cert("127.0.0.1").configure_cert(server)
@@ -282,9 +276,7 @@ async def test_https_needs_a_certificate_of_the_right_authority(tmp_path: Path):
 
 
 @pytest.mark.parametrize("scheme", ["", "http://"])
-async def test_the_variables_of_consuls_own_programs_are_enough(
-    scheme: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-):
+async def test_consul_environment_variables_suffice(scheme: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """With two tokens the file wins, and TLS that is asked for is never left out."""
     authority, server = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     authority.issue_cert("server.dc1.consul").configure_cert(server)
@@ -311,7 +303,7 @@ async def test_the_variables_of_consuls_own_programs_are_enough(
         await scene.close()
 
 
-async def test_a_member_that_cannot_join_ends_with_a_code_that_says_whether_it_helps_to_try_again():
+async def test_exit_code_shows_whether_to_retry():
     """78: not as it is configured; 69: later."""
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))  # and not listening: connections are refused
@@ -334,7 +326,7 @@ async def test_a_member_that_cannot_join_ends_with_a_code_that_says_whether_it_h
                 assert "s3cret" not in f"{caught.value!r} {logs}"
 
 
-async def test_the_entries_are_small_json_that_people_can_read(scene: ProviderScene, consul: FakeConsul):
+async def test_entries_are_small_readable_json(scene: ProviderScene, consul: FakeConsul):
     a = await scene.join("a")
 
     row = consul.entries[f"dbgrains/{scene.cluster}/members/{a.member.id}"]

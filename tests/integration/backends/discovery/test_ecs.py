@@ -69,7 +69,7 @@ def stubbed(metadata: Metadata) -> Iterator[Stubbed]:
     stubbed.ecs.close()
 
 
-async def test_all_pages_of_tasks_are_read_and_a_hundred_are_described_at_once(stubbed: Stubbed):
+async def test_tasks_are_paged_and_described_in_batches(stubbed: Stubbed):
     first, second = [f"t{number}" for number in range(100)], [f"t{number}" for number in range(100, 130)]
     stubbed.lists(*first, token="more")
     stubbed.lists(*second)
@@ -82,7 +82,7 @@ async def test_all_pages_of_tasks_are_read_and_a_hundred_are_described_at_once(s
     stubbed.answers.assert_no_pending_responses()
 
 
-async def test_of_the_tasks_that_ecs_stops_those_count_whose_containers_may_run(stubbed: Stubbed):
+async def test_stopping_tasks_are_listed_while_running(stubbed: Stubbed):
     states = ["RUNNING", "DEACTIVATING", "STOPPING", "DEPROVISIONING", "STOPPED", "DELETED"]
     tasks = [{"taskArn": TASK + state, "desiredStatus": "STOPPED", "lastStatus": state} for state in states]
     asked = {"cluster": CLUSTER, "desiredStatus": "STOPPED"}
@@ -103,7 +103,7 @@ async def test_of_the_tasks_that_ecs_stops_those_count_whose_containers_may_run(
         ("ClusterNotFoundException", StorageConfigError, f"cluster {CLUSTER}"),
     ],
 )
-async def test_a_refused_call_says_what_to_change(stubbed: Stubbed, code: str, kind: type[StorageError], text: str):
+async def test_rejected_call_is_explained(stubbed: Stubbed, code: str, kind: type[StorageError], text: str):
     stubbed.answers.add_client_error("list_tasks", code, "refused")
 
     with pytest.raises(kind, match=text):
@@ -111,9 +111,7 @@ async def test_a_refused_call_says_what_to_change(stubbed: Stubbed, code: str, k
             pass
 
 
-async def test_a_look_that_fails_half_way_removes_no_member_and_is_told(
-    stubbed: Stubbed, monkeypatch: pytest.MonkeyPatch
-):
+async def test_failed_poll_removes_no_member(stubbed: Stubbed, monkeypatch: pytest.MonkeyPatch):
     async def opened(_: object) -> Ecs:
         return stubbed.ecs
 
@@ -135,13 +133,13 @@ async def test_a_look_that_fails_half_way_removes_no_member_and_is_told(
 
 
 @pytest.mark.parametrize(("tasks", "members"), [(1, 1), (100, 30), (100, 100), (101, 101), (1000, 400)])
-def test_all_members_together_leave_half_of_the_accounts_quota_to_others(tasks: int, members: int):
+def test_members_use_at_most_half_of_quota(tasks: int, members: int):
     calls = math.ceil(tasks / 100) * 2  # pages of ListTasks and of DescribeTasks
 
     assert members * calls / look_interval_s(tasks, members) == pytest.approx(20 / 2)
 
 
-def test_tags_carry_all_that_a_member_says_of_itself_whatever_an_earlier_process_left():
+def test_tags_replace_stale_member_metadata():
     large = Member("b.01J", "10.0.3.8:8090", frozenset(f"kind-{number}" for number in range(50)), {"ü": "|"})
 
     left = tags_of("shop", large)
@@ -154,7 +152,7 @@ def test_tags_carry_all_that_a_member_says_of_itself_whatever_an_earlier_process
     assert data_of({key: value for key, value in left.items() if not key.endswith("01")}) is None
 
 
-def test_what_no_tag_can_hold_is_refused():
+def test_untaggable_metadata_is_rejected():
     many = Member("b.01J", "10.0.3.8:8090", frozenset(f"kind-{number}" for number in range(2000)))
 
     with pytest.raises(ConfigError, match="shorten the 2000 kinds"):
@@ -163,7 +161,7 @@ def test_what_no_tag_can_hold_is_refused():
         tags_of("shop|eu", MEMBER)
 
 
-def test_outside_of_a_task_the_missing_variable_is_named(monkeypatch: pytest.MonkeyPatch):
+def test_missing_variable_is_named(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.delenv(METADATA_VARIABLE, raising=False)
 
     for make in (EcsProvider, ecs_address):
@@ -171,9 +169,7 @@ def test_outside_of_a_task_the_missing_variable_is_named(monkeypatch: pytest.Mon
             make()
 
 
-async def test_a_task_without_metadata_or_without_an_address_of_its_own_is_told(
-    metadata: Metadata, monkeypatch: pytest.MonkeyPatch
-):
+async def test_missing_metadata_or_address_is_reported(metadata: Metadata, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(ecs_provider, "START_PAUSE_S", 0.001)
     assert ecs_address() == TASK_ADDRESS
     metadata.network_mode = "bridge"
@@ -186,7 +182,7 @@ async def test_a_task_without_metadata_or_without_an_address_of_its_own_is_told(
         await EcsProvider().start(scene.services("a"))
 
 
-async def test_a_task_without_a_role_is_told(metadata: Metadata):
+async def test_missing_role_is_reported(metadata: Metadata):
     """`no_amazon` lets botocore look for credentials nowhere else, and restores the environment."""
     del os.environ["AWS_ACCESS_KEY_ID"]
     del os.environ["AWS_SECRET_ACCESS_KEY"]
@@ -197,7 +193,7 @@ async def test_a_task_without_a_role_is_told(metadata: Metadata):
         await EcsProvider().start(scene.services("a"))
 
 
-def test_the_files_for_users_are_what_the_api_takes_and_permit_what_members_do(stubbed: Stubbed):
+def test_deployment_files_are_valid_and_sufficient(stubbed: Stubbed):
     definition = json.loads((ROOT / "deploy" / "ecs-task-definition.json").read_text())
     role = json.loads((ROOT / "deploy" / "ecs-task-role.json").read_text())
     stubbed.answers.add_response("register_task_definition", {}, definition)

@@ -44,9 +44,7 @@ async def scene(kubernetes: FakeKubernetes) -> AsyncIterator[ProviderScene]:
 
 
 @pytest.mark.parametrize("trouble", ["silent", "read-only", "proxy"])
-async def test_while_the_api_server_cannot_be_used_the_last_list_stays(
-    scene: ProviderScene, kubernetes: FakeKubernetes, trouble: Trouble
-):
+async def test_outage_preserves_member_list(scene: ProviderScene, kubernetes: FakeKubernetes, trouble: Trouble):
     a, b = await scene.join("a"), await scene.join("b")
     await until(lambda: ids(a) == ids(b) == {"a", "b"})
 
@@ -60,7 +58,7 @@ async def test_while_the_api_server_cannot_be_used_the_last_list_stays(
     assert a.seen == b.seen == ["a", "b"]
 
 
-async def test_members_survive_deleted_leases_and_those_of_a_backup(scene: ProviderScene, kubernetes: FakeKubernetes):
+async def test_members_survive_deleted_and_restored_leases(scene: ProviderScene, kubernetes: FakeKubernetes):
     a, b = await scene.join("a"), await scene.join("b")
     await until(lambda: ids(a) == ids(b) == {"a", "b"})
     before, backup = a.view.number, deepcopy(kubernetes.entries)
@@ -76,7 +74,7 @@ async def test_members_survive_deleted_leases_and_those_of_a_backup(scene: Provi
     assert ids(a) == {"a", "b"}
 
 
-async def test_a_lease_that_is_gone_is_not_made_again_by_a_member_that_was_thrown_out(kubernetes: FakeKubernetes):
+async def test_evicted_member_does_not_recreate_lease(kubernetes: FakeKubernetes):
     registry = LeaseRegistry(kubernetes.url, namespace=kubernetes.namespace, token_path=kubernetes.token_path)
     await registry.open("shop", 5.0)
     version = await registry.write("a.01J", b"1", "")
@@ -89,7 +87,7 @@ async def test_a_lease_that_is_gone_is_not_made_again_by_a_member_that_was_throw
     await registry.close()
 
 
-async def test_each_refusal_says_what_to_change(scene: ProviderScene, kubernetes: FakeKubernetes, tmp_path: Path):
+async def test_rejections_are_explained(scene: ProviderScene, kubernetes: FakeKubernetes, tmp_path: Path):
     (tmp_path / "wrong").write_text("s3cret")
     url, token = kubernetes.url, kubernetes.token_path
     cases: list[tuple[KubernetesProvider, type[Exception], str]] = [
@@ -108,14 +106,14 @@ async def test_each_refusal_says_what_to_change(scene: ProviderScene, kubernetes
 
 
 @pytest.mark.parametrize("name", ["Shop", "my_shop", "shop-", "shop.-x", "shop..x", "s" * 64])
-async def test_a_cluster_name_that_no_object_can_have_is_refused(kubernetes: FakeKubernetes, name: str):
+async def test_invalid_cluster_name_is_rejected(kubernetes: FakeKubernetes, name: str):
     scene = ProviderScene(FakeServerFactory(kubernetes), cluster=name)
 
     with pytest.raises(ConfigError, match="KubernetesProvider names objects after it"):
         await scene.join("a")
 
 
-async def test_in_a_pod_the_provider_and_the_commands_need_no_argument(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+async def test_pod_needs_no_arguments(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     authority, server = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     authority.issue_cert("127.0.0.1").configure_cert(server)
     authority.cert_pem.write_to_path(tmp_path / "ca.crt")
@@ -140,7 +138,7 @@ async def test_in_a_pod_the_provider_and_the_commands_need_no_argument(tmp_path:
     assert found.items() >= {"Kubernetes latency": "ok", "Kubernetes rights": "ok", "members": "warning"}.items()
 
 
-def test_outside_of_a_pod_the_missing_settings_are_named(monkeypatch: pytest.MonkeyPatch):
+def test_missing_settings_are_named(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
 
     with pytest.raises(ConfigError, match=r"is not in a pod.*give url, namespace, token_path and ca_path"):
@@ -149,7 +147,7 @@ def test_outside_of_a_pod_the_missing_settings_are_named(monkeypatch: pytest.Mon
         KubernetesProvider("https://127.0.0.1:1")
 
 
-async def test_the_doctor_tells_which_right_members_lack(kubernetes: FakeKubernetes):
+async def test_doctor_names_missing_permission(kubernetes: FakeKubernetes):
     registry = kubernetes.provider().registry
     await registry.open("shop", 5.0)
 
@@ -160,7 +158,7 @@ async def test_the_doctor_tells_which_right_members_lack(kubernetes: FakeKuberne
     await registry.close()
 
 
-def test_the_role_that_users_apply_permits_what_members_do():
+def test_shipped_role_is_sufficient():
     text = (ROOT / "deploy" / "kubernetes" / "base" / "members.yaml").read_text(encoding="utf-8")
 
     [verbs] = re.findall(r"resources: \[leases\]\n  verbs: \[(.*)\]", text)
@@ -168,7 +166,7 @@ def test_the_role_that_users_apply_permits_what_members_do():
     assert set(verbs.split(", ")) == VERBS
 
 
-def test_names_of_entries_fit_into_names_of_objects():
+def test_entry_names_are_valid_object_names():
     registry = LeaseRegistry("http://127.0.0.1:1", namespace="x")
     registry._cluster = "shop"
 

@@ -75,7 +75,7 @@ def agree(*clusters: Cluster, members: int) -> bool:
     return all(len(cluster.member_list.members) == members for cluster in clusters)
 
 
-async def test_members_that_share_one_address_all_find_each_other(machines: Machines):
+async def test_members_meet_through_one_seed(machines: Machines):
     one = await machines.start(0, 0)
     two, three = await asyncio.gather(machines.start(1, 0), machines.start(2, 0))
 
@@ -89,7 +89,7 @@ async def test_members_that_share_one_address_all_find_each_other(machines: Mach
     assert client.remote.statistics.connections_lost == 0
 
 
-async def test_a_member_that_starts_before_its_seeds_finds_them_later(machines: Machines):
+async def test_member_finds_late_seeds(machines: Machines):
     one = await machines.start(0, 1, 2)
     assert agree(one, members=1)
 
@@ -98,7 +98,7 @@ async def test_a_member_that_starts_before_its_seeds_finds_them_later(machines: 
     await until(lambda: agree(one, two, members=2))
 
 
-async def test_members_that_leave_or_end_are_gone_and_may_come_back_at_their_address(machines: Machines):
+async def test_departed_members_can_reuse_address(machines: Machines):
     one, two, three = [await machines.start(number, 0, 1, 2) for number in range(3)]
     await until(lambda: agree(one, two, three, members=3))
 
@@ -111,9 +111,7 @@ async def test_members_that_leave_or_end_are_gone_and_may_come_back_at_their_add
     await until(lambda: agree(one, again, members=2))
 
 
-async def test_a_name_with_several_addresses_stands_for_all_of_them(
-    machines: Machines, monkeypatch: pytest.MonkeyPatch
-):
+async def test_hostname_resolves_to_all_seeds(machines: Machines, monkeypatch: pytest.MonkeyPatch):
     port = machines.ports[0]
     machines.held[0].close()
 
@@ -137,9 +135,7 @@ async def test_a_name_with_several_addresses_stands_for_all_of_them(
         await until(lambda: agree(one, other, members=2))
 
 
-async def test_a_member_that_stays_alone_tells_why_none_of_its_seeds_answers(
-    machines: Machines, monkeypatch: pytest.MonkeyPatch
-):
+async def test_lone_member_reports_seed_errors(machines: Machines, monkeypatch: pytest.MonkeyPatch):
     async def resolve(host: str, port: int, *, timeout_s: float) -> list[Address]:
         if host == "members.shop":
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
@@ -164,7 +160,7 @@ async def test_a_member_that_stays_alone_tells_why_none_of_its_seeds_answers(
     assert "Name or service not known" in told["seeds"]["members.shop:8090"]
 
 
-async def test_a_member_of_another_cluster_at_a_seed_is_no_member_and_is_named(machines: Machines):
+async def test_seed_of_other_cluster_is_reported(machines: Machines):
     await machines.start(0, 0)
     stranger = Cluster(
         name="other",
@@ -206,9 +202,7 @@ def seed_of_another(
     )
 
 
-async def test_a_seed_starts_and_stays_although_another_cluster_has_the_address_of_another_seed(
-    machines: Machines, host: str
-):
+async def test_seed_starts_despite_other_cluster(machines: Machines, host: str):
     await machines.start(0, 0)
     other = seed_of_another(machines, host, name="other")
 
@@ -221,9 +215,7 @@ async def test_a_seed_starts_and_stays_although_another_cluster_has_the_address_
         assert other.state is ClusterState.RUNNING
 
 
-async def test_a_seed_with_other_settings_than_the_members_does_not_start_a_cluster_of_its_own(
-    machines: Machines, host: str
-):
+async def test_incompatible_seed_does_not_start_alone(machines: Machines, host: str):
     await machines.start(0, 0)
 
     with pytest.raises(HandshakeError, match="settings"):
@@ -232,6 +224,6 @@ async def test_a_seed_with_other_settings_than_the_members_does_not_start_a_clus
 
 
 @pytest.mark.parametrize("addresses", [(), ("10.0.0.1",), ("::1:80",), (8090,), ("a:1,b:2",), ("http://a:1",)])
-def test_an_address_without_a_port_is_refused(addresses: tuple[str, ...]):
+def test_address_without_port_is_rejected(addresses: tuple[str, ...]):
     with pytest.raises(ConfigError, match=r"expected|brackets"):
         SeedProvider(*addresses)

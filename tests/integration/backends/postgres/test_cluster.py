@@ -140,7 +140,7 @@ async def test_adding_postgres_hides_no_data(redis, postgres, store, data):
         assert await deposit(cluster)
 
 
-async def test_the_error_says_how_to_move_data_from_both_databases(redis, postgres):
+async def test_error_explains_merging_databases(redis, postgres):
     async with member(redis=redis, extensions=[PostgresStateStore(postgres)]) as cluster:
         await deposit(cluster)
         await schedule(cluster)
@@ -159,7 +159,7 @@ async def test_postgres_cannot_be_added_while_members_run(redis, postgres):
         assert await deposit(cluster) == 1
 
 
-async def test_members_that_differ_are_rejected(redis, postgres, server):
+async def test_mismatched_members_are_rejected(redis, postgres, server):
     async with member(redis=redis, postgres=postgres) as cluster:
         await deposit(cluster)
 
@@ -169,7 +169,7 @@ async def test_members_that_differ_are_rejected(redis, postgres, server):
         assert await deposit(cluster) == 2
 
 
-async def test_the_error_says_how_to_return_to_redis(redis, redis_server, postgres):
+async def test_error_explains_return_to_redis(redis, redis_server, postgres):
     async with member(redis=redis, postgres=postgres):
         error = await rejection(redis=redis)
 
@@ -191,7 +191,7 @@ async def test_members_start_together(redis, postgres):
 
 
 @pytest.mark.thorough
-async def test_redis_can_be_replaced_only_after_its_members_stop(redis, postgres):
+async def test_replacing_redis_requires_stopped_members(redis, postgres):
     with EmbeddedRedis(skip_quarantine=True) as other:
         async with member(redis=redis, postgres=postgres) as cluster:
             await deposit(cluster)
@@ -204,7 +204,7 @@ async def test_redis_can_be_replaced_only_after_its_members_stop(redis, postgres
 
 
 @pytest.mark.thorough
-async def test_a_member_joins_after_redis_loses_its_data(redis, redis_server, postgres):
+async def test_member_joins_after_redis_data_loss(redis, redis_server, postgres):
     async with member(redis=redis, postgres=postgres) as first:
         await deposit(first)
         redis_server.command("FLUSHALL")
@@ -215,7 +215,7 @@ async def test_a_member_joins_after_redis_loses_its_data(redis, redis_server, po
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("setup", ["argument", "separate stores"])
-async def test_the_error_says_how_to_add_redis(redis, postgres, setup):
+async def test_error_explains_adding_redis(redis, postgres, setup):
     separate = {"provider": PostgresProvider(postgres), "extensions": [PostgresStateStore(postgres)]}
     options = {"postgres": postgres} if setup == "argument" else separate
     async with member(lookup=PartitionIdentityLookup(), **options) as cluster:
@@ -261,7 +261,7 @@ async def test_grains_are_rebalanced_without_redis(postgres):
 
 
 @pytest.mark.thorough
-async def test_a_member_continues_after_a_database_crash(server, postgres):
+async def test_member_continues_after_database_crash(server, postgres):
     async with member(postgres=postgres) as cluster:
         await deposit(cluster)
 
@@ -273,7 +273,7 @@ async def test_a_member_continues_after_a_database_crash(server, postgres):
 
 
 @pytest.mark.thorough
-async def test_a_run_is_unavailable_only_during_a_database_outage(server, postgres, caplog):
+async def test_run_is_unavailable_only_during_outage(server, postgres, caplog):
     alone = partial(member, kinds=[Account, Loan], postgres=postgres)
     async with alone(lookup=SingleNodeIdentityLookup()) as cluster:
         run = await cluster.grain(Loan, "1", timeout=40).grant.start(ada(cluster))
@@ -293,7 +293,7 @@ async def test_a_run_is_unavailable_only_during_a_database_outage(server, postgr
 
 
 @pytest.mark.thorough
-def test_a_sync_cluster_restarts(server):
+def test_sync_cluster_restarts(server):
     cluster = SyncCluster("sync", kinds=[Account], postgres=server.dsn, extensions=[Reminders(calls_max=5), Topics()])
     with cluster:
         ada(cluster).add(1)
@@ -305,7 +305,7 @@ def test_a_sync_cluster_restarts(server):
 
 
 @pytest.mark.parametrize("store", [schedule, subscribe])
-async def test_data_in_memory_beside_persistent_state_warns_once(postgres, store, caplog):
+async def test_mixed_memory_and_persistent_stores_warn(postgres, store, caplog):
     for options in ({}, {"postgres": postgres, "lookup": SingleNodeIdentityLookup()}):
         async with member(**options) as cluster:
             await store(cluster)
@@ -319,7 +319,7 @@ async def test_data_in_memory_beside_persistent_state_warns_once(postgres, store
     assert caplog.text.count("are in memory") == 1
 
 
-async def test_only_a_member_that_is_proved_dead_is_removed_before_its_registration_expires(postgres, tmp_path):
+async def test_only_provably_dead_member_is_removed_early(postgres, tmp_path):
     async with member(postgres=postgres, config=ClusterConfig(process_lock_folder=str(tmp_path))) as cluster:
         registry = cluster.provider.registry
         addresses = {id: f"127.0.0.1:{free_port()}" for id in ("alive.1", "dead.1")}
@@ -340,7 +340,7 @@ async def test_only_a_member_that_is_proved_dead_is_removed_before_its_registrat
         alive.release()
 
 
-def test_an_unused_process_lock_folder_warns(tmp_path, caplog):
+def test_unused_lock_directory_warns(tmp_path, caplog):
     config = ClusterConfig(process_lock_folder=str(tmp_path))
     member(postgres="postgresql:///bank", config=config)
     assert "process_lock_folder" not in caplog.text

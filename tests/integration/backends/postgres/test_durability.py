@@ -87,7 +87,7 @@ async def under_load(pair):
 
 
 @pytest.mark.parametrize("synchronous", [False, True])
-async def test_a_crash_loses_nothing(synchronous):
+async def test_crash_loses_nothing(synchronous):
     with PostgresPair(synchronous=synchronous) as pair:
         async with under_load(pair) as load:
             await asyncio.to_thread(pair.primary.stop, crashes=True)
@@ -96,7 +96,7 @@ async def test_a_crash_loses_nothing(synchronous):
     assert not load.lost
 
 
-async def test_a_lagging_standby_loses_only_the_latest_writes():
+async def test_lagging_standby_loses_only_latest_writes():
     with PostgresPair(synchronous=False) as pair:
         async with under_load(pair) as load:
             replicated = load.acknowledged
@@ -109,7 +109,7 @@ async def test_a_lagging_standby_loses_only_the_latest_writes():
     assert load.lost <= latest
 
 
-async def test_a_synchronous_standby_loses_nothing():
+async def test_synchronous_standby_loses_nothing():
     with PostgresPair() as pair:
         async with under_load(pair) as load:
             await asyncio.to_thread(pair.pause_replication)

@@ -58,7 +58,7 @@ def switch_over(pair):
     pair.promote()
 
 
-async def test_all_pools_leave_a_silent_host_for_good(pair):
+async def test_pools_abandon_silent_host(pair):
     async with store_on(pair.url) as active, store_on(pair.url) as idle:
         assert await ports(active, 3) == await ports(idle, 3) == {pair.primary.port}
 
@@ -71,7 +71,7 @@ async def test_all_pools_leave_a_silent_host_for_good(pair):
         assert await ports(idle, 3) == await ports(active, 5) == {pair.primary.port}
 
 
-async def test_errors_of_connecting_name_their_cause(pair):
+async def test_connection_errors_name_cause(pair):
     with pytest.raises(StorageAuthError):
         await PostgresStateStore(pair.url.replace("postgres@", "stranger@")).pool.open()
 
@@ -80,7 +80,7 @@ async def test_errors_of_connecting_name_their_cause(pair):
             await ports(store)
 
 
-async def test_busy_connections_leave_a_read_only_host(pair):
+async def test_busy_connections_leave_read_only_host(pair):
     async with store_on(pair.url) as store:
         await ports(store, 3)
         async with store.pool.connection():
@@ -91,7 +91,7 @@ async def test_busy_connections_leave_a_read_only_host(pair):
         assert await ports(store, 3) == {pair.primary.port}
 
 
-async def test_a_reader_of_the_member_list_follows_a_switchover(pair):
+async def test_member_list_follows_switchover(pair):
     member, client = PostgresRegistry(pair.primary.url), PostgresRegistry(pair.url)
     async with AsyncExitStack() as stack:
         for registry in (member, client):
@@ -107,7 +107,7 @@ async def test_a_reader_of_the_member_list_follows_a_switchover(pair):
         assert list(await client.read()) == ["new"]
 
 
-async def test_a_job_waits_for_the_synchronous_standby():
+async def test_job_waits_for_synchronous_standby():
     with PostgresPair() as pair:
         async with store_on(pair.url) as store:
             jobs, job = store.reminder_store(), ("till/front", "invoice", "{}")
@@ -129,7 +129,7 @@ async def test_a_job_waits_for_the_synchronous_standby():
             assert pair.standby.sql("SELECT name FROM dbgrains_reminders") == "invoice"
 
 
-async def test_an_export_only_reads(pair, tmp_path):
+async def test_export_only_reads(pair, tmp_path):
     async def export(name, url):
         given = ["export", "--cluster", "shop", "--postgres", url, "--out", str(tmp_path / name), "--json"]
         result = await asyncio.to_thread(CliRunner().invoke, application_for(given), given, catch_exceptions=False)

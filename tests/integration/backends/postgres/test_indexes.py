@@ -26,7 +26,7 @@ class Order(Grain):
 
 
 @pytest.mark.parametrize("collation", COLLATIONS)
-async def test_an_index_is_built_among_other_kinds_and_survives_a_restart(collation, monkeypatch):
+async def test_index_builds_among_kinds_and_survives_restart(collation, monkeypatch):
     with PostgresServer() as server:
         admin = await asyncpg.connect(server.dsn)
         if collation == "linguistic" and admin.get_server_version().major < 15:

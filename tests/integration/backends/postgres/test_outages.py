@@ -160,7 +160,7 @@ async def timeout_setting(connection):
 @pytest.mark.parametrize(
     "fault", [disconnect, disconnect_in_savepoint, disconnect_in_task_group, idle_too_long, slow_statement, slow_cursor]
 )
-async def test_a_keyed_retry_succeeds_after_an_outage(cluster, fault):
+async def test_keyed_retry_succeeds_after_outage(cluster, fault):
     ledger = cluster.grain(Ledger, "a", timeout=30, idempotency_key="one")
     faults.append(fault)
 
@@ -182,7 +182,7 @@ async def test_a_keyed_retry_succeeds_after_an_outage(cluster, fault):
         (timeout_setting, "QueryCanceledError"),
     ],
 )
-async def test_the_applications_errors_are_results(cluster, fault, type_name):
+async def test_applications_errors_are_results(cluster, fault, type_name):
     faults.append(fault)
 
     with pytest.raises(GrainError) as raised:
@@ -191,7 +191,7 @@ async def test_the_applications_errors_are_results(cluster, fault, type_name):
     assert (raised.value.type_name, raised.value.retryable) == (type_name, False)
 
 
-async def test_the_loss_of_another_connection_is_a_result(cluster, server):
+async def test_other_connection_loss_is_result(cluster, server):
     other = await asyncpg.connect(server.dsn)
     faults.append(lambda _: disconnect(other))
 
@@ -201,13 +201,13 @@ async def test_the_loss_of_another_connection_is_a_result(cluster, server):
     assert not raised.value.retryable
 
 
-async def test_the_drivers_error_can_be_caught_outside_the_transaction(cluster):
+async def test_driver_error_escapes_transaction(cluster):
     faults.append(disconnect)
 
     assert await cluster.grain(Ledger, "a").catch() == "caught"
 
 
-async def test_a_run_waits_and_shows_why(cluster):
+async def test_run_waits_and_shows_why(cluster):
     faults.append(slow_statement)
     run = await cluster.grain(Ledger, "a").post.start()
 
@@ -217,7 +217,7 @@ async def test_a_run_waits_and_shows_why(cluster):
     assert (status.state, await run.result()) == ("running", 1)
 
 
-async def test_an_outage_after_an_effect_blocks_the_run_until_a_retry(cluster):
+async def test_outage_after_effect_blocks_run(cluster):
     mailer = cluster.grain(Mailer, "m")
     faults.append(disconnect)
     run = await cluster.grain(Ledger, "a").post.start(mailer)
@@ -232,7 +232,7 @@ async def test_an_outage_after_an_effect_blocks_the_run_until_a_retry(cluster):
 
 
 @pytest.mark.thorough
-async def test_a_refused_login_is_an_outage_only_after_startup(server, admin):
+async def test_login_failure_is_outage_only_after_startup(server, admin):
     await admin.execute("CREATE ROLE shop SUPERUSER LOGIN PASSWORD 'old'")
     rules = Path(await admin.fetchval("SHOW hba_file"))
     rules.write_text(f"local all shop md5\n{rules.read_text()}")

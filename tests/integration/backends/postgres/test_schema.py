@@ -144,7 +144,7 @@ def add_500_in_old_release(tmp_path_factory):
 
 
 @pytest.mark.parametrize("installation", ["new", "0.4.0"])
-async def test_alembic_fails_until_it_has_the_filter(url, tmp_path, installation, add_500_in_old_release):
+async def test_alembic_fails_until_it_has_filter(url, tmp_path, installation, add_500_in_old_release):
     if installation == "0.4.0":
         add_500_in_old_release(url)
     balance = await add(member(url), 7)
@@ -169,7 +169,7 @@ async def test_alembic_fails_until_it_has_the_filter(url, tmp_path, installation
 
 
 @pytest.mark.parametrize("selection", [[], ["--table=dbgrains_*"], ["--schema=public"]])
-async def test_a_dump_restores_over_the_tables(url, tmp_path, selection):
+async def test_dump_restores_over_tables(url, tmp_path, selection):
     await add(quick_member(url), 500)
     postgres_tool("pg_dump", "-Fc", "-f", tmp_path / "dump", *selection, url)
     await add(quick_member(url), 1)
@@ -180,7 +180,7 @@ async def test_a_dump_restores_over_the_tables(url, tmp_path, selection):
     assert await add(quick_member(url), 0) == 500
 
 
-async def test_an_old_dump_restores_after_dropping_the_guard(url, tmp_path, add_500_in_old_release):
+async def test_old_dump_restores_after_dropping_guard(url, tmp_path, add_500_in_old_release):
     add_500_in_old_release(url)
     postgres_tool("pg_dump", "-Fc", "-f", tmp_path / "dump", url)
     await add(member(url), 1)
@@ -199,7 +199,7 @@ async def test_concurrent_starts_guard_every_table(url):
 
 
 @pytest.mark.parametrize("privilege", ["USAGE", "CREATE"])
-async def test_a_role_that_cannot_guard_starts(url, privilege):
+async def test_role_that_cannot_guard_starts(url, privilege):
     sql(url, f"{migration_sql()} DROP VIEW {GUARD}")
     sql(url, f"GRANT {privilege} ON SCHEMA public TO members; GRANT ALL ON ALL TABLES IN SCHEMA public TO members")
 
@@ -209,7 +209,7 @@ async def test_a_role_that_cannot_guard_starts(url, privilege):
     assert any("cannot guard" in line["event"] for line in logs)
 
 
-async def test_the_guard_does_not_wait_for_locked_tables(url):
+async def test_guard_does_not_wait_for_locked_tables(url):
     sql(url, f"{migration_sql()} DROP VIEW {GUARD}")
 
     with psycopg.connect(url) as other:
@@ -231,7 +231,7 @@ async def test_nothing_new_is_open_to_anon(url, grantee):
         assert sql(url, query) == ["orders"]
 
 
-async def test_the_ddl_fixes_what_doctor_reports(url, tmp_path):
+async def test_ddl_fixes_what_doctor_reports(url, tmp_path):
     sql(url, f"{migration_sql()} DROP VIEW {GUARD}; GRANT SELECT ON dbgrains_values TO anon")
     (tmp_path / "shop.py").write_text(f"from dbgrains import Cluster\ncluster = Cluster('shop', postgres={url!r})")
 
@@ -245,7 +245,7 @@ async def test_the_ddl_fixes_what_doctor_reports(url, tmp_path):
     assert await doctor("--postgres", url) == []
 
 
-async def test_a_migration_role_creates_all_that_members_need(url):
+async def test_migration_role_creates_everything(url):
     with engine_of(url).begin() as connection:
         op = Operations(MigrationContext.configure(connection))
         op.execute("CREATE SCHEMA dbgrains; SET LOCAL search_path = dbgrains, public")
@@ -256,14 +256,14 @@ async def test_a_migration_role_creates_all_that_members_need(url):
     assert_guarded(url)
 
 
-def test_the_ddl_has_every_table():
+def test_ddl_has_every_table():
     source = "".join(path.read_text() for path in Path(tables.__file__).parent.glob("*.py"))
 
     for statement in ("CREATE TABLE IF NOT EXISTS", "CREATE INDEX IF NOT EXISTS"):
         assert migration_sql().count(statement) == source.count(statement)
 
 
-async def test_tables_later_on_the_path_stay_in_use(url):
+async def test_tables_later_on_path_stay_in_use(url):
     await add(quick_member(url), 500)
 
     sql(url, f"CREATE SCHEMA dbgrains; SET search_path = dbgrains, public; {migration_sql()}")
@@ -275,7 +275,7 @@ async def test_tables_later_on_the_path_stay_in_use(url):
 @pytest.mark.parametrize(
     ("name", "role", "warns"), [("shop", "postgres", True), ("other", "postgres", False), ("shop", "members", True)]
 )
-async def test_a_second_set_of_tables_warns(url, name, role, warns):
+async def test_second_set_of_tables_warns(url, name, role, warns):
     sql(url, 'CREATE SCHEMA "Our grains"; GRANT CREATE ON SCHEMA public TO members')
     await add(quick_member(f"{url}&search_path=%22Our%20grains%22"), 500)
 
@@ -286,7 +286,7 @@ async def test_a_second_set_of_tables_warns(url, name, role, warns):
     assert_guarded(url)
 
 
-async def test_a_missing_schema_is_explained(url):
+async def test_missing_schema_is_explained(url):
     with pytest.raises(StorageConfigError, match="run CREATE SCHEMA"):
         await add(quick_member(f"{url}&search_path=dbgrains"), 0)
 

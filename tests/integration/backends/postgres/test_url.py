@@ -88,14 +88,14 @@ async def session_of(text: str, **options: Any) -> dict[str, Any]:
         (f"host=localhost port={{port}} user=ada password='{PASSWORD}' dbname=postgres sslmode=require", {"ssl": True}),
     ],
 )
-async def test_a_pasted_connection_string_connects(server: Any, template: str, expected: dict[str, Any]):
+async def test_pasted_connection_string_connects(server: Any, template: str, expected: dict[str, Any]):
     session = await session_of(template.format(**vars(server)))
 
     assert {key: session[key] for key in expected} == expected
 
 
 @pytest.mark.parametrize("query", ["sslmode=require&channel_binding=require", "sslrootcert=system"])
-async def test_the_system_bundle_verifies_the_server(server: Any, query: str, tmp_path: Path, monkeypatch: Any):
+async def test_system_bundle_verifies_server(server: Any, query: str, tmp_path: Path, monkeypatch: Any):
     url = f"postgresql://{server.url}?{query}"
     monkeypatch.setenv("SSL_CERT_FILE", str(server.ca))
     assert (await session_of(url))["ssl"]
@@ -108,7 +108,7 @@ async def test_the_system_bundle_verifies_the_server(server: Any, query: str, tm
         await session_of(url)
 
 
-async def test_an_option_that_weakens_the_url_is_logged(server: Any):
+async def test_weakening_option_is_logged(server: Any):
     with structlog.testing.capture_logs() as logs:
         assert not (await session_of(f"postgresql://{server.url}?sslmode=require", ssl=False))["ssl"]
 
@@ -125,7 +125,7 @@ async def test_an_option_that_weakens_the_url_is_logged(server: Any):
         ("postgresql://{raw}?sslmode=verify-full&sslrootcert=/missing.pem", "file in sslrootcert= does not exist"),
     ],
 )
-async def test_a_failed_connection_names_the_cause_and_not_the_password(server: Any, template: str, reason: str):
+async def test_error_names_cause_but_not_password(server: Any, template: str, reason: str):
     with pytest.raises(DbgrainsError, match=reason) as caught:
         await session_of(template.format(**vars(server)))
 
@@ -142,7 +142,7 @@ async def test_a_failed_connection_names_the_cause_and_not_the_password(server: 
         (["--redis", "postgresql://{raw}"], "redis"),
     ],
 )
-def test_the_command_line_does_not_print_the_password(server: Any, tmp_path: Path, arguments: list[str], reason: str):
+def test_cli_hides_password(server: Any, tmp_path: Path, arguments: list[str], reason: str):
     command = [sys.executable, "-m", "dbgrains", "export", "--cluster", "shop", "--out", str(tmp_path / "export")]
     command += [argument.format(**vars(server)) for argument in arguments]
 

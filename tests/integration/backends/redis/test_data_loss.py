@@ -51,7 +51,7 @@ async def scene(request: pytest.FixtureRequest) -> AsyncIterator[Scene]:
         yield Scene(server, storage)
 
 
-async def test_a_first_replica_that_comes_and_goes_breaks_no_history(scene: Scene):
+async def test_first_replica_preserves_continuity(scene: Scene):
     generation, alone = (await scene.renew()).generation, scene.replication_id
     scene.server.reply_to("CONFIG", "SET", "repl-backlog-ttl", "1")
 
@@ -64,7 +64,7 @@ async def test_a_first_replica_that_comes_and_goes_breaks_no_history(scene: Scen
     assert await scene.goes_on(generation)
 
 
-async def test_a_backup_breaks_no_history(scene: Scene, tmp_path: Path):
+async def test_backup_preserves_continuity(scene: Scene, tmp_path: Path):
     if (redis_cli := shutil.which("redis-cli")) is None:
         pytest.skip("redis-cli is not on PATH")
     generation, alone = (await scene.renew()).generation, scene.replication_id
@@ -77,14 +77,14 @@ async def test_a_backup_breaks_no_history(scene: Scene, tmp_path: Path):
     assert await scene.goes_on(generation)
 
 
-async def test_a_promotion_breaks_it_although_the_process_is_the_same(scene: Scene):
+async def test_promotion_breaks_continuity(scene: Scene):
     generation = (await scene.renew()).generation
     promote(scene.server)
 
     assert not await scene.goes_on(generation)
 
 
-async def test_a_restart_breaks_it_although_nothing_was_lost(scene: Scene):
+async def test_lossless_restart_breaks_continuity(scene: Scene):
     """From 7.0 on the server even remembers its id of before, as it does after a promotion."""
     generation = (await scene.renew()).generation
     scene.server.reply_to("CONFIG", "SET", "save", "3600 1")
@@ -94,7 +94,7 @@ async def test_a_restart_breaks_it_although_nothing_was_lost(scene: Scene):
     assert (await once_available(scene.renew)).generation > generation
 
 
-async def test_a_history_that_older_members_wrote_goes_on_too(scene: Scene):
+async def test_old_format_preserves_continuity(scene: Scene):
     generation, alone = (await scene.renew()).generation, scene.replication_id
     scene.server.reply_to("HDEL", HISTORY, "run")
     assert await scene.goes_on(generation)
@@ -105,7 +105,7 @@ async def test_a_history_that_older_members_wrote_goes_on_too(scene: Scene):
         assert await scene.goes_on(generation)
 
 
-async def test_an_id_that_older_members_saw_elsewhere_is_a_break(scene: Scene):
+async def test_other_old_format_id_breaks_continuity(scene: Scene):
     generation = (await scene.renew()).generation
     scene.server.reply_to("HSET", HISTORY, "rid", "f" * 40)
 

@@ -68,7 +68,7 @@ class TestSentinel:
         with SentinelServers(**has_options(request.param)) as servers:
             yield servers
 
-    async def test_the_doctor_examines_the_primary_that_the_sentinels_name(self, servers: SentinelServers):
+    async def test_doctor_checks_primary(self, servers: SentinelServers):
         findings = await examine(Address(redis_url=servers.url, cluster="", timeout_s=30.0))
 
         primary = f"redis://127.0.0.1:{servers.primary().port}/0"
@@ -76,7 +76,7 @@ class TestSentinel:
         [role] = [one for one in findings if one.check == f"{primary} role"]
         assert (role.status, role.found) == ("ok", "primary with 1 replicas")
 
-    async def test_a_promotion_is_followed_and_noticed_as_a_break_of_history(self, servers: SentinelServers):
+    async def test_promotion_is_followed_as_possible_loss(self, servers: SentinelServers):
         before = servers.primary()
         async with storage_on(servers.url, timeout_s=0.5) as storage:
             joined = await storage.join(0, "b", "n", "b:1", 0)
@@ -97,9 +97,7 @@ class TestSentinel:
         named = [log for log in logs if log["event"] == "the sentinels name another redis primary"]
         assert [log["server"] for log in named] == [f"redis://127.0.0.1:{after.port}/0"]
 
-    async def test_a_grant_that_the_replica_never_saw_is_restored_by_its_owner_and_given_to_nobody_else(
-        self, servers: SentinelServers
-    ):
+    async def test_owner_restores_unreplicated_grant(self, servers: SentinelServers):
         before = servers.primary()
         async with storage_on(servers.url, timeout_s=0.5) as storage:
             joined = await storage.join(0, "b", "n", "b:1", 0)
@@ -125,9 +123,7 @@ class TestSentinel:
         assert found is not None
         assert (found.member_id, found.token) == ("a", granted.token)  # type: ignore[union-attr]
 
-    async def test_a_primary_that_only_stood_still_is_left_for_the_promoted_one_and_never_returned_to(
-        self, servers: SentinelServers
-    ):
+    async def test_paused_primary_is_abandoned(self, servers: SentinelServers):
         before = servers.primary()
         async with storage_on(servers.url, timeout_s=0.5) as storage:
             before.pause()
@@ -141,9 +137,7 @@ class TestSentinel:
 
         assert "c" in after.reply_to("HKEYS", "{dg:shop:0}:L")
 
-    async def test_a_primary_that_sentinels_were_told_of_by_hand_is_followed_though_epochs_begin_again(
-        self, servers: SentinelServers
-    ):
+    async def test_manual_primary_is_followed_despite_epoch_reset(self, servers: SentinelServers):
         before, after = servers.servers
         servers.sentinels[0].reply_to("SENTINEL", "FAILOVER", servers.name)  # so that the epoch is not the first
         assert await asyncio.to_thread(servers.wait_for_promotion, before) is after
@@ -156,7 +150,7 @@ class TestSentinel:
 
             await until(has_moved, 20)
 
-    async def test_a_sentinel_that_is_cut_off_from_the_others_leads_nobody_back(self, servers: SentinelServers):
+    async def test_partitioned_sentinel_is_ignored(self, servers: SentinelServers):
         before = servers.primary()
         servers.sentinels[0].reply_to("SENTINEL", "FAILOVER", servers.name)
         after = await asyncio.to_thread(servers.wait_for_promotion, before)
@@ -182,7 +176,7 @@ class TestSentinel:
         finally:
             servers.sentinels[1].resume()
 
-    async def test_what_a_sentinel_cannot_tell_is_said(self, servers: SentinelServers):
+    async def test_sentinel_errors_are_explained(self, servers: SentinelServers):
         with pytest.raises(StorageConfigError, match=r"knows a primary named 'other'.*sentinel monitor"):
             await start_on(servers.url.replace("/shop", "/other"))
         with pytest.raises(StorageConfigError, match=r"is a Sentinel.*redis\+sentinel://127\.0\.0\.1:\d+/NAME"):
@@ -192,9 +186,7 @@ class TestSentinel:
         with pytest.raises(StorageUnavailableError, match=r"no Sentinel says where.*refused.*attempt 3/3"):
             await start_on(servers.url)
 
-    async def test_a_confirmed_write_is_on_the_replica_and_one_without_a_replica_is_unsure(
-        self, servers: SentinelServers
-    ):
+    async def test_write_confirmation_requires_replica(self, servers: SentinelServers):
         [replica] = [server for server in servers.servers if server is not servers.primary()]
         async with storage_on(servers.url, timeout_s=1.0) as storage:
             [granted] = await claim(storage, ("k/a", 1))
@@ -229,14 +221,14 @@ class TestCluster:
         with ClusterServers(replicas=1, **has_options(request.param)) as servers:
             yield servers
 
-    async def test_the_doctor_examines_every_primary(self, servers: ClusterServers):
+    async def test_doctor_examines_every_primary(self, servers: ClusterServers):
         findings = await examine(Address(redis_url=servers.url, cluster="", timeout_s=30.0))
 
         primaries = [f"redis://127.0.0.1:{server.port}/0" for server in servers.servers]
         assert {one.check for one in findings if one.check.startswith("redis")} == examined(*primaries)
         assert all(one.status == "ok" for one in findings if one.check.endswith((" role", " version"))), findings
 
-    async def test_shards_spread_over_the_primaries_and_every_verb_works(self, servers: ClusterServers):
+    async def test_operations_work_across_primaries(self, servers: ClusterServers):
         async with storage_on(servers.url, cluster="spread", joined=False) as storage:
             assert storage.shards == 64
             for shard in range(storage.shards):
@@ -262,7 +254,7 @@ class TestCluster:
         keys = [server.reply_to("DBSIZE") for server in servers.servers]
         assert min(keys) > 64 / 3 / 2
 
-    async def test_a_moved_slot_is_found_and_counts_as_a_break_of_history(self, servers: ClusterServers):
+    async def test_moved_slot_is_followed_as_possible_loss(self, servers: ClusterServers):
         async with storage_on(servers.url, cluster="moved", shards=1) as storage:
             slot = key_slot(b"{dg:moved:0}:M")
             before = servers.server_of(slot)
@@ -279,7 +271,7 @@ class TestCluster:
         assert found is not None
         assert found.token == claimed.token  # type: ignore[union-attr]
 
-    async def test_a_write_that_empties_a_map_is_not_cut_in_two_when_its_slot_begins_to_move(self, servers):
+    async def test_map_clear_is_atomic_during_migration(self, servers):
         async with storage_on(servers.url, cluster="whole", shards=1) as storage:
             slot = key_slot(b"{dg:whole:0}:M")
             source = servers.server_of(slot)
@@ -300,7 +292,7 @@ class TestCluster:
                 server.reply_to("CLUSTER", "SETSLOT", str(slot), "STABLE")
             assert (await storage.write(0, "k/a", "a", claimed.token, 1, renamed)).code is SaveCode.OK
 
-    async def test_a_slot_that_is_being_moved_is_asked_for_where_its_keys_are(self, servers: ClusterServers):
+    async def test_migrating_slot_is_redirected(self, servers: ClusterServers):
         async with storage_on(servers.url, cluster="asked", shards=1) as storage:
             slot = key_slot(b"{dg:asked:0}:M")
             source = servers.server_of(slot)
@@ -328,9 +320,7 @@ class TestCluster:
         assert found is not None
         assert found.token == claimed.token  # type: ignore[union-attr]
 
-    async def test_a_killed_primary_stops_its_shards_only_until_its_replica_is_promoted(
-        self, with_replicas: ClusterServers
-    ):
+    async def test_shards_resume_after_promotion(self, with_replicas: ClusterServers):
         servers = with_replicas
         async with storage_on(servers.url, joined=False) as storage:
             generations = {n: (await storage.join(n, "a", "n", "a:1", 0)).generation for n in range(storage.shards)}
@@ -356,7 +346,7 @@ class TestCluster:
         assert rounds > 3  # none of the others waited for it
 
     @pytest.mark.parametrize("binary", BINARIES)
-    async def test_a_cluster_that_was_made_anew_is_found_though_its_epochs_are_smaller(self, binary: str | None):
+    async def test_recreated_cluster_is_found(self, binary: str | None):
         with ClusterServers(**has_options(binary)) as servers:
             for server in servers.servers:
                 server.reply_to("CLUSTER", "BUMPEPOCH")  # as each fail-over does
@@ -370,7 +360,7 @@ class TestCluster:
 
     @pytest.mark.parametrize("binary", BINARIES)
     @pytest.mark.parametrize("preferred", ["hostname", "unknown-endpoint"])
-    async def test_nodes_are_reached_as_the_operator_prefers(self, preferred: str, binary: str | None):
+    async def test_preferred_endpoint_type_is_used(self, preferred: str, binary: str | None):
         options = {
             "cluster-announce-ip": "127.0.0.2",  # nobody listens there
             "cluster-announce-hostname": "localhost",
@@ -382,7 +372,7 @@ class TestCluster:
 
         assert isinstance(claimed, Claimed)
 
-    async def test_what_is_not_a_cluster_is_said(self, servers: ClusterServers):
+    async def test_non_cluster_server_is_reported(self, servers: ClusterServers):
         async with EmbeddedRedis() as single:
             url = f"redis+cluster://127.0.0.1:{single.port}"
             with pytest.raises(StorageConfigError, match=r"is not a node of a Redis Cluster; use redis://"):
@@ -398,7 +388,7 @@ class TestCluster:
         async with storage_on(f"redis+cluster://127.0.0.1:1,127.0.0.1:{port}", cluster="seed") as storage:
             assert storage.shards == 64
 
-    async def test_a_node_that_may_evict_leases_is_refused(self, servers: ClusterServers):
+    async def test_evicting_node_is_rejected(self, servers: ClusterServers):
         servers.servers[1].reply_to("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
         try:
             with pytest.raises(StorageConfigError, match="allkeys-lru"):
@@ -440,7 +430,7 @@ async def start_on(url: str) -> None:
 
 
 @pytest.mark.parametrize("scheme", ["redis+sentinel", "redis+cluster"])
-async def test_a_quarantine_without_time_for_an_old_primary_is_warned_about_where_there_can_be_one(scheme: str):
+async def test_quarantine_too_short_for_old_primary_warns(scheme: str):
     storage = RedisIdentityStorage(f"{scheme}://127.0.0.1:1{'/shop' if scheme == 'redis+sentinel' else ''}")
 
     with capture_logs() as logs, pytest.raises(StorageUnavailableError):
@@ -458,9 +448,7 @@ async def test_a_quarantine_without_time_for_an_old_primary_is_warned_about_wher
         ("redis://127.0.0.1:1", 4, False),
     ],
 )
-async def test_a_quarantine_shorter_than_members_need_to_follow_new_servers_is_warned_about(
-    url: str, quarantine_s: float, warned: bool
-):
+async def test_quarantine_too_short_for_discovery_warns(url: str, quarantine_s: float, warned: bool):
     with capture_logs() as logs, pytest.raises(StorageUnavailableError):
         await RedisIdentityStorage(url).start(
             "shop", LeaseTerms(ttl_s=3, gap_s=1, quarantine_s=quarantine_s), operation_timeout_s=0.1

@@ -24,7 +24,7 @@ def connections(server):
     return len(server.reply_to("CLIENT", "LIST").splitlines()) - 1
 
 
-async def test_a_busy_member_uses_five_connections_and_closes_them():
+async def test_member_uses_and_closes_five_connections():
     async with EmbeddedRedis(skip_quarantine=True) as server:
         async with Cluster("shop", kinds=[Counter], redis=server.url, extensions=[Reminders()]) as cluster:
             await asyncio.gather(
@@ -36,7 +36,7 @@ async def test_a_busy_member_uses_five_connections_and_closes_them():
         await until(lambda: connections(server) == 0)
 
 
-async def test_only_a_queue_with_a_due_entry_stops_waiting():
+async def test_only_due_queue_wakes():
     async with EmbeddedRedis() as server:
         store = RedisReminderStore(server.url)
         await store.start("shop")

@@ -62,7 +62,7 @@ async def answers(cluster: Cluster, kind: str) -> bool:
     return True
 
 
-async def test_an_available_grain_goes_on_while_redis_is_away_and_a_strict_one_waits_for_it():
+async def test_only_available_grain_runs_in_outage():
     async with members(LEASE) as (redis, [cluster]):
         before = {kind: await cluster.request("a", kind, "who") for kind in ("strict", "available")}
         redis.pause()
@@ -76,7 +76,7 @@ async def test_an_available_grain_goes_on_while_redis_is_away_and_a_strict_one_w
     assert after == before
 
 
-async def test_an_available_grain_stops_too_after_the_time_it_may_have():
+async def test_available_grain_has_time_limit():
     async with members(replace(LEASE, available_s=0.4)) as (redis, [cluster]):
         await cluster.request("a", "available", "who")
         redis.pause()
@@ -89,7 +89,7 @@ async def test_an_available_grain_stops_too_after_the_time_it_may_have():
         assert await cluster.request("a", "available", "who")
 
 
-async def test_an_available_grain_that_lost_its_record_meanwhile_ends_when_redis_answers_again():
+async def test_lost_record_deactivates_available_grain():
     async with members(LEASE) as (redis, [cluster]):
         token = await cluster.request("a", "available", "who")
         redis.pause()
@@ -105,6 +105,6 @@ async def test_an_available_grain_that_lost_its_record_meanwhile_ends_when_redis
                 await asyncio.sleep(0.02)
 
 
-async def test_a_guarantee_is_one_of_two():
+async def test_unknown_guarantee_is_rejected():
     with pytest.raises(ConfigError, match="guarantee is 'maybe'; expected 'strict' or 'available'"):
         ClusterKind("x", Props.from_function(who), guarantee="maybe")  # type: ignore[arg-type]

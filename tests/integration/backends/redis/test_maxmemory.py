@@ -80,7 +80,7 @@ async def command(server, *words):
 
 
 @pytest.mark.parametrize("server", ALL_SERVERS, indirect=True)
-async def test_runs_expire_behind_work_that_cannot_write(server):
+async def test_runs_expire_despite_blocked_writes(server):
     names = [str(number) for number in range(20)]
     async with member(server) as cluster:
         shops = [cluster.grain(Shop, name) for name in names]
@@ -101,7 +101,7 @@ async def test_runs_expire_behind_work_that_cannot_write(server):
         assert {await cluster.grain(Shop, name).sold() for name in names} == {100}
 
 
-async def test_a_child_expires_before_its_parent(server):
+async def test_child_expires_before_its_parent(server):
     async with member(server) as cluster:
         await cluster.grain(Shop, "a").audit.start()
         while not await cluster.runs(Shop.report, state="done").count():
@@ -112,7 +112,7 @@ async def test_a_child_expires_before_its_parent(server):
 
 
 @pytest.mark.parametrize("count", [1, 100])
-async def test_expired_keys_are_swept_and_live_ones_stay(server, count):
+async def test_sweep_deletes_only_expired_keys(server, count):
     async with member(server, Shop.kind(keep_keys=timedelta(days=1))) as cluster:
         await cluster.grain(Shop, "a", idempotency_key="live").sell()
     [keys] = server.reply_to("KEYS", "*:E:dbgrains.keys:*")
@@ -125,7 +125,7 @@ async def test_expired_keys_are_swept_and_live_ones_stay(server, count):
         assert await cluster.grain(Shop, "a", idempotency_key="live").sell() == 1
 
 
-async def test_an_unused_grain_expires(server):
+async def test_unused_grain_expires(server):
     kind = Shop.kind(forget_after=SOON)
     async with member(server, kind) as cluster:
         await cluster.grain(Shop, "a").sell()
@@ -135,7 +135,7 @@ async def test_an_unused_grain_expires(server):
         await until_deleted(server, "*:S:shop/a")
 
 
-async def test_a_grain_with_retention_is_readable(server):
+async def test_grain_with_retention_is_readable(server):
     kind = Shop.kind(forget_after=timedelta(days=1))
     async with member(server, kind) as cluster:
         await cluster.grain(Shop, "a").sell()
@@ -145,7 +145,7 @@ async def test_a_grain_with_retention_is_readable(server):
         assert await cluster.grain(Shop, "a").sold() == 1
 
 
-async def test_rejected_writes_leave_nothing_and_block_no_deletion(server):
+async def test_rejected_writes_block_no_deletion(server):
     async with member(server) as cluster:
         old, new = cluster.grain(Shop, "old"), cluster.grain(Shop, "new")
         await old.sell()
@@ -165,7 +165,7 @@ async def test_rejected_writes_leave_nothing_and_block_no_deletion(server):
         assert server.reply_to("KEYS", "*:S:shop*") == []
 
 
-async def test_an_operator_deletes_runs_and_grains(server):
+async def test_operator_deletes_runs_and_grains(server):
     async with member(server) as cluster:
         await cluster.grain(Shop, "a").sell()
         await cluster.grain(Shop, "a").nap.start(3600)

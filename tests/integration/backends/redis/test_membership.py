@@ -71,7 +71,7 @@ def never_lost(*everybody: RecordingServices) -> bool:
 
 
 @pytest.mark.parametrize("how", ["frozen", "killed"])
-async def test_while_redis_is_away_the_last_list_stays(scene: ProviderScene, server: RedisServer, how: str):
+async def test_outage_preserves_member_list(scene: ProviderScene, server: RedisServer, how: str):
     everybody = await pair(scene)
     with capture_logs() as logs:
         if how == "frozen":
@@ -90,7 +90,7 @@ async def test_while_redis_is_away_the_last_list_stays(scene: ProviderScene, ser
     assert sum(log["event"].startswith("member list not refreshed") for log in logs) >= 3
 
 
-async def test_a_member_stays_registered_when_its_own_listeners_fail(scene: ProviderScene):
+async def test_registration_survives_listener_errors(scene: ProviderScene):
     a, _, client = await pair(scene)
     a.members_seen = lambda members, view=0: 1 / 0  # type: ignore[method-assign, assignment]
 
@@ -102,7 +102,7 @@ async def test_a_member_stays_registered_when_its_own_listeners_fail(scene: Prov
     assert client.seen == ["a", "b", "late"]
 
 
-async def test_after_a_flush_members_register_again_and_nobody_is_missed(scene: ProviderScene, server: RedisServer):
+async def test_members_reregister_after_flush(scene: ProviderScene, server: RedisServer):
     everybody = await pair(scene)
 
     for _ in range(3):
@@ -114,7 +114,7 @@ async def test_after_a_flush_members_register_again_and_nobody_is_missed(scene: 
     assert never_lost(*everybody)
 
 
-async def test_a_member_that_died_with_the_list_is_gone_after_its_lease(scene: ProviderScene, server: RedisServer):
+async def test_dead_member_expires_after_data_loss(scene: ProviderScene, server: RedisServer):
     a, b, client = await pair(scene)
     await scene.leave(b, graceful=False)
 
@@ -124,7 +124,7 @@ async def test_a_member_that_died_with_the_list_is_gone_after_its_lease(scene: P
     assert a.losses == []
 
 
-async def test_the_newer_of_two_members_with_one_address_stays(scene: ProviderScene):
+async def test_newer_member_wins_shared_address(scene: ProviderScene):
     a, b, _ = await pair(scene)
     with capture_logs() as logs:
         newer = await scene.join("newer", address=a.member.address)
@@ -137,7 +137,7 @@ async def test_the_newer_of_two_members_with_one_address_stays(scene: ProviderSc
     assert newer.losses == []
 
 
-async def test_a_displaced_member_does_not_displace_back(scene: ProviderScene):
+async def test_displaced_member_does_not_displace_back(scene: ProviderScene):
     older = scene.services("older")
     provider = await scene.start(older)
     newer = await scene.join("newer", address=older.member.address)
@@ -155,7 +155,7 @@ async def test_a_displaced_member_does_not_displace_back(scene: ProviderScene):
     assert again.seen == ["older"]
 
 
-async def test_a_process_with_the_id_of_a_living_member_does_not_start(scene: ProviderScene):
+async def test_duplicate_member_id_is_rejected(scene: ProviderScene):
     first, copy = await scene.join("a"), scene.services("a")
     copy.member = replace(copy.member, id=first.member.id)
 
@@ -167,7 +167,7 @@ async def test_a_process_with_the_id_of_a_living_member_does_not_start(scene: Pr
     assert first.losses == []
 
 
-async def test_a_foreign_value_in_the_place_of_the_list_is_named(scene: ProviderScene, server: RedisServer):
+async def test_wrong_type_list_key_is_named(scene: ProviderScene, server: RedisServer):
     key = f"{{dg:{scene.cluster}:members}}:R"
     await asyncio.to_thread(server.reply_to, "SET", key, "not ours")
 
@@ -175,7 +175,7 @@ async def test_a_foreign_value_in_the_place_of_the_list_is_named(scene: Provider
         await scene.join("a")
 
 
-async def test_rows_of_the_long_dead_are_collected(scene: ProviderScene, server: RedisServer):
+async def test_expired_rows_are_deleted(scene: ProviderScene, server: RedisServer):
     a = await scene.join("a")
     async with Redis(port=server.port, protocol=2) as client:
         key = f"{{dg:{scene.cluster}:members}}:R"
@@ -189,7 +189,7 @@ async def test_rows_of_the_long_dead_are_collected(scene: ProviderScene, server:
                 await asyncio.sleep(0.01)
 
 
-async def test_a_row_that_is_not_readable_is_skipped_and_reported_once(scene: ProviderScene, server: RedisServer):
+async def test_corrupt_row_is_skipped_and_reported_once(scene: ProviderScene, server: RedisServer):
     a, _, _ = await pair(scene)
     with capture_logs() as logs:
         async with Redis(port=server.port, protocol=2) as client:
@@ -206,7 +206,7 @@ async def test_a_row_that_is_not_readable_is_skipped_and_reported_once(scene: Pr
     assert a.seen == ["a", "b"]
 
 
-async def test_a_server_that_cannot_be_used_is_said_at_start(scene: ProviderScene):
+async def test_unusable_server_fails_at_startup(scene: ProviderScene):
     async with EmbeddedRedis(password="s3cret") as other:
         provider = RedisProvider(f"redis://:wr0ng@127.0.0.1:{other.port}")
         with pytest.raises(StorageAuthError):
@@ -217,14 +217,14 @@ async def test_a_server_that_cannot_be_used_is_said_at_start(scene: ProviderScen
         await RedisProvider("redis://127.0.0.1:1").start(scene.services("a"))
 
 
-async def test_a_provider_serves_one_cluster(scene: ProviderScene):
+async def test_provider_serves_one_cluster(scene: ProviderScene):
     provider = await scene.start(scene.services("a"))
 
     with pytest.raises(AlreadyStartedError):
         await provider.start(scene.services("b"))
 
 
-async def test_a_graceful_stop_without_redis_ends_in_time(scene: ProviderScene, server: RedisServer):
+async def test_shutdown_in_outage_is_bounded(scene: ProviderScene, server: RedisServer):
     services = scene.services("a")
     provider = await scene.start(services)
     server.pause()
@@ -237,7 +237,7 @@ async def test_a_graceful_stop_without_redis_ends_in_time(scene: ProviderScene, 
     server.resume()
 
 
-async def test_a_client_that_was_there_before_any_member_takes_the_first_list_for_no_loss(scene: ProviderScene):
+async def test_first_list_is_not_taken_for_data_loss(scene: ProviderScene):
     with capture_logs() as logs:
         client = await scene.join("client", is_client=True)
         await scene.join("a")

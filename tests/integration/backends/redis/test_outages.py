@@ -28,7 +28,7 @@ def server() -> Iterator[RedisServer]:
         yield server
 
 
-async def test_an_operation_on_a_frozen_server_ends_at_its_deadline(server: RedisServer):
+async def test_frozen_server_times_out(server: RedisServer):
     async with storage_on(server, timeout_s=1.0) as storage:
         server.pause()
 
@@ -40,7 +40,7 @@ async def test_an_operation_on_a_frozen_server_ends_at_its_deadline(server: Redi
         assert await once_available(lambda: storage.lookup(0, ["k/a"])) == [None]
 
 
-async def test_while_the_server_is_away_callers_fail_at_once(server: RedisServer):
+async def test_outage_fails_callers_fast(server: RedisServer):
     async with storage_on(server, timeout_s=1.0) as storage:
         server.pause()
         for _ in range(2):
@@ -56,7 +56,7 @@ async def test_while_the_server_is_away_callers_fail_at_once(server: RedisServer
         assert isinstance(reply, Claimed)
 
 
-async def test_renewals_are_tried_even_while_others_fail_at_once_and_end_that(server: RedisServer):
+async def test_renewals_bypass_and_end_fail_fast(server: RedisServer):
     async with storage_on(server, timeout_s=1.0) as storage:
         generation = (await storage.join(0, "a", "n", "a:1", 0)).generation
         await asyncio.to_thread(server.kill)
@@ -73,7 +73,7 @@ async def test_renewals_are_tried_even_while_others_fail_at_once_and_end_that(se
         assert await storage.lookup(0, ["k/a"]) == [None]
 
 
-async def test_an_answer_counts_that_came_while_the_event_loop_was_held_up(server: RedisServer):
+async def test_reply_during_blocked_loop_is_accepted(server: RedisServer):
     async with storage_on(server, timeout_s=0.5) as storage:
         generation = (await storage.join(0, "a", "n", "a:1", 0)).generation
         for _ in range(4):  # on each connection
@@ -87,7 +87,7 @@ async def test_an_answer_counts_that_came_while_the_event_loop_was_held_up(serve
         assert (await renewal).code is LeaseCode.OK
 
 
-async def test_a_renewal_does_not_wait_behind_claims(server: RedisServer):
+async def test_renewal_does_not_wait_behind_claims(server: RedisServer):
     async with storage_on(server, connections=1, timeout_s=30) as storage:
         keys = [[(f"k/{part}-{n}", n + 1) for n in range(storage.batch_max)] for part in range(16)]
         generation = await generation_of(storage)
@@ -101,7 +101,7 @@ async def test_a_renewal_does_not_wait_behind_claims(server: RedisServer):
 
 
 @pytest.mark.parametrize("crash", [False, True], ids=["stopped", "killed"])
-async def test_scripts_that_a_restarted_server_has_forgotten_are_sent_again(server: RedisServer, crash: bool):
+async def test_scripts_reload_after_restart(server: RedisServer, crash: bool):
     async with storage_on(server) as storage:
         await storage.lookup(0, ["k/a"])
         await asyncio.to_thread(server.restart, crash=crash)
@@ -109,7 +109,7 @@ async def test_scripts_that_a_restarted_server_has_forgotten_are_sent_again(serv
         assert await once_available(lambda: storage.lookup(0, ["k/a"])) == [None]
 
 
-async def test_a_flushed_script_cache_is_not_noticed_by_callers(server: RedisServer):
+async def test_script_flush_is_transparent(server: RedisServer):
     async with storage_on(server) as storage:
         assert server.reply_to("SCRIPT", "FLUSH") == "OK"
 
@@ -118,7 +118,7 @@ async def test_a_flushed_script_cache_is_not_noticed_by_callers(server: RedisSer
         assert all(isinstance(reply, Claimed) for [reply] in replies)
 
 
-async def test_cancelled_callers_leak_no_connection_and_get_nobody_elses_answer(server: RedisServer, seed: int):
+async def test_cancellation_leaks_no_connection_or_reply(server: RedisServer, seed: int):
     """
     Goal: what the client library does when its caller is cancelled must not matter.
     Method: hundreds of callers, half of them cancelled at any moment; then every answer is checked, and the
@@ -147,7 +147,7 @@ async def _connections(client: Redis, at_most: int) -> bool:
     return len(await client.client_list()) <= at_most
 
 
-async def test_lost_connections_are_made_anew_while_all_worker_threads_are_busy(server: RedisServer):
+async def test_reconnects_with_busy_thread_pool(server: RedisServer):
     async with storage_on(f"redis://localhost:{server.port}") as storage:
         [claimed] = await claim(storage, ("k/a", 1))
         with all_threads_busy():
@@ -160,7 +160,7 @@ async def test_lost_connections_are_made_anew_while_all_worker_threads_are_busy(
 
 
 @pytest.mark.parametrize("permission", ["+info", "-info"])
-async def test_a_password_may_change_while_members_run(permission):
+async def test_password_rotates_at_runtime(permission):
     present = ["one-secret"]
 
     def password() -> str:
@@ -182,7 +182,7 @@ async def test_a_password_may_change_while_members_run(permission):
             assert await once_available(lambda: storage.lookup(0, ["k/a"])) == [None]
 
 
-async def test_what_waits_when_the_storage_stops_is_told(server: RedisServer):
+async def test_stop_fails_pending_operations(server: RedisServer):
     async with storage_on(server) as storage:
         server.pause()
         waiting = [asyncio.create_task(storage.lookup(0, [f"k/{n}"])) for n in range(20)]
@@ -196,7 +196,7 @@ async def test_what_waits_when_the_storage_stops_is_told(server: RedisServer):
         server.resume()
 
 
-async def test_too_many_waiting_operations_are_refused(server: RedisServer):
+async def test_pending_operations_are_limited(server: RedisServer):
     async with storage_on(server, connections=1) as storage:
         server.pause()
         waiting = [asyncio.create_task(storage.lookup(0, [f"k/{n}"])) for n in range(3000)]
@@ -210,7 +210,7 @@ async def test_too_many_waiting_operations_are_refused(server: RedisServer):
         assert len(answered) > 1000
 
 
-async def test_many_small_operations_share_round_trips(server: RedisServer):
+async def test_operations_share_round_trips(server: RedisServer):
     async with storage_on(server) as storage:
         await storage.write(0, "k/a", "a", 1, 0, Write({"": b"x"}))  # the server gets the text of the script
         reads = _reads_processed(server)

@@ -50,7 +50,7 @@ def created():
 
 
 @pytest.mark.parametrize("lookup", [lambda: None, PartitionIdentityLookup], ids=["database", "partition"])
-async def test_a_server_that_was_just_created_serves_calls_before_a_quarantine_could_end(created, lookup):
+async def test_new_server_shortens_quarantine(created, lookup):
     async with Cluster("shop", kinds=[Greeter], redis=created.url, lookup=lookup()) as cluster:
         assert await cluster.grain(Greeter, "ada", timeout=5).greet() == "hello"
 
@@ -68,7 +68,7 @@ async def test_a_server_that_was_just_created_serves_calls_before_a_quarantine_c
     ],
     ids=["flushall", "flushdb", "swapdb", "hidden flush", "promotion", "eviction", "lease without history"],
 )  # fmt: skip
-async def test_a_server_that_may_have_lost_keys_keeps_the_full_quarantine(created, commands):
+async def test_possible_data_loss_needs_full_quarantine(created, commands):
     assert await first_wait_s(created.url, cluster="other") == 0
     for command in commands:
         created.reply_to(*command.format(port=created.port).split())
@@ -76,17 +76,17 @@ async def test_a_server_that_may_have_lost_keys_keeps_the_full_quarantine(create
     assert await first_wait_s(created.url) == TERMS.quarantine_s
 
 
-async def test_a_restart_ends_the_exemption(created):
+async def test_restart_ends_exemption(created):
     created.restart()
 
     assert (await first_wait_s(created.url)).expected > TERMS.quarantine_s - 20
 
 
-async def test_a_server_that_hides_info_keeps_the_full_quarantine(created):
+async def test_hidden_info_needs_full_quarantine(created):
     assert await first_wait_s(without_info(created)) == TERMS.quarantine_s
 
 
-async def test_a_member_of_an_earlier_history_keeps_the_full_quarantine(created):
+async def test_earlier_member_needs_full_quarantine(created):
     assert await first_wait_s(created.url, token_seen=7) == TERMS.quarantine_s
 
 
@@ -102,11 +102,11 @@ async def test_a_member_of_an_earlier_history_keeps_the_full_quarantine(created)
         ("redis+cluster://localhost", False),
     ],
 )
-def test_only_a_single_server_on_this_machine_is_loopback(url, expected):
+def test_only_single_local_server_is_loopback(url, expected):
     assert is_loopback(parse_deployment(url)) is expected
 
 
-async def test_uptime_shortens_the_quarantine_until_an_earlier_member_renews():
+async def test_uptime_applies_until_earlier_member_renews():
     terms = LeaseTerms(ttl_s=3, gap_s=2, quarantine_s=3)
     async with EmbeddedRedis() as server, started(RedisIdentityStorage(server.url), terms) as storage:
         await until(lambda: int(server.reply_to("INFO").partition("uptime_in_seconds:")[2].split()[0]) >= 2)
@@ -119,7 +119,7 @@ async def test_uptime_shortens_the_quarantine_until_an_earlier_member_renews():
 
 
 @pytest.mark.parametrize("backend", ["redis", "memory"])
-async def test_a_lost_grant_reveals_a_failover_without_info(created, backend):
+async def test_lost_grant_reveals_failover_without_info(created, backend):
     database = MemoryDatabase()
     database.history_readable = False
 

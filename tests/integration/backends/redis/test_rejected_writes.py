@@ -65,9 +65,7 @@ async def lose_the_disk(server: RedisServer) -> None:
 
 
 @pytest.mark.parametrize("refuse", [become_a_replica, miss_a_replica, lose_the_disk])
-async def test_a_server_that_refuses_to_write_counts_as_away_for_now(
-    server: RedisServer, refuse: Callable[[RedisServer], Awaitable[None]]
-):
+async def test_rejected_writes_mean_unavailable(server: RedisServer, refuse: Callable[[RedisServer], Awaitable[None]]):
     if refuse is miss_a_replica and isinstance(server, Redis62):
         pytest.skip("6.2 lets scripts write without their replicas")
     async with storage_on(server) as storage:
@@ -82,7 +80,7 @@ async def test_a_server_that_refuses_to_write_counts_as_away_for_now(
             await storage.write(0, "k/a", "a", before.token, 0, Write({"": b"x"}))
 
 
-async def test_members_keep_what_they_have_while_the_memory_is_full(server: RedisServer):
+async def test_full_memory_preserves_activations(server: RedisServer):
     async with storage_on(server) as storage:
         generation = await generation_of(storage)
         claims = [("k/a", 1), ("k/b", 2)]
@@ -124,7 +122,7 @@ async def a_member(server: RedisServer) -> AsyncIterator[Cluster]:
         yield cluster
 
 
-async def test_a_grain_outlives_its_lease_by_renewals_while_the_memory_is_full(server: RedisServer):
+async def test_leases_renew_with_full_memory(server: RedisServer):
     async with a_member(server) as cluster:
         token = await cluster.grain(Basket, "ada", timeout=LEASE.quarantine_s + 30).token()  # the server is new
         basket = cluster.grain(Basket, "ada", timeout=5)
@@ -138,7 +136,7 @@ async def test_a_grain_outlives_its_lease_by_renewals_while_the_memory_is_full(s
         assert len(cluster.member_list.members) == 1
 
 
-async def test_a_grain_goes_on_when_the_server_writes_again(server: RedisServer):
+async def test_grain_resumes_when_writes_return(server: RedisServer):
     if isinstance(server, Redis62):
         pytest.skip("6.2 lets scripts write without their replicas")
     async with a_member(server) as cluster:

@@ -91,7 +91,7 @@ def waits_on(server: RedisServer) -> int:
     return int(server.reply_to("INFO", "commandstats").partition("cmdstat_wait:calls=")[2].partition(",")[0])
 
 
-async def test_no_kind_of_write_is_acknowledged_without_a_replica():
+async def test_every_write_needs_replica():
     async with replicated() as (primary, replica), bank(primary.url) as cluster:
         ada, bob, eve = (cluster.grain(Account, name) for name in ("ada", "bob", "eve"))
         await asyncio.gather(ada.deposit(), bob.deposit(), eve.deposit(), cluster.publisher().publish("payments", 1))
@@ -114,7 +114,7 @@ async def test_no_kind_of_write_is_acknowledged_without_a_replica():
         await until(lambda: equals(ada.read(), 2), timeout=30)
 
 
-async def test_an_outbox_call_whose_write_was_unconfirmed_is_applied_once():
+async def test_unconfirmed_outbox_call_is_applied_once():
     async with replicated() as (primary, replica), bank(primary.url) as cluster:
         ada = cluster.grain(Account, "ada")
         await ada.deposit()
@@ -135,7 +135,7 @@ async def equals(call: Any, expected: Any) -> bool:
 
 
 @pytest.mark.parametrize("server", ALL_SERVERS)
-async def test_a_retry_that_writes_nothing_is_unconfirmed_on_a_new_connection_too(server):
+async def test_noop_retry_is_unconfirmed_after_reconnect(server):
     async with (
         replicated(server) as (primary, replica),
         storage_on(primary, timeout_s=1.0, durability="replicated") as storage,
@@ -157,7 +157,7 @@ async def test_a_retry_that_writes_nothing_is_unconfirmed_on_a_new_connection_to
         assert replica.reply_to("EXISTS", "{dg:shop:0}:S:k/a", "{dg:shop:0}:W") == 0
 
 
-async def test_concurrent_writes_share_a_wait_and_renewals_do_not_queue_behind_it():
+async def test_writes_share_wait_and_renewals_bypass_it():
     async with (
         replicated() as (primary, replica),
         storage_on(primary, timeout_s=30, durability="replicated") as storage,
@@ -189,7 +189,7 @@ async def test_concurrent_writes_share_a_wait_and_renewals_do_not_queue_behind_i
 @pytest.mark.parametrize(
     "deployment", [SentinelServers, lambda: ClusterServers(replicas=1)], ids=["sentinel", "cluster"]
 )
-async def test_acknowledged_writes_survive_a_failover(deployment):
+async def test_acknowledged_writes_survive_failover(deployment):
     with deployment() as servers:
         is_sentinel = isinstance(servers, SentinelServers)
         async with bank(servers.url) as cluster:
@@ -216,7 +216,7 @@ async def test_acknowledged_writes_survive_a_failover(deployment):
                 assert (await anext(messages)).value == "paid"
 
 
-def test_a_server_without_a_replica_is_reported_at_startup():
+def test_missing_replica_is_reported_at_startup():
     with (
         EmbeddedRedis() as redis,
         capture_logs() as logs,
@@ -225,7 +225,7 @@ def test_a_server_without_a_replica_is_reported_at_startup():
         assert any(log["log_level"] == "error" and "too few replicas" in log["event"] for log in logs)
 
 
-async def test_a_server_that_rejects_wait_is_reported_at_startup():
+async def test_rejected_wait_is_reported_at_startup():
     async with EmbeddedRedis() as redis:
         redis.reply_to("ACL", "SETUSER", "default", "-wait")
 
@@ -246,12 +246,12 @@ URL = "redis://never-contacted.invalid"
         ({"extensions": [Topics(RedisSubscriberStore(URL))]}, "RedisSubscriberStore that waits for no replica"),
     ],
 )
-def test_a_durability_that_would_not_apply_is_rejected(options, message):
+def test_ineffective_durability_is_rejected(options, message):
     with pytest.raises(ConfigError, match=message):
         Cluster("bank", **{"redis": URL, "durability": "replicated"} | options)
 
 
-async def test_a_job_is_not_due_until_a_replica_has_it():
+async def test_job_is_not_due_until_replicated():
     """A failover can still undo its transaction, whose retry stores another job."""
     async with SentinelServers(sentinels=1, down_after_s=30) as servers:
         reminders = Reminders(store := RedisReminderStore(servers.url, durability="replicated"))

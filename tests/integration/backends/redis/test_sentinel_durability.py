@@ -105,7 +105,7 @@ SURVIVED = {0: [planned], 1: [planned, crash], 2: [planned, crash, crash_with_re
 
 @pytest.mark.parametrize("fail_over", [planned, crash, crash_with_replica, failover_command])
 @pytest.mark.parametrize("confirming", SURVIVED)
-async def test_a_failover_loses_no_more_than_documented(confirming, fail_over):
+async def test_failover_loses_no_more_than_documented(confirming, fail_over):
     async with SentinelServers(replicas=2, down_after_s=2, options=OPTIONS) as servers:
         url = f"{servers.url}?confirming_replicas={confirming}" if confirming else servers.url
         durability = "replicated" if confirming else "primary"

@@ -53,7 +53,7 @@ async def start_on(url: str, **options: Any) -> None:
         await storage.stop()
 
 
-async def test_an_unreachable_server_is_named_without_its_password():
+async def test_unreachable_error_hides_password():
     with pytest.raises(StorageUnavailableError) as raised:
         await start_on("redis://user:s3cret@127.0.0.1:1")
 
@@ -65,19 +65,19 @@ async def test_an_unreachable_server_is_named_without_its_password():
     assert raised.value.retryable
 
 
-async def test_a_socket_path_without_a_server_is_unreachable(tmp_path: Path):
+async def test_dead_socket_path_is_unreachable(tmp_path: Path):
     with pytest.raises(StorageUnavailableError, match=r"nobody\.sock"):
         await start_on(f"unix://{tmp_path}/nobody.sock")
 
 
-async def test_a_unix_socket_works():
+async def test_unix_socket_works():
     async with EmbeddedRedis(unix_socket=True) as server, storage_on(server) as storage:
         [reply] = await claim(storage, ("k/a", 1))
 
         assert isinstance(reply, Claimed)
 
 
-async def test_another_database_of_the_server_is_another_world(server: RedisServer):
+async def test_databases_are_isolated(server: RedisServer):
     async with storage_on(f"{server.url}/0") as here, storage_on(f"{server.url}/1", joined=False) as there:
         await claim(here, ("k/a", 1))
 
@@ -87,7 +87,7 @@ async def test_another_database_of_the_server_is_another_world(server: RedisServ
 @pytest.mark.parametrize(
     "url", ["redis://127.0.0.1:{}", "redis://:wr0ng@127.0.0.1:{}", "redis://who:s3cret@127.0.0.1:{}"]
 )
-async def test_a_wrong_password_is_refused_at_once_and_not_shown(url: str):
+async def test_wrong_password_fails_fast_and_is_hidden(url: str):
     async with EmbeddedRedis(password="s3cret") as server:
         with pytest.raises(StorageAuthError) as raised:
             await start_on(url.format(server.port))
@@ -100,7 +100,7 @@ async def test_a_wrong_password_is_refused_at_once_and_not_shown(url: str):
 
 
 @pytest.mark.parametrize("way", ["in the url", "as an argument"])
-async def test_the_right_password_is_accepted(way: str):
+async def test_right_password_is_accepted(way: str):
     async with EmbeddedRedis(password="s3:cr/et@") as server:
         url = f"redis://:s3%3Acr%2Fet%40@127.0.0.1:{server.port}"
         options: dict[str, Any] = {}
@@ -112,7 +112,7 @@ async def test_the_right_password_is_accepted(way: str):
             assert "s3" not in repr(storage)
 
 
-async def test_a_test_server_takes_any_password_and_leaves_no_folder_when_it_cannot_start(tmp_path, monkeypatch):
+async def test_server_fixture_takes_any_password_and_cleans_up(tmp_path, monkeypatch):
     async with EmbeddedRedis(password='two "words"/50%25\\é') as server, storage_on(server.url) as storage:
         assert storage.shards == 1
 
@@ -123,12 +123,12 @@ async def test_a_test_server_takes_any_password_and_leaves_no_folder_when_it_can
     assert list(tmp_path.iterdir()) == []
 
 
-async def test_a_password_that_nobody_asked_for_is_an_error(server: RedisServer):
+async def test_unexpected_password_is_error(server: RedisServer):
     with pytest.raises(StorageAuthError):
         await start_on(f"redis://:any@127.0.0.1:{server.port}")
 
 
-async def test_a_replica_is_refused_with_the_name_of_its_primary(server: RedisServer):
+async def test_replica_is_rejected_and_names_primary(server: RedisServer):
     options = {"replicaof": f"127.0.0.1 {server.port}"}
     async with EmbeddedRedis(options=options) as replica:
         await until(lambda: "master_link_status:up" in replica.reply_to("INFO", "replication"))
@@ -137,7 +137,7 @@ async def test_a_replica_is_refused_with_the_name_of_its_primary(server: RedisSe
 
 
 @pytest.mark.thorough
-async def test_a_replica_that_does_not_reach_its_primary_may_soon_be_the_primary():
+async def test_orphaned_replica_may_be_promoted():
     async with EmbeddedRedis() as primary, EmbeddedRedis(options={"replicaof": f"127.0.0.1 {primary.port}"}) as replica:
         await until(lambda: "master_link_status:up" in replica.reply_to("INFO", "replication"))
         await asyncio.to_thread(primary.kill)
@@ -158,9 +158,7 @@ async def test_a_replica_that_does_not_reach_its_primary_may_soon_be_the_primary
     ],
     ids=["reached", "away for minutes", "away for longer", "never reached", "never reached, Redis 6.2"],
 )
-async def test_how_long_a_replica_is_without_its_primary_decides_whether_waiting_helps(
-    link: dict[str, Any], error: type[Exception], server: RedisServer
-):
+async def test_replica_downtime_decides_retry(link: dict[str, Any], error: type[Exception], server: RedisServer):
     info = {"redis_version": "7.2.4", "role": "slave", "uptime_in_seconds": 100_000, **link}
     client = InfoClient(server, info)
     client.start()
@@ -171,7 +169,7 @@ async def test_how_long_a_replica_is_without_its_primary_decides_whether_waiting
         await client.stop()
 
 
-async def test_a_primary_that_became_a_replica_is_away(server: RedisServer):
+async def test_demoted_primary_is_unavailable(server: RedisServer):
     async with EmbeddedRedis() as primary, storage_on(primary) as storage:
         primary.reply_to("REPLICAOF", "127.0.0.1", str(server.port))
 
@@ -184,13 +182,13 @@ def cluster_options() -> dict[str, str | int]:
     return {"cluster-enabled": "yes", "cluster-port": free_port()}
 
 
-async def test_a_server_in_cluster_mode_is_refused():
+async def test_cluster_mode_is_rejected():
     async with EmbeddedRedis(options=cluster_options()) as server:
         with pytest.raises(StorageConfigError, match="cluster mode"):
             await start_on(server.url)
 
 
-async def test_every_script_keeps_to_one_slot(monkeypatch: pytest.MonkeyPatch):
+async def test_every_script_uses_one_slot(monkeypatch: pytest.MonkeyPatch):
     """On a node in cluster mode that has all slots: whatever crosses slots is refused by the server."""
     monkeypatch.setattr("dbgrains.backends.redis.client.opening._check_role", lambda info, where: None)
     async with EmbeddedRedis(options=cluster_options()) as server:
@@ -222,7 +220,7 @@ async def test_every_script_keeps_to_one_slot(monkeypatch: pytest.MonkeyPatch):
 
 
 @pytest.mark.parametrize("policy", ["allkeys-lru", "allkeys-lfu", "allkeys-random"])
-async def test_a_server_that_may_evict_leases_is_refused_unless_told_otherwise(policy: str):
+async def test_evicting_server_is_rejected_by_default(policy: str):
     async with EmbeddedRedis(options={"maxmemory-policy": policy}) as server:
         with pytest.raises(StorageConfigError, match=rf"{policy}.*CONFIG SET maxmemory-policy noeviction"):
             await start_on(server.url)
@@ -233,7 +231,7 @@ async def test_a_server_that_may_evict_leases_is_refused_unless_told_otherwise(p
         assert [(log["log_level"], log["policy"]) for log in logs] == [("warning", policy)]
 
 
-async def test_a_server_that_evicts_expiring_keys_only_is_warned_about():
+async def test_volatile_eviction_warns():
     async with EmbeddedRedis(options={"maxmemory-policy": "volatile-lru"}) as server:
         with capture_logs() as logs:
             async with storage_on(server):
@@ -242,7 +240,7 @@ async def test_a_server_that_evicts_expiring_keys_only_is_warned_about():
         assert [(log["log_level"], log["policy"]) for log in logs] == [("warning", "volatile-lru")]
 
 
-async def test_a_good_server_is_not_commented_on(server: RedisServer):
+async def test_healthy_server_logs_nothing(server: RedisServer):
     with capture_logs() as logs:
         async with storage_on(server):
             pass
@@ -250,7 +248,7 @@ async def test_a_good_server_is_not_commented_on(server: RedisServer):
     assert logs == []
 
 
-async def test_a_full_memory_is_logged_at_start():
+async def test_full_memory_is_logged_at_start():
     async with EmbeddedRedis() as server, storage_on(server):
         assert server.reply_to("CONFIG", "SET", "maxmemory", "1") == "OK"
 
@@ -269,7 +267,7 @@ async def test_a_full_memory_is_logged_at_start():
         ({"redis_version": "7.2.4", "role": "slave", "master_host": "h", "master_port": 1}, "replica of h:1"),
     ],
 )
-async def test_what_info_says_decides(info: dict[str, Any], problem: str, server: RedisServer):
+async def test_checks_follow_info_output(info: dict[str, Any], problem: str, server: RedisServer):
     client = InfoClient(server, info)
     client.start()
     try:
@@ -288,7 +286,7 @@ async def test_what_info_says_decides(info: dict[str, Any], problem: str, server
         ({"redis_version": "7.2.4", "dragonfly_version": "df-1.0"}, True),
     ],
 )
-async def test_read_only_scripts_are_used_where_they_exist(info: dict[str, Any], read_only: bool, server: RedisServer):
+async def test_read_only_scripts_are_preferred(info: dict[str, Any], read_only: bool, server: RedisServer):
     client = InfoClient(server, info)
     client.start()
     try:
@@ -299,7 +297,7 @@ async def test_read_only_scripts_are_used_where_they_exist(info: dict[str, Any],
     assert client.can_run_read_only is read_only
 
 
-async def test_an_unknown_eviction_policy_is_a_warning(server: RedisServer):
+async def test_unknown_eviction_policy_warns(server: RedisServer):
     client = InfoClient(server, {"redis_version": "7.2.4"})
     with capture_logs() as logs:
         await check_server(client, allow_eviction=False)
@@ -310,7 +308,7 @@ async def test_an_unknown_eviction_policy_is_a_warning(server: RedisServer):
 
 
 @pytest.mark.parametrize(("field", "version"), [("dragonfly_version", "df-1.0"), ("keydb_version", "6.3.4")])
-async def test_a_server_that_is_not_tested_is_used_and_named(field: str, version: str, server: RedisServer):
+async def test_untested_server_is_used_and_logged(field: str, version: str, server: RedisServer):
     client = InfoClient(server, {"redis_version": "7.2.4", "maxmemory_policy": "noeviction", field: version})
     client.start()
     try:
@@ -333,22 +331,22 @@ class InfoClient(RedisClient):
         return self.info if words == ("INFO",) else await super().command(*words, lease=lease)
 
 
-async def test_shards_must_be_a_sensible_number(server: RedisServer):
+async def test_invalid_shard_count_is_rejected(server: RedisServer):
     for shards in (0, -1, 1.5, True, "4", 5000):
         with pytest.raises(ConfigError, match="shards"):
             RedisIdentityStorage(server.url, shards=shards)  # type: ignore[arg-type]
 
 
-async def test_an_unknown_way_to_treat_continuity_is_refused():
+async def test_unknown_continuity_mode_is_rejected():
     with pytest.raises(ConfigError, match="continuity"):
         RedisIdentityStorage("redis://h", continuity="maybe")  # type: ignore[arg-type]
 
 
-class TestForeignKeys:
+class TestUnexpectedKeys:
     """Keys of ours that hold something else."""
 
     @pytest.mark.parametrize(("part", "verb"), [("M", "renew"), ("L", "renew"), ("M", "claim"), ("L", "claim")])
-    async def test_a_shard_s_key_of_another_type_is_named(self, server: RedisServer, part: str, verb: str):
+    async def test_wrong_type_shard_key_is_named(self, server: RedisServer, part: str, verb: str):
         async with storage_on(server, cluster=f"type-{part.lower()}-{verb}") as storage:
             key = f"{{dg:type-{part.lower()}-{verb}:0}}:{part}"
             generation = await generation_of(storage)
@@ -363,7 +361,7 @@ class TestForeignKeys:
 
             assert key in str(raised.value)
 
-    async def test_an_index_of_another_type_is_named_and_nothing_is_granted(self, server: RedisServer):
+    async def test_wrong_type_index_prevents_grants(self, server: RedisServer):
         async with storage_on(server, cluster="index") as storage:
             server.reply_to("SET", "{dg:index:0}:I:a", "x")
 
@@ -372,7 +370,7 @@ class TestForeignKeys:
 
             assert await storage.lookup(0, ["k/a"]) == [None]
 
-    async def test_one_foreign_record_does_not_harm_its_batch(self, server: RedisServer):
+    async def test_bad_record_fails_alone(self, server: RedisServer):
         async with storage_on(server, cluster="record") as storage:
             server.reply_to("SET", "{dg:record:0}:A:k/bad", "x")
 
@@ -391,9 +389,7 @@ class TestForeignKeys:
             assert server.reply_to("GET", "{dg:record:0}:A:k/bad") == "x"
 
     @pytest.mark.parametrize("owner", ["a", "b"])
-    async def test_a_record_whose_token_is_no_number_is_named_while_its_owner_lives(
-        self, server: RedisServer, owner: str
-    ):
+    async def test_non_numeric_token_is_named(self, server: RedisServer, owner: str):
         async with storage_on(server, cluster=f"token-{owner}") as storage:
             key = f"{{dg:token-{owner}:0}}:A:k/a"
             await storage.join(0, "b", "n", "b:1", 0)
@@ -407,7 +403,7 @@ class TestForeignKeys:
             assert key in claimed.detail
             assert "its token is 'seven', expected a number" in claimed.detail
 
-    async def test_an_unreadable_lease_counts_as_ended_and_is_reported_once(self, server: RedisServer):
+    async def test_corrupt_lease_is_treated_as_expired(self, server: RedisServer):
         async with storage_on(server, cluster="row") as storage:
             server.reply_to("HSET", "{dg:row:0}:L", "b", "garbage")
             server.reply_to("HSET", "{dg:row:0}:A:k/a", "m", "b", "t", "x", "r", "1")
@@ -421,7 +417,7 @@ class TestForeignKeys:
             assert isinstance(reply, Claimed)
             assert reply.previous == "b"
 
-    async def test_our_own_unreadable_lease_ends_us(self, server: RedisServer):
+    async def test_own_corrupt_lease_is_fatal(self, server: RedisServer):
         async with storage_on(server, cluster="own") as storage:
             generation = (await storage.join(0, "a", "n", "a:1", 0)).generation
             server.reply_to("HSET", "{dg:own:0}:L", "a", "garbage")
@@ -431,7 +427,7 @@ class TestForeignKeys:
             assert reply.code is LeaseCode.SWEPT
             assert await claim(storage, ("k/a", 1)) == [NoLease()]
 
-    async def test_a_healthy_reminder_queue_is_not_blamed_for_another_key(self, server: RedisServer):
+    async def test_healthy_reminder_queue_is_not_blamed(self, server: RedisServer):
         async with storage_on(server, cluster="blame") as storage:
             [claimed] = await claim(storage, ("k/a", 1))
             reminders = {"tick": ReminderWrite(due_us=1, at_us=1, plan="{}")}
@@ -442,7 +438,7 @@ class TestForeignKeys:
             with pytest.raises(StorageCorruptError, match=r"E:lines:k/a is a string"):
                 await storage.write(0, "k/a", "a", claimed.token, 1, write)
 
-    async def test_a_state_cell_of_another_kind_is_named(self, server: RedisServer):
+    async def test_wrong_type_state_key_is_named(self, server: RedisServer):
         async with storage_on(server, cluster="cell") as storage:
             server.reply_to("HSET", "{dg:cell:0}:S:k/a", "V", "one")
             server.reply_to("SET", "{dg:cell:0}:S:k/b", "x")
@@ -460,9 +456,7 @@ class TestForeignKeys:
             (("v", "1"), StorageCorruptError, "shards is None"),
         ],
     )
-    async def test_a_layout_that_is_not_ours_is_refused(
-        self, values: tuple[str, ...], error: type[Exception], problem: str
-    ):
+    async def test_unknown_layout_is_rejected(self, values: tuple[str, ...], error: type[Exception], problem: str):
         async with EmbeddedRedis() as server:
             server.reply_to("HSET", "dg:shop:cfg", *values)
 
@@ -493,7 +487,7 @@ class TestAcl:
     def url(self, server: RedisServer, user: str) -> str:
         return f"redis://{user}:s3cret@127.0.0.1:{server.port}"
 
-    async def test_it_may_do_all_that_its_cluster_needs(self, guarded: RedisServer):
+    async def test_permits_cluster_operations(self, guarded: RedisServer):
         async with storage_on(self.url(guarded, "dg")) as storage:
             [reply] = await claim(storage, ("k/a", 1))
             assert isinstance(reply, Claimed)
@@ -513,7 +507,7 @@ class TestAcl:
             with pytest.raises(StorageCorruptError, match="is a string"):
                 await storage.open(0, "k/b")
 
-    async def test_it_may_keep_the_subscribers_of_topics(self, guarded: RedisServer):
+    async def test_permits_subscriber_storage(self, guarded: RedisServer):
         store = RedisSubscriberStore(self.url(guarded, "dg"))
         one = TopicSubscription(ClusterIdentity("user", "42"))
         await store.start("shop")
@@ -528,7 +522,7 @@ class TestAcl:
         finally:
             await store.stop()
 
-    async def test_it_may_do_nothing_else(self, guarded: RedisServer):
+    async def test_permits_nothing_else(self, guarded: RedisServer):
         with pytest.raises(StorageConfigError, match=r"does not permit.*ACL SETUSER dg ~\{dg:other:\*"):
             await storage_on_other(self.url(guarded, "dg"))
 
@@ -543,11 +537,11 @@ class TestAcl:
                 with pytest.raises(Exception, match=r"(?i)permission"):
                     await client.execute_command(*words)
 
-    async def test_a_missing_permission_names_what_to_grant(self, guarded: RedisServer):
+    async def test_missing_permission_is_named(self, guarded: RedisServer):
         with pytest.raises(StorageConfigError, match=r"(?i)eval.*Grant: ACL SETUSER noeval .*\+evalsha"):
             await start_on(self.url(guarded, "noeval"))
 
-    async def test_a_server_whose_restarts_go_unnoticed_is_warned_about_or_refused(self, guarded: RedisServer):
+    async def test_undetectable_restarts_warn_or_fail(self, guarded: RedisServer):
         with capture_logs() as logs:
             async with storage_on(self.url(guarded, "noinfo")) as storage:
                 [reply] = await claim(storage, ("k/a", 1))
@@ -587,29 +581,29 @@ class TestTls:
     def url(self, server: RedisServer) -> str:
         return f"rediss://localhost:{server.port}"
 
-    async def test_a_trusted_server_is_used(self, guarded: RedisServer, tmp_path: Path):
+    async def test_trusted_server_is_used(self, guarded: RedisServer, tmp_path: Path):
         async with storage_on(self.url(guarded), tls=RedisTls(ca_path=str(tmp_path / "ca.pem"))) as storage:
             [reply] = await claim(storage, ("k/a", 1))
 
         assert isinstance(reply, Claimed)
 
-    async def test_a_server_of_another_authority_is_refused(self, guarded: RedisServer, tmp_path: Path):
+    async def test_untrusted_ca_is_rejected(self, guarded: RedisServer, tmp_path: Path):
         trustme.CA().cert_pem.write_to_path(tmp_path / "other.pem")
 
         with pytest.raises(StorageConfigError, match="certificate"):
             await start_on(self.url(guarded), tls=RedisTls(ca_path=str(tmp_path / "other.pem")))
 
-    async def test_a_server_under_another_name_is_refused(self, guarded: RedisServer, tmp_path: Path):
+    async def test_wrong_hostname_is_rejected(self, guarded: RedisServer, tmp_path: Path):
         with pytest.raises(StorageConfigError, match="certificate"):
             await start_on(guarded.url, tls=RedisTls(ca_path=str(tmp_path / "ca.pem")))
 
-    async def test_plain_text_to_a_tls_port_gets_no_answer(self, guarded: RedisServer):
+    async def test_plaintext_gets_no_response(self, guarded: RedisServer):
         with pytest.raises(StorageUnavailableError):
             await start_on(f"redis://127.0.0.1:{guarded.port}")
 
 
 @pytest.mark.parametrize(("is_local", "persistent", "count"), [(False, False, 1), (False, True, 0), (True, False, 0)])
-async def test_a_remote_server_without_persistence_is_reported_once(is_local, persistent, count, monkeypatch):
+async def test_missing_persistence_is_reported_once(is_local, persistent, count, monkeypatch):
     monkeypatch.setattr(RedisTarget, "is_loopback", is_local)
 
     async with EmbeddedRedis(persistent=persistent) as redis:

@@ -50,7 +50,7 @@ async def redis(files: TlsConfig) -> AsyncIterator[ClusterProvider]:
 
 
 @pytest.mark.parametrize("registry", [consul, kubernetes, pytest.param(redis, marks=needs_redis)])
-async def test_an_authority_without_key_identifiers_is_accepted(
+async def test_ca_without_key_identifiers_is_accepted(
     registry: Callable[[TlsConfig], Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     files = files_in(tmp_path)

@@ -23,7 +23,7 @@ EMPTY_HTTP2_SETTINGS = bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
 
 
 @pytest.mark.parametrize("secure", [False, True], ids=["plain", "tls"])
-async def test_the_two_transports_exchange_messages_up_to_the_configured_limit(tmp_path: Path, secure: bool):
+async def test_transports_interoperate_up_to_size_limit(tmp_path: Path, secure: bool):
     settings = {"tls": tls(tmp_path, trustme.CA()) if secure else None, "message_bytes_max": 20_000_000}
     large = b"x" * 18_000_000  # above gRPC's default limit, and above the smallest frame limit
     async with AsyncExitStack() as stack:
@@ -35,7 +35,7 @@ async def test_the_two_transports_exchange_messages_up_to_the_configured_limit(t
         assert await b.ask(a.echo(), large, timeout=None).answer() == large
 
 
-async def test_a_server_cannot_borrow_the_names_of_another_certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+async def test_server_cannot_borrow_certificate_names(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """Both certificates are valid for the address. The first handshake reaches the member, the second an impostor."""
     authority = trustme.CA()
     member, impostor = tls(tmp_path, authority, "member"), tls(tmp_path, authority, "impostor")
@@ -62,7 +62,7 @@ async def test_a_server_cannot_borrow_the_names_of_another_certificate(tmp_path:
     assert not accepted
 
 
-async def test_keepalive_closes_the_connection_to_a_silent_peer():
+async def test_keepalive_drops_silent_peer():
     async def greet_and_go_silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(EMPTY_HTTP2_SETTINGS)
         try:

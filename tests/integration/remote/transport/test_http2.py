@@ -100,7 +100,7 @@ FLOODS: dict[str, Callable[[], Iterator[bytes]]] = {
 
 
 @pytest.mark.parametrize("flood", FLOODS)
-async def test_a_flood_ends_with_a_reason_and_other_links_go_on(peers: Peers, flood: str):
+async def test_flood_closes_only_its_connection(peers: Peers, flood: str):
     a, b = await peers.start("a"), await peers.start("b")
     echo = b.echo()
     assert await a.ask(echo, "before").answer() == "before"
@@ -165,7 +165,7 @@ def error_in(said: bytes) -> str:
 # --- other languages ------------------------------------------------------------------------------------------
 
 
-async def test_the_log_says_what_a_peer_speaks_that_speaks_no_grpc(peers: Peers, tmp_path: Path):
+async def test_non_grpc_protocol_is_logged(peers: Peers, tmp_path: Path):
     authority = trustme.CA()
     plain, secure = await peers.start("plain"), await peers.start("secure", tls=tls(tmp_path, authority))
     cases = [
@@ -184,7 +184,7 @@ async def test_the_log_says_what_a_peer_speaks_that_speaks_no_grpc(peers: Peers,
         assert expected in logs[-1]["reason"]
 
 
-async def test_a_check_that_only_connects_is_not_worth_a_line(peers: Peers):
+async def test_tcp_probe_is_not_logged(peers: Peers):
     a = await peers.start("a")
 
     with structlog.testing.capture_logs() as logs:
@@ -199,7 +199,7 @@ async def test_a_check_that_only_connects_is_not_worth_a_line(peers: Peers):
 # --- silence --------------------------------------------------------------------------------------------------
 
 
-async def test_a_peer_that_vanished_is_given_up_in_time(peers: Peers):
+async def test_vanished_peer_times_out(peers: Peers):
     b = await peers.start("b", **QUICK)
     reader, writer = await connect(b)
     writer.write(OPEN)
@@ -212,7 +212,7 @@ async def test_a_peer_that_vanished_is_given_up_in_time(peers: Peers):
 
 
 @pytest.mark.parametrize("is_talkative", [False, True])
-async def test_a_peer_that_reads_nothing_costs_little_and_is_given_up_in_time(is_talkative: bool):
+async def test_stalled_reader_is_bounded_and_times_out(is_talkative: bool):
     ended = asyncio.Event()
     written = 0
 
@@ -241,7 +241,7 @@ async def test_a_peer_that_reads_nothing_costs_little_and_is_given_up_in_time(is
     await listener.stop()
 
 
-async def test_a_window_that_never_opens_stops_its_writer_and_no_other(peers: Peers):
+async def test_closed_window_blocks_only_its_writer(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     closed = frame(SETTINGS, 0, 0, struct.pack(">HI", INITIAL_WINDOW_SIZE, 0))
     reader, writer = await connect(b)
@@ -256,7 +256,7 @@ async def test_a_window_that_never_opens_stops_its_writer_and_no_other(peers: Pe
     await read_all(reader)
 
 
-async def test_a_process_that_stands_still_does_not_blame_its_peers(peers: Peers):
+async def test_paused_process_does_not_blame_peers(peers: Peers):
     a, b = await peers.start("a", **QUICK), await peers.start("b", **QUICK)
     echo = b.echo()
     assert await a.ask(echo, "before").answer() == "before"
@@ -269,7 +269,7 @@ async def test_a_process_that_stands_still_does_not_blame_its_peers(peers: Peers
     assert a.remote.statistics.connections_lost == 0
 
 
-async def test_a_peer_whose_event_loop_is_blocked_keeps_its_connections(peers: Peers):
+async def test_peer_with_blocked_loop_stays_connected(peers: Peers):
     keepalive = {"keepalive_interval_s": 0.5, "keepalive_timeout_s": 0.5}
     a = await peers.start("a", **keepalive)
     found: queue.Queue[PID] = queue.Queue()
@@ -298,7 +298,7 @@ async def test_a_peer_whose_event_loop_is_blocked_keeps_its_connections(peers: P
 
 
 @pytest.mark.parametrize("said", [b"", PREFACE + frame(SETTINGS, 0, 0), OPEN], ids=["nothing", "no stream", "no hello"])
-async def test_peers_that_do_not_say_who_they_are_have_little_time_and_keep_nobody_out(
+async def test_unidentified_peers_time_out_and_block_no_others(
     peers: Peers, said: bytes, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr("dbgrains.remote.transport.http2.transport.WITHOUT_STREAM_MAX", 20)
@@ -319,7 +319,7 @@ async def test_peers_that_do_not_say_who_they_are_have_little_time_and_keep_nobo
         await until(lambda: said != OPEN or b.remote.statistics.handshakes_refused == 60)
 
 
-async def test_handshakes_that_break_off_leave_nothing(peers: Peers, tmp_path: Path):
+async def test_aborted_handshakes_leak_nothing(peers: Peers, tmp_path: Path):
     config = tls(tmp_path, trustme.CA())
     a, b = await peers.start("a", tls=config), await peers.start("b", tls=config)
     hello = ssl.MemoryBIO()
@@ -350,7 +350,7 @@ async def test_handshakes_that_break_off_leave_nothing(peers: Peers, tmp_path: P
         (frame(SETTINGS, 0, 0) + frame(GOAWAY, 0, 0, struct.pack(">II", 0, 11) + b"later"), "ENHANCE_YOUR_CALM: later"),
     ],
 )
-async def test_a_server_that_is_no_member_is_named_as_what_it_is(said: bytes, reason: str):
+async def test_non_member_server_is_identified(said: bytes, reason: str):
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(said)
         if said:
@@ -366,7 +366,7 @@ async def test_a_server_that_is_no_member_is_named_as_what_it_is(said: bytes, re
     await transport.close()
 
 
-async def test_a_peer_that_is_no_member_keeps_no_request(peers: Peers):
+async def test_non_member_peer_holds_no_request(peers: Peers):
     a = await peers.start("a")
 
     async def hang_up(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -379,7 +379,7 @@ async def test_a_peer_that_is_no_member_keeps_no_request(peers: Peers):
         await a.remote.stop()
 
 
-async def test_a_connection_that_comes_while_a_member_stops_is_closed():
+async def test_connection_during_shutdown_is_closed():
     async def refuse(connection: Connection) -> None:
         raise AssertionError("no stream was opened")
 

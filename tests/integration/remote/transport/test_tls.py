@@ -49,7 +49,7 @@ def authority() -> trustme.CA:
     return trustme.CA()
 
 
-async def test_members_with_certificates_of_one_authority_talk(peers: Peers, tmp_path: Path, authority: trustme.CA):
+async def test_members_with_same_ca_connect(peers: Peers, tmp_path: Path, authority: trustme.CA):
     a = await peers.start("a", tls=tls(tmp_path, authority, "a"), host="0.0.0.0", advertised_host="127.0.0.1")
     b = await peers.start("b", tls=tls(tmp_path, authority, "b"))
 
@@ -57,9 +57,7 @@ async def test_members_with_certificates_of_one_authority_talk(peers: Peers, tmp
     assert await b.ask(a.echo(), "q").answer() == "q"
 
 
-async def test_the_name_in_the_certificate_can_be_another_than_the_address(
-    peers: Peers, tmp_path: Path, authority: trustme.CA
-):
+async def test_certificate_name_may_differ_from_address(peers: Peers, tmp_path: Path, authority: trustme.CA):
     config = tls(tmp_path, authority, server_name="any.member.shop")
     write(config, authority, "any.member.shop")
     a, b = await peers.start("a", tls=config), await peers.start("b", tls=config)
@@ -77,9 +75,7 @@ async def test_the_name_in_the_certificate_can_be_another_than_the_address(
         ("own certificate refused", "it does not accept the certificate of this process"),
     ],
 )
-async def test_a_peer_that_does_not_fit_is_explained(
-    peers: Peers, tmp_path: Path, authority: trustme.CA, case: str, reason: str
-):
+async def test_peer_mismatch_is_explained(peers: Peers, tmp_path: Path, authority: trustme.CA, case: str, reason: str):
     other = trustme.CA()
     mine: TlsConfig | None = tls(tmp_path, authority, "mine")
     theirs: TlsConfig | None = tls(tmp_path, authority, "theirs")
@@ -103,9 +99,7 @@ async def test_a_peer_that_does_not_fit_is_explained(
         await a.ask(b.pid("echo"), "q").answer()
 
 
-async def test_a_new_certificate_is_used_from_the_next_connection_on(
-    peers: Peers, tmp_path: Path, authority: trustme.CA
-):
+async def test_next_connection_uses_new_certificate(peers: Peers, tmp_path: Path, authority: trustme.CA):
     config_a, config_b = tls(tmp_path, authority, "a"), tls(tmp_path, authority, "b")
     a, b = await peers.start("a", tls=config_a, **QUICK), await peers.start("b", tls=config_b)
     b.echo()
@@ -127,7 +121,7 @@ async def echo(connection: Connection) -> None:
         await stream.send(frame)
 
 
-async def test_no_connection_fails_while_certificates_are_renewed(
+async def test_renewal_fails_no_connection(
     tmp_path: Path, authority: trustme.CA, monkeypatch: pytest.MonkeyPatch, transport: str
 ):
     """
@@ -175,9 +169,7 @@ async def certificate_at(port: int, config: TlsConfig) -> bytes:
 
 
 @pytest.mark.parametrize("case", ["half-written", "another key", "expired", "gone"])
-async def test_certificates_that_were_renewed_badly_keep_the_old_ones_in_use(
-    tmp_path: Path, authority: trustme.CA, case: str
-):
+async def test_bad_renewal_keeps_old_certificates(tmp_path: Path, authority: trustme.CA, case: str):
     config = tls(tmp_path, authority, "server")
     client = tls(tmp_path, authority, "client")
     listener = await transport_with(config).serve("127.0.0.1", 0, echo)
@@ -205,9 +197,7 @@ async def test_certificates_that_were_renewed_badly_keep_the_old_ones_in_use(
     await listener.stop()
 
 
-async def test_of_two_members_that_start_on_one_port_at_the_same_moment_one_is_refused(
-    tmp_path: Path, authority: trustme.CA
-):
+async def test_race_for_port_has_one_winner(tmp_path: Path, authority: trustme.CA):
     config = tls(tmp_path, authority)
     for _ in range(20):
         with socket.create_server(("127.0.0.1", 0)) as free:
@@ -223,9 +213,7 @@ async def test_of_two_members_that_start_on_one_port_at_the_same_moment_one_is_r
         await listeners[0].stop()
 
 
-async def test_without_mutual_tls_a_peer_needs_no_certificate_that_is_trusted(
-    peers: Peers, tmp_path: Path, authority: trustme.CA
-):
+async def test_client_certificate_needs_trust_only_if_mutual(peers: Peers, tmp_path: Path, authority: trustme.CA):
     stranger = tls(tmp_path, trustme.CA(), "a")
     authority.cert_pem.write_to_path(stranger.ca_path)
     a = await peers.start("a", tls=stranger)
@@ -234,7 +222,7 @@ async def test_without_mutual_tls_a_peer_needs_no_certificate_that_is_trusted(
     assert await a.ask(b.echo(), "q").answer() == "q"
 
 
-def test_files_that_cannot_be_used_are_named(tmp_path: Path, authority: trustme.CA):
+def test_unusable_files_are_named(tmp_path: Path, authority: trustme.CA):
     good, other = tls(tmp_path, authority, "good"), tls(tmp_path, authority, "other")
     junk = tmp_path / "junk.pem"
     junk.write_text("junk")
@@ -250,7 +238,7 @@ def test_files_that_cannot_be_used_are_named(tmp_path: Path, authority: trustme.
             CertificateFiles(TlsConfig(**{**paths, **change}))
 
 
-def test_a_certificate_out_of_its_time_is_refused_with_its_dates(tmp_path: Path, authority: trustme.CA):
+def test_validity_period_is_enforced(tmp_path: Path, authority: trustme.CA):
     now = datetime.datetime.now(datetime.UTC)
     day = datetime.timedelta(days=1)
     config = tls(tmp_path, authority)
@@ -263,7 +251,7 @@ def test_a_certificate_out_of_its_time_is_refused_with_its_dates(tmp_path: Path,
         CertificateFiles(config)
 
 
-def test_a_key_that_everybody_can_read_is_mentioned(tmp_path: Path, authority: trustme.CA):
+def test_world_readable_key_is_reported(tmp_path: Path, authority: trustme.CA):
     config = tls(tmp_path, authority)
     Path(config.key_path).chmod(0o644)
 
@@ -273,7 +261,7 @@ def test_a_key_that_everybody_can_read_is_mentioned(tmp_path: Path, authority: t
     assert [line["event"] for line in logs] == ["private key is readable by all users of this machine"]
 
 
-async def test_a_pid_of_a_plain_text_process_is_reachable_only_without_tls(peers: Peers):
+async def test_plaintext_peer_is_unreachable_over_tls(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
 
     assert await a.ask(PID(b.echo().address, "echo"), "q").answer() == "q"

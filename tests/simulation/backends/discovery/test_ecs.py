@@ -20,7 +20,7 @@ from tests.support.parameters import thorough_after_first
 @pytest.mark.parametrize("lookup", thorough_after_first([PartitionIdentityLookup, ConsistentHashIdentityLookup]))
 @pytest.mark.parametrize("delays_s", thorough_after_first([[1, 1], [7, 7, 7], [0, 3], [0, 4, 7, 2]]), ids=str)
 @pytest.mark.parametrize("apart_s", thorough_after_first([0, 0.5]))
-def test_tasks_that_start_together_run_no_grain_twice(monkeypatch, lookup, delays_s, apart_s):
+def test_concurrent_start_duplicates_no_grain(monkeypatch, lookup, delays_s, apart_s):
     async def start_and_call(sim: Simulation, place: int) -> None:
         await sim.sleep(place * apart_s)
         member = await sim.add_member(f"m{place}")
@@ -42,7 +42,7 @@ def test_tasks_that_start_together_run_no_grain_twice(monkeypatch, lookup, delay
 @pytest.mark.parametrize("lookup", thorough_after_first([PartitionIdentityLookup, ConsistentHashIdentityLookup]))
 @pytest.mark.parametrize("delay_s", thorough_after_first([3, 7]))
 @pytest.mark.parametrize("crashes", thorough_after_first([False, True]), ids=["has left", "was killed"])
-def test_tasks_that_find_only_a_member_that_is_gone_run_no_grain_twice(monkeypatch, lookup, delay_s, crashes):
+def test_dead_peer_duplicates_no_grain(monkeypatch, lookup, delay_s, crashes):
     async def start_and_call(sim: Simulation, name: str) -> None:
         member = await sim.add_member(name)
         await asyncio.gather(*(member.request(f"g{number}", KIND, ACT, 25) for number in range(24)))
@@ -65,7 +65,7 @@ def test_tasks_that_find_only_a_member_that_is_gone_run_no_grain_twice(monkeypat
 
 @pytest.mark.parametrize("after_s", [0.4, 0.5])
 @pytest.mark.parametrize("crashes", [False, True], ids=["leaves", "is killed"])
-def test_tasks_that_find_a_member_just_before_it_ends_run_no_grain_twice(monkeypatch, after_s, crashes):
+def test_exiting_peer_duplicates_no_grain(monkeypatch, after_s, crashes):
     async def start_and_call(sim: Simulation, name: str) -> None:
         member = await sim.add_member(name)
         await sim.sleep(2.5)
@@ -89,7 +89,7 @@ def test_tasks_that_find_a_member_just_before_it_ends_run_no_grain_twice(monkeyp
     assert not list(one_at_a_time(sim.history))
 
 
-def test_a_task_starts_no_grain_of_a_member_that_answers_and_has_an_older_list(monkeypatch):
+def test_member_with_stale_list_keeps_grains(monkeypatch):
     async def story(sim: Simulation) -> None:
         first = await sim.add_member("a")
         await asyncio.gather(*(first.request(f"g{number}", KIND, ACT) for number in range(24)))
@@ -112,7 +112,7 @@ def test_a_task_starts_no_grain_of_a_member_that_answers_and_has_an_older_list(m
 @pytest.mark.parametrize(
     "one_leaves", thorough_after_first([False, True]), ids=["and nothing else", "and at once another one leaves"]
 )
-def test_all_grains_answer_once_after_a_task_was_killed_that_only_one_member_listed(monkeypatch, lookup, one_leaves):
+def test_grains_recover_from_partly_listed_crash(monkeypatch, lookup, one_leaves):
     async def call_all(member: SimulatedMember, prefix: str) -> None:
         await asyncio.gather(*(member.request(f"{prefix}{number}", KIND, ACT, 3) for number in range(60)))
 
@@ -146,7 +146,7 @@ def test_all_grains_answer_once_after_a_task_was_killed_that_only_one_member_lis
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("lookup", [None, PartitionIdentityLookup, ConsistentHashIdentityLookup])
-def test_a_task_that_ecs_stops_keeps_its_grains_while_the_load_balancer_drains(monkeypatch, lookup):
+def test_draining_task_keeps_grains(monkeypatch, lookup):
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         a, b, c = [await sim.add_member(name) for name in "abc"]
@@ -167,7 +167,7 @@ def test_a_task_that_ecs_stops_keeps_its_grains_while_the_load_balancer_drains(m
 
 @pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
 @pytest.mark.parametrize("deletes_tags", [False, True], ids=["and does not look", "and has lost its tags"])
-def test_a_task_starts_no_grain_of_the_only_other_one_which_ecs_stops(monkeypatch, lookup, deletes_tags):
+def test_only_peer_keeps_grains_while_stopping(monkeypatch, lookup, deletes_tags):
     async def story(sim: Simulation) -> None:
         former = await sim.add_member("former")
         await call_some(former)
@@ -189,7 +189,7 @@ def test_a_task_starts_no_grain_of_the_only_other_one_which_ecs_stops(monkeypatc
     assert not list(one_at_a_time(sim.history))
 
 
-def test_a_task_waits_to_be_found_by_one_that_has_lost_its_tags_and_looks_a_little_late(monkeypatch):
+def test_task_waits_for_untagged_late_poller(monkeypatch):
     async def story(sim: Simulation) -> None:
         await call_some(await sim.add_member("former"))
         sim.registry.stop("task-0", deletes_tags=True)
@@ -208,7 +208,7 @@ def test_a_task_waits_to_be_found_by_one_that_has_lost_its_tags_and_looks_a_litt
     assert not list(one_at_a_time(sim.history))
 
 
-def test_a_silent_task_that_ecs_stops_does_not_hold_up_its_replacement(monkeypatch):
+def test_silent_task_does_not_delay_replacement(monkeypatch):
     async def story(sim: Simulation) -> None:
         former = await sim.add_member("former")
         former.crash(power=False)
@@ -223,7 +223,7 @@ def test_a_silent_task_that_ecs_stops_does_not_hold_up_its_replacement(monkeypat
         simulation(monkeypatch, [1] * 2, PartitionIdentityLookup).run(story)
 
 
-def test_a_task_starts_although_the_stopped_ones_cannot_be_read(monkeypatch):
+def test_starts_despite_unreadable_stopped_tasks(monkeypatch):
     def refused(task: Task) -> None:
         raise StorageUnavailableError("ecs: too many calls")
 
@@ -236,7 +236,7 @@ def test_a_task_starts_although_the_stopped_ones_cannot_be_read(monkeypatch):
 
 
 @pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
-def test_a_task_starts_no_grain_that_is_in_a_turn_on_the_last_member_which_leaves(monkeypatch, lookup):
+def test_task_waits_for_turn_on_last_member(monkeypatch, lookup):
     async def story(sim: Simulation) -> None:
         last = await sim.add_member("last")
         last.spawn(last.cluster.request("g", KIND, Tell(13, timeout_s=2), 30))
@@ -255,7 +255,7 @@ def test_a_task_starts_no_grain_that_is_in_a_turn_on_the_last_member_which_leave
     assert not list(one_at_a_time(sim.history))
 
 
-def test_an_old_list_does_not_bring_back_a_member_that_has_left(monkeypatch):
+def test_stale_list_revives_no_member(monkeypatch):
     tasks = Task.tasks
 
     def refused_to_b(task: Task) -> AsyncIterator[tuple[str, dict[str, str]]]:
@@ -279,7 +279,7 @@ def test_an_old_list_does_not_bring_back_a_member_that_has_left(monkeypatch):
         simulation(monkeypatch, [2] * 4, PartitionIdentityLookup).run(story)
 
 
-def test_a_member_that_looks_often_is_not_lost_before_ecs_shows_its_tags(monkeypatch):
+def test_fast_poller_survives_tag_delay(monkeypatch):
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         await sim.add_member("a")
@@ -294,7 +294,7 @@ def test_a_member_that_looks_often_is_not_lost_before_ecs_shows_its_tags(monkeyp
         simulation(monkeypatch, [0, *[4] * 6]).run(story)
 
 
-def test_a_task_that_finds_a_member_does_not_wait_for_its_own_tags(monkeypatch):
+def test_finding_member_skips_tag_wait(monkeypatch):
     async def story(sim: Simulation) -> None:
         await sim.add_member("a")
         began = sim.now
@@ -306,7 +306,7 @@ def test_a_task_that_finds_a_member_does_not_wait_for_its_own_tags(monkeypatch):
 
 
 @pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
-def test_tasks_that_start_together_and_hear_of_a_member_do_not_wait_for_their_tags(monkeypatch, lookup):
+def test_concurrent_starters_skip_tag_wait_on_contact(monkeypatch, lookup):
     async def start_and_call(sim: Simulation, name: str, after_s: float) -> None:
         await sim.sleep(after_s)
         began = sim.now
@@ -328,7 +328,7 @@ def test_tasks_that_start_together_and_hear_of_a_member_do_not_wait_for_their_ta
     assert not list(one_at_a_time(sim.history))
 
 
-def test_a_task_that_waits_goes_on_when_it_hears_of_a_member(monkeypatch):
+def test_contact_ends_startup_wait(monkeypatch):
     async def story(sim: Simulation) -> None:
         await sim.add_member("a")
         sim.network.cut("a", "b")
@@ -344,7 +344,7 @@ def test_a_task_that_waits_goes_on_when_it_hears_of_a_member(monkeypatch):
         simulation(monkeypatch, [0, 0], PartitionIdentityLookup).run(story)
 
 
-def test_with_a_database_the_first_task_does_not_wait(monkeypatch):
+def test_database_skips_startup_wait(monkeypatch):
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         await sim.add_member("a")
@@ -354,7 +354,7 @@ def test_with_a_database_the_first_task_does_not_wait(monkeypatch):
         simulation(monkeypatch, [7]).run(story)
 
 
-def test_a_task_that_ecs_shows_no_member_does_not_begin_alone(monkeypatch):
+def test_empty_listing_prevents_lone_start(monkeypatch):
     async def story(sim: Simulation) -> None:
         with pytest.raises(StorageUnavailableError, match="not even this one"):
             await sim.add_member("a")

@@ -35,7 +35,7 @@ FORGOTTEN_S = 15.0
         "some, and the seed is gone",
     ],
 )  # fmt: skip
-def test_parts_of_a_cluster_with_seeds_find_together_after_a_cut(cut_off: str, for_s: float, gone: str, replaced: str):
+def test_partition_heals(cut_off: str, for_s: float, gone: str, replaced: str):
     names = "abc" if len(cut_off + gone) == 1 else "abcde"
 
     async def story(sim: Simulation) -> None:
@@ -76,7 +76,7 @@ def test_parts_of_a_cluster_with_seeds_find_together_after_a_cut(cut_off: str, f
     thorough_after_first([("ab", "a", True), ("abc", "a", True), ("abc", "a", False), ("abc", "ax", True)]),
     ids=["of two", "of three", "after a loss of power", "and a new member finds it first"],
 )
-def test_the_only_seed_starts_no_grain_that_runs_elsewhere_when_it_is_restarted(lookup, members, starting, power):
+def test_restarted_seed_duplicates_no_grain(lookup, members, starting, power):
     async def start_and_call(sim: Simulation, name: str) -> None:
         member = await sim.add_member(name)
         for number in range(12):
@@ -100,7 +100,7 @@ def test_the_only_seed_starts_no_grain_that_runs_elsewhere_when_it_is_restarted(
 
 
 @pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
-def test_a_restarted_seed_starts_no_grain_that_is_in_a_turn_on_the_last_member_which_leaves(lookup):
+def test_restarted_seed_waits_for_last_members_turn(lookup):
     async def story(sim: Simulation) -> None:
         seed, last = [await sim.add_member(name) for name in "ab"]
         await sim.sleep(3)
@@ -130,7 +130,7 @@ def test_a_restarted_seed_starts_no_grain_that_is_in_a_turn_on_the_last_member_w
     thorough_after_first([(9, 6.5, "b"), (4, 0.5, "new")]),
     ids=["for long", "and another one joins"],
 )
-def test_no_grain_starts_while_it_is_in_a_turn_on_a_member_that_leaves(lookup, turn_s, called_after_s, caller):
+def test_activation_waits_for_leavers_turn(lookup, turn_s, called_after_s, caller):
     async def story(sim: Simulation) -> None:
         a, _, c = [await sim.add_member(name) for name in "abc"]
         await sim.sleep(3)
@@ -155,7 +155,7 @@ def test_no_grain_starts_while_it_is_in_a_turn_on_a_member_that_leaves(lookup, t
     assert not list(one_at_a_time(sim.history))
 
 
-def test_a_new_owner_waits_for_a_turn_that_is_longer_than_the_lease():
+def test_new_owner_waits_for_turn_beyond_lease():
     async def story(sim: Simulation) -> None:
         first = await sim.add_member("a")
         await asyncio.gather(*(first.request(f"g{number}", KIND, ACT, 5) for number in range(12)))
@@ -173,7 +173,7 @@ def test_a_new_owner_waits_for_a_turn_that_is_longer_than_the_lease():
     assert not list(one_at_a_time(sim.history))
 
 
-def test_the_only_seed_does_not_start_again_with_other_settings_than_the_members():
+def test_incompatible_seed_cannot_restart():
     async def story(sim: Simulation) -> None:
         seed, *others = [await sim.add_member(name) for name in "abc"]
         await sim.sleep(3)
@@ -206,9 +206,7 @@ async def add_misfit(sim: Simulation, name: str) -> SimulatedMember:
     thorough_after_first([("ab", "a", False), ("abc", "a", False), ("abc", "a", True), ("abc", "ax", False)]),
     ids=["of two", "of three", "after a loss of power", "and another one like it finds it first"],
 )
-def test_with_a_database_the_only_seed_starts_at_once_and_stops_if_the_members_have_other_settings(
-    members: str, starting: str, crashes: bool
-):
+def test_incompatible_seed_with_database_starts_then_stops(members: str, starting: str, crashes: bool):
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         seed, *others = [await sim.add_member(name) for name in members]
@@ -231,7 +229,7 @@ def test_with_a_database_the_only_seed_starts_at_once_and_stops_if_the_members_h
         Simulation(WITH_DATABASE).run(story)
 
 
-def test_a_process_with_other_settings_that_began_alone_does_not_stop_a_seed_that_comes_back_to_its_members():
+def test_incompatible_loner_spares_returning_seed():
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         seed, other = [await sim.add_member(name) for name in "ab"]
@@ -252,7 +250,7 @@ def test_a_process_with_other_settings_that_began_alone_does_not_stop_a_seed_tha
         Simulation(WITH_DATABASE).run(story)
 
 
-def test_a_seed_that_is_alone_is_not_stopped_by_processes_with_other_settings_that_come_later():
+def test_lone_seed_survives_incompatible_newcomers():
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         seed = await sim.add_member("a")
@@ -273,7 +271,7 @@ def test_a_seed_that_is_alone_is_not_stopped_by_processes_with_other_settings_th
 
 @pytest.mark.parametrize("apart_s", [0.3, 2.0, 3.5])
 @pytest.mark.parametrize("names", ["xa", "ax"], ids=["the seed comes second", "the seed comes first"])
-def test_of_two_processes_that_began_alone_with_other_settings_the_earlier_one_stays(names: str, apart_s: float):
+def test_older_of_two_incompatible_loners_stays(names: str, apart_s: float):
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         sim.network.cut("a", "x")
@@ -290,7 +288,7 @@ def test_of_two_processes_that_began_alone_with_other_settings_the_earlier_one_s
 
 
 @pytest.mark.parametrize("poll_interval_s", thorough_after_first([0.1, 0.2, 0.5]))
-def test_a_seed_with_other_settings_stops_also_if_the_members_ask_often(monkeypatch, poll_interval_s: float):
+def test_incompatible_seed_stops_despite_fast_polling(monkeypatch, poll_interval_s: float):
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         seed, other = [await sim.add_member(name) for name in "ab"]
@@ -308,7 +306,7 @@ def test_a_seed_with_other_settings_stops_also_if_the_members_ask_often(monkeypa
 
 
 @pytest.mark.parametrize("later_s", [0, 0.001, 0.003, 0.01])
-def test_a_process_joins_a_new_cluster_although_a_seed_with_other_settings_starts_with_it(monkeypatch, later_s: float):
+def test_join_succeeds_despite_incompatible_seed(monkeypatch, later_s: float):
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         for name in "ab":
@@ -330,7 +328,7 @@ def test_a_process_joins_a_new_cluster_although_a_seed_with_other_settings_start
 
 
 @pytest.mark.parametrize("crashes", [False, True], ids=["has left", "was killed"])
-def test_a_client_finds_a_restarted_seed_while_it_still_lists_the_former_member(crashes: bool):
+def test_client_with_stale_list_finds_restarted_seed(crashes: bool):
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         former = await sim.add_member("a")

@@ -35,7 +35,7 @@ async def rest_of(pages):
     return {key async for page in pages for key in page}
 
 
-async def test_a_list_fails_if_a_slot_moves_meanwhile_and_is_complete_afterwards():
+async def test_slot_move_fails_scan_and_retry_completes():
     with ClusterServers(primaries=2) as servers:
         async with filled(servers.url) as client:
             source = servers.server_of(SLOT)
@@ -49,7 +49,7 @@ async def test_a_list_fails_if_a_slot_moves_meanwhile_and_is_complete_afterwards
             assert await rest_of(scan(client, "{tag *")) == set(KEYS)
 
 
-async def test_a_list_fails_while_a_slot_is_moving():
+async def test_migrating_slot_fails_scan():
     with ClusterServers(primaries=2) as servers:
         async with filled(servers.url) as client:
             source = servers.server_of(SLOT)
@@ -61,7 +61,7 @@ async def test_a_list_fails_while_a_slot_is_moving():
                 await rest_of(scan(client, "{tag *"))
 
 
-async def test_a_list_fails_if_a_replica_takes_over_meanwhile():
+async def test_failover_fails_scan():
     with SentinelServers() as servers:
         async with filled(servers.url) as client:
             before = servers.primary()

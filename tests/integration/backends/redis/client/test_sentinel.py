@@ -17,13 +17,13 @@ def url():
 
 
 @pytest.mark.parametrize("query", ["sentinel_password=made%26up", "sentinel_username=shop&sentinel_password=of-shop"])
-async def test_a_member_logs_in_with_the_credentials_in_the_url(url, query):
+async def test_uses_url_credentials(url, query):
     async with Cluster("shop", redis=f"{url}?{query}") as cluster:
         assert len(cluster.members) == 1
 
 
 @pytest.mark.parametrize("query", ["", "sentinel_password=mistyped"])
-async def test_a_rejected_login_names_the_option_and_not_the_password(url, query):
+async def test_login_error_hides_password(url, query):
     with pytest.raises(StorageAuthError, match="sentinel_password=") as raised:
         await Cluster("shop", redis=f"{url}?{query}").start_member()
 
