@@ -1,4 +1,4 @@
-"""Buyers, as the web service sees them, and what happens when they do not pay."""
+"""The booking service: holds, payments, expiry and member failures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reports of devices, over a PostgreSQL of this machine: what is answered is stored, and stored once."""
+"""Device reports on a local PostgreSQL: each acknowledged report is stored exactly once."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Orders, called by the program in Go as any gRPC service."""
+"""The order service, and its gRPC client in Go."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Programs with a SyncCluster that get Ctrl-C, call `sys.exit`, or call grains while they end."""
+"""Applications with a SyncCluster that get Ctrl-C, call `sys.exit`, or call grains while they exit."""
 
 import subprocess
 import sys

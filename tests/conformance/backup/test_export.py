@@ -1,4 +1,4 @@
-"""Grains that move from one database to another by a file."""
+"""Export and import of grains between databases."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""The scripts and their twin in memory, run side by side on random operations.
+"""
+The Redis scripts and their in-memory model return the same results for random operations.
 
-The twin is also the database of the simulation, so this is what makes that worth its time. CI runs a part of it;
+The simulation uses this model as its database, so its results depend on this test. CI runs a sample;
 `make twins` runs 20,000 operations on each server.
 """
 

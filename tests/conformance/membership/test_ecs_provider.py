@@ -1,4 +1,4 @@
-"""The provider suite on Amazon ECS, as moto plays it."""
+"""The provider suite on Amazon ECS, emulated by moto."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Numbered lists of members: the provider in memory, and the one on Redis over fakeredis and an embedded Valkey."""
+"""The suite for ordered providers, in memory and on an embedded Valkey."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The provider suites on the registries: played by the fakes that ship, and real ones with `make registries`."""
+"""The provider suites on fakes of Consul and Kubernetes, and on the real ones with `make registries`."""
 
 from __future__ import annotations
 

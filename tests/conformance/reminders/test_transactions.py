@@ -1,4 +1,4 @@
-"""Reminders that are written in one step with states, on each database."""
+"""Reminders that commit atomically with state, on each database."""
 
 from __future__ import annotations
 

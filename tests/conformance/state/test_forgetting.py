@@ -1,4 +1,4 @@
-"""Forgetting grains, on each database."""
+"""Deleting grains with `forget`, on each database."""
 
 from __future__ import annotations
 

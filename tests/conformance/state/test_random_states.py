@@ -1,4 +1,4 @@
-"""What grains see of their states on a store that fails, compared with a model: in memory, Redis and PostgreSQL."""
+"""Random state operations on a failing store, compared with a model: in memory, Redis and PostgreSQL."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The suite of state stores, in memory and beside the records of identity storages."""
+"""The state store suite, in memory and on the identity storages."""
 
 from __future__ import annotations
 

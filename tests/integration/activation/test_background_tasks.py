@@ -1,4 +1,4 @@
-"""A task that an earlier turn has left behind is no part of the turn that a grain is in now."""
+"""A background task from an earlier turn has no access to the grain's current turn."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A call that would wait for itself is found also where plain actors pass it on."""
+"""Call cycles are detected even if they pass through plain actors."""
 
 from __future__ import annotations
 

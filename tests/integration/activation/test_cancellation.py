@@ -1,4 +1,4 @@
-"""Methods that end early: because nobody waits for them any more, or because they take too long."""
+"""Methods that are cancelled with their caller, at its deadline, or by the turn timeout."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A method of a grain that applies a captured context: each caller gets its own answer."""
+"""When a grain method applies a captured context, each caller still gets its own response."""
 
 from __future__ import annotations
 

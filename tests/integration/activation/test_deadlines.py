@@ -1,4 +1,4 @@
-"""What a grain asks of others in a turn gets no more time than the caller of the turn has left."""
+"""Nested calls inherit the deadline of their caller."""
 
 from __future__ import annotations
 

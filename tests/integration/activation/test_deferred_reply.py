@@ -1,4 +1,4 @@
-"""Grains that answer after their turns: a member that leaves lets them, and no call runs twice."""
+"""Grains that respond after their turn: a graceful shutdown waits for them, and no call runs twice."""
 
 from __future__ import annotations
 

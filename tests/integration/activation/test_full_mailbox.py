@@ -1,4 +1,4 @@
-"""Messages that wait for room in the mailbox of a grain."""
+"""Messages that wait for capacity in a grain's mailbox."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""What runs beside what in a grain, and what happens to a call that would wait for itself."""
+"""Interleaving of a grain's methods, and call cycles."""
 
 from __future__ import annotations
 

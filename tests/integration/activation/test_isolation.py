@@ -1,4 +1,4 @@
-"""What a method of a grain does stays in the grain: for its caller, for other grains, and for the process."""
+"""A method's context changes, exits and cancellations do not affect its caller, other grains or the process."""
 
 from __future__ import annotations
 

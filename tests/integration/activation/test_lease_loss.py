@@ -1,4 +1,4 @@
-"""What runs when a grain ends, and whether it may still act: with its lease, without it, and in doubt."""
+"""Deactivation with a valid, an expired and an unconfirmed lease: which hooks run, and whether they can save."""
 
 from __future__ import annotations
 

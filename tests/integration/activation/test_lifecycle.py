@@ -1,4 +1,4 @@
-"""The life of activations: how they start, fail to start, end, and come back."""
+"""Activation, failed activation, deactivation and reactivation."""
 
 from __future__ import annotations
 

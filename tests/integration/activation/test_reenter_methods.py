@@ -1,4 +1,4 @@
-"""Methods that answer later (`<method>_reenter`) while other methods of the same grain are running."""
+"""Methods that defer their response (`<method>_reenter`) while other methods of the grain run."""
 
 from __future__ import annotations
 

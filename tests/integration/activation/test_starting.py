@@ -1,4 +1,4 @@
-"""A grain that starts is there already: what is sent to it waits, and what goes wrong is told at once."""
+"""Messages to a starting grain wait for its activation, and a failed activation is reported immediately."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `/readyz` says while Redis is new, away, or back."""
+"""`/readyz` while Redis is new, unavailable or recovered."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `dbgrains doctor` says of a listed member that doesn't answer."""
+"""How `dbgrains doctor` reports a listed member that does not respond."""
 
 from __future__ import annotations
 

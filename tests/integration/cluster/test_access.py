@@ -1,4 +1,4 @@
-"""Who may do what: a cluster with an access policy, and real certificates."""
+"""Access policies in a cluster with real certificates."""
 
 from __future__ import annotations
 

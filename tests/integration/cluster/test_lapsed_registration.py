@@ -1,4 +1,4 @@
-"""Calls of members whose grains live by their registration in Redis, while that is away."""
+"""Calls during a Redis outage, on members whose grains depend on their registration in Redis."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Grains of the last member may need each other until the end."""
+"""Grains of the last member can call each other during its shutdown."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A member that leaves keeps to its budget, whatever its grains do, and the others have them at once."""
+"""A member shuts down within its budget even if its grains are stuck, and releases them to the other members."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Joining, leaving, being lost and coming back."""
+"""Members that join, leave, are evicted and rejoin."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A process that was blocked joins again: effects on its callers, and ways in which it learns of it."""
+"""A blocked process rejoins: the effects on its callers, and how the application is notified."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Generated grains at work: the same in the caller's process, in another member, and for clients."""
+"""Generated grains behave the same when called locally, from another member and from a client."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Everything that is in Redis at once: members, records and a grain's state, in a cluster of three."""
+"""A cluster of three with membership, activation records and state all in Redis."""
 
 from __future__ import annotations
 

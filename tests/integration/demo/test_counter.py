@@ -1,4 +1,4 @@
-"""The values of the demo's counters where no records are: an older token writes nothing."""
+"""Storage of the demo's counters with lookups that have no records: an older token cannot write."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The reverse proxies of deploy/: what they let through to the booking service, and what they keep back."""
+"""Which requests the reverse proxies in deploy/ forward to the booking service, and which they reject."""
 
 from __future__ import annotations
 

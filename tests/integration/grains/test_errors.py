@@ -1,4 +1,4 @@
-"""Errors of calls tell the caller what was called and what went wrong, wherever the grain lives."""
+"""The error of a call names the method and the cause, for local and remote grains."""
 
 from __future__ import annotations
 

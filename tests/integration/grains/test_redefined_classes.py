@@ -1,4 +1,4 @@
-"""A grain class that is defined again while its cluster runs, as in a notebook."""
+"""A grain class that is redefined while its cluster runs, as in a notebook."""
 
 import msgspec
 import pytest

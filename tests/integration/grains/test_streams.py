@@ -1,4 +1,4 @@
-"""Streams of items: in order, at the pace of their reader, and closed whoever ends first."""
+"""Streaming methods: ordering, backpressure, and cleanup when either side stops."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Grains called by programs that know nothing but the .proto, over real connections."""
+"""The gRPC server, called over real connections by clients that have only the .proto file."""
 
 from __future__ import annotations
 

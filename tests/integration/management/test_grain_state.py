@@ -1,4 +1,4 @@
-"""Operators read the state of a grain that hangs, and of one that is not active, as far as its member lets them."""
+"""Operators read the state of stuck and inactive grains, if the member allows it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What operators learn of a cluster: they find a grain that is stuck, and whom it waits for."""
+"""Cluster inspection: operators find a stuck grain and the grain that it waits for."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Operators see a member that was killed, and hear no alarm for one that left."""
+"""A killed member is reported to operators, and a graceful shutdown raises no alarm."""
 
 from __future__ import annotations
 

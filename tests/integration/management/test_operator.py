@@ -1,4 +1,4 @@
-"""Questions of operators to a member: they activate nothing, and only a clear command makes the member leave."""
+"""The operator service: queries activate no grain, and only an unambiguous command drains a member."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Gossip between real members: what one publishes, all can read, and agree on."""
+"""Gossip between real members: shared values, consensus and heartbeats."""
 
 from __future__ import annotations
 

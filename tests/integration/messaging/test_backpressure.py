@@ -1,4 +1,4 @@
-"""Many more calls at once than the queues hold: they wait, arrive in order, and hear at the end why they did not."""
+"""Calls beyond the capacity of the queues wait and arrive in order. A timeout names the queue that was full."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Calls, messages, failures and ends of all kinds, mixed at random, while a member leaves."""
+"""A random mix of calls, messages, failures and deactivations while a member leaves."""
 
 from __future__ import annotations
 

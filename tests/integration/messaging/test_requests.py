@@ -1,4 +1,4 @@
-"""Requests: their answers, their order, and what is known after a failure."""
+"""Requests to grains: responses, ordering, and the outcome of a failure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Grains that tell others something go on while the member of these is being replaced."""
+"""One-way calls while the receiver's member leaves or is replaced."""
 
 from __future__ import annotations
 

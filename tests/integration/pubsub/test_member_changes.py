@@ -1,4 +1,4 @@
-"""Topics and stored calls while a member joins or leaves."""
+"""Topics and outbox calls while a member joins or leaves."""
 
 import asyncio
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Topics that keep their messages, while members and the database come and go."""
+"""Persistent topics while members and the database fail."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Topics over several members: where subscribers are, how they move, and what is lost with whom."""
+"""Topics across members: delivery, moving subscribers, and the effects of failures."""
 
 from __future__ import annotations
 

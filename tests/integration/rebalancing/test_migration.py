@@ -1,4 +1,4 @@
-"""A grain that is handed over to another member: callers and messages go on there."""
+"""Calls and messages follow a grain that migrates to another member."""
 
 from __future__ import annotations
 

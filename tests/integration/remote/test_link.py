@@ -1,4 +1,4 @@
-"""The links over real sockets on loopback, and clients of Google's library at a member's port."""
+"""Remoting over loopback sockets, and grpcio clients on a member's port."""
 
 from __future__ import annotations
 

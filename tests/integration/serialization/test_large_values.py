@@ -1,4 +1,4 @@
-"""Large arguments and results of typed methods arrive in parts, between which other tasks run."""
+"""Large arguments and results are processed in chunks, so that other tasks can run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""No value arrives changed in silence: it is the same, or refused, or warned of, or changed as the docs say."""
+"""No value changes silently: it round-trips, is rejected, logs a warning, or changes as documented."""
 
 import dataclasses
 import datetime

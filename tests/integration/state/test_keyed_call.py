@@ -1,4 +1,4 @@
-"""A call that has failed is repeated with its idempotency key."""
+"""Retries of a failed call with its idempotency key."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every kind of caller finds a stored idempotency key. Each sale deactivates its till, so that no cache answers."""
+"""Every kind of caller finds a stored idempotency key. Each sale deactivates its till, to bypass the cache."""
 
 import grpc
 import httpx

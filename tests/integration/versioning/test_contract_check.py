@@ -1,4 +1,4 @@
-"""Two versions of one kind in one cluster: what fits works, and what does not says so."""
+"""Two versions of a kind in one cluster: compatible calls work, and incompatible calls are reported."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Members of two versions side by side: calls that an older member can't read run on a newer one."""
+"""Mixed-version clusters: a call that an older member cannot decode runs on a newer member."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the pages of the dashboard show of a cluster in trouble, in a real browser. What its members tell is given."""
+"""The dashboard of an unhealthy cluster in a real browser, with prepared reports from its members."""
 
 from __future__ import annotations
 

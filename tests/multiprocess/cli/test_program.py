@@ -1,4 +1,4 @@
-"""The commands find the members of any provider through the cluster object of their program."""
+"""The commands find the members of any provider through the application's cluster object."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The commands against members that speak TLS, and that mean different things by a kind."""
+"""The commands against members that use TLS and have different versions of a kind."""
 
 from __future__ import annotations
 

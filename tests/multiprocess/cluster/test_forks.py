@@ -1,4 +1,4 @@
-"""Forked processes: what they inherit is refused, and what they start works or is refused at once."""
+"""A forked process cannot use an inherited cluster. Its own cluster either works or is rejected immediately."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Members that the kernel ends, whichever lookup their grains depend on."""
+"""The hard fence: the kernel kills a member that is blocked beyond its lease, with any lookup."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a person reads who starts a program that can't join: the line of the program, what is missing, what helps."""
+"""The output of an application that cannot join: the line in its code, the cause and the fix."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Members as operating system processes: they join, serve, leave, are killed, stand still and come back."""
+"""Members as operating system processes that join, serve, leave, crash, freeze and restart."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Members that are replaced one after the other, while others call their grains all the time."""
+"""A rolling restart under continuous load."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The examples when one of their processes is killed: grains that only publish to it go on."""
+"""When a process of an example is killed, grains that only publish to it keep working."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Pages of the examples in a real browser: what one visitor does, the others see at once, also on another server."""
+"""The examples' pages in a real browser: each change reaches the other browsers, including those on another server."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A grain doesn't answer, in a cluster of three processes: the command line and the dashboard each say why."""
+"""The command line and the dashboard explain why a grain is stuck, in a cluster of three processes."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Real members give up one that is killed or stands still, by the default profile (for_lan).
+"""
+Real members block a killed or frozen member, with the default profile (`for_lan`).
 
-How soon they do is asserted in virtual time, in tests/simulation/membership/test_faults.py: here others keep the
-processors busy, and a member that is late itself is patient on purpose.
+The simulated tests of membership faults assert how quickly. Here other tests load the CPU, and a member that is
+delayed itself deliberately waits longer.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Reminders while member processes are killed, Redis is away, and for a while no process is left."""
+"""Reminders while members are killed, Redis is unavailable, and for a while no member runs."""
 
 from __future__ import annotations
 

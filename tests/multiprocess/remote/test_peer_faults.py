@@ -1,4 +1,4 @@
-"""A peer as a process of its own: killed, paused, ended, and silent about it all."""
+"""Remoting with a peer process that is killed, paused or shut down gracefully."""
 
 from __future__ import annotations
 

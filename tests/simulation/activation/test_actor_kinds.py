@@ -1,4 +1,4 @@
-"""Grains that are plain actors: what they answer, and requests that are forwarded to them."""
+"""Grains that are plain actors: their responses, and requests that are forwarded to them."""
 
 import asyncio
 import decimal

@@ -1,4 +1,4 @@
-"""More calls with an idempotency key wait for one grain than may run there at once."""
+"""Bursts of calls with idempotency keys that exceed a grain's limit of concurrent keyed calls."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A message that is forwarded, and ended by another turn: its receiver handles it, however it has come."""
+"""A forwarded message is handled by its receiver, even if another turn has already responded to it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a grain promises holds also while methods, streams and callbacks run beside its mailbox."""
+"""A grain's guarantees while reentrant methods, streams and callbacks run concurrently with its turns."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whatever hangs while a grain ends, its next activation gets the calls that wait."""
+"""If any stage of a deactivation is stuck, the next activation still gets the queued calls."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Each defence has one scene that is clean with it, and in which the wrong thing happens without it."""
+"""Each defence has a scenario that passes with it and fails without it."""
 
 from __future__ import annotations
 

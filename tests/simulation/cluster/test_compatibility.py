@@ -1,4 +1,4 @@
-"""Processes with other settings than the members, in virtual time: only they don't start."""
+"""A process with incompatible settings fails to start and does not affect the members."""
 
 from __future__ import annotations
 

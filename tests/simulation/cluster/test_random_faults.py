@@ -1,4 +1,4 @@
-"""Seeded storms over whole clusters: nothing is broken under random faults, and everything answers after them."""
+"""Randomized fault tests of whole clusters: no guarantee is violated, and all grains respond afterwards."""
 
 from __future__ import annotations
 

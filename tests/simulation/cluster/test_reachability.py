@@ -1,4 +1,4 @@
-"""Several processes start at once behind a wrong firewall, and reach each other: whole clusters in virtual time."""
+"""Processes that start concurrently behind a misconfigured firewall and can reach each other, in virtual time."""
 
 from __future__ import annotations
 

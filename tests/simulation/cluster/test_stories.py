@@ -1,4 +1,4 @@
-"""The stories of docs/design/stories.md are what happens today."""
+"""The scenarios in docs/design/stories.md match the current behavior."""
 
 from __future__ import annotations
 

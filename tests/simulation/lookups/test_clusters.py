@@ -1,4 +1,4 @@
-"""Seeded storms over whole clusters with the lookups that keep no records."""
+"""Randomized fault tests of whole clusters, with the lookups that store no records."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A piece of a handover that is overtaken by the end of one of its grains, with the partition lookup."""
+"""The partition lookup, when a grain's deactivation overtakes the handover chunk that lists it."""
 
 import asyncio
 from dataclasses import replace

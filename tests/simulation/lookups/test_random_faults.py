@@ -1,4 +1,8 @@
-"""Seeded storms over the lookups without a database: nothing runs twice while lists have an order, and all answer."""
+"""
+Randomized fault tests of the lookups without a database.
+
+With an ordered provider no grain has two activations, and all grains respond afterwards.
+"""
 
 from __future__ import annotations
 

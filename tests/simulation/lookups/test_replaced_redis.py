@@ -1,4 +1,4 @@
-"""Another Redis takes the place of the one with the leases and the list of members: in virtual time."""
+"""The Redis with the leases and the membership list is replaced, in virtual time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tokens and entries of the lookups without a database, where lists of members have no order."""
+"""Tokens and entries of the lookups without a database, with an unordered provider."""
 
 import asyncio
 from collections import Counter

@@ -1,6 +1,7 @@
-"""Seeded storms where lists have no order: members join and leave at once, while grains are slow.
+"""
+Randomized fault tests with an unordered provider: members join and leave concurrently while grains are slow.
 
-Short pauses and reset streams must not let a grain run twice. A split may, but only until it has healed.
+Short pauses and reset streams must not duplicate an activation. A partition may, but only until it heals.
 """
 
 from __future__ import annotations

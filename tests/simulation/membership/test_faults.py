@@ -1,6 +1,7 @@
-"""Members that fail in every way we know, simulated: the product's own decisions, many seeds, no time.
+"""
+The real membership protocol under simulated member and network faults.
 
-A failing case names its seed in its id; the same seed replays the same run.
+The ID of a failing test contains its seed, which replays the same run.
 """
 
 from __future__ import annotations

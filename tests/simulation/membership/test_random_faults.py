@@ -1,5 +1,4 @@
-"""Seeded storms of what makes members wrong about each other: firewalls, wrong settings, ids that come back, and a list
-that has lost data."""
+"""Randomized fault tests of membership: firewalls, wrong settings, reused IDs, and a provider that loses data."""
 
 from __future__ import annotations
 

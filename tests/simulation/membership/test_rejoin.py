@@ -1,4 +1,4 @@
-"""Members that were silent, cut off or blocked, and are back: whole clusters in virtual time."""
+"""Members that return after being silent, partitioned or blocked, in virtual time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A call of another process runs once and in its order, and its error invites to repeat it only if that is safe."""
+"""A remote call runs once and in order, and its error is retryable only if a retry is safe."""
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -1,4 +1,4 @@
-"""A caller remembers a member on which its grain does not run any more."""
+"""Call order when the caller's location cache is stale."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""With `waiting_line=None` callers are refused at a full mailbox. What has no caller any more waits all the same."""
+"""With `waiting_line=None`, a full mailbox rejects calls. Messages that no longer have a caller still wait."""
 
 import asyncio
 from collections import defaultdict

@@ -1,7 +1,8 @@
-"""Calls of all kinds at random, which fail and are given up in all ways, while grains and members come and go.
+"""
+Random calls that fail, time out and are cancelled, while grains and members start and stop.
 
-One judge: each call ends in time, runs at most once, and says truly whether it has run. The items of a stream arrive
-once and in order, and one that is not whole ends with an error. Afterwards all grains answer at once.
+Each call finishes in time, runs at most once, and correctly reports whether it ran. Stream items arrive once and in
+order, and an incomplete stream raises. Afterwards all grains respond immediately.
 """
 
 from __future__ import annotations

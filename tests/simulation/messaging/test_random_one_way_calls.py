@@ -1,11 +1,12 @@
-"""Random grains that never fail or hang, and are only slow, full, starting, ending or moving, get one-way calls.
+"""
+One-way calls to random grains that never fail, but are slow, full, starting, stopping or moving.
 
-Clients tell them, and they tell each other, while members join and leave in good order. So:
+Clients and grains send the calls while members join and leave gracefully:
 
     a call whose sender got no error            runs once
-    one whose sender heard "not started"        never runs
-    any other call                              runs once at most
-    calls of one sender from one process        run in their order, unless their receiver moves in between
+    a call that failed as "not started"         never runs
+    any other call                              runs at most once
+    calls of one sender from one process        run in order, unless their receiver moves in between
 """
 
 from __future__ import annotations

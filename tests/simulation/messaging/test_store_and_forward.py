@@ -1,4 +1,4 @@
-"""Grains that tell a receiver on another member more than it has room for."""
+"""Backpressure on one-way calls to a full receiver on another member."""
 
 from __future__ import annotations
 

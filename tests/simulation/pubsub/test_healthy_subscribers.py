@@ -1,11 +1,12 @@
-"""Random subscribers that never fail or hang, and are only slow, busy, asleep, moving or behind a router.
+"""
+Random subscribers that never fail, but are slow, busy, inactive, moving or behind a router.
 
-No time limit and no bound may take a message from them, unless another subscriber is far ahead. So these get
-everything, once and in order:
+No timeout or queue limit may drop their messages, unless another subscriber is far ahead. These subscribers get
+every message, once and in order:
 
-    of a topic that keeps its messages           each subscriber
-    of one with no more than a subscriber holds  each subscriber
-    of one with much more                        its only subscriber, or the one that is by far the fastest
+    persistent topic                             each subscriber
+    all messages fit in a subscriber's queue     each subscriber
+    many more messages                           the only subscriber, or by far the fastest
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""An at-most-once grain of a kept topic gets its messages, or they are counted, whenever its member ends."""
+"""Messages of a persistent topic reach an at-most-once grain or are counted as lost, whenever its member stops."""
 
 import asyncio
 from dataclasses import replace

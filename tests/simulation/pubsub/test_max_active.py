@@ -1,4 +1,4 @@
-"""Subscribed grains of a kind that may not all be active take turns, and each gets all messages."""
+"""When subscribed grains outnumber `max_active`, they are activated in rotation and each gets all messages."""
 
 import asyncio
 from collections import Counter, defaultdict

@@ -1,4 +1,4 @@
-"""Publishers that wait, and subscribers that are behind, when their topic ends in good order and begins elsewhere."""
+"""Waiting publishers and lagging subscribers when their topic moves gracefully to another member."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Topics while the database stands still or is away: they go on as soon as it is back."""
+"""Topics while the database is frozen or unavailable: they resume as soon as it recovers."""
 
 from __future__ import annotations
 

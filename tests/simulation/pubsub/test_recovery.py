@@ -1,4 +1,4 @@
-"""What publishers, subscribers and readers of topics get after a failure, a kill or a member that joins again."""
+"""Publishers, subscribers and readers of topics after a failure, a crash or a rejoin."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Subscribers, stores and notices that take their time. All times are simulated."""
+"""Topics with slow subscribers, stores and notifications, in virtual time."""
 
 from __future__ import annotations
 

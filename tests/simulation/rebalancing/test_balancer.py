@@ -1,4 +1,4 @@
-"""Load evens out after members have joined or left: whole clusters in simulated time."""
+"""Rebalancing after members join or leave, in simulated clusters."""
 
 from __future__ import annotations
 

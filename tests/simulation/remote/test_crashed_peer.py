@@ -1,4 +1,4 @@
-"""An actor asks an actor of a member that was killed, by `context.request`."""
+"""`context.request` to an actor on a killed member."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""`atomic` has no isolation: a block that is retried after a failure counts once, or logs a warning."""
+"""`atomic` has no isolation: a block that is retried after a failure is applied once, or logs a warning."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A database that forgot what it had: grains that save go on, and are told what became older."""
+"""After the database loses writes, grains detect the loss and continue from the stored state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A transaction that is retried after a failure counts once."""
+"""A transaction that is retried after a failure is applied exactly once."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The checkers find what they are for, and nothing else: on histories written by hand."""
+"""The checkers detect the violations in small, fixed histories, and accept the valid histories."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The simulated network: the rules of every transport, and the faults that make it worth having."""
+"""The simulated network: the transport suite, and fault injection."""
 
 from __future__ import annotations
 

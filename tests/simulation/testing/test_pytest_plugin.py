@@ -1,4 +1,4 @@
-"""The plugin as users have it: their grains, one test per seed, and a failure that can be run again."""
+"""The pytest plugin with a user's grains: one test per seed, and reproducible failures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A seed is a run: the same again in this process and in another, and a failure tells how to have it again."""
+"""A seed reproduces its run in any process, and a failure reports how to replay it."""
 
 from __future__ import annotations
 

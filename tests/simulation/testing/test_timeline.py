@@ -1,4 +1,4 @@
-"""Processes in virtual time: each has its own clock, can stand still and can end between two instructions."""
+"""Processes in virtual time: each has its own clock, can be paused, and can crash between two instructions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The job of a running run: short runs never need it, and it resumes the others. All times are simulated."""
+"""The standby job of a workflow run: short runs never need it, and it resumes longer runs. Time is simulated."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""PostgreSQL as people run it: behind PgBouncer, after a fail-over, with other roles and defaults."""
+"""PostgreSQL deployments: behind PgBouncer, after a failover, and with other roles and defaults."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The suite of state stores on PostgreSQL, and states that are saved with an application's own tables."""
+"""The state store suite on PostgreSQL, and state that commits with an application's own tables."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What members do and say on a bad day of Amazon ECS. moto plays none of these, so botocore's stubs do."""
+"""The ECS provider under API failures. moto cannot emulate them, so these tests use botocore's stubs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What members do when the API server of Kubernetes misbehaves, and what they say when a role or a token is wrong."""
+"""The Kubernetes provider under API server failures, and its errors for a wrong role or token."""
 
 from __future__ import annotations
 

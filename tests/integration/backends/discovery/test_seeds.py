@@ -1,4 +1,4 @@
-"""Members that know some addresses and nothing else find each other, and notice who is gone."""
+"""Members discover each other from seed addresses, and detect departures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Errors in `tx.connection()` and refused logins: which are outages, and what callers and workflows then see."""
+"""Errors in `tx.connection()` and rejected logins: which are outages, and what callers and workflows then see."""
 
 from __future__ import annotations
 

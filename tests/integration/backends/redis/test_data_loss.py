@@ -1,4 +1,4 @@
-"""Which changes of a server's replication id are a break of its history: only those with which data may be missing."""
+"""A change of Redis's replication ID breaks continuity only if data may have been lost."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What kinds with either guarantee do while Redis does not answer; a real server that stands still."""
+"""Strict and available kinds while a real Redis is frozen."""
 
 from __future__ import annotations
 

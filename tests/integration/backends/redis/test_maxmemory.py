@@ -1,4 +1,4 @@
-"""Cleanup on a Redis that has reached `maxmemory`. With a limit of one byte, no deletion makes room for the next."""
+"""Cleanup on a Redis that has reached `maxmemory`. With a limit of one byte, no deletion frees memory for the next."""
 
 import asyncio
 import sys

@@ -1,4 +1,4 @@
-"""Servers that answer but refuse to write: each release says so in its own words, and means the same."""
+"""Redis servers that respond but reject writes. The error message differs between releases."""
 
 from __future__ import annotations
 

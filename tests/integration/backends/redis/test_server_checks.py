@@ -1,4 +1,4 @@
-"""Servers that cannot be used, or should not be, and what is said about them."""
+"""Errors and warnings for Redis servers that are unusable or unsafe."""
 
 from __future__ import annotations
 

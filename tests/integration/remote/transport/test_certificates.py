@@ -1,4 +1,4 @@
-"""Authorities whose certificates lack what Python demands by default from 3.13 on."""
+"""CA certificates without the extensions that Python 3.13 and newer require by default."""
 
 from __future__ import annotations
 

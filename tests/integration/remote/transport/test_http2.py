@@ -1,7 +1,7 @@
-"""Peers that break the rules of HTTP/2, say nothing or don't read, on real sockets: they harm only themselves.
+"""
+Peers that violate HTTP/2, stay silent or stop reading harm only themselves, on real sockets.
 
-`tests/unit/remote/transport/http2/test_connection.py` has each rule. This is about what a member loses
-meanwhile: time, memory, other links.
+The unit tests of HTTP/2 cover each rule. These tests cover the cost to a member: time, memory and other connections.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The links with TLS: who gets in, what is said when somebody does not, and certificates that change."""
+"""Remoting with TLS: accepted peers, errors for rejected peers, and certificate renewal."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Members in tasks of Amazon ECS, whose answers are some seconds old: in virtual time, without any connection."""
+"""Members in Amazon ECS tasks, in virtual time, with a fake API whose responses are several seconds stale."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Members that know some addresses and nothing else are one cluster again after a cut, however long it was, and after a
-restart of their seed: in virtual time."""
+"""A cluster with seed addresses reunites after a partition of any length, and after its seed restarts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A list of the keys in Redis is complete, or ends with an error."""
+"""A scan of the keys in Redis either is complete or raises."""
 
 import asyncio
 from contextlib import asynccontextmanager
