@@ -29,7 +29,7 @@ def test_additions_are_recorded(current):
 
 
 @pytest.mark.parametrize("name", ABSENT)
-def test_recording_does_not_hide_a_removal(current, name, tmp_path):
+def test_recording_does_not_hide_removal(current, name, tmp_path):
     file = tmp_path / "api.txt"
     file.write_text(name)
 
@@ -39,7 +39,7 @@ def test_recording_does_not_hide_a_removal(current, name, tmp_path):
     assert file.read_text() == name
 
 
-def test_only_a_new_command_may_add_a_required_option():
+def test_required_option_needs_new_command():
     current = {"cli run": "", "cli run --port": "required value"}
 
     assert breaks({}, current) == []
@@ -60,7 +60,7 @@ def test_only_a_new_command_may_add_a_required_option():
         ("required value", "optional value"),
     ],
 )
-def test_a_shape_may_widen_but_not_narrow(narrow, wide):
+def test_shape_may_widen_but_not_narrow(narrow, wide):
     assert is_compatible(narrow, wide)
     assert not is_compatible(wide, narrow)
 

@@ -26,13 +26,13 @@ FILE = re.compile(r"`([a-z_]+(?:/[a-z_0-9]+)+(?:\.[a-z]+)?)[`:]")
 """A file in backticks, such as `messaging/retry`, with or without its ending."""
 
 
-def test_every_module_says_what_it_is_for():
+def test_modules_are_documented():
     bare = [source.name for source in sources(PACKAGE, ROOT / "benchmarks") if not ast.get_docstring(source.tree)]
 
     assert not bare, listed("say in a docstring what the module is for:", bare)
 
 
-def test_everything_in_the_reference_has_a_docstring():
+def test_reference_entries_are_documented():
     exported = {(getattr(dbgrains, name).__module__, name) for name in dbgrains.__all__ if name != "__version__"}
 
     bare = [
@@ -46,7 +46,7 @@ def test_everything_in_the_reference_has_a_docstring():
     assert not bare, listed("write a docstring:", bare)
 
 
-def test_a_docstring_does_not_begin_with_a_pronoun():
+def test_no_leading_pronoun():
     riddles = [
         f"{source.name}:{line} {text:.60}"
         for source in sources(PACKAGE)
@@ -57,7 +57,7 @@ def test_a_docstring_does_not_begin_with_a_pronoun():
     assert not riddles, listed("write `True if ...`, `Time that ...`, `Return ...`, or name the subject:", riddles)
 
 
-def test_a_docstring_names_the_part_of_the_system_that_acts():
+def test_acting_component_is_named():
     unnamed = [
         f"{source.name}:{line} {match.group()}"
         for source in sources(PACKAGE)
@@ -68,7 +68,7 @@ def test_a_docstring_names_the_part_of_the_system_that_acts():
     assert not unnamed, listed("write `peer`, `caller`, `member`, `subscriber`, ... instead:", unnamed)
 
 
-def test_a_docstring_of_one_line_leans_on_no_other():
+def test_one_liner_is_self_contained():
     leaning = [
         f"{source.name}:{line} {text}"
         for source in sources(PACKAGE)
@@ -79,7 +79,7 @@ def test_a_docstring_of_one_line_leans_on_no_other():
     assert not leaning, listed("say it in this line:", leaning)
 
 
-def test_each_file_that_a_text_names_exists():
+def test_mentioned_files_exist():
     pages = [ROOT / "ARCHITECTURE.md", ROOT / "CONTRIBUTING.md", *(ROOT / "docs" / "design").glob("*.md")]
     texts = [*pages, *PACKAGE.rglob("*.py")]
     folders = {path.name for path in (*ROOT.iterdir(), *PACKAGE.iterdir()) if path.is_dir()} - {"build"}

@@ -26,11 +26,11 @@ def name_of(page: Path) -> str:
 @pytest.mark.timeout(TIMEOUT_S)
 @pytest.mark.parametrize("page", [page for page in PAGES if examples(page)], ids=name_of)
 @pytest.mark.short_lease
-def test_the_examples_of_a_page_run_in_order(page: Path, request: pytest.FixtureRequest):
+def test_page_examples_run(page: Path, request: pytest.FixtureRequest):
     run_examples(page, request)
 
 
-def test_python_examples_fit_the_width_of_the_website():
+def test_examples_fit_page_width():
     too_long = [
         f"{name_of(page)}:{number}"
         for page in PAGES
@@ -42,7 +42,7 @@ def test_python_examples_fit_the_width_of_the_website():
     assert not too_long, listed(f"longer than {COLUMNS_MAX} columns:", too_long)
 
 
-def test_the_links_of_a_page_lead_somewhere():
+def test_links_resolve():
     missing = [
         f"{name_of(page)}: {target}" for page in PAGES for target in _local_links(page) if not _exists(page, target)
     ]
@@ -50,28 +50,28 @@ def test_the_links_of_a_page_lead_somewhere():
     assert not missing, listed("no such file or heading:", missing)
 
 
-def test_the_page_of_metrics_is_what_the_catalogue_says():
+def test_metrics_page_is_up_to_date():
     assert metrics_page.PAGE.read_text(encoding="utf-8") == metrics_page.render(), "run: make docs"
 
 
-def test_alert_rules_use_metrics_that_exist():
+def test_alert_metrics_exist():
     rules = (ROOT / "deploy" / "prometheus" / "rules.yml").read_text(encoding="utf-8")
 
     assert set(re.findall(r"\bdbgrains_\w+", rules)) <= metrics_page.names()
 
 
-def test_the_settings_page_is_up_to_date():
+def test_settings_page_is_up_to_date():
     sections = set(re.findall(r"^### `(\w+)`$", settings_page.render(), flags=re.MULTILINE))
 
     assert sections == {name for name in config.__all__ if name.endswith(settings_page.ENDINGS)}
     assert settings_page.PAGE.read_text(encoding="utf-8") == settings_page.render(), "run: make docs"
 
 
-def test_every_setting_has_a_description():
+def test_every_setting_has_description():
     assert re.findall(r"^\| (`\w+`).*\|  \|$", settings_page.render(), flags=re.MULTILINE) == []
 
 
-def test_the_page_of_errors_has_each_error_that_is_raised():
+def test_errors_page_is_complete():
     page = (ROOT / "docs" / "reference" / "errors.md").read_text(encoding="utf-8")
     classes = [each for each in vars(errors).values() if isinstance(each, type) and issubclass(each, Exception)]
     bases = {errors.DbgrainsError, errors.ClusterStateError, errors.RequestError, errors.MessageError}
@@ -80,7 +80,7 @@ def test_the_page_of_errors_has_each_error_that_is_raised():
     assert [each.__name__ for each in classes if each not in bases and f"`{each.__name__}`" not in page] == []
 
 
-def test_the_exception_tree_shows_each_error_below_its_base_class():
+def test_exception_tree_matches_bases():
     path, shown = [errors.DbgrainsError], {errors.DbgrainsError}
     for indent, name in re.findall(r"^    ([│ ]*)[├└]── (\w+)", errors.__doc__ or "", flags=re.MULTILINE):
         path[len(indent) // 4 + 1 :] = [getattr(errors, name)]
@@ -90,7 +90,7 @@ def test_the_exception_tree_shows_each_error_below_its_base_class():
     assert shown == {each for each in vars(errors).values() if isinstance(each, type) and issubclass(each, Exception)}
 
 
-def test_the_log_events_that_operators_are_told_to_watch_exist():
+def test_documented_log_events_exist():
     page = (ROOT / "docs" / "operations" / "troubleshooting.md").read_text(encoding="utf-8")
     section = page.partition("## Log events")[2].partition("## ")[0]
     events = re.findall(r"^\| `([^`]+)`", section, flags=re.MULTILINE)

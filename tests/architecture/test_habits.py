@@ -26,7 +26,7 @@ SUSPECT = re.compile(rf"\b({'|'.join([*LAST_WORDS, *FORBIDDEN_MODULES])})\b")
 OWN_IMPORT = re.compile(r"^ *from ((?:benchmarks|dbgrains|tests)(?:\.\w+)+) import", re.MULTILINE)
 
 
-def test_programs_import_modules_that_exist():
+def test_imported_modules_exist():
     """Most programs behind `make` are imported by no test."""
     missing = [
         f"{source.name}: {name}"
@@ -51,13 +51,13 @@ def test_nothing_forbidden_is_used():
     assert not used, listed("use something else:", used)
 
 
-def test_the_cluster_of_a_system_is_used_with_a_type():
+def test_system_cluster_access_is_typed():
     untyped = [one.name for one in sources(PACKAGE) if "system.cluster." in one.path.read_text(encoding="utf-8")]
 
     assert not untyped, listed("use `HostCluster`, `core_cluster` or `Slot.for_system`:", untyped)
 
 
-def test_annotations_are_never_evaluated_at_import():
+def test_annotations_are_lazy():
     evaluated = [
         source.name
         for source in sources(PACKAGE)
@@ -67,7 +67,7 @@ def test_annotations_are_never_evaluated_at_import():
     assert not evaluated, listed("add `from __future__ import annotations`:", evaluated)
 
 
-def test_every_task_is_held_by_somebody():
+def test_every_task_has_owner():
     """A task that nobody holds may be collected in the middle, and its exception is lost."""
     lost = [
         f"{source.name}:{node.lineno} {ast.unparse(node)}"
@@ -83,7 +83,7 @@ def test_every_task_is_held_by_somebody():
     assert not lost, listed("keep the task in an object until it has ended:", lost)
 
 
-def test_no_task_of_a_member_depends_on_the_task_factory():
+def test_tasks_ignore_task_factory():
     """An eager factory runs a task, perhaps to its end, before its owner has stored it."""
     made = [
         f"{source.name}:{node.lineno} {ast.unparse(node)[:80]}"
@@ -97,7 +97,7 @@ def test_no_task_of_a_member_depends_on_the_task_factory():
     assert not made, listed("use util.tasks.new_task:", made)
 
 
-def test_no_logger_is_handed_an_exception_to_render():
+def test_loggers_render_no_exceptions():
     """A renderer that shows local variables keeps the loop for seconds."""
     handed = [
         f"{source.name}:{node.lineno} {ast.unparse(node)[:80]}"
@@ -114,7 +114,7 @@ def test_no_logger_is_handed_an_exception_to_render():
     assert not handed, listed("use actor.failure_text.failure_fields:", handed)
 
 
-def test_no_member_waits_for_the_default_executor():
+def test_members_avoid_default_executor():
     """Applications keep its threads busy."""
     waits = [
         f"{source.name}:{node.lineno} {ast.unparse(node)[:80]}"

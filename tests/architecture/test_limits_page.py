@@ -36,7 +36,7 @@ def written(name: str, value: int) -> str:
     return f"{value:,}"
 
 
-def test_each_limit_of_the_settings_is_on_the_page_with_its_default():
+def test_limits_are_listed_with_defaults():
     rows: list[Any] = re.findall(r"^\| `(\w+\.\w+)` \| ([^|]+) \|", PAGE, flags=re.MULTILINE)
 
     assert dict(rows) == defaults()

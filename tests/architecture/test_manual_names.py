@@ -55,7 +55,7 @@ NOT_USES = {
 
 
 @pytest.mark.thorough
-def test_the_manual_and_examples_use_public_names():
+def test_only_public_names_are_used():
     pages = [page for page in (ROOT / "docs").rglob("*.md") if page.parent.name != "design"]
     examples = [*ROOT.glob("examples/*/*.py"), *ROOT.glob("examples/**/README.md")]
     generated = ("_pb2", "_grain")

@@ -22,7 +22,7 @@ def test_each_guarantee_has_its_tests():
     }
 
 
-def test_each_row_of_the_delivery_guarantees_has_its_tests():
+def test_each_delivery_guarantee_has_tests():
     page = (ROOT / "docs" / "guides" / "pubsub.md").read_text(encoding="utf-8")
     section = page.partition("\n## Delivery guarantees\n")[2].partition("\n## ")[0]
     rows = re.findall(r"^\| ([^|]+?) \|", section, re.MULTILINE)

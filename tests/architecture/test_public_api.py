@@ -20,7 +20,7 @@ def with_all() -> list[Source]:
     return [source for source in sources(PACKAGE) if source.dunder_all() is not None]
 
 
-def test_the_package_has_what_its_stub_lists():
+def test_package_matches_stub():
     assert len(dbgrains.__all__) > 150
     assert [name for name in dbgrains.__all__ if not hasattr(dbgrains, name)] == []
 
@@ -47,7 +47,7 @@ def test_nothing_is_listed_twice(with_all: list[Source]):
     assert not twice, listed("more than once in `__all__`:", twice)
 
 
-def test_what_a_package_re_exports_is_exactly_its_all(with_all: list[Source]):
+def test_reexports_match_all(with_all: list[Source]):
     packages = [source for source in with_all if source.path.stem == "__init__"]
 
     differing = [
@@ -60,7 +60,7 @@ def test_what_a_package_re_exports_is_exactly_its_all(with_all: list[Source]):
     assert not differing, listed("either not in `__all__`, or only there:", differing)
 
 
-def test_every_public_name_but_the_errors_is_used_where_the_type_checkers_look():
+def test_public_names_are_type_checked():
     """The errors differ in nothing that is typed, but for those that carry something."""
     checked = "\n".join(path.read_text(encoding="utf-8") for path in sorted((ROOT / "tests" / "typing").glob("*.py")))
     words = set(re.findall(r"\w+", checked))
@@ -70,7 +70,7 @@ def test_every_public_name_but_the_errors_is_used_where_the_type_checkers_look()
     assert [name for name in unused if not issubclass(getattr(dbgrains, name), dbgrains.DbgrainsError)] == []
 
 
-def test_the_package_has_the_version_of_its_distribution():
+def test_version_matches_distribution():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 
     assert dbgrains.__version__ == project["version"]

@@ -61,7 +61,7 @@ def transcript(containing):
     return command.findall(text), command.sub("", text)
 
 
-def test_the_first_program_needs_no_server(tmp_path):
+def test_first_example_needs_no_server(tmp_path):
     _, output = first_program()
 
     assert Terminal(tmp_path).run("python bank.py") == output
@@ -69,7 +69,7 @@ def test_the_first_program_needs_no_server(tmp_path):
 
 @pytest.mark.thorough
 @pytest.mark.timeout(180)
-def test_the_balance_survives_a_kill_and_a_restart(tmp_path):
+def test_balance_survives_kill_and_restart(tmp_path):
     terminal = Terminal(tmp_path)
     [*_, start], _ = transcript("dbgrains run")
     commands, output = transcript("kill -9")
@@ -90,7 +90,7 @@ def test_the_balance_survives_a_kill_and_a_restart(tmp_path):
     ],
     ids=["ships", "refunds"],
 )
-def test_the_saga_resumes_after_a_kill(tmp_path, request, database, shipment, ending):
+def test_saga_resumes_after_kill(tmp_path, request, database, shipment, ending):
     terminal = Terminal(tmp_path, QUICKSTART)
     url = request.getfixturevalue(f"{database}_url")
     saga = titled_files(QUICKSTART)["shop.py"].replace(REDIS_URL, url).replace("redis=", f"{database}=")

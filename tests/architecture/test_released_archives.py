@@ -16,7 +16,7 @@ CHECKSUMS = {
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_the_archive_of_a_release_never_changes(version):
+def test_archives_never_change(version):
     archive = ROOT / "tests" / "released" / f"dbgrains-{version}.tar.gz"
 
     assert sha256(archive.read_bytes()).hexdigest() == CHECKSUMS[version]

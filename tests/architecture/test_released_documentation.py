@@ -48,5 +48,5 @@ def postgres_url() -> Iterator[str]:
 @pytest.mark.timeout(60)
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize(("version", "page"), PAGES)
-def test_the_examples_of_a_released_page_still_run(version, page, released, request):
+def test_examples_still_run(version, page, released, request):
     run_examples(released[version] / page, request)

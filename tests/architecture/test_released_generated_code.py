@@ -43,7 +43,7 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_grains_that_a_released_version_has_generated_still_run(version: str, tmp_path: Path):
+def test_generated_grains_still_run(version: str, tmp_path: Path):
     tree = unpack(version, tmp_path)
     protos, out = tree / "tests" / "typing" / "protos", tmp_path / "out"
     generate = ["-m", "dbgrains.codegen", "counter_grain.proto", "--proto-path", str(protos), "--out", str(out)]

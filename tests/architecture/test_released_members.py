@@ -141,7 +141,7 @@ async def test_old_keywords_work(objects):
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-async def test_old_members_follow_the_life_cycle():
+async def test_old_members_follow_life_cycle():
     async with Cluster("shop") as cluster:
         cluster.on_leave_command(lambda: None, within_s=7)
 
@@ -152,7 +152,7 @@ async def test_old_members_follow_the_life_cycle():
     assert (cluster.gave_up, cluster.misfit) == (False, "")
 
 
-def test_a_subclass_can_reuse_an_old_name():
+def test_subclass_can_reuse_old_name():
     class Mine(Reminders):
         def __init__(self):
             super().__init__()

@@ -20,7 +20,7 @@ ENDED = {
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_each_module_of_a_released_version_can_be_imported(version):
+def test_old_modules_are_importable(version):
     missing = []
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)
@@ -33,7 +33,7 @@ def test_each_module_of_a_released_version_can_be_imported(version):
     assert missing == []
 
 
-def test_an_old_name_means_the_present_module_and_a_warning_says_its_name():
+def test_old_name_is_alias_and_warns():
     old = "dbgrains.pubsub.courier"
     sys.modules.pop(old, None)
 
@@ -54,7 +54,7 @@ def test_an_old_name_means_the_present_module_and_a_warning_says_its_name():
         ("dbgrains.interfaces.plugins", "ClusterPart", "Extension"),
     ],
 )
-def test_a_class_that_moved_to_the_public_api_is_still_found_in_its_old_module(module, old, new):
+def test_promoted_class_stays_in_old_module(module, old, new):
     with pytest.warns(DeprecationWarning, match=rf"{old} is dbgrains\.{new} now"):
         found = getattr(importlib.import_module(module), old)
 
@@ -62,7 +62,7 @@ def test_a_class_that_moved_to_the_public_api_is_still_found_in_its_old_module(m
 
 
 @pytest.mark.parametrize(("module", "name"), [("grains.grain", "Grain"), ("grains.context", "GrainContext")])
-def test_a_grain_class_that_moved_to_the_facade_is_still_in_its_released_module(module, name):
+def test_facade_grain_stays_in_old_module(module, name):
     with pytest.warns(DeprecationWarning, match=rf"dbgrains\.{name} now"):
         found = getattr(importlib.import_module(f"dbgrains.{module}"), name)
 
@@ -79,14 +79,14 @@ def test_a_grain_class_that_moved_to_the_facade_is_still_in_its_released_module(
         ("activation.invoker", "WaitingGrainActor"),
     ],
 )
-def test_a_split_module_still_has_its_definitions(module, name):
+def test_split_module_keeps_definitions(module, name):
     with pytest.warns(DeprecationWarning, match=rf"\.{name} now"):
         found = getattr(importlib.import_module(f"dbgrains.{module}"), name)
 
     assert found.__name__ == name
 
 
-async def test_a_custom_lookup_or_store_can_still_call_a_fence_a_gate():
+async def test_gate_is_still_alias_of_fence():
     with pytest.warns(DeprecationWarning, match="fence"):
         gate = importlib.import_module("dbgrains.actor.gate").Gate(lambda: 0.0, 1.0)
 

@@ -43,7 +43,7 @@ def test_make_test_reruns_nothing(tmp_path: Path):
     assert output.splitlines()[-1].startswith("1 failed")
 
 
-def test_only_a_thorough_test_that_passes_its_rerun_is_named_as_flaky(tmp_path: Path):
+def test_only_passing_thorough_rerun_is_flaky(tmp_path: Path):
     flaky = FAILS_ONCE.format(mark="@pytest.mark.thorough")
     broken = "import pytest\n@pytest.mark.thorough\ndef test_it():\n    assert False"
 
@@ -53,7 +53,7 @@ def test_only_a_thorough_test_that_passes_its_rerun_is_named_as_flaky(tmp_path: 
     assert [line for line in output.splitlines() if "FLAKY" in line] == ["FLAKY test_flaky.py::test_it"]
 
 
-def test_a_failed_test_that_the_rerun_does_not_reach_stays_failed(tmp_path: Path):
+def test_unreached_rerun_stays_failed(tmp_path: Path):
     exits = FAILS_ONCE.format(mark="@pytest.mark.thorough").replace("not first", "not first and os._exit(0)")
     broken = "import pytest\n@pytest.mark.thorough\ndef test_it():\n    assert False"
 
@@ -62,7 +62,7 @@ def test_a_failed_test_that_the_rerun_does_not_reach_stays_failed(tmp_path: Path
     assert code == 1
 
 
-def test_make_test_runs_only_the_smoke_tests_of_thorough_folders_and_groups_skips(tmp_path: Path):
+def test_quick_tier_runs_smoke_and_groups_skips(tmp_path: Path):
     tests = """
 import pytest
 

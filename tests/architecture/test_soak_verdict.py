@@ -13,5 +13,5 @@ from tests.soak.growth import Growth
         pytest.param([40] * 175 + [400] * 5, False, id="spike"),
     ],
 )
-def test_only_lasting_growth_is_a_leak(descriptors, is_leak):
+def test_only_lasting_growth_is_leak(descriptors, is_leak):
     assert Growth.of("descriptors", descriptors).is_leak is is_leak

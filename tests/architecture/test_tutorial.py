@@ -13,7 +13,7 @@ from tests.architecture.pages import empty_module, examples
 from tests.architecture.source import TUTORIAL
 
 
-def test_the_service_passes_its_tests(tmp_path):
+def test_service_passes_its_tests(tmp_path):
     *service, tests = (block.text for block in examples(TUTORIAL))
     [imports] = re.findall(r"`(from tickets import .*?)`", TUTORIAL.read_text(encoding="utf-8"))
     (tmp_path / "tickets.py").write_text("\n".join(service), encoding="utf-8")
@@ -40,7 +40,7 @@ def tickets(monkeypatch):
     return module
 
 
-async def test_a_booking_cancelled_during_a_successful_charge_is_sold(tickets):
+async def test_cancel_during_charge_still_sells(tickets):
     charging, cancelled = asyncio.Event(), asyncio.Event()
 
     async def charge(booking):
@@ -67,7 +67,7 @@ def test_users_do_not_share_keys(tickets):
         assert [book_as(user_id) for user_id in (1, 2, 1, 2)] == [98, 96, 98, 96]
 
 
-async def test_the_service_works_in_two_members(database, tickets):
+async def test_service_works_in_two_members(database, tickets):
     async with tickets.make_cluster() as first, tickets.make_cluster() as second:
         for number in range(4):
             for member in (first, second):

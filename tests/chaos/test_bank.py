@@ -45,7 +45,7 @@ def failed_checks():
     return {violation.partition(":")[0] for violation in violations}
 
 
-def test_the_bank_survives_a_crash():
+def test_bank_survives_crash():
     assert failed_checks() == set()
 
 
@@ -73,14 +73,14 @@ ABLATIONS = {
 
 
 @pytest.mark.parametrize("mechanism", ABLATIONS)
-def test_the_audit_fails_without_a_mechanism(mechanism, monkeypatch):
+def test_audit_fails_without_mechanism(mechanism, monkeypatch):
     target, replacement, expected = ABLATIONS[mechanism]
     monkeypatch.setattr(f"dbgrains.{target}", replacement)
 
     assert failed_checks() >= expected
 
 
-def test_the_audit_fails_if_an_outage_is_not_retryable(monkeypatch):
+def test_audit_fails_on_unretryable_outage(monkeypatch):
     find, outages = KeyedCall.find, [StorageUnavailableError("the database is down")] * 5
 
     async def find_after_an_outage(call):

@@ -18,7 +18,7 @@ def is_promised(finding: Finding) -> bool:
     return (finding.required == "0" and not finding.what.startswith("failed calls")) or finding.what == "could be run"
 
 
-async def test_the_short_part_of_the_chaos_table_holds():
+async def test_short_scenarios_pass():
     """
     Goal: no fault makes two activations of one identity act, loses an acknowledged write or leaks.
     Method: five members and three clients as processes under load on a real Redis, hurt one way after another; each

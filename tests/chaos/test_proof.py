@@ -32,7 +32,7 @@ def wrong(calls: list[Call], book: Book | None = None) -> list[str]:
     return [history.model for history in found if is_explained(history) is False]
 
 
-def test_an_activation_that_answers_after_the_next_one_is_found():
+def test_stale_activation_is_detected():
     calls = [counted(1, 2, 7, 5), counted(3, 4, 8, 1), counted(5, 6, 7, 6), counted(7, 8, 8, 2)]
 
     assert wrong(calls) == ["activations"]
@@ -41,11 +41,11 @@ def test_an_activation_that_answers_after_the_next_one_is_found():
     assert first_unexplained(history).ended == 6_000_000
 
 
-def test_answers_that_cross_on_their_way_are_right():
+def test_crossing_responses_are_valid():
     assert wrong([counted(1, 9, 7, 5), counted(3, 4, 8, 1)]) == []
 
 
-def test_a_lost_change_is_found_and_one_that_may_have_been_made_is_not():
+def test_only_certain_loss_is_flagged():
     first, unknown = put(1, 2, "x", 5, 1, 5), put(3, 4, "y", 2, outcome="TimeoutError:may_have_run")
 
     assert wrong([first, unknown], Book(["x"], 5)) == []
@@ -54,7 +54,7 @@ def test_a_lost_change_is_found_and_one_that_may_have_been_made_is_not():
     assert wrong([first, put(3, 4, "y", 2, 2, 7)], Book(["x"], 5)) == ["account"]
 
 
-def test_a_change_that_was_made_twice_or_was_said_not_to_have_begun_is_found():
+def test_duplicate_or_denied_change_is_detected():
     refused = put(3, 4, "y", 2, outcome="OverloadedError:not_started")
 
     assert wrong([put(1, 2, "x", 5, 1, 5)], Book(["x", "x"], 10)) == ["account"]
@@ -83,7 +83,7 @@ def test_a_change_that_was_made_twice_or_was_said_not_to_have_begun_is_found():
         ),
     ],
 )
-async def test_the_page_says_what_is_wrong(calls: list[Call], book: Book | None, why: str, tmp_path: Path):
+async def test_report_shows_violations(calls: list[Call], book: Book | None, why: str, tmp_path: Path):
     found = histories(calls, {"a1": book} if book else {}, 100.0)
     run = Run(SETTINGS[0], 0.0, 100.0, calls=calls, judgements=await judge(found, None))
 
@@ -92,7 +92,7 @@ async def test_the_page_says_what_is_wrong(calls: list[Call], book: Book | None,
     assert f"<h3>{why}</h3>" in (tmp_path / "page.html").read_text()
 
 
-def test_an_increment_is_lost_when_a_long_call_counts_less_than_was_acknowledged_before_it():
+def test_long_call_reveals_lost_increment():
     others = [Call(second, second + 0.5, "n1", "ok", second) for second in range(1, 200) if second != 5]
 
     assert lost_updates(others) == []
@@ -102,7 +102,7 @@ def test_an_increment_is_lost_when_a_long_call_counts_less_than_was_acknowledged
 @pytest.mark.multiprocess
 @pytest.mark.timeout(480)
 @pytest.mark.parametrize("lookup", [DATABASE, "partition"])  # consistent hash has the registration of partition
-async def test_both_checkers_find_a_member_that_acts_without_a_lease(lookup: str, tmp_path: Path):
+async def test_both_checkers_detect_missing_lease(lookup: str, tmp_path: Path):
     """
     Method: a member can't renew its lease and goes on all the same. Clients that know its grains call them there; one
     that forgets where grains are finds new activations on the other members. It calls 20 grains that save

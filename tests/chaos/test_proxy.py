@@ -11,7 +11,7 @@ from dbgrains.testing.redis_deployments import SentinelServers
 from tests.chaos.proxy import Proxy, Way
 
 
-async def test_a_connection_that_outlasts_a_cut_misses_no_byte():
+async def test_connection_survives_cut_intact():
     accepted = asyncio.Queue()
     server = await asyncio.start_server(lambda *ends: accepted.put_nowait(ends), "127.0.0.1", 0)
     async with server, Proxy(server.sockets[0].getsockname()[1]) as proxy:
@@ -31,7 +31,7 @@ async def test_a_connection_that_outlasts_a_cut_misses_no_byte():
         other_writer.close()
 
 
-async def test_a_client_of_sentinels_reaches_the_primary_through_the_proxy():
+async def test_sentinel_client_reaches_primary():
     async with SentinelServers(sentinels=1) as servers:
         sentinel, primary = servers.sentinels[0], servers.primary()
         async with Proxy(sentinel.port, primary.port) as proxy, Redis.from_url(proxy.url(sentinel.url)) as client:

@@ -29,19 +29,19 @@ async def is_removed_in_short_steps(server: RedisServer, records: int, shrunk_fr
 
 
 @pytest.mark.parametrize("records", [1, 10_000, 100_000])
-async def test_a_dead_members_records_are_removed_in_short_steps(records: int):
+async def test_records_are_removed_in_short_batches(records: int):
     async with EmbeddedRedis() as server:
         assert await is_removed_in_short_steps(server, records)
 
 
-async def test_an_index_that_shrank_from_a_million_to_two_hundred_is_no_slower():
+async def test_shrunken_index_is_no_slower():
     async with EmbeddedRedis() as server:
         assert await is_removed_in_short_steps(server, 200, shrunk_from=1_000_000)
 
 
 @pytest.mark.redis_server
 @pytest.mark.skipif(DebianRedis.binary() is None, reason="redis-server is not on PATH")
-async def test_the_same_holds_for_the_other_server():
+async def test_batches_are_short_on_debian_redis():
     async with DebianRedis() as server:
         assert await is_removed_in_short_steps(server, 10_000)
         assert await is_removed_in_short_steps(server, 200, shrunk_from=1_000_000)

@@ -37,11 +37,11 @@ def test_samples_are_valid(name):
 
 @pytest.mark.parametrize("fixed_seed", thorough_after_first(range(4)))
 @pytest.mark.parametrize("name", TARGETS)
-def test_damaged_input_gives_a_result_or_a_documented_error(name, fixed_seed):
+def test_damaged_input_raises_only_documented_errors(name, fixed_seed):
     assert findings(TARGETS[name], fixed_seed) == {}
 
 
-def test_an_undocumented_error_is_a_finding():
+def test_undocumented_error_is_finding():
     frames = TARGETS["frames"]
 
     assert findings(Target(frames.parse, frames.samples, errors=()), seed=0)

@@ -21,7 +21,7 @@ from tests.matrix.interpreters import VERSIONS, answer, interpreters
 
 ROOT = Path(__file__).parents[2]
 HOME = ROOT / ".matrix"
-DOCUMENTATION = "tests/architecture/test_documentation.py::test_the_examples_of_a_page_run_in_order"
+DOCUMENTATION = "tests/architecture/test_documentation.py::test_page_examples_run"
 SUITES = [
     "tests/unit",
     "tests/conformance",

@@ -41,7 +41,7 @@ def mistakes_in(statement: str, returns: str = "object") -> list[str]:
         ("x = 'é' if a else b", ["x = 'é' if (not a) else b"]),
     ],
 )
-def test_a_statement_has_the_mistakes_that_a_programmer_makes(statement: str, mistakes: list[str]):
+def test_statement_mutations(statement: str, mistakes: list[str]):
     assert mistakes_in(statement) == mistakes
 
 
@@ -55,16 +55,16 @@ def test_a_statement_has_the_mistakes_that_a_programmer_makes(statement: str, mi
         ("Grain", []),
     ],
 )
-def test_a_function_returns_a_constant_of_its_type(returns: str, mistakes: list[str]):
+def test_return_becomes_typed_constant(returns: str, mistakes: list[str]):
     assert mistakes_in("return self.x", returns) == mistakes
 
 
 @pytest.mark.parametrize("statement", ["self._log.info('x', n=1)", "assert a > b", "x: Literal[1]", "x = f'{a + 1}'"])
-def test_what_only_people_or_type_checkers_read_is_not_changed(statement: str):
+def test_docs_and_annotations_are_not_mutated(statement: str):
     assert mistakes_in(statement) == []
 
 
-def test_a_folder_has_its_unit_tests_and_then_those_that_belong_to_it():
+def test_unit_tests_are_selected_first():
     source = ROOT / "dbgrains" / "reminders" / "queue.py"
 
     assert unit_tests_of(ROOT, source) == ["tests/unit/reminders"]
@@ -100,7 +100,7 @@ def checkout(tmp_path: Path) -> Path:
 
 
 @pytest.mark.thorough
-def test_mistakes_that_no_test_notices_are_listed(checkout: Path, capsys: pytest.CaptureFixture[str]):
+def test_surviving_mutants_are_listed(checkout: Path, capsys: pytest.CaptureFixture[str]):
     before = {path: path.read_bytes() for path in checkout.rglob("*") if path.is_file()}
 
     status = main(["dbgrains/ages", "--count", "0"], root=checkout)
@@ -116,7 +116,7 @@ def test_mistakes_that_no_test_notices_are_listed(checkout: Path, capsys: pytest
 
 
 @pytest.mark.thorough
-def test_tests_that_fail_without_a_mistake_are_shown(checkout: Path, capsys: pytest.CaptureFixture[str]):
+def test_baseline_failures_are_shown(checkout: Path, capsys: pytest.CaptureFixture[str]):
     (checkout / "tests" / "unit" / "ages" / "test_rules.py").write_text("def test_broken():\n    assert False\n")
 
     status = main(["dbgrains/ages"], root=checkout)
@@ -125,7 +125,7 @@ def test_tests_that_fail_without_a_mistake_are_shown(checkout: Path, capsys: pyt
     assert "test_broken" in capsys.readouterr().out
 
 
-def test_probes_tell_which_mistakes_are_reached_and_change_no_result():
+def test_probes_record_reached_mutants():
     source = b"def f(a, out):\n    out.append(a + 1)\n    if not a:\n        return max(a, 0)\n    return out\n"
     numbered = dict(enumerate(mutations(source)))
     lines = set()
@@ -140,7 +140,7 @@ def test_probes_tell_which_mistakes_are_reached_and_change_no_result():
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(("usual_s", "outcome"), [(0, "hangs"), (1, "undecided")])
-def test_a_late_test_counts_only_if_it_is_quick_without_the_mistake(checkout, tmp_path_factory, usual_s, outcome):
+def test_timeout_kills_only_if_baseline_is_quick(checkout, tmp_path_factory, usual_s, outcome):
     rules = "import time\ndef is_adult(age):\n    time.sleep({})\n    return age >= 18\n"
     (checkout / "dbgrains/ages/rules.py").write_text(rules.format(usual_s))
     bench = Bench(checkout, tmp_path_factory.mktemp("copy"), spare_s=5)

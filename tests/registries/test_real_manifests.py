@@ -79,7 +79,7 @@ def site() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("variant", ["base", "tls", "autoscaling"])
-def test_a_real_api_server_takes_all_manifests_without_a_warning(variant: str):
+def test_api_server_accepts_manifests(variant: str):
     """Unknown fields are errors. A namespace for restricted pods warns of each right that they don't need."""
     arguments = ("apply", "--server-side", "--dry-run=server", "--validate=strict", "-k", str(MANIFESTS / variant))
 
@@ -93,7 +93,7 @@ def test_a_real_api_server_takes_all_manifests_without_a_warning(variant: str):
 
 
 @pytest.mark.parametrize("variant", ["base", "tls"])
-def test_their_pods_may_run_where_only_restricted_ones_may(variant: str):
+def test_pods_meet_restricted_policy(variant: str):
     rendered = kubectl("kustomize", str(MANIFESTS / variant))
     workloads = [one for one in yaml.safe_load_all(rendered.stdout) if one["kind"] in ("Deployment", "StatefulSet")]
 

@@ -61,7 +61,7 @@ def kubernetes_refusals(folder: Path) -> list[Refusal]:
 
 
 @pytest.mark.skipif(not REGISTRIES, reason="needs `make registries`")
-async def test_each_refusal_of_a_real_server_says_what_to_change(tmp_path: Path):
+async def test_server_rejections_give_hints(tmp_path: Path):
     refusals = consul_refusals() if "consul" in REGISTRIES else []
     refusals += kubernetes_refusals(tmp_path) if "kubernetes" in REGISTRIES else []
     scene = ProviderScene(factory=None)  # type: ignore[arg-type]
@@ -73,7 +73,7 @@ async def test_each_refusal_of_a_real_server_says_what_to_change(tmp_path: Path)
 
 
 @pytest.mark.parametrize("registry", REGISTRIES)
-async def test_members_over_a_real_registry_survive_a_storm_and_are_found_by_the_commands(registry: str):
+async def test_members_survive_storm_and_cli_finds_them(registry: str):
     """Three processes, no Redis. `storm` kills them and lets them stand still, also two at once."""
     async with Site(registry, "partition") as site:
         await site.answers(now())

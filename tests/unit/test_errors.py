@@ -12,11 +12,11 @@ from dbgrains import errors
 @pytest.mark.parametrize(
     "cls", [errors.RequestTimeoutError, errors.QueueTimeoutError, errors.OverloadedError, errors.ConnectionLostError]
 )
-def test_the_copy_of_an_error_for_another_caller_has_its_text(cls):
+def test_copied_error_keeps_message(cls):
     assert str(cls("the queue was full").again()) == "the queue was full"
 
 
-def test_the_documented_hierarchy_shows_every_error_under_its_first_base_class():
+def test_documented_hierarchy_matches_bases():
     documented, path = {}, ["DbgrainsError"]
     for indent, name in re.findall(r"^    ([│ ]*)[├└]── (\w+)", errors.__doc__, re.MULTILINE):
         path[len(indent) // 4 + 1 :] = [name]

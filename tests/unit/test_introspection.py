@@ -42,7 +42,7 @@ class Diary(Grain):
     date = State(date, default=DAY)
 
 
-async def test_methods_and_state_fields_do_not_hide_types_of_the_same_name():
+async def test_class_attributes_do_not_shadow_types():
     async with Cluster("diary", kinds=[Diary]) as cluster:
         diary = cluster.grain(Diary, "ada")
         await diary.set({"tea"})
@@ -52,7 +52,7 @@ async def test_methods_and_state_fields_do_not_hide_types_of_the_same_name():
     assert Diary.moods._types == (date, int | None)
 
 
-async def test_annotations_see_local_variables_and_nested_classes():
+async def test_annotations_see_locals_and_nested_classes():
     def grain_class(limit):
         class Limited(Grain):
             @dataclass
@@ -89,7 +89,7 @@ def test_self_and_optional_keys_round_trip():
 
 
 @deferred
-async def test_a_grain_names_itself_and_later_classes_without_quotes():
+async def test_forward_references_need_no_quotes():
     class Account(Grain):
         connection: Connection
         last: State[Payment | None] = State(default=None)
@@ -122,7 +122,7 @@ async def test_a_grain_names_itself_and_later_classes_without_quotes():
 
 
 @deferred
-def test_actors_and_factories_may_name_imports_for_type_checkers():
+def test_actors_allow_type_checking_imports():
     class Echo:
         def __init__(self, connection: Connection | None = None) -> None:
             pass
@@ -138,7 +138,7 @@ def test_actors_and_factories_may_name_imports_for_type_checkers():
 
 
 @deferred
-def test_an_upgrade_function_needs_only_the_type_of_its_parameter():
+def test_upgrade_needs_only_parameter_type():
     def upgrade(old: list[Old]) -> Connection: ...
 
     with pytest.raises(NameError, match="Old"):
@@ -150,7 +150,7 @@ def test_an_upgrade_function_needs_only_the_type_of_its_parameter():
 
 
 @deferred
-def test_an_undefined_name_in_a_contract_is_reported_when_the_grain_is_used():
+def test_undefined_name_is_reported_on_use():
     class Report(Grain):
         async def run(self, connection: Connection) -> None: ...
 

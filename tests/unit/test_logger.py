@@ -27,7 +27,7 @@ def _levels_and_structlog_as_at_the_start() -> Iterator[None]:
         logging.getLogger(name).setLevel(logging.NOTSET)
 
 
-def test_an_event_is_a_record_with_its_fields_and_the_place_of_the_call(caplog: pytest.LogCaptureFixture):
+def test_record_has_fields_and_call_site(caplog: pytest.LogCaptureFixture):
     with caplog.at_level(logging.INFO, logger="dbgrains"):
         log.bind(cluster="shop").info("joined", stack="line 1\nline 2", share="50%", kinds=["cart"])
 
@@ -39,13 +39,13 @@ def test_an_event_is_a_record_with_its_fields_and_the_place_of_the_call(caplog: 
     }  # fmt: skip
 
 
-def test_an_event_without_fields_is_its_text_alone(caplog: pytest.LogCaptureFixture):
+def test_event_without_fields_is_plain(caplog: pytest.LogCaptureFixture):
     log.error("100% lost")
 
     assert caplog.messages == ["100% lost"]
 
 
-def test_levels_of_logging_decide_which_events_there_are(caplog: pytest.LogCaptureFixture):
+def test_logging_level_filters_events(caplog: pytest.LogCaptureFixture):
     logging.getLogger("dbgrains").setLevel(logging.DEBUG)
     logging.getLogger("dbgrains.part").setLevel(logging.ERROR)
 
@@ -55,7 +55,7 @@ def test_levels_of_logging_decide_which_events_there_are(caplog: pytest.LogCaptu
     assert caplog.messages == ["wanted"]
 
 
-def test_structlog_gets_events_and_fields_once_the_application_has_configured_it(caplog: pytest.LogCaptureFixture):
+def test_configured_structlog_gets_events(caplog: pytest.LogCaptureFixture):
     with structlog.testing.capture_logs() as lines:
         log.bind(member="a.1").info("joined", kinds=["cart"])
 
@@ -63,7 +63,7 @@ def test_structlog_gets_events_and_fields_once_the_application_has_configured_it
     assert caplog.messages == []
 
 
-def test_structlog_before_logging_names_the_module_and_the_place_of_the_call(caplog: pytest.LogCaptureFixture):
+def test_structlog_record_has_call_site(caplog: pytest.LogCaptureFixture):
     structlog.configure(
         processors=[structlog.stdlib.add_logger_name, structlog.stdlib.render_to_log_kwargs],
         logger_factory=structlog.stdlib.LoggerFactory(),
@@ -77,7 +77,7 @@ def test_structlog_before_logging_names_the_module_and_the_place_of_the_call(cap
     assert record.__dict__["member"] == "a.1"
 
 
-def test_a_level_that_is_set_on_the_package_holds_for_structlog_too():
+def test_package_level_applies_to_structlog():
     with structlog.testing.capture_logs() as lines:
         log.info("wanted: the root's level is for logging")
         logging.getLogger("dbgrains").setLevel(logging.ERROR)
@@ -88,7 +88,7 @@ def test_a_level_that_is_set_on_the_package_holds_for_structlog_too():
 
 
 @pytest.mark.parametrize("factory", [structlog.PrintLogger, lambda: structlog.PrintLogger()])
-def test_a_factory_of_loggers_that_takes_no_name_works(factory: Any, capsys: pytest.CaptureFixture[str]):
+def test_factory_without_name_argument(factory: Any, capsys: pytest.CaptureFixture[str]):
     structlog.configure(processors=[structlog.processors.KeyValueRenderer()], logger_factory=factory)
 
     log.info("joined")
@@ -119,7 +119,7 @@ asyncio.run(main())
 """
 
 
-def test_standard_output_belongs_to_the_program_and_warnings_go_to_standard_error():
+def test_warnings_go_to_stderr_only():
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=60, check=True)
 
     first, *stack = done.stderr.splitlines()
@@ -137,7 +137,7 @@ class Unwilling(logging.Filter):
         return True
 
 
-def test_an_event_that_the_application_cannot_log_is_logged_as_ascii(caplog: pytest.LogCaptureFixture):
+def test_unloggable_event_falls_back_to_ascii(caplog: pytest.LogCaptureFixture):
     caplog.handler.addFilter(unwilling := Unwilling())
     try:
         get_logger("dbgrains.unwilling").warning("failed", error="caf\u00e9 \ud83d", stack="\ud83d")
@@ -149,7 +149,7 @@ def test_an_event_that_the_application_cannot_log_is_logged_as_ascii(caplog: pyt
     assert record.filename == "test_logger.py"
 
 
-def test_an_event_that_structlog_refuses_ends_nothing(capsys: pytest.CaptureFixture[str]):
+def test_structlog_error_is_contained(capsys: pytest.CaptureFixture[str]):
     def refuse(*_: object) -> object:
         raise RuntimeError("no disk")
 

@@ -23,7 +23,7 @@ def output_of(*parts, **environment):
     return done.stdout + done.stderr
 
 
-def test_on_windows_an_in_memory_cluster_works_and_a_member_points_to_wsl():
+def test_windows_runs_in_memory_or_suggests_wsl():
     windows = """
         import asyncio, subprocess, sys
         sys.modules["fcntl"] = None
@@ -52,7 +52,7 @@ def test_on_windows_an_in_memory_cluster_works_and_a_member_points_to_wsl():
     assert "WSL" in output_of(windows, COUNTER, application)
 
 
-def test_pure_python_protobuf_carries_calls_and_rejects_malformed_frames():
+def test_pure_python_protobuf_works():
     application = r"""
         from dbgrains.remote.frame import Frame, FrameDecoder, MalformedFrameError
 
@@ -77,7 +77,7 @@ def test_pure_python_protobuf_carries_calls_and_rejects_malformed_frames():
     assert "pure Python" in output_of(COUNTER, application, PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION="python")
 
 
-def test_leases_on_macos_use_the_clock_that_runs_during_sleep():
+def test_macos_lease_clock_includes_sleep():
     macos = """
         import asyncio, sys, time
         sys.platform = "darwin"

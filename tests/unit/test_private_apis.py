@@ -18,7 +18,7 @@ from dbgrains.util.request_scope import _HANDLERS
 T = TypeVar("T")
 
 
-async def test_a_task_shows_a_pending_cancellation():
+async def test_task_exposes_pending_cancellation():
     task = asyncio.create_task(asyncio.sleep(0))
     assert not task._must_cancel
 
@@ -28,7 +28,7 @@ async def test_a_task_shows_a_pending_cancellation():
     await asyncio.wait([task])
 
 
-async def test_a_task_shows_an_unretrieved_exception():
+async def test_task_exposes_unretrieved_exception():
     async def fail():
         raise ValueError
 
@@ -40,25 +40,25 @@ async def test_a_task_shows_an_unretrieved_exception():
     assert not task._log_traceback
 
 
-def test_a_protocol_is_marked():
+def test_protocol_is_marked():
     class Client(Protocol): ...
 
     assert Client._is_protocol
 
 
-def test_a_raise_statement_is_recognized():
+def test_raise_statement_is_recognized():
     with pytest.raises(KeyboardInterrupt) as raised:
         raise KeyboardInterrupt
 
     assert is_failure(raised.value)
 
 
-def test_uvicorn_installs_handlers_in_capture_signals():
+def test_uvicorn_captures_signals():
     assert "self.capture_signals()" in inspect.getsource(uvicorn.Server.serve)
 
 
 @pytest.mark.parametrize(("module", "function"), sorted(_HANDLERS))
-def test_a_framework_has_its_request_handler(module, function):
+def test_framework_has_request_handler(module, function):
     pytest.importorskip(module.partition(".")[0])
 
     assert f"def {function}(" in inspect.getsource(pkgutil.resolve_name(module))

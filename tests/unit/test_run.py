@@ -48,7 +48,7 @@ def cluster() -> Cluster:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-async def test_a_signal_makes_the_member_leave(cluster: Cluster, number: signal.Signals):
+async def test_member_leaves_on_signal(cluster: Cluster, number: signal.Signals):
     serving = asyncio.create_task(serve(cluster))
     await until(lambda: cluster.state is ClusterState.RUNNING)
 
@@ -58,7 +58,7 @@ async def test_a_signal_makes_the_member_leave(cluster: Cluster, number: signal.
     assert cluster.state is ClusterState.STOPPED
 
 
-async def test_a_member_that_an_operator_tells_to_leave_while_it_joins_leaves_in_good_order():
+async def test_leave_during_join_is_graceful():
     class Lookup(SingleNodeIdentityLookup):
         async def start(self, services: ClusterServices) -> None:
             await super().start(services)
@@ -71,7 +71,7 @@ async def test_a_member_that_an_operator_tells_to_leave_while_it_joins_leaves_in
     assert cluster.state is ClusterState.STOPPED
 
 
-async def test_handlers_of_the_application_are_put_back_afterwards(cluster: Cluster):
+async def test_signal_handlers_are_restored(cluster: Cluster):
     before = [signal.getsignal(number) for number in NUMBERS]
     serving = asyncio.create_task(serve(cluster))
     await until(lambda: cluster.state is ClusterState.RUNNING)
@@ -88,9 +88,7 @@ async def noticed() -> None:
     await until(lambda: signal.getsignal(signal.SIGTERM) is not set_now)
 
 
-async def test_a_server_beside_the_member_finishes_its_requests_before_the_member_leaves(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-):
+async def test_server_drains_before_member_leaves(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
     """As uvicorn does it: handlers of its own while it serves, and the signal once more at its end."""
     monkeypatch.setattr(signals, "CHECK_INTERVAL_S", 0.01)
     told, finished = asyncio.Event(), asyncio.Event()
@@ -116,7 +114,7 @@ async def test_a_server_beside_the_member_finishes_its_requests_before_the_membe
     assert await serving == EXIT_LEFT
 
 
-async def test_an_application_that_handles_signals_and_does_not_end_has_the_time_of_a_shutdown(
+async def test_stuck_application_gets_shutdown_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ):
     monkeypatch.setattr(signals, "CHECK_INTERVAL_S", 0.01)
@@ -144,7 +142,7 @@ async def test_an_application_that_handles_signals_and_does_not_end_has_the_time
     assert heard == [1]
 
 
-async def test_the_member_leaves_when_what_it_was_to_wait_for_has_come(cluster: Cluster):
+async def test_member_leaves_when_until_completes(cluster: Cluster):
     states: list[ClusterState] = []
 
     async def the_end(joined: Cluster) -> None:
@@ -155,7 +153,7 @@ async def test_the_member_leaves_when_what_it_was_to_wait_for_has_come(cluster: 
     assert cluster.state is ClusterState.STOPPED
 
 
-async def test_an_error_of_what_it_waits_for_is_raised_after_it_has_left(cluster: Cluster):
+async def test_until_error_is_raised_after_leaving(cluster: Cluster):
     async def fail(_: Cluster) -> None:
         raise ValueError("the parent sent nonsense")
 
@@ -164,7 +162,7 @@ async def test_an_error_of_what_it_waits_for_is_raised_after_it_has_left(cluster
     assert cluster.state is ClusterState.STOPPED
 
 
-async def test_the_member_ends_although_what_it_waits_for_ignores_its_cancellation(monkeypatch: pytest.MonkeyPatch):
+async def test_until_ignoring_cancel_does_not_block_exit(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(member_process, "LAST_TASKS_S", 0.05)
     may_end = asyncio.Event()
 
@@ -182,7 +180,7 @@ async def test_the_member_ends_although_what_it_waits_for_ignores_its_cancellati
     may_end.set()
 
 
-async def test_a_system_that_stops_by_itself_is_another_exit_code(cluster: Cluster):
+async def test_unexpected_stop_has_own_exit_code(cluster: Cluster):
     serving = asyncio.create_task(serve(cluster))
     await until(lambda: cluster.state is ClusterState.RUNNING)
 
@@ -191,7 +189,7 @@ async def test_a_system_that_stops_by_itself_is_another_exit_code(cluster: Clust
     assert await serving == EXIT_STOPPED
 
 
-async def test_a_member_that_stops_because_it_does_not_fit_has_the_exit_code_of_wrong_settings(cluster: Cluster):
+async def test_incompatible_member_exits_as_misconfigured(cluster: Cluster):
     serving = asyncio.create_task(serve(cluster))
     await until(lambda: cluster.state is ClusterState.RUNNING)
 
@@ -215,7 +213,7 @@ class Doomed(SingleNodeIdentityLookup):
 
 
 @pytest.mark.parametrize(("rejoin", "starts", "code"), [(True, 4, EXIT_GAVE_UP), (False, 1, EXIT_STOPPED)])
-async def test_a_member_that_is_lost_again_and_again_waits_longer_each_time_and_gives_up(rejoin, starts, code):
+async def test_rejoin_backs_off_then_exits(rejoin, starts, code):
     config = replace(ClusterConfig.for_tests(), rejoin=rejoin, rejoins_max=3)
     lookup = Doomed()
 
@@ -245,14 +243,14 @@ class Unwilling(SingleNodeIdentityLookup):
     ("error", "code"),
     [(StorageUnavailableError("away"), EXIT_UNAVAILABLE), (ConfigError("port 1 is in use"), EXIT_MISCONFIGURED)],
 )
-def test_the_exit_code_says_why_a_member_could_not_join(error: DbgrainsError, code: int):
+def test_exit_code_explains_failed_join(error: DbgrainsError, code: int):
     with capture_logs() as logs:
         assert run(Cluster(name="served", lookup=Unwilling(error))) == code
 
     assert [str(error) in log["error"] for log in logs if log["event"] == "member could not join"] == [True]
 
 
-def test_an_error_after_it_has_joined_is_raised():
+def test_error_after_join_is_raised():
     async def fail(_: Cluster) -> None:
         raise StorageUnavailableError("gone")
 
@@ -260,7 +258,7 @@ def test_an_error_after_it_has_joined_is_raised():
         run(Cluster(name="served", lookup=SingleNodeIdentityLookup()), until=fail)
 
 
-async def test_a_signal_while_it_joins_ends_that():
+async def test_signal_aborts_join():
     lookup = Unwilling(None)
     serving = asyncio.create_task(serve(Cluster(name="served", lookup=lookup)))
     await lookup.asked.wait()
@@ -270,7 +268,7 @@ async def test_a_signal_while_it_joins_ends_that():
     assert await serving == EXIT_LEFT
 
 
-def test_what_was_there_before_a_member_ran_is_left_out_of_collections_of_garbage(cluster: Cluster):
+def test_startup_objects_are_frozen_for_gc(cluster: Cluster):
     before, seen = gc.get_threshold(), []
 
     async def look(_: Cluster) -> None:
@@ -318,7 +316,7 @@ raise SystemExit(run(cluster, until=leave))
         ("raise ValueError('nonsense')", EXIT_STOPPED, "nonsense"),
     ],
 )
-def test_a_process_ends_although_a_turn_ignores_its_cancellation(end: str, code: int, said: str):
+def test_exits_despite_uncancellable_turn(end: str, code: int, said: str):
     script = DEAF.replace("{end}", end)
 
     ended = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=False)
@@ -352,7 +350,7 @@ raise SystemExit(code)
     ("end", "code"),
     [("signal.raise_signal(signal.SIGTERM)", EXIT_LEFT), ("raise ValueError('nonsense')", EXIT_STOPPED)],
 )
-def test_a_process_ends_although_a_worker_thread_blocks(end: str, code: int):
+def test_exits_despite_blocked_thread(end: str, code: int):
     script = BLOCKING.format(work_s=600, end=end, budget_s=1.5)
 
     ended = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=False)
@@ -363,7 +361,7 @@ def test_a_process_ends_although_a_worker_thread_blocks(end: str, code: int):
     assert "returned" not in ended.stdout
 
 
-def test_worker_threads_may_finish_within_the_budget_of_the_shutdown():
+def test_threads_get_shutdown_budget():
     script = BLOCKING.format(work_s=1.5, end="signal.raise_signal(signal.SIGTERM)", budget_s=50)
 
     ended = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=False)

@@ -59,9 +59,7 @@ async def put_behind() -> None:
 
 @pytest.mark.parametrize("set_handler", [by_python, by_loop])
 @pytest.mark.parametrize("later", [False, True], ids=["set before", "set later"])
-def test_a_handler_hears_of_a_signal_once_and_not_before_it_is_passed_on(
-    on_loop: Story, set_handler: SetHandler, later: bool
-):
+def test_handler_runs_once_after_forwarding(on_loop: Story, set_handler: SetHandler, later: bool):
     async def story() -> None:
         first: list[int] = []
         heard: list[int] = []
@@ -89,7 +87,7 @@ def test_a_handler_hears_of_a_signal_once_and_not_before_it_is_passed_on(
     on_loop(story())
 
 
-def test_other_signals_reach_the_loop_as_ever(on_loop: Story):
+def test_other_signals_reach_loop(on_loop: Story):
     async def story() -> None:
         heard: list[int] = []
         by_loop(OTHER, heard.append)
@@ -100,7 +98,7 @@ def test_other_signals_reach_the_loop_as_ever(on_loop: Story):
     on_loop(story())
 
 
-def test_a_handler_that_calls_the_one_it_found_reaches_the_servers(on_loop: Story):
+def test_chained_handler_reaches_server(on_loop: Story):
     async def story() -> None:
         heard: list[str] = []
         by_python(OURS, lambda _: heard.append("server"))
@@ -120,7 +118,7 @@ def test_a_handler_that_calls_the_one_it_found_reaches_the_servers(on_loop: Stor
     on_loop(story())
 
 
-def test_a_handler_that_is_put_back_after_another_is_no_new_one(on_loop: Story):
+def test_restored_handler_is_no_replacement(on_loop: Story):
     """A web server sets its handlers while it serves, and puts back what it found."""
 
     async def story() -> None:
@@ -141,7 +139,7 @@ def wait_to_be_ended(ready: Connection) -> None:
         time.sleep(0.01)
 
 
-def test_a_forked_process_ends_when_it_is_told_to_and_its_parent_hears_nothing(on_loop: Story) -> None:
+def test_signal_to_fork_spares_parent(on_loop: Story) -> None:
     async def story() -> None:
         context = multiprocessing.get_context("fork")
         first: list[int] = []

@@ -15,7 +15,7 @@ from dbgrains.wire import remote_pb2
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_the_generated_code_is_of_the_contracts_as_they_are(tmp_path: Path):
+def test_generated_code_is_current(tmp_path: Path):
     pytest.importorskip("grpc_tools.protoc", reason="the generator is not installed")
     protos = ROOT / "protos"
     out = tmp_path / "descriptors"
@@ -31,7 +31,7 @@ def test_the_generated_code_is_of_the_contracts_as_they_are(tmp_path: Path):
     assert committed == fresh, "run: make protos"
 
 
-def test_the_generated_code_asks_for_no_newer_protobuf_than_the_package_does():
+def test_generated_code_supports_oldest_protobuf():
     generated = (ROOT / "dbgrains" / "wire" / "remote_pb2.py").read_text(encoding="utf-8")
     pyproject = (ROOT / "pyproject.toml").read_text(encoding="utf-8")
     required = re.search(r'"protobuf>=(\d+\.\d+)', pyproject)

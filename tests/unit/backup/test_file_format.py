@@ -31,7 +31,7 @@ def path(tmp_path: Path) -> Path:
     return path
 
 
-def test_a_whole_file_tells_what_it_has(path: Path):
+def test_complete_file_reports_contents(path: Path):
     head, end = check_export(path)
     assert (head, end.grains) == (Head(FORMAT, "shop"), 2)
 
@@ -48,14 +48,14 @@ def test_a_whole_file_tells_what_it_has(path: Path):
         (b'{"dbgrains_export"', b'{"other"', "was not written by `dbgrains export`"),
     ],
 )
-def test_a_file_that_was_edited_or_is_another_one_says_so(path: Path, before: bytes, after: bytes, error: str):
+def test_edited_or_unrelated_file_is_rejected(path: Path, before: bytes, after: bytes, error: str):
     path.write_bytes(path.read_bytes().replace(before, after))
 
     with pytest.raises(ConfigError, match=error):
         check_export(path)
 
 
-def test_a_file_that_was_cut_off_anywhere_says_so(path: Path):
+def test_truncation_is_detected(path: Path):
     whole = path.read_bytes()
 
     for length in range(whole.index(b"\n") + 1, len(whole) - 1):
@@ -64,7 +64,7 @@ def test_a_file_that_was_cut_off_anywhere_says_so(path: Path):
             check_export(path)
 
 
-def test_an_export_goes_on_only_with_a_file_of_its_own_that_is_not_complete(path: Path):
+def test_resumes_only_own_incomplete_file(path: Path):
     with pytest.raises(ConfigError, match="this export is complete"):
         ExportWriter(path, Head(FORMAT, "shop"))
 
@@ -72,7 +72,7 @@ def test_an_export_goes_on_only_with_a_file_of_its_own_that_is_not_complete(path
         ExportWriter(path, Head(FORMAT, "bank"))
 
 
-def test_an_export_that_was_stopped_does_not_go_on_from_another_source(tmp_path: Path):
+def test_resume_rejects_other_source(tmp_path: Path):
     with ExportWriter(tmp_path / "shop.jsonl", Head(FORMAT, "shop", source="Redis")) as writer:
         writer.write(ExportedGrain("cart", "ada", 3, {}))
 
@@ -80,7 +80,7 @@ def test_an_export_that_was_stopped_does_not_go_on_from_another_source(tmp_path:
         ExportWriter(tmp_path / "shop.jsonl", Head(FORMAT, "shop", source="--program"))
 
 
-def test_an_export_goes_on_after_there_was_no_more_room(tmp_path: Path):
+def test_resumes_after_full_disk(tmp_path: Path):
     path, limits = tmp_path / "carts.jsonl", resource.getrlimit(resource.RLIMIT_FSIZE)
     carts = [ExportedGrain("cart", identity, 3, {"total": b"7" * 30_000}) for identity in ("ada", "bob")]
     resource.setrlimit(resource.RLIMIT_FSIZE, (50_000, limits[1]))
@@ -103,7 +103,7 @@ def test_an_export_goes_on_after_there_was_no_more_room(tmp_path: Path):
     assert (head, end.grains) == (Head(FORMAT, "shop"), 2)
 
 
-def test_an_export_that_was_stopped_within_its_first_line_begins_anew(path):
+def test_partial_first_line_restarts_export(path):
     path.write_bytes(path.read_bytes()[:20])
 
     with ExportWriter(path, Head(FORMAT, "shop")) as writer:
@@ -123,7 +123,7 @@ def test_an_export_that_was_stopped_within_its_first_line_begins_anew(path):
     ],
     ids=["CRLF", "BOM", "blank lines", "no final newline"],
 )
-def test_a_file_that_an_editor_has_saved_again_has_the_same_grains(path, resave):
+def test_editor_resave_keeps_grains(path, resave):
     grains = list(read_export(path))
     path.write_bytes(resave(path.read_bytes()))
 
@@ -132,7 +132,7 @@ def test_a_file_that_an_editor_has_saved_again_has_the_same_grains(path, resave)
 
 
 @pytest.mark.parametrize(("lines_before", "error"), [(0, "was not written by"), (2, "line 3 is longer than 128 MB")])
-def test_an_oversized_line_is_rejected_without_being_loaded(path, lines_before, error):
+def test_oversized_line_is_rejected_unloaded(path, lines_before, error):
     path.write_bytes(b"".join(path.read_bytes().splitlines(keepends=True)[:lines_before]))
     with path.open("r+b") as file:
         file.truncate(4_000_000_000)  # sparse
@@ -148,7 +148,7 @@ def test_an_oversized_line_is_rejected_without_being_loaded(path, lines_before, 
     assert peak < 10_000_000
 
 
-def test_a_long_line_is_accepted_up_to_the_given_limit(tmp_path):
+def test_line_within_limit_is_accepted(tmp_path):
     path, grain = tmp_path / "large.jsonl", ExportedGrain("cart", "ada", 1, {"photo": b"x" * 2_000_000})
     with ExportWriter(path, Head(FORMAT, "shop")) as writer:
         writer.write(grain)
@@ -160,7 +160,7 @@ def test_a_long_line_is_accepted_up_to_the_given_limit(tmp_path):
     assert list(read_export(path)) == [grain]
 
 
-def test_an_interrupted_snapshot_export_restarts_and_a_complete_one_is_not_overwritten(path):
+def test_only_interrupted_snapshot_restarts(path):
     with pytest.raises(ConfigError, match="this export is complete"):
         ExportWriter(path, Head(FORMAT, "shop"), resumes=False)
     path.write_bytes(path.read_bytes()[:-20])
@@ -173,7 +173,7 @@ def test_an_interrupted_snapshot_export_restarts_and_a_complete_one_is_not_overw
     assert [grain.identity for grain in read_export(path)] == ["eve"]
 
 
-def test_a_resumed_export_keeps_its_grains_and_rewrites_its_topics(tmp_path: Path):
+def test_resume_keeps_grains_rewrites_topics(tmp_path: Path):
     path = tmp_path / "shop.jsonl"
     with ExportWriter(path, Head(FORMAT, "shop")) as writer:
         writer.write(ExportedGrain("cart", "ada"))
@@ -189,7 +189,7 @@ def test_a_resumed_export_keeps_its_grains_and_rewrites_its_topics(tmp_path: Pat
         ExportWriter(path, Head(FORMAT, "shop"))
 
 
-def test_an_unfinished_export_of_an_earlier_release_is_rewritten(tmp_path: Path):
+def test_old_unfinished_export_is_rewritten(tmp_path: Path):
     path = tmp_path / "shop.jsonl"
     path.write_bytes(b'{"dbgrains_export":1,"cluster":"shop"}\n{"kind":"cart","identity":"ada"}\n')
 
@@ -201,7 +201,7 @@ def test_an_unfinished_export_of_an_earlier_release_is_rewritten(tmp_path: Path)
 
 
 @pytest.mark.parametrize("fields", [b'""', b'"a","subscribers":{"ada":"at_most_once"}', b'"a","batches":[1]'])
-def test_an_invalid_topic_is_rejected(path: Path, fields: bytes):
+def test_invalid_topic_is_rejected(path: Path, fields: bytes):
     path.write_bytes(path.read_bytes().replace(b'{"grains"', b'{"topic":%b,"epoch":1}\n{"grains"' % fields))
 
     with pytest.raises(ConfigError, match="line 4 is not an exported grain or topic"):

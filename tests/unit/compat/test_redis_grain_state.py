@@ -84,7 +84,7 @@ async def activation(
     return Context(storage, reply.token, member)
 
 
-async def test_a_cell_that_was_never_saved_has_its_default(database: MemoryDatabase):
+async def test_unsaved_cell_has_default(database: MemoryDatabase):
     state = RedisGrainState(await activation(database), int, default=0)
 
     assert await state.load() == 0
@@ -94,7 +94,7 @@ async def test_a_cell_that_was_never_saved_has_its_default(database: MemoryDatab
 @pytest.mark.parametrize(
     ("kind", "value"), [(int, 41), (bytes, b"\x00\xff"), (Point, Point(1, 2)), (list[str], ["a"]), (str, "")]
 )
-async def test_the_next_activation_loads_what_was_saved(database: MemoryDatabase, kind: type[Any], value: Any):
+async def test_next_activation_loads_saved_value(database: MemoryDatabase, kind: type[Any], value: Any):
     first = await activation(database)
     await RedisGrainState(first, kind).save(value)
     await first.storage.release(0, "m1", [(KEY, first.token)])
@@ -104,7 +104,7 @@ async def test_the_next_activation_loads_what_was_saved(database: MemoryDatabase
     assert state.version == 1
 
 
-async def test_versions_count_one_per_save(database: MemoryDatabase):
+async def test_save_increments_version(database: MemoryDatabase):
     state = RedisGrainState(await activation(database), int, default=0)
 
     for n in range(1, 4):
@@ -117,7 +117,7 @@ async def test_versions_count_one_per_save(database: MemoryDatabase):
     assert state.version == 4
 
 
-async def test_what_is_counted_while_a_save_is_under_way_is_kept(database: MemoryDatabase):
+async def test_mutation_during_save_survives(database: MemoryDatabase):
     state = RedisGrainState(await activation(database), int, default=0)
     state.value += 1
     saving = asyncio.create_task(state.save())
@@ -129,7 +129,7 @@ async def test_what_is_counted_while_a_save_is_under_way_is_kept(database: Memor
     assert state.value == 2
 
 
-async def test_clearing_brings_back_the_default(database: MemoryDatabase):
+async def test_clear_restores_default(database: MemoryDatabase):
     state = RedisGrainState(await activation(database), int, default=7)
     await state.save(1)
 
@@ -139,7 +139,7 @@ async def test_clearing_brings_back_the_default(database: MemoryDatabase):
     assert await state.load() == 7
 
 
-async def test_a_default_that_can_be_changed_stays_what_it_was(database: MemoryDatabase):
+async def test_mutable_default_is_not_shared(database: MemoryDatabase):
     state = RedisGrainState(await activation(database), list[int], default=[])
     state.value.append(1)
     await state.save()
@@ -151,7 +151,7 @@ async def test_a_default_that_can_be_changed_stays_what_it_was(database: MemoryD
     assert await state.load() == []
 
 
-async def test_an_activation_that_lost_its_record_cannot_write(database: MemoryDatabase):
+async def test_fenced_activation_cannot_write(database: MemoryDatabase):
     old = await activation(database)
     late = RedisGrainState(old, int)
     await old.storage.retire(0, "m1", "n")
@@ -164,7 +164,7 @@ async def test_an_activation_that_lost_its_record_cannot_write(database: MemoryD
     assert await new.load() == 1
 
 
-async def test_a_version_that_is_not_the_stored_one_is_a_conflict(database: MemoryDatabase):
+async def test_version_mismatch_is_conflict(database: MemoryDatabase):
     context = await activation(database)
     one, two = RedisGrainState(context, int), RedisGrainState(context, int)
     await one.save(1)
@@ -177,7 +177,7 @@ async def test_a_version_that_is_not_the_stored_one_is_a_conflict(database: Memo
     assert two.version == 2
 
 
-async def test_nothing_is_written_while_the_gate_is_shut(database: MemoryDatabase):
+async def test_closed_fence_blocks_writes(database: MemoryDatabase):
     context = await activation(database)
     now = 100.0
     context.fence = Fence(lambda: now, valid_until=99.0)
@@ -192,7 +192,7 @@ async def test_nothing_is_written_while_the_gate_is_shut(database: MemoryDatabas
 
 
 @pytest.mark.parametrize("applied", [True, False])
-async def test_after_a_lost_answer_the_next_save_finds_out_what_was_written(database: MemoryDatabase, applied: bool):
+async def test_next_save_resolves_lost_reply(database: MemoryDatabase, applied: bool):
     state = RedisGrainState(await activation(database), int, default=0)
 
     async def lose(verb: str) -> None:
@@ -209,7 +209,7 @@ async def test_after_a_lost_answer_the_next_save_finds_out_what_was_written(data
     assert await state.load() == 2
 
 
-async def test_a_cancelled_save_is_found_out_as_well(database: MemoryDatabase):
+async def test_next_save_resolves_cancelled_save(database: MemoryDatabase):
     state = RedisGrainState(await activation(database), int, default=0)
     written = asyncio.Event()
 
@@ -271,9 +271,7 @@ async def late(database: MemoryDatabase) -> Context:
 
 @pytest.mark.parametrize("durability", ["primary", "replicated"])
 @pytest.mark.parametrize("arriving", [[], [0], [1], [0, 1, 2], [2, 1, 0]])
-async def test_a_save_succeeds_whichever_earlier_ones_arrive_just_before_it(
-    late: Context, durability: Durability, arriving: list[int]
-):
+async def test_save_succeeds_after_late_saves(late: Context, durability: Durability, arriving: list[int]):
     state = RedisGrainState(late, int, default=0, durability=durability)
     await state.save(1)
     await late.storage.hold_up(state.save(2), state.clear(), state.save(3))
@@ -285,7 +283,7 @@ async def test_a_save_succeeds_whichever_earlier_ones_arrive_just_before_it(
     assert await state.load() == 5
 
 
-async def test_clearing_succeeds_when_an_earlier_save_arrives_just_before_it(late: Context):
+async def test_clear_succeeds_after_late_save(late: Context):
     state = RedisGrainState(late, int, default=0)
     await late.storage.hold_up(state.save(1))
     late.storage.arriving = [0]
@@ -295,7 +293,7 @@ async def test_clearing_succeeds_when_an_earlier_save_arrives_just_before_it(lat
     assert await state.load() == 0
 
 
-async def test_a_save_that_arrives_after_a_newer_one_changes_nothing(late: Context):
+async def test_stale_save_changes_nothing(late: Context):
     state = RedisGrainState(late, int, default=0)
     await late.storage.hold_up(state.save(1), state.save(2))
     await state.save(3)
@@ -306,7 +304,7 @@ async def test_a_save_that_arrives_after_a_newer_one_changes_nothing(late: Conte
     assert await state.load() == 4
 
 
-async def test_a_save_may_arrive_after_the_value_was_loaded_again(late: Context):
+async def test_late_save_may_follow_reload(late: Context):
     state = RedisGrainState(late, int, default=0)
     await late.storage.hold_up(state.save(1))
     assert await state.load() == 0
@@ -317,7 +315,7 @@ async def test_a_save_may_arrive_after_the_value_was_loaded_again(late: Context)
     assert await state.load() == 2
 
 
-async def test_what_others_wrote_is_a_conflict_also_after_a_save_without_an_answer(late: Context):
+async def test_conflict_is_detected_after_lost_reply(late: Context):
     state, other = RedisGrainState(late, int, default=0), RedisGrainState(late, int, default=0)
     await late.storage.hold_up(state.save(1))
     await other.save(7)
@@ -328,7 +326,7 @@ async def test_what_others_wrote_is_a_conflict_also_after_a_save_without_an_answ
     assert await state.load() == 7
 
 
-async def test_overlapping_saves_take_effect_one_after_another(database: MemoryDatabase):
+async def test_concurrent_saves_are_serialized(database: MemoryDatabase):
     state = RedisGrainState(await activation(database), int, default=0)
 
     await asyncio.gather(*(state.save(n) for n in range(20)))
@@ -337,7 +335,7 @@ async def test_overlapping_saves_take_effect_one_after_another(database: MemoryD
     assert await state.load() == 19
 
 
-async def test_only_values_that_can_be_loaded_again_are_saved(database: MemoryDatabase):
+async def test_unloadable_value_is_not_saved(database: MemoryDatabase):
     context = await activation(database)
 
     with pytest.raises(TypeError, match=r"^RedisGrainState of counter/a/b must be int, got 'one'"):
@@ -348,7 +346,7 @@ async def test_only_values_that_can_be_loaded_again_are_saved(database: MemoryDa
     assert (await context.storage.open(0, KEY)).version == 0
 
 
-async def test_foreign_bytes_are_reported_with_the_type_that_was_expected(database: MemoryDatabase):
+async def test_corrupt_bytes_name_expected_type(database: MemoryDatabase):
     context = await activation(database)
     await RedisGrainState(context, bytes).save(b"\xc1 not msgpack")
 
@@ -356,7 +354,7 @@ async def test_foreign_bytes_are_reported_with_the_type_that_was_expected(databa
         await RedisGrainState(context, int).load()
 
 
-async def test_a_cluster_without_a_storage_is_named_as_the_reason(database: MemoryDatabase):
+async def test_missing_storage_is_reported(database: MemoryDatabase):
     context = await activation(database)
     context.system.cluster.lookup = context.system.cluster.provider = object()
 
@@ -366,7 +364,7 @@ async def test_a_cluster_without_a_storage_is_named_as_the_reason(database: Memo
 
 
 @pytest.mark.parametrize("make", [PartitionIdentityLookup, ConsistentHashIdentityLookup, SingleNodeIdentityLookup])
-async def test_a_lookup_without_records_is_refused_with_what_to_do_instead(make: Any, database: MemoryDatabase):
+async def test_lookup_without_records_is_rejected(make: Any, database: MemoryDatabase):
     context = await activation(database)
     storage = context.storage
 
@@ -382,7 +380,7 @@ async def test_a_lookup_without_records_is_refused_with_what_to_do_instead(make:
             await cluster.request("1", "account", 5, timeout=10.0)
 
 
-async def test_a_database_that_forgot_an_acknowledged_write_is_reported(database: MemoryDatabase):
+async def test_lost_acknowledged_write_is_reported(database: MemoryDatabase):
     context = await activation(database)
     state = RedisGrainState(context, int)
     await state.save(1)
@@ -403,7 +401,7 @@ async def test_a_database_that_forgot_an_acknowledged_write_is_reported(database
     assert state.version == 1
 
 
-async def test_replicated_writes_need_a_storage_with_replicas(database: MemoryDatabase):
+async def test_replicated_writes_need_replicas(database: MemoryDatabase):
     context = await activation(database)
 
     with pytest.raises(ConfigError, match="has no replicas; expected 'primary'"):

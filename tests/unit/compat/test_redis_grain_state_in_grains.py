@@ -91,7 +91,7 @@ async def stored(stock: Stock) -> dict[str, int]:
     return await stock.counts()
 
 
-async def test_a_change_that_was_refused_is_gone_in_the_next_call(stock: Stock):
+async def test_rejected_mutation_is_rolled_back(stock: Stock):
     with pytest.raises(GrainError, match="Expected `int` >= 0"):
         await stock.add("tea", -5)
 
@@ -100,7 +100,7 @@ async def test_a_change_that_was_refused_is_gone_in_the_next_call(stock: Stock):
     assert await stored(stock) == {"tea": 4}
 
 
-async def test_a_conflict_is_over_in_the_next_call(stock: Stock):
+async def test_next_call_recovers_from_conflict(stock: Stock):
     await stock.write_past("milk", 1)
     with pytest.raises(GrainError, match="version 2 is stored, but this activation expects 1"):
         await stock.add("tea", 1)
@@ -116,7 +116,7 @@ def alone(provider: InMemoryProvider | None = None) -> Cluster:
     return Cluster(name="shop", lookup=SingleNodeIdentityLookup(), provider=provider, kinds=[Stock])
 
 
-async def test_a_cluster_of_one_process_keeps_states_in_memory():
+async def test_single_process_stores_in_memory():
     async with alone() as cluster:
         stock = cluster.grain(Stock, "main")
         await stock.add("tea", 3)
@@ -127,7 +127,7 @@ async def test_a_cluster_of_one_process_keeps_states_in_memory():
         assert await cluster.grain(Stock, "other").counts() == {}
 
 
-async def test_references_to_grains_can_be_kept():
+async def test_grain_references_persist():
     async with Cluster(name="shop", lookup=SingleNodeIdentityLookup(), kinds=[Stock, Watcher]) as cluster:
         watcher = cluster.grain(Watcher, "w")
         for name in ("north", "south"):
@@ -138,7 +138,7 @@ async def test_references_to_grains_can_be_kept():
         assert await watcher.total("tea") == 4
 
 
-async def test_clusters_that_share_an_agent_share_the_states():
+async def test_shared_agent_shares_state():
     agent = InMemoryAgent()
     for count in range(1, 4):
         async with alone(InMemoryProvider(agent)) as cluster:
@@ -146,7 +146,7 @@ async def test_clusters_that_share_an_agent_share_the_states():
 
 
 @pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
-async def test_members_in_one_process_share_the_states(lookup: Callable[[], Any]):
+async def test_in_process_members_share_state(lookup: Callable[[], Any]):
     async with cluster_of(2, kinds=[Stock], site=MemorySite(lookup=lookup)) as cluster:
         stocks = [f"s{number}" for number in range(8)]
         for name in stocks:

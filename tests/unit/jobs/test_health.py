@@ -67,7 +67,7 @@ async def backlog_age_s(cluster):
     return age_s
 
 
-def test_each_problem_is_counted_and_named():
+def test_problems_are_counted_and_named():
     async def scenario():
         store = MemoryReminderStore()
         async with Cluster("shop", kinds=[OldOrder], extensions=[Reminders(store)]) as cluster:
@@ -89,7 +89,7 @@ def test_each_problem_is_counted_and_named():
     virtual_clock.run(scenario())
 
 
-def test_jobs_that_run_wait_or_sleep_are_not_overdue_but_queued_ones_are():
+def test_only_queued_jobs_are_overdue():
     async def scenario():
         async with Cluster("shop", kinds=[Order]) as cluster:
             for method in ("wait", "sleep", "work"):
@@ -105,7 +105,7 @@ def test_jobs_that_run_wait_or_sleep_are_not_overdue_but_queued_ones_are():
     virtual_clock.run(scenario())
 
 
-def test_jobs_that_wait_for_a_slot_are_overdue():
+def test_jobs_awaiting_slot_are_overdue():
     async def scenario():
         async with Cluster("shop", kinds=[Order.kind(jobs_max=2)]) as cluster:
             for number in range(5):
@@ -116,7 +116,7 @@ def test_jobs_that_wait_for_a_slot_are_overdue():
     virtual_clock.run(scenario())
 
 
-def test_jobs_that_run_wait_or_retry_are_no_backlog():
+def test_started_jobs_are_no_backlog():
     async def scenario():
         async with Cluster("shop", kinds=[Order]) as cluster:
             for method in ("wait", "sleep", "work", "fail"):
@@ -128,7 +128,7 @@ def test_jobs_that_run_wait_or_retry_are_no_backlog():
 
 
 @pytest.mark.parametrize(("identities", "jobs_max"), [("aaa", None), ("abc", 1)], ids=["mailbox", "slot"])
-def test_the_backlog_is_as_old_as_its_oldest_queued_job(identities, jobs_max):
+def test_backlog_age_is_oldest_queued_job(identities, jobs_max):
     async def scenario():
         reminders = Reminders(MemoryReminderStore(), call_timeout_s=25)
         async with Cluster("shop", kinds=[Order.kind(jobs_max=jobs_max)], extensions=[reminders]) as cluster:
@@ -147,7 +147,7 @@ def test_the_backlog_is_as_old_as_its_oldest_queued_job(identities, jobs_max):
     virtual_clock.run(scenario())
 
 
-def test_due_runs_beyond_the_limit_are_a_backlog():
+def test_runs_beyond_limit_are_backlog():
     async def scenario():
         async with Cluster("shop", kinds=[Plan]) as cluster:
             for number in range(10):
@@ -158,7 +158,7 @@ def test_due_runs_beyond_the_limit_are_a_backlog():
     virtual_clock.run(scenario())
 
 
-def test_scrapes_read_a_bounded_number_of_pages():
+def test_scrape_reads_bounded_pages():
     class CountingStore(MemoryReminderStore):
         pages = 0
 
@@ -179,7 +179,7 @@ def test_scrapes_read_a_bounded_number_of_pages():
     virtual_clock.run(scenario())
 
 
-def test_the_reports_of_members_add_up():
+def test_member_reports_add_up():
     async def scenario(sim):
         await sim.open_database()
         members = [await sim.add_member(name) for name in "abc"]

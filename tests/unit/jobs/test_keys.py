@@ -13,7 +13,7 @@ from tests.support.waiting import until
 HOUR = timedelta(hours=1)
 
 
-async def test_a_call_that_waited_for_a_job_can_reuse_its_key():
+async def test_key_is_reusable_after_awaited_job():
     indexed, may_end = [], asyncio.Event()
 
     class Document(Grain):
@@ -37,7 +37,7 @@ async def test_a_call_that_waited_for_a_job_can_reuse_its_key():
 
 
 @pytest.mark.parametrize("way", ["plain", "cluster", "transaction", "step"])
-async def test_a_job_that_has_stored_its_successor_is_still_retried(way):
+async def test_job_with_successor_is_retried(way):
     rounds, jobs = [], []
 
     class Monitor(Grain):

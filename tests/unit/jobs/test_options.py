@@ -71,7 +71,7 @@ async def cluster() -> AsyncIterator[Cluster]:
         yield cluster
 
 
-async def test_a_key_deduplicates_per_receiver_while_its_job_is_stored(cluster):
+async def test_key_deduplicates_per_receiver(cluster):
     keyed, (ada, bob) = cluster.outbox.options(key="welcome {.}"), (cluster.grain(Mailer, name) for name in "ab")
 
     jobs = await asyncio.gather(*(keyed.call_later(HOUR, ada.send, f"ada {number}") for number in range(3)))
@@ -85,7 +85,7 @@ async def test_a_key_deduplicates_per_receiver_while_its_job_is_stored(cluster):
     assert await cluster.outbox.status(later) == "pending"
 
 
-async def test_keys_and_cancellations_commit_and_roll_back_with_a_transaction(cluster):
+async def test_keys_and_cancels_are_transactional(cluster):
     ada = cluster.grain(Mailer, "ada")
     first, same, other = await ada.plan(["a", "a", "b"])
     assert [first] == [same] == await ada.plan(["a"]) == [await ada.plan_without_transaction("a")] != [other]
@@ -100,7 +100,7 @@ async def test_keys_and_cancellations_commit_and_roll_back_with_a_transaction(cl
     assert SEEN == [True, True, 1, 2]
 
 
-async def test_a_transaction_cannot_cancel_a_job_of_another_grain(cluster):
+async def test_transaction_cancels_only_own_jobs(cluster):
     [job] = await cluster.grain(Mailer, "ada").plan(["a"])
 
     with pytest.raises(GrainError, match="stored with another grain"):
@@ -108,7 +108,7 @@ async def test_a_transaction_cannot_cancel_a_job_of_another_grain(cluster):
 
 
 @pytest.mark.parametrize(("subject", "runs"), [("bounce", 3), ("invalid", 1)])
-async def test_a_job_that_fails_permanently_stores_its_handler_once(cluster, subject, runs):
+async def test_final_failure_stores_handler_once(cluster, subject, runs):
     ada = cluster.grain(Mailer, "ada")
     job = await cluster.outbox.options(attempts=3, on_failure=partial(ada.count, 5)).call(ada.send, subject)
     await cluster.outbox.options(on_failure=partial(ada.count, 100)).call_later(HOUR, ada.send, "fine")
@@ -121,7 +121,7 @@ async def test_a_job_that_fails_permanently_stores_its_handler_once(cluster, sub
 
 @pytest.mark.parametrize("verb", ["set", "change"])
 @pytest.mark.parametrize("is_applied", [False, True])
-async def test_a_failure_handler_runs_once_if_a_write_for_it_fails(cluster, monkeypatch, verb, is_applied):
+async def test_failure_handler_survives_failed_write(cluster, monkeypatch, verb, is_applied):
     ada, store = cluster.grain(Mailer, "ada"), cluster.reminders.store
     job = await cluster.outbox.options(on_failure=partial(ada.count, 5)).call_later(HOUR, ada.send, "invalid")
     write = getattr(store, verb)
@@ -141,7 +141,7 @@ async def test_a_failure_handler_runs_once_if_a_write_for_it_fails(cluster, monk
     assert (SEEN, await cluster.outbox.status(job)) == (["invalid", 5], "failed")
 
 
-async def test_an_attempt_that_exceeds_its_timeout_is_cancelled_and_counts(cluster):
+async def test_timeout_cancels_and_uses_attempt(cluster):
     options = cluster.outbox.options(attempts=2, timeout=timedelta(milliseconds=10))
     job = await options.call(cluster.grain(Mailer, "ada").hang)
 
@@ -160,12 +160,12 @@ async def test_invalid_options_are_rejected(cluster, options):
 
 
 @pytest.mark.parametrize("job", ["", "17", "mailer/ada/", "mailer/{ada}/1", "mailer/\0/1", None])
-async def test_a_string_that_is_no_job_id_is_rejected(cluster, job):
+async def test_invalid_job_id_is_rejected(cluster, job):
     with pytest.raises(ConfigError, match="expected a job id"):
         await cluster.outbox.cancel(job)
 
 
-async def test_cancel_does_not_remove_a_reminder(cluster):
+async def test_cancel_spares_reminders(cluster):
     store = cluster.reminders.store
     await store.set("mailer/ada", "renew", '{"method":"send"}', due_us=None, delay_us=10**9, keep=False)
 
@@ -173,7 +173,7 @@ async def test_cancel_does_not_remove_a_reminder(cluster):
     assert await store.count("mailer/ada") == 1
 
 
-async def test_a_custom_store_without_add_runs_jobs_and_rejects_only_keys(monkeypatch):
+async def test_store_without_add_rejects_only_keys(monkeypatch):
     monkeypatch.delattr(MemoryReminderStore, "add")
 
     class CustomStore(MemoryReminderStore): ...
@@ -188,7 +188,7 @@ async def test_a_custom_store_without_add_runs_jobs_and_rejects_only_keys(monkey
             await cluster.outbox.options(key="a").call(send, "hello")
 
 
-async def test_a_job_that_waits_for_a_slot_leaves_its_grain_free_and_can_be_cancelled():
+async def test_slot_wait_frees_grain_and_is_cancellable():
     may_end = asyncio.Event()
 
     class Render(Grain):
@@ -212,7 +212,7 @@ async def test_a_job_that_waits_for_a_slot_leaves_its_grain_free_and_can_be_canc
     assert SEEN == ["0", "1", "3"]
 
 
-async def test_the_backlog_of_one_grain_leaves_slots_to_the_others_in_its_queue():
+async def test_one_backlog_cannot_take_all_slots():
     started, may_end = [], asyncio.Event()
 
     class Tenant(Grain):
@@ -233,7 +233,7 @@ async def test_the_backlog_of_one_grain_leaves_slots_to_the_others_in_its_queue(
     assert [number for number in started if number != 100] == list(range(100))
 
 
-async def test_each_finished_step_resets_the_attempts_and_the_handler_reads_the_last_error():
+async def test_finished_step_resets_attempts():
     asked, errors = [], []
 
     async def fetch(page: int) -> None:

@@ -135,7 +135,7 @@ async def balances(cluster: Cluster) -> list[int]:
     return [await cluster.grain(Account, name).has() for name in ("ada", "bob")]
 
 
-async def test_a_call_within_a_step_is_made_if_the_step_was_saved(cluster: Cluster):
+async def test_call_runs_only_if_committed(cluster: Cluster):
     ada, bob = cluster.grain(Account, "ada"), cluster.grain(Account, "bob")
 
     await ada.send(bob, 30)
@@ -147,7 +147,7 @@ async def test_a_call_within_a_step_is_made_if_the_step_was_saved(cluster: Clust
     assert await balances(cluster) == [70, 130]
 
 
-async def test_a_call_has_the_arguments_that_it_was_given_though_a_task_stores_it_later(cluster: Cluster):
+async def test_arguments_are_captured_at_call(cluster: Cluster):
     other, lines, storing = cluster.grain(Journal, "other"), ["a"], []
 
     for store in (cluster.outbox.call, partial(cluster.outbox.call_later, SECOND)):
@@ -159,7 +159,7 @@ async def test_a_call_has_the_arguments_that_it_was_given_though_a_task_stores_i
     assert SEEN == [["a"], ["a", "b"]]
 
 
-async def test_a_call_comes_when_it_is_due_with_its_arguments(cluster: Cluster):
+async def test_call_runs_when_due(cluster: Cluster):
     ada = cluster.grain(Journal, "ada")
     await cluster.outbox.call_later(timedelta(hours=2), ada.note, "later", more=1)
     await cluster.outbox.call_at(datetime.now(UTC) + timedelta(hours=1), ada.note, what="at")
@@ -175,14 +175,14 @@ async def test_a_call_comes_when_it_is_due_with_its_arguments(cluster: Cluster):
     assert seen == [[("ada", "now", 0), ("ada", "own", 2)], [("ada", "at", 0)], [("ada", "later", 1)]]
 
 
-async def test_calls_of_one_grain_to_another_begin_in_order(cluster: Cluster):
+async def test_calls_start_in_order(cluster: Cluster):
     await cluster.grain(Journal, "ada").begin(300)
     await cluster.reminders.pass_time(SECOND)
 
     assert [what for _, what, _ in SEEN] == [str(number) for number in range(300)]
 
 
-async def test_an_operator_ends_a_method_that_stores_its_next_call_each_time(cluster: Cluster):
+async def test_operator_stops_self_scheduling_job(cluster: Cluster):
     cluster.system.registry.add("asked", ReminderService(cluster.reminders._runtime))
     await cluster.grain(Journal, "ada").go_on()
     await until(lambda: len(SEEN) > 5)
@@ -194,14 +194,14 @@ async def test_an_operator_ends_a_method_that_stores_its_next_call_each_time(clu
     assert await cluster.reminders.store.of_grain("journal/ada") == []
 
 
-async def test_a_class_may_use_the_name_for_something_else(cluster: Cluster):
+async def test_class_may_shadow_outbox_attribute(cluster: Cluster):
     await cluster.grain(Letter, "x").write("hello")
     await cluster.reminders.pass_time(SECOND)
 
     assert SEEN == [["hello"]]
 
 
-async def test_what_could_never_be_called_is_refused_at_once(cluster: Cluster):
+async def test_invalid_call_is_rejected_early(cluster: Cluster):
     ada: Any = cluster.grain(Journal, "ada")
     outbox: Any = cluster.outbox
     wrong: list[tuple[Any, tuple[Any, ...], type[Exception], str]] = [
@@ -227,7 +227,7 @@ async def test_what_could_never_be_called_is_refused_at_once(cluster: Cluster):
     assert cluster.reminders.store.table.entries == {}  # type: ignore[attr-defined]
 
 
-async def test_a_grain_has_a_bounded_number_of_calls(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
+async def test_calls_per_grain_are_limited(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(runtime, "CALLS_MAX", 20)
     monkeypatch.setattr(runtime, "CALLS_PER_COUNT", 1)
     ada = cluster.grain(Journal, "ada")
@@ -240,7 +240,7 @@ async def test_a_grain_has_a_bounded_number_of_calls(cluster: Cluster, monkeypat
     await cluster.outbox.call(ada.note, "there is room again")
 
 
-async def test_an_atomic_method_counts_once_although_its_call_comes_twice(cluster: Cluster):
+async def test_atomic_duplicate_applies_once(cluster: Cluster):
     """As from a queue whose member has not heard that the method has returned."""
     system, bob = cluster.system, cluster.grain(Account, "bob")
     await cluster.grain(Account, "ada").send(bob, 30)
@@ -264,14 +264,14 @@ async def test_an_atomic_method_counts_once_although_its_call_comes_twice(cluste
     assert cluster.reminders.store.table.entries == {}  # type: ignore[attr-defined]
 
 
-async def test_an_atomic_method_acknowledges_only_the_call_that_began_it(cluster: Cluster):
+async def test_atomic_acks_only_its_own_call(cluster: Cluster):
     await cluster.outbox.call(cluster.grain(Account, "bob").receive_through_another, 1)
     await cluster.reminders.pass_time(timedelta(minutes=1))
 
     assert await balances(cluster) == [100, 103], "the outer method has failed twice, and saved each time"
 
 
-async def test_an_atomic_method_that_a_reminder_calls_ends_that_reminder(cluster: Cluster):
+async def test_atomic_method_completes_reminder(cluster: Cluster):
     ada = cluster.grain(Account, "ada")
     await ada.ask_for_a_gift(SECOND)
     await cluster.reminders.pass_time(timedelta(minutes=1))
@@ -279,7 +279,7 @@ async def test_an_atomic_method_that_a_reminder_calls_ends_that_reminder(cluster
     assert (await ada.names(), await ada.has()) == ([], 101)
 
 
-async def test_an_atomic_method_is_called_as_any_other(cluster: Cluster):
+async def test_atomic_method_is_directly_callable(cluster: Cluster):
     assert await cluster.grain(Account, "ada").receive_money(1) == 1
     assert await cluster.grain(Account, "ada").has() == 101
     assert Account.receive_money.__doc__ == "Add an amount."
@@ -314,9 +314,7 @@ class WithoutAnswer(Grain, kind="transfer"):
         (WithoutAnswer, ["ada"], "now a stream or @oneway"),
     ],
 )
-async def test_a_call_stored_for_other_parameters_is_not_made_with_them_confused(
-    changed: type[Grain], given: list[str], text: str
-):
+async def test_changed_parameters_are_not_mixed_up(changed: type[Grain], given: list[str], text: str):
     SEEN.clear()
     async with Cluster("one", kinds=[Transfer]) as one:
         await one.outbox.call_later(SECOND, one.grain(Transfer, "x").move, *given)
@@ -427,7 +425,7 @@ async def workers() -> AsyncIterator[Cluster]:
         yield cluster
 
 
-async def test_steps_run_once_although_their_method_runs_again(workers: Cluster):
+async def test_steps_run_once_across_retries(workers: Cluster):
     worker = workers.grain(Worker, "x")
     await worker.begin("twice", 4)
     await workers.reminders.pass_time(timedelta(minutes=1))
@@ -435,7 +433,7 @@ async def test_steps_run_once_although_their_method_runs_again(workers: Cluster)
     assert (await worker.found(), RUNS) == ([4, 4], [2, 2])
 
 
-async def test_a_step_that_outlasts_its_attempt_does_not_run_twice(workers: Cluster):
+async def test_step_outlasting_attempt_runs_once(workers: Cluster):
     worker = workers.grain(Worker, "x")
     await worker.begin("together", 2)
     await workers.reminders.pass_time(timedelta(minutes=5))
@@ -443,14 +441,14 @@ async def test_a_step_that_outlasts_its_attempt_does_not_run_twice(workers: Clus
     assert (await worker.found(), RUNS.count("slow")) == ([1, 2], 1)
 
 
-async def test_a_call_to_a_kind_that_no_member_has_waits_with_a_warning(workers: Cluster, caplog):
+async def test_unhosted_kind_waits_and_warns(workers: Cluster, caplog):
     await workers.outbox.call(workers.grain(Account, "ada").receive_money, 5)
 
     await until(lambda: "job waits for a member that hosts its kind" in caplog.text)
     assert len(await workers.reminders.store.of_grain("account/ada")) == 1
 
 
-async def test_results_are_forgotten_after_their_call(workers: Cluster, monkeypatch: pytest.MonkeyPatch):
+async def test_results_are_deleted_after_job(workers: Cluster, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(job_journal, "PRUNE_S", 0.01)
     worker = workers.grain(Worker, "x")
     await worker.begin("twice")
@@ -461,9 +459,7 @@ async def test_results_are_forgotten_after_their_call(workers: Cluster, monkeypa
     assert await worker.found() == [4, 4]
 
 
-async def test_results_are_forgotten_although_those_of_older_calls_that_have_failed_are_kept(
-    workers: Cluster, monkeypatch: pytest.MonkeyPatch
-):
+async def test_failed_jobs_do_not_block_pruning(workers: Cluster, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(job_journal, "PRUNE_S", 0.01)
     monkeypatch.setattr(job_journal, "PAGE_MAX", 1)
     worker = workers.grain(Worker, "x")
@@ -486,9 +482,7 @@ async def test_results_are_forgotten_although_those_of_older_calls_that_have_fai
         ("atomic", "inside a transaction or `atomic` block", []),
     ],
 )
-async def test_a_step_whose_result_can_not_be_kept_fails_its_call_and_is_not_repeated(
-    workers: Cluster, asked: str, text: str, runs: list[Any]
-):
+async def test_unstorable_result_fails_without_rerun(workers: Cluster, asked: str, text: str, runs: list[Any]):
     await workers.grain(Worker, "x").begin(asked)
     await workers.reminders.pass_time(timedelta(days=1))
 
@@ -498,7 +492,7 @@ async def test_a_step_whose_result_can_not_be_kept_fails_its_call_and_is_not_rep
     assert runs == RUNS
 
 
-async def test_a_step_needs_a_call_of_an_outbox(workers: Cluster):
+async def test_step_requires_job(workers: Cluster):
     with pytest.raises(GrainError, match="only available in a job"):
         await workers.grain(Worker, "x").work_alone()
 
@@ -516,7 +510,7 @@ class Friend(Grain):
         return self.context.identity
 
 
-async def test_a_stored_call_may_have_references_to_grains_of_the_right_kind():
+async def test_arguments_may_be_grain_references():
     SEEN.clear()
     async with Cluster("friends", kinds=[Friend, Account]) as cluster:
         ada, bob = cluster.grain(Friend, "ada"), cluster.grain(Friend, "bob")
@@ -530,7 +524,7 @@ async def test_a_stored_call_may_have_references_to_grains_of_the_right_kind():
 
 
 @pytest.mark.parametrize(("was_sent", "outcome"), [(True, Outcome.MAY_HAVE_RUN), (False, Outcome.NOT_STARTED)])
-async def test_a_call_whose_store_gives_no_answer_may_have_been_stored(monkeypatch, was_sent, outcome):
+async def test_unconfirmed_call_may_be_stored(monkeypatch, was_sent, outcome):
     async def fail(*_, **__):
         error = StorageUnavailableError("no answer")
         error.was_sent = was_sent
@@ -557,7 +551,7 @@ class Alarm(Grain):
 
 @pytest.mark.parametrize("verb", ["set", "cancel"])
 @pytest.mark.parametrize(("was_sent", "outcome"), [(True, Outcome.MAY_HAVE_RUN), (False, Outcome.RAN)])
-async def test_a_change_of_a_reminder_that_gets_no_answer_invites_no_repeat(monkeypatch, verb, was_sent, outcome):
+async def test_unconfirmed_reminder_is_not_retryable(monkeypatch, verb, was_sent, outcome):
     async def fail(*_, **__):
         error = StorageUnavailableError("no answer")
         error.was_sent = was_sent
@@ -572,7 +566,7 @@ async def test_a_change_of_a_reminder_that_gets_no_answer_invites_no_repeat(monk
     assert (raised.value.outcome, raised.value.retryable) == (outcome, not was_sent)
 
 
-async def test_the_outbox_of_a_cluster_that_has_stopped_takes_no_call():
+async def test_stopped_cluster_rejects_calls():
     async with Cluster("bank", kinds=[Account]) as cluster:
         outbox, account = cluster.outbox, cluster.grain(Account, "ada")
 
@@ -580,7 +574,7 @@ async def test_the_outbox_of_a_cluster_that_has_stopped_takes_no_call():
         await outbox.call(account.receive_money, 1)
 
 
-async def test_a_method_that_wraps_another_one_is_called_and_not_the_one_whose_name_it_has():
+async def test_wrapper_runs_instead_of_wrapped():
     def in_cents(method):
         @wraps(method)
         async def wrapper(self, amount: int = 2) -> None:
@@ -609,7 +603,7 @@ async def test_a_method_that_wraps_another_one_is_called_and_not_the_one_whose_n
     assert SEEN == [500, 200]
 
 
-async def test_a_second_name_of_an_overridden_method_does_not_run_the_override():
+async def test_alias_does_not_run_override():
     class Order(Grain):
         async def ship(self) -> None:
             SEEN.append("now")
@@ -629,7 +623,7 @@ async def test_a_second_name_of_an_overridden_method_does_not_run_the_override()
     assert SEEN == ["later", "now"]
 
 
-async def test_a_step_may_be_a_function_that_returns_a_coroutine():
+async def test_step_may_return_coroutine():
     def doubling(number: int) -> Coroutine[Any, Any, int]:
         return double(number)
 
@@ -658,6 +652,6 @@ class Payment:
 @pytest.mark.parametrize(
     "key", [SecretStr("one"), ("a", SecretStr("one")), Payment(SecretStr("one")), object(), (n for n in "ab")]
 )
-async def test_an_object_is_no_idempotency_key_if_others_may_have_its_text(cluster: Cluster, key):
+async def test_ambiguous_key_object_is_rejected(cluster: Cluster, key):
     with pytest.raises(TypeError, match="must be str"):
         cluster.grain(Journal, "ada", idempotency_key=key)

@@ -14,7 +14,7 @@ from tests.support.recipes import recipes
 from tests.support.waiting import until
 
 
-async def test_a_paid_order_cannot_be_cancelled_while_shipping_is_retried(
+async def test_paid_order_cannot_be_cancelled(
     monkeypatch: pytest.MonkeyPatch,
 ):
     asked: list[str] = []
@@ -37,7 +37,7 @@ async def test_a_paid_order_cannot_be_cancelled_while_shipping_is_retried(
 
 
 @pytest.mark.parametrize(("is_cancelled", "status", "charged"), [(False, "shipped", [500]), (True, "cancelled", [])])
-async def test_an_order_that_is_sent_again_changes_nothing(monkeypatch, is_cancelled, status, charged):
+async def test_duplicate_order_changes_nothing(monkeypatch, is_cancelled, status, charged):
     charges = []
 
     async def charge(cents: int) -> str:
@@ -58,7 +58,7 @@ async def test_an_order_that_is_sent_again_changes_nothing(monkeypatch, is_cance
 
 
 @pytest.mark.parametrize("is_asked_again", [False, True])
-async def test_a_slow_reader_gets_the_whole_answer_of_an_agent_or_an_error(monkeypatch, is_asked_again):
+async def test_slow_reader_gets_full_reply_or_error(monkeypatch, is_asked_again):
     words = [f"{number} " for number in range(400)]
     is_read, written = asyncio.Event(), []
 
@@ -90,7 +90,7 @@ async def test_a_slow_reader_gets_the_whole_answer_of_an_agent_or_an_error(monke
             assert first + await text_of(reader) == "".join(words)
 
 
-async def test_an_agent_that_was_stopped_writes_no_word_of_the_next_answer_twice(monkeypatch: pytest.MonkeyPatch):
+async def test_stopped_agent_duplicates_no_word(monkeypatch: pytest.MonkeyPatch):
     """The job for the first question has failed, and is retried while the second one is being answered."""
     begun: list[str] = []
     goes_on = asyncio.Event()
@@ -121,7 +121,7 @@ async def test_an_agent_that_was_stopped_writes_no_word_of_the_next_answer_twice
 
 
 @pytest.mark.parametrize(("step", "status"), [("charge", "refunded"), ("ship", "shipped")])
-async def test_a_run_cancelled_during_a_successful_step_records_its_outcome(monkeypatch, step, status):
+async def test_cancel_during_step_records_outcome(monkeypatch, step, status):
     started, cancelled = asyncio.Event(), asyncio.Event()
 
     async def slow(_):

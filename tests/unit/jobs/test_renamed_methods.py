@@ -53,7 +53,7 @@ class Account(Refunds):
 
 
 @pytest.mark.parametrize("method", ["credit", "deposit", "pay_in", "refund"])
-async def test_a_call_that_comes_again_counts_once_under_each_name(method: str):
+async def test_duplicate_applies_once_under_each_name(method: str):
     async with Cluster("bank", kinds=[Account]) as cluster:
         store = cluster.reminders.store
         await cluster.grain(Account, "ada").send(method)

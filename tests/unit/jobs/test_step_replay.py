@@ -48,7 +48,7 @@ async def timed_out_step(flow):
 
 
 @pytest.mark.parametrize("key", ["ship", "pay", "@sleep 0", "@wait go 0"])
-async def test_a_failed_write_is_not_compensated(driver, before_write, key):
+async def test_failed_write_is_not_compensated(driver, before_write, key):
     async def reset():
         raise StorageUnavailableError("connection reset", outcome=Outcome.MAY_HAVE_RUN)
 
@@ -69,7 +69,7 @@ async def test_a_failed_write_is_not_compensated(driver, before_write, key):
     assert (set(SEEN), await driver.flow.read(), await driver.status(job), before_write) == ({"shipped"}, 5, None, {})
 
 
-async def test_an_unserializable_result_fails_the_job_without_its_fallback(driver):
+async def test_unserializable_result_skips_fallback(driver):
     async def body(flow):
         with suppress(Exception):
             await flow.outbox.step("pay", lambda: asyncio.sleep(0, object()))
@@ -80,7 +80,7 @@ async def test_an_unserializable_result_fails_the_job_without_its_fallback(drive
     assert (SEEN, await driver.status(job)) == ([], "failed")
 
 
-async def test_a_result_is_recorded_although_its_task_is_cancelled(driver, before_write):
+async def test_result_is_recorded_despite_cancel(driver, before_write):
     async def body(flow):
         async def cancel():
             task.cancel()
@@ -98,7 +98,7 @@ async def test_a_result_is_recorded_although_its_task_is_cancelled(driver, befor
     assert SEEN == ["sent", "end", "end"]
 
 
-async def test_a_step_that_timed_out_times_out_in_a_replay(driver):
+async def test_timeout_is_replayed(driver):
     async def body(flow):
         try:
             await timed_out_step(flow)
@@ -113,7 +113,7 @@ async def test_a_step_that_timed_out_times_out_in_a_replay(driver):
     assert (SEEN, await driver.status(job)) == (["slow", "fallback"], None)
 
 
-async def test_a_replay_that_awaits_a_cancelled_step_fails(driver, monkeypatch):
+async def test_replay_awaiting_cancelled_step_fails(driver, monkeypatch):
     async def body(flow):
         with suppress(TimeoutError):
             await (flow.outbox.step("slow", see, "again") if SEEN else timed_out_step(flow))
@@ -127,7 +127,7 @@ async def test_a_replay_that_awaits_a_cancelled_step_fails(driver, monkeypatch):
     assert "an earlier attempt cancelled it" in await driver.error_of(job)
 
 
-async def test_cleanup_during_a_cancellation_lets_the_step_run_again(driver):
+async def test_cleanup_on_cancel_allows_rerun(driver):
     async def body(flow):
         cancel = (lambda: None) if SEEN else asyncio.current_task().cancel
         try:
@@ -141,7 +141,7 @@ async def test_cleanup_during_a_cancellation_lets_the_step_run_again(driver):
     assert (SEEN, await driver.status(job)) == (["slow", "unlock", "slow"], None)
 
 
-async def test_reraising_reruns_the_steps_of_a_task_group_and_warns(driver, caplog):
+async def test_reraise_reruns_task_group_and_warns(driver, caplog):
     async def body(flow):
         step = flow.outbox.step
         try:
@@ -156,7 +156,7 @@ async def test_reraising_reruns_the_steps_of_a_task_group_and_warns(driver, capl
     assert "failed step will run again" in caplog.text
 
 
-async def test_an_unrelated_error_does_not_rerun_a_compensated_step(driver):
+async def test_unrelated_error_spares_compensated_step(driver):
     async def body(flow):
         try:
             await flow.outbox.step("ship", fail_once, "ship")
@@ -171,7 +171,7 @@ async def test_an_unrelated_error_does_not_rerun_a_compensated_step(driver):
     assert SEEN == ["ship", "refund", "mail", "mail"]
 
 
-async def test_a_name_may_repeat_in_a_loop(driver, caplog):
+async def test_name_may_recur_in_loop(driver, caplog):
     async def body(flow):
         totals = []
         for amount in (1, -1, 2):
@@ -189,7 +189,7 @@ async def test_a_name_may_repeat_in_a_loop(driver, caplog):
 
 @pytest.mark.parametrize("is_nested", [False, True])
 @pytest.mark.parametrize("work", [timed_out_step, lambda flow: flow.outbox.step("slow", fail_once, "slow")])
-async def test_another_task_may_retry_a_step(driver, work, is_nested):
+async def test_another_task_may_retry_step(driver, work, is_nested):
     async def retry(flow):
         with suppress(TimeoutError, ConnectionError):
             await asyncio.create_task(work(flow))
@@ -205,7 +205,7 @@ async def test_another_task_may_retry_a_step(driver, work, is_nested):
     assert (SEEN, await driver.status(job)) == (["slow", "retried"], None)
 
 
-async def test_changing_step_names_do_not_reset_the_attempts_forever(driver):
+async def test_changing_names_cannot_retry_forever(driver):
     async def body(flow):
         await flow.outbox.step(f"send {uuid4()}", see, "sent")
         raise ConnectionError
@@ -216,7 +216,7 @@ async def test_changing_step_names_do_not_reset_the_attempts_forever(driver):
     assert (len(SEEN), await driver.status(job)) == (4, "failed")
 
 
-async def test_tasks_cannot_share_a_name(driver):
+async def test_tasks_cannot_share_name(driver):
     job = await driver.start(lambda flow: in_task_group(*(flow.outbox.step("send", see, to) for to in "ab")))
 
     assert await driver.status(job) == "failed"
@@ -231,7 +231,7 @@ def fetch(client: HTTPConnection | None = None) -> set[int]:
     ("function", "cls"),
     [(uuid4, UUID), (date.today, date), (datetime.now, datetime), (lambda: Decimal("1.50"), Decimal), (fetch, set)],
 )
-async def test_a_result_keeps_its_type(driver, function, cls):
+async def test_result_keeps_its_type(driver, function, cls):
     async def body(flow):
         SEEN.append(await flow.outbox.step("read", function))
         await flow.outbox.sleep(HOUR)
@@ -242,7 +242,7 @@ async def test_a_result_keeps_its_type(driver, function, cls):
     assert [(value, type(value)) for value in SEEN] == [(SEEN[0], cls)] * 2
 
 
-async def test_a_cancelled_job_starts_no_further_step(driver):
+async def test_cancelled_job_starts_no_further_step(driver):
     async def body(flow):
         await flow.outbox.sleep(HOUR)
         SEEN.append(await driver.cluster.outbox.cancel(job))
@@ -254,7 +254,7 @@ async def test_a_cancelled_job_starts_no_further_step(driver):
     assert SEEN == [True]
 
 
-async def test_a_signal_outlasts_a_long_sleep(driver):
+async def test_signal_outlasts_long_sleep(driver):
     async def body(flow):
         await flow.outbox.sleep(20 * DAY)
         await approval(flow)
@@ -268,7 +268,7 @@ async def test_a_signal_outlasts_a_long_sleep(driver):
 
 
 @pytest.mark.parametrize("sender", [None, "other"])
-async def test_the_journal_is_deleted_without_running_the_grain(driver, before_write, monkeypatch, sender):
+async def test_journal_is_deleted_without_running_grain(driver, before_write, monkeypatch, sender):
     async def body(flow):
         await flow.outbox.step("pay", flow.add, 5)
         await flow.outbox.sleep(timedelta(days=30))
@@ -288,7 +288,7 @@ async def test_the_journal_is_deleted_without_running_the_grain(driver, before_w
 
 
 @pytest.mark.parametrize(("finished", "text"), [("", ""), ("ab", "; finished: 'a', 'b'")])
-async def test_a_failed_job_names_its_steps(driver, finished, text):
+async def test_failed_job_names_its_steps(driver, finished, text):
     async def body(flow):
         for name in finished:
             await flow.outbox.step(name, see, name)
@@ -310,7 +310,7 @@ async def test_a_failed_job_names_its_steps(driver, finished, text):
         (lambda flow, run: flow.outbox.sleep(run * HOUR), "a sleep has another duration"),
     ],
 )
-async def test_a_risky_replay_continues_and_warns_once(driver, caplog, work, warning):
+async def test_risky_replay_continues_and_warns_once(driver, caplog, work, warning):
     async def body(flow):
         SEEN.append("run")
         await work(flow, SEEN.count("run"))

@@ -30,7 +30,7 @@ from tests.unit.jobs.flow import DAY, HOUR, SECOND, SEEN, Driver, Flow, approval
 # --- steps ------------------------------------------------------------------------------------------------
 
 
-async def test_a_step_takes_any_callable_and_runs_only_blocking_ones_in_a_thread(driver):
+async def test_only_blocking_steps_use_thread(driver):
     threads, results = {}, []
 
     def blocking(name):
@@ -65,7 +65,7 @@ async def test_a_step_takes_any_callable_and_runs_only_blocking_ones_in_a_thread
     assert [name for name, thread in threads.items() if thread is threading.current_thread()] == ["awaitable"]
 
 
-async def test_a_blocking_step_that_outlasts_the_timeout_of_its_job_runs_once(driver):
+async def test_blocking_step_past_timeout_runs_once(driver):
     may_end = threading.Event()
 
     def charge() -> int:
@@ -91,7 +91,7 @@ class DeclinedError(OSError):
         self.reason, self.connection = reason, object()
 
 
-async def test_a_caught_failure_is_replayed_with_its_class_and_data(driver):
+async def test_caught_failure_replays_class_and_data(driver):
     async def charge():
         SEEN.append("charge")
         raise DeclinedError("visa", reason="expired")
@@ -112,7 +112,7 @@ async def test_a_caught_failure_is_replayed_with_its_class_and_data(driver):
 
 
 @pytest.mark.parametrize("wraps", ["", "explicitly", "implicitly"])
-async def test_a_failure_that_ends_the_attempt_after_another_step_is_not_replayed(driver, wraps):
+async def test_failure_ending_attempt_is_not_replayed(driver, wraps):
     async def body(flow):
         try:
             await flow.outbox.step("send", fail_once, "send")
@@ -130,7 +130,7 @@ async def test_a_failure_that_ends_the_attempt_after_another_step_is_not_replaye
     assert (SEEN, await driver.status(job)) == (["send", "alert", "send"], None)
 
 
-async def test_a_failure_stays_caught_if_a_call_in_its_handler_fails(driver):
+async def test_failure_stays_caught_if_handler_fails(driver):
     async def body(flow):
         try:
             await flow.outbox.step("charge", fail_once, "first provider")
@@ -144,7 +144,7 @@ async def test_a_failure_stays_caught_if_a_call_in_its_handler_fails(driver):
     assert SEEN == ["first provider", "second provider", "notify", "notify"]
 
 
-async def test_a_failure_that_was_caught_before_a_wait_is_replayed(driver):
+async def test_failure_caught_before_wait_is_replayed(driver):
     async def body(flow):
         try:
             await flow.outbox.step("send", fail_once, "send")
@@ -157,7 +157,7 @@ async def test_a_failure_that_was_caught_before_a_wait_is_replayed(driver):
     assert SEEN == ["send", 1]
 
 
-async def test_a_replayed_step_with_another_function_is_reported(driver, caplog):
+async def test_changed_step_function_is_reported(driver, caplog):
     async def body(flow):
         await flow.outbox.step("tool", fail_once if SEEN else see, "lookup")
         await fail_once("end")
@@ -168,7 +168,7 @@ async def test_a_replayed_step_with_another_function_is_reported(driver, caplog)
     assert "replayed step has another function" in caplog.text
 
 
-async def test_a_transaction_as_a_step_commits_with_its_result_or_not_at_all(driver, monkeypatch):
+async def test_transaction_step_commits_with_result(driver, monkeypatch):
     states, writes = driver.cluster._own_states, []
     write = type(states).write
 
@@ -196,7 +196,7 @@ async def test_a_transaction_as_a_step_commits_with_its_result_or_not_at_all(dri
 
 @pytest.mark.parametrize("method", ["run", "run_interleaved"])
 @pytest.mark.parametrize("sender", [None, "x", "other"])
-async def test_a_job_waits_without_using_attempts_and_resumes_at_its_signal(driver, sender, method):
+async def test_wait_uses_no_attempts(driver, sender, method):
     async def body(flow):
         await flow.outbox.step("reserve", see, "reserve")
         await flow.outbox.sleep(HOUR)
@@ -215,7 +215,7 @@ async def test_a_job_waits_without_using_attempts_and_resumes_at_its_signal(driv
     assert await driver.cluster.reminders.store.next_us() is None
 
 
-async def test_signals_are_consumed_in_order_and_each_by_one_wait(driver):
+async def test_signals_are_consumed_once_in_order(driver):
     results = []
 
     async def body(flow):
@@ -230,7 +230,7 @@ async def test_signals_are_consumed_in_order_and_each_by_one_wait(driver):
     assert results == [list(range(12))]
 
 
-async def test_one_signal_resumes_one_of_two_jobs(driver):
+async def test_signal_resumes_one_job(driver):
     jobs = [await driver.start(approval), await driver.start(approval)]
 
     await driver.signal("approval", 1)
@@ -240,7 +240,7 @@ async def test_one_signal_resumes_one_of_two_jobs(driver):
     assert SEEN == [1, 2]
 
 
-async def test_a_wait_that_timed_out_stays_so_and_leaves_a_late_signal_to_the_next(driver):
+async def test_timed_out_wait_leaves_late_signal(driver):
     async def body(flow):
         await approval(flow)
         await flow.outbox.sleep(HOUR)
@@ -257,7 +257,7 @@ async def test_a_wait_that_timed_out_stays_so_and_leaves_a_late_signal_to_the_ne
 
 
 @pytest.mark.parametrize(("sent_after", "expected"), [(HOUR, 1), (2 * DAY, "timeout")])
-async def test_the_time_at_which_a_signal_was_sent_decides_if_the_job_resumes_late(driver, sent_after, expected):
+async def test_late_resume_uses_signal_send_time(driver, sent_after, expected):
     async def late(flow):
         store = driver.cluster.reminders.store
         store.pass_time(sent_after // timedelta(microseconds=1))
@@ -272,7 +272,7 @@ async def test_the_time_at_which_a_signal_was_sent_decides_if_the_job_resumes_la
 
 
 @pytest.mark.parametrize(("days", "expected"), [(6, 1), (8, "timeout")])
-async def test_an_early_signal_is_kept_for_seven_days(driver, days, expected):
+async def test_early_signal_lasts_seven_days(driver, days, expected):
     await driver.signal("approval", 1)
     await driver.pass_time(days * DAY)
     await driver.start(approval)
@@ -281,7 +281,7 @@ async def test_an_early_signal_is_kept_for_seven_days(driver, days, expected):
     assert [expected] == SEEN
 
 
-async def test_a_signal_between_the_record_of_a_wait_and_the_parking_of_its_job_is_not_lost(driver, monkeypatch):
+async def test_signal_before_parking_is_not_lost(driver, monkeypatch):
     store, is_parking, may_park = driver.cluster.reminders.store, asyncio.Event(), asyncio.Event()
     change, retried = store.change, []
 
@@ -306,7 +306,7 @@ async def test_a_signal_between_the_record_of_a_wait_and_the_parking_of_its_job_
     assert SEEN == [1]
 
 
-async def test_a_second_signal_does_not_make_a_resumed_job_run_twice(driver):
+async def test_second_signal_does_not_rerun_job(driver):
     async def body(flow):
         await approval(flow)
         await flow.outbox.signal("approval", 2)
@@ -322,7 +322,7 @@ async def test_a_second_signal_does_not_make_a_resumed_job_run_twice(driver):
     assert SEEN == [1]
 
 
-async def test_a_signal_commits_and_rolls_back_with_its_transaction(driver):
+async def test_signal_is_transactional(driver):
     async def decide(flow, value):
         async with transaction(flow):
             await flow.outbox.signal("approval", value)
@@ -359,7 +359,7 @@ class Form(pydantic.BaseModel):
         (None, None),
     ],
 )
-async def test_a_wait_returns_its_signal_as_the_given_type(driver, value_type, value):
+async def test_wait_returns_given_type(driver, value_type, value):
     async def body(flow):
         SEEN.append(await flow.outbox.wait("a name, with ü", value_type, timeout=DAY))
 
@@ -369,7 +369,7 @@ async def test_a_wait_returns_its_signal_as_the_given_type(driver, value_type, v
     assert [value] == SEEN
 
 
-async def test_a_signal_of_the_wrong_type_fails_the_job(driver):
+async def test_mistyped_signal_fails_job(driver):
     job = await driver.start(approval)
     await driver.signal("approval", "yes")
 
@@ -377,7 +377,7 @@ async def test_a_signal_of_the_wrong_type_fails_the_job(driver):
     assert "another type than its wait expects" in await driver.error_of(job)
 
 
-async def test_signals_that_cannot_be_stored_are_rejected(driver, monkeypatch):
+async def test_unstorable_signal_is_rejected(driver, monkeypatch):
     async def in_atomic(flow):
         async with atomic(flow):
             await flow.outbox.signal("approval")
@@ -412,7 +412,7 @@ async def in_transaction(flow):
         (lambda flow: flow.context.outbox.call(flow.context.grain(Flow, "y").add, 1), "stored a job outside a step"),
     ],
 )
-async def test_a_wait_fails_its_job_if_resuming_would_repeat_an_effect(driver, before, text):
+async def test_wait_fails_if_effect_would_rerun(driver, before, text):
     async def body(flow):
         await before(flow)
         await flow.outbox.sleep(HOUR)
@@ -435,7 +435,7 @@ async def test_a_wait_fails_its_job_if_resuming_would_repeat_an_effect(driver, b
         lambda flow: flow.reminders.set("undo", flow.undo, after=SECOND),
     ],
 )
-async def test_a_suspended_job_has_no_effects_and_stays_even_if_it_swallows_the_suspension(driver, compensate):
+async def test_swallowed_suspension_still_suspends(driver, compensate):
     async def body(flow):
         try:
             await flow.outbox.sleep(HOUR)
@@ -460,7 +460,7 @@ async def first_completed(*waits):
 
 
 @pytest.mark.parametrize("combine", [asyncio.gather, in_task_group, first_completed])
-async def test_concurrent_waits_fail_the_job_before_it_takes_a_branch(driver, combine):
+async def test_concurrent_waits_fail_job(driver, combine):
     async def body(flow):
         await combine(flow.outbox.wait("approve", timeout=DAY), flow.outbox.wait("reject", timeout=DAY))
         await flow.outbox.step("ship", see, "shipped")
@@ -471,7 +471,7 @@ async def test_concurrent_waits_fail_the_job_before_it_takes_a_branch(driver, co
     assert "one wait at a time" in await driver.error_of(job)
 
 
-async def test_a_job_cannot_skip_a_rejected_wait_by_catching_exceptions(driver):
+async def test_rejected_wait_cannot_be_caught(driver):
     async def body(flow):
         await flow.add(1)
         with suppress(Exception):
@@ -484,7 +484,7 @@ async def test_a_job_cannot_skip_a_rejected_wait_by_catching_exceptions(driver):
 
 
 @pytest.mark.parametrize("lost", ["attribute", "class"])
-async def test_a_failure_that_cannot_be_restored_does_not_rerun_its_step(driver, lost):
+async def test_unrestorable_failure_does_not_rerun(driver, lost):
     async def charge():
         SEEN.append("charge")
         if lost == "class":
@@ -506,7 +506,7 @@ async def test_a_failure_that_cannot_be_restored_does_not_rerun_its_step(driver,
     assert "Cannot replay the failure of step 'charge'" in await driver.error_of(job)
 
 
-async def test_a_job_that_keeps_sleeping_is_reported(driver, caplog, monkeypatch):
+async def test_endless_sleeping_is_reported(driver, caplog, monkeypatch):
     async def body(flow):
         while True:
             await flow.outbox.sleep(HOUR)
@@ -520,7 +520,7 @@ async def test_a_job_that_keeps_sleeping_is_reported(driver, caplog, monkeypatch
     assert "its journal keeps growing" in caplog.text
 
 
-async def test_a_replay_that_returns_before_its_wait_is_reported(driver, caplog):
+async def test_replay_skipping_wait_is_reported(driver, caplog):
     async def body(flow):
         if not flow.total.value:
             await flow.total.save(1)
@@ -532,7 +532,7 @@ async def test_a_replay_that_returns_before_its_wait_is_reported(driver, caplog)
     assert "replayed job returned before a recorded wait" in caplog.text
 
 
-async def test_a_cancelled_job_consumes_no_signal_and_a_reused_key_has_an_empty_journal(driver):
+async def test_cancel_spares_signal_and_clears_journal(driver):
     async def body(flow):
         await flow.outbox.step("reserve", see, flow.outbox.call_id)
         await approval(flow)
@@ -546,7 +546,7 @@ async def test_a_cancelled_job_consumes_no_signal_and_a_reused_key_has_an_empty_
     assert (len(set(SEEN[:2])), SEEN[2:]) == (2, [1])
 
 
-async def test_a_job_that_is_cancelled_while_it_runs_is_not_brought_back_by_its_wait(driver):
+async def test_wait_does_not_revive_cancelled_job(driver):
     async def body(flow):
         [stored] = await driver.cluster.reminders.store.of_grain("flow/x")
         await driver.cluster.outbox.cancel(f"flow/x/{stored.name}")
@@ -559,7 +559,7 @@ async def test_a_job_that_is_cancelled_while_it_runs_is_not_brought_back_by_its_
 
 
 @pytest.mark.parametrize("sender", [None, "other"])
-async def test_forget_cancels_the_jobs_that_wait_in_its_grain_but_not_those_it_started_elsewhere(driver, sender):
+async def test_forget_cancels_only_own_waiting_jobs(driver, sender):
     job = await driver.start(approval, sender=sender, key="order")
     await driver.do(lambda flow: flow.forget(), "other")
     assert await driver.status(job) == "waiting"
@@ -570,7 +570,7 @@ async def test_forget_cancels_the_jobs_that_wait_in_its_grain_but_not_those_it_s
 
 
 @pytest.mark.parametrize("sender", [None, "other"])
-async def test_forget_after_spares_a_grain_while_a_job_waits_there(sender):
+async def test_waiting_job_postpones_expiry(sender):
     async def body(flow):
         await flow.outbox.step("pay", flow.add, 5)
         await flow.outbox.sleep(10 * DAY)
@@ -587,7 +587,7 @@ async def test_forget_after_spares_a_grain_while_a_job_waits_there(sender):
         assert (SEEN, await driver.flow.read()) == ([5], 0)
 
 
-async def test_a_retry_by_an_operator_after_a_compensation_does_not_rerun_the_failed_step(driver):
+async def test_manual_retry_skips_compensated_step(driver):
     async def body(flow):
         try:
             await flow.outbox.step("book", fail_once, "book")

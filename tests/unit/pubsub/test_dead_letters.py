@@ -25,7 +25,7 @@ def members(kinds=()):
     return cluster_of(2, kinds=kinds, client=True, extensions=lambda: [Topics(store, TWO_ATTEMPTS, keep=KEEP)])
 
 
-async def test_waiting_for_a_busy_subscriber_uses_no_attempts():
+async def test_busy_subscriber_uses_no_attempts():
     received, busy, go = list[str](), asyncio.Event(), asyncio.Event()
 
     class Index(Grain):
@@ -52,7 +52,7 @@ async def test_waiting_for_a_busy_subscriber_uses_no_attempts():
         await compacting
 
 
-async def test_only_the_message_on_which_a_handler_hangs_is_dead_lettered():
+async def test_only_stuck_message_is_dead_lettered():
     received, go = list[str](), asyncio.Event()
 
     async def handler(context) -> None:
@@ -75,11 +75,11 @@ async def test_only_the_message_on_which_a_handler_hangs_is_dead_lettered():
 @pytest.mark.parametrize(
     ("keep", "days"), [({}, None), (KEEP, 7), ({**KEEP, "dead-letters": timedelta(days=30)}, 30)], ids=str
 )
-def test_dead_letters_have_the_longest_retention_unless_keep_names_them(keep, days):
+def test_default_retention_is_longest(keep, days):
     assert Topics(keep=keep)._retention.keep_s("dead-letters") == (days and days * 86_400)
 
 
-async def test_a_dead_letter_is_redelivered_only_to_the_subscriber_that_failed():
+async def test_redelivery_targets_failed_subscriber():
     broken = {2}
     failing, healthy = ThrowingCollector(broken.__contains__), Collector()
     async with members() as fixture:
@@ -104,7 +104,7 @@ async def test_a_dead_letter_is_redelivered_only_to_the_subscriber_that_failed()
         assert [one async for one in read_dead_letters(operator)] == []
 
 
-async def test_a_transactional_handler_applies_a_dead_letter_once_however_often_it_is_redelivered():
+async def test_transaction_applies_letter_once():
     broken = {2}
 
     class Revenue(Grain):
@@ -132,7 +132,7 @@ async def test_a_transactional_handler_applies_a_dead_letter_once_however_often_
         assert await revenue.read() == 112
 
 
-async def test_a_transactional_handler_applies_dead_letters_that_are_older_than_its_deduplication_records():
+async def test_transaction_applies_letter_older_than_dedup():
     broken, hanging = set(range(3, 50, 2)), {1}
 
     class Ledger(Grain):
@@ -166,7 +166,7 @@ async def test_a_transactional_handler_applies_dead_letters_that_are_older_than_
         assert [(one.message, one.outcome) async for one in read_dead_letters(cluster)] == [(1, "MAY_HAVE_RUN")]
 
 
-async def test_a_redelivery_needs_an_existing_letter_and_a_current_subscription():
+async def test_redelivery_needs_letter_and_subscription():
     failing = ThrowingCollector(lambda _: True)
     async with members() as fixture:
         operator = fixture.members[0]

@@ -45,7 +45,7 @@ class Till(Grain):
     async def on_receive(self, amount: "Decimal") -> None: ...
 
 
-async def test_annotated_classes_are_sent_between_members():
+async def test_annotated_classes_cross_members():
     async with cluster_of(2, kinds=[Warehouse, Till], topics=True) as fixture:
         one, two = fixture.members
         warehouse = one.grain(Warehouse, "berlin")
@@ -57,7 +57,7 @@ async def test_annotated_classes_are_sent_between_members():
         assert await warehouse.events() == ["Placed(sku='tea')", "Cancelled(sku='tea')"]
 
 
-async def test_two_classes_with_one_name_need_an_explicit_name():
+async def test_name_clash_needs_explicit_name():
     async with cluster_of(1, kinds=[Warehouse, Shop], topics=True) as fixture:
         (member,) = fixture.members
         with pytest.raises(UnknownMessageTypeError):
@@ -69,7 +69,7 @@ async def test_two_classes_with_one_name_need_an_explicit_name():
 
 
 @pytest.mark.parametrize(("settings", "count"), [({}, 1), ({"kinds": [Warehouse]}, 0), ({"messages": [Placed]}, 0)])
-async def test_an_in_memory_cluster_warns_once_about_an_unregistered_class(settings, count):
+async def test_unregistered_class_warns_once_in_memory(settings, count):
     async with Cluster("shop", **settings) as cluster:
         with capture_logs() as logs:
             result = await cluster.publisher().publish_batch("orders", [Placed("tea"), Placed("pot"), "plain"])

@@ -81,7 +81,7 @@ async def numbers(cluster: Cluster, topic: str, count: int, **where: Any) -> lis
     return found
 
 
-async def test_who_subscribes_later_gets_the_old_messages_in_order_and_then_the_new_ones():
+async def test_late_subscriber_replays_in_order():
     async with keeping() as cluster:
         publisher, late, new = cluster.publisher(), Collector(), Collector()
         for number in range(50):
@@ -97,7 +97,7 @@ async def test_who_subscribes_later_gets_the_old_messages_in_order_and_then_the_
         assert new.messages == [Number(50), Number(51)]
 
 
-async def test_a_reader_goes_on_after_a_position_or_a_moment():
+async def test_reader_resumes_at_position_or_time():
     async with keeping() as cluster:
         publisher = cluster.publisher()
         await publisher.publish_batch("room/7", [Number(number) for number in range(10)])
@@ -119,7 +119,7 @@ async def test_a_reader_goes_on_after_a_position_or_a_moment():
         assert [message.value for message in await reading] == [Number(11)]
 
 
-async def test_a_reader_that_gave_up_waiting_gets_the_next_message_later():
+async def test_reader_continues_after_timeout():
     async with keeping() as cluster:
         messages = cluster.messages("kept", start="first")
         with pytest.raises(TimeoutError):
@@ -131,7 +131,7 @@ async def test_a_reader_that_gave_up_waiting_gets_the_next_message_later():
             assert [(await anext(messages)).value for _ in range(2)] == [Number(1), Number(2)]
 
 
-async def test_a_reader_of_new_messages_misses_none_when_the_topic_is_lost(monkeypatch: pytest.MonkeyPatch):
+async def test_tailing_reader_survives_topic_crash(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("dbgrains.pubsub.replay.RETRY_S", 0)
     answers = [KeptMessages([], "7-3"), ConnectionLostError("the member was killed"), AccessDeniedError("enough")]
     starts: list[str] = []
@@ -154,7 +154,7 @@ async def test_a_reader_of_new_messages_misses_none_when_the_topic_is_lost(monke
     assert starts == ["", "7-3", "7-3"]
 
 
-async def test_subscribers_go_on_where_they_were_when_the_topic_begins_again():
+async def test_subscribers_resume_after_reactivation():
     store, inbox = MemorySubscriberStore(), dict[str, list[Any]]()
     async with keeping(store, kinds=[user_kind(inbox)]) as cluster:
         await cluster.subscribe("kept", ClusterIdentity("user", "ada"), guarantee="at_least_once", start="first")
@@ -167,7 +167,7 @@ async def test_subscribers_go_on_where_they_were_when_the_topic_begins_again():
 
 
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
-async def test_who_has_subscribed_while_a_topic_kept_nothing_gets_no_older_messages_and_all_later_ones(guarantee):
+async def test_enabling_keep_replays_nothing_older(guarantee):
     store, inbox = MemorySubscriberStore(), {}
     async with keeping(store) as cluster:
         await cluster.publisher().publish("kept", Number(0))
@@ -182,7 +182,7 @@ async def test_who_has_subscribed_while_a_topic_kept_nothing_gets_no_older_messa
     assert [message for message, _ in inbox["ada"]] == [Number(1)]
 
 
-async def test_subscribers_have_positions_again_when_their_lost_list_was_written_again():
+async def test_restored_subscribers_regain_positions():
     store = MemorySubscriberStore()
     async with keeping(store, kinds=[user_kind({})]) as cluster:
         await cluster.subscribe("kept", ClusterIdentity("user", "ada"), guarantee="at_least_once")
@@ -194,7 +194,7 @@ async def test_subscribers_have_positions_again_when_their_lost_list_was_written
         assert "grain:user/ada" in await store.log.positions("kept")
 
 
-async def test_a_store_in_memory_serves_one_cluster_at_a_time():
+async def test_memory_store_serves_one_cluster():
     store = MemorySubscriberStore()
     async with keeping(store):
         with pytest.raises(ConfigError, match="already serves cluster 'kept'"):
@@ -203,7 +203,7 @@ async def test_a_store_in_memory_serves_one_cluster_at_a_time():
         assert (await other.publisher().publish("kept", Number(0))).subscribers == 0
 
 
-async def test_a_reader_from_a_future_moment_learns_its_position_before_it_waits():
+async def test_future_reader_gets_position_first():
     asked = []
 
     class Requests:
@@ -219,7 +219,7 @@ async def test_a_reader_from_a_future_moment_learns_its_position_before_it_waits
     assert asked == [("@99999999999999", False), ("1-5", True)]
 
 
-async def test_a_subscriber_that_leaves_and_comes_back_at_once_gets_nothing_twice():
+async def test_quick_resubscribe_has_no_duplicates():
     inbox, ada = dict[str, list[Any]](), ClusterIdentity("user", "ada")
     async with keeping(kinds=[user_kind(inbox)]) as cluster:
         await cluster.subscribe("kept", ada)
@@ -231,7 +231,7 @@ async def test_a_subscriber_that_leaves_and_comes_back_at_once_gets_nothing_twic
         assert [message for message, _ in inbox["ada"]] == [Number(0), Number(1), Number(2)]
 
 
-async def test_who_unsubscribes_does_not_wait_for_the_positions_of_others(monkeypatch: pytest.MonkeyPatch):
+async def test_unsubscribe_does_not_await_other_positions(monkeypatch: pytest.MonkeyPatch):
     store = MemorySubscriberStore()
     async with keeping(store) as cluster:
         await cluster.subscribe("kept", ClusterIdentity("user", "ada"))
@@ -250,7 +250,7 @@ async def test_who_unsubscribes_does_not_wait_for_the_positions_of_others(monkey
         assert await cluster.unsubscribe("kept", ClusterIdentity("user", "ada"), timeout=5)
 
 
-async def test_a_topic_that_is_taken_over_stores_no_more_positions(caplog: pytest.LogCaptureFixture):
+async def test_takeover_stops_position_writes(caplog: pytest.LogCaptureFixture):
     async with keeping() as cluster:
         await cluster.subscribe("kept", Collector(), guarantee="at_least_once")
         await cluster.publisher().publish("kept", Number(0), wait_for="delivered")
@@ -266,9 +266,7 @@ async def test_a_topic_that_is_taken_over_stores_no_more_positions(caplog: pytes
         assert not [record for record in caplog.records if record.levelname == "ERROR"]
 
 
-async def test_the_log_says_why_a_subscriber_gets_nothing_when_its_position_cannot_be_stored(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-):
+async def test_failed_position_write_is_logged(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture):
     store, collector = MemorySubscriberStore(), Collector()
     async with keeping(store) as cluster:
         await cluster.subscribe("kept", collector)
@@ -286,7 +284,7 @@ async def test_the_log_says_why_a_subscriber_gets_nothing_when_its_position_cann
         await until(lambda: collector.count == 1)
 
 
-async def test_a_slow_subscriber_holds_nobody_up_and_loses_nothing():
+async def test_slow_subscriber_blocks_and_loses_nothing():
     config = TopicsConfig(subscriber_timeout_s=30.0, backlog_count_max=10, redelivery_count_max=10)
     async with keeping(config=config) as cluster:
         slow, quick = SlowCollector(), Collector()
@@ -303,7 +301,7 @@ async def test_a_slow_subscriber_holds_nobody_up_and_loses_nothing():
         assert slow.messages == quick.messages
 
 
-async def test_slow_subscribers_that_get_old_messages_hold_no_other_one_up():
+async def test_slow_replay_blocks_no_other_subscriber():
     async with keeping(config=replace(QUICK, subscriber_timeout_s=60.0)) as cluster:
         await cluster.publisher().publish("kept", Number(0))
         cluster.pubsub._runtime.dispatchers["kept"].log._ring.clear()  # as after a restart
@@ -319,7 +317,7 @@ async def test_slow_subscribers_that_get_old_messages_hold_no_other_one_up():
             one.go.set()
 
 
-async def test_publishers_that_wait_for_room_go_on_when_the_log_has_refused_a_message(monkeypatch: pytest.MonkeyPatch):
+async def test_rejected_append_unblocks_publishers(monkeypatch: pytest.MonkeyPatch):
     store = MemorySubscriberStore()
     async with keeping(store, config=replace(QUICK, backlog_count_max=1)) as cluster:
         append, refusals = store.log.append, [StorageConfigError("no permission to write")]
@@ -338,7 +336,7 @@ async def test_publishers_that_wait_for_room_go_on_when_the_log_has_refused_a_me
         assert [result.sequence for result in others] == [1, 2]
 
 
-async def test_a_publisher_that_gave_up_waiting_for_the_log_can_publish_again_with_its_key(
+async def test_key_is_reusable_after_append_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ):
     store = MemorySubscriberStore()
@@ -363,7 +361,7 @@ async def test_a_publisher_that_gave_up_waiting_for_the_log_can_publish_again_wi
         assert again.sequence == 2
 
 
-async def test_no_message_takes_the_place_of_one_that_may_be_in_the_log(monkeypatch: pytest.MonkeyPatch):
+async def test_uncertain_append_is_not_overwritten(monkeypatch: pytest.MonkeyPatch):
     store = MemorySubscriberStore()
     async with keeping(store) as cluster:
         append = store.log.append
@@ -384,7 +382,7 @@ async def test_no_message_takes_the_place_of_one_that_may_be_in_the_log(monkeypa
         assert [message.value for message in found] == [Number(0), Number(1), Number(2)]
 
 
-async def test_a_subscriber_gets_a_message_only_when_the_topic_knows_that_it_is_in_the_log(
+async def test_delivery_waits_for_confirmed_append(
     monkeypatch: pytest.MonkeyPatch,
 ):
     store, collector = MemorySubscriberStore(), Collector()
@@ -411,7 +409,7 @@ async def test_a_subscriber_gets_a_message_only_when_the_topic_knows_that_it_is_
         assert collector.messages == [Number(0), Number(1)]
 
 
-async def test_a_reader_waits_for_new_messages_when_all_old_ones_have_expired(monkeypatch: pytest.MonkeyPatch):
+async def test_reader_waits_after_all_expired(monkeypatch: pytest.MonkeyPatch):
     store, ada = MemorySubscriberStore(), ClusterIdentity("user", "ada")
     async with keeping(store, kinds=[user_kind({})]) as cluster:
         await cluster.subscribe("kept", ada)
@@ -437,7 +435,7 @@ async def test_a_reader_waits_for_new_messages_when_all_old_ones_have_expired(mo
         assert len(reads) <= 2  # one of the subscriber, one of the reader
 
 
-async def test_a_message_that_fails_comes_again_and_ends_as_a_dead_letter():
+async def test_failure_is_retried_then_dead_lettered():
     async with keeping() as cluster:
         thrower, letters = ThrowingCollector(lambda message: message == Number(1)), Collector()
         await cluster.subscribe("dead-letters", letters)
@@ -454,7 +452,7 @@ async def test_a_message_that_fails_comes_again_and_ends_as_a_dead_letter():
         assert (letters.messages[0].message, letters.messages[0].sequence) == (Number(1), 2)
 
 
-async def test_an_at_most_once_subscriber_that_fails_goes_on_with_the_next_message():
+async def test_at_most_once_skips_failed_message():
     async with keeping() as cluster:
         thrower = ThrowingCollector(lambda message: message == Number(1))
         await cluster.subscribe("kept", thrower)
@@ -466,7 +464,7 @@ async def test_an_at_most_once_subscriber_that_fails_goes_on_with_the_next_messa
         assert (result.failed, thrower.thrown, thrower.messages) == (1, 1, [Number(0), Number(2)])
 
 
-async def test_each_publisher_hears_how_many_of_its_own_messages_failed():
+async def test_failures_are_counted_per_publisher():
     async with keeping() as cluster:
         publisher = cluster.publisher()
         await cluster.subscribe("kept", ThrowingCollector(lambda message: message.value % 2))
@@ -481,7 +479,7 @@ async def test_each_publisher_hears_how_many_of_its_own_messages_failed():
         assert [result.failed for result in await asyncio.gather(*publishing)] == [0, 1, 0, 1, 0]
 
 
-async def test_a_process_that_encodes_nothing_keeps_no_more_bytes_than_it_may(monkeypatch: pytest.MonkeyPatch):
+async def test_byte_limit_applies_without_encoding(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("dbgrains.pubsub.engine.persistent_log.TRIM_S", 0.0)
     store = MemorySubscriberStore()
     async with keeping(store, replace(QUICK, kept_bytes_max=3_500)) as cluster:
@@ -494,7 +492,7 @@ async def test_a_process_that_encodes_nothing_keeps_no_more_bytes_than_it_may(mo
         await until(is_trimmed)
 
 
-async def test_a_subscriber_sees_what_was_too_much_to_keep_as_a_gap():
+async def test_trimmed_messages_are_gap():
     gaps: list[TopicGap] = []
     async with keeping() as cluster:
         slow = SlowCollector()
@@ -517,7 +515,7 @@ async def test_a_subscriber_sees_what_was_too_much_to_keep_as_a_gap():
         assert [gap.missing for gap in gaps] == [2]
 
 
-async def test_a_subscriber_in_a_client_stays_subscribed_while_the_log_is_away(monkeypatch: pytest.MonkeyPatch):
+async def test_client_subscription_survives_log_outage(monkeypatch: pytest.MonkeyPatch):
     store, refused = MemorySubscriberStore(), list[Any]()
     async with cluster_of(
         1, client=True, messages=MESSAGES, extensions=lambda: [Topics(store, QUICK, keep=KEEP)]
@@ -550,7 +548,7 @@ class NarrowSite(MemorySite):
         return replace(super().parts(), remote=RemoteConfig(message_bytes_max=64 * 1024))
 
 
-async def test_messages_that_were_published_at_the_same_time_fit_into_the_deliveries():
+async def test_concurrent_publishes_respect_delivery_size():
     store, config, collector = MemorySubscriberStore(), ClusterConfig.for_tests(), Collector()
     config = replace(config, gossip=replace(config.gossip, message_bytes_max=16 * 1024))
     async with cluster_of(
@@ -570,7 +568,7 @@ async def test_messages_that_were_published_at_the_same_time_fit_into_the_delive
         await until(lambda: collector.count == 60)
 
 
-async def test_a_topic_whose_log_was_lost_begins_anew_and_its_subscribers_stay():
+async def test_log_loss_keeps_subscribers():
     store = MemorySubscriberStore()
     async with keeping(store) as cluster:
         collector = Collector()
@@ -607,7 +605,7 @@ class Echo(Grain):
 
 
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
-async def test_a_grain_that_waits_for_its_own_message_hears_at_once_that_it_comes_later(guarantee: Any):
+async def test_awaiting_own_message_is_call_cycle(guarantee: Any):
     async with keeping(config=replace(QUICK, subscriber_timeout_s=60.0), kinds=[Echo]) as cluster:
         echo = cluster.grain(Echo, "ada")
         await cluster.subscribe("kept", echo, guarantee=guarantee)
@@ -625,7 +623,7 @@ async def test_a_grain_that_waits_for_its_own_message_hears_at_once_that_it_come
         assert errors == ["CallCycleError"] * 4
 
 
-async def test_topics_that_keep_nothing_any_more_are_not_begun_again():
+async def test_no_reactivation_without_retention():
     store = MemorySubscriberStore()
     async with keeping(store):
         for number in range(100):
@@ -637,7 +635,7 @@ async def test_topics_that_keep_nothing_any_more_are_not_begun_again():
         assert "formerly/1" not in cluster.pubsub._runtime.dispatchers
 
 
-async def test_messages_that_are_damaged_in_the_log_are_named_to_their_reader():
+async def test_corrupt_messages_are_reported():
     store = MemorySubscriberStore()
     async with keeping(store) as cluster:
         await cluster.publisher().publish("kept", Number(0))
@@ -649,7 +647,7 @@ async def test_messages_that_are_damaged_in_the_log_are_named_to_their_reader():
             await numbers(cluster, "kept", 1, start="first")
 
 
-async def test_a_topic_that_keeps_nothing_says_so():
+async def test_missing_retention_is_reported():
     async with keeping() as cluster:
         with pytest.raises(ConfigError, match="topic 'other' is not persistent"):
             await numbers(cluster, "other", 1)
@@ -670,7 +668,7 @@ async def test_a_topic_that_keeps_nothing_says_so():
         (["a"], "expected names and times"),
     ],
 )
-def test_a_wrong_rule_is_refused(keep: Any, text: str):
+def test_invalid_rule_is_rejected(keep: Any, text: str):
     with pytest.raises(ConfigError, match=text):
         Topics(MemorySubscriberStore(), keep=keep)
 
@@ -683,7 +681,7 @@ def lose(cluster: Cluster, store: MemorySubscriberStore, *numbers: int) -> None:
         batches.remove(batch)
 
 
-async def test_messages_behind_a_hole_in_the_log_keep_their_numbers_and_come_once():
+async def test_log_hole_keeps_later_numbers():
     store, collector, gaps = MemorySubscriberStore(), Collector(), list[TopicGap]()
     async with keeping(store) as cluster:
         for number in range(1, 6):
@@ -698,7 +696,7 @@ async def test_messages_behind_a_hole_in_the_log_keep_their_numbers_and_come_onc
         assert [gap.missing for gap in gaps] == [1]
 
 
-async def test_no_message_gets_the_number_of_one_that_the_log_has_lost_at_its_end():
+async def test_lost_tail_numbers_are_not_reused():
     store, collector = MemorySubscriberStore(), Collector()
     async with keeping(store) as cluster:
         await cluster.subscribe("kept", collector, guarantee="at_least_once")
@@ -714,7 +712,7 @@ async def test_no_message_gets_the_number_of_one_that_the_log_has_lost_at_its_en
 
 
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
-async def test_messages_that_were_removed_before_a_subscriber_got_them_are_reported(guarantee: Any):
+async def test_trimming_undelivered_is_reported(guarantee: Any):
     store, slow = MemorySubscriberStore(), SlowCollector()
     async with keeping(store, replace(QUICK, subscriber_timeout_s=60.0)) as cluster:
         publisher = cluster.publisher()
@@ -733,7 +731,7 @@ async def test_messages_that_were_removed_before_a_subscriber_got_them_are_repor
         assert cluster.pubsub.statistics().failed == 2
 
 
-async def test_messages_that_were_removed_before_a_subscriber_came_are_no_loss():
+async def test_trimming_before_subscribe_is_no_loss():
     store, collector = MemorySubscriberStore(), Collector()
     async with keeping(store) as cluster:
         for number in range(1, 4):
@@ -746,7 +744,7 @@ async def test_messages_that_were_removed_before_a_subscriber_came_are_no_loss()
         assert not cluster.pubsub.statistics().failed
 
 
-async def test_a_reader_with_a_position_of_a_later_epoch_gets_all_that_is_kept():
+async def test_later_epoch_position_replays_all():
     async with keeping() as cluster:
         first = await cluster.publisher().publish("kept", Number(1))
         messages = cluster.messages("kept", after=f"{first.epoch + 1}-7")  # the database was restored from a backup
@@ -755,7 +753,7 @@ async def test_a_reader_with_a_position_of_a_later_epoch_gets_all_that_is_kept()
             assert (await anext(messages)).value == Number(1)
 
 
-async def test_a_duplicate_of_a_stored_publish_can_wait_for_its_delivery():
+async def test_duplicate_publish_can_await_delivery():
     store, slow = MemorySubscriberStore(), SlowCollector()
     async with cluster_of(1, messages=MESSAGES, extensions=lambda: [Topics(store, QUICK, keep=KEEP)]) as cluster:
         publisher = cluster.members[0].publisher()
@@ -769,7 +767,7 @@ async def test_a_duplicate_of_a_stored_publish_can_wait_for_its_delivery():
         assert (result.sequence, slow.messages) == (1, [Number(1)])
 
 
-async def test_a_key_that_was_only_accepted_does_not_count_as_delivered():
+async def test_accepted_key_is_not_yet_delivered():
     topic, store, slow = "other", MemorySubscriberStore(), SlowCollector()
     async with cluster_of(
         1, client=True, messages=MESSAGES, extensions=lambda: [Topics(store, QUICK, keep=KEEP)]
@@ -791,7 +789,7 @@ async def test_a_key_that_was_only_accepted_does_not_count_as_delivered():
         assert slow.messages == [Number(1), Number(2)]
 
 
-async def test_a_key_is_known_as_long_as_it_is_among_the_last_ones(monkeypatch: pytest.MonkeyPatch):
+async def test_recent_keys_are_deduplicated(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("dbgrains.pubsub.engine.persistent_log.KEYS_MAX", 5)
     async with keeping(config=QUICK) as cluster:
         publish = cluster.publisher().publish
@@ -804,7 +802,7 @@ async def test_a_key_is_known_as_long_as_it_is_among_the_last_ones(monkeypatch: 
         assert [result.sequence for result in again] == [3, 8]
 
 
-async def test_an_actor_is_subscribed_again_to_a_topic_that_keeps_nothing_any_more():
+async def test_actor_resubscribes_without_retention():
     store, collector = MemorySubscriberStore(), Collector()
     async with keeping(store) as cluster:
         await cluster.subscribe("kept", collector)
@@ -826,7 +824,7 @@ async def end_topic(cluster: Cluster) -> None:
     await until(lambda: not cluster.pubsub.statistics().topics)
 
 
-async def test_a_grain_that_subscribes_anew_gets_the_old_messages_again_also_from_another_activation_of_the_topic():
+async def test_replay_spans_topic_activations():
     inbox, ada = dict[str, list[Any]](), ClusterIdentity("user", "ada")
     async with keeping(kinds=[user_kind(inbox)]) as cluster:
         await cluster.subscribe("kept", ada)
@@ -840,7 +838,7 @@ async def test_a_grain_that_subscribes_anew_gets_the_old_messages_again_also_fro
         assert [message.value for message, _ in inbox["ada"]] == [0, 1, 0, 1, 2]
 
 
-async def test_what_was_kept_still_comes_after_an_activation_that_kept_nothing(monkeypatch: pytest.MonkeyPatch):
+async def test_log_survives_non_persistent_activation(monkeypatch: pytest.MonkeyPatch):
     collector = Collector()
     async with keeping() as cluster:
         publish = cluster.publisher().publish
@@ -860,7 +858,7 @@ async def test_what_was_kept_still_comes_after_an_activation_that_kept_nothing(m
         assert collector.messages == [Number(2), Number(1), Number(3)]
 
 
-async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_the_topic_ends_before_it_delivers(
+async def test_replay_survives_topic_deactivation(
     monkeypatch: pytest.MonkeyPatch,
 ):
     inbox, ada = dict[str, list[Any]](), ClusterIdentity("user", "ada")
@@ -884,7 +882,7 @@ async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_the_to
         assert list(await log.positions("kept")) == ["grain:user/ada"]
 
 
-def test_grains_that_subscribe_anew_get_the_old_messages_also_if_the_outbox_to_their_member_is_full(seed: int):
+def test_replay_survives_full_send_queue(seed: int):
     inbox, store = dict[str, list[Any]](), MemorySubscriberStore()
     users = [ClusterIdentity("user", str(number)) for number in range(60)]
 
@@ -930,7 +928,7 @@ def delivery_goes_on(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.usefixtures("delivery_goes_on")
-async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_an_earlier_delivery_still_waits_for_it():
+async def test_grain_replay_survives_pending_delivery():
     got, go = list[int](), asyncio.Event()
 
     class Slow(Grain):
@@ -956,7 +954,7 @@ async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_an_ear
 
 
 @pytest.mark.usefixtures("delivery_goes_on")
-async def test_an_actor_that_subscribes_anew_gets_the_old_messages_also_if_an_earlier_delivery_still_waits_for_it():
+async def test_actor_replay_survives_pending_delivery():
     got, go = list[int](), asyncio.Event()
 
     async def slow(context: Any) -> None:
@@ -982,7 +980,7 @@ async def test_an_actor_that_subscribes_anew_gets_the_old_messages_also_if_an_ea
 
 
 @pytest.mark.usefixtures("delivery_goes_on")
-async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_its_queue_has_no_room_for_them():
+async def test_replay_survives_full_mailbox():
     got, go = list[int](), asyncio.Event()
 
     class Slow(Grain):
@@ -1009,7 +1007,7 @@ async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_its_qu
 
 
 @pytest.mark.usefixtures("delivery_goes_on")
-async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_another_grain_publishes_meanwhile(
+async def test_replay_survives_concurrent_publish(
     monkeypatch: pytest.MonkeyPatch,
 ):
     monkeypatch.setattr("dbgrains.pubsub.engine.dispatcher.DELIVERY_COUNT_MAX", 1)
@@ -1043,7 +1041,7 @@ async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_anothe
 
 
 @pytest.mark.parametrize("topic", ["kept", "not kept"])
-async def test_a_failure_of_an_at_most_once_grain_is_reported_also_if_the_grain_ends_within_that_batch(topic: str):
+async def test_failure_is_reported_despite_deactivation(topic: str):
     got = list[int]()
 
     class Ending(Grain):
@@ -1063,7 +1061,7 @@ async def test_a_failure_of_an_at_most_once_grain_is_reported_also_if_the_grain_
         assert [(failure.sequence, failure.count) for failure in result.failures] == [(result.sequence, 1)]
 
 
-def test_a_publish_that_was_stored_while_its_topic_was_suspended_is_stored_once_when_it_comes_again(monkeypatch):
+def test_publish_during_suspension_is_stored_once(monkeypatch):
     store = MemorySubscriberStore()
     append = store.log.append
 
@@ -1095,9 +1093,7 @@ def test_a_publish_that_was_stored_while_its_topic_was_suspended_is_stored_once_
     ("before", "after", "again"), [("at_most_once", "at_least_once", [0, 1, 2]), ("at_least_once", "at_most_once", [])]
 )
 @pytest.mark.short_lease
-def test_a_guarantee_that_was_changed_during_a_delivery_holds_when_the_member_is_killed(
-    before: Any, after: Any, again: list[int]
-):
+def test_changed_guarantee_survives_crash(before: Any, after: Any, again: list[int]):
     begun: list[int] = []
     ada = ClusterIdentity("user", "ada")
 
@@ -1125,7 +1121,7 @@ def test_a_guarantee_that_was_changed_during_a_delivery_holds_when_the_member_is
     assert begun == [0, 1, *again, 3]
 
 
-async def test_another_message_with_a_key_is_refused_also_by_the_next_activation():
+async def test_key_conflict_survives_reactivation():
     store = MemorySubscriberStore()
     async with cluster_of(1, messages=MESSAGES, extensions=lambda: [Topics(store, QUICK, keep=KEEP)]) as cluster:
         await cluster.members[0].publisher().publish("kept", Number(1), idempotency_key="order")
@@ -1141,7 +1137,7 @@ async def test_another_message_with_a_key_is_refused_also_by_the_next_activation
         assert (await publish("kept", Number(2))).sequence == 2
 
 
-def test_a_subscriber_goes_on_when_its_dead_letter_cannot_be_published():
+def test_failed_dead_letter_does_not_block():
     class Store(MemorySubscriberStore):
         async def open(self, topic: str) -> Any:
             if topic == "dead-letters":
@@ -1164,7 +1160,7 @@ def test_a_subscriber_goes_on_when_its_dead_letter_cannot_be_published():
     assert "dead letters lost" in events
 
 
-async def test_who_subscribes_while_the_topic_ends_gets_no_older_messages(monkeypatch):
+async def test_subscribe_during_stop_replays_nothing(monkeypatch):
     store = MemorySubscriberStore()
     change, is_changing, may_change = store.change, asyncio.Event(), asyncio.Event()
 
@@ -1192,7 +1188,7 @@ async def test_who_subscribes_while_the_topic_ends_gets_no_older_messages(monkey
         assert first.messages == second.messages == [Number(1)]
 
 
-async def test_a_topic_that_is_ended_while_a_subscriber_is_behind_begins_again():
+async def test_lagging_subscriber_reactivates_topic():
     store, collector = MemorySubscriberStore(), Collector()
     async with keeping(store) as cluster:
         for first in range(0, 3000, 1000):
@@ -1211,7 +1207,7 @@ async def test_a_topic_that_is_ended_while_a_subscriber_is_behind_begins_again()
         assert collector.messages == [Number(one) for one in range(3000)]
 
 
-async def test_who_is_being_stored_while_the_topic_ends_gets_what_is_kept(monkeypatch):
+async def test_subscriber_stored_during_stop_gets_replay(monkeypatch):
     store, collector = MemorySubscriberStore(), Collector()
     change = store.change
 
@@ -1232,7 +1228,7 @@ async def test_who_is_being_stored_while_the_topic_ends_gets_what_is_kept(monkey
         assert collector.messages == [Number(0)]
 
 
-async def test_a_key_outlasts_the_activation_of_its_topic_in_a_cluster_without_connections():
+async def test_key_survives_local_reactivation():
     async with keeping() as cluster:
         publish = cluster.publisher().publish
         await publish("kept", Number(1), idempotency_key="one")
@@ -1246,7 +1242,7 @@ async def test_a_key_outlasts_the_activation_of_its_topic_in_a_cluster_without_c
 
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
 @pytest.mark.parametrize("is_grain", [False, True])
-def test_a_subscriber_that_leaves_and_comes_back_at_its_position_gets_nothing_twice(guarantee: Any, is_grain: bool):
+def test_resubscribe_at_position_has_no_duplicates(guarantee: Any, is_grain: bool):
     got = list[int]()
 
     async def handle(context: Any, cluster: Any, subscriber: Any) -> None:
@@ -1285,14 +1281,14 @@ def test_a_subscriber_that_leaves_and_comes_back_at_its_position_gets_nothing_tw
     assert (got, failed) == (list(range(1, 201)), 0)
 
 
-def test_the_name_of_a_topic_counts_before_a_pattern_of_the_same_length():
+def test_exact_name_beats_pattern():
     topics = Topics(keep={"room/*": timedelta(minutes=1), "room/1": timedelta(hours=1)})
 
     assert (topics._retention.keep_s("room/1"), topics._retention.keep_s("room/2")) == (3600, 60)
 
 
 @pytest.mark.parametrize("was_subscribed", [False, True])
-async def test_a_start_counts_beside_another_change_of_the_subscription(was_subscribed: bool):
+async def test_start_survives_concurrent_change(was_subscribed: bool):
     inbox: dict[str, list[Any]] = {}
     ada = ClusterIdentity("user", "ada")
     async with keeping(kinds=[user_kind(inbox)]) as cluster:
@@ -1308,7 +1304,7 @@ async def test_a_start_counts_beside_another_change_of_the_subscription(was_subs
         assert [message for message, _ in inbox["ada"]] == [Number(1), Number(2)]
 
 
-async def test_a_grain_gets_what_is_kept_in_memory_before_the_only_process_ends():
+async def test_sole_process_drains_memory_log():
     inbox: dict[str, list[Any]] = {}
     async with Cluster("kept", kinds=[user_kind(inbox)], extensions=[Topics(keep=KEEP)]) as cluster:
         await cluster.subscribe("kept", ClusterIdentity("user", "ada"))
@@ -1317,7 +1313,7 @@ async def test_a_grain_gets_what_is_kept_in_memory_before_the_only_process_ends(
     assert [message for message, _ in inbox.get("ada", ())] == [Number(1)]
 
 
-async def test_what_has_expired_before_the_first_delivery_is_reported_by_the_next_activation():
+async def test_next_activation_reports_early_expiry():
     store, ada = MemorySubscriberStore(), TopicSubscription(ClusterIdentity("user", "ada"), "at_least_once")
     await store.start("kept")
     epoch = (await store.open("kept")).epoch
@@ -1333,7 +1329,7 @@ async def test_what_has_expired_before_the_first_delivery_is_reported_by_the_nex
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(("topic", "batch_size"), [("kept", 22), ("plain", 22), ("plain", 1)])
-def test_a_message_that_ends_its_process_does_not_do_so_for_each_message_before_it(topic: str, batch_size: int):
+def test_poison_crashes_do_not_grow_with_batch(topic: str, batch_size: int):
     got, kinds = list[int](), list[Any]()
 
     class Fragile(Grain):
@@ -1364,9 +1360,7 @@ def test_a_message_that_ends_its_process_does_not_do_so_for_each_message_before_
 
 @pytest.mark.parametrize("is_grain", [False, True])
 @pytest.mark.parametrize(("count", "is_lost"), [(1, False), (100, True)])
-def test_the_only_process_warns_of_kept_messages_only_if_it_has_no_time_for_them(
-    is_grain: bool, count: int, is_lost: bool
-):
+def test_sole_process_warns_only_if_undrained(is_grain: bool, count: int, is_lost: bool):
     got: list[object] = []
 
     async def slow(message: object) -> None:
@@ -1388,7 +1382,7 @@ def test_the_only_process_warns_of_kept_messages_only_if_it_has_no_time_for_them
     assert (len(got) < count, "kept only in memory" in str(logs)) == (is_lost, is_lost)
 
 
-async def test_what_a_grain_publishes_at_the_end_of_the_only_process_is_not_lost_in_silence():
+async def test_shutdown_publish_is_not_lost_silently():
     got: list[int] = []
 
     class Ledger(Grain):
@@ -1410,7 +1404,7 @@ async def test_what_a_grain_publishes_at_the_end_of_the_only_process_is_not_lost
     assert got or "kept only in memory" in str(logs)
 
 
-async def test_a_topic_that_waits_for_a_subscriber_is_not_logged_as_a_slow_on_stopping():
+async def test_drain_is_not_logged_as_slow_on_stopping():
     class Stuck(Grain):
         async def on_receive(self, number: int) -> None:
             await asyncio.Event().wait()
@@ -1425,7 +1419,7 @@ async def test_a_topic_that_waits_for_a_subscriber_is_not_logged_as_a_slow_on_st
     assert "on_stopping cancelled" not in str(logs)
 
 
-def test_a_reader_reports_the_messages_that_have_expired_after_its_position(monkeypatch: pytest.MonkeyPatch):
+def test_reader_reports_expired_messages(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("dbgrains.pubsub.engine.persistent_log.RECENT_COUNT_MAX", 1)
     gaps: list[TopicGap] = []
 
@@ -1456,7 +1450,7 @@ def test_a_reader_reports_the_messages_that_have_expired_after_its_position(monk
 @pytest.mark.parametrize("topic", ["kept", "plain"])
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
 @pytest.mark.short_lease
-def test_a_grain_whose_member_is_killed_during_its_start_gets_its_messages_elsewhere(topic: str, guarantee: Any):
+def test_crash_during_activation_redelivers(topic: str, guarantee: Any):
     got, kinds = list[object](), list[Any]()
 
     class User(Grain):
@@ -1488,7 +1482,7 @@ def test_a_grain_whose_member_is_killed_during_its_start_gets_its_messages_elsew
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(("guarantee", "crashes"), [("at_most_once", 2), ("at_least_once", LOSSES_MAX)])
-def test_a_batch_is_given_up_when_the_start_of_its_grain_ends_one_member_after_the_other(guarantee: Any, crashes: int):
+def test_repeated_activation_crash_abandons_batch(guarantee: Any, crashes: int):
     hosts, kinds = list[str](), list[Any]()
 
     class Fragile(Grain):
@@ -1517,7 +1511,7 @@ def test_a_batch_is_given_up_when_the_start_of_its_grain_ends_one_member_after_t
 
 
 @pytest.mark.parametrize("answer", ["refused", "not reached"])
-async def test_a_delivery_that_nobody_has_taken_when_its_topic_ends_is_counted_as_lost(monkeypatch, answer):
+async def test_untaken_delivery_is_lost_at_stop(monkeypatch, answer):
     async with keeping() as cluster:
         collector, runtime = Collector(), cluster.pubsub._runtime
         await cluster.subscribe("kept", collector)

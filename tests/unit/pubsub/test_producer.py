@@ -163,7 +163,7 @@ def deciding(*decisions: PublishingErrorDecision, seen: list[tuple[int, Exceptio
     return decide
 
 
-async def test_ten_thousand_messages_arrive_in_order():
+async def test_produced_messages_arrive_in_order():
     async with alone() as cluster:
         collector = Collector()
         await cluster.subscribe("news", collector)
@@ -177,7 +177,7 @@ async def test_ten_thousand_messages_arrive_in_order():
         assert numbers == list(range(1, 10_001))
 
 
-async def test_a_producer_that_stops_after_an_error_fails_everything_and_takes_nothing_more(publishing: Publishing):
+async def test_stop_on_error_fails_everything(publishing: Publishing):
     publishing.fails_always = ValueError("no")
     producer = producer_to(publishing, batch_size=2)
     futures = [producer.produce(number) for number in range(5)]
@@ -193,14 +193,14 @@ async def test_a_producer_that_stops_after_an_error_fails_everything_and_takes_n
     await producer.aclose()
 
 
-async def test_a_batch_that_fails_fails_its_messages_with_the_error(publishing: Publishing):
+async def test_failed_batch_fails_its_messages(publishing: Publishing):
     publishing.errors = [ConnectionLostError("broken")]
     async with producer_to(publishing) as producer:
         with pytest.raises(ConnectionLostError, match="broken"):
             await producer.produce(1)
 
 
-async def test_a_full_queue_refuses_and_says_how_full_it_is(publishing: Publishing):
+async def test_full_queue_rejects_with_size(publishing: Publishing):
     publishing.hold = asyncio.Event()
     async with producer_to(publishing, batch_size=1, queue_count_max=3) as producer:
         first = producer.produce(0)
@@ -217,7 +217,7 @@ async def test_a_full_queue_refuses_and_says_how_full_it_is(publishing: Publishi
     assert publishing.messages == [0, 2, 3, 4]
 
 
-async def test_a_producer_refuses_messages_of_other_threads(publishing: Publishing):
+async def test_other_threads_are_rejected(publishing: Publishing):
     async with producer_to(publishing) as producer:
         with pytest.raises(WrongLoopError, match="run_coroutine_threadsafe"):
             await asyncio.to_thread(producer.produce, 1)
@@ -226,7 +226,7 @@ async def test_a_producer_refuses_messages_of_other_threads(publishing: Publishi
     assert publishing.messages == [2]
 
 
-async def test_a_message_that_is_cancelled_in_the_queue_is_not_published(publishing: Publishing):
+async def test_cancelled_message_is_not_published(publishing: Publishing):
     async with producer_to(publishing) as producer:
         first, second, third = (producer.produce(number) for number in (1, 2, 3))
         second.cancel()
@@ -235,7 +235,7 @@ async def test_a_message_that_is_cancelled_in_the_queue_is_not_published(publish
     assert publishing.messages == [1, 3]
 
 
-async def test_a_message_that_is_cancelled_while_its_batch_is_retried_is_left_out(publishing: Publishing):
+async def test_retry_omits_cancelled_message(publishing: Publishing):
     publishing.errors = [ValueError("once")]
     seen: list[tuple[int, Exception, PubSubBatch]] = []
     retry = deciding(D.retry_batch_after(0.05), seen=seen)
@@ -249,7 +249,7 @@ async def test_a_message_that_is_cancelled_while_its_batch_is_retried_is_left_ou
     assert publishing.messages == [2]
 
 
-async def test_the_error_handler_may_be_a_plain_function(publishing: Publishing):
+async def test_error_handler_may_be_sync(publishing: Publishing):
     publishing.errors = [ValueError("once")]
 
     def decide(retries: int, error: Exception, batch: PubSubBatch) -> PublishingErrorDecision:
@@ -261,7 +261,7 @@ async def test_the_error_handler_may_be_a_plain_function(publishing: Publishing)
     assert publishing.attempts == [[1], [1]]
 
 
-async def test_an_error_handler_that_closes_its_producer_does_not_wait_for_itself(publishing: Publishing):
+async def test_error_handler_can_close_producer(publishing: Publishing):
     publishing.fails_always = ValueError("always")
     closed = asyncio.Event()
 
@@ -279,7 +279,7 @@ async def test_an_error_handler_that_closes_its_producer_does_not_wait_for_itsel
     assert publishing.attempts == [[1]]
 
 
-async def test_the_error_handler_gets_copies_of_the_messages(publishing: Publishing):
+async def test_error_handler_gets_copies(publishing: Publishing):
     publishing.errors = [ValueError("once")]
 
     def change(retries, error, batch):
@@ -292,7 +292,7 @@ async def test_the_error_handler_gets_copies_of_the_messages(publishing: Publish
     assert publishing.messages == [["tea"]]
 
 
-async def test_a_batch_all_of_which_was_cancelled_is_not_tried_again(publishing: Publishing):
+async def test_cancelled_batch_is_not_retried(publishing: Publishing):
     publishing.fails_always = ValueError("always")
     seen: list[tuple[int, Exception, PubSubBatch]] = []
     async with producer_to(publishing, on_error=deciding(D.retry_batch_after(0.01), seen=seen)) as producer:
@@ -305,7 +305,7 @@ async def test_a_batch_all_of_which_was_cancelled_is_not_tried_again(publishing:
     assert publishing.messages == [2]
 
 
-async def test_a_batch_is_retried_three_times_with_the_same_key_and_then_arrives_once(publishing: Publishing):
+async def test_retries_reuse_key_and_deliver_once(publishing: Publishing):
     publishing.errors = [ValueError(str(number)) for number in range(3)]
     seen: list[tuple[int, Exception, PubSubBatch]] = []
     retry = deciding(D.RETRY_BATCH_IMMEDIATELY, seen=seen)
@@ -320,7 +320,7 @@ async def test_a_batch_is_retried_three_times_with_the_same_key_and_then_arrives
     assert len(set(publishing.keys)) == 1
 
 
-async def test_a_batch_can_be_skipped_and_the_next_one_goes(publishing: Publishing):
+async def test_failed_batch_can_be_skipped(publishing: Publishing):
     publishing.errors = [ValueError("bad batch")]
     skip = deciding(D.FAIL_BATCH_AND_CONTINUE)
     async with producer_to(publishing, batch_size=2, on_error=skip) as producer:
@@ -331,7 +331,7 @@ async def test_a_batch_can_be_skipped_and_the_next_one_goes(publishing: Publishi
     assert publishing.messages == [2, 3]
 
 
-async def test_a_producer_that_retries_for_ever_can_be_closed(publishing: Publishing):
+async def test_close_stops_endless_retries(publishing: Publishing):
     publishing.fails_always = ValueError("for ever")
     producer = producer_to(publishing, batch_size=1, on_error=deciding(D.RETRY_BATCH_IMMEDIATELY))
     futures = [producer.produce(number) for number in range(3)]
@@ -346,7 +346,7 @@ async def test_a_producer_that_retries_for_ever_can_be_closed(publishing: Publis
     assert len(publishing.attempts) == attempts
 
 
-async def test_an_attempt_after_a_standstill_has_time(publishing: Publishing, monkeypatch: pytest.MonkeyPatch):
+async def test_attempt_gets_time_after_freeze(publishing: Publishing, monkeypatch: pytest.MonkeyPatch):
     loop, timeouts = asyncio.get_running_loop(), list[float]()
     now, send = loop.time, publishing.send
     publishing.errors = [TopicOverloadedError("full", retry_after_s=0.01)]
@@ -367,7 +367,7 @@ async def test_an_attempt_after_a_standstill_has_time(publishing: Publishing, mo
     assert min(timeouts) > 0
 
 
-async def test_a_publish_that_takes_too_long_is_an_error(publishing: Publishing):
+async def test_slow_publish_times_out(publishing: Publishing):
     publishing.hold = asyncio.Event()
     seen: list[tuple[int, Exception, PubSubBatch]] = []
     async with producer_to(
@@ -382,7 +382,7 @@ async def test_a_publish_that_takes_too_long_is_an_error(publishing: Publishing)
     assert publishing.messages == [2]
 
 
-async def test_a_producer_that_stops_retries_no_other_batch(publishing: Publishing):
+async def test_stop_retries_no_other_batch(publishing: Publishing):
     publishing.fails_always = ValueError("always")
 
     async def decide(retries: int, error: Exception, batch: PubSubBatch) -> PublishingErrorDecision:
@@ -399,7 +399,7 @@ async def test_a_producer_that_stops_retries_no_other_batch(publishing: Publishi
     await producer.aclose()
 
 
-async def test_messages_keep_their_numbers_when_an_answer_got_lost_and_others_were_withdrawn(publishing: Publishing):
+async def test_numbers_survive_lost_reply_and_cancel(publishing: Publishing):
     publishing.lost_answers = [ConnectionLostError("broken")]
     seen: list[tuple[int, Exception, PubSubBatch]] = []
     retry = deciding(D.retry_batch_after(0.05), seen=seen)
@@ -413,7 +413,7 @@ async def test_messages_keep_their_numbers_when_an_answer_got_lost_and_others_we
     assert publishing.messages == ["a", "b", "c"]
 
 
-async def test_a_refusal_does_not_deny_what_an_earlier_attempt_may_have_done(publishing: Publishing):
+async def test_rejection_keeps_uncertain_outcome(publishing: Publishing):
     publishing.errors = [ConnectionLostError("broken"), UnreachableError("nobody there")]
     retry_once = deciding(D.RETRY_BATCH_IMMEDIATELY, D.FAIL_BATCH_AND_CONTINUE)
     async with producer_to(publishing, on_error=retry_once) as producer:
@@ -424,7 +424,7 @@ async def test_a_refusal_does_not_deny_what_an_earlier_attempt_may_have_done(pub
     assert failed.value.__notes__ == ["A later retry did not start: nobody there"]
 
 
-async def test_closing_tries_a_batch_that_waits_for_its_next_attempt_at_once(publishing: Publishing):
+async def test_close_skips_backoff(publishing: Publishing):
     publishing.errors = [ValueError("once")]
     seen: list[tuple[int, Exception, PubSubBatch]] = []
     producer = producer_to(publishing, on_error=deciding(D.retry_batch_after(60.0), seen=seen), close_timeout_s=30.0)
@@ -437,7 +437,7 @@ async def test_closing_tries_a_batch_that_waits_for_its_next_attempt_at_once(pub
     assert await future == 1
 
 
-async def test_a_producer_that_closes_tries_again_as_long_as_it_has_time(publishing: Publishing):
+async def test_close_retries_until_deadline(publishing: Publishing):
     publishing.errors = [StorageUnavailableError("away")] * 4
     producer = producer_to(publishing, on_error=deciding(D.retry_batch_after(0.01)), close_timeout_s=30.0)
     futures = [producer.produce(number) for number in range(3)]
@@ -447,7 +447,7 @@ async def test_a_producer_that_closes_tries_again_as_long_as_it_has_time(publish
     assert await asyncio.gather(*futures) == [1, 2, 3]
 
 
-async def test_a_batch_that_could_only_be_tried_after_the_close_fails_at_once(publishing: Publishing):
+async def test_retry_past_close_fails_immediately(publishing: Publishing):
     publishing.fails_always = StorageUnavailableError("away")
     producer = producer_to(publishing, on_error=deciding(D.retry_batch_after(60.0)), close_timeout_s=30.0)
     future = producer.produce(1)
@@ -459,7 +459,7 @@ async def test_a_batch_that_could_only_be_tried_after_the_close_fails_at_once(pu
         await future
 
 
-async def test_what_is_left_at_the_end_of_the_close_is_told_the_last_error(publishing: Publishing):
+async def test_close_reports_last_error(publishing: Publishing):
     publishing.fails_always = StorageUnavailableError("away")
     producer = producer_to(publishing, on_error=deciding(D.retry_batch_after(0.01)))
     future = producer.produce(1)
@@ -470,7 +470,7 @@ async def test_what_is_left_at_the_end_of_the_close_is_told_the_last_error(publi
         await future
 
 
-async def test_a_producer_of_a_method_publishes_also_when_the_caller_of_that_has_given_up():
+async def test_outlives_caller_cancellation():
     class Importer(Grain):
         async def load(self) -> None:
             async with self.context.cluster.batching_producer("orders") as producer:
@@ -490,7 +490,7 @@ async def test_a_producer_of_a_method_publishes_also_when_the_caller_of_that_has
         await until(lambda: orders.messages == [1, 2])
 
 
-async def test_closing_publishes_what_waits(publishing: Publishing):
+async def test_close_flushes_queue(publishing: Publishing):
     producer = producer_to(publishing, batch_size=10, linger_s=5.0)
     futures = [producer.produce(number) for number in range(25)]
 
@@ -500,7 +500,7 @@ async def test_closing_publishes_what_waits(publishing: Publishing):
     assert all(future.done() and future.exception() is None for future in futures)
 
 
-async def test_closing_fails_what_is_left_at_its_deadline(publishing: Publishing):
+async def test_close_fails_remainder_at_deadline(publishing: Publishing):
     publishing.hold = asyncio.Event()
     producer = producer_to(publishing, batch_size=1)
     futures = [producer.produce(number) for number in range(3)]
@@ -514,7 +514,7 @@ async def test_closing_fails_what_is_left_at_its_deadline(publishing: Publishing
 
 
 @pytest.mark.parametrize("max_in_flight", [1, 3])
-async def test_every_message_ends_whenever_the_close_of_its_producer_is_cancelled(max_in_flight: int):
+async def test_cancelled_close_settles_all_messages(max_in_flight: int):
     for steps in range(30):
         producer = producer_to(Publishing(), batch_size=1, max_in_flight=max_in_flight)
         futures = [producer.produce(number) for number in range(10)]
@@ -529,7 +529,7 @@ async def test_every_message_ends_whenever_the_close_of_its_producer_is_cancelle
         assert all(future.done() for future in futures), steps
 
 
-async def test_a_close_that_is_cancelled_ends_at_once(publishing: Publishing):
+async def test_cancelled_close_exits_immediately(publishing: Publishing):
     publishing.hold = asyncio.Event()
     producer = producer_to(publishing, close_timeout_s=60.0)
     future = producer.produce(1)
@@ -542,7 +542,7 @@ async def test_a_close_that_is_cancelled_ends_at_once(publishing: Publishing):
     assert isinstance(future.exception(), ProducerStoppedError)
 
 
-async def test_producers_end_with_their_cluster():
+async def test_stops_with_cluster():
     asked: list[Exception] = []
 
     async def again(retries: int, error: Exception, batch: PubSubBatch) -> PublishingErrorDecision:
@@ -575,7 +575,7 @@ class Bell:
         self.rings.set()
 
 
-async def test_a_grain_may_use_a_producer_until_its_last_turn_on_a_member_that_leaves():
+async def test_usable_until_last_turn_of_shutdown():
     class Clerk(Grain):
         async def sell(self) -> int:
             began.set()
@@ -595,7 +595,7 @@ async def test_a_grain_may_use_a_producer_until_its_last_turn_on_a_member_that_l
         assert producer.is_stopped
 
 
-async def test_a_batch_that_is_retried_for_ever_ends_with_the_cluster(monkeypatch: pytest.MonkeyPatch):
+async def test_shutdown_stops_endless_retries(monkeypatch: pytest.MonkeyPatch):
     async def broken(*_: object, **__: object) -> PublishResult:
         raise UnreachableError("nobody there")
 
@@ -612,7 +612,7 @@ async def test_a_batch_that_is_retried_for_ever_ends_with_the_cluster(monkeypatc
     assert producer.is_stopped
 
 
-async def test_producing_after_the_close_says_that_it_was_closed(publishing: Publishing):
+async def test_produce_after_close_raises(publishing: Publishing):
     producer = producer_to(publishing)
     await producer.aclose()
     await producer.aclose()
@@ -623,7 +623,7 @@ async def test_producing_after_the_close_says_that_it_was_closed(publishing: Pub
         await producer.produce_wait(1)
 
 
-async def test_waiting_for_room_keeps_the_order_of_those_who_wait(publishing: Publishing):
+async def test_backpressure_keeps_order(publishing: Publishing):
     publishing.hold = asyncio.Event()
     async with producer_to(publishing, batch_size=1, queue_count_max=1) as producer:
         producer.produce(0)
@@ -641,7 +641,7 @@ async def test_waiting_for_room_keeps_the_order_of_those_who_wait(publishing: Pu
     assert publishing.messages == [n for n in range(12) if n != 5]
 
 
-async def test_messages_are_taken_in_the_order_in_which_their_producers_came(seed: int):
+async def test_messages_are_accepted_in_arrival_order(seed: int):
     """Method: many producers come at random moments and find the queue full or not; some give up."""
     draw = random.Random(seed)
     for _ in range(50):
@@ -670,7 +670,7 @@ async def test_messages_are_taken_in_the_order_in_which_their_producers_came(see
         assert [number for number in publishing.messages if number not in given_up] == kept
 
 
-async def test_nobody_who_comes_later_finds_the_room_that_others_wait_for(publishing: Publishing):
+async def test_newcomer_cannot_overtake_waiters(publishing: Publishing):
     publishing.hold = asyncio.Event()
     async with producer_to(publishing, batch_size=1, queue_count_max=1) as producer:
         producer.produce(0)
@@ -688,7 +688,7 @@ async def test_nobody_who_comes_later_finds_the_room_that_others_wait_for(publis
     assert publishing.messages == [0, 2, 3]
 
 
-async def test_the_line_for_room_is_bounded(publishing: Publishing, monkeypatch: pytest.MonkeyPatch):
+async def test_wait_queue_is_bounded(publishing: Publishing, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(producer_queue, "LINE_MAX", 2)
     publishing.hold = asyncio.Event()
     async with producer_to(publishing, queue_count_max=1, batch_size=1) as producer:
@@ -706,7 +706,7 @@ async def test_the_line_for_room_is_bounded(publishing: Publishing, monkeypatch:
     assert publishing.messages == ["in flight", "queued", 0, 1]
 
 
-async def test_a_message_costs_the_same_while_thousands_wait_for_room(request: pytest.FixtureRequest):
+async def test_cost_is_independent_of_waiters(request: pytest.FixtureRequest):
     async def cost_of_one(count: int) -> float:
         """Processor time for each of `count` messages that wait together."""
         publishing = Publishing()
@@ -732,7 +732,7 @@ async def test_a_message_costs_the_same_while_thousands_wait_for_room(request: p
     assert of_many < 3 * of_few
 
 
-async def test_who_waits_for_room_hears_that_the_producer_stopped(publishing: Publishing):
+async def test_stop_fails_waiters(publishing: Publishing):
     publishing.hold = asyncio.Event()
     producer = producer_to(publishing, batch_size=1, queue_count_max=1)
     producer.produce(0)
@@ -747,7 +747,7 @@ async def test_who_waits_for_room_hears_that_the_producer_stopped(publishing: Pu
         await waiting
 
 
-async def test_several_batches_are_in_flight_only_if_that_was_asked_for():
+async def test_concurrent_batches_are_opt_in():
     for allowed in (1, 4):
         publishing = Publishing()
         publishing.hold = asyncio.Event()
@@ -761,7 +761,7 @@ async def test_several_batches_are_in_flight_only_if_that_was_asked_for():
         assert sorted(publishing.messages) == list(range(10))
 
 
-async def test_batches_wait_for_more_messages_as_long_as_they_may_linger(publishing: Publishing):
+async def test_batch_lingers_for_more_messages(publishing: Publishing):
     async with producer_to(publishing, batch_size=3, linger_s=10.0) as producer:
         first, second = producer.produce(1), producer.produce(2)
         for _ in range(10):
@@ -773,12 +773,12 @@ async def test_batches_wait_for_more_messages_as_long_as_they_may_linger(publish
     assert publishing.attempts == [[1, 2, 3]]
 
 
-async def test_a_batch_does_not_linger_while_the_queue_is_full(publishing: Publishing):
+async def test_full_queue_skips_linger(publishing: Publishing):
     async with producer_to(publishing, batch_size=3, queue_count_max=2, linger_s=600.0) as producer, asyncio.timeout(5):
         assert await asyncio.gather(producer.produce(1), producer.produce(2)) == [1, 2]
 
 
-async def test_an_error_handler_that_fails_or_decides_nothing_stops_the_producer():
+async def test_broken_error_handler_stops_producer():
     async def broken(retries: int, error: Exception, batch: PubSubBatch) -> PublishingErrorDecision:
         raise RuntimeError("broken")
 
@@ -804,7 +804,7 @@ async def test_an_error_handler_that_fails_or_decides_nothing_stops_the_producer
         await producer.aclose()
 
 
-async def test_a_producer_whose_task_was_cancelled_has_stopped_and_says_so():
+async def test_cancelled_task_stops_producer():
     publishing = Publishing()
     publishing.hold = asyncio.Event()
     producer = producer_to(publishing)
@@ -827,7 +827,7 @@ def producer_tasks() -> list[asyncio.Task[Any]]:
     return [task for task in asyncio.all_tasks() if task.get_name().startswith("dbgrains producer")]
 
 
-async def test_a_cancelled_producer_logs_an_error():
+async def test_cancellation_logs_error():
     publishing = Publishing()
     publishing.hold = asyncio.Event()
     producer = producer_to(publishing)
@@ -844,7 +844,7 @@ async def test_a_cancelled_producer_logs_an_error():
 
 
 @pytest.mark.parametrize("max_in_flight", [1, 3])
-async def test_a_producer_has_a_task_only_while_it_has_messages(max_in_flight: int):
+async def test_idle_producer_has_no_task(max_in_flight: int):
     producer = producer_to(Publishing(), batch_size=2, max_in_flight=max_in_flight)
     assert not producer_tasks()
 
@@ -854,7 +854,7 @@ async def test_a_producer_has_a_task_only_while_it_has_messages(max_in_flight: i
 
 
 @pytest.mark.parametrize("wait_for", ["accepted", "delivered"])
-async def test_the_producer_of_a_grain_that_has_ended_sends_what_it_has_taken_and_leaves_no_task(wait_for: str):
+async def test_flushes_after_grain_deactivates(wait_for: str):
     class Till(Grain):
         async def sell(self) -> None:
             config = BatchingProducerConfig(batch_size=2, linger_s=0.02, wait_for=wait_for)
@@ -873,7 +873,7 @@ async def test_the_producer_of_a_grain_that_has_ended_sends_what_it_has_taken_an
         assert collector.messages == list(range(5))
 
 
-async def test_a_message_that_cannot_travel_fails_alone():
+async def test_unserializable_message_fails_alone():
     async with several(1) as cluster:
         member = cluster.members[0]
         collector = Collector()
@@ -888,7 +888,7 @@ async def test_a_message_that_cannot_travel_fails_alone():
         assert collector.messages == [Chat("a"), Chat("b")]
 
 
-async def test_a_message_that_is_too_large_fails_alone():
+async def test_oversized_message_fails_alone():
     async with several(1) as cluster:
         collector = Collector()
         await cluster.members[0].subscribe("news", collector)
@@ -901,7 +901,7 @@ async def test_a_message_that_is_too_large_fails_alone():
             assert await asyncio.gather(first, last) == [1, 2]
 
 
-async def test_batches_are_never_larger_than_a_topic_takes():
+async def test_batches_respect_topic_limits():
     async with several(1, config=TopicsConfig(batch_count_max=100)) as cluster:
         member = cluster.members[0]
         for settings, text in (
@@ -913,7 +913,7 @@ async def test_batches_are_never_larger_than_a_topic_takes():
 
 
 @pytest.mark.parametrize("waits", [False, True], ids=["refused", "held back"])
-async def test_a_producer_waits_for_a_topic_that_is_behind(waits: bool):
+async def test_waits_for_lagging_topic(waits: bool):
     async with alone(TopicsConfig(backlog_count_max=500), waits=waits) as cluster:
         collector = Collector()
 
@@ -930,7 +930,7 @@ async def test_a_producer_waits_for_a_topic_that_is_behind(waits: bool):
         await until(lambda: collector.count == 5000)
 
 
-async def test_what_is_cancelled_while_the_topic_is_behind_is_not_published(publishing: Publishing):
+async def test_cancel_during_backpressure_drops_message(publishing: Publishing):
     publishing.errors = [TopicOverloadedError("later", retry_after_s=0.01)] * 3
     async with producer_to(publishing) as producer:
         first, second = producer.produce(1), producer.produce(2)
@@ -941,7 +941,7 @@ async def test_what_is_cancelled_while_the_topic_is_behind_is_not_published(publ
     assert publishing.messages == [2]
 
 
-async def test_a_topic_that_stays_overloaded_is_an_error_to_decide_on():
+async def test_lasting_overload_reaches_error_handler():
     config = TopicsConfig(backlog_count_max=10)
     async with alone(config) as cluster:
         slow = SlowCollector()
@@ -962,7 +962,7 @@ async def test_a_topic_that_stays_overloaded_is_an_error_to_decide_on():
         assert slow.messages == list(range(50))
 
 
-async def test_settings_that_cannot_work_are_refused():
+async def test_invalid_settings_are_rejected():
     for wrong in ({"batch_size": 0}, {"linger_s": -1.0}, {"wait_for": "luck"}, {"on_error": 7}, {"max_in_flight": 0}):
         with pytest.raises(ConfigError):
             BatchingProducerConfig(**wrong)  # type: ignore[arg-type]
@@ -973,7 +973,7 @@ async def test_settings_that_cannot_work_are_refused():
             cluster.batching_producer("news", {"batch_size": 1})  # type: ignore[arg-type]
 
 
-async def test_a_batch_that_a_subscriber_did_not_handle_is_an_error_for_who_waits_for_deliveries():
+async def test_unhandled_batch_fails_delivery_wait():
     async with alone() as cluster:
         await cluster.subscribe("news", Collector())
         await cluster.subscribe("news", ThrowingCollector(lambda message: message == "bad"))
@@ -987,7 +987,7 @@ async def test_a_batch_that_a_subscriber_did_not_handle_is_an_error_for_who_wait
         assert [failure.sequence for failure in failed.value.result.failures] == [2]
 
 
-async def test_who_waits_for_deliveries_waits_for_all_attempts(monkeypatch: pytest.MonkeyPatch):
+async def test_delivery_wait_covers_all_attempts(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(publisher, "DELIVERY_GRACE_S", 0.1)
     config = TopicsConfig(subscriber_timeout_s=0.2, retry_min_s=0.1, retry_max_s=0.2)
     async with alone(config) as cluster:
@@ -1003,7 +1003,7 @@ async def test_who_waits_for_deliveries_waits_for_all_attempts(monkeypatch: pyte
         assert thrower.thrown == 2 * config.deliveries_max
 
 
-async def test_a_batch_that_was_not_delivered_can_be_published_again():
+async def test_undelivered_batch_can_be_republished():
     async with alone() as cluster:
         throwing = ThrowingCollector(lambda _: True, times=2)
         await cluster.subscribe("news", throwing)
@@ -1015,7 +1015,7 @@ async def test_a_batch_that_was_not_delivered_can_be_published_again():
         assert throwing.messages == ["late"]
 
 
-async def test_each_message_that_fails_is_counted_in_the_log():
+async def test_log_counts_failed_messages():
     with capture_logs() as logs:
         async with several(1) as cluster:
             producer = cluster.members[0].batching_producer("news")
@@ -1033,7 +1033,7 @@ async def test_each_message_that_fails_is_counted_in_the_log():
 
 
 @pytest.mark.parametrize("steps", range(5))
-async def test_a_wait_for_a_producer_covers_batches_that_have_only_just_left_its_queue(steps: int):
+async def test_wait_covers_just_dequeued_batches(steps: int):
     async with Cluster("shop", extensions=[Topics()]) as cluster:
         producer = cluster.batching_producer("orders", BatchingProducerConfig(max_in_flight=4, batch_size=100))
         produced = [producer.produce(number) for number in range(200)]

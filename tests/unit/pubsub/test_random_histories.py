@@ -21,7 +21,7 @@ MESSAGES = 120
 
 
 @pytest.mark.parametrize("number", range(6))
-async def test_at_least_once_subscribers_get_everything_in_order_whatever_they_do(number: int, seed: int):
+async def test_at_least_once_delivers_all_in_order(number: int, seed: int):
     """
     Goal: completeness and order for at_least_once, no repetition for at_most_once, while everything fails.
     Method: grains and functions that raise, wait, hang beyond their time, or deactivate, as the dice say; a

@@ -18,7 +18,7 @@ class Mailer(Grain):
 async def mail(context): ...
 
 
-async def test_a_topic_that_one_member_lists_is_persistent_on_all():
+async def test_keep_applies_to_all_members():
     keeps, topics = iter([{}, KEEP]), [f"orders/{number}" for number in range(20)]
     async with cluster_of(1, extensions=lambda: [Topics(keep=next(keeps))]) as fixture:
         (old,) = fixture.members
@@ -35,7 +35,7 @@ async def test_a_topic_that_one_member_lists_is_persistent_on_all():
             assert (await anext(new.messages(topic, start="first"))).value == "during"
 
 
-async def test_a_keep_that_is_too_long_to_share_still_applies():
+async def test_unshareable_keep_still_applies():
     keep = {f"orders/{number}": timedelta(days=1) for number in range(5000)}
     with capture_logs() as logs:
         async with cluster_of(1, extensions=lambda: [Topics(keep=keep)]) as fixture:
@@ -56,7 +56,7 @@ async def test_a_keep_that_is_too_long_to_share_still_applies():
         ("orders", Mailer, {}, None),
     ],
 )
-async def test_at_least_once_warns_once_if_it_cannot_survive_a_restart(prefix, subscriber, options, remedy):
+async def test_volatile_at_least_once_warns_once(prefix, subscriber, options, remedy):
     async with Cluster("shop", kinds=[Mailer], extensions=[Topics(keep=KEEP)]) as cluster:
         with capture_logs() as logs:
             for name in "ab":

@@ -39,16 +39,14 @@ D = PublishingErrorDecision
     ],
     ids=["first", "next", "two missing", "again", "older", "handed on", "begins anew", "other numbers"],
 )
-def test_a_gap_is_seen_where_something_may_be_missing(
-    last: Position | None, epoch: int, sequence: int, expected: tuple[bool, int | None]
-):
+def test_possible_loss_is_gap(last: Position | None, epoch: int, sequence: int, expected: tuple[bool, int | None]):
     assert gap_before(last, epoch, sequence) == expected
 
 
 @pytest.mark.parametrize(
     ("attempts_max", "expected"), [(1, 2.0), (2, 4.125), (5, 10 + 1.25 * (0.1 + 0.2 + 0.4 + 0.5)), (10**9, 100.0)]
 )
-def test_all_attempts_together_take_a_time_that_can_be_told_before(attempts_max: int, expected: float):
+def test_total_retry_time_is_predictable(attempts_max: int, expected: float):
     longest = longest_s(timeout_s=2.0, attempts_max=attempts_max, retry_min_s=0.1, retry_max_s=0.5, limit_s=100.0)
 
     assert longest == pytest.approx(expected)
@@ -67,7 +65,7 @@ def test_all_attempts_together_take_a_time_that_can_be_told_before(attempts_max:
     ],
     ids=["stop", "skip", "at once", "later", "after the close", "closed", "all cancelled"],
 )
-def test_each_decision_has_its_next_step(decision: PublishingErrorDecision, left_s: float, left: int, expected: object):
+def test_decision_maps_to_action(decision: PublishingErrorDecision, left_s: float, left: int, expected: object):
     assert after_error(decision, left=left, left_s=left_s) == expected
 
 
@@ -76,7 +74,7 @@ def test_each_decision_has_its_next_step(decision: PublishingErrorDecision, left
     [([], 0), ([1], 1), ([1, 1, 1, 1], 3), ([6, 5], 1), ([4, 6, 1], 2), ([100, 1], 1), ([1, 100], 1)],
     ids=["none", "one", "count", "bytes", "just fits", "a large one alone", "a large one next"],
 )
-def test_a_batch_ends_at_its_bounds(sizes: list[int], expected: int):
+def test_batch_respects_limits(sizes: list[int], expected: int):
     assert batch_length(sizes, count_max=3, bytes_max=10) == expected
 
 
@@ -90,12 +88,12 @@ def test_a_batch_ends_at_its_bounds(sizes: list[int], expected: int):
     ],
     ids=["grain", "odd grain", "actor", "client"],
 )
-def test_a_subscription_is_read_back_from_its_key(subscription: TopicSubscription):
+def test_subscription_key_round_trips(subscription: TopicSubscription):
     assert subscription_of(subscription.key, subscription.guarantee) == subscription
 
 
 @pytest.mark.parametrize("key", ["", "grain:", "pid:a|b", "other:x"])
-def test_what_is_no_key_is_refused(key: str):
+def test_invalid_key_is_rejected(key: str):
     with pytest.raises(ValueError, match="not the key"):
         subscription_of(key, "at_most_once")
 
@@ -106,7 +104,7 @@ def serializers() -> Serializers:
     return found
 
 
-def test_everything_that_topics_say_survives_the_wire():
+def test_protocol_messages_round_trip():
     known = serializers()
     deliver = m.Deliver(
         "t", 5, 7, 100, Content(["a", 1], [known.encode("a"), known.encode(1)]), ("x",), ("y",), True, 1.5,
@@ -141,7 +139,7 @@ def test_everything_that_topics_say_survives_the_wire():
         (m.Returned.NOT_ATTEMPTED, {"again", "behind"}),
     ],
 )
-def test_returned_messages_keep_their_released_wire_flags(returned, flags):
+def test_returned_messages_keep_wire_flags(returned, flags):
     known = serializers()
     result = m.PartialDelivery(index=0, error=("ValueError", "bad"), returned=returned)
     report = m.Report("t", 1, [m.DeliveryReport(7, False, [], [result])])
@@ -153,7 +151,7 @@ def test_returned_messages_keep_their_released_wire_flags(returned, flags):
     assert known.decoder(wire)(payload) == report
 
 
-def test_columns_that_do_not_fit_together_are_refused():
+def test_mismatched_columns_are_rejected():
     known = serializers()
     decode = known.decoder(known.encode(m.Publish(Content(["a"], [known.encode("a")])))[0])
     text = pb.MessageType(serializer=2, name="str")
@@ -165,7 +163,7 @@ def test_columns_that_do_not_fit_together_are_refused():
             decode(pb.Publish(messages=wrong).SerializeToString())
 
 
-def test_a_message_that_cannot_be_read_stands_for_itself_and_the_others_are_read():
+def test_undecodable_message_fails_alone():
     known = serializers()
 
     content = Content(None, [known.encode("a"), ("2:no such type", b"x"), ("2:int", b"\xc1")])

@@ -57,7 +57,7 @@ async def test_only_committed_messages_are_published():
         assert await booked(cluster, 2) == [1, 2]
 
 
-async def test_a_client_publishes_a_class_that_no_member_has():
+async def test_client_publishes_unknown_class():
     async with cluster_of(2, client=True, extensions=lambda: [Topics(keep=KEEP)]) as fixture:
         fixture.client.register_messages(Booked)
 
@@ -76,14 +76,14 @@ async def test_a_client_publishes_a_class_that_no_member_has():
         ("bookings", [bytes(300_000)], ConfigError, "at most 262,144"),
     ],
 )
-async def test_a_message_that_could_never_be_published_is_rejected(topic, message, error, text):
+async def test_unpublishable_message_is_rejected(topic, message, error, text):
     async with Cluster("shop") as cluster:
         with pytest.raises(error, match=text):
             await cluster.outbox.publish(topic, message)
 
 
 @pytest.mark.parametrize(("method", "count"), [("announce", 0), ("announce_early", 1)])
-async def test_a_direct_publish_warns_once_inside_a_transaction(method, count):
+async def test_direct_publish_in_transaction_warns_once(method, count):
     async with Cluster("shop", kinds=[Hall]) as cluster:
         with capture_logs() as logs:
             for name in "ab":

@@ -52,7 +52,7 @@ async def lose_changes(cluster, store):
 
 
 @pytest.mark.parametrize("is_kept", [False, True])
-async def test_a_topic_that_ends_writes_lost_changes_again_for_its_next_activation(is_kept):
+async def test_stopping_topic_rewrites_changes(is_kept):
     store, inbox = StoreWithReplica(), {}
     async with member(store, {}, is_kept=is_kept) as cluster:
         await lose_changes(cluster, store)
@@ -64,7 +64,7 @@ async def test_a_topic_that_ends_writes_lost_changes_again_for_its_next_activati
 
 
 @pytest.mark.parametrize("is_kept", [False, True])
-async def test_an_active_topic_writes_lost_changes_again_and_warns_of_them(is_kept):
+async def test_active_topic_rewrites_and_warns(is_kept):
     store = StoreWithReplica()
     with capture_logs() as lines:
         async with member(store, {}, is_kept=is_kept, refresh_interval_s=0.05) as cluster:
@@ -76,7 +76,7 @@ async def test_an_active_topic_writes_lost_changes_again_and_warns_of_them(is_ke
     assert [(line["added"], line["removed"]) for line in lines if line["event"] == WARNING] == [(1, 1)]
 
 
-async def test_a_topic_whose_changes_are_all_stored_writes_none_again():
+async def test_stored_changes_are_not_rewritten():
     with capture_logs() as lines:
         async with member(MemorySubscriberStore(), {}, is_kept=False) as cluster:
             await cluster.subscribe("news", JOINS)
@@ -86,7 +86,7 @@ async def test_a_topic_whose_changes_are_all_stored_writes_none_again():
     assert [line for line in lines if line["event"] == WARNING] == []
 
 
-async def test_an_unsubscribe_whose_store_does_not_answer_may_have_run():
+async def test_unconfirmed_unsubscribe_may_have_run():
     class LosesAnswer(MemorySubscriberStore):
         async def change(self, topic, epoch, added, removed):
             changed = await super().change(topic, epoch, added, removed)

@@ -52,7 +52,7 @@ def plain(number: int, context: Any) -> None:
     """No coroutine function."""
 
 
-async def test_a_handler_that_subscribes_twice_has_one_actor_and_gets_each_message_once():
+async def test_subscribing_twice_is_idempotent():
     async with alone() as cluster:
         reader = Reader()
         first = await cluster.subscribe("news", reader.read)
@@ -66,7 +66,7 @@ async def test_a_handler_that_subscribes_twice_has_one_actor_and_gets_each_messa
         await until(lambda: cluster.system.registry.get(first.id) is None)
 
 
-async def test_a_handler_that_was_unsubscribed_is_not_kept():
+async def test_unsubscribed_handler_is_freed():
     async with alone() as cluster:
         reader = Reader()
         await cluster.subscribe("news", reader.read)
@@ -79,7 +79,7 @@ async def test_a_handler_that_was_unsubscribed_is_not_kept():
         await until(lambda: gc.collect() >= 0 and kept() is None)
 
 
-async def test_a_handler_that_subscribes_several_times_at_once_has_one_actor():
+async def test_concurrent_subscribes_share_actor():
     async with alone() as cluster:
         collector = Collector()
 
@@ -91,7 +91,7 @@ async def test_a_handler_that_subscribes_several_times_at_once_has_one_actor():
         await until(lambda: cluster.system.registry.get(pids[0].id) is None)
 
 
-async def test_equal_handlers_that_are_not_the_same_are_subscribed_each():
+async def test_equal_handlers_subscribe_separately():
     class Equal(Collector):
         def __eq__(self, other: object) -> bool:
             return isinstance(other, Equal)
@@ -110,7 +110,7 @@ async def test_equal_handlers_that_are_not_the_same_are_subscribed_each():
         assert (one.messages, other.messages) == (["both"], ["both", "other"])
 
 
-async def test_the_later_guarantee_and_on_gap_of_a_handler_count():
+async def test_latest_guarantee_and_on_gap_win():
     first_gaps: list[TopicGap] = []
     later_gaps: list[TopicGap] = []
     async with alone() as cluster:
@@ -125,7 +125,7 @@ async def test_the_later_guarantee_and_on_gap_of_a_handler_count():
         assert (len(first_gaps), len(later_gaps)) == (0, 1)
 
 
-async def test_on_gap_may_be_a_coroutine_function_that_gets_the_gaps_one_by_one():
+async def test_async_on_gap_runs_serially():
     fetched: list[int | None] = []
 
     async def fetch(gap: TopicGap) -> None:
@@ -144,7 +144,7 @@ async def test_on_gap_may_be_a_coroutine_function_that_gets_the_gaps_one_by_one(
             await cluster.subscribe("news", Collector(), on_gap="no function")
 
 
-async def test_a_handler_is_subscribed_by_the_second_of_two_attempts_at_once_when_the_first_fails(
+async def test_concurrent_subscribe_survives_first_failure(
     monkeypatch: pytest.MonkeyPatch,
 ):
     change = SubscriptionClient.send
@@ -170,7 +170,7 @@ async def test_a_handler_is_subscribed_by_the_second_of_two_attempts_at_once_whe
         assert collector.messages == ["once"]
 
 
-async def test_the_actor_of_a_handler_that_could_not_subscribe_stops(monkeypatch: pytest.MonkeyPatch):
+async def test_failed_subscribe_stops_actor(monkeypatch: pytest.MonkeyPatch):
     async with alone() as cluster:
         collector = Collector()
         refused: list[PID] = []
@@ -192,7 +192,7 @@ async def test_the_actor_of_a_handler_that_could_not_subscribe_stops(monkeypatch
         assert collector.messages == ["once"]
 
 
-async def test_a_handler_whose_actor_has_stopped_gets_another_when_it_subscribes_again():
+async def test_resubscribe_replaces_stopped_actor():
     async with alone() as cluster:
         collector = Collector()
         stopped = await cluster.subscribe("news", collector)
@@ -205,7 +205,7 @@ async def test_a_handler_whose_actor_has_stopped_gets_another_when_it_subscribes
         assert collector.messages == ["again"]
 
 
-async def test_a_handler_whose_actor_is_about_to_stop_gets_another_when_it_subscribes_again():
+async def test_resubscribe_replaces_stopping_actor():
     async with alone() as cluster:
         collector = SlowCollector()
         for number, end in enumerate((cluster.system.root.poison, cluster.system.root.stop), start=1):
@@ -223,7 +223,7 @@ async def test_a_handler_whose_actor_is_about_to_stop_gets_another_when_it_subsc
             assert collector.messages[-1] == "again"
 
 
-async def test_a_handler_is_unsubscribed_though_its_actor_stops_or_has_stopped():
+async def test_unsubscribe_with_stopped_actor():
     async with alone() as cluster:
         collector = SlowCollector()
         for number, end in enumerate((cluster.system.root.poison, cluster.system.root.stop), start=1):
@@ -243,7 +243,7 @@ async def test_a_handler_is_unsubscribed_though_its_actor_stops_or_has_stopped()
         assert not await cluster.unsubscribe("news", collector)
 
 
-async def test_what_a_topic_says_of_an_earlier_subscription_ends_no_later_one():
+async def test_stale_notice_spares_new_subscription():
     async with alone() as cluster:
         collector = Collector()
         pid = await cluster.subscribe("news", collector)
@@ -255,7 +255,7 @@ async def test_what_a_topic_says_of_an_earlier_subscription_ends_no_later_one():
         assert len(cluster.pubsub._runtime.own) == 1
 
 
-async def test_the_actor_of_a_handler_stays_while_it_is_subscribed_to_another_topic():
+async def test_other_subscription_keeps_actor_alive():
     async with alone() as cluster:
         collector = Collector()
         pid = await cluster.subscribe("news", collector)
@@ -269,7 +269,7 @@ async def test_the_actor_of_a_handler_stays_while_it_is_subscribed_to_another_to
         await until(lambda: cluster.system.registry.get(pid.id) is None)
 
 
-async def test_subscriptions_are_renewed_after_an_actor_stopped_and_its_handler_had_another_one():
+async def test_renewal_survives_replaced_actor():
     async with alone() as cluster:
         collector, other = Collector(), Collector()
         await cluster.system.root.stop_and_wait(await cluster.subscribe("news", collector))
@@ -287,7 +287,7 @@ async def test_subscriptions_are_renewed_after_an_actor_stopped_and_its_handler_
         assert len(cluster.pubsub._runtime.own) == 1
 
 
-async def test_a_renewal_that_broke_is_tried_again_soon(monkeypatch: pytest.MonkeyPatch):
+async def test_failed_renewal_is_retried_soon(monkeypatch: pytest.MonkeyPatch):
     async def broken(*_: Any) -> None:
         raise RuntimeError("unforeseen")
 
@@ -302,7 +302,7 @@ async def test_a_renewal_that_broke_is_tried_again_soon(monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("kind", ["handler", "actor"])
-async def test_who_subscribes_and_unsubscribes_at_the_same_time_gets_what_was_asked_for_last(kind: str):
+async def test_last_concurrent_change_wins(kind: str):
     async with alone() as cluster:
         subscriber, messages = (one := Collector(), one.messages) if kind == "handler" else spawn_inbox(cluster)
         await cluster.publisher().publish("news", "nobody listens")
@@ -327,7 +327,7 @@ async def test_who_subscribes_and_unsubscribes_at_the_same_time_gets_what_was_as
         assert (messages, len(gaps)) == (["found"], 1)
 
 
-async def test_who_waits_for_an_earlier_change_of_the_same_subscription_waits_no_longer_than_it_said(
+async def test_queued_change_respects_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ):
     go = asyncio.Event()
@@ -352,7 +352,7 @@ async def test_who_waits_for_an_earlier_change_of_the_same_subscription_waits_no
         assert (await cluster.publisher().publish("news", "once", wait_for="delivered")).subscribers == 1
 
 
-async def test_an_attempt_to_subscribe_that_fails_leaves_everything_as_it_was(monkeypatch: pytest.MonkeyPatch):
+async def test_failed_subscribe_changes_nothing(monkeypatch: pytest.MonkeyPatch):
     async def unavailable(*_: Any) -> None:
         raise StorageUnavailableError("away")
 
@@ -374,7 +374,7 @@ async def test_an_attempt_to_subscribe_that_fails_leaves_everything_as_it_was(mo
         assert (len(runtime.own), len(gaps)) == (1, 1)
 
 
-async def test_to_unsubscribe_an_actor_of_another_process_leaves_the_one_with_the_same_id_here():
+async def test_remote_unsubscribe_spares_local_namesake():
     async with alone() as cluster:
         pid, _ = spawn_inbox(cluster)
         await cluster.subscribe("news", pid, on_gap=print)
@@ -385,7 +385,7 @@ async def test_to_unsubscribe_an_actor_of_another_process_leaves_the_one_with_th
         assert await runtime.own.by_topic(runtime.slices) == {"news": [TopicSubscription(pid)]}
 
 
-async def test_a_process_that_leaves_unsubscribes_all_its_actors_however_many_they_are(monkeypatch: pytest.MonkeyPatch):
+async def test_leaving_unsubscribes_all_actors(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("dbgrains.pubsub.subscription_client.LEAVE_CONCURRENCY", 3)
     collectors = [Collector() for _ in range(50)]
     async with several(2, client=True) as cluster:
@@ -406,7 +406,7 @@ async def test_a_process_that_leaves_unsubscribes_all_its_actors_however_many_th
     [[].append, print, Reader, functools.partial(print), functools.partial(plain, 1)],
     ids=["append", "print", "class", "partial of print", "partial of a plain function"],
 )
-async def test_what_is_no_coroutine_function_is_refused_as_a_handler(handler: Any):
+async def test_sync_handler_is_rejected(handler: Any):
     async with alone() as cluster:
         with pytest.raises(ConfigError, match="is not a coroutine function; write it as `async def`"):
             await cluster.subscribe("news", handler)
@@ -417,14 +417,14 @@ async def test_what_is_no_coroutine_function_is_refused_as_a_handler(handler: An
     [Collector(), Reader().read, functools.partial(Reader.read, Reader()), AsyncMock()],
     ids=["object", "method", "partial", "mock"],
 )
-async def test_whatever_is_called_like_a_coroutine_function_is_a_handler(handler: Callable[[Any], Any]):
+async def test_any_async_callable_is_handler(handler: Callable[[Any], Any]):
     async with alone() as cluster:
         await cluster.subscribe("news", handler)
 
         assert (await cluster.publisher().publish("news", "x", wait_for="delivered")).failed == 0
 
 
-async def test_to_unsubscribe_an_actor_of_an_unknown_member_is_no_error():
+async def test_unsubscribe_ignores_unknown_member():
     async with alone() as cluster:
         nobody = PID("1.2.3.4:5", "x")
 
@@ -434,7 +434,7 @@ async def test_to_unsubscribe_an_actor_of_an_unknown_member_is_no_error():
             await cluster.subscribe("news", nobody)
 
 
-async def test_a_grain_whose_kind_nobody_hosts_is_refused_where_no_other_member_can_come():
+async def test_unhosted_kind_is_rejected_when_alone():
     async with alone(kinds=(user_kind({}),)) as cluster:
         assert await cluster.subscribe("news", ClusterIdentity("user", "42")) == ClusterIdentity("user", "42")
 
@@ -448,7 +448,7 @@ async def test_a_grain_whose_kind_nobody_hosts_is_refused_where_no_other_member_
         assert (await cluster.publisher().publish("news", "hello")).subscribers == 1
 
 
-async def test_a_publisher_is_told_what_to_add_when_no_member_has_topics():
+async def test_missing_extension_gives_hint():
     extensions = iter([[], [Topics()]])  # of the member, and of the client
     async with cluster_of(1, kinds=[user_kind({})], client=True, extensions=lambda: next(extensions)) as cluster:
         with pytest.raises(NoMemberForKindError, match="Give at least one member topics with a store") as raised:
@@ -457,7 +457,7 @@ async def test_a_publisher_is_told_what_to_add_when_no_member_has_topics():
     assert "did you mean" not in str(raised.value)
 
 
-async def test_a_member_with_the_kind_of_a_subscriber_may_still_be_starting():
+async def test_subscriber_host_may_be_starting():
     inbox: dict[str, list[Any]] = {}
     other = ClusterKind("shop", Props.from_producer(Reader))
     async with several(1, kinds=(other,), client=True) as cluster:
@@ -470,7 +470,7 @@ async def test_a_member_with_the_kind_of_a_subscriber_may_still_be_starting():
         assert await subscribing == ClusterIdentity("user", "42")
 
 
-async def test_a_cluster_of_one_process_has_topics_without_a_store():
+async def test_single_process_needs_no_store():
     reader = Reader()
     async with Cluster(name="alone", lookup=SingleNodeIdentityLookup(), extensions=[Topics()]) as cluster:
         await cluster.subscribe("news", reader.read)
@@ -480,12 +480,12 @@ async def test_a_cluster_of_one_process_has_topics_without_a_store():
     assert reader.messages == ["hello"]
 
 
-async def test_before_any_member_hosts_grains_each_kind_may_be_subscribed():
+async def test_any_kind_is_accepted_before_first_host():
     async with alone() as cluster:
         assert await cluster.subscribe("news", ClusterIdentity("user", "42")) == ClusterIdentity("user", "42")
 
 
-async def test_a_method_unsubscribes_also_when_its_caller_has_given_up():
+async def test_unsubscribe_outlives_caller():
     class Reader(Grain):
         @cancellable
         async def next(self) -> None:
@@ -518,7 +518,7 @@ class Room(Grain):
         return self.numbers
 
 
-async def test_a_method_of_a_grain_stays_subscribed_however_often_it_fails():
+async def test_failing_method_stays_subscribed():
     async with Cluster("rooms", kinds=[Room], extensions=[Topics()]) as cluster:
         room, publisher = cluster.grain(Room, "hall"), cluster.publisher()
         await room.heard()
@@ -530,7 +530,7 @@ async def test_a_method_of_a_grain_stays_subscribed_however_often_it_fails():
 
 
 @pytest.mark.parametrize("stays", [True, False])
-async def test_the_change_after_one_whose_answer_was_lost_is_stored(monkeypatch: pytest.MonkeyPatch, *, stays: bool):
+async def test_change_after_lost_reply_is_stored(monkeypatch: pytest.MonkeyPatch, *, stays: bool):
     store, ada = MemorySubscriberStore(), ClusterIdentity("user", "ada")
     change = store.change
 
@@ -552,7 +552,7 @@ async def test_the_change_after_one_whose_answer_was_lost_is_stored(monkeypatch:
 
 
 @pytest.mark.parametrize("is_grain", [True, False])
-async def test_an_unsubscribe_that_was_cancelled_does_not_undo_a_later_subscribe(*, is_grain: bool):
+async def test_cancelled_unsubscribe_spares_resubscribe(*, is_grain: bool):
     async with alone(kinds=(user_kind({}),)) as cluster:
         subscriber = ClusterIdentity("user", "ada") if is_grain else Collector()
         await cluster.subscribe("news", subscriber)
@@ -567,7 +567,7 @@ async def test_an_unsubscribe_that_was_cancelled_does_not_undo_a_later_subscribe
         assert not cluster.pubsub._subscriptions.order.queues
 
 
-async def test_a_cancelled_unsubscribe_that_is_tried_again_does_not_undo_a_later_subscribe(
+async def test_retried_unsubscribe_spares_resubscribe(
     monkeypatch: pytest.MonkeyPatch,
 ):
     store, ada = MemorySubscriberStore(), ClusterIdentity("user", "ada")
@@ -598,7 +598,7 @@ async def test_a_cancelled_unsubscribe_that_is_tried_again_does_not_undo_a_later
         assert not cluster.pubsub._subscriptions.order.queues
 
 
-async def test_a_cancelled_unsubscribe_of_a_method_without_an_actor_does_not_undo_a_later_subscribe():
+async def test_actorless_unsubscribe_spares_resubscribe():
     class Page:
         async def show(self, context: object) -> None:
             pass
@@ -620,7 +620,7 @@ async def test_a_cancelled_unsubscribe_of_a_method_without_an_actor_does_not_und
 @pytest.mark.parametrize(
     ("topic", "warns"), [("room/*", True), ("orders.*.eu", True), ("room/#", True), ("room/7", False), ("c#", False)]
 )
-async def test_subscribing_to_a_name_that_looks_like_a_pattern_is_reported(caplog, topic: str, *, warns: bool):
+async def test_pattern_like_name_is_reported(caplog, topic: str, *, warns: bool):
     async with alone() as cluster:
         await cluster.subscribe(topic, Collector())
 
@@ -630,9 +630,7 @@ async def test_subscribing_to_a_name_that_looks_like_a_pattern_is_reported(caplo
 
 @pytest.mark.parametrize("is_grain", [True, False])
 @pytest.mark.parametrize("count", [6, 7])
-async def test_concurrent_changes_of_a_subscription_take_effect_in_the_order_of_the_calls(
-    count: int, *, is_grain: bool
-):
+async def test_concurrent_changes_apply_in_call_order(count: int, *, is_grain: bool):
     async with alone(kinds=(user_kind({}),)) as cluster:
         subscriber = ClusterIdentity("user", "ada") if is_grain else Collector()
         changes = [cluster.unsubscribe if number % 2 else cluster.subscribe for number in range(count)]

@@ -47,7 +47,7 @@ async def longest_step() -> AsyncIterator[list[float]]:
 @pytest.mark.parametrize(
     ("topics", "subscribers"), [(400, 10), (4, 1_000)], ids=["many topics", "many subscribers of each"]
 )
-async def test_all_topics_together_hold_the_event_loop_for_a_moment_only(topics: int, subscribers: int):
+async def test_topics_yield_to_event_loop(topics: int, subscribers: int):
     inbox: dict[str, list[Any]] = {}
     async with alone(kinds=(user_kind(inbox),)) as cluster:
         publisher = cluster.publisher()
@@ -66,7 +66,7 @@ async def test_all_topics_together_hold_the_event_loop_for_a_moment_only(topics:
             assert longest[0] < PAUSE_MAX_S, f"of {thread_time() - began:.3f} s in round {round_number}"
 
 
-async def test_a_grain_that_was_found_is_served_before_all_others_are_searched_for():
+async def test_delivery_does_not_await_all_lookups():
     seen: list[str] = []
 
     class User:
@@ -85,7 +85,7 @@ async def test_a_grain_that_was_found_is_served_before_all_others_are_searched_f
 
 
 @pytest.mark.thorough  # it depends on real time
-async def test_a_subscriber_that_waits_for_its_turn_is_not_taken_for_a_stuck_one():
+async def test_queued_subscriber_is_not_stuck():
     def compute() -> None:
         sleep(0.001)  # all together need far longer than one may take
 

@@ -8,7 +8,7 @@ from typing import Any
 from dbgrains.rebalancing.balancer import PASS_MAX_S, PASS_S, UnevenKind
 
 
-def test_passes_become_rare_when_no_grain_may_move_and_that_is_told_once():
+def test_backs_off_when_nothing_can_move():
     hosted: Any = SimpleNamespace(name="cart", active={"a": "an activation"})
     uneven = UnevenKind()
     told: list[str] = []
@@ -20,7 +20,7 @@ def test_passes_become_rare_when_no_grain_may_move_and_that_is_told_once():
     assert told == ["stuck"]
 
 
-def test_passes_stay_frequent_while_grains_are_handed_over():
+def test_passes_stay_frequent_during_handover():
     hosted: Any = SimpleNamespace(name="cart", active={"a": "an activation"})
     uneven = UnevenKind()
     passes = []

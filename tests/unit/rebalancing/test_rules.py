@@ -19,17 +19,17 @@ from dbgrains.rebalancing.rules import (
 
 
 @pytest.mark.parametrize(("one", "other"), [(2, 0), (107, 100)])
-def test_a_member_has_clearly_more_from_a_twentieth_and_two_grains_on(one: int, other: int):
+def test_imbalance_threshold(one: int, other: int):
     assert has_clearly_more(one, other)
     assert not has_clearly_more(one - 1, other)
 
 
-def test_twice_the_weight_is_twice_the_fair_share():
+def test_fair_share_scales_with_weight():
     assert share_of(200, 2.0) == share_of(100, 1.0)
     assert has_clearly_more(share_of(3, 0.0), share_of(1_000, 1.0))  # a member without weight gives everything away
 
 
-def test_grains_may_move_sooner_after_a_member_was_added_than_after_one_was_replaced():
+def test_scale_up_moves_sooner_than_replacement():
     quiet = StabilityTimer(0.0)
     quiet.members_changed(100.0, has_left=False)
     assert [quiet.is_over(100.0 + after) for after in (JOINED_S - 1, JOINED_S)] == [False, True]
@@ -48,7 +48,7 @@ def fill(transfers: MigrationWindow, now: float) -> int:
     return count
 
 
-def test_a_member_on_which_grains_do_not_start_gets_few_and_is_tried_again_later():
+def test_failing_target_gets_few_grains():
     transfers = MigrationWindow(2.0)
     assert fill(transfers, 0.0) == TRIED_FIRST
 
@@ -60,7 +60,7 @@ def test_a_member_on_which_grains_do_not_start_gets_few_and_is_tried_again_later
     assert fill(transfers, TRIED_AGAIN_S + 1.0) == TRIED_FIRST
 
 
-def test_the_more_grains_arrive_the_more_follow():
+def test_successful_moves_raise_rate():
     transfers = MigrationWindow(2.0)
 
     for _ in range(fill(transfers, 0.0)):
@@ -69,7 +69,7 @@ def test_the_more_grains_arrive_the_more_follow():
     assert fill(transfers, 0.0) == 2 * TRIED_FIRST
 
 
-def test_a_grain_is_uncounted_until_heartbeats_had_time_to_show_it():
+def test_move_is_uncounted_until_heartbeat():
     transfers = MigrationWindow(2.0)
     transfers.begin()
     assert transfers.uncounted(10.0) == 1
@@ -91,13 +91,11 @@ def test_a_grain_is_uncounted_until_heartbeats_had_time_to_show_it():
         (0.2, 0.9, [], 0.0),
     ],
 )
-def test_a_member_takes_relief_while_it_is_much_busier(
-    relief: float, busy: float, others: list[float], expected: float
-):
+def test_busier_member_takes_relief(relief: float, busy: float, others: list[float], expected: float):
     assert next_relief(relief, busy, others) == pytest.approx(expected)
 
 
-def test_relief_leaves_each_member_a_part_of_its_share():
+def test_relief_is_capped():
     relief = 0.0
     for _ in range(100):
         relief = next_relief(relief, 1.0, [0.1])

@@ -23,7 +23,7 @@ class Membership(Grain):
         return self.fees.value
 
 
-async def test_an_acknowledged_call_is_not_retried_if_the_method_then_fails():
+async def test_later_failure_is_not_retried():
     async with Cluster("club", kinds=[Membership]) as cluster:
         membership = cluster.grain(Membership, "ada")
         await membership.open()

@@ -49,7 +49,5 @@ from dbgrains.reminders.calls import MethodMissingError, counts_as_attempt
     ],
     ids=lambda value: type(value).__name__ if isinstance(value, DbgrainsError) else str(value),
 )
-def test_an_attempt_counts_when_the_grain_has_failed_and_not_when_it_was_not_reached(
-    error: DbgrainsError, expected: bool
-):
+def test_only_grain_failure_uses_attempt(error: DbgrainsError, expected: bool):
     assert counts_as_attempt(error) is expected

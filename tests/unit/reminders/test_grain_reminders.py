@@ -89,7 +89,7 @@ def booking(reminders: Reminders, identity: str = "7") -> Booking:
     return reminders._runtime.cluster.grain(Booking, identity)
 
 
-async def test_a_reminder_in_thirty_days_comes_when_they_have_passed(reminders: Reminders):
+async def test_fires_after_thirty_days(reminders: Reminders):
     began = datetime.now(UTC)
     await booking(reminders).remind("expire", after_s=30 * 86_400)
 
@@ -102,7 +102,7 @@ async def test_a_reminder_in_thirty_days_comes_when_they_have_passed(reminders: 
     assert await booking(reminders).reminders_now() == []
 
 
-async def test_a_due_time_in_a_hundred_years_overflows_no_timer(reminders: Reminders):
+async def test_distant_due_time_does_not_overflow(reminders: Reminders):
     await booking(reminders).remind("expire", after_s=100 * 365 * 86_400)
 
     await reminders.pass_time(99 * 365 * DAY)
@@ -112,7 +112,7 @@ async def test_a_due_time_in_a_hundred_years_overflows_no_timer(reminders: Remin
     assert len(CALLS) == 1
 
 
-async def test_a_due_time_that_passed_before_it_was_stored_is_not_left_out(reminders: Reminders):
+async def test_past_due_time_is_not_skipped(reminders: Reminders):
     options = {"at": "datetime.now(UTC) - timedelta(milliseconds=1)"}
     await booking(reminders).remind("r", every_s=182 * 86_400, options=options)
 
@@ -121,7 +121,7 @@ async def test_a_due_time_that_passed_before_it_was_stored_is_not_left_out(remin
     assert len(CALLS) == 1
 
 
-async def test_a_reminder_that_repeats_keeps_its_distance(reminders: Reminders):
+async def test_recurring_reminder_keeps_interval(reminders: Reminders):
     await booking(reminders).remind("daily", every_s=86_400)
 
     await reminders.pass_time(30 * DAY + timedelta(hours=1))
@@ -131,7 +131,7 @@ async def test_a_reminder_that_repeats_keeps_its_distance(reminders: Reminders):
     assert {later - earlier for earlier, later in pairwise(dues)} == {DAY}
 
 
-async def test_setting_it_again_when_the_grain_starts_changes_nothing(reminders: Reminders):
+async def test_set_on_activation_is_idempotent(reminders: Reminders):
     grain = booking(reminders)
     await grain.remind("daily", every_s=86_400)
     [due] = await grain.next_due()
@@ -149,7 +149,7 @@ async def test_setting_it_again_when_the_grain_starts_changes_nothing(reminders:
     assert (await grain.next_due())[0] - first[0] >= timedelta(seconds=50)
 
 
-async def test_a_cancelled_reminder_does_not_come(reminders: Reminders):
+async def test_cancelled_reminder_does_not_fire(reminders: Reminders):
     grain = booking(reminders)
     await grain.remind("expire", after_s=60)
 
@@ -160,7 +160,7 @@ async def test_a_cancelled_reminder_does_not_come(reminders: Reminders):
     assert CALLS == []
 
 
-async def test_times_and_until_end_it(reminders: Reminders):
+async def test_times_and_until_stop_recurrence(reminders: Reminders):
     await booking(reminders, "times").remind("r", every_s=3600, options={"times": "3"})
     await booking(reminders, "until").remind(
         "r", every_s=3600, options={"until": "datetime.now(UTC) + timedelta(hours=4, minutes=1)"}
@@ -171,7 +171,7 @@ async def test_times_and_until_end_it(reminders: Reminders):
     assert sorted(identity for identity, *_ in CALLS) == ["times"] * 3 + ["until"] * 4
 
 
-async def test_a_failed_call_is_repeated_with_its_due_time(reminders: Reminders):
+async def test_retry_keeps_due_time(reminders: Reminders):
     Booking.failures = 3
     await booking(reminders).remind("r", after_s=60, options={"method": "self.fail"})
 
@@ -182,7 +182,7 @@ async def test_a_failed_call_is_repeated_with_its_due_time(reminders: Reminders)
     assert await booking(reminders).reminders_now() == []
 
 
-async def test_after_the_last_attempt_it_is_kept_as_failed_until_it_is_set_again(reminders: Reminders):
+async def test_exhausted_reminder_stays_failed(reminders: Reminders):
     Booking.failures = 3
     grain = booking(reminders)
     options = {"method": "self.fail", "attempts": "3"}
@@ -199,7 +199,7 @@ async def test_after_the_last_attempt_it_is_kept_as_failed_until_it_is_set_again
     assert len(CALLS) == 4
 
 
-async def test_an_operator_lists_failed_reminders_and_has_them_called_again(reminders: Reminders):
+async def test_operator_lists_and_retries_failed(reminders: Reminders):
     Booking.failures = 1
     options = {"method": "self.fail", "attempts": "1"}
     await booking(reminders).remind("r", every_s=3600, options=options)
@@ -220,7 +220,7 @@ async def test_an_operator_lists_failed_reminders_and_has_them_called_again(remi
     assert (await ask(pid, ListReminders(0, failed=True))).rows == []
 
 
-async def test_an_operator_gives_up_a_reminder_or_leaves_it_unless_it_has_failed(reminders: Reminders):
+async def test_drop_respects_if_failed(reminders: Reminders):
     for name in ("one", "two"):
         await booking(reminders).remind(name, every_s=3600)
     reminders._runtime.cluster.system.registry.add("asked", ReminderService(reminders._runtime))
@@ -233,7 +233,7 @@ async def test_an_operator_gives_up_a_reminder_or_leaves_it_unless_it_has_failed
     assert [name for name, *_ in await booking(reminders).reminders_now()] == ["two"]
 
 
-async def test_what_was_missed_is_called_once_in_order_or_not_at_all():
+async def test_missed_due_time_policies():
     CALLS.clear()
     store = MemoryReminderStore()
 
@@ -256,7 +256,7 @@ async def test_what_was_missed_is_called_once_in_order_or_not_at_all():
     assert sorted(identity for identity, *_ in CALLS) == ["all"] * 10 + ["once"] * 2 + ["skip"]
 
 
-async def test_what_was_due_in_six_months_comes_when_the_night_without_processes_is_over():
+async def test_distant_reminder_fires_after_downtime():
     CALLS.clear()
     store, half_a_year = MemoryReminderStore(), 182 * DAY
 
@@ -275,7 +275,7 @@ async def test_what_was_due_in_six_months_comes_when_the_night_without_processes
         assert await second.grain(Booking, "7").next_due() == [due + half_a_year]
 
 
-async def test_a_reminder_set_by_a_grain_that_ends_is_kept():
+async def test_set_while_deactivating_persists():
     CALLS.clear()
     store = MemoryReminderStore()
 
@@ -295,7 +295,7 @@ async def test_a_reminder_set_by_a_grain_that_ends_is_kept():
     assert [method for _, method, _ in CALLS] == ["expire"]
 
 
-async def test_a_reminder_whose_method_is_gone_is_kept_until_a_member_has_it_again(caplog: pytest.LogCaptureFixture):
+async def test_missing_method_keeps_reminder(caplog: pytest.LogCaptureFixture):
     CALLS.clear()
     store = MemoryReminderStore()
 
@@ -322,7 +322,7 @@ async def test_a_reminder_whose_method_is_gone_is_kept_until_a_member_has_it_aga
     assert [method for _, method, _ in CALLS] == ["expire"]
 
 
-async def test_a_method_may_do_without_the_due_time(reminders: Reminders):
+async def test_due_time_parameter_is_optional(reminders: Reminders):
     await booking(reminders).remind("r", after_s=1, options={"method": "self.without_due"})
 
     await reminders.pass_time(DAY)
@@ -363,9 +363,7 @@ async def test_a_method_may_do_without_the_due_time(reminders: Reminders):
         ({"after": "DAY", "method": "self.beside"}, "@reentrant"),
     ],
 )
-async def test_what_could_never_work_is_refused_where_it_is_written(
-    reminders: Reminders, options: dict[str, str], named: str
-):
+async def test_invalid_reminder_is_rejected_early(reminders: Reminders, options: dict[str, str], named: str):
     with pytest.raises(GrainError, match=named) as error:
         await booking(reminders).remind("r", options=options)
 
@@ -373,13 +371,13 @@ async def test_what_could_never_work_is_refused_where_it_is_written(
     assert "reminder 'r' of booking/7" in str(error.value)
 
 
-async def test_without_the_extension_the_error_says_what_to_add():
+async def test_missing_extension_gives_hint():
     async with Cluster(name="test", lookup=SingleNodeIdentityLookup(), kinds=[Booking]) as cluster:
         with pytest.raises(GrainError, match=r"extensions=\[Reminders\(\)\]"):
             await cluster.grain(Booking, "7").remind("r", after_s=1)
 
 
-async def test_a_class_may_have_reminders_of_its_own():
+async def test_class_may_shadow_reminders_attribute():
     class Diary(Grain):
         def __init__(self) -> None:
             self.reminders = ["buy milk"]  # type: ignore[assignment]
@@ -396,14 +394,14 @@ async def test_a_class_may_have_reminders_of_its_own():
         assert await cluster.grain(Calendar, "x").reminders() == 3  # type: ignore[operator]
 
 
-async def test_time_cannot_pass_in_redis_and_the_error_says_where_it_can():
+async def test_pass_time_is_rejected_on_redis():
     cluster = Cluster("test", kinds=[Booking], redis="redis://127.0.0.1:1")  # is never started
 
     with pytest.raises(ConfigError, match=r"has its own clock; .* a Cluster without `redis=`"):
         await cluster.reminders.pass_time(DAY)
 
 
-def test_reminders_of_several_members_without_a_database_are_refused():
+def test_multiple_members_need_database():
     from dbgrains.backends.memory.membership import InMemoryProvider
     from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
 
@@ -466,7 +464,7 @@ async def street(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Street]:
         yield Street(cluster, monkeypatch)
 
 
-async def test_a_grain_starts_after_the_end_of_the_reminder_that_it_sets(street: Street):
+async def test_grain_activates_after_reminder_expired(street: Street):
     street.choose(every=DAY, until=datetime.now(UTC) + 3.5 * DAY)
 
     planned = [len(await street.start_after(time)) for time in (DAY / 4, DAY, DAY, DAY, DAY, 10 * DAY)]
@@ -475,7 +473,7 @@ async def test_a_grain_starts_after_the_end_of_the_reminder_that_it_sets(street:
     assert len(CALLS) == 3
 
 
-async def test_a_sale_that_is_over_is_not_advertised_once_more(street: Street):
+async def test_expired_reminder_does_not_fire(street: Street):
     begin = datetime.now(UTC)
     street.choose(at=begin, every=DAY, until=begin + 1.5 * DAY)
 
@@ -485,7 +483,7 @@ async def test_a_sale_that_is_over_is_not_advertised_once_more(street: Street):
     assert [due for *_, due in CALLS] == [begin, begin + DAY]
 
 
-async def test_a_number_of_times_counts_for_all_starts_of_a_grain(street: Street):
+async def test_times_spans_activations(street: Street):
     street.choose(every=DAY, times=2)
 
     planned = [len(await street.start_after(DAY + timedelta(minutes=1))) for _ in range(5)]
@@ -494,7 +492,7 @@ async def test_a_number_of_times_counts_for_all_starts_of_a_grain(street: Street
     assert len(CALLS) == 2
 
 
-async def test_a_number_of_times_counts_for_all_starts_also_if_a_method_has_set_it_first(street: Street):
+async def test_times_set_by_method_spans_activations(street: Street):
     await street.shop.planned()
     street.choose(every=DAY, times=2)
     await street.shop.advertise()
@@ -505,7 +503,7 @@ async def test_a_number_of_times_counts_for_all_starts_also_if_a_method_has_set_
     assert len(CALLS) == 2
 
 
-async def test_a_reminder_with_an_end_that_a_method_has_set_is_not_begun_anew_by_a_start(street: Street):
+async def test_activation_does_not_restart_finite_reminder(street: Street):
     begin = datetime.now(UTC) + DAY
     await street.shop.planned()
     street.choose(at=begin, every=10 * DAY, until=begin + 15 * DAY)
@@ -517,7 +515,7 @@ async def test_a_reminder_with_an_end_that_a_method_has_set_is_not_begun_anew_by
     assert [due for *_, due in CALLS] == [begin, begin + 10 * DAY]
 
 
-async def test_a_method_begins_a_reminder_anew_that_is_over(street: Street):
+async def test_method_restarts_finished_reminder(street: Street):
     street.choose(every=DAY, times=2)
     for _ in range(4):
         await street.start_after(DAY)
@@ -528,7 +526,7 @@ async def test_a_method_begins_a_reminder_anew_that_is_over(street: Street):
     assert len(CALLS) == 2
 
 
-async def test_another_first_time_moves_a_reminder_and_one_of_its_due_times_does_not(street: Street):
+async def test_only_off_schedule_first_time_reschedules(street: Street):
     begin = datetime.now(UTC) + DAY
     for at, expected in [
         (begin, begin),

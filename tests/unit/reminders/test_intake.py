@@ -47,7 +47,7 @@ def peak_of_jobs(count, work):
     return max(peaks)
 
 
-def test_jobs_do_not_pile_up_at_a_slow_store():
+def test_slow_store_limits_intake():
     async def write(store):
         async with store.connection:
             await asyncio.sleep(0.005)
@@ -55,7 +55,7 @@ def test_jobs_do_not_pile_up_at_a_slow_store():
     assert peak_of_jobs(400, write) <= 8 * BATCH_MIN
 
 
-def test_jobs_that_only_wait_all_start():
+def test_idle_jobs_all_start():
     assert peak_of_jobs(400, lambda _: asyncio.sleep(5)) == 400
 
 
@@ -66,7 +66,7 @@ class Replicated(OneConnection, TracksTimeline):
 
 
 @pytest.mark.parametrize("noticed_by", ["signal", "epoch"])
-def test_waiting_jobs_start_only_if_they_survive_a_failover(noticed_by):
+def test_waiting_job_lost_in_failover_never_starts(noticed_by):
     store, started = Replicated(), []
     count = BATCH_MIN + 2
 

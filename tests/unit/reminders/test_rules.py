@@ -49,11 +49,11 @@ def moment(seconds: float) -> int:
         ("all", 0, 86_400, False),
     ],
 )
-def test_only_a_due_time_that_was_never_tried_is_skipped(missed: Any, pauses: int, late_s: float, expected: bool):
+def test_only_untried_due_time_is_skipped(missed: Any, pauses: int, late_s: float, expected: bool):
     assert is_skipped(plan(missed=missed), Progress(pauses=pauses), moment(0), moment(late_s)) is expected
 
 
-def test_a_call_that_failed_is_tried_again_although_its_pause_was_longer_than_what_counts_as_late():
+def test_long_backoff_does_not_skip_retry():
     order = plan(missed="skip")
 
     step = after_failure(order, Progress(pauses=7), moment(0), moment(30), "away", has_run=True, random=0)
@@ -91,7 +91,7 @@ def test_a_call_that_failed_is_tried_again_although_its_pause_was_longer_than_wh
         (Plan("ring", missed="all"), 0, 0, 200, None),
     ],
 )
-def test_what_follows_a_call_that_went_well(
+def test_transition_after_success(
     order: Plan, done: int, late: int, now_s: float, expected: tuple[int, int, int] | None
 ):
     """`expected`: the next due time, due times called for, and late ones in a row."""
@@ -107,7 +107,7 @@ def test_what_follows_a_call_that_went_well(
 
 
 @pytest.mark.parametrize(("times", "now_s", "following_s"), [(0, 200, 180), (1, 200, 180), (0, 241, 240)])
-def test_a_skipped_due_time_is_not_counted(times: int, now_s: float, following_s: int):
+def test_skipped_due_time_is_not_counted(times: int, now_s: float, following_s: int):
     step = after_skip(plan(missed="skip", times=times), Progress(), moment(0), moment(now_s))
 
     assert step == Next(moment(following_s), moment(following_s), Progress())
@@ -126,9 +126,7 @@ def test_a_skipped_due_time_is_not_counted(times: int, now_s: float, following_s
         (False, 2, 5000, PAUSE_MAX_S),
     ],
 )
-def test_a_failed_call_is_repeated_after_a_growing_pause_until_no_attempt_is_left(
-    has_run: bool, failures: int, pauses: int, pause_s: float | None
-):
+def test_failure_backs_off_until_exhausted(has_run: bool, failures: int, pauses: int, pause_s: float | None):
     progress = Progress(done=5, late=2, failures=failures, pauses=pauses, headers=HEADERS)
 
     step = after_failure(plan(attempts=3), progress, moment(0), moment(9), "away", has_run=has_run, random=0)
@@ -140,7 +138,7 @@ def test_a_failed_call_is_repeated_after_a_growing_pause_until_no_attempt_is_lef
     assert step == (KeepAsFailed(following) if pause_s is None else Next(moment(0), moment(9 + pause_s), following))
 
 
-def test_of_a_long_error_the_beginning_is_kept():
+def test_long_error_is_truncated():
     step = after_failure(plan(), Progress(), moment(0), moment(1), "x" * 9_999, has_run=True, random=0)
 
     assert isinstance(step, Next)
@@ -162,16 +160,14 @@ def test_of_a_long_error_the_beginning_is_kept():
         (Plan("ring", cron="* * * * *", zone="Europe/Atlantis"), 1, 86_400, 86_400),
     ],
 )
-def test_after_a_clock_was_set_back_what_repeats_goes_on_within_one_period(
-    order: Plan, done: int, ahead_s: int, expected_s: int
-):
+def test_clock_rollback_delays_at_most_one_period(order: Plan, done: int, ahead_s: int, expected_s: int):
     assert due_after_step_back(order, Progress(done=done), moment(ahead_s), moment(0)) == moment(expected_s)
 
 
 ATLANTIS = Plan("ring", cron="0 8 * * *", zone="Europe/Atlantis")
 
 
-def test_a_next_due_time_that_cannot_be_found_is_looked_for_again_without_another_call():
+def test_schedule_error_retries_without_call():
     """As on a member whose time zones are older than those of the member that has set the reminder."""
     first = after_success(ATLANTIS, Progress(done=4, headers=HEADERS), moment(0), moment(1))
     assert isinstance(first, Next)
@@ -188,7 +184,7 @@ def test_a_next_due_time_that_cannot_be_found_is_looked_for_again_without_anothe
     assert found.progress == Progress(done=5, headers=HEADERS)
 
 
-def test_a_skipped_due_time_without_a_next_one_is_not_counted_later_either():
+def test_skip_without_next_time_stays_uncounted():
     step = after_skip(ATLANTIS, Progress(done=4), moment(0), moment(200))
 
     assert isinstance(step, Next)
@@ -197,7 +193,7 @@ def test_a_skipped_due_time_without_a_next_one_is_not_counted_later_either():
     assert found.progress.done == 4
 
 
-def test_an_error_with_half_an_emoji_can_be_stored():
+def test_surrogate_in_error_is_storable():
     step = after_failure(plan(), Progress(), moment(0), moment(1), "caf\u00e9 \ud83d", has_run=True, random=0)
 
     assert isinstance(step, Next)
@@ -218,15 +214,13 @@ def test_an_error_with_half_an_emoji_can_be_stored():
         (Progress(over=True), 61, True, True),
     ],
 )
-def test_a_reminder_that_is_set_again_in_the_same_way_goes_on(
-    progress: Progress, first_s: int | None, is_starting: bool, expected: bool
-):
+def test_identical_set_keeps_progress(progress: Progress, first_s: int | None, is_starting: bool, expected: bool):
     first_us = None if first_s is None else moment(first_s)
 
     assert is_unchanged(plan(), progress, moment(0), first_us, is_starting=is_starting) is expected
 
 
-def test_a_reminder_of_the_start_of_its_grain_is_kept_when_it_is_over():
+def test_finished_startup_reminder_is_retained():
     step = after_success(plan(times=3), Progress(done=2, stays=True), moment(0), moment(1))
 
     assert step == Next(moment(0), NEVER_US, Progress(done=3, stays=True, over=True))

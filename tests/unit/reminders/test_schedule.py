@@ -81,7 +81,7 @@ DAYS = [(zone, datetime.fromisoformat(f"{day}T00:00+00:00")) for zone, days in C
 
 
 @pytest.mark.parametrize(("zone", "day"), thorough_after_first(DAYS, 6), ids=lambda value: str(value)[:20])
-def test_a_schedule_for_every_hour_follows_the_clock_through_a_change(zone: str, day: datetime):
+def test_hourly_follows_dst(zone: str, day: datetime):
     begin, end = day - timedelta(days=1), day + timedelta(days=2)
     schedules: dict[str, Matches] = {
         "0 * * * *": lambda shown: shown.minute == 0,
@@ -96,7 +96,7 @@ def test_a_schedule_for_every_hour_follows_the_clock_through_a_change(zone: str,
 
 
 @pytest.mark.parametrize(("zone", "day"), DAYS, ids=lambda value: str(value)[:20])
-def test_a_time_of_day_comes_once_a_day_through_a_change(zone: str, day: datetime):
+def test_daily_fires_once_across_dst(zone: str, day: datetime):
     begin, end = day - timedelta(days=1), day + timedelta(days=2)
     schedules: dict[str, Matches] = {
         **{f"{minute} {hour} * * *": at(hour, minute) for hour in range(4) for minute in (0, 30, 50)},
@@ -112,7 +112,7 @@ def test_a_time_of_day_comes_once_a_day_through_a_change(zone: str, day: datetim
 
 
 @pytest.mark.parametrize(("zone", "day"), DAYS, ids=lambda value: str(value)[:20])
-def test_the_next_due_time_is_the_same_from_any_moment_before_it(zone: str, day: datetime):
+def test_next_due_time_is_stable(zone: str, day: datetime):
     begin, end = day - timedelta(hours=12), day + timedelta(hours=30)
     for cron in ("0 * * * *", "30 2 * * *", "0 0 * * *"):
         expected = due_times(cron, zone, begin, end)
@@ -125,7 +125,7 @@ def test_the_next_due_time_is_the_same_from_any_moment_before_it(zone: str, day:
             assert following == next((to_us(due) for due in expected if due > moment), following), (cron, moment)
 
 
-def test_either_day_is_enough_however_it_is_written():
+def test_either_day_field_matches():
     begin, end = datetime(2026, 7, 1, tzinfo=UTC), datetime(2026, 9, 1, tzinfo=UTC)
     schedules: dict[str, Callable[[datetime], bool]] = {
         "0 8 */2 * MON": lambda day: day.day % 2 == 1 or day.isoweekday() == 1,
@@ -140,7 +140,7 @@ def test_either_day_is_enough_however_it_is_written():
         assert due_times(cron, "UTC", begin, end) == list(filter(is_due, days)), cron
 
 
-def test_dates_that_are_rare_are_found():
+def test_rare_dates_are_found():
     leap_day = Cron("0 12 29 2 *", "Europe/Berlin")
     assert from_us(leap_day.next(0, to_us(datetime(2096, 2, 29, 12, tzinfo=UTC))) or 0) == datetime(
         2104, 2, 29, 11, tzinfo=UTC
@@ -155,7 +155,7 @@ def test_dates_that_are_rare_are_found():
     )
 
 
-def test_the_leap_day_does_not_come_in_2100():
+def test_no_leap_day_in_2100():
     begin, end = datetime(2100, 2, 27, tzinfo=UTC), datetime(2100, 3, 3, tzinfo=UTC)
     schedules: dict[str, Matches] = {
         "0 12 29 2 *": lambda shown: at(12)(shown) and (shown.month, shown.day) == (2, 29),
@@ -169,7 +169,7 @@ def test_the_leap_day_does_not_come_in_2100():
     assert expected == [datetime(2100, 2, 28, 11, tzinfo=UTC)]
 
 
-def test_equal_distances_are_counted_from_a_due_time():
+def test_interval_is_anchored_at_due_time():
     hourly = Every(3600)
 
     assert hourly.next(100, 0) == 3700
@@ -193,19 +193,19 @@ def test_equal_distances_are_counted_from_a_due_time():
         ("0 8 * * *", "../etc/passwd", "unknown time zone"),
     ],
 )
-def test_what_cannot_be_read_is_refused_by_name(cron: str, zone: str, named: str):
+def test_invalid_cron_or_zone_is_named(cron: str, zone: str, named: str):
     with pytest.raises(ConfigError, match=named):
         Cron(cron, zone)
 
 
-def test_a_zone_may_be_an_object():
+def test_zone_may_be_object():
     assert name_of_zone(ZoneInfo("Europe/Berlin")) == "Europe/Berlin"
     assert name_of_zone(UTC) == "UTC"
     with pytest.raises(ConfigError, match=r"expected one such as ZoneInfo"):
         name_of_zone(timezone(timedelta(hours=2)))
 
 
-def test_a_system_without_time_zones_knows_utc(monkeypatch: pytest.MonkeyPatch):
+def test_utc_works_without_tzdata(monkeypatch: pytest.MonkeyPatch):
     def none(name: str) -> None:
         raise zoneinfo.ZoneInfoNotFoundError(name)
 

@@ -7,7 +7,7 @@ from dbgrains.reminders.store_clock import StoreClock
 NOON_US = 1_800_000_000 * SECOND_US
 
 
-async def test_an_answer_that_was_read_late_does_not_set_the_clock_back():
+async def test_late_reply_does_not_rewind():
     clock = StoreClock()
     clock.begin_request()(NOON_US)
     note_late_answer = clock.begin_request()
@@ -19,7 +19,7 @@ async def test_an_answer_that_was_read_late_does_not_set_the_clock_back():
     assert clock.now_us >= before_us >= NOON_US + 10 * SECOND_US
 
 
-def test_it_stays_between_the_last_answer_and_the_server_with_a_loop_that_has_whole_milliseconds(monkeypatch):
+def test_stays_in_bounds_with_coarse_loop_clock(monkeypatch):
     passed_us = 990
     monkeypatch.setattr(store_clock, "loop_us", lambda: passed_us // 1000 * 1000)
     clock = StoreClock()
@@ -29,7 +29,7 @@ def test_it_stays_between_the_last_answer_and_the_server_with_a_loop_that_has_wh
         assert NOON_US + 990 <= clock.now_us <= NOON_US + passed_us
 
 
-async def test_it_follows_a_server_whose_clock_was_set_back():
+async def test_follows_server_clock_rollback():
     clock = StoreClock()
     clock.begin_request()(NOON_US)
 

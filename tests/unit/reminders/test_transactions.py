@@ -95,7 +95,7 @@ def account(reminders: Reminders) -> Account:
     return reminders._runtime.cluster.grain(Account, "ada")
 
 
-async def test_a_reminder_set_in_a_step_is_there_when_the_step_has_ended(reminders: Reminders):
+async def test_reminder_commits_with_block(reminders: Reminders):
     assert await account(reminders).open()
 
     await reminders.pass_time(DAY)
@@ -103,7 +103,7 @@ async def test_a_reminder_set_in_a_step_is_there_when_the_step_has_ended(reminde
     assert (await account(reminders).seen())[0] == 1
 
 
-async def test_a_step_that_fails_neither_sets_nor_cancels(reminders: Reminders):
+async def test_failed_block_neither_sets_nor_cancels(reminders: Reminders):
     with pytest.raises(GrainError, match="my mind"):
         await account(reminders).open(fails=True)
     assert await account(reminders).seen() == (0, [])
@@ -118,9 +118,7 @@ async def test_a_step_that_fails_neither_sets_nor_cancels(reminders: Reminders):
     assert await account(reminders).seen() == (-1, [])
 
 
-async def test_a_call_that_was_acknowledged_is_done_although_its_method_fails_later(
-    reminders: Reminders, caplog: pytest.LogCaptureFixture
-):
+async def test_ack_survives_later_failure(reminders: Reminders, caplog: pytest.LogCaptureFixture):
     await account(reminders).open()
     _, [first] = await account(reminders).seen()
 
@@ -130,7 +128,7 @@ async def test_a_call_that_was_acknowledged_is_done_although_its_method_fails_la
     assert "failed for good" not in caplog.text
 
 
-async def test_a_repeated_call_changes_nothing(reminders: Reminders):
+async def test_duplicate_call_changes_nothing(reminders: Reminders):
     await account(reminders).open()
     [stored] = reminders.store.table.entries.values()  # type: ignore[attr-defined]
     system = reminders._runtime.cluster.system
@@ -147,7 +145,7 @@ async def test_a_repeated_call_changes_nothing(reminders: Reminders):
     assert (paid, to_us(due)) == (1, stored.due_us + 86_400_000_000)
 
 
-async def test_a_reminder_that_its_own_call_sets_again_stays_set(reminders: Reminders):
+async def test_reminder_can_reschedule_itself(reminders: Reminders):
     await account(reminders).once()
     await account(reminders).last()
 
@@ -157,7 +155,7 @@ async def test_a_reminder_that_its_own_call_sets_again_stays_set(reminders: Remi
     assert (paid, len(dues)) == (4, 1)
 
 
-async def test_a_call_whose_reminder_was_cancelled_meanwhile_neither_counts_nor_sets_it_again():
+async def test_cancelled_reminder_call_has_no_effect():
     reminders = Reminders()
 
     class Contract(Grain):
@@ -185,7 +183,7 @@ async def test_a_call_whose_reminder_was_cancelled_meanwhile_neither_counts_nor_
         assert await contract.seen() == (0, 0)
 
 
-async def test_a_name_may_have_any_characters(reminders: Reminders):
+async def test_name_allows_any_characters(reminders: Reminders):
     await account(reminders).open("ein Name | \u00e9\u4e16 %20")
 
     await reminders.pass_time(DAY)
@@ -194,12 +192,12 @@ async def test_a_name_may_have_any_characters(reminders: Reminders):
 
 
 @pytest.mark.parametrize(("in_step", "named"), [(False, "async with transaction"), (True, "not called by a reminder")])
-async def test_only_the_call_of_a_reminder_can_be_acknowledged(reminders: Reminders, in_step: bool, named: str):
+async def test_ack_requires_reminder_call(reminders: Reminders, in_step: bool, named: str):
     with pytest.raises(GrainError, match=named):
         await account(reminders).acknowledge(in_step=in_step)
 
 
-async def test_reminders_that_are_kept_elsewhere_are_refused_in_a_step():
+async def test_separate_store_is_rejected_in_block():
     class Elsewhere(MemoryReminderStore):
         @property
         def is_in_this_process(self) -> bool:
@@ -213,7 +211,7 @@ async def test_reminders_that_are_kept_elsewhere_are_refused_in_a_step():
         assert error.value.type_name == "ConfigError"
 
 
-async def test_an_atomic_reminder_is_rejected_when_it_is_set_if_state_is_in_another_database():
+async def test_atomic_reminder_needs_same_database():
     class Elsewhere(MemoryReminderStore):
         is_in_this_process = False
 
@@ -238,7 +236,7 @@ async def test_an_atomic_reminder_is_rejected_when_it_is_set_if_state_is_in_anot
         assert [one.name for one in await cluster.reminders.store.of_grain("plan/ada")] == ["greet"]
 
 
-def test_a_redis_store_knows_its_server_without_secrets():
+def test_redis_server_id_omits_secrets():
     one: Any = RedisReminderStore("redis://:secret@localhost/1")
 
     assert one.location == "redis://:***@localhost:6379/1"

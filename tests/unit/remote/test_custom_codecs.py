@@ -89,7 +89,7 @@ WAYS: dict[str, Callable[[Scene, Price], Any]] = {
 
 
 @pytest.mark.parametrize("way", WAYS)
-async def test_an_object_that_is_changed_after_the_call_arrives_as_it_was(scene: Scene, way: str):
+async def test_call_snapshots_argument(scene: Scene, way: str):
     price, calls = Price(0), []
 
     for price.cents in range(5):
@@ -100,7 +100,7 @@ async def test_an_object_that_is_changed_after_the_call_arrives_as_it_was(scene:
     assert sorted(scene.got) == [0, 1, 2, 3, 4]
 
 
-async def test_a_generator_may_yield_one_object_again_and_again(scene: Scene):
+async def test_generator_may_reuse_object(scene: Scene):
     price = Price(0)
     prices = (price for price.cents in (1, "no number", 3))
 
@@ -110,14 +110,14 @@ async def test_a_generator_may_yield_one_object_again_and_again(scene: Scene):
     assert [(place, type(error)) for place, error in result.refused] == [(1, SerializationError)]
 
 
-async def test_a_message_that_cannot_be_encoded_fails_where_it_is_awaited(scene: Scene):
+async def test_encode_error_raises_on_await(scene: Scene):
     publishing = scene.here.publisher().publish("prices", Price("no number"))
 
     with pytest.raises(SerializationError, match="Price"):
         await publishing
 
 
-async def test_a_remembered_answer_stays_as_it_was():
+async def test_cached_response_is_unchanged():
     price = Price(0)
 
     async def receive(_: Any) -> Price:
@@ -135,7 +135,7 @@ async def test_a_remembered_answer_stays_as_it_was():
     assert again.cents == 1
 
 
-async def test_a_codec_may_write_each_message_into_one_buffer(scene: Scene):
+async def test_codec_may_reuse_buffer(scene: Scene):
     buffer = bytearray()
 
     def encode(price: Price) -> Any:
@@ -151,7 +151,7 @@ async def test_a_codec_may_write_each_message_into_one_buffer(scene: Scene):
     assert scene.got == [0, 1, 2, 3]
 
 
-async def test_a_codec_that_returns_text_fails_only_its_own_message(scene: Scene):
+async def test_string_output_fails_one_message(scene: Scene):
     offer, root = offers_written_by(lambda price: str(price.cents), scene), scene.here.system.root
 
     root.send(scene.pid, Price(1))
@@ -162,7 +162,7 @@ async def test_a_codec_that_returns_text_fails_only_its_own_message(scene: Scene
     assert scene.got == [1, 3]
 
 
-async def test_the_error_handler_of_a_producer_gets_the_messages_as_they_were_produced(scene: Scene):
+async def test_error_handler_gets_original_messages(scene: Scene):
     failed, price = [], Price(0)
 
     async def refuse(_: Any) -> None:
@@ -182,7 +182,7 @@ async def test_the_error_handler_of_a_producer_gets_the_messages_as_they_were_pr
 
 
 @pytest.mark.parametrize("in_batch", [False, True])
-async def test_the_key_of_a_publish_belongs_to_the_object_as_it_was_at_the_call(scene: Scene, in_batch: bool):
+async def test_publish_key_covers_snapshot(scene: Scene, in_batch: bool):
     def publish(price: Price, key: str) -> Any:
         if in_batch:
             return scene.here.publisher().publish_batch("prices", [price], idempotency_key=key)
@@ -196,7 +196,7 @@ async def test_the_key_of_a_publish_belongs_to_the_object_as_it_was_at_the_call(
         await publish(Price(1), "0")
 
 
-async def test_the_key_of_a_batch_belongs_only_to_the_messages_that_were_accepted(scene: Scene):
+async def test_batch_key_covers_accepted_messages(scene: Scene):
     publish_batch = scene.here.publisher().publish_batch
     first = await publish_batch("prices", [Price(1), object()], idempotency_key="first")
 
@@ -229,7 +229,7 @@ ANSWERS: dict[str, Callable[[Any, Price], Any]] = {
 
 @pytest.mark.parametrize("way", ANSWERS)
 @pytest.mark.parametrize("kind", ["quick", "slow", "plain"])
-async def test_a_caller_on_the_member_of_a_grain_gets_a_copy_of_its_answer(kind: str, way: str):
+async def test_local_caller_gets_copy(kind: str, way: str):
     price = Price(1)
 
     class Quick(Grain):
@@ -252,7 +252,7 @@ async def test_a_caller_on_the_member_of_a_grain_gets_a_copy_of_its_answer(kind:
 
 
 @pytest.mark.parametrize("kind", ["shop", "slow_shop"])
-async def test_a_codec_that_raises_an_error_of_dbgrains_fails_only_its_own_answer(kind: str):
+async def test_dbgrains_error_fails_one_response(kind: str):
     def encode(price: Price) -> bytes:
         if price.cents < 0:
             raise GrainError("a price is not negative")
@@ -267,7 +267,7 @@ async def test_a_codec_that_raises_an_error_of_dbgrains_fails_only_its_own_answe
         assert (await cluster.client.request("one", kind, 2)).cents == 2
 
 
-async def test_a_subscriber_never_gets_the_publishers_object_in_the_place_of_one_that_cannot_be_decoded():
+async def test_undecodable_object_is_never_shared():
     got = []
 
     async def note(context: Any) -> None:
@@ -285,7 +285,7 @@ async def test_a_subscriber_never_gets_the_publishers_object_in_the_place_of_one
     assert ([price.cents for price in got], result.failed) == ([1, 3], 1)
 
 
-async def test_a_publisher_that_cannot_decode_its_messages_may_not_use_one_key_for_two():
+async def test_key_conflict_without_decoder():
     def refuse(payload: bytes) -> Price:
         raise PermissionError("only subscribers have the key")
 
@@ -314,7 +314,7 @@ def offers_written_by(encode: Callable[[Price], Any], scene: Scene) -> type[Pric
     return offer
 
 
-async def test_a_plain_object_that_a_field_of_a_model_writes_is_published_as_it_was_at_the_call(scene: Scene):
+async def test_publish_snapshots_custom_model_field(scene: Scene):
     written = pydantic.PlainValidator(lambda one: one), pydantic.PlainSerializer(lambda one: one.cents, return_type=int)
     offer = pydantic.create_model("Offer", cents=(Annotated[Price, *written], ...))
     for member in (scene.here, scene.there):

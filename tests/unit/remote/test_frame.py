@@ -59,7 +59,7 @@ def plain(count: int, target: str = "t", payload: bytes = b"x") -> list[Delivery
 
 
 @given(st.lists(st.tuples(deliveries(), replies(), st.lists(st.integers(1, 2**64 - 1), max_size=5)), max_size=6))
-def test_a_stream_of_frames_gives_back_what_was_put_in(batches: Any):
+def test_frames_round_trip(batches: Any):
     encoder, decoder = FrameEncoder(names_max=60), FrameDecoder(tagging, names_max=60)
 
     for sent, answers, cancels in batches:
@@ -80,7 +80,7 @@ def test_a_stream_of_frames_gives_back_what_was_put_in(batches: Any):
 
 
 @given(st.binary(max_size=200))
-def test_random_bytes_are_a_frame_or_malformed_and_nothing_else(data: bytes):
+def test_random_bytes_parse_or_are_malformed(data: bytes):
     decoder = FrameDecoder(tagging)
 
     with suppress(MalformedFrameError):
@@ -88,7 +88,7 @@ def test_random_bytes_are_a_frame_or_malformed_and_nothing_else(data: bytes):
 
 
 @given(deliveries(5), st.data())
-def test_a_damaged_frame_is_a_frame_or_malformed_and_nothing_else(rows: list[Delivery], data: st.DataObject):
+def test_damaged_frame_parses_or_is_malformed(rows: list[Delivery], data: st.DataObject):
     encoded = bytearray(FrameEncoder().encode(rows, 0.0))
     for _ in range(data.draw(st.integers(1, 4))):
         if encoded:
@@ -130,14 +130,14 @@ def test_a_damaged_frame_is_a_frame_or_malformed_and_nothing_else(rows: list[Del
         one_type=st.integers(0, 3),
     )
 )
-def test_columns_that_contradict_each_other_are_malformed_and_nothing_else(frame: Frame):
+def test_contradictory_columns_are_malformed(frame: Frame):
     decoder = FrameDecoder(tagging)
 
     with suppress(MalformedFrameError):
         decoder.decode(frame.SerializeToString())
 
 
-def test_names_travel_once():
+def test_names_are_sent_once():
     encoder = FrameEncoder()
     first = encoder.encode(plain(100, "a" * 1000), 0.0)
     second = encoder.encode(plain(100, "a" * 1000), 0.0)
@@ -146,7 +146,7 @@ def test_names_travel_once():
     assert len(second) < 1000
 
 
-def test_a_single_envelope_has_no_columns():
+def test_single_envelope_has_no_columns():
     encoder, decoder = FrameEncoder(), FrameDecoder(tagging)
     decoder.decode(encoder.encode(plain(1), 0.0))
 
@@ -156,7 +156,7 @@ def test_a_single_envelope_has_no_columns():
     assert decoder.decode(encoded).deliveries[0][4] == b"again"
 
 
-def test_a_full_table_begins_afresh():
+def test_full_table_resets():
     encoder, decoder = FrameEncoder(names_max=10), FrameDecoder(tagging, names_max=10)
 
     for number in range(50):
@@ -164,7 +164,7 @@ def test_a_full_table_begins_afresh():
         assert [row[1] for row in received.deliveries] == [f"name {number}"] * 2
 
 
-def test_long_names_begin_the_table_afresh():
+def test_long_names_reset_table():
     encoder, decoder = FrameEncoder(), FrameDecoder(tagging)
 
     for number in range(12):
@@ -172,7 +172,7 @@ def test_long_names_begin_the_table_afresh():
         assert received.deliveries[0][1] == str(number) * 1_000_000
 
 
-def test_a_lost_frame_is_noticed_before_anything_reaches_the_wrong_actor():
+def test_lost_frame_misroutes_nothing():
     encoder, decoder = FrameEncoder(), FrameDecoder(tagging)
     decoder.decode(encoder.encode(plain(2, "a"), 0.0))
     encoder.encode(plain(2, "b"), 0.0)  # lost
@@ -183,7 +183,7 @@ def test_a_lost_frame_is_noticed_before_anything_reaches_the_wrong_actor():
         decoder.decode(encoder.encode(plain(1, "b"), 0.0))
 
 
-def test_a_peer_cannot_fill_the_memory_with_names():
+def test_name_table_is_bounded():
     decoder = FrameDecoder(tagging, names_max=10)
 
     with pytest.raises(MalformedFrameError, match="too many"):
@@ -200,13 +200,13 @@ def test_a_peer_cannot_fill_the_memory_with_names():
     ],
     ids=["deliveries", "replies", "failures", "cancels"],
 )
-def test_a_frame_with_very_many_rows_is_malformed(frame: Frame):
+def test_too_many_rows_are_malformed(frame: Frame):
     with pytest.raises(MalformedFrameError, match="has 16385 rows, expected at most 16384"):
         FrameDecoder(tagging).decode(frame.SerializeToString())
 
 
 @pytest.mark.parametrize("count", [1, 2])
-def test_a_message_beyond_the_limit_is_not_decoded_and_harms_no_other_one(count: int):
+def test_oversized_message_fails_alone(count: int):
     encoder, decoder = FrameEncoder(), FrameDecoder(tagging, message_bytes_max=100)
     decoder.decode(encoder.encode(plain(1), 0.0, [(1, "2:bytes", b"x", None)]))
     large = b"x" * 101
@@ -220,7 +220,7 @@ def test_a_message_beyond_the_limit_is_not_decoded_and_harms_no_other_one(count:
     assert [decode(payload) for _, _, decode, _, payload in asked[1:]] == [("2:bytes", b"x")] * (count - 1)
 
 
-def test_a_deadline_in_the_past_is_still_a_deadline():
+def test_past_deadline_is_preserved():
     encoder, decoder = FrameEncoder(), FrameDecoder(tagging)
     late: list[Delivery] = [(1, "t", "2:b", b"", 5.0, None, None)] * 2
     endless: list[Delivery] = [(1, "t", "2:b", b"", 1e12, None, None)] * 2
@@ -230,7 +230,7 @@ def test_a_deadline_in_the_past_is_still_a_deadline():
     assert decoder.decode(encoder.encode(late[:1], 100.0)).deliveries[0][3] == 1
 
 
-def test_a_type_that_is_registered_later_is_known_then():
+def test_late_registration_takes_effect():
     known: dict[WireType, Decode] = {}
 
     def find(wire: WireType) -> Decode:
@@ -248,7 +248,7 @@ def test_a_type_that_is_registered_later_is_known_then():
     assert decode(b"x") == b"x"
 
 
-def test_failures_and_goodbyes_travel():
+def test_failures_and_goodbyes_round_trip():
     encoder, decoder = FrameEncoder(), FrameDecoder(tagging)
 
     received = decoder.decode(encoder.encode((), 0.0, (), [encode_failure(7, NotHereError("gone"))], (), "bye"))
@@ -258,7 +258,7 @@ def test_failures_and_goodbyes_travel():
     assert received.goodbye == "bye"
 
 
-def test_a_part_that_is_not_announced_is_not_there():
+def test_unannounced_section_is_absent():
     decoder = FrameDecoder(tagging)
 
     received = decoder.decode(Frame(payloads=[b"x"], reply_ids=[1], cancels=[1]).SerializeToString())
@@ -272,7 +272,7 @@ def test_a_part_that_is_not_announced_is_not_there():
         decoder.decode(Frame(parts=REPLIES, reply_ids=[1]).SerializeToString())
 
 
-def test_one_value_stands_for_rows_that_are_alike_and_the_first_for_ids_that_count_up():
+def test_uniform_and_sequential_columns_compress():
     encoder, decoder = FrameEncoder(), FrameDecoder(tagging)
     rows: list[Delivery] = [(n, "t", "2:a", b"x", 30.0, None, None) for n in range(7, 10)]
     answers: list[Reply] = [(n, "2:a", b"x", None) for n in range(3, 6)]
@@ -288,7 +288,7 @@ def test_one_value_stands_for_rows_that_are_alike_and_the_first_for_ids_that_cou
     assert [row[0] for row in received.replies] == [3, 4, 5]
 
 
-def test_a_column_that_is_neither_whole_nor_one_value_is_malformed():
+def test_partial_column_is_malformed():
     for columns in ({"types": [0, 0]}, {"deadlines_ms": [1, 1]}, {"request_ids": [1, 2]}, {"types": [1]}):
         decoder = FrameDecoder(tagging)
         whole: dict[str, Any] = {"request_ids": [1], "targets": [0, 0, 0], "types": [0], "payloads": [b"", b"", b""]}
@@ -299,7 +299,7 @@ def test_a_column_that_is_neither_whole_nor_one_value_is_malformed():
 
 
 @pytest.mark.parametrize("column", ["targets", "types"])
-def test_a_number_just_beyond_the_end_of_its_table_is_malformed(column: str):
+def test_index_past_table_is_malformed(column: str):
     columns: dict[str, Any] = {"request_ids": [1, 2], "targets": [0, 0], "types": [0, 0], "payloads": [b"", b""]}
     frame = Frame(parts=DELIVERIES | NAMES | TYPES, names=["t"], new_types=[TypeName(name="a")])
 

@@ -39,7 +39,7 @@ class Slow:
             context.respond(context.message)
 
 
-async def test_a_request_waits_for_others_while_nothing_of_the_last_frame_is_answered(peers: Peers):
+async def test_requests_batch_until_reply(peers: Peers):
     a, b = await peers.start("a", frame_wait_s=FOREVER_S), await peers.start("b")
     slow = Slow(b)
     calls = slow.ask(a, range(5))
@@ -59,7 +59,7 @@ async def test_a_request_waits_for_others_while_nothing_of_the_last_frame_is_ans
     assert [await call.answer() for call in calls] == list(range(11))  # an answer lets the last one go
 
 
-async def test_requests_that_waited_when_a_stream_broke_let_none_wait_on_the_next(peers: Peers):
+async def test_new_stream_resets_pacing(peers: Peers):
     a, b = await peers.start("a", frame_wait_s=FOREVER_S), await peers.start("b")
     slow, echo = Slow(b), b.echo()
     lost = slow.ask(a, range(5))
@@ -76,7 +76,7 @@ async def test_requests_that_waited_when_a_stream_broke_let_none_wait_on_the_nex
     slow.release()
 
 
-async def test_an_answer_to_the_last_frame_counts_wherever_it_stands(peers: Peers):
+async def test_reply_releases_from_any_row(peers: Peers):
     a, b = await peers.start("a", frame_wait_s=FOREVER_S), await peers.start("b")
     slow = Slow(b)
     calls = slow.ask(a, [0])
@@ -92,7 +92,7 @@ async def test_an_answer_to_the_last_frame_counts_wherever_it_stands(peers: Peer
     assert [await call.answer() for call in calls] == list(range(7))
 
 
-async def test_a_frame_that_is_full_of_bytes_waits_for_nobody(peers: Peers):
+async def test_full_frame_does_not_wait(peers: Peers):
     a, b = await peers.start("a", frame_wait_s=FOREVER_S, frame_bytes_max=1000), await peers.start("b")
     slow = Slow(b)
     calls = slow.ask(a, range(5))
@@ -108,7 +108,7 @@ async def test_a_frame_that_is_full_of_bytes_waits_for_nobody(peers: Peers):
     assert [await call.answer() for call in calls] == [*range(5), b"x" * 600, b"y" * 600]
 
 
-async def test_answers_do_not_wait_for_turns_that_keep_the_processor_busy(peers: Peers):
+async def test_replies_skip_cpu_bound_turns(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     turns = [asyncio.Event() for _ in range(9)]
     arrived: list[int] = []

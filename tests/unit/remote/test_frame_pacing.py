@@ -9,12 +9,12 @@ from dbgrains.remote.frame_pacing import WAIT_FACTOR, FramePacing
 WAIT_S = 0.003
 
 
-def test_the_first_frame_does_not_wait():
+def test_first_frame_does_not_wait():
     assert FramePacing(WAIT_S).wait_s(1, now=100.0) == 0
 
 
 @pytest.mark.parametrize(("waiting", "wait_s"), [(1, WAIT_S), (9, WAIT_S), (10, 0), (11, 0)])
-def test_a_frame_waits_until_it_is_as_large_as_the_one_that_nobody_answered(waiting: int, wait_s: float):
+def test_frame_grows_to_size_of_outstanding_one(waiting: int, wait_s: float):
     pacing = FramePacing(WAIT_S)
 
     pacing.sent(10, after_id=7, last_id=17, now=100.0)
@@ -22,7 +22,7 @@ def test_a_frame_waits_until_it_is_as_large_as_the_one_that_nobody_answered(wait
     assert pacing.wait_s(waiting, now=100.0) == pytest.approx(wait_s)
 
 
-def test_a_caller_that_is_alone_never_waits():
+def test_sole_caller_never_waits():
     pacing = FramePacing(WAIT_S)
 
     pacing.sent(1, after_id=7, last_id=8, now=100.0)
@@ -30,7 +30,7 @@ def test_a_caller_that_is_alone_never_waits():
     assert pacing.wait_s(1, now=100.0) == 0
 
 
-def test_nothing_waits_for_long():
+def test_delay_is_capped():
     pacing = FramePacing(WAIT_S)
 
     pacing.sent(10, after_id=7, last_id=17, now=100.0)
@@ -42,7 +42,7 @@ def test_nothing_waits_for_long():
 @pytest.mark.parametrize(
     ("request_ids", "waits"), [([7], True), ([8], False), ([17], False), ([9, 3], False), ([3, 9, 4], False)]
 )
-def test_an_answer_to_the_last_frame_lets_the_next_one_go(request_ids: list[int], waits: bool):
+def test_reply_releases_next_frame(request_ids: list[int], waits: bool):
     pacing = FramePacing(WAIT_S)
     pacing.sent(10, after_id=7, last_id=17, now=100.0)
 
@@ -51,7 +51,7 @@ def test_an_answer_to_the_last_frame_lets_the_next_one_go(request_ids: list[int]
     assert (pacing.wait_s(1, now=100.0) > 0) is waits
 
 
-def test_whoever_wants_no_waiting_has_none():
+def test_can_be_disabled():
     pacing = FramePacing(0.0)
 
     pacing.sent(10, after_id=7, last_id=17, now=100.0)
@@ -69,7 +69,7 @@ def limit_s(pacing: FramePacing, last_id: int) -> float:
 
 
 @pytest.mark.parametrize(("took_s", "limit"), [(0.0001, 0.0001 * WAIT_FACTOR), (0.1, WAIT_S)])
-def test_a_frame_waits_a_few_times_as_long_as_the_peer_takes_to_answer(took_s: float, limit: float):
+def test_delay_scales_with_peer_latency(took_s: float, limit: float):
     pacing = FramePacing(WAIT_S)
 
     for after_id in range(0, 1000, 10):
@@ -79,7 +79,7 @@ def test_a_frame_waits_a_few_times_as_long_as_the_peer_takes_to_answer(took_s: f
     assert limit_s(pacing, 1000) == pytest.approx(limit, rel=0.01)
 
 
-def test_nobody_waits_for_grains_that_take_long_while_others_answer():
+def test_slow_grains_add_no_delay():
     pacing = FramePacing(WAIT_S)
 
     for after_id in range(0, 100, 10):
@@ -90,7 +90,7 @@ def test_nobody_waits_for_grains_that_take_long_while_others_answer():
     assert limit_s(pacing, 100) < WAIT_S / 1000
 
 
-def test_a_peer_that_is_busy_is_waited_for_although_its_answers_come_after_later_frames_left():
+def test_busy_peer_is_paced_despite_late_replies():
     pacing = FramePacing(WAIT_S)
 
     for after_id in range(0, 1000, 10):

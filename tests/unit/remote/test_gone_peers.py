@@ -23,7 +23,7 @@ class Clock:
 @pytest.mark.parametrize(
     ("is_replaced", "kept_s", "error"), [(True, REPLACED_S, NotHereError), (False, 2.0, UnreachableError)]
 )
-def test_what_is_remembered_of_a_peer_runs_out(is_replaced: bool, kept_s: float, error: type[Exception]):
+def test_entries_expire(is_replaced: bool, kept_s: float, error: type[Exception]):
     clock = Clock()
     gone = GonePeers(lambda: clock.now)
     gone.add(KEY, "no answer", 2.0, is_replaced=is_replaced)
@@ -37,7 +37,7 @@ def test_what_is_remembered_of_a_peer_runs_out(is_replaced: bool, kept_s: float,
     assert len(gone) == 0
 
 
-def test_only_so_many_peers_are_remembered():
+def test_entries_are_bounded():
     gone = GonePeers(lambda: 0.0)
 
     for number in range(GONE_MAX + 5):
@@ -48,7 +48,7 @@ def test_only_so_many_peers_are_remembered():
 
 
 @pytest.mark.parametrize(("was_blocked", "error"), [(True, UnreachableError), (False, NotHereError)])
-async def test_a_rejoined_process_reaches_its_peer_whichever_had_blocked_the_other(peers: Peers, was_blocked, error):
+async def test_rejoin_clears_block_either_way(peers: Peers, was_blocked, error):
     a, b = await peers.start("a"), await peers.start("b")
     echo = b.echo()
     blocker, blocked = (b, a) if was_blocked else (a, b)
@@ -61,7 +61,7 @@ async def test_a_rejoined_process_reaches_its_peer_whichever_had_blocked_the_oth
     assert await a.ask(echo, "as the new one").answer() == "as the new one"
 
 
-async def test_a_member_that_was_off_the_list_for_a_while_is_reached_under_its_old_id(peers: Peers):
+async def test_relisted_member_is_reachable(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     echo = b.echo()
     await a.ask(echo, "before").answer()
@@ -74,7 +74,7 @@ async def test_a_member_that_was_off_the_list_for_a_while_is_reached_under_its_o
     assert await a.ask(echo, "listed again").answer() == "listed again"
 
 
-async def test_a_peer_that_connects_is_there(peers: Peers):
+async def test_inbound_connection_clears_entry(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     a.echo()
     echo = b.echo()
@@ -86,7 +86,7 @@ async def test_a_peer_that_connects_is_there(peers: Peers):
     assert await a.ask(echo, "so you are").answer() == "so you are"
 
 
-async def test_a_member_is_reached_as_soon_as_its_block_is_taken_back(peers: Peers):
+async def test_unblocked_member_is_reachable(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     echo = b.echo()
     await a.ask(echo, "before").answer()
@@ -107,7 +107,7 @@ def probe(peer: Peer, target: PID, message: str) -> Call:
     return call
 
 
-async def test_a_probe_asks_the_peer_and_not_what_is_remembered_of_it(peers: Peers):
+async def test_probe_bypasses_cache(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     echo = b.echo()
     a.remote._endpoints._gone.add((b.address, b.id), "another one answered there", 60.0, is_replaced=True)
@@ -118,7 +118,7 @@ async def test_a_probe_asks_the_peer_and_not_what_is_remembered_of_it(peers: Pee
     assert await a.ask(echo, "request").answer() == "request"
 
 
-async def test_a_probe_does_not_wait_for_the_pause_between_attempts_to_connect(peers: Peers):
+async def test_probe_skips_reconnect_backoff(peers: Peers):
     a = await peers.start("a", reconnect_min_s=0.001, reconnect_max_s=3600.0, unreachable_after_s=3600.0)
     b = await peers.start("b")
     echo = b.echo()
@@ -136,7 +136,7 @@ async def test_a_probe_does_not_wait_for_the_pause_between_attempts_to_connect(p
     assert a.remote._endpoints.peers[b.address, b.id].system is endpoint
 
 
-async def test_a_refusal_is_one_that_happened_after_the_question(peers: Peers):
+async def test_probe_ignores_stale_refusal(peers: Peers):
     """
     Goal: a peer isn't taken for gone because its port refused a connection once.
     Method: a peer starts after a refused connection, and is asked again long before the next attempt by itself.

@@ -19,7 +19,7 @@ from tests.integration.support.actor_grains import Say
 from tests.support.waiting import until
 
 
-async def test_a_burst_of_frames_leaves_the_event_loop_to_others_in_between():
+async def test_burst_yields_to_event_loop():
     handled = 0
 
     def receive(context: Context) -> object:
@@ -52,7 +52,7 @@ async def test_a_burst_of_frames_leaves_the_event_loop_to_others_in_between():
     assert max(steps) <= 3 * RemoteConfig().frame_count_max
 
 
-async def test_the_slow_turns_of_one_frame_leave_the_event_loop_to_others_and_fill_no_mailbox(peers):
+async def test_slow_turns_yield_and_fill_no_mailbox(peers):
     a, b = await peers.start("a"), await peers.start("b")
     handled = []
 
@@ -76,7 +76,7 @@ async def test_the_slow_turns_of_one_frame_leave_the_event_loop_to_others_and_fi
     assert max(after - before for before, after in pairwise(after_each_iteration)) < 20
 
 
-async def test_the_rest_of_a_slow_frame_is_delivered_although_its_answers_cannot_be_written(peers):
+async def test_delivery_survives_unwritable_replies(peers):
     a, b = await peers.start("a"), await peers.start("b")
     handled = []
 

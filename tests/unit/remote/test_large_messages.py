@@ -13,7 +13,7 @@ from dbgrains.remote.large_messages import LARGE_BYTES, decode_large
 from dbgrains.remote.serializer import Serializers
 
 
-async def test_others_have_their_turn_before_and_after_each_large_message():
+async def test_yields_around_each_message():
     happened: list[object] = []
 
     def decode(payload: bytes) -> object:
@@ -39,7 +39,7 @@ async def test_others_have_their_turn_before_and_after_each_large_message():
     assert happened[-1] == len(b"small")
 
 
-async def test_one_that_cannot_be_decoded_says_so_when_it_is_delivered():
+async def test_decode_error_surfaces_at_delivery():
     def decode(_: bytes) -> object:
         raise ValueError("no number")
 
@@ -88,7 +88,7 @@ async def arrived(type_name: str, payload: bytes) -> tuple[object, int]:
     ],
     ids=["ints", "tuple", "records", "dict", "dict by numbers", "large within small", "large bytes", "large key"],
 )
-async def test_containers_of_many_values_arrive_as_they_were_and_in_many_steps(message: object):
+async def test_containers_decode_incrementally(message: object):
     wire, payload = Serializers(message_bytes_max=2**30).encode(message)
 
     decoded, rounds = await arrived(wire.removeprefix("2:"), payload)
@@ -109,7 +109,7 @@ async def test_containers_of_many_values_arrive_as_they_were_and_in_many_steps(m
     ],
     ids=["times", "arrays as keys", "keys twice", "deep", "deeper than we send"],
 )
-async def test_whatever_a_peer_packs_arrives_as_if_it_were_decoded_in_one_go(type_name: str, payload: bytes):
+async def test_incremental_decode_matches_whole(type_name: str, payload: bytes):
     decoded, _ = await arrived(type_name, payload)
 
     assert decoded == Serializers().decoder(f"2:{type_name}")(payload)
@@ -128,7 +128,7 @@ async def test_whatever_a_peer_packs_arrives_as_if_it_were_decoded_in_one_go(typ
     ],
     ids=["cut off", "too long", "a dict", "a text", "a wrong number", "nested without end", "no msgpack"],
 )
-async def test_a_container_that_cannot_be_decoded_says_what_the_decoder_says(payload: bytes):
+async def test_container_error_matches_decoder(payload: bytes):
     with pytest.raises((msgspec.DecodeError, RecursionError)) as expected:
         Serializers().decoder("2:list")(payload)
 
@@ -138,7 +138,7 @@ async def test_a_container_that_cannot_be_decoded_says_what_the_decoder_says(pay
     assert str(told.value) == str(expected.value)
 
 
-async def test_a_large_message_is_read_with_the_hook_that_its_decoder_has_for_extensions():
+async def test_extension_hook_is_used():
     decode = msgspec.msgpack.Decoder(list, ext_hook=lambda code, _: code).decode
     payload, received = msgspec.msgpack.encode([msgspec.msgpack.Ext(7, b"a" * 100)] * 3_000), Received()
     received.replies = [(1, decode, payload)]

@@ -26,19 +26,19 @@ from tests.support.waiting import until
     ("address", "parts"),
     [("h:1", ("h", 1)), ("127.0.0.1:65535", ("127.0.0.1", 65535)), ("[::1]:80", ("::1", 80)), ("h:0", ("h", 0))],
 )
-def test_an_address_is_host_and_port(address: str, parts: tuple[str, int]):
+def test_address_is_host_and_port(address: str, parts: tuple[str, int]):
     assert addresses.split(address) == parts
     assert addresses.join(*parts) == address
 
 
 @pytest.mark.parametrize("address", ["", "h", "h:", ":1", "h:x", "h:70000", "h:-1", "h:1 ", "h:²", "::1:80"])
-def test_anything_else_is_refused(address: str):
+def test_invalid_address_is_rejected(address: str):
     with pytest.raises(ConfigError, match="address: got"):
         addresses.split(address)
 
 
 @pytest.mark.parametrize("address", ["nonsense", "h:x", "::1:80", "h:70000"])
-async def test_a_pid_with_such_an_address_cannot_be_reached(peers: Peers, address: str):
+async def test_pid_with_invalid_address_is_unreachable(peers: Peers, address: str):
     a = await peers.start("a")
 
     with pytest.raises(UnreachableError, match="address"):
@@ -50,7 +50,7 @@ async def test_a_pid_with_such_an_address_cannot_be_reached(peers: Peers, addres
     [("127.0.0.1", True), ("127.9.9.9", True), ("::1", True), ("[::1]", True), ("localhost", True),
      ("0.0.0.0", False), ("::", False), ("10.0.0.1", False), ("shop.example", False)],
 )  # fmt: skip
-def test_only_loopback_is_loopback(host: str, loopback: bool):
+def test_loopback_detection(host: str, loopback: bool):
     assert addresses.is_loopback(host) is loopback
 
 
@@ -70,17 +70,17 @@ def test_only_loopback_is_loopback(host: str, loopback: bool):
         ({"reconnect_min_s": 3.0}, "remote.reconnect_min_s: got 3; expected at most 1"),
     ],
 )
-def test_a_setting_that_cannot_work_is_refused(setting: dict[str, Any], message: str):
+def test_invalid_setting_is_rejected(setting: dict[str, Any], message: str):
     with pytest.raises(ConfigError, match=re.escape(message)):
         RemoteConfig(**setting)
 
 
 @pytest.mark.parametrize("host", ["shop_1", "shop.example", "10.0.0.1", "::1", "[::1]", "fe80::1%eth0"])
-def test_a_name_and_an_address_of_either_kind_can_be_advertised(host: str):
+def test_hostnames_and_ips_can_be_advertised(host: str):
     assert RemoteConfig(advertised_host=host).advertised_host == host
 
 
-def test_a_member_is_blocked_once_and_the_oldest_are_forgotten():
+def test_block_list_dedupes_and_evicts_oldest():
     told: list[BlockedMember] = []
     blocked = BlockList(lambda: 5.0, told.append)
 
@@ -101,7 +101,7 @@ def test_a_member_is_blocked_once_and_the_oldest_are_forgotten():
     assert len(blocked.blocked_members) == BLOCKED_MAX
 
 
-async def test_health_tells_of_changes():
+async def test_health_notifies_on_change():
     health = Health()
     waiting = asyncio.create_task(health.wait_for_change("", NOT_SERVING))
     await asyncio.sleep(0)
@@ -117,7 +117,7 @@ async def test_health_tells_of_changes():
     assert health.status("other") == SERVING
 
 
-async def test_what_the_network_holds_back_arrives_when_it_is_healed():
+async def test_healing_delivers_delayed_data():
     network = MemoryNetwork()
     received: list[bytes | None] = []
     done = asyncio.Event()
@@ -147,7 +147,7 @@ async def test_what_the_network_holds_back_arrives_when_it_is_healed():
     await listener.stop()
 
 
-async def test_a_cut_network_lets_nobody_connect():
+async def test_partition_prevents_connections():
     network = MemoryNetwork()
 
     async def accept(connection: Connection) -> None:
@@ -168,7 +168,7 @@ async def test_a_cut_network_lets_nobody_connect():
     await listener.stop()
 
 
-def test_a_remote_is_made_before_there_is_a_loop():
+def test_constructor_needs_no_loop():
     system = ActorSystem("early")
     remote = Remote(system, RemoteConfig())
 

@@ -21,7 +21,7 @@ class AskModel(BaseModel):
 
 
 @pytest.mark.parametrize("cls", [Ask, AskModel])
-def test_a_local_pid_in_a_field_arrives_with_the_address_of_its_process(cls):
+def test_local_pid_gains_address(cls):
     serializers = Serializers()
     serializers.register(cls)
     serializers.identity.address, serializers.identity.member_id = "here:1", "m1"

@@ -64,7 +64,7 @@ class Held(Process):
         self.requests.append((message, sender, headers, deadline))
 
 
-async def test_a_request_is_answered(peers: Peers):
+async def test_request_gets_reply(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
 
     answer = await a.system.root.request_async(b.echo(), {"n": 1})
@@ -72,7 +72,7 @@ async def test_a_request_is_answered(peers: Peers):
     assert answer == {"n": 1}
 
 
-async def test_headers_and_the_time_left_travel_with_a_request_and_headers_with_its_answer(peers: Peers):
+async def test_headers_and_deadline_propagate(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     held = Held()
     b.system.registry.add("held", held)
@@ -90,7 +90,7 @@ async def test_headers_and_the_time_left_travel_with_a_request_and_headers_with_
     assert call.headers == {"span": "2"}
 
 
-async def test_an_answer_counts_once(peers: Peers):
+async def test_only_first_reply_applies(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     held = Held()
     b.system.registry.add("held", held)
@@ -108,7 +108,7 @@ async def test_an_answer_counts_once(peers: Peers):
     assert await call.answer() == "first"
 
 
-async def test_nobody_there_is_not_here(peers: Peers):
+async def test_missing_actor_raises_not_here(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
 
     with pytest.raises(NotHereError, match=f"no nobody at {b.address}") as caught:
@@ -117,7 +117,7 @@ async def test_nobody_there_is_not_here(peers: Peers):
     assert caught.value.outcome is Outcome.NOT_STARTED
 
 
-async def test_what_the_handler_raises_arrives_with_type_and_text(peers: Peers):
+async def test_handler_error_keeps_type_and_message(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
 
     def break_down(context: ActorCell) -> None:
@@ -132,14 +132,14 @@ async def test_what_the_handler_raises_arrives_with_type_and_text(peers: Peers):
     assert caught.value.outcome is Outcome.RAN
 
 
-async def test_a_handler_without_an_answer_is_told_so(peers: Peers):
+async def test_missing_reply_is_reported(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
 
     with pytest.raises(NoReplyError):
         await a.ask(b.spawn("mute", lambda context: None), "q").answer()
 
 
-async def test_a_message_that_cannot_be_encoded_fails_alone(peers: Peers):
+async def test_unencodable_message_fails_alone(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b", message_bytes_max=100)
     echo = b.echo()
 
@@ -154,7 +154,7 @@ async def test_a_message_that_cannot_be_encoded_fails_alone(peers: Peers):
         await large.answer()
 
 
-async def test_what_waits_and_is_too_large_for_who_comes_is_told_or_a_dead_letter(peers: Peers):
+async def test_queued_message_over_peer_limit_fails(peers: Peers):
     a = await peers.start("a", reconnect_min_s=0.01, reconnect_max_s=0.02)
     dead: list[DeadLetter] = []
     a.system.event_stream.subscribe(DeadLetter, dead.append)
@@ -172,7 +172,7 @@ async def test_what_waits_and_is_too_large_for_who_comes_is_told_or_a_dead_lette
         a.system.root.send(recorder, b"x" * 101)
 
 
-async def test_an_answer_that_cannot_be_encoded_is_told_as_something_that_ran(peers: Peers):
+async def test_unencodable_reply_reports_ran(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b", message_bytes_max=100)
 
     def answer(context: ActorCell) -> None:
@@ -205,9 +205,7 @@ async def _waits_and_returns(context: ActorCell) -> object:
 
 
 @pytest.mark.parametrize("handler", [_returns, _responds, _waits_and_returns])
-async def test_an_actor_goes_on_after_an_answer_that_cannot_travel_to_the_actor_that_asked(
-    peers: Peers, handler: Callable[[ActorCell], object]
-):
+async def test_actor_survives_unencodable_reply(peers: Peers, handler: Callable[[ActorCell], object]):
     a, b = await peers.start("a"), await peers.start("b")
     asker, answers = a.recorder()
     dead: list[DeadLetter] = []
@@ -223,7 +221,7 @@ async def test_an_actor_goes_on_after_an_answer_that_cannot_travel_to_the_actor_
     assert await b.system.root.request_async(target, "local") == "local"
 
 
-async def test_a_message_that_cannot_be_decoded_is_answered(peers: Peers):
+async def test_undecodable_request_gets_error(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
 
     class Odd:
@@ -241,7 +239,7 @@ async def test_a_message_that_cannot_be_decoded_is_answered(peers: Peers):
     assert b.remote.statistics.messages_undecodable == 2
 
 
-async def test_a_send_that_cannot_be_decoded_is_a_dead_letter_there_and_its_sender_learns_of_it(peers: Peers):
+async def test_undecodable_send_is_dead_lettered(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     dead: list[DeadLetter] = []
     b.system.event_stream.subscribe(DeadLetter, dead.append)
@@ -266,7 +264,7 @@ async def test_a_send_that_cannot_be_decoded_is_a_dead_letter_there_and_its_send
     assert "'Odd'" in dead[0].message.reason
 
 
-async def test_an_answer_that_cannot_be_decoded_is_told_to_who_waits(peers: Peers):
+async def test_undecodable_reply_fails_caller(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
 
     class Odd:
@@ -284,7 +282,7 @@ async def test_an_answer_that_cannot_be_decoded_is_told_to_who_waits(peers: Peer
     assert caught.value.outcome is Outcome.RAN
 
 
-async def test_a_send_that_cannot_be_encoded_raises_where_it_was_made(peers: Peers):
+async def test_unencodable_send_raises_at_call_site(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
 
     with pytest.raises(UnknownMessageTypeError):
@@ -292,7 +290,7 @@ async def test_a_send_that_cannot_be_encoded_raises_where_it_was_made(peers: Pee
 
 
 @pytest.mark.parametrize("headers", [{"k": "x" * 20_000}, {str(n): "" for n in range(65)}, {"k": "\ud800"}, {"k": 5}])
-async def test_headers_are_checked_when_sending(peers: Peers, headers: dict[str, str]):
+async def test_headers_are_validated_on_send(peers: Peers, headers: dict[str, str]):
     a, b = await peers.start("a"), await peers.start("b")
 
     with pytest.raises((MessageTooLargeError, SerializationError)):
@@ -301,7 +299,7 @@ async def test_headers_are_checked_when_sending(peers: Peers, headers: dict[str,
     assert await a.ask(b.pid("echo"), "still").answer() == "still"
 
 
-async def test_a_target_that_is_no_text_fails_alone(peers: Peers):
+async def test_non_string_target_fails_alone(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
 
     with pytest.raises(SerializationError):
@@ -309,7 +307,7 @@ async def test_a_target_that_is_no_text_fails_alone(peers: Peers):
     assert await a.ask(b.echo("écho"), "still").answer() == "still"
 
 
-async def test_sends_arrive_in_order_and_carry_their_sender(peers: Peers):
+async def test_sends_keep_order_and_sender(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     recorder, messages = b.recorder()
     mine, answers = a.recorder("mine")
@@ -324,7 +322,7 @@ async def test_sends_arrive_in_order_and_carry_their_sender(peers: Peers):
     assert answers == ["to whom?"]
 
 
-async def test_requests_and_sends_of_one_caller_keep_their_order(peers: Peers):
+async def test_requests_and_sends_keep_order(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     recorder, messages = b.recorder()
 
@@ -339,7 +337,7 @@ async def test_requests_and_sends_of_one_caller_keep_their_order(peers: Peers):
     assert messages == list(range(1_000))
 
 
-async def test_a_send_to_nobody_is_a_dead_letter_there_and_its_sender_learns_of_it(peers: Peers):
+async def test_send_to_missing_actor_is_dead_lettered(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     dead: list[DeadLetter] = []
     b.system.event_stream.subscribe(DeadLetter, dead.append)
@@ -353,7 +351,7 @@ async def test_a_send_to_nobody_is_a_dead_letter_there_and_its_sender_learns_of_
     assert (dead[0].target.id, dead[0].message) == ("nobody", "hello")
 
 
-async def test_an_answer_can_be_given_through_a_third_process(peers: Peers):
+async def test_reply_via_third_process(peers: Peers):
     a, b, c = await peers.start("a"), await peers.start("b"), await peers.start("c")
     answering = c.echo()
 
@@ -369,7 +367,7 @@ async def test_an_answer_can_be_given_through_a_third_process(peers: Peers):
     await until(lambda: not b.remote._parts.links or not any(link._reply_processes for link in b.remote._parts.links))
 
 
-async def test_a_request_forwarded_to_a_third_process_is_answered(peers: Peers):
+async def test_forward_to_third_process(peers: Peers):
     a, b, c = await peers.start("a"), await peers.start("b"), await peers.start("c")
     answering = c.echo()
 
@@ -380,7 +378,7 @@ async def test_a_request_forwarded_to_a_third_process_is_answered(peers: Peers):
     assert await a.ask(b.spawn("forward", forward), "far").answer() == "far"
 
 
-async def test_a_request_of_another_process_that_is_forwarded_and_then_answered_reaches_its_receiver(peers: Peers):
+async def test_forward_survives_early_reply(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     got: list[object] = []
     noting = b.spawn("notes", lambda context: got.append(context.message))
@@ -395,7 +393,7 @@ async def test_a_request_of_another_process_that_is_forwarded_and_then_answered_
     await until(lambda: "order" in got)
 
 
-async def test_a_request_ends_at_its_deadline_and_may_have_run(peers: Peers):
+async def test_sent_request_times_out_as_may_have_run(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     held = Held()
     b.system.registry.add("held", held)
@@ -416,7 +414,7 @@ async def test_a_request_ends_at_its_deadline_and_may_have_run(peers: Peers):
     assert call.ends == 1
 
 
-async def test_a_request_that_never_left_says_so_at_its_deadline(peers: Peers):
+async def test_unsent_request_times_out_as_not_started(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     assert peers.network is not None
     peers.network.hold("a", "b")
@@ -429,7 +427,7 @@ async def test_a_request_that_never_left_says_so_at_its_deadline(peers: Peers):
     peers.network.heal("a", "b")
 
 
-async def test_a_caller_that_gives_up_is_told_nothing_and_its_request_is_not_started(peers: Peers):
+async def test_abandoned_request_does_not_start(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     held = Held()
     b.system.registry.add("held", held)
@@ -445,7 +443,7 @@ async def test_a_caller_that_gives_up_is_told_nothing_and_its_request_is_not_sta
     assert call.ends == 0
 
 
-async def test_a_request_that_was_cancelled_while_it_waited_never_leaves(peers: Peers):
+async def test_cancelled_request_is_not_sent(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     recorder, messages = b.recorder()
     call = Call()
@@ -458,7 +456,7 @@ async def test_a_request_that_was_cancelled_while_it_waited_never_leaves(peers: 
     assert messages == ["after"]
 
 
-async def test_nobody_listening_fails_a_request_at_once_as_not_started(peers: Peers):
+async def test_closed_port_fails_as_not_started(peers: Peers):
     a = await peers.start("a")
 
     with pytest.raises(UnreachableError, match="refused") as caught:
@@ -468,7 +466,7 @@ async def test_nobody_listening_fails_a_request_at_once_as_not_started(peers: Pe
 
 
 @pytest.mark.parametrize("stop", ["stop_and_wait", "poison_and_wait"])
-async def test_an_actor_whose_member_cannot_be_reached_is_not_taken_for_stopped(peers: Peers, stop: str):
+async def test_unreachable_actor_is_not_deemed_stopped(peers: Peers, stop: str):
     a = await peers.start("a", unreachable_after_s=0.05, reconnect_min_s=0.01, reconnect_max_s=0.02)
 
     with pytest.raises(ConnectionLostError, match=r"127\.0\.0\.1:1.*unknown") as caught:
@@ -477,7 +475,7 @@ async def test_an_actor_whose_member_cannot_be_reached_is_not_taken_for_stopped(
     assert caught.value.outcome is Outcome.MAY_HAVE_RUN
 
 
-async def test_a_new_stream_does_not_overtake_what_has_arrived_on_the_broken_one(peers: Peers):
+async def test_new_stream_does_not_overtake_old(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     assert peers.network is not None
     recorder, messages = b.recorder()
@@ -494,7 +492,7 @@ async def test_a_new_stream_does_not_overtake_what_has_arrived_on_the_broken_one
     assert [message[0] for message in messages] == list(range(13))
 
 
-async def test_what_a_broken_stream_brings_after_the_next_one_has_opened_does_not_follow_later_messages(peers: Peers):
+async def test_late_data_on_old_stream_keeps_order(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     recorder, messages = b.recorder()
     a.system.root.send(recorder, 1)
@@ -517,7 +515,7 @@ async def test_what_a_broken_stream_brings_after_the_next_one_has_opened_does_no
     assert messages == [1, 3, 4]
 
 
-async def test_messages_wait_in_order_for_a_peer_that_comes_later(peers: Peers):
+async def test_messages_queue_for_late_peer(peers: Peers):
     a = await peers.start("a", reconnect_min_s=0.01, reconnect_max_s=0.02)
     for number in range(100):
         a.system.root.send(PID("127.0.0.1:7777", "recorder"), number)
@@ -530,7 +528,7 @@ async def test_messages_wait_in_order_for_a_peer_that_comes_later(peers: Peers):
     assert messages == list(range(100))
 
 
-async def test_what_waits_for_a_connection_leaves_only_if_its_sender_may_still_act(peers: Peers):
+async def test_queued_message_needs_valid_lease(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     assert peers.network is not None
     peers.network.hold("a", "b")
@@ -556,7 +554,7 @@ async def test_what_waits_for_a_connection_leaves_only_if_its_sender_may_still_a
     assert messages == [1, "from 1"]
 
 
-async def test_what_a_broken_stream_had_may_have_run_and_what_waited_goes_on(peers: Peers):
+async def test_broken_stream_fails_only_sent_requests(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     assert peers.network is not None
     held = Held()
@@ -577,7 +575,7 @@ async def test_what_a_broken_stream_had_may_have_run_and_what_waited_goes_on(pee
     assert (taken.ends, waiting.ends) == (1, 1)
 
 
-async def test_names_are_learned_anew_on_each_stream(peers: Peers):
+async def test_name_table_is_per_stream(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     assert peers.network is not None
     for name in ("one", "two", "three"):
@@ -592,7 +590,7 @@ async def test_names_are_learned_anew_on_each_stream(peers: Peers):
         assert await a.ask(b.pid(name), name).answer() == name
 
 
-async def test_a_connection_that_was_opened_again_is_logged_again_when_it_is_lost(peers: Peers):
+async def test_each_disconnect_is_logged(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     assert peers.network is not None
     echo = b.echo()
@@ -606,7 +604,7 @@ async def test_a_connection_that_was_opened_again_is_logged_again_when_it_is_los
     assert [line["event"] for line in lines].count("connection lost") == 2
 
 
-async def test_a_peer_cut_off_for_long_is_given_up(peers: Peers):
+async def test_long_partition_drops_peer(peers: Peers):
     a = await peers.start("a", unreachable_after_s=0.15, reconnect_min_s=0.01, reconnect_max_s=0.05)
     b = await peers.start("b")
     assert peers.network is not None
@@ -636,7 +634,7 @@ async def _answers(peer: Peer, pid: PID) -> bool:
         return False
 
 
-async def test_a_stream_ends_also_when_nobody_waits_for_its_end_any_more(peers: Peers):
+async def test_unawaited_stream_still_closes(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     await a.ask(b.echo(), "warm").answer()
     link = a.remote._endpoints.peers[b.address, b.id].data.link
@@ -650,7 +648,7 @@ async def test_a_stream_ends_also_when_nobody_waits_for_its_end_any_more(peers: 
     await until(lambda: not b.remote._parts.links)
 
 
-async def test_the_outbox_refuses_the_newest_when_it_is_full_and_there_is_no_waiting_line(peers: Peers):
+async def test_full_queue_without_waiting_rejects_newest(peers: Peers):
     a = await peers.start("a", outbox_count_max=10, outbox_bytes_max=1_000_000)
     a.system.waiting_lines.config = None
     b = await peers.start("b")
@@ -666,7 +664,7 @@ async def test_the_outbox_refuses_the_newest_when_it_is_full_and_there_is_no_wai
         assert caught.value.outcome is Outcome.NOT_STARTED
 
 
-async def test_requests_that_find_the_outbox_full_wait_and_arrive_in_order(peers: Peers):
+async def test_full_queue_delays_requests_in_order(peers: Peers):
     a = await peers.start("a", outbox_count_max=10, outbox_bytes_max=1_000_000)
     b = await peers.start("b")
     b.echo()
@@ -679,7 +677,7 @@ async def test_requests_that_find_the_outbox_full_wait_and_arrive_in_order(peers
     assert a.system.waiting_lines.count == 0
 
 
-async def test_a_send_into_a_full_outbox_is_a_dead_letter(peers: Peers):
+async def test_full_queue_dead_letters_send(peers: Peers):
     a, b = await peers.start("a", outbox_count_max=5), await peers.start("b")
     recorder, messages = b.recorder()
 
@@ -690,7 +688,7 @@ async def test_a_send_into_a_full_outbox_is_a_dead_letter(peers: Peers):
     await until(lambda: len(messages) == 5)
 
 
-async def test_a_peer_that_asks_for_too_much_at_once_is_refused(peers: Peers):
+async def test_excess_inbound_requests_are_rejected(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b", outbox_count_max=600)
     held = Held()
     b.system.registry.add("held", held)
@@ -705,7 +703,7 @@ async def test_a_peer_that_asks_for_too_much_at_once_is_refused(peers: Peers):
     assert b.remote.statistics.requests_refused == 2_000 - len(held.requests)
 
 
-async def test_a_dead_incarnation_is_not_here_and_not_dialled_again(peers: Peers):
+async def test_dead_incarnation_is_not_redialled(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     old = PID(b.address, "echo", "b.of-yesterday")
     b.echo()
@@ -721,7 +719,7 @@ async def test_a_dead_incarnation_is_not_here_and_not_dialled_again(peers: Peers
     assert await a.ask(b.pid("echo"), "now").answer() == "now"
 
 
-async def test_a_process_of_another_cluster_is_refused_with_both_names(peers: Peers):
+async def test_other_cluster_is_rejected(peers: Peers):
     a = await peers.start("a", Hello(cluster="shop"))
     b = await peers.start("b", Hello(cluster="bank"))
 
@@ -731,7 +729,7 @@ async def test_a_process_of_another_cluster_is_refused_with_both_names(peers: Pe
     assert caught.value.outcome is Outcome.NOT_STARTED
 
 
-async def test_a_blocked_member_is_cut_off_in_both_directions(peers: Peers):
+async def test_block_applies_in_both_directions(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     a.echo()
     b.echo()
@@ -748,7 +746,7 @@ async def test_a_blocked_member_is_cut_off_in_both_directions(peers: Peers):
     assert a.remote.block_list.blocked_members[0].reason == "lost its lease"
 
 
-async def test_a_client_without_a_port_calls_and_is_called_over_its_own_stream(peers: Peers):
+async def test_client_stream_is_bidirectional(peers: Peers):
     client, b = await peers.start_client("c1"), await peers.start("b")
     mine = client.echo("mine")
 
@@ -759,7 +757,7 @@ async def test_a_client_without_a_port_calls_and_is_called_over_its_own_stream(p
 
 
 @pytest.mark.parametrize("member_id_first", [True, False])
-async def test_a_client_keeps_its_connections_for_pids_with_and_without_a_member_id(peers: Peers, member_id_first):
+async def test_client_keeps_connections_for_both_pid_forms(peers: Peers, member_id_first):
     client, b = await peers.start_client("c1"), await peers.start("b")
     mine, full = client.echo("mine"), b.echo()
     if member_id_first:
@@ -773,14 +771,14 @@ async def test_a_client_keeps_its_connections_for_pids_with_and_without_a_member
     assert client.remote.statistics.connections_lost == 0
 
 
-async def test_a_client_that_was_never_seen_is_unreachable(peers: Peers):
+async def test_unknown_client_is_unreachable(peers: Peers):
     b = await peers.start("b")
 
     with pytest.raises(UnreachableError, match="client without a stream"):
         await b.ask(PID("client:nobody", "x"), "q").answer()
 
 
-async def test_a_new_member_keeps_messages_for_a_client_that_has_not_found_it_yet(peers: Peers):
+async def test_new_member_queues_for_unseen_client(peers: Peers):
     client, b = await peers.start_client("c1"), await peers.start("b")
     b.remote.joined()
     asked, in_vain = b.ask(client.echo("mine"), "early"), b.ask(PID("client:gone", "x", "gone.1"), "q")
@@ -794,7 +792,7 @@ async def test_a_new_member_keeps_messages_for_a_client_that_has_not_found_it_ye
         await b.ask(PID("client:gone", "x", "gone.1"), "q").answer()
 
 
-async def test_a_new_client_does_not_wait_for_another_client(peers: Peers):
+async def test_new_client_does_not_await_clients(peers: Peers):
     client = await peers.start_client("c1")
     client.remote.joined()
 
@@ -802,7 +800,7 @@ async def test_a_new_client_does_not_wait_for_another_client(peers: Peers):
         await client.ask(PID("client:other", "x", "other.1"), "q").answer()
 
 
-async def test_a_client_that_goes_is_given_up(peers: Peers):
+async def test_departed_client_is_dropped(peers: Peers):
     client, b = await peers.start_client("c1"), await peers.start("b", unreachable_after_s=0.1)
     mine = client.echo("mine")
     await client.ask(b.echo(), "hello").answer()
@@ -818,7 +816,7 @@ async def test_a_client_that_goes_is_given_up(peers: Peers):
         await b.ask(mine, "q").answer()
 
 
-async def test_a_stopping_peer_answers_what_it_has_and_is_not_dialled_again(peers: Peers):
+async def test_stopping_peer_drains_without_redial(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     held = Held()
     b.system.registry.add("held", held)
@@ -839,7 +837,7 @@ async def test_a_stopping_peer_answers_what_it_has_and_is_not_dialled_again(peer
     assert "maintenance" in str(a.events[-1])
 
 
-async def test_a_stopping_peer_answers_what_it_has_on_one_lane_although_the_other_one_ends(peers: Peers):
+async def test_stopping_peer_drains_each_lane(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     held = Held()
     b.system.registry.add("held", held)
@@ -860,7 +858,7 @@ async def test_a_stopping_peer_answers_what_it_has_on_one_lane_although_the_othe
 
 
 @pytest.mark.parametrize("is_connected", [True, False])
-async def test_stopping_lets_what_is_queued_leave(peers: Peers, is_connected: bool):
+async def test_stop_flushes_queue(peers: Peers, is_connected: bool):
     a, b = await peers.start("a"), await peers.start("b")
     recorder, messages = b.recorder()
     if is_connected:
@@ -873,7 +871,7 @@ async def test_stopping_lets_what_is_queued_leave(peers: Peers, is_connected: bo
     await until(lambda: len(messages) == 3_000)
 
 
-async def test_after_stop_nothing_can_be_reached_and_stopping_twice_is_once(peers: Peers):
+async def test_stop_is_final_and_idempotent(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     await a.ask(b.echo(), "warm").answer()
 
@@ -886,7 +884,7 @@ async def test_after_stop_nothing_can_be_reached_and_stopping_twice_is_once(peer
         await a.remote.start()
 
 
-async def test_a_new_incarnation_ends_the_streams_of_the_old_one(peers: Peers):
+async def test_new_incarnation_closes_old_streams(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     old = b.echo()
     await a.ask(old, "warm").answer()
@@ -901,7 +899,7 @@ async def test_a_new_incarnation_ends_the_streams_of_the_old_one(peers: Peers):
     assert await b.ask(a.pid("echo"), "back").answer() == "back"
 
 
-async def test_a_silent_peer_is_closed_and_opened_again_when_needed(peers: Peers):
+async def test_silent_peer_reconnects_on_demand(peers: Peers):
     a, b = await peers.start("a", idle_after_s=0.05), await peers.start("b")
     await a.ask(b.echo(), "warm").answer()
 
@@ -911,7 +909,7 @@ async def test_a_silent_peer_is_closed_and_opened_again_when_needed(peers: Peers
     assert EndpointTerminated not in [type(event) for event in a.events]
 
 
-async def test_streams_can_be_opened_before_the_first_message(peers: Peers):
+async def test_streams_can_open_eagerly(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
 
     a.remote.connect(b.address, b.id)
@@ -920,7 +918,7 @@ async def test_streams_can_be_opened_before_the_first_message(peers: Peers):
     await until(lambda: len(b.remote._parts.links) == 2)
 
 
-async def test_a_registered_kind_is_spawned_elsewhere(peers: Peers):
+async def test_registered_kind_spawns_remotely(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
 
     def echo(context: ActorCell) -> None:
@@ -942,7 +940,7 @@ async def test_a_registered_kind_is_spawned_elsewhere(peers: Peers):
         b.remote.register_kind("echo", Props.from_function(echo))
 
 
-async def test_malformed_frames_are_counted_and_end_the_stream_at_last(peers: Peers):
+async def test_malformed_frames_eventually_close_stream(peers: Peers):
     b = await peers.start("b")
     assert peers.network is not None
     connection = await peers.network.transport("evil").connect(b.address)
@@ -956,7 +954,7 @@ async def test_malformed_frames_are_counted_and_end_the_stream_at_last(peers: Pe
     assert b.remote.statistics.frames_malformed == 20
 
 
-async def test_a_peer_that_ignores_the_size_limit_is_answered_without_decoding_its_message(peers: Peers):
+async def test_oversized_request_is_rejected_undecoded(peers: Peers):
     b = await peers.start("b", message_bytes_max=1_000)
     b.echo()
     assert peers.network is not None
@@ -982,13 +980,13 @@ async def test_a_peer_that_ignores_the_size_limit_is_answered_without_decoding_i
         ({"host": "127.0.0.1", "advertised_host": "0.0.0.0"}, "not reachable by other members"),
     ],
 )
-async def test_an_exposed_port_needs_tls_or_a_word_and_an_address_that_others_can_use(config: dict, message: str):
+async def test_unsafe_exposed_port_is_rejected(config: dict, message: str):
     async with ActorSystem("a") as system:
         with pytest.raises(ConfigError, match=message):
             await Remote(system, RemoteConfig(**config)).start()
 
 
-async def test_what_others_connect_to_can_be_told_apart_from_what_is_bound(peers: Peers):
+async def test_advertised_address_may_differ_from_bound(peers: Peers):
     a = await peers.start("a", advertised_host="a.example", advertised_port=99)
 
     assert a.address == "a.example:99"
@@ -996,7 +994,7 @@ async def test_what_others_connect_to_can_be_told_apart_from_what_is_bound(peers
 
 
 @pytest.mark.parametrize("by", ["broadcast", "forward"])
-async def test_an_answered_request_that_another_process_refuses_is_a_dead_letter(peers: Peers, by: str):
+async def test_rejected_forward_after_reply_is_dead_letter(peers: Peers, by: str):
     a, b = await peers.start("a"), await peers.start("b")
     far, held = b.pid("far"), Held()
     b.system.registry.add("far", held)
@@ -1017,7 +1015,7 @@ async def test_an_answered_request_that_another_process_refuses_is_a_dead_letter
     assert [(letter.target, letter.message) for letter in dead] == [(far, "news")]
 
 
-async def test_the_dead_letter_of_a_forwarded_request_has_the_message_as_it_was_forwarded(peers: Peers):
+async def test_dead_letter_has_forwarded_message(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     far, held = b.pid("far"), Held()
     b.system.registry.add("far", held)
@@ -1038,7 +1036,7 @@ async def test_the_dead_letter_of_a_forwarded_request_has_the_message_as_it_was_
     assert dead[0].message == [1, 2, 3]
 
 
-async def test_a_router_goes_on_after_broadcasts_that_cannot_travel(peers: Peers):
+async def test_router_survives_unserializable_broadcast(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     far, got = b.recorder()
     router = a.system.root.spawn(group([far], Broadcast()))
@@ -1050,7 +1048,7 @@ async def test_a_router_goes_on_after_broadcasts_that_cannot_travel(peers: Peers
     assert a.system.dead_letters.count == 20
 
 
-async def test_a_broadcast_that_cannot_travel_reaches_all_routees_of_its_own_process(peers: Peers):
+async def test_unserializable_broadcast_works_locally(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     (first, got_first), (far, _), (last, got_last) = a.recorder("first"), b.recorder(), a.recorder("last")
     router = a.system.root.spawn(group([first, far, last], Broadcast()))
@@ -1064,7 +1062,7 @@ async def test_a_broadcast_that_cannot_travel_reaches_all_routees_of_its_own_pro
 
 
 @pytest.mark.parametrize("sent_by", ["timer", "thread"])
-async def test_a_message_that_is_sent_later_and_cannot_travel_is_a_dead_letter(peers: Peers, sent_by: str):
+async def test_unserializable_delayed_send_is_dead_letter(peers: Peers, sent_by: str):
     a, b = await peers.start("a"), await peers.start("b")
     far, _ = b.recorder()
 
@@ -1076,7 +1074,7 @@ async def test_a_message_that_is_sent_later_and_cannot_travel_is_a_dead_letter(p
     await until(lambda: a.system.dead_letters.count == 1)
 
 
-async def test_a_request_keeps_its_deadline_in_a_turn_of_a_router(peers: Peers):
+async def test_router_preserves_deadline(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     held = Held()
     b.system.registry.add("far", held)
@@ -1090,7 +1088,7 @@ async def test_a_request_keeps_its_deadline_in_a_turn_of_a_router(peers: Peers):
     assert await answer == "done"
 
 
-async def test_a_stop_that_is_sent_again_does_not_end_the_next_actor_with_that_name(peers: Peers):
+async def test_resent_stop_spares_successor(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     target = b.echo()
     await until(lambda: a.remote.is_connected(b.address, b.id, Lane.SYSTEM))
@@ -1106,7 +1104,7 @@ async def test_a_stop_that_is_sent_again_does_not_end_the_next_actor_with_that_n
     assert await a.ask(target, "alive").answer() == "alive"
 
 
-async def test_many_refused_requests_in_one_frame_do_not_close_a_stream_that_is_read(peers: Peers):
+async def test_mass_rejection_keeps_stream_open(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b", outbox_count_max=50)
     recorder, messages = b.recorder()
     for _ in range(128):
@@ -1118,7 +1116,7 @@ async def test_many_refused_requests_in_one_frame_do_not_close_a_stream_that_is_
     assert b.remote.statistics.connections_lost == a.remote.statistics.connections_lost == 0
 
 
-async def test_a_client_opens_the_lane_for_messages_with_that_for_watches(peers: Peers):
+async def test_client_opens_both_lanes_together(peers: Peers):
     client, b = await peers.start_client("c1"), await peers.start("b")
 
     client.system.root.stop(b.pid("nobody"))
@@ -1126,7 +1124,7 @@ async def test_a_client_opens_the_lane_for_messages_with_that_for_watches(peers:
     await until(lambda: {link.peer.lane for link in b.remote._parts.links} == set(Lane))
 
 
-async def test_a_client_that_only_receives_is_not_idle(peers: Peers):
+async def test_receiving_client_is_not_idle(peers: Peers):
     client, b = await peers.start_client("c1"), await peers.start("b")
     recorder, messages = client.recorder()
     await client.ask(b.echo(), "hello").answer()
@@ -1140,7 +1138,7 @@ async def test_a_client_that_only_receives_is_not_idle(peers: Peers):
     assert client.remote.has_peers
 
 
-async def test_an_answered_request_whose_connection_is_lost_is_a_warning(peers: Peers):
+async def test_disconnect_after_reply_warns(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     far, held = b.pid("far"), Held()
     b.system.registry.add("far", held)
@@ -1155,7 +1153,7 @@ async def test_an_answered_request_whose_connection_is_lost_is_a_warning(peers: 
         await until(lambda: any(line["event"] == "forwarded request may not have run" for line in logs))
 
 
-async def test_an_answered_request_that_is_forwarded_again_and_then_refused_is_a_warning(peers: Peers):
+async def test_rejected_second_forward_warns(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     far = b.system.root.spawn(Props.from_function(lambda context: context.forward(b.pid("gone")), messages_only=True))
     near = a.system.root.spawn(Props.from_function(lambda context: context.forward(far) or "taken", messages_only=True))
@@ -1166,7 +1164,7 @@ async def test_an_answered_request_that_is_forwarded_again_and_then_refused_is_a
         await until(lambda: any(line["event"] == "forwarded request may not have run" for line in logs))
 
 
-async def test_a_field_with_a_setter_is_set_once_also_in_a_large_message(peers: Peers):
+async def test_setter_runs_once_in_large_message(peers: Peers):
     class WriteOnce:
         def __get__(self, order, cls=None):
             return () if order is None else order.__dict__["written"]
@@ -1195,7 +1193,7 @@ async def test_a_field_with_a_setter_is_set_once_also_in_a_large_message(peers: 
     ],
     ids=["infinite", "text for a number", "number for a text"],
 )
-async def test_an_error_with_odd_fields_reaches_its_caller_and_its_actor_goes_on(peers: Peers, error):
+async def test_error_with_odd_fields_reaches_caller(peers: Peers, error):
     def receive(context):
         return context.sender.fail(error) if context.message == "fail" else "next"
 
@@ -1207,7 +1205,7 @@ async def test_an_error_with_odd_fields_reaches_its_caller_and_its_actor_goes_on
     assert await a.system.root.request_async(far, "go on") == "next"
 
 
-async def test_a_process_that_shuts_down_warns_of_messages_that_it_has_not_read(peers: Peers):
+async def test_shutdown_warns_of_unread_messages(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b", drain_timeout_s=0.05)
     far, got = b.recorder()
     a.system.root.send(far, "first")
@@ -1223,7 +1221,7 @@ async def test_a_process_that_shuts_down_warns_of_messages_that_it_has_not_read(
     assert "messages of a peer may be unread at shutdown" in [line["event"] for line in logs]
 
 
-async def test_a_sender_keeps_its_stream_open_until_a_peer_that_shuts_down_has_read_its_sends(peers: Peers):
+async def test_stream_stays_open_until_sends_are_read(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b", drain_timeout_s=30)
     far, got = b.recorder()
     a.system.root.send(far, "first")
@@ -1242,7 +1240,7 @@ async def test_a_sender_keeps_its_stream_open_until_a_peer_that_shuts_down_has_r
     assert writing.closed
 
 
-async def test_a_sender_waits_for_its_receipt_also_when_both_ends_shut_down(peers: Peers):
+async def test_mutual_shutdown_awaits_receipt(peers: Peers):
     a, b = await peers.start("a", drain_timeout_s=30), await peers.start("b", drain_timeout_s=30)
     far, got = b.recorder()
     a.system.root.send(far, "first")
@@ -1261,7 +1259,7 @@ async def test_a_sender_waits_for_its_receipt_also_when_both_ends_shut_down(peer
     await asyncio.gather(first, second)
 
 
-async def test_a_send_to_a_client_behind_the_goodbye_is_a_dead_letter(peers: Peers):
+async def test_send_after_goodbye_is_dead_lettered(peers: Peers):
     member, client = await peers.start("a", drain_timeout_s=30), await peers.start_client("c")
     far, got = client.recorder()
     await client.system.root.request_async(member.echo(), "hello")
@@ -1275,7 +1273,7 @@ async def test_a_send_to_a_client_behind_the_goodbye_is_a_dead_letter(peers: Pee
     assert (got, member.system.dead_letters.count) == (["in time"], 1)
 
 
-async def test_a_process_that_shuts_down_waits_for_what_it_has_sent_behind_its_first_receipt(peers: Peers):
+async def test_shutdown_awaits_sends_after_first_receipt(peers: Peers):
     a, b = await peers.start("a", drain_timeout_s=30), await peers.start("b")
     far, got = b.recorder()
     held = Held()
@@ -1297,7 +1295,7 @@ async def test_a_process_that_shuts_down_waits_for_what_it_has_sent_behind_its_f
     assert got == ["late"]
 
 
-async def test_a_stream_that_has_had_sends_is_not_closed_as_unused(peers: Peers):
+async def test_stream_with_sends_is_not_unused(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     far, got = b.recorder()
     a.system.root.send(PID(far.address, far.id), "first")
@@ -1311,7 +1309,7 @@ async def test_a_stream_that_has_had_sends_is_not_closed_as_unused(peers: Peers)
     assert list(a.remote._parts.links) == [writing]
 
 
-async def test_a_send_to_a_new_peer_during_the_last_wait_of_a_shutdown_is_a_dead_letter(peers: Peers):
+async def test_late_shutdown_send_is_dead_lettered(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     far, _ = b.recorder()
 
@@ -1321,7 +1319,7 @@ async def test_a_send_to_a_new_peer_during_the_last_wait_of_a_shutdown_is_a_dead
     assert a.system.dead_letters.count == 1
 
 
-async def test_a_sender_that_shuts_down_warns_of_sends_that_its_peer_has_not_read(peers: Peers):
+async def test_shutdown_warns_of_unconfirmed_sends(peers: Peers):
     a, b = await peers.start("a", drain_timeout_s=0.05), await peers.start("b")
     far, got = b.recorder()
     a.system.root.send(far, "first")
@@ -1337,7 +1335,7 @@ async def test_a_sender_that_shuts_down_warns_of_sends_that_its_peer_has_not_rea
     assert "messages to a peer may be unread at shutdown" in [line["event"] for line in logs]
 
 
-async def test_a_watch_on_the_address_of_a_client_ends_when_the_client_leaves(peers: Peers):
+async def test_address_watch_fires_when_client_leaves(peers: Peers):
     member, client = await peers.start("a"), await peers.start_client("c")
     far, _ = client.recorder()
     await client.system.root.request_async(member.echo(), "hello")
@@ -1356,7 +1354,7 @@ async def test_a_watch_on_the_address_of_a_client_ends_when_the_client_leaves(pe
     await until(lambda: ends == [PID(far.address, far.id)])
 
 
-async def test_a_client_does_not_close_a_stream_as_unused_over_which_the_member_may_send(peers: Peers):
+async def test_client_keeps_stream_for_inbound_sends(peers: Peers):
     member, client = await peers.start("a"), await peers.start_client("c")
     echo, (far, got) = member.echo(), client.recorder()
     await client.system.root.request_async(PID(echo.address, echo.id), "who is there?")
@@ -1367,7 +1365,7 @@ async def test_a_client_does_not_close_a_stream_as_unused_over_which_the_member_
     await until(lambda: got == ["under way"])
 
 
-async def test_a_sender_that_shuts_down_does_not_warn_of_sends_whose_receipt_has_come(peers: Peers):
+async def test_confirmed_sends_do_not_warn(peers: Peers):
     a, b = await peers.start("a", drain_timeout_s=0.5), await peers.start("b")
     far, _ = b.recorder()
     held = Held()
@@ -1382,7 +1380,7 @@ async def test_a_sender_that_shuts_down_does_not_warn_of_sends_whose_receipt_has
     assert "messages to a peer may be unread at shutdown" not in [line["event"] for line in logs]
 
 
-async def test_a_group_keeps_a_routee_that_was_added_again_before_the_end_of_its_predecessor_came(peers: Peers):
+async def test_group_keeps_readded_routee(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     worker = b.echo("worker")
     router = a.system.root.spawn(group([worker], Broadcast()))
@@ -1402,7 +1400,7 @@ async def test_a_group_keeps_a_routee_that_was_added_again_before_the_end_of_its
         assert await a.system.root.request_async(router, "are you there?") == "are you there?"
 
 
-async def test_a_sender_that_connects_only_during_its_shutdown_asks_for_a_receipt(peers: Peers):
+async def test_connect_during_shutdown_requests_receipt(peers: Peers):
     a, b = await peers.start("a", drain_timeout_s=30), await peers.start("b")
     far, got = b.recorder()
     a.system.root.send(far, "early")

@@ -87,7 +87,7 @@ def answered(box: SendQueue, request_id: int) -> ReplyTo | None:
     return None if delivery is None else delivery.call
 
 
-def test_a_request_is_encoded_once_also_when_it_has_headers():
+def test_request_with_headers_is_encoded_once():
     class Message:
         encoded = 0
 
@@ -104,7 +104,7 @@ def test_a_request_is_encoded_once_also_when_it_has_headers():
 
 
 @pytest.mark.parametrize("reason", ["the connection is cut", "no answer came in time"])
-async def test_thousands_of_calls_that_end_together_end_in_steps_and_in_their_order(reason: str):
+async def test_mass_failure_is_sliced_and_ordered(reason: str):
     ended: list[int] = []
 
     class Numbered(Call):
@@ -134,7 +134,7 @@ async def test_thousands_of_calls_that_end_together_end_in_steps_and_in_their_or
     assert {type(call.error) for call in calls} <= {ConnectionLostError, RequestTimeoutError}
 
 
-async def test_requests_that_would_overtake_one_that_is_sent_again_go_back_with_it():
+async def test_resend_returns_later_requests_too():
     class ToGrain(Call):
         grain = "desk", "one"
 
@@ -157,7 +157,7 @@ async def test_requests_that_would_overtake_one_that_is_sent_again_go_back_with_
     assert [delivery.call for delivery in box.take(10, 10_000)] == [for_another]
 
 
-def test_requests_stay_if_too_many_would_have_to_go_back_in_one_step(monkeypatch):
+def test_too_many_requests_are_not_returned(monkeypatch):
     class Repeatable(Call):
         grain, repeatable = ("desk", "one"), True
 
@@ -172,7 +172,7 @@ def test_requests_stay_if_too_many_would_have_to_go_back_in_one_step(monkeypatch
     assert [delivery.call for delivery in box.take(10, 10_000)] == calls[1:]
 
 
-async def test_an_endpoint_can_wait_until_thousands_of_requests_know_that_they_have_failed():
+async def test_mass_failure_can_be_awaited():
     box = send_queue(count_max=10_000, bytes_max=10**9, slices=Slices(ActorSystem()))
     calls = [Call() for _ in range(3 * FAILED_INLINE_MAX)]
     for call in calls:
@@ -184,7 +184,7 @@ async def test_an_endpoint_can_wait_until_thousands_of_requests_know_that_they_h
     assert all(call.ends for call in calls)
 
 
-def test_what_is_taken_comes_in_order_and_in_the_size_that_was_asked_for():
+def test_take_respects_order_and_size():
     box = send_queue()
     for number in range(10):
         box.send("t", number, None, None)
@@ -192,7 +192,7 @@ def test_what_is_taken_comes_in_order_and_in_the_size_that_was_asked_for():
     assert [len(box.take(4, 10_000)) for _ in range(4)] == [4, 4, 2, 0]
 
 
-def test_a_frame_holds_no_more_bytes_than_it_may_but_at_least_one_message():
+def test_take_respects_byte_limit():
     box = send_queue()
     for _ in range(3):
         box.send("t", b"x" * 1_000, None, None)
@@ -202,7 +202,7 @@ def test_a_frame_holds_no_more_bytes_than_it_may_but_at_least_one_message():
     assert len(box.take(100, 1_000)) == 1
 
 
-def test_full_by_count_or_bytes_refuses_the_newest_and_room_comes_back():
+def test_full_queue_rejects_newest():
     box = send_queue(count_max=2, bytes_max=100)
     calls = [Call() for _ in range(4)]
 
@@ -222,7 +222,7 @@ def test_full_by_count_or_bytes_refuses_the_newest_and_room_comes_back():
     assert len(box) == 2
 
 
-def test_requests_wait_in_line_for_room_and_leave_in_order():
+def test_backpressure_keeps_order():
     lines = Lines()
     box = send_queue(count_max=2, bytes_max=100, lines=lines)
     calls = [Call() for _ in range(7)]
@@ -239,7 +239,7 @@ def test_requests_wait_in_line_for_room_and_leave_in_order():
     assert not any(call.ends for call in calls)
 
 
-def test_a_message_larger_than_the_send_queue_leaves_all_the_same():
+def test_message_larger_than_queue_is_sent():
     box = send_queue(bytes_max=100, lines=Lines())
 
     assert box.request("t", b"x" * 500, Call(), None, None)
@@ -247,7 +247,7 @@ def test_a_message_larger_than_the_send_queue_leaves_all_the_same():
     assert len(box.take(10, 1_000)) == 1
 
 
-def test_messages_that_never_change_are_not_kept_twice_while_they_wait():
+def test_immutable_message_is_stored_once():
     class Message:
         never_changes = True
 
@@ -262,7 +262,7 @@ def test_messages_that_never_change_are_not_kept_twice_while_they_wait():
     assert [len(box.take(1, 1)[0][3]) for _ in range(3)] == [6_000] * 3
 
 
-def test_requests_in_line_end_with_their_peer():
+def test_waiters_fail_with_peer():
     lines = Lines()
     box = send_queue(count_max=1, lines=lines)
     calls = [Call() for _ in range(3)]
@@ -277,7 +277,7 @@ def test_requests_in_line_end_with_their_peer():
     assert len(box) == 1
 
 
-def test_an_answer_finds_its_caller_once():
+def test_reply_resolves_caller_once():
     box, call = send_queue(), Call()
     request_id = box.request("t", 1, call, None, None)
 
@@ -286,7 +286,7 @@ def test_an_answer_finds_its_caller_once():
     assert answered(box, 999) is None
 
 
-def test_a_deadline_ends_a_request_and_says_whether_it_left():
+def test_timeout_reports_whether_sent():
     box, taken, waiting, later = send_queue(), Call(), Call(), Call()
     box.request("t", 1, taken, 5.0, None)
     box.take(10, 10_000)
@@ -304,7 +304,7 @@ def test_a_deadline_ends_a_request_and_says_whether_it_left():
     assert len(later.ends) == 1
 
 
-def test_the_timer_follows_the_earliest_deadline():
+def test_timer_follows_earliest_deadline():
     times: list[float] = []
     box = SendQueue(
         "peer", Serializers(), count_max=100, bytes_max=10_000, set_timer=times.append, new_id=count(1).__next__
@@ -320,7 +320,7 @@ def test_the_timer_follows_the_earliest_deadline():
     assert times == [50.0, 9.0, 20.0, 70.0]
 
 
-def test_a_cancelled_request_is_told_to_the_peer_only_if_it_left():
+def test_only_sent_request_propagates_cancel():
     box, taken, waiting = send_queue(), Call(), Call()
     first = box.request("t", 1, taken, None, None)
     box.take(10, 10_000)
@@ -333,7 +333,7 @@ def test_a_cancelled_request_is_told_to_the_peer_only_if_it_left():
     assert taken.ends == waiting.ends == []
 
 
-def test_a_lost_stream_fails_what_it_had_and_keeps_what_waits():
+def test_lost_stream_fails_only_sent_requests():
     box, taken, waiting = send_queue(), Call(), Call()
     box.request("t", 1, taken, None, None)
     box.take(10, 10_000)
@@ -345,7 +345,7 @@ def test_a_lost_stream_fails_what_it_had_and_keeps_what_waits():
     assert [row.call for row in box.take(10, 10_000)] == [waiting]
 
 
-def test_system_messages_are_taken_again_in_order_until_they_are_acknowledged():
+def test_system_messages_resend_until_acked():
     box, call = send_queue(), Call()
     box.send_system("a", Stop())
     box.send_system("b", Stop())
@@ -363,7 +363,7 @@ def test_system_messages_are_taken_again_in_order_until_they_are_acknowledged():
     assert [row.target for row in box.take(1, 10_000)] == ["c"]
 
 
-def test_failing_what_waits_keeps_sends_and_system_messages():
+def test_failing_requests_spares_other_messages():
     box, call = send_queue(), Call()
     box.send("a", 1, None, None)
     box.request("b", 2, call, None, None)
@@ -375,7 +375,7 @@ def test_failing_what_waits_keeps_sends_and_system_messages():
     assert [row.target for row in box.take(10, 10_000)] == ["a", "c"]
 
 
-def test_a_callers_reaction_may_post_again():
+def test_callback_may_post_reentrantly():
     box = send_queue()
 
     class Again(Call):
@@ -390,7 +390,7 @@ def test_a_callers_reaction_may_post_again():
     assert [row.target for row in box.take(10, 10_000)] == ["again"]
 
 
-def test_what_is_drained_are_the_sends():
+def test_drain_returns_sends():
     box = send_queue()
     box.send("a", 1, PID("h:1", "me"), {"k": "v"})
     box.send_system("b", Stop())
@@ -399,7 +399,7 @@ def test_what_is_drained_are_the_sends():
     assert len(box) == len(box.calls) == 0
 
 
-def test_a_sender_that_is_no_text_is_refused():
+def test_non_string_sender_is_rejected():
     with pytest.raises(SerializationError):
         send_queue().send("t", 1, PID("h:1", "\ud800"), None)
 
@@ -525,7 +525,7 @@ def overtaken_line() -> tuple[SendQueue, int]:
     return box, in_line
 
 
-def test_a_request_that_has_not_left_never_leaves_also_after_a_system_message_went_past_the_line():
+def test_expired_request_stays_unsent_after_bypass():
     box, in_line = overtaken_line()
     box.take(10, 10_000)
     overtaken, late = box.calls[in_line][6], Call()
@@ -541,7 +541,7 @@ def test_a_request_that_has_not_left_never_leaves_also_after_a_system_message_we
     assert overtaken.error.outcome is Outcome.NOT_STARTED
 
 
-def test_a_system_message_that_went_past_the_line_is_sent_again_after_a_lost_stream():
+def test_bypassing_system_message_is_resent():
     box, _ = overtaken_line()
     box.take(1, 10_000)
     assert [row.target for row in box.take(10, 10_000)] == ["system", "in line"]

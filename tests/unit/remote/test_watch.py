@@ -39,7 +39,7 @@ def watches_of(peer: Peer) -> int:
     return sum(map(len, peer.remote._watches._watched.values()))
 
 
-async def test_the_end_of_an_actor_is_told_to_who_watches_it_elsewhere(peers: Peers):
+async def test_remote_watcher_is_notified(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     target = b.echo()
     _, learned = watcher(a, target)
@@ -52,7 +52,7 @@ async def test_the_end_of_an_actor_is_told_to_who_watches_it_elsewhere(peers: Pe
     assert not a.remote._watches._watching
 
 
-async def test_an_actor_can_be_stopped_from_elsewhere(peers: Peers):
+async def test_actor_can_be_stopped_remotely(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
 
     await a.system.root.stop_and_wait(b.echo("one"), 5.0)
@@ -62,7 +62,7 @@ async def test_an_actor_can_be_stopped_from_elsewhere(peers: Peers):
     assert b.system.registry.get("two") is None
 
 
-async def test_an_actor_that_is_not_there_is_told_at_once(peers: Peers):
+async def test_missing_actor_notifies_immediately(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
 
     _, learned = watcher(a, b.pid("nobody"))
@@ -71,7 +71,7 @@ async def test_an_actor_that_is_not_there_is_told_at_once(peers: Peers):
     assert learned == [Terminated(b.pid("nobody"), TerminatedWhy.NOT_FOUND)]
 
 
-async def test_who_no_longer_watches_is_told_nothing(peers: Peers):
+async def test_unwatch_stops_notifications(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     target = b.echo()
     pid, learned = watcher(a, target)
@@ -86,7 +86,7 @@ async def test_who_no_longer_watches_is_told_nothing(peers: Peers):
     assert learned == []
 
 
-async def test_a_pid_without_member_id_is_told_as_it_was_watched(peers: Peers):
+async def test_pid_is_reported_as_watched(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     b.echo()
     target = PID(b.address, "echo")
@@ -99,7 +99,7 @@ async def test_a_pid_without_member_id_is_told_as_it_was_watched(peers: Peers):
     assert learned == [Terminated(target, TerminatedWhy.STOPPED)]
 
 
-async def test_a_peer_that_leaves_is_the_end_of_what_was_watched_there(peers: Peers):
+async def test_fires_when_peer_leaves(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     target = b.echo()
     _, learned = watcher(a, target)
@@ -111,7 +111,7 @@ async def test_a_peer_that_leaves_is_the_end_of_what_was_watched_there(peers: Pe
     assert learned == [Terminated(target, TerminatedWhy.ADDRESS_TERMINATED)]
 
 
-async def test_a_peer_that_cannot_be_reached_for_long_is_the_end_too(peers: Peers):
+async def test_fires_when_peer_stays_unreachable(peers: Peers):
     a = await peers.start("a", unreachable_after_s=0.1, reconnect_min_s=0.01, reconnect_max_s=0.05)
     b = await peers.start("b", unreachable_after_s=0.1, reconnect_min_s=0.01, reconnect_max_s=0.05)
     target = b.echo()
@@ -126,7 +126,7 @@ async def test_a_peer_that_cannot_be_reached_for_long_is_the_end_too(peers: Peer
     await until(lambda: watches_of(b) == 0)
 
 
-async def test_a_watch_of_a_dead_incarnation_ends_at_once(peers: Peers):
+async def test_fires_for_dead_incarnation(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     b.echo()
 
@@ -137,7 +137,7 @@ async def test_a_watch_of_a_dead_incarnation_ends_at_once(peers: Peers):
 
 
 @pytest.mark.parametrize("by_address", [True, False], ids=["by address", "by member id"])
-async def test_a_watch_ends_when_another_process_answers_at_the_same_address(peers: Peers, by_address: bool):
+async def test_fires_when_address_is_reused(peers: Peers, by_address: bool):
     a, b = await peers.start("a", reconnect_min_s=0.01), await peers.start("b")
     echo = b.echo()
     target = PID(b.address, echo.id) if by_address else echo
@@ -151,7 +151,7 @@ async def test_a_watch_ends_when_another_process_answers_at_the_same_address(pee
 
 
 @pytest.mark.parametrize("round_", range(5))
-async def test_a_watch_survives_broken_streams(peers: Peers, round_: int):
+async def test_survives_broken_streams(peers: Peers, round_: int):
     a = await peers.start("a", reconnect_min_s=0.001, reconnect_max_s=0.01)
     b = await peers.start("b", reconnect_min_s=0.001, reconnect_max_s=0.01)
     assert peers.network is not None
@@ -172,7 +172,7 @@ async def test_a_watch_survives_broken_streams(peers: Peers, round_: int):
     assert learned == [[Terminated(target, TerminatedWhy.STOPPED)] for target in targets]
 
 
-async def test_a_client_can_watch(peers: Peers):
+async def test_client_can_watch(peers: Peers):
     client, b = await peers.start_client("c1"), await peers.start("b", unreachable_after_s=0.1)
     target = b.echo()
     _, learned = watcher(client, target)
@@ -194,7 +194,7 @@ async def join_again(peer: Peer, member_id: str) -> None:
     await peer.remote.rejoin(Hello(member_id=member_id, blocked={peer.id: joined_again(member_id)}))
 
 
-async def test_a_watch_outlives_that_the_process_of_the_watcher_joins_again(peers: Peers):
+async def test_survives_watcher_rejoin(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     target = b.echo()
     _, learned = watcher(a, target)
@@ -210,7 +210,7 @@ async def test_a_watch_outlives_that_the_process_of_the_watcher_joins_again(peer
 
 
 @pytest.mark.parametrize("named", [True, False])
-async def test_a_watch_follows_an_actor_whose_process_joins_again(peers: Peers, named: bool):
+async def test_survives_target_rejoin(peers: Peers, named: bool):
     a, b = await peers.start("a", reconnect_min_s=0.01), await peers.start("b")
     b.echo()
     target = PID(b.address, "echo", b.id if named else "")
@@ -227,7 +227,7 @@ async def test_a_watch_follows_an_actor_whose_process_joins_again(peers: Peers, 
     assert not a.remote._watches._watching
 
 
-async def test_a_watch_waits_for_a_blocked_member_to_join_again(peers: Peers):
+async def test_waits_for_blocked_member_to_rejoin(peers: Peers):
     """
     Goal: an actor is not taken for gone because its process is between two incarnations.
     Method: the watching side blocks the other one, which learns of it and is back only after several questions.
@@ -249,7 +249,7 @@ async def test_a_watch_waits_for_a_blocked_member_to_join_again(peers: Peers):
     assert learned == []
 
 
-async def test_a_watch_of_a_blocked_member_that_does_not_join_again_ends(peers: Peers):
+async def test_fires_if_blocked_member_never_rejoins(peers: Peers):
     a, b = await peers.start("a", unreachable_after_s=0.2, reconnect_min_s=0.01), await peers.start("b")
     target = b.echo()
     _, learned = watcher(a, target)
@@ -262,7 +262,7 @@ async def test_a_watch_of_a_blocked_member_that_does_not_join_again_ends(peers: 
     assert not a.remote._watches._watching
 
 
-async def test_a_new_member_watches_the_actor_of_a_client_that_has_not_found_it_yet(peers: Peers):
+async def test_new_member_watches_unseen_client(peers: Peers):
     client, b = await peers.start_client("c1"), await peers.start("b")
     b.remote.joined()
     target = client.echo()
@@ -277,7 +277,7 @@ async def test_a_new_member_watches_the_actor_of_a_client_that_has_not_found_it_
 
 
 @pytest.mark.parametrize("ends_meanwhile", [False, True])
-async def test_a_watch_goes_on_when_only_the_watched_process_has_given_the_other_up(peers, monkeypatch, ends_meanwhile):
+async def test_survives_one_sided_disconnect(peers, monkeypatch, ends_meanwhile):
     a, b = await peers.start("a"), await peers.start("b", unreachable_after_s=0.05, reconnect_min_s=0.02)
     given_up = []
     b.system.event_stream.subscribe(EndpointTerminated, given_up.append)
@@ -299,7 +299,7 @@ async def test_a_watch_goes_on_when_only_the_watched_process_has_given_the_other
 
 
 @pytest.mark.parametrize("unwatches", [False, True])
-async def test_the_end_of_a_process_is_not_taken_for_that_of_the_next_one_at_its_address(peers: Peers, unwatches):
+async def test_process_exit_spares_successor(peers: Peers, unwatches):
     a, b = await peers.start("a"), await peers.start("b")
     new = b.echo()
     old = PID(new.address, new.id, "b.before")
@@ -328,7 +328,7 @@ async def test_the_end_of_a_process_is_not_taken_for_that_of_the_next_one_at_its
     assert learned == ([new] if unwatches else [old, new])
 
 
-async def test_a_pool_does_not_stop_a_removed_routee_of_another_process_that_has_the_name_of_a_child(peers: Peers):
+async def test_pool_spares_remote_namesake_of_child(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     props = pool(Props.from_function(lambda context: "alive", messages_only=True), 1, RoundRobin())
     here, there = (peer.system.root.spawn_named(props, "workers") for peer in (a, b))
@@ -341,7 +341,7 @@ async def test_a_pool_does_not_stop_a_removed_routee_of_another_process_that_has
 
 
 @pytest.mark.parametrize("unwatches_the_old", [False, True])
-async def test_an_actor_that_is_watched_under_two_member_ids_ends_under_both(peers: Peers, unwatches_the_old):
+async def test_fires_under_both_member_ids(peers: Peers, unwatches_the_old):
     a, b = await peers.start("a", reconnect_min_s=0.01), await peers.start("b")
     old = b.echo()
     router = a.system.root.spawn(group([old], RoundRobin()))
@@ -361,7 +361,7 @@ async def test_an_actor_that_is_watched_under_two_member_ids_ends_under_both(pee
     await until(is_empty)
 
 
-async def test_an_end_that_is_sent_again_is_not_taken_for_that_of_the_next_actor_with_that_name(peers: Peers):
+async def test_resent_termination_spares_successor(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     target, learned = b.echo(), []
 
@@ -389,7 +389,7 @@ async def test_an_end_that_is_sent_again_is_not_taken_for_that_of_the_next_actor
     assert len(learned) == 1
 
 
-async def test_a_client_keeps_the_idle_stream_over_which_it_will_hear_of_an_end(peers: Peers):
+async def test_keeps_idle_client_stream_open(peers: Peers):
     client, b = await peers.start_client("c1"), await peers.start("b")
     target = b.echo()
     client.remote.connect(b.address, b.id)
@@ -405,7 +405,7 @@ async def test_a_client_keeps_the_idle_stream_over_which_it_will_hear_of_an_end(
     await until(lambda: learned)
 
 
-async def test_a_first_watch_on_a_peer_that_is_leaving_lets_it_answer_what_it_has_begun(peers: Peers):
+async def test_first_watch_lets_leaving_peer_drain(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b", drain_timeout_s=10)
     senders, refusals = [], []
     a.system.event_stream.subscribe(EndpointRejected, refusals.append)
@@ -423,7 +423,7 @@ async def test_a_first_watch_on_a_peer_that_is_leaving_lets_it_answer_what_it_ha
     await until(lambda: learned)
 
 
-async def test_a_peer_that_takes_no_stream_for_a_watch_is_not_given_up_while_its_messages_flow(peers, monkeypatch):
+async def test_rejected_watch_stream_keeps_active_peer(peers, monkeypatch):
     a = await peers.start("a", unreachable_after_s=0.5, reconnect_min_s=0.02, reconnect_max_s=0.05)
     b = await peers.start("b")
     target, attempts = b.echo(), []
@@ -442,7 +442,7 @@ async def test_a_peer_that_takes_no_stream_for_a_watch_is_not_given_up_while_its
     await until(lambda: watches_of(b) == 1)
 
 
-async def test_a_peer_that_is_given_up_for_too_many_watches_is_a_warning(peers: Peers):
+async def test_watch_overflow_warns(peers: Peers):
     a, b = await peers.start("a", outbox_count_max=2), await peers.start("b")
 
     with capture_logs() as logs:

@@ -312,7 +312,7 @@ VALUES: list[tuple[Any, Any]] = [
 
 
 @pytest.mark.parametrize(("annotation", "value"), VALUES, ids=[str(annotation)[:50] for annotation, _ in VALUES])
-def test_a_value_comes_back_as_what_it_was(annotation: Any, value: Any):
+def test_value_round_trips(annotation: Any, value: Any):
     codec = AnnotationCodec(annotation)
 
     came = codec.decode(codec.encode(value))
@@ -355,7 +355,7 @@ class Webhook:
     ],
     ids=["model", "dataclass"],
 )
-def test_fields_may_have_any_type_that_an_argument_has(value: Any):
+def test_fields_support_all_argument_types(value: Any):
     codec = AnnotationCodec(type(value))
 
     came = codec.decode(codec.pack(value))
@@ -381,7 +381,7 @@ def _object(cls: Any, value: Any) -> tuple[Any, Any]:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("shape", SHAPES)
-def test_a_value_comes_back_wherever_it_stands(shape: str):
+def test_nested_value_round_trips(shape: str):
     for annotation, value in VALUES:
         if "ForwardRef" in str(annotation):
             continue  # a class that is made here has no module in which its names could be looked up
@@ -411,14 +411,14 @@ class Shift:
     ],
     ids=["dataclass", "deque", "OrderedDict", "defaultdict", "Counter", "union"],
 )
-def test_a_moment_keeps_its_offset_within_types_that_msgspec_does_not_describe(annotation: Any, value: Any):
+def test_offset_survives_opaque_types(annotation: Any, value: Any):
     plan = pydantic.create_model("Plan", part=(annotation, ...))
     codec = AnnotationCodec(plan)
 
     assert "2026-07-02T08:00:00+09:00" in codec.decode(codec.encode(plan(part=value))).model_dump_json()
 
 
-def test_a_moment_keeps_its_offset():
+def test_datetime_keeps_offset():
     for annotation in (datetime.datetime, Annotated[datetime.datetime, "in the shop"], pydantic.AwareDatetime):
         codec = AnnotationCodec(annotation)
         assert codec.decode(codec.encode(MORNING)).isoformat() == "2026-07-02T08:00:00+09:00"
@@ -442,7 +442,7 @@ class Entry(pydantic.BaseModel):
     within: list[Entry] = []
 
 
-def test_a_model_comes_back_with_the_same_fields_set():
+def test_model_keeps_fields_set():
     updates = [Update(), Update(opensAt="8:00"), Update(title=None, tags=[]), Update(address=Address(zip_code="1"))]
     inner = Entry(number=1)
     inner.notes.append("changed in place")
@@ -485,7 +485,7 @@ class Paint(pydantic.BaseModel):
         return f"€ {value}"
 
 
-def test_serializers_of_a_model_are_used_only_where_its_validators_read_what_they_write():
+def test_only_reversible_serializers_are_used():
     codec = AnnotationCodec(list[Paint])
 
     (came,) = codec.decode(codec.encode([Paint(colour=Colour(0, 120, 255), price=Decimal("2.50"))]))
@@ -524,7 +524,7 @@ CONSTRAINED: list[tuple[Any, Any, Any, str]] = [
 @pytest.mark.parametrize(
     ("annotation", "good", "bad", "text"), CONSTRAINED, ids=[str(one[0])[:60] for one in CONSTRAINED]
 )
-def test_constraints_hold_wherever_they_are(annotation: Any, good: Any, bad: Any, text: str):
+def test_nested_constraints_are_enforced(annotation: Any, good: Any, bad: Any, text: str):
     codec = AnnotationCodec(annotation)
 
     assert codec.decode(codec.encode(good)) == good
@@ -532,7 +532,7 @@ def test_constraints_hold_wherever_they_are(annotation: Any, good: Any, bad: Any
         codec.encode(bad)
 
 
-def test_a_validator_may_change_the_value():
+def test_validator_may_change_value():
     name = Annotated[str, pydantic.StringConstraints(strip_whitespace=True)]
     codec = AnnotationCodec(dict[str, tuple[name, ...]])  # type: ignore[valid-type]
 
@@ -556,12 +556,12 @@ class Odd(str):
         (pydantic.HttpUrl, "no address", "valid URL"),
     ],
 )
-def test_a_value_that_would_not_come_back_is_refused_with_its_place(annotation: Any, value: Any, text: str):
+def test_lossy_value_is_rejected_with_path(annotation: Any, value: Any, text: str):
     with pytest.raises(ValueError, match=text):
         AnnotationCodec(annotation).encode(value)
 
 
-def test_the_error_of_a_model_shows_no_secrets():
+def test_model_error_hides_secrets():
     payload = msgspec.msgpack.encode({"userName": 5, "password": "not this one"})
 
     with pytest.raises(ValueError, match=r"1 validation error for Account\nuserName\n  Input should be") as caught:
@@ -584,13 +584,13 @@ class Hook(pydantic.BaseModel):
     on_done: Callable[[int], None] | None = None
 
 
-def test_a_model_is_sent_without_what_can_not_be_sent():
+def test_model_omits_unserializable_data():
     assert AnnotationCodec(Hook).decode(AnnotationCodec(Hook).pack(Hook(handler=None))) == Hook()
     with pytest.raises(ValueError, match="cannot be encoded"):
         AnnotationCodec(Hook).pack(Hook(handler=Handler.FIRST))
 
 
-def test_an_annotation_without_bytes_is_refused():
+def test_unserializable_annotation_is_rejected():
     for annotation, text in (
         (Handler, "object cannot be the value of an enum that is sent"),
         (list[Alike], "the values of DAY and TEXT have the same encoding"),
@@ -603,7 +603,7 @@ def test_an_annotation_without_bytes_is_refused():
             AnnotationCodec(annotation)
 
 
-def test_defaults_of_the_sender_count():
+def test_sender_defaults_win():
     """While members are replaced, the receiver's class may have other defaults."""
 
     def order_class(coin: str, least: str, words: list[str], **config: Any) -> Any:
@@ -629,13 +629,13 @@ def test_defaults_of_the_sender_count():
         assert came.model_fields_set == {"amount"}
 
 
-def test_a_duration_keeps_its_length_whatever_its_class_calls_seconds():
+def test_timedelta_subclass_keeps_length():
     codec = AnnotationCodec(datetime.timedelta)
 
     assert codec.decode(codec.encode(pendulum.duration(hours=-1))) == datetime.timedelta(hours=-1)
 
 
-def test_a_time_of_a_class_that_pydantic_reads_arrives_with_all_that_the_class_writes():
+def test_pydantic_time_class_round_trips():
     class Months(datetime.timedelta):
         @classmethod
         def __get_pydantic_core_schema__(cls, *_):
@@ -649,7 +649,7 @@ def test_a_time_of_a_class_that_pydantic_reads_arrives_with_all_that_the_class_w
     assert msgspec.msgpack.decode(codec.pack(Months(60))) == "P2M"
 
 
-def test_a_moment_keeps_its_offset_under_a_subclass_of_datetime():
+def test_datetime_subclass_keeps_offset():
     class Moment(datetime.datetime):
         @classmethod
         def __get_pydantic_core_schema__(cls, *_):
@@ -663,7 +663,7 @@ def test_a_moment_keeps_its_offset_under_a_subclass_of_datetime():
         assert codec.decode(codec.encode(cls.fromisoformat("2026-02-01T00:00+01:00"))).day == 1
 
 
-def test_models_in_a_deque_of_a_model_arrive_with_their_fields_not_set():
+def test_models_in_deque_keep_unset_fields():
     class Line(pydantic.BaseModel):
         id: uuid.UUID = pydantic.Field(default_factory=uuid.uuid4)
 
@@ -675,7 +675,7 @@ def test_models_in_a_deque_of_a_model_arrive_with_their_fields_not_set():
     assert arrived.lines[0].model_fields_set == set()
 
 
-def test_a_dataclass_of_pydantic_keeps_a_field_with_an_alias_beside_a_type_that_only_pydantic_reads():
+def test_alias_survives_pydantic_only_sibling():
     @pydantic.dataclasses.dataclass
     class Birth:
         day: pydantic.PastDate
@@ -686,7 +686,7 @@ def test_a_dataclass_of_pydantic_keeps_a_field_with_an_alias_beside_a_type_that_
     assert codec.decode(codec.pack(birth)).child_count == 2
 
 
-def test_a_plain_dataclass_arrives_although_its_base_of_pydantic_has_an_alias():
+def test_plain_subclass_of_aliased_dataclass():
     @pydantic.dataclasses.dataclass
     class Birth:
         day: pydantic.PastDate

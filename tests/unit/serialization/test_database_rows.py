@@ -99,12 +99,12 @@ def arrivals(invoice):
     ]
 
 
-def test_a_row_is_not_copied_although_it_has_fields():
+def test_row_is_not_copied():
     for row in (Tag(1), Account(id=1)):
         assert copied([row])[0] is row
 
 
-def test_the_links_of_a_relationship_that_was_sent_are_not_stored_again(session):
+def test_sent_links_are_not_reinserted(session):
     post = stored(session, Post(1, [], [Tag(1)]))
 
     assert copied([post.tags])[0] is post.tags
@@ -113,7 +113,7 @@ def test_the_links_of_a_relationship_that_was_sent_are_not_stored_again(session)
     assert session.execute(LINKS.select()).all() == [(1, 1)]
 
 
-def test_a_change_to_the_copy_of_a_mutable_list_does_not_reach_its_row(session):
+def test_copied_list_is_detached_from_row(session):
     post = stored(session, Post(1, [5], []))
 
     copied(post.scores).append(6)
@@ -122,14 +122,14 @@ def test_a_change_to_the_copy_of_a_mutable_list_does_not_reach_its_row(session):
     assert not session.dirty
 
 
-def test_a_row_that_has_forgotten_its_values_at_a_commit_is_loaded_before_it_is_sent(session):
+def test_expired_row_is_loaded_before_send(session):
     as_row, as_any = AnnotationCodec(Account), AnnotationCodec(Any)
 
     assert as_row.decode(as_row.pack(stored(session, Account(id=1, credit=50)))).credit == 50
     assert as_any.decode(as_any.pack(stored(session, Account(id=2, credit=50)))) == {"id": 2, "credit": 50}
 
 
-def test_a_row_that_cannot_load_its_values_is_refused(session):
+def test_unloadable_row_is_rejected(session):
     account = stored(session, Account(id=1, credit=50))
     session.close()
 
@@ -137,26 +137,26 @@ def test_a_row_that_cannot_load_its_values_is_refused(session):
         AnnotationCodec(Account).pack(account)
 
 
-def test_a_row_arrives_with_the_types_of_its_fields_although_it_does_not_fit_its_annotations():
+def test_mistyped_row_keeps_field_types():
     for row in arrivals(Invoice(id=None, total=Decimal("1.505"), key=uuid.NAMESPACE_DNS)):
         assert (row.id, row.total, row.key) == (None, Decimal("1.505"), uuid.NAMESPACE_DNS)
 
 
-def test_a_row_arrives_with_its_enums_and_bytes_as_the_settings_of_its_class_say():
+def test_enums_and_bytes_follow_class_config():
     for row in arrivals(Invoice(id=1, status="paid", digest=b"\xff", line=Line(price=1))):
         assert (row.status, row.digest, row.line) == ("paid", b"\xff", Line(price=1))
 
 
-def test_the_defaults_of_a_row_are_read_without_the_settings_of_its_class():
+def test_defaults_ignore_class_config():
     assert [row.digest for row in arrivals(Invoice(id=1))] == [b"none"] * 3
 
 
-def test_the_fields_of_a_row_that_travel_as_text_arrive_as_what_they_were():
+def test_string_encoded_fields_round_trip():
     for row in arrivals(Invoice(id=1, notes={"paid": True}, labels=["a", "b"])):
         assert (row.notes, row.labels) == ({"paid": True}, ["a", "b"])
 
 
-def test_a_subclass_of_a_row_that_has_no_table_is_sent_as_a_row():
+def test_tableless_subclass_is_sent_as_row():
     class Ticket(SQLModel, table=True):
         key: uuid.UUID = Field(primary_key=True)
 

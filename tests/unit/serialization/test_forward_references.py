@@ -20,7 +20,7 @@ from tests.unit.serialization.nested_types import AT, as_message, as_result
 # ruff: noqa: F821
 
 
-def test_the_models_within_one_that_lacks_a_name_are_not_built_in_vain():
+def test_incomplete_model_skips_nested_builds():
     inner = create_model("Inner", late=("Late | None", None))
     outer = create_model("Outer", inner=(inner, ...))
     inner.model_rebuild = Mock()
@@ -30,7 +30,7 @@ def test_the_models_within_one_that_lacks_a_name_are_not_built_in_vain():
     inner.model_rebuild.assert_not_called()
 
 
-def test_a_model_that_cannot_be_completed_is_not_tried_for_each_value():
+def test_incomplete_model_is_not_rebuilt_per_value():
     line = create_model("Line", order=("Order | None", None))
     codec = AnnotationCodec(create_model("Order", lines=(list[line], ...)))
     line.model_rebuild = Mock()
@@ -41,7 +41,7 @@ def test_a_model_that_cannot_be_completed_is_not_tried_for_each_value():
 
 
 @pytest.mark.parametrize("way", [as_result, as_message])
-def test_a_dataclass_with_a_name_that_only_pydantic_finds_keeps_its_secret(way):
+def test_dataclass_keeps_secret(way):
     @dataclasses.dataclass
     class Login:
         password: SecretStr
@@ -55,7 +55,7 @@ def test_a_dataclass_with_a_name_that_only_pydantic_finds_keeps_its_secret(way):
     assert way(Job, sent) == sent
 
 
-def test_a_moment_keeps_its_offset_in_classes_with_a_name_that_only_pydantic_finds():
+def test_datetime_keeps_offset():
     @dataclasses.dataclass
     class Start:
         at: datetime
@@ -74,7 +74,7 @@ def test_a_moment_keeps_its_offset_in_classes_with_a_name_that_only_pydantic_fin
     assert came.start.at.isoformat() == came.end["at"].isoformat() == AT.isoformat()
 
 
-def test_a_moment_beside_text_stays_a_moment_in_a_class_with_a_name_that_only_pydantic_finds():
+def test_datetime_in_string_union_keeps_type():
     @dataclasses.dataclass
     class Start:
         at: datetime | str
@@ -86,7 +86,7 @@ def test_a_moment_beside_text_stays_a_moment_in_a_class_with_a_name_that_only_py
     assert as_result(Job, Job(start=Start(AT))).start.at == AT
 
 
-def test_a_dataclass_of_pydantic_may_constrain_a_later_class(monkeypatch):
+def test_dataclass_may_constrain_later_class(monkeypatch):
     @pydantic.dataclasses.dataclass
     class Order:
         lines: "list[Late]" = Field(min_length=1)
@@ -96,7 +96,7 @@ def test_a_dataclass_of_pydantic_may_constrain_a_later_class(monkeypatch):
     assert AnnotationCodec(Order).decode(msgspec.msgpack.encode({"lines": [1]})).lines == [1]
 
 
-def test_the_first_dataclass_that_a_receiver_makes_has_its_aliased_field(monkeypatch):
+def test_first_decoded_dataclass_keeps_alias(monkeypatch):
     @pydantic.dataclasses.dataclass
     class Order:
         count: "Annotated[Late, Field(alias='Count')]" = 0
@@ -107,7 +107,7 @@ def test_the_first_dataclass_that_a_receiver_makes_has_its_aliased_field(monkeyp
     assert AnnotationCodec(Order).decode(msgspec.msgpack.encode({"count": 5})).count == 5
 
 
-def test_a_pid_gets_its_address_in_a_class_that_is_defined_after_the_message_is_registered(monkeypatch):
+def test_pid_in_later_class_gains_address(monkeypatch):
     class Ask(BaseModel):
         reply: "Late"
 
@@ -121,7 +121,7 @@ def test_a_pid_gets_its_address_in_a_class_that_is_defined_after_the_message_is_
     assert serializers.decoder(wire)(payload).reply.pid.address == "here:1"
 
 
-def test_a_receiver_reads_a_model_that_lacked_a_name_when_its_codec_was_made(monkeypatch):
+def test_model_completed_after_codec_decodes(monkeypatch):
     class Size(enum.Enum):
         SMALL = (1, 2)
 
@@ -134,7 +134,7 @@ def test_a_receiver_reads_a_model_that_lacked_a_name_when_its_codec_was_made(mon
     assert codec.decode(msgspec.msgpack.encode({"size": [1, 2]})).size is Size.SMALL
 
 
-def test_a_pid_gets_its_address_in_a_dataclass_with_a_name_that_only_pydantic_finds():
+def test_pid_in_dataclass_gains_address():
     @dataclasses.dataclass
     class Reply:
         pid: PID
@@ -153,7 +153,7 @@ def test_a_pid_gets_its_address_in_a_dataclass_with_a_name_that_only_pydantic_fi
 
 
 @pytest.mark.parametrize("way", [as_result, as_message])
-def test_a_model_may_name_the_model_around_it_without_importing_it(way):
+def test_model_may_name_enclosing_model(way):
     class Line(BaseModel):
         voucher: SecretStr
         order: "Order | None" = None

@@ -197,7 +197,7 @@ def client_of(app):
 
 
 @pytest.mark.parametrize("name", WAYS)
-async def test_the_gateway_shows_no_more_than_a_fastapi_route(name):
+async def test_gateway_shows_no_more_than_fastapi(name):
     cases, app, methods = positions(*WAYS[name]), FastAPI(), {}
     if name == "model serializer":
         del cases["SkipValidation"]  # the receiver has a dict there, for which this serializer raises
@@ -228,7 +228,7 @@ async def test_the_gateway_shows_no_more_than_a_fastapi_route(name):
 
 @pytest.mark.parametrize("codec", ["msgpack", "json"])
 @pytest.mark.parametrize("holder", [in_dataclass, in_model])
-def test_a_grain_receives_the_fields_of_a_message_that_web_clients_do_not_see(holder, codec):
+def test_grain_receives_hidden_fields(holder, codec):
     cls, message = holder(Any, WAYS["exclude"][1])
     serializers = Serializers()
     serializers.register(cls, codec=codec)
@@ -238,7 +238,7 @@ def test_a_grain_receives_the_fields_of_a_message_that_web_clients_do_not_see(ho
     assert serializers.decoder(wire)(payload).item == {"name": PUBLIC, "word": SECRET}
 
 
-def test_a_message_does_not_show_the_undeclared_keys_of_a_typed_dict():
+def test_undeclared_typed_dict_keys_are_hidden():
     _, message = in_dataclass(AuthorDict, {"name": PUBLIC, "word": SECRET})
 
     assert set(as_topic_message(message, "msgpack")) == {'{"item":{"name":"ada"}}'}
@@ -249,12 +249,12 @@ def test_a_message_does_not_show_the_undeclared_keys_of_a_typed_dict():
     ("annotation", "value"),
     [(str, SecretStr(SECRET)), (dict[str, str], {"token": SecretStr(SECRET)}), (dict[str, str], WAYS["exclude"][1])],
 )
-def test_a_message_is_rejected_if_its_annotations_would_reveal_a_secret(annotation, value, codec):
+def test_revealing_annotation_is_rejected(annotation, value, codec):
     with pytest.raises(SerializationError, match="web clients would see"):
         as_topic_message(in_dataclass(annotation, value)[1], codec)
 
 
-def test_a_model_that_is_returned_for_a_dataclass_hides_its_secret():
+def test_model_as_dataclass_hides_secret():
     codec = AnnotationCodec(
         dataclasses.make_dataclass("Login", [("word", str), ("at", datetime | None, None)]), hides=True
     )
@@ -264,7 +264,7 @@ def test_a_model_that_is_returned_for_a_dataclass_hides_its_secret():
     assert (codec.decode(payload).word, as_shown(codec.decode, payload).word) == (SECRET, "**********")
 
 
-def test_an_untyped_model_with_binary_data_shows_base64_and_still_hides():
+def test_untyped_binary_model_hides_secret():
     file = create_model("File", parts=(list[bytes], ...), word=(SecretStr, ...))(parts=[b"\xff"], word=SECRET)
 
     shown = as_topic_message(in_dataclass(Any, file)[1], "msgpack")
@@ -272,7 +272,7 @@ def test_an_untyped_model_with_binary_data_shows_base64_and_still_hides():
     assert set(shown) == {'{"item":{"parts":["/w=="],"word":"**********"}}'}
 
 
-def test_a_message_that_is_an_array_is_rejected_if_it_would_show_a_secret():
+def test_revealing_array_message_is_rejected():
     class Pair(NamedTuple):
         item: Any
 

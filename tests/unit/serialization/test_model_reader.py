@@ -80,7 +80,7 @@ class Partial(msgspec.Struct):
         (Literal["a"], None),
     ],
 )
-def test_a_default_that_both_sides_have_stays_as_it_is(way, annotation, default):
+def test_shared_default_is_unchanged(way, annotation, default):
     settings = create_model("Settings", item=(annotation, default))
 
     assert seen(way(settings, settings())) == seen(settings())
@@ -88,7 +88,7 @@ def test_a_default_that_both_sides_have_stays_as_it_is(way, annotation, default)
 
 @WAYS
 @pytest.mark.parametrize("model", [OwnConstructor(1), Numbers(policy={}), InMilliseconds(at="1970-03-01T00:00:00Z")])
-def test_code_and_settings_of_a_model_do_not_change_it_on_its_way(way, model):
+def test_model_hooks_do_not_alter_value(way, model):
     assert seen(way(type(model), model)) == seen(model)
 
 
@@ -100,17 +100,17 @@ def test_code_and_settings_of_a_model_do_not_change_it_on_its_way(way, model):
         (Counter[PositiveInt], Counter({1: 5})),
     ],
 )
-def test_a_value_beside_a_model_or_with_a_constraint_arrives_as_it_was(annotation, value):
+def test_union_or_constrained_value_round_trips(annotation, value):
     assert seen(as_result(annotation, value)) == seen(value)
 
 
-def test_a_bytearray_in_a_message_arrives_with_its_bytes():
+def test_bytearray_round_trips():
     blob = create_model("Blob", data=(bytes, ...))
 
     assert as_message(blob, blob.model_construct(data=bytearray(b"abcd"))).data == b"abcd"
 
 
-def test_sending_a_field_with_an_alias_path_leaves_the_model_as_it_is():
+def test_alias_path_does_not_mutate_model():
     class Nested(BaseModel):
         meta: dict[str, int]
         count: int = Field(validation_alias=AliasPath("meta", "count"))
@@ -137,14 +137,14 @@ class Book(Generic[T]):
     pages: list[Page[T]]
 
 
-def test_a_generic_class_that_msgspec_reads_right_may_stand_in_a_union():
+def test_generic_class_is_allowed_in_union():
     box, book = Box(Page[Policy](item=Policy())), Book([Page[int](item=1)])
 
     assert as_result(Box[Policy] | str, box) == box
     assert as_result(Book[int] | str, book) == book
 
 
-def test_web_clients_see_no_secret_in_a_model_whose_argument_gets_lost():
+def test_lost_type_argument_reveals_no_secret():
     login = create_model("Login", password=(SecretStr, ...))
     codec = AnnotationCodec(Book[login], hides=True)
 
@@ -153,7 +153,7 @@ def test_web_clients_see_no_secret_in_a_model_whose_argument_gets_lost():
     assert to_json(as_shown(codec.decode, payload)) == b'{"pages":[{"item":{"password":"**********"}}]}'
 
 
-def test_a_field_that_sending_would_use_up_is_refused():
+def test_consumable_field_is_rejected():
     times = create_model("Times", all=(Iterable[AwareDatetime], ...))
 
     with pytest.raises(ValueError, match="cannot be encoded"):
@@ -164,7 +164,7 @@ OwnJson = TypeAliasType("OwnJson", "list[OwnJson] | None")
 
 
 @pytest.mark.parametrize("any_json", [JsonValue, OwnJson])
-def test_a_subclass_is_written_for_its_base_also_beside_a_json_value(any_json):
+def test_subclass_encodes_as_base_with_json_value(any_json):
     base = create_model("Base", count=(int, 1))
     outer = create_model("Outer", item=(base, ...), data=(any_json, None))
     aliased = create_model("Aliased", __base__=base, count=(int, Field(1, alias="Count")))
@@ -180,7 +180,7 @@ Policies = TypeAliasType("Policies", "list[Policies] | AliasedPolicy")
 
 
 @WAYS
-def test_a_subclass_that_only_the_text_of_an_alias_names_is_written_for_itself(way):
+def test_subclass_in_string_alias_keeps_class(way):
     outer = create_model("Outer", usual=(Policy, ...), others=(Policies, ...))
     sent = outer(usual=Policy(), others=[AliasedPolicy(Attempts=5)])
 
@@ -200,18 +200,18 @@ def job(monkeypatch):
 
 
 @WAYS
-def test_a_model_within_another_may_name_a_class_that_is_defined_later(way, job):
+def test_nested_model_may_name_later_class(way, job):
     sent = job(source={"LOGIN": {"password": "open sesame"}})
 
     assert way(job, sent).model_dump(exclude_unset=True) == sent.model_dump(exclude_unset=True)
 
 
-def test_a_receiver_that_has_never_made_such_a_model_takes_the_defaults_of_the_sender(job):
+def test_fresh_receiver_uses_sender_defaults(job):
     payload = msgspec.msgpack.encode({"source": {"LOGIN": {"password": "", "__pydantic_defaults__": {"port": 23}}}})
 
     assert AnnotationCodec(job).decode(payload).source.login.port == 23
 
 
 @pytest.mark.parametrize(("name", "value"), [("Dict", {"a": 1}), ("List", [1]), ("Set", {1})])
-def test_a_collection_of_typing_needs_no_arguments(name, value):
+def test_bare_typing_collection_works(name, value):
     assert as_result(getattr(typing, name), value) == value

@@ -86,7 +86,7 @@ async def echoed(model):
         (Booking, Booking(change=Withdrawal(amount=5))),
     ],
 )
-async def test_a_value_that_would_arrive_as_another_class_is_refused(annotation, value):
+async def test_ambiguous_value_is_rejected(annotation, value):
     model = model_with(annotation, value)
 
     with pytest.raises(SerializationError, match="would be read as a"):
@@ -106,13 +106,13 @@ async def test_a_value_that_would_arrive_as_another_class_is_refused(annotation,
         (Box[int] | Start, Box[int](content=1)),
     ],
 )
-async def test_a_value_whose_fields_tell_its_class_arrives(annotation, value):
+async def test_distinguishable_value_round_trips(annotation, value):
     model = model_with(annotation, value)
 
     assert await echoed(model) == model
 
 
-async def test_a_state_that_would_be_loaded_as_another_class_is_not_saved():
+async def test_ambiguous_state_is_not_saved():
     class Account(Grain):
         last = State(Booking, default=None)
 
@@ -124,7 +124,7 @@ async def test_a_state_that_would_be_loaded_as_another_class_is_not_saved():
             await cluster.grain(Account, "a").withdraw()
 
 
-async def test_a_model_under_any_arrives_as_a_dict_also_beside_a_union_of_its_class():
+async def test_model_under_any_becomes_dict():
     class Statement(BaseModel):
         last: Fee | Interest
         details: dict[str, Any]
@@ -134,7 +134,7 @@ async def test_a_model_under_any_arrives_as_a_dict_also_beside_a_union_of_its_cl
     assert arrived == Statement(last=Interest(amount=1), details={"replaces": {"kind": "fee", "amount": 5}})
 
 
-async def test_a_model_beside_a_dict_arrives_if_its_union_is_read_from_left_to_right():
+async def test_left_to_right_union_keeps_model():
     class Due(BaseModel):
         day: date
 
@@ -146,7 +146,7 @@ async def test_a_model_beside_a_dict_arrives_if_its_union_is_read_from_left_to_r
     assert await echoed(reminder) == reminder
 
 
-def test_a_value_that_the_union_of_a_base_would_read_as_another_class_is_refused_within_a_model():
+def test_ambiguous_base_union_is_rejected():
     entry = create_model("Entry", change=(Deposit | Withdrawal, ...))
     debit = create_model("Debit", __base__=entry, change=(Withdrawal, ...))
     book = create_model("Book", last=(entry, ...))

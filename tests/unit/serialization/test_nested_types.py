@@ -27,7 +27,7 @@ def outcome(way, *names):
 
 
 @pytest.mark.parametrize("way", [as_result, as_message])
-def test_no_value_of_a_random_type_is_changed_in_silence(seed, way):
+def test_random_types_never_change_silently(seed, way):
     draw, count = random.Random(seed), 300
     shapes = [(draw.choice(list(LEAVES)), *draw.choices(list(LAYERS), k=draw.randint(1, 3))) for _ in range(count)]
 
@@ -57,13 +57,13 @@ def test_no_value_of_a_random_type_is_changed_in_silence(seed, way):
         "json tuple inherited_dataclass inherited_model",
     ],
 )
-def test_a_value_arrives_as_it_was_also_where_msgspec_or_pydantic_does_not_look(shape):
+def test_opaque_positions_round_trip(shape):
     assert outcome(as_result, *shape.split()) == "same"
 
 
 @pytest.mark.parametrize("way", [as_result, as_message])
 @pytest.mark.parametrize("extra", ["forbid", "allow"])
-def test_a_partial_update_within_a_type_alias_gets_no_fields_that_were_not_set(way, extra):
+def test_alias_keeps_unset_fields(way, extra):
     class Patch(BaseModel, extra=extra):
         kind: Literal["patch"] = "patch"
         name: str | None = None
@@ -81,7 +81,7 @@ def test_a_partial_update_within_a_type_alias_gets_no_fields_that_were_not_set(w
 
 @pytest.mark.parametrize("way", [as_result, as_message])
 @pytest.mark.parametrize("extra", ["forbid", "allow"])
-def test_no_value_or_class_is_changed_to_keep_fields_unset(way, extra):
+def test_keeping_fields_unset_mutates_nothing(way, extra):
     class Cancel(BaseModel, extra=extra):
         order: int
 

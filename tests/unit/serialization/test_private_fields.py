@@ -54,12 +54,12 @@ VALUES = [
 
 
 @pytest.mark.parametrize(("annotation", "value"), VALUES)
-def test_arguments_and_states_keep_private_fields(annotation: Any, value: Any):
+def test_survive_in_arguments_and_state(annotation: Any, value: Any):
     for codec in (AnnotationCodec(annotation), StateCodec("state", annotation)):
         assert codec.decode(codec.encode(value)) == value
 
 
-def test_what_a_class_has_only_remembered_is_neither_sent_nor_a_reason_to_refuse_a_state():
+def test_cached_attributes_are_ignored():
     account = Account("Ann", 5)
     account.text()
 
@@ -70,7 +70,7 @@ def test_what_a_class_has_only_remembered_is_neither_sent_nor_a_reason_to_refuse
 
 
 @pytest.mark.parametrize("codec", ["msgpack", "json"])
-def test_messages_to_actors_keep_private_fields(codec: Any):
+def test_survive_in_actor_messages(codec: Any):
     serializers = Serializers()
     serializers.register(Pair, codec=codec)
     pair = Pair(Account("Ann", 5), Account("Bob", -5))
@@ -85,7 +85,7 @@ class Bank(Grain):
         return Account(account.owner, 2 * account._balance)
 
 
-async def test_a_grain_gets_and_returns_private_fields():
+async def test_survive_grain_call():
     async with Cluster("bank", kinds=[Bank]) as cluster:
         assert await cluster.grain(Bank, "a").double(Account("Ann", 5)) == Account("Ann", 10)
 
@@ -95,7 +95,7 @@ class Teller(Grain):
         return account.text()
 
 
-async def test_calls_that_differ_only_in_a_private_field_cannot_share_an_idempotency_key():
+async def test_difference_causes_key_conflict():
     async with Cluster("bank", kinds=[Teller]) as cluster:
         teller = cluster.grain(Teller, "1", idempotency_key="request 1")
         assert await teller.open(Account("ada", 1)) == await teller.open(Account("ada", 1))

@@ -93,7 +93,7 @@ def logs() -> Iterator[list[Any]]:
     ("value", "name"),
     [(Event(), "id"), (Comment("a & b"), "text"), (Trail([]), "steps"), (Thread({"a": [Comment("&")]}), "text")],
 )
-def test_a_class_that_changes_a_value_again_gets_one_warning(logs: list[Any], way: Any, value: Any, name: str):
+def test_non_idempotent_class_warns_once(logs: list[Any], way: Any, value: Any, name: str):
     encode, before = way(type(value)), repr(value)
 
     encode(value)
@@ -104,13 +104,13 @@ def test_a_class_that_changes_a_value_again_gets_one_warning(logs: list[Any], wa
 
 
 @WAYS
-def test_a_class_that_normalises_gets_no_warning(logs: list[Any], way: Any):
+def test_normalising_class_does_not_warn(logs: list[Any], way: Any):
     way(Reading)(Reading(" a ", math.nan, Reading("b", 1)))
 
     assert logs == []
 
 
-def test_a_class_whose_first_values_stay_the_same_is_found_later(logs: list[Any]):
+def test_later_change_is_detected(logs: list[Any]):
     encode = as_message(Comment)
     for _ in range(read_back.FIRST_VALUES):
         encode(Comment("plain"))
@@ -222,7 +222,7 @@ class Place(NamedTuple):
         (Payment, ForeignPayment(5), ["currency"]),
     ],
 )
-def test_any_value_that_its_annotation_reads_as_another_gets_a_warning(logs, way, annotation, value, names):
+def test_changed_value_warns(logs, way, annotation, value, names):
     way(annotation)(value)
 
     assert [one["fields"] for one in logs] == [names]
@@ -246,13 +246,13 @@ def test_any_value_that_its_annotation_reads_as_another_gets_a_warning(logs, way
         (tuple[Limit, Any], (Limit(), Limit())),
     ],
 )
-def test_a_value_that_only_takes_the_class_of_its_annotation_gets_no_warning(logs, way, annotation, value):
+def test_class_coercion_does_not_warn(logs, way, annotation, value):
     way(annotation)(value)
 
     assert logs == []
 
 
-def test_a_message_is_read_back_with_its_own_codec(logs):
+def test_check_uses_custom_codec(logs):
     serializers = Serializers()
     measured = serializers.register(msgspec.defstruct("Measured", [("value", float | None)]), codec="json")
 

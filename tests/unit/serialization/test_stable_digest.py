@@ -117,11 +117,11 @@ def test_similar_values_differ():
     assert len(set(map(digest, values))) == len(values)
 
 
-def test_generated_values_matter_without_a_key():
+def test_generated_values_matter_without_key():
     assert stable_digest([Edit()]) != stable_digest([Edit()])
 
 
-def test_a_sequence_is_not_advanced():
+def test_sequence_is_not_advanced():
     numbers = itertools.count()
 
     digest(record_class("dataclasses", id={"default_factory": lambda: next(numbers)})())
@@ -129,18 +129,18 @@ def test_a_sequence_is_not_advanced():
     assert next(numbers) == 1
 
 
-def test_an_unreadable_object_has_no_digest():
+def test_unreadable_object_has_no_digest():
     client = object()
 
     assert not stable_digest([client, {1}])
     assert stable_digest([client, {1}], opaque={id(client)})
 
 
-def test_the_stored_form_is_unchanged():
+def test_stored_form_is_unchanged():
     assert digest(Edit(title=None, tags=["a"], x={1: {2, 3}})).hex() == "a27c73a327f4a57c"
 
 
-async def test_a_key_ignores_only_generated_values():
+async def test_key_ignores_only_generated_values():
     appended, cleared, nested = Edit(), Edit(), Edit()
     appended.tags.append("urgent")
     cleared.tags.clear()
@@ -155,7 +155,7 @@ async def test_a_key_ignores_only_generated_values():
                 await page.apply(other)
 
 
-async def test_generated_ids_are_ignored_with_any_extra_setting():
+async def test_generated_ids_are_ignored_with_any_extra():
     async with Cluster("digests", kinds=[Page]) as cluster:
         page = cluster.grain(Page, "home", idempotency_key="comment-1")
         first = await page.comment(Comment(text="a"), Annotation(text="b"))

@@ -72,7 +72,7 @@ def state(annotation):
         (collections.deque, collections.deque([(1, 2)]), "does not round-trip"),
     ],
 )
-def test_a_doubtful_value_that_released_versions_save_is_saved_with_one_warning(annotation, value, warning):
+def test_doubtful_legacy_value_warns_once(annotation, value, warning):
     reset_warnings()
     with capture_logs() as logs:
         state(annotation).encode(value)
@@ -81,12 +81,12 @@ def test_a_doubtful_value_that_released_versions_save_is_saved_with_one_warning(
     assert [warning in one["event"] for one in logs] == [True]
 
 
-def test_the_own_constraints_of_a_generic_class_are_enforced():
+def test_generic_constraints_are_enforced():
     with pytest.raises(ValueError, match=r"greater than 0 - at `\$.count`"):
         AnnotationCodec(Box[PositiveInt]).encode(Box(1, count=0))
 
 
-def test_a_default_that_was_filled_in_at_load_is_stored_with_the_next_save():
+def test_filled_default_persists_on_next_save():
     def line(default):
         return list[dataclasses.make_dataclass("Line", [("sku", str), ("count", int, default)])]
 
@@ -95,7 +95,7 @@ def test_a_default_that_was_filled_in_at_load_is_stored_with_the_next_save():
     assert state(line(2)).decode(state(line(1)).encode(loaded))[0].count == 1
 
 
-def test_a_new_field_of_a_pydantic_dataclass_gets_its_default():
+def test_new_dataclass_field_gets_default():
     @pydantic.dataclasses.dataclass
     class Profile:
         tags: list[str] = Field(default_factory=list)
@@ -104,7 +104,7 @@ def test_a_new_field_of_a_pydantic_dataclass_gets_its_default():
 
 
 @pytest.mark.parametrize("cls", [Contact, StrictContact])
-def test_a_model_with_invalid_defaults_and_a_mutated_default_is_stored_sent_and_restored(cls):
+def test_invalid_and_mutated_defaults_round_trip(cls):
     contact, codec, call = cls(), state(cls), AnnotationCodec(cls)
     contact.tags.append("new")
 
@@ -131,7 +131,7 @@ class Profile(Grain):
 
 
 @pytest.mark.parametrize("unsaved_phone", ["1", None], ids=["valid", "validator raises AttributeError"])
-async def test_a_failed_transaction_rolls_back_a_model_with_invalid_defaults(unsaved_phone):
+async def test_invalid_defaults_roll_back(unsaved_phone):
     async with Cluster("profiles", kinds=[Profile]) as cluster:
         profile = cluster.grain(Profile, "a")
         await profile.rename("ada", unsaved_phone)
@@ -156,12 +156,12 @@ class MigratedAccount(BaseModel, extra="forbid"):
 
 
 @pytest.mark.parametrize("cls", [AliasedAccount, MigratedAccount])
-def test_a_strict_model_drops_only_the_stored_keys_that_it_does_not_read(cls):
+def test_strict_model_drops_only_unread_keys(cls):
     assert state(cls).decode(msgspec.msgpack.encode({"balance": 500, "removed": 1})).cents == 500
 
 
 @pytest.mark.parametrize("others", [{}, {"removed": 1}])
-def test_a_stored_value_that_is_invalid_after_its_migration_is_not_replaced_by_the_default(others):
+def test_invalid_migrated_value_is_not_defaulted(others):
     with pytest.raises(StorageCorruptError, match="less than or equal to 1000"):
         state(MigratedAccount).decode(msgspec.msgpack.encode({"balance": 5000} | others))
 
@@ -179,7 +179,7 @@ class OpenEventDict(TypedDict):
 
 
 @pytest.mark.parametrize(("annotation", "extra"), [(OpenEventDict, "ignore"), (EventDict, "allow")])
-def test_a_typed_dict_keeps_the_extra_keys_that_it_allows(annotation, extra):
+def test_typed_dict_keeps_allowed_extras(annotation, extra):
     cls = create_model("Log", __config__={"extra": extra}, event=(annotation, ...))
     event = {"at": TOKYO_NOON, "note": 1}
 
@@ -205,13 +205,13 @@ class EventTuple(NamedTuple):
     ],
 )
 @pytest.mark.parametrize("options", [{"is_stored": True}, {"hides": True}])
-def test_a_substitute_for_the_annotated_class_keeps_its_utc_offset(annotation, value, options):
+def test_substitute_class_keeps_offset(annotation, value, options):
     codec = AnnotationCodec(annotation, **options)
 
     assert codec.decode(codec.pack(value)).at.isoformat() == TOKYO_NOON.isoformat()
 
 
-def test_a_state_may_be_annotated_as_an_iterable():
+def test_iterable_annotation_is_allowed():
     codec = state(Iterable[Event])
 
     assert codec.decode(codec.encode([Event(TOKYO_NOON)])) == [Event(TOKYO_NOON)]
@@ -228,7 +228,7 @@ def test_a_state_may_be_annotated_as_an_iterable():
         (datetime.datetime | datetime.date, TOKYO_NOON.date()),
     ],
 )
-def test_a_union_in_a_model_message_keeps_its_member(annotation, value):
+def test_union_in_message_keeps_member(annotation, value):
     message, serializers = create_model("Message", item=(annotation, ...))(item=value), Serializers()
     serializers.register(type(message))
 
@@ -239,7 +239,7 @@ def test_a_union_in_a_model_message_keeps_its_member(annotation, value):
     )
 
 
-def test_strict_models_in_a_union_load_after_a_rollback_and_keep_the_new_field():
+def test_strict_union_survives_downgrade():
     def basket(**new):
         strict = {"extra": "forbid"}
         tea = create_model("Tea", __config__=strict, kind=(Literal["tea"], "tea"))
@@ -265,7 +265,7 @@ def test_strict_models_in_a_union_load_after_a_rollback_and_keep_the_new_field()
         (zoo.Comment("a"), "full_text", "&"),
     ],
 )
-def test_a_snapshot_is_silent_and_changes_only_with_a_mutation(value, field, new):
+def test_snapshot_changes_only_on_mutation(value, field, new):
     codec = state(type(value))
     reset_warnings()
 

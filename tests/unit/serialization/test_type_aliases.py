@@ -44,7 +44,7 @@ def arrived(annotation, value):
 @pytest.mark.parametrize(
     ("named", "value"), [(Annotated[Card | Cash, Field(discriminator="kind")], Cash()), (AwareDatetime, AT)]
 )
-def test_an_alias_may_name_a_type_that_only_pydantic_reads(named, value):
+def test_may_name_pydantic_only_type(named, value):
     alias = Alias("Named", named)
     order = dataclasses.make_dataclass("Order", [("part", alias)])
 
@@ -53,18 +53,18 @@ def test_an_alias_may_name_a_type_that_only_pydantic_reads(named, value):
 
 
 @needs_type_statement
-def test_a_moment_in_the_argument_of_an_alias_keeps_its_offset():
+def test_datetime_argument_keeps_offset():
     assert arrived(Many[deque[datetime.datetime]], [deque([AT])])[0][0].utcoffset() == AT.utcoffset()
 
 
-def test_a_generic_model_in_an_alias_gets_the_argument_of_the_alias():
+def test_generic_model_gets_argument():
     result = Alias("Result", Annotated[Paid[T] | Cash, Field(discriminator="kind")], type_params=(T,))
 
     assert arrived(result[Card], Paid[Card](by=Card())).by == Card()
 
 
 @needs_type_statement
-def test_an_alias_with_any_number_of_arguments_keeps_them_all():
+def test_variadic_alias_keeps_arguments():
     types = typing.TypeVarTuple("types")
     row = Alias("Row", tuple[*types], type_params=(types,))
 
@@ -72,7 +72,7 @@ def test_an_alias_with_any_number_of_arguments_keeps_them_all():
 
 
 @needs_type_statement
-def test_an_alias_may_use_its_parameters_in_any_order_and_in_models():
+def test_parameters_work_in_any_order():
     key = TypeVar("key")
     by_key = Alias("ByKey", dict[key, tuple[T, Paid[T]]], type_params=(T, key))[datetime.date, str]
     order = dataclasses.make_dataclass("Order", [("part", by_key)])

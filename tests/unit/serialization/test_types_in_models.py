@@ -99,7 +99,7 @@ def assert_arrives(model):
 
 @pytest.mark.parametrize("neighbour", NEIGHBOURS)
 @pytest.mark.parametrize("encoded", ENCODED)
-def test_an_encoded_part_of_a_dataclass_and_its_neighbour_arrive_as_they_are(encoded, neighbour):
+def test_encoded_field_and_sibling_round_trip(encoded, neighbour):
     (kind, text), (other_kind, other) = ENCODED[encoded], NEIGHBOURS[neighbour]
     attachment = dataclasses.make_dataclass("Attachment", [("content", kind), ("other", other_kind)])
 
@@ -107,7 +107,7 @@ def test_an_encoded_part_of_a_dataclass_and_its_neighbour_arrive_as_they_are(enc
 
 
 @pytest.mark.parametrize(("kind", "value"), [(Base64Bytes, TWICE_ENCODED), (Size, Size.SMALL)], ids=["encoded", "enum"])
-def test_a_part_arrives_in_each_kind_of_container(kind, value):
+def test_encoded_value_works_in_any_container(kind, value):
     class Row(NamedTuple):
         content: kind
 
@@ -132,7 +132,7 @@ def test_a_part_arrives_in_each_kind_of_container(kind, value):
     assert_arrives(RootModel[list[item]]([plain]))
 
 
-def test_only_the_member_of_a_union_that_has_the_encoded_part_is_encoded():
+def test_only_matching_union_member_is_encoded():
     class File(TypedDict):
         kind: Literal["file"]
         content: Base64Str
@@ -146,7 +146,7 @@ def test_only_the_member_of_a_union_that_has_the_encoded_part_is_encoded():
     assert_arrives(model_with(list[Annotated[File | Text, Field(discriminator="kind")]], parts))
 
 
-def test_a_dataclass_with_aliases_keeps_its_secret_and_its_open_values():
+def test_aliased_dataclass_keeps_secret_and_untyped():
     fields = [("api_key", SecretStr), ("more_data", dict[Any, Any])]
     given = {"API_KEY": "open", "MORE_DATA": {1: b"\xff"}}
     model = create_model(
@@ -159,13 +159,13 @@ def test_a_dataclass_with_aliases_keeps_its_secret_and_its_open_values():
     assert codec.decode(codec.pack(model)) == model
 
 
-def test_text_stays_text_beside_an_enum_that_is_written_alike():
+def test_string_is_not_coerced_to_enum():
     holiday = enum.Enum("Holiday", {"NEW_YEAR": datetime.date(2026, 1, 1)})
 
     assert_arrives(model_with(holiday | str, "2026-01-01"))
 
 
-def test_a_model_in_a_dataclass_of_a_model_remembers_which_fields_were_set():
+def test_model_in_dataclass_keeps_fields_set():
     state = model_with(Box[Login], {"content": {"word": "open"}})
     codec = AnnotationCodec(type(state), is_stored=True, writes_defaults=True)
 
@@ -173,7 +173,7 @@ def test_a_model_in_a_dataclass_of_a_model_remembers_which_fields_were_set():
 
 
 @pytest.mark.parametrize("kind", [Base64Bytes, Base64Str], ids=["Base64Bytes", "Base64Str"])
-def test_what_pydantic_wrote_for_an_older_release_opens_with_bytes_beside_an_encoded_part(kind):
+def test_old_pydantic_encoding_loads_bytes(kind):
     scan = dataclasses.make_dataclass("Scan", [("at", AwareDatetime), ("content", kind), ("raw", bytes)])
     model = model_with(scan, {"at": AT, "content": TWICE_ENCODED, "raw": b"abcd"})
     written = {"part": {"at": AT, "content": TWICE_ENCODED, "raw": "abcd"}}
@@ -185,7 +185,7 @@ def test_what_pydantic_wrote_for_an_older_release_opens_with_bytes_beside_an_enc
     assert model_from_json(type(model), msgspec.json.encode(written)) == model
 
 
-def test_a_field_that_only_pydantic_can_write_keeps_the_values_that_have_aliases():
+def test_pydantic_only_field_keeps_aliased_values():
     @dataclasses.dataclass
     class Search:
         pattern: re.Pattern
@@ -211,13 +211,13 @@ class Logo:
 
 
 @pytest.mark.parametrize("default", [Paging(50), Logo("YWJjZA=="), Point(b"abcd")], ids=["alias", "encoded", "Struct"])
-def test_a_default_that_pydantic_would_not_read_in_its_plain_form_arrives_as_it_is(default):
+def test_unreadable_default_round_trips(default):
     config = ConfigDict(arbitrary_types_allowed=True)
 
     assert_arrives(create_model("Message", part=(type(default), default), __config__=config)())
 
 
-def test_a_secret_in_an_open_place_of_a_json_is_read_by_grains_and_not_by_web_clients():
+def test_untyped_json_secret_is_hidden_from_web():
     @dataclasses.dataclass
     class Event:
         details: Json[dict[str, Any]]
@@ -230,7 +230,7 @@ def test_a_secret_in_an_open_place_of_a_json_is_read_by_grains_and_not_by_web_cl
     assert as_shown(codec.decode, payload).part.details == {"login": {"word": "**********"}}
 
 
-def test_a_model_in_a_typed_dict_of_typing_extensions_is_written_for_the_class_that_reads_it():
+def test_typed_dict_model_encodes_as_declared_class():
     class User(BaseModel, extra="allow"):
         level: int = 0
 
@@ -246,7 +246,7 @@ def test_a_model_in_a_typed_dict_of_typing_extensions_is_written_for_the_class_t
     assert codec.decode(codec.pack({"user": Admin(word="open")}))["user"].model_dump() == {"level": 9}
 
 
-def test_a_field_of_a_dataclass_is_written_by_its_serializer_only_if_that_keeps_its_value():
+def test_lossy_field_serializer_is_skipped():
     @dataclasses.dataclass
     class Line:
         cents: Annotated[int, BeforeValidator(lambda euros: round(euros * 100)), PlainSerializer(lambda n: n / 100)]
@@ -265,7 +265,7 @@ def test_a_field_of_a_dataclass_is_written_by_its_serializer_only_if_that_keeps_
     assert_arrives(model_with(list[Line], [{"cents": 1.5, "card": "4711", "tags": "a,b"}]))
 
 
-def test_web_clients_see_no_secret_of_a_subclass_in_a_json_part():
+def test_json_subclass_secret_is_hidden_from_web():
     class Account(BaseModel, extra="allow"):
         name: str
 
@@ -279,7 +279,7 @@ def test_web_clients_see_no_secret_of_a_subclass_in_a_json_part():
     assert as_shown(codec.decode, codec.pack(result)).part.content.model_dump() == {"name": "ann"}
 
 
-def test_a_serializer_in_a_dataclass_is_left_out_if_its_value_is_equal_and_not_the_same():
+def test_merely_equal_serializer_is_skipped():
     in_utc = PlainSerializer(lambda at: at.astimezone(datetime.UTC).isoformat())
 
     @dataclasses.dataclass
@@ -299,7 +299,7 @@ def test_a_serializer_in_a_dataclass_is_left_out_if_its_value_is_equal_and_not_t
         assert (read.part.at.isoformat(), read.part.card.number) == (AT, "4711")
 
 
-def test_a_model_arrives_whose_default_has_aliases_and_does_not_fit_its_annotation():
+def test_mistyped_aliased_default_round_trips():
     sent = create_model("Message", part=(Paging, Paging(page_size=None)))()
 
     assert AnnotationCodec(type(sent)).decode(AnnotationCodec(type(sent)).pack(sent)) == sent
@@ -307,7 +307,7 @@ def test_a_model_arrives_whose_default_has_aliases_and_does_not_fit_its_annotati
 
 
 @pytest.mark.parametrize(("kind", "text"), [(ZoneInfo, "UTC"), (re.Pattern, "a+")], ids=["ZoneInfo", "Pattern"])
-def test_a_secret_in_a_dataclass_arrives_beside_a_type_that_only_pydantic_can_write(kind, text):
+def test_dataclass_secret_with_pydantic_only_type(kind, text):
     settings = dataclasses.make_dataclass("Settings", [("other", kind), ("word", SecretStr)])
 
     assert_arrives(model_with(settings, {"other": text, "word": "open"}))
@@ -316,7 +316,7 @@ def test_a_secret_in_a_dataclass_arrives_beside_a_type_that_only_pydantic_can_wr
 Cents = TypeAliasType("Cents", Annotated[int, BeforeValidator(lambda n: n * 100), PlainSerializer(lambda n: n // 100)])
 
 
-def test_the_serializer_in_a_type_alias_is_used_for_each_field_of_a_typed_dict():
+def test_alias_serializer_applies_in_typed_dict():
     class Price(TypedDict):
         net: Cents
         tax: Cents
@@ -324,7 +324,7 @@ def test_the_serializer_in_a_type_alias_is_used_for_each_field_of_a_typed_dict()
     assert_arrives(model_with(Price, {"net": 5, "tax": 1}))
 
 
-def test_a_serializer_in_an_inner_dataclass_does_not_change_the_model_beside_it():
+def test_inner_serializer_spares_sibling_model():
     line = dataclasses.make_dataclass("Line", [("price", Cents.__value__), ("change", Update)])
     sent = model_with(Box[line], {"content": {"price": 5, "change": {"count": 2}}})
     codec = AnnotationCodec(type(sent))
@@ -333,7 +333,7 @@ def test_a_serializer_in_an_inner_dataclass_does_not_change_the_model_beside_it(
     assert (read.price, read.change.model_fields_set) == (500, {"count"})
 
 
-def test_the_serializer_in_a_type_alias_is_used_for_a_field_of_a_model():
+def test_alias_serializer_applies_in_model():
     # Since Python 3.12 it is the class of `type Cents = ...`, which msgspec knows.
     alias = getattr(typing, "TypeAliasType", TypeAliasType)("Cents", Cents.__value__)
 
@@ -345,12 +345,12 @@ def test_the_serializer_in_a_type_alias_is_used_for_a_field_of_a_model():
     [(TypeAliasType("Updates", list[Update]), [{"count": 1}]), (Json[list[Update]], '[{"count": 1}]')],
     ids=["alias", "Json"],
 )
-def test_a_model_within_an_alias_or_json_remembers_which_fields_were_set(annotation, given):
+def test_model_in_alias_or_json_keeps_fields_set(annotation, given):
     result = model_with(annotation, given)
     codec = AnnotationCodec(type(result))
 
     assert codec.decode(codec.pack(result)).part[0].model_fields_set == {"count"}
 
 
-def test_a_secret_next_to_a_type_that_only_pydantic_writes_round_trips():
+def test_secret_with_pydantic_only_type():
     assert_arrives(model_with(tuple[re.Pattern, SecretStr], ("a+", "open")))

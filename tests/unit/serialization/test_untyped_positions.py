@@ -116,7 +116,7 @@ PLAIN = {"sku": "tea", "count": 1}
     ],
     ids=str,
 )
-def test_a_model_arrives_as_a_dict_with_all_its_fields(annotation: Any, value: Any, arrives: Any):
+def test_model_becomes_complete_dict(annotation: Any, value: Any, arrives: Any):
     for hides in (False, True):
         codec = AnnotationCodec(annotation, hides=hides)
 
@@ -126,7 +126,7 @@ def test_a_model_arrives_as_a_dict_with_all_its_fields(annotation: Any, value: A
         assert type(came) is type(arrives)
 
 
-def test_secrets_arrive_at_grains_and_not_at_web_clients():
+def test_secrets_reach_only_grains():
     hidden = {"name": "ada", "password": "**********", "orders": [PLAIN]}
     open_ = {"name": "ada", "password": "hunter2", "note": "pays late", "orders": [PLAIN]}
     ada = User(name="ada", orders=[TEA])
@@ -149,7 +149,7 @@ def test_secrets_arrive_at_grains_and_not_at_web_clients():
         assert as_shown(codec.decode, payload) == for_clients
 
 
-async def test_a_large_result_with_a_secret_is_decoded_by_the_one_who_shows_it():
+async def test_large_secret_result_is_decoded_for_display():
     codec = AnnotationCodec(list, hides=True)
 
     payload = codec.pack([User(name="a" * 200_000)])
@@ -196,7 +196,7 @@ NOTICE = LoginNotice(about=LOGIN)
         (Report, Report(latest=NOTICE, logins=[NOTICE])),
     ],
 )
-def test_a_model_in_the_place_of_a_wider_class_shows_no_secret_whatever_else_the_result_names(annotation, value):
+def test_model_as_wider_class_hides_secret(annotation, value):
     codec = AnnotationCodec(annotation, hides=True)
 
     payload = codec.pack(value)
@@ -205,7 +205,7 @@ def test_a_model_in_the_place_of_a_wider_class_shows_no_secret_whatever_else_the
     assert "{'password': 'secret words', 'digest': 'secret digest'}" in repr(codec.decode(payload))
 
 
-def test_one_model_arrives_in_each_place_as_the_class_of_that_place():
+def test_shared_model_takes_each_declared_class():
     page, codec = Page[Order](items=[TEA]), AnnotationCodec(tuple[Page[Any], Page[Order]])
 
     wide, narrow = codec.decode(codec.pack((page, page)))
@@ -214,7 +214,7 @@ def test_one_model_arrives_in_each_place_as_the_class_of_that_place():
     assert narrow.items[0].model_fields_set == {"sku"}
 
 
-def test_a_member_of_a_union_keeps_its_class_beside_its_wider_base():
+def test_union_member_is_not_widened_to_base():
     class Told(Notice):
         kind: Literal["told"] = "told"
 
@@ -227,7 +227,7 @@ def test_a_member_of_a_union_keeps_its_class_beside_its_wider_base():
     assert as_shown(codec.decode, codec.pack(Entered(about=LOGIN))) == Entered(about=LOGIN)
 
 
-def test_a_subclass_that_its_base_lets_read_hides_its_secrets_itself():
+def test_subclass_read_via_base_hides_secrets():
     class Chooser(Notice):
         @pydantic.model_validator(mode="wrap")
         @classmethod
@@ -242,7 +242,7 @@ def test_a_subclass_that_its_base_lets_read_hides_its_secrets_itself():
     assert as_shown(codec.decode, codec.pack((chosen, chosen))) == (chosen, chosen)
 
 
-def test_the_open_places_of_a_generic_dataclass_with_a_deque_are_found():
+def test_found_in_generic_dataclass_with_deque():
     codec = AnnotationCodec(tuple[Window[Login], Collection[Window[Any]]], hides=True)
     inner = Window(deque([LOGIN]), deque([LOGIN]))
     window = Window(deque([LOGIN]), deque([TEA]), inner)

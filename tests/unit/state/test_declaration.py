@@ -101,7 +101,7 @@ def alone(*kinds: Any, provider: Any = None) -> Cluster:
     return Cluster(name="shop", lookup=SingleNodeIdentityLookup(), provider=provider, kinds=kinds)
 
 
-async def test_values_come_back_as_what_they_were():
+async def test_values_round_trip():
     model = Model(when=datetime.datetime(2026, 3, 29, 2, tzinfo=datetime.UTC))
     plain, packed = Plain({Color.RED}, model), Packed(((1, "a"), (2, "b")))
     async with alone(Everything) as cluster:
@@ -111,18 +111,18 @@ async def test_values_come_back_as_what_they_were():
         assert await grain.is_kept(plain, packed) == []
 
 
-async def test_a_state_cannot_be_replaced_by_its_value():
+async def test_field_cannot_be_reassigned():
     async with alone(Everything) as cluster:
         with pytest.raises(GrainError, match=r"write `self.plain.value = ...`"):
             await cluster.grain(Everything, "x").replace()
 
 
-def test_a_grain_that_a_program_makes_itself_has_no_state_and_says_how_grains_are_called():
+def test_direct_instantiation_gives_hint():
     with pytest.raises(AttributeError, match=r"Call grains through cluster\.grain"):
         _ = Counter().count
 
 
-def test_a_class_with_a_state_that_cannot_work_is_refused():
+def test_invalid_declaration_is_rejected():
     def of(**states: Any) -> Callable[[], object]:
         return lambda: type("Cart", (Grain,), {"__module__": __name__, **states})
 
@@ -142,7 +142,7 @@ def test_a_class_with_a_state_that_cannot_work_is_refused():
         assert "Cart." in str(refused.value)
 
 
-def test_arguments_that_contradict_each_other_are_refused():
+def test_conflicting_arguments_are_rejected():
     for make, why in [
         (lambda: State(int, default=1, default_factory=int), "both"),
         (lambda: State(int, default_factory=5), "default_factory is 5"),
@@ -184,7 +184,7 @@ class CounterWithMore(Grain, kind="counter"):
         return self.count.value
 
 
-async def test_the_class_before_and_after_see_the_same_value():
+async def test_old_and_new_class_share_value():
     agent = InMemoryAgent()
     results = []
     for cls in (OldCounter, Counter, OldCounter, Counter, CounterWithMore):
@@ -194,7 +194,7 @@ async def test_the_class_before_and_after_see_the_same_value():
     assert results == [1, 2, 3, 4, 5]
 
 
-async def test_a_value_that_no_state_opens_is_not_passed_over():
+async def test_unclaimed_stored_value_raises():
     agent = InMemoryAgent()
     async with alone(OldCounter, provider=InMemoryProvider(agent)) as cluster:
         await cluster.grain(OldCounter, "x").increment()
@@ -204,7 +204,7 @@ async def test_a_value_that_no_state_opens_is_not_passed_over():
             await cluster.grain(CounterWithMore, "x").increment()
 
 
-async def test_states_in_memory_are_mentioned_once(caplog: pytest.LogCaptureFixture):
+async def test_memory_storage_is_logged_once(caplog: pytest.LogCaptureFixture):
     with caplog.at_level(logging.INFO):
         async with alone(Counter, Everything):
             pass
@@ -213,7 +213,7 @@ async def test_states_in_memory_are_mentioned_once(caplog: pytest.LogCaptureFixt
 
 
 @pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
-async def test_members_in_several_processes_need_a_database(lookup: Callable[[], Any]):
+async def test_multiple_processes_need_database(lookup: Callable[[], Any]):
     cluster = Cluster(
         name="shop",
         lookup=lookup(),
@@ -227,7 +227,7 @@ async def test_members_in_several_processes_need_a_database(lookup: Callable[[],
 
 
 @pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
-async def test_members_in_one_process_share_the_states(lookup: Callable[[], Any]):
+async def test_in_process_members_share_state(lookup: Callable[[], Any]):
     async with cluster_of(2, kinds=[Counter], site=MemorySite(lookup=lookup)) as cluster:
         names = [f"c{number}" for number in range(8)]
         for name in names:
@@ -251,7 +251,7 @@ class PricesInCents(Prices, kind="prices"):
     prices = StateMap(str, int, upgrade=lambda euros: euros * 100)
 
 
-async def test_a_member_with_an_older_class_leaves_the_entries_of_a_newer_one_alone():
+async def test_older_class_preserves_newer_entries():
     agent = InMemoryAgent()
     async with alone(Prices, provider=InMemoryProvider(agent)) as cluster:
         await cluster.grain(Prices, "x").set("tea", 2)
@@ -295,7 +295,7 @@ class PairStore(Store[tuple[int, datetime.date]]):
 @pytest.mark.parametrize(
     ("cls", "item"), [(DayStore, datetime.date(2026, 5, 1)), (PairStore, (1, datetime.date(2026, 5, 1)))]
 )
-async def test_states_of_a_generic_class_have_the_types_that_its_subclass_names(cls: type[Store[Any]], item: Any):
+async def test_generic_state_uses_subclass_types(cls: type[Store[Any]], item: Any):
     async with Cluster("shop", kinds=[cls]) as cluster:
         store = cluster.grain(cls, "a")
         await store.add(item)

@@ -46,7 +46,7 @@ class Room(Grain):
 
 
 @pytest.mark.parametrize(("backwards", "expected"), [(False, [0, 1, 2, 3, 4]), (True, [4, 3, 2, 1, 0])])
-async def test_a_loop_over_a_full_list_is_not_moved_by_appends(backwards, expected):
+async def test_appends_do_not_shift_full_list_loop(backwards, expected):
     async with Cluster("chat", kinds=[Room]) as cluster:
         assert await cluster.grain(Room, "a").read_while_appending(backwards) == expected
 
@@ -54,7 +54,7 @@ async def test_a_loop_over_a_full_list_is_not_moved_by_appends(backwards, expect
 @pytest.mark.parametrize("backwards", [False, True])
 @pytest.mark.parametrize("readers", [1, 2])
 @pytest.mark.parametrize("hangs", [False, True])
-async def test_the_items_of_a_map_go_on_after_an_error_or_a_timeout(monkeypatch, hangs, readers, backwards):
+async def test_map_items_resume_after_error(monkeypatch, hangs, readers, backwards):
     scan, scans = MemoryStateStore.scan, []
 
     async def scan_or_fail(self, activation, name, *arguments, **options):
@@ -74,7 +74,7 @@ async def test_the_items_of_a_map_go_on_after_an_error_or_a_timeout(monkeypatch,
 @pytest.mark.parametrize(
     ("error", "expected"), [(StorageCorruptError, [0, "error", 2]), (StorageUnavailableError, [0, "error", 1, 2])]
 )
-async def test_an_entry_that_cannot_be_read_comes_again_only_if_that_may_help(monkeypatch, error, expected):
+async def test_only_transient_read_error_is_retried(monkeypatch, error, expected):
     decode, errors = VersionedCodec.decode, [error("it can't be read")]
 
     def decode_or_fail(self, payload):

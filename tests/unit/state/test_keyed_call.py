@@ -88,7 +88,7 @@ async def shop():
         yield cluster
 
 
-async def test_a_stored_result_wins_over_a_cached_error():
+async def test_stored_result_beats_cached_error():
     site = MemorySite()
     async with cluster_of(1, kinds=[Till, Auditor], site=site) as cluster:
         (shop,) = cluster.members
@@ -101,7 +101,7 @@ async def test_a_stored_result_wins_over_a_cached_error():
 
 
 @pytest.mark.parametrize(("headers", "outcome"), [({}, Outcome.MAY_HAVE_RUN), ({KEEP_HEADER: "600"}, Outcome.RAN)])
-async def test_a_lost_commit_does_not_repeat_side_effects(headers, outcome):
+async def test_lost_commit_reruns_no_side_effect(headers, outcome):
     site, outcomes = MemorySite(), []
     async with cluster_of(1, kinds=[Till, Auditor], site=site) as cluster:
         (shop,) = cluster.members
@@ -115,7 +115,7 @@ async def test_a_lost_commit_does_not_repeat_side_effects(headers, outcome):
         assert await runs(shop) == 1
 
 
-async def test_a_raised_refusal_is_cached(shop):
+async def test_raised_rejection_is_cached(shop):
     for _ in range(2):
         with pytest.raises(GrainError, match="negative"):
             await till(shop, "a").add(-1)
@@ -123,12 +123,12 @@ async def test_a_raised_refusal_is_cached(shop):
     assert await runs(shop) == 1
 
 
-async def test_a_result_too_large_to_store_is_cached(shop):
+async def test_oversized_result_is_cached(shop):
     assert await till(shop, "a").report(1_000_001) == await till(shop, "a").report(1_000_001)
     assert await till(shop).leave() == 1
 
 
-async def test_the_cache_does_not_outlive_a_stored_key(shop):
+async def test_cache_expires_with_stored_key(shop):
     await till(shop, "a").add(5)
     await shop.reminders.pass_time(timedelta(minutes=2))  # only in the database
 
@@ -136,7 +136,7 @@ async def test_the_cache_does_not_outlive_a_stored_key(shop):
 
 
 @pytest.mark.parametrize(("headers", "total"), [({UNSURE_HEADER: "600"}, 5), ({}, 10)], ids=["resent", "new"])
-async def test_only_a_resent_call_matches_after_the_retention(shop, headers, total):
+async def test_only_resend_matches_after_retention(shop, headers, total):
     await add_with_headers(shop, {}, 600)
     await till(shop).leave()
     await shop.reminders.pass_time(timedelta(seconds=500))
@@ -166,7 +166,7 @@ async def test_on_receive_stores_its_key(shop, how):
         ({}, {}, "fill", None),
     ],
 )
-async def test_a_weakened_guarantee_warns_once(options, config, method, warning):
+async def test_weakened_guarantee_warns_once(options, config, method, warning):
     with capture_logs() as logs:
         async with Cluster("shop", kinds=[Till.kind(**options), Auditor], config=ClusterConfig(**config)) as shop:
             for key in "ab":

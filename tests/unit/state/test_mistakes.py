@@ -36,7 +36,7 @@ async def warnings_of(body):
 
 
 @pytest.mark.parametrize("use", [bool, lambda it: it == "a", lambda it: it != "a", lambda it: it in ("a", "b")])
-async def test_a_condition_without_value_raises(use):
+async def test_condition_without_value_raises(use):
     async def body(hall):
         use(hall.status)
 
@@ -61,7 +61,7 @@ async def test_comparing_two_fields_warns():
         (lambda seats, booking: seats.clear(), []),
     ],
 )
-async def test_a_mutated_entry_warns_once_unless_its_key_is_written(then, expected):
+async def test_unsaved_entry_mutation_warns_once(then, expected):
     async def body(hall):
         booking = await hall.seats.get("A1")
         booking.paid = True
@@ -70,7 +70,7 @@ async def test_a_mutated_entry_warns_once_unless_its_key_is_written(then, expect
     assert await warnings_of(body) == expected
 
 
-async def test_an_entry_mutated_in_a_loop_of_a_nested_transaction_warns():
+async def test_mutation_in_nested_transaction_warns():
     async def body(hall):
         async with transaction(hall):
             async for _, booking in hall.seats.items():
@@ -80,14 +80,14 @@ async def test_an_entry_mutated_in_a_loop_of_a_nested_transaction_warns():
 
 
 @pytest.mark.parametrize("read", [iter, reversed, lambda items: items[-2:], lambda items: [items[-1]]])
-async def test_a_mutated_item_warns_once(read):
+async def test_mutated_item_warns_once(read):
     async def body(hall):
         next(iter(read(hall.history))).paid = True
 
     assert await warnings_of(body) == ["history"]
 
 
-async def test_reading_an_entry_and_rewriting_a_list_do_not_warn():
+async def test_read_and_rewrite_do_not_warn():
     async def body(hall):
         await hall.seats.get("A1")
         items = list(hall.history)
@@ -98,7 +98,7 @@ async def test_reading_an_entry_and_rewriting_a_list_do_not_warn():
     assert await warnings_of(body) == []
 
 
-async def test_a_transaction_without_state_is_reported_at_startup(caplog):
+async def test_stateless_transaction_is_reported(caplog):
     class Announcer(Grain):
         @transaction
         async def announce(self) -> None:

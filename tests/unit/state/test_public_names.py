@@ -26,7 +26,7 @@ class Hall(Grain):
         ("seats", {"get", "get_many", "put", "put_many", "remove", "clear", "items", "count"}),
     ],
 )
-async def test_a_state_field_shows_only_its_api(field, names):
+async def test_state_field_shows_only_its_api(field, names):
     async with Cluster("halls", kinds=[Hall]) as cluster:
         assert await cluster.grain(Hall, "main").names_of(field) == names
 

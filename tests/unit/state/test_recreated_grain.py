@@ -6,7 +6,7 @@ from dbgrains import Cluster, Grain, GrainError, State
 from dbgrains.state.memory import MemoryStateStore
 
 
-async def test_the_replaced_object_gets_on_stopped_before_the_new_one_starts():
+async def test_on_stopped_precedes_new_start():
     hooks = []
 
     class Meter(Grain):

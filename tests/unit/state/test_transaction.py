@@ -166,7 +166,7 @@ def warnings_in(logs):
 
 
 @in_virtual_time
-async def test_a_transaction_that_changes_nothing_writes_nothing(bank):
+async def test_no_change_means_no_write(bank):
     async def read(self):
         async with transaction(self):
             self.book.value.balance += 1
@@ -187,7 +187,7 @@ async def test_a_transaction_that_changes_nothing_writes_nothing(bank):
 
 
 @in_virtual_time
-async def test_assigning_the_default_stores_it(bank):
+async def test_assigning_default_stores_it(bank):
     await bank.wallet.add(0)
 
     assert await bank.has_record()
@@ -195,7 +195,7 @@ async def test_assigning_the_default_stores_it(bank):
 
 @pytest.mark.parametrize("failure", ["exception", "timeout", "invalid value"])
 @in_virtual_time
-async def test_any_failure_rolls_back_at_once(bank, failure):
+async def test_failure_rolls_back_immediately(bank, failure):
     async def fail(self):
         with pytest.raises((ValueError, TimeoutError, TypeError)):
             async with asyncio.timeout(1), transaction(self):
@@ -212,7 +212,7 @@ async def test_any_failure_rolls_back_at_once(bank, failure):
 
 
 @in_virtual_time
-async def test_a_rollback_keeps_unsaved_changes_from_before_the_transaction(bank):
+async def test_rollback_keeps_earlier_mutations(bank):
     async def count_attempt(self):
         self.count.value += 1
         self.book.value.balance = 7
@@ -229,7 +229,7 @@ async def test_a_rollback_keeps_unsaved_changes_from_before_the_transaction(bank
 
 
 @in_virtual_time
-async def test_a_reference_from_before_the_block_is_committed(bank):
+async def test_earlier_reference_is_committed(bank):
     async def debit_twice(self):
         book = self.book.value
         for _ in range(2):
@@ -244,7 +244,7 @@ async def test_a_reference_from_before_the_block_is_committed(bank):
 
 
 @in_virtual_time
-async def test_a_mutation_of_a_rolled_back_object_is_rejected(bank):
+async def test_mutating_rolled_back_object_is_rejected(bank):
     async def retry(self):
         book = self.book.value
         with suppress(ValueError):
@@ -263,7 +263,7 @@ async def test_a_mutation_of_a_rolled_back_object_is_rejected(bank):
 
 @pytest.mark.parametrize("saves", [False, True])
 @in_virtual_time
-async def test_two_states_never_share_an_object(bank, saves):
+async def test_fields_never_share_objects(bank, saves):
     async def archive(self):
         if saves:
             await self.previous.save(self.book.value)
@@ -282,7 +282,7 @@ async def test_two_states_never_share_an_object(bank, saves):
 
 @pytest.mark.parametrize("share", ["item", "field of an item", "inserted item"])
 @in_virtual_time
-async def test_a_rollback_does_not_leak_through_an_object_taken_from_another_state(bank, share):
+async def test_rollback_covers_object_from_other_field(bank, share):
     async def take(self):
         if share == "item":
             self.book.value = self.shelf.value[0]
@@ -307,7 +307,7 @@ async def test_a_rollback_does_not_leak_through_an_object_taken_from_another_sta
 
 @pytest.mark.parametrize("reader", ["topic handler", "concurrent method"])
 @in_virtual_time
-async def test_an_old_list_that_shares_items_with_the_value_is_no_conflict(bank, reader):
+async def test_shared_list_items_are_no_conflict(bank, reader):
     async def add_one(self):
         for book in self.shelf.value:
             book.balance += 1
@@ -338,7 +338,7 @@ async def test_an_old_list_that_shares_items_with_the_value_is_no_conflict(bank,
 
 
 @in_virtual_time
-async def test_clear_and_forget_are_visible_inside_and_commit(bank):
+async def test_clear_and_forget_are_transactional(bank):
     async def fill(self):
         self.count.value, self.book.value.balance = 5, 5
         await self.holds.put("a", 1)
@@ -366,7 +366,7 @@ async def test_clear_and_forget_are_visible_inside_and_commit(bank):
 
 
 @in_virtual_time
-async def test_a_generated_default_is_stable_once_the_grain_has_saved(bank):
+async def test_generated_default_is_stable_after_save(bank):
     async def rotate(self):
         await self.api_key.clear()
 
@@ -386,7 +386,7 @@ async def test_a_generated_default_is_stable_once_the_grain_has_saved(bank):
 
 
 @in_virtual_time
-async def test_nested_transactions_join_the_outer_one_also_in_tasks(bank):
+async def test_nested_joins_outer_across_tasks(bank):
     async def add_both(self):
         await asyncio.gather(self.add(1), self.add(2))
         assert self.count.value == 3
@@ -398,7 +398,7 @@ async def test_nested_transactions_join_the_outer_one_also_in_tasks(bank):
 
 
 @in_virtual_time
-async def test_a_caught_failure_of_a_nested_transaction_fails_the_outer_one(bank):
+async def test_caught_nested_failure_fails_outer(bank):
     async def catch(self):
         with suppress(ValueError):
             async with transaction(self):
@@ -413,7 +413,7 @@ async def test_a_caught_failure_of_a_nested_transaction_fails_the_outer_one(bank
 
 @pytest.mark.parametrize(("outer", "inner"), [(atomic, transaction), (transaction, atomic)])
 @in_virtual_time
-async def test_atomic_and_transaction_cannot_be_nested(bank, outer, inner):
+async def test_cannot_nest_with_atomic(bank, outer, inner):
     async def mix(self):
         async with outer(self), inner(self):
             await self.count.save(1)
@@ -427,7 +427,7 @@ async def test_atomic_and_transaction_cannot_be_nested(bank, outer, inner):
 
 @pytest.mark.parametrize("fails", [False, True])
 @in_virtual_time
-async def test_a_task_outlives_its_transaction_only_if_that_commits(bank, fails):
+async def test_task_survives_only_on_commit(bank, fails):
     tasks = []
 
     async def later(self):
@@ -449,7 +449,7 @@ async def test_a_task_outlives_its_transaction_only_if_that_commits(bank, fails)
 
 
 @in_virtual_time
-async def test_half_of_a_tasks_nested_transaction_is_never_committed(bank):
+async def test_nested_task_is_never_half_committed(bank):
     tasks = []
 
     async def move(self):
@@ -470,7 +470,7 @@ async def test_half_of_a_tasks_nested_transaction_is_never_committed(bank):
 
 
 @in_virtual_time
-async def test_a_stream_yields_between_transactions_and_not_inside_one(bank):
+async def test_stream_cannot_yield_inside(bank):
     assert [item async for item in bank.wallet.stream(False)] == [1]
 
     with pytest.raises(GrainError, match="yields inside a transaction"):
@@ -480,7 +480,7 @@ async def test_a_stream_yields_between_transactions_and_not_inside_one(bank):
     assert await bank.stored() == (11, 100)
 
 
-def test_the_decorator_rejects_streams_and_plain_functions():
+def test_decorator_rejects_streams_and_sync():
     for function in (Wallet.stream, lambda self: None):
         with pytest.raises(TypeError, match="not an `async def` without `yield`"):
             transaction(function)
@@ -508,7 +508,7 @@ async def test_other_calls_see_only_committed_state(bank):
 
 
 @in_virtual_time
-async def test_a_plain_save_waits_for_a_transaction_that_only_reads_the_value(bank):
+async def test_plain_save_waits_for_reader(bank):
     async def count(self):
         self.count.value += 1
         await self.count.save()
@@ -524,7 +524,7 @@ async def test_a_plain_save_waits_for_a_transaction_that_only_reads_the_value(ba
 
 @pytest.mark.parametrize("style", ["mutate", "replace", "save after the commit", "atomic"])
 @in_virtual_time
-async def test_a_plain_save_fails_if_a_transaction_changed_the_value(bank, style):
+async def test_plain_save_fails_after_change(bank, style):
     async def deposit(self):
         if style == "replace":
             await self.book.save(Book(self.book.value.balance + 5))
@@ -547,7 +547,7 @@ async def test_a_plain_save_fails_if_a_transaction_changed_the_value(bank, style
 
 
 @in_virtual_time
-async def test_a_call_that_its_own_transaction_waits_for_fails_at_once(bank):
+async def test_self_deadlock_fails_immediately(bank):
     async def call_back(self):
         await self.context.grain(Wallet, "ada").add(1)
 
@@ -560,7 +560,7 @@ async def test_a_call_that_its_own_transaction_waits_for_fails_at_once(bank):
 
 
 @in_virtual_time
-async def test_a_one_way_call_to_the_grain_itself_runs_after_the_transaction(bank):
+async def test_oneway_self_call_runs_afterwards(bank):
     async def tell(self):
         await self.context.grain(Wallet, "ada").add_later(1)
         await asyncio.sleep(1)
@@ -573,7 +573,7 @@ async def test_a_one_way_call_to_the_grain_itself_runs_after_the_transaction(ban
 
 
 @in_virtual_time
-async def test_a_wait_for_a_transaction_times_out(bank):
+async def test_waiting_times_out(bank):
     async def wait_for_own_task(self):
         task = asyncio.create_task(self.add(1))
         async with transaction(self):
@@ -598,7 +598,7 @@ async def test_a_wait_for_a_transaction_times_out(bank):
 
 @pytest.mark.parametrize("is_applied", [False, True])
 @in_virtual_time
-async def test_a_commit_without_a_reply_may_have_run_and_the_next_transaction_knows(bank, is_applied):
+async def test_lost_commit_reply_is_resolved_later(bank, is_applied):
     await bank.wallet.add(1)
     bank.on_next_write(lose, is_applied=is_applied)
 
@@ -611,7 +611,7 @@ async def test_a_commit_without_a_reply_may_have_run_and_the_next_transaction_kn
 @pytest.mark.parametrize("is_applied", [False, True])
 @pytest.mark.parametrize("delivery", ["outbox", "topic"])
 @in_virtual_time
-async def test_a_redelivery_is_applied_once(bank, delivery, is_applied):
+async def test_redelivery_is_applied_once(bank, delivery, is_applied):
     outages = [ConnectionError("no answer")]
 
     async def credit(self):
@@ -636,7 +636,7 @@ async def test_a_redelivery_is_applied_once(bank, delivery, is_applied):
 @pytest.mark.parametrize("receiver", ["exclusive", "concurrent", "another grain"])
 @pytest.mark.parametrize("is_lost", [False, True])
 @in_virtual_time
-async def test_an_outbox_call_sees_the_commit_that_stored_it(bank, block, receiver, is_lost):
+async def test_outbox_call_sees_its_commit(bank, block, receiver, is_lost):
     seen = []
 
     async def look(self):
@@ -668,7 +668,7 @@ async def test_an_outbox_call_sees_the_commit_that_stored_it(bank, block, receiv
 
 @pytest.mark.parametrize("delivery", ["outbox", "topic"])
 @in_virtual_time
-async def test_a_late_delivery_that_changes_nothing_creates_no_record(bank, delivery):
+async def test_late_noop_delivery_creates_no_record(bank, delivery):
     seen = []
 
     async def ignore(self):
@@ -685,7 +685,7 @@ async def test_a_late_delivery_that_changes_nothing_creates_no_record(bank, deli
     assert not await bank.has_record()
 
 
-def test_a_cancellation_after_the_commit_rolls_nothing_back():
+def test_cancel_after_commit_undoes_nothing():
     """With `forget_after`, a grain's first commit is followed by the write of its expiry reminder."""
 
     async def debit(self):
@@ -765,7 +765,7 @@ UNSAVED = "grain deactivated with unsaved state, which is lost"
     ],
 )
 @in_virtual_time
-async def test_a_mistake_that_loses_an_update_is_logged_once(bank, mistake, expected):
+async def test_lost_update_is_logged_once(bank, mistake, expected):
     with capture_logs() as logs:
         for _ in range(2):
             await bank.run(mistake)

@@ -42,7 +42,7 @@ async def use(till: Till) -> None:
         pass
 
 
-async def test_prometheus_gets_a_histogram_of_calls():
+async def test_prometheus_gets_histogram():
     async with Cluster("shop", kinds=[Till], extensions=[CallMetrics()]) as cluster:
         await use(cluster.grain(Till, "1"))
         text = page(cluster).decode()
@@ -63,7 +63,7 @@ async def test_prometheus_gets_a_histogram_of_calls():
     assert found["count", "receipts", "ok", None] == 1
 
 
-async def test_opentelemetry_gets_calls_as_its_conventions_say(monkeypatch: pytest.MonkeyPatch):
+async def test_opentelemetry_follows_conventions(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(call_metrics, "ERROR_TYPES_MAX", 0)
     reader = InMemoryMetricReader()
     provider = MeterProvider([reader])
@@ -87,7 +87,7 @@ async def test_opentelemetry_gets_calls_as_its_conventions_say(monkeypatch: pyte
     assert "dbgrains.call_duration_seconds" not in metrics
 
 
-async def test_methods_beyond_the_limit_are_counted_together(monkeypatch: pytest.MonkeyPatch):
+async def test_excess_methods_are_aggregated(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(call_metrics, "METHODS_MAX", 1)
     measured = CallMetrics()
     async with Cluster("shop", kinds=[Till], extensions=[measured]) as cluster:
@@ -96,7 +96,7 @@ async def test_methods_beyond_the_limit_are_counted_together(monkeypatch: pytest
     assert {labels["method"] for labels, _ in measured.read()} == {"pay", "_OTHER"}
 
 
-async def test_two_clusters_with_one_kind_count_for_themselves():
+async def test_clusters_count_separately():
     measured = CallMetrics()
     async with Cluster("a", kinds=[Till], extensions=[measured]), Cluster("b", kinds=[Till]) as other:
         await other.grain(Till, "1").pay(1)

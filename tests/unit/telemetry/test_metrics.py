@@ -53,7 +53,7 @@ def samples(text: bytes, cluster: str = "shop") -> dict[str, float]:
     return found
 
 
-async def test_prometheus_reads_what_the_process_does(cluster: Cluster):
+async def test_prometheus_reports_activity(cluster: Cluster):
     for number in range(3):
         await cluster.grain(Cart, str(number)).add()
     await cluster.publisher().publish("news", "open")
@@ -67,7 +67,7 @@ async def test_prometheus_reads_what_the_process_does(cluster: Cluster):
     assert 0 <= found["dbgrains_event_loop_lag_seconds"] < 60
 
 
-async def test_grains_that_cannot_start_are_counted_and_not_as_released():
+async def test_failed_activation_is_not_release():
     class Till(Grain):
         async def on_started(self) -> None:
             raise OSError("the bank is closed")
@@ -84,7 +84,7 @@ async def test_grains_that_cannot_start_are_counted_and_not_as_released():
     assert found["dbgrains_activations_ended_total/till/released"] == 0
 
 
-async def test_metrics_show_a_turn_that_hangs_and_the_messages_behind_it():
+async def test_stuck_turn_and_backlog_are_visible():
     class Till(Grain):
         async def pay(self) -> None:
             await asyncio.Event().wait()
@@ -105,7 +105,7 @@ async def test_metrics_show_a_turn_that_hangs_and_the_messages_behind_it():
     assert samples(page(member), "test")["dbgrains_activations_ended_total/till/member left"] == 1
 
 
-async def test_a_registration_is_reported_as_the_lease():
+async def test_registration_is_reported_as_lease():
     config = ClusterConfig()
     async with (
         EmbeddedRedis(skip_quarantine=True) as redis,
@@ -126,7 +126,7 @@ async def test_redis_is_measured_by_operation():
     assert 0 < found["dbgrains_storage_operation_seconds_total/claim"] < 60
 
 
-async def test_a_member_answers_metrics_on_a_port_of_its_own():
+async def test_member_serves_dedicated_port():
     server = MetricsServer(port=0)
     async with Cluster("shop", kinds=[Cart], extensions=[server]), httpx.AsyncClient() as client:
         answer = await client.get(f"http://127.0.0.1:{server.port}/metrics")
@@ -136,7 +136,7 @@ async def test_a_member_answers_metrics_on_a_port_of_its_own():
     assert samples(answer.content)["dbgrains_cluster_state/running"] == 1
 
 
-async def test_an_applications_own_metrics_server_answers_with_those_of_the_cluster(cluster: Cluster):
+async def test_application_server_includes_cluster(cluster: Cluster):
     registry = CollectorRegistry()
     Counter("orders", "Orders", ["cluster"], registry=registry).labels("shop").inc()
     registry.register(ClusterCollector(cluster))
@@ -151,7 +151,7 @@ async def test_an_applications_own_metrics_server_answers_with_those_of_the_clus
     assert (found["orders_total"], found["dbgrains_members/active"], found["dbgrains_turns"]) == (1, 1, 0)
 
 
-async def test_each_metric_of_two_clusters_is_in_one_place(cluster: Cluster):
+async def test_two_clusters_share_metric_families(cluster: Cluster):
     registry = CollectorRegistry()
     async with Cluster("bank") as bank:
         registry.register(ClusterCollector(cluster, bank))
@@ -161,7 +161,7 @@ async def test_each_metric_of_two_clusters_is_in_one_place(cluster: Cluster):
     assert {'cluster="shop"', 'cluster="bank"'} <= set(re.findall(r'cluster="\w+"', text))
 
 
-async def test_of_an_event_loop_that_stands_still_its_lag_is_told(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
+async def test_blocked_loop_reports_lag(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(metrics, "READ_S", 0.05)
     with ThreadPoolExecutor(1) as elsewhere:
         found = samples(elsewhere.submit(page, cluster).result())
@@ -169,7 +169,7 @@ async def test_of_an_event_loop_that_stands_still_its_lag_is_told(cluster: Clust
     assert found == {"dbgrains_event_loop_lag_seconds": 0.05}
 
 
-async def test_the_health_application_answers_metrics_only_when_it_is_told_to(cluster: Cluster):
+async def test_health_app_metrics_are_opt_in(cluster: Cluster):
     async def asked(**options: bool) -> httpx.Response:
         transport = httpx.ASGITransport(app=health_app(cluster, **options))
         async with httpx.AsyncClient(transport=transport, base_url="http://test") as client:
@@ -181,7 +181,7 @@ async def test_the_health_application_answers_metrics_only_when_it_is_told_to(cl
     assert samples(answer.content)["dbgrains_members_unreachable"] == 0
 
 
-async def test_opentelemetry_reads_the_same_metrics(cluster: Cluster):
+async def test_opentelemetry_reads_same_metrics(cluster: Cluster):
     reader = InMemoryMetricReader()
     provider = MeterProvider([reader])
     observe(cluster, provider)
@@ -206,7 +206,7 @@ class Lines(StringIO):
             yield {metric["name"]: metric["data"]["data_points"] for metric in scope["metrics"]}
 
 
-def test_an_exporter_of_opentelemetry_gets_all_metrics_also_the_last_ones(caplog: pytest.LogCaptureFixture):
+def test_exporter_gets_final_metrics(caplog: pytest.LogCaptureFixture):
     lines = Lines()
     exporter = ConsoleMetricExporter(lines, formatter=lambda data: data.to_json(indent=None) + "\n")
     provider = MeterProvider([PeriodicExportingMetricReader(exporter, export_interval_millis=20)])
@@ -228,7 +228,7 @@ def test_an_exporter_of_opentelemetry_gets_all_metrics_also_the_last_ones(caplog
     assert not [record for record in caplog.records if "until it is registered" not in record.getMessage()]
 
 
-async def test_a_cluster_that_has_not_started_or_has_left_has_metrics_too():
+async def test_available_before_start_and_after_leave():
     cluster = Cluster("shop", kinds=[Cart])
     assert samples(page(cluster))["dbgrains_cluster_state/new"] == 1
     async with cluster:

@@ -40,7 +40,7 @@ def queries() -> list[str]:
     return found
 
 
-def test_the_dashboard_uses_metrics_and_labels_that_exist():
+def test_dashboard_metrics_and_labels_exist():
     labels = {metric.name: {"cluster", "instance", *metric.labels.split(", ")} for metric in METRICS}
 
     for query in queries():
@@ -51,7 +51,7 @@ def test_the_dashboard_uses_metrics_and_labels_that_exist():
 
 
 @needs_promtool
-def test_prometheus_understands_the_rules_and_the_queries_of_the_dashboard(tmp_path: Path):
+def test_rules_and_queries_parse(tmp_path: Path):
     recorded = [{"record": f"query:{number}", "expr": query} for number, query in enumerate(queries())]
     (tmp_path / "dashboard.yml").write_text(json.dumps({"groups": [{"name": "dashboard", "rules": recorded}]}))
 
@@ -59,7 +59,7 @@ def test_prometheus_understands_the_rules_and_the_queries_of_the_dashboard(tmp_p
 
 
 @needs_promtool
-def test_the_alerts_tell_what_they_are_meant_to_tell(tmp_path: Path):
+def test_alerts_fire_as_intended(tmp_path: Path):
     def series(text: str, values: str) -> dict[str, str]:
         return {"series": text, "values": values}
 
@@ -178,7 +178,7 @@ class Till(Grain):
 
 
 @needs_promtool
-async def test_promtool_finds_nothing_to_mend_in_the_page_of_metrics():
+async def test_metrics_pass_promtool_lint():
     async with Cluster("shop", kinds=[Till], extensions=[CallMetrics()]) as cluster:
         await cluster.grain(Till, "1").pay()
         text = page(cluster)

@@ -73,7 +73,7 @@ async def clusters() -> AsyncIterator[ClusterFixture]:
         yield clusters
 
 
-async def test_subscribers_have_the_values_of_the_code_that_published(clusters: ClusterFixture):
+async def test_subscriber_gets_publisher_context(clusters: ClusterFixture):
     async def handler(_: object) -> None:
         see("handler")
 
@@ -103,7 +103,7 @@ async def test_subscribers_have_the_values_of_the_code_that_published(clusters: 
     )
 
 
-async def test_messages_of_one_producer_have_the_values_of_those_who_gave_them(clusters: ClusterFixture):
+async def test_producer_keeps_context_per_message(clusters: ClusterFixture):
     await clusters.client.subscribe("news", clusters.client.grain(Ledger, "1"))
     with request_values(tenant="of the producer"):
         producer = clusters.client.batching_producer("news")
@@ -117,7 +117,7 @@ async def test_messages_of_one_producer_have_the_values_of_those_who_gave_them(c
     assert SEEN[1:] == [f"{one}: ledger.str tenant={one}" for one in ("a", "a", "b")] + ["none: ledger.str "]
 
 
-async def test_starts_timers_and_callbacks_have_the_values_of_their_call(clusters: ClusterFixture):
+async def test_starts_timers_callbacks_inherit_context(clusters: ClusterFixture):
     with request_values(tenant="a"):
         await clusters.client.grain(Ledger, "1").later()
         await clusters.client.request_or_none("1", "ledger", "sent")
@@ -144,7 +144,7 @@ class Stock(Grain):
     async def take(self) -> None: ...
 
 
-async def test_a_timer_that_a_start_has_set_works_for_no_caller():
+async def test_startup_timer_has_no_caller_context():
     SEEN.clear()
     async with Cluster("shop", kinds=[Stock], extensions=[RequestContext()]) as cluster:
         with request_values(tenant="a"):
@@ -154,7 +154,7 @@ async def test_a_timer_that_a_start_has_set_works_for_no_caller():
     assert SEEN[0] == "count: stock.str "
 
 
-async def test_a_trace_goes_on_to_subscribers_states_and_starts(monkeypatch: pytest.MonkeyPatch):
+async def test_trace_covers_topics_state_and_starts(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(tracing, "WAIT_SHOWN_NS", 1e12)  # on a busy machine any call may wait
     exporter = InMemorySpanExporter()
     provider = TracerProvider(shutdown_on_exit=False)
@@ -205,7 +205,7 @@ class Subscription(Grain):
         see("reminder")
 
 
-async def test_a_reminder_has_the_values_of_its_setting_and_a_trace_that_is_linked_to_it():
+async def test_reminder_keeps_context_and_links_trace():
     SEEN.clear()
     exporter = InMemorySpanExporter()
     provider = TracerProvider(shutdown_on_exit=False)

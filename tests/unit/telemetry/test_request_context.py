@@ -73,7 +73,7 @@ async def clusters() -> AsyncIterator[ClusterFixture]:
         yield clusters
 
 
-async def test_values_travel_through_grains_on_several_members(clusters: ClusterFixture):
+async def test_values_propagate_across_members(clusters: ClusterFixture):
     caller = clusters.clients[0]
     with request_values({"traceparent": "00-aa-bb-01"}, tenant="é"):
         answers = [await caller.grain(Branch, f"b{n}").ask(f"l{n}") for n in range(8)]
@@ -92,7 +92,7 @@ async def test_values_travel_through_grains_on_several_members(clusters: Cluster
     assert current_request().kind == ""
 
 
-async def test_turns_that_run_at_the_same_time_have_the_values_of_their_own_calls(clusters: ClusterFixture):
+async def test_concurrent_turns_are_isolated(clusters: ClusterFixture):
     async def ask(cluster: Cluster, number: int) -> None:
         with request_values(number=str(number)):
             leaf = cluster.grain(Leaf, "one")
@@ -103,7 +103,7 @@ async def test_turns_that_run_at_the_same_time_have_the_values_of_their_own_call
         await asyncio.gather(*(ask(cluster, number) for number in range(40)))
 
 
-async def test_a_oneway_call_carries_values_too(clusters: ClusterFixture):
+async def test_oneway_call_carries_values(clusters: ClusterFixture):
     SEEN.clear()
     with request_values(tenant="acme"):
         await clusters.members[0].grain(Leaf, "one").notes()
@@ -112,7 +112,7 @@ async def test_a_oneway_call_carries_values_too(clusters: ClusterFixture):
     assert SEEN == [{"tenant": "acme"}]
 
 
-async def test_log_lines_say_for_which_call_they_were_written():
+async def test_log_lines_identify_call():
     class Logs(Grain):
         async def write(self) -> dict[str, str]:
             log.warning("sold out")
@@ -144,7 +144,7 @@ def large() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("large")
-def test_values_that_cannot_travel_are_refused_where_they_are_set():
+def test_unserializable_values_fail_on_set():
     for values, text in (
         ({"tenant": 7}, "request_values: tenant: got 7"),
         ({7: "tenant"}, "a name: got 7"),
@@ -156,7 +156,7 @@ def test_values_that_cannot_travel_are_refused_where_they_are_set():
     assert list(current_request().values) == ["large"]
 
 
-async def test_as_many_values_as_allowed_reach_another_member(clusters: ClusterFixture):
+async def test_maximum_values_propagate(clusters: ClusterFixture):
     most = {f"{number:02}": "x" * (VALUES_BYTES_MAX // VALUES_MAX - 2) for number in range(VALUES_MAX)}
     with request_values(most):
         answer = await clusters.clients[0].grain(Leaf, "l").at_once()
@@ -166,7 +166,7 @@ async def test_as_many_values_as_allowed_reach_another_member(clusters: ClusterF
     assert answer.count("x") == VALUES_BYTES_MAX - 2 * VALUES_MAX
 
 
-async def test_a_cluster_without_the_extension_ignores_values():
+async def test_ignored_without_extension():
     async with Cluster("shop", kinds=[Leaf]) as cluster:
         with request_values(tenant="acme"):
             assert await cluster.grain(Leaf, "1").at_once() == "/. "

@@ -51,7 +51,7 @@ def started(page: str) -> dict[str, float]:
     return {one.labels["member"]: one.value for one in samples if one.labels["kind"] == "cart"}
 
 
-async def test_each_worker_of_a_port_answers_with_the_metrics_of_all(shop: ClusterFixture, port: int):
+async def test_each_worker_serves_all_metrics(shop: ClusterFixture, port: int):
     first, second = [await page_of(worker, port) for worker in shop.members]
 
     assert started(first) == started(second) == {one.member.address: one.activation_count for one in shop.members}
@@ -60,14 +60,14 @@ async def test_each_worker_of_a_port_answers_with_the_metrics_of_all(shop: Clust
     assert len(names) == len(set(names))
 
 
-async def test_members_that_serve_another_port_are_not_on_the_page(shop: ClusterFixture, port: int):
+async def test_other_ports_are_excluded(shop: ClusterFixture, port: int):
     asked, other = shop.members
     await page_of(other, port + 1)
 
     assert list(started(await page_of(asked, port))) == [asked.member.address]
 
 
-async def test_separate_servers_share_a_page_once_both_were_scraped_on_one_port(shop: ClusterFixture):
+async def test_servers_merge_after_shared_port_scrape(shop: ClusterFixture):
     first, second = [await page_of(server, 8000) for server in shop.members]
 
     assert (len(started(first)), len(started(second))) == (1, 2)
@@ -84,9 +84,7 @@ async def test_scrapes_leave_no_files_open(shop: ClusterFixture, port: int):
 
 
 @pytest.mark.short_lease
-async def test_a_worker_that_does_not_answer_in_time_is_left_out(
-    shop: ClusterFixture, port: int, monkeypatch: pytest.MonkeyPatch
-):
+async def test_slow_worker_is_omitted(shop: ClusterFixture, port: int, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(worker_metrics, "RESPONSE_S", 0.05)
     asked, other = shop.members
     address = other.member.address
@@ -98,9 +96,7 @@ async def test_a_worker_that_does_not_answer_in_time_is_left_out(
     assert f"# {address} is not in here: " in page
 
 
-async def test_the_page_names_a_worker_of_a_version_without_this_question(
-    shop: ClusterFixture, port: int, monkeypatch: pytest.MonkeyPatch
-):
+async def test_unsupported_worker_is_named(shop: ClusterFixture, port: int, monkeypatch: pytest.MonkeyPatch):
     asked, other = shop.members
     monkeypatch.delitem(EXTRA_HANDLERS, ReportMetrics)
 

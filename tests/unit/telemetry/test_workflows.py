@@ -25,7 +25,7 @@ def traces(spans, name):
     return {span.context.trace_id for span in spans() if span.name == name}
 
 
-async def test_a_run_stays_in_one_trace_after_a_replay(monkeypatch):
+async def test_replay_stays_in_one_trace(monkeypatch):
     monkeypatch.setattr(hosting, "IDLE_S", 0.2)
     cluster, spans = traced()
     async with cluster:
@@ -40,7 +40,7 @@ async def test_a_run_stays_in_one_trace_after_a_replay(monkeypatch):
     assert [span.name for span in spans()].count("order.fulfil/call") == 1
 
 
-async def test_a_run_is_sampled_as_a_whole():
+async def test_run_is_sampled_as_whole():
     cluster, spans = traced(0.5)
     async with cluster:
         for _ in range(30):
@@ -50,7 +50,7 @@ async def test_a_run_is_sampled_as_a_whole():
 
 
 @pytest.mark.parametrize("identities", [True, False])
-async def test_a_failed_attempt_has_a_failed_span(identities):
+async def test_failed_attempt_has_failed_span(identities):
     cluster, spans = traced(identities=identities)
     async with cluster:
         await run_in(cluster, "failed", "lovelace")
@@ -72,7 +72,7 @@ class Report(Grain):
         return [await workflow.step("tenant", tenant), await self.tenant()]
 
 
-async def test_steps_get_the_request_context_of_the_start():
+async def test_steps_inherit_request_context():
     async with Cluster("shop", kinds=[Report], extensions=[RequestContext()]) as cluster:
         with request_values(tenant="acme"):
             run = await cluster.grain(Report, "1").build.start()

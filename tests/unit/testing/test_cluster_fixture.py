@@ -17,7 +17,7 @@ from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.testing.waiting import until
 
 
-async def test_members_that_have_topics_hear_each_other():
+async def test_topics_span_members():
     heard: list[Any] = []
 
     async def hear(context: Any) -> None:
@@ -33,7 +33,7 @@ async def test_members_that_have_topics_hear_each_other():
 
 
 @pytest.mark.parametrize("topics", [False, True])
-async def test_members_share_the_messages_that_their_own_topics_keep(topics: bool):
+async def test_members_share_retained_messages(topics: bool):
     async with cluster_of(2, topics=topics, extensions=lambda: [Topics(keep={"news": timedelta(days=1)})]) as cluster:
         first, second = cluster.members
         await first.publisher().publish("news", "open")
@@ -43,7 +43,7 @@ async def test_members_share_the_messages_that_their_own_topics_keep(topics: boo
             break
 
 
-async def test_a_list_in_the_place_of_a_function_that_makes_one_is_refused_with_an_example():
+async def test_list_instead_of_factory_gives_hint():
     with pytest.raises(ConfigError, match=r"cluster_of: extensions: got .*lambda: \[\.\.\.\]"):
         async with cluster_of(2, extensions=[Topics()]):
             pass
@@ -62,7 +62,7 @@ class Score(Grain):
         await self.reminders.set("win", self.win, after=timedelta(days=1))
 
 
-async def test_time_that_a_client_lets_pass_brings_the_reminders_of_the_members():
+async def test_client_pass_time_fires_reminders():
     async with cluster_of(2, kinds=[Score], client=True) as cluster:
         score = cluster.client.grain(Score, "ada")
         await score.win_tomorrow()
@@ -73,7 +73,7 @@ async def test_time_that_a_client_lets_pass_brings_the_reminders_of_the_members(
 
 
 @pytest.mark.short_lease
-async def test_an_idempotency_key_is_forgotten_with_the_member_of_its_grain():
+async def test_cached_key_is_lost_with_member():
     """The pages say so wherever they offer a key, and name what counts once all the same."""
     async with cluster_of(2, kinds=[Score], client=True) as cluster:
         score = cluster.client.grain(Score, "ada", idempotency_key="game 1")
@@ -85,7 +85,7 @@ async def test_an_idempotency_key_is_forgotten_with_the_member_of_its_grain():
 
 
 @pytest.mark.short_lease
-async def test_states_outlive_a_killed_member():
+async def test_state_survives_killed_member():
     async with cluster_of(2, kinds=[Score], client=True) as cluster:
         score = cluster.client.grain(Score, "ada")
         await score.win()
@@ -96,19 +96,19 @@ async def test_states_outlive_a_killed_member():
 
 
 @pytest.mark.parametrize("method", ["open", "write", "read", "scan", "count"])
-def test_a_storage_that_can_be_unplugged_has_its_methods_where_python_3_12_looks_for_those_of_a_protocol(method: str):
+def test_unpluggable_storage_satisfies_protocol(method: str):
     storage = UnpluggableStorage(MemoryIdentityStorage(MemoryDatabase()))
 
     assert callable(inspect.getattr_static(storage, method))
 
 
-async def test_members_in_memory_start_without_a_warning(caplog: pytest.LogCaptureFixture):
+async def test_memory_members_start_without_warning(caplog: pytest.LogCaptureFixture):
     with caplog.at_level(logging.WARNING):
         async with cluster_of(2):
             assert caplog.messages == []
 
 
-def test_simulated_members_start_without_a_warning(caplog: pytest.LogCaptureFixture):
+def test_simulated_members_start_without_warning(caplog: pytest.LogCaptureFixture):
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         await sim.add_member("one")
@@ -119,7 +119,7 @@ def test_simulated_members_start_without_a_warning(caplog: pytest.LogCaptureFixt
 
 
 @pytest.mark.short_lease
-async def test_a_lease_for_tests_is_warned_of_where_other_processes_share_the_storage(caplog: pytest.LogCaptureFixture):
+async def test_test_lease_warns_on_shared_storage(caplog: pytest.LogCaptureFixture):
     class SharedStorage(MemoryIdentityStorage):
         is_in_this_process = False
 
@@ -129,7 +129,7 @@ async def test_a_lease_for_tests_is_warned_of_where_other_processes_share_the_st
 
 
 @pytest.mark.short_lease
-async def test_the_log_says_that_a_killed_member_was_cut_off_from_all_others(caplog: pytest.LogCaptureFixture):
+async def test_kill_logs_isolation(caplog: pytest.LogCaptureFixture):
     async with cluster_of(1, kinds=[Score], client=True) as cluster:
         await cluster.client.grain(Score, "ada").win()
 
@@ -138,7 +138,7 @@ async def test_the_log_says_that_a_killed_member_was_cut_off_from_all_others(cap
         await until(lambda: "the network between process 1 and all others was cut" in caplog.text)
 
 
-def test_reminders_of_a_simulation_come_in_virtual_time_which_begins_in_november_2023():
+def test_simulated_reminders_use_virtual_time():
     async def story(sim: Simulation) -> tuple[date, int]:
         await sim.open_database()
         began = datetime.fromtimestamp(sim.primary.now_us / 1e6, UTC).date()

@@ -13,20 +13,20 @@ from dbgrains.testing.redis_server import free_port
 RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 
-def test_a_free_port_can_be_listened_at():
+def test_port_is_bindable():
     with socket.socket() as server:
         server.bind(("127.0.0.1", free_port()))
         server.listen()
 
 
 @pytest.mark.skipif(not RANGE.exists(), reason="only Linux tells which ports it gives to connections")
-def test_no_connection_is_given_a_free_port():
+def test_port_is_not_ephemeral():
     first = int(RANGE.read_text().split()[0])
 
     assert all(free_port() < first for _ in range(50))
 
 
-def test_processes_with_the_same_seed_get_different_ports():
+def test_same_seed_gives_different_ports():
     drawn = []
     for _ in range(2):
         random.seed(1)

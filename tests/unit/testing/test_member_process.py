@@ -42,7 +42,7 @@ def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     return write
 
 
-async def test_a_child_announces_itself_and_leaves_when_it_is_told(module):
+async def test_child_announces_and_leaves(module):
     async with await MemberProcess.start(module(CHILD), "--name", "a") as child:
         assert child.announcement == {"pid": child.pid, "arguments": ["--name", "a"]}
         assert child.exit_code is None
@@ -51,14 +51,14 @@ async def test_a_child_announces_itself_and_leaves_when_it_is_told(module):
     assert set(child.output.splitlines()) == {"starting", '{"event": "a line of its log"}'}
 
 
-async def test_a_killed_child_is_gone_at_once(module):
+async def test_kill_is_immediate(module):
     async with await MemberProcess.start(module(CHILD)) as child:
         child.kill()
 
         assert await child.wait(5) == -signal.SIGKILL
 
 
-async def test_an_error_in_the_block_gets_the_output_of_a_child_that_has_ended(module):
+async def test_error_includes_dead_child_output(module):
     async def miss_the_child():
         async with await MemberProcess.start(module(CHILD)) as child:
             child.kill()
@@ -69,7 +69,7 @@ async def test_an_error_in_the_block_gets_the_output_of_a_child_that_has_ended(m
         await miss_the_child()
 
 
-async def test_a_paused_child_stands_still_until_it_is_resumed(module):
+async def test_pause_freezes_until_resume(module):
     async with await MemberProcess.start(module(CHILD)) as child:
         process = psutil.Process(child.pid)
 
@@ -80,19 +80,19 @@ async def test_a_paused_child_stands_still_until_it_is_resumed(module):
         await until(lambda: process.status() != psutil.STATUS_STOPPED)
 
 
-async def test_a_child_that_is_paused_is_still_ended_by_the_context(module):
+async def test_exit_stops_paused_child(module):
     async with await MemberProcess.start(module(CHILD)) as child:
         child.pause()
 
     assert child.exit_code is not None
 
 
-async def test_a_child_that_ends_before_it_is_ready_is_an_error_with_its_last_words(module):
+async def test_early_exit_raises_with_output(module):
     with pytest.raises(ProcessFailedError, match=r"ended with 3 before it was ready(?s:.*)the port is taken"):
         await MemberProcess.start(module("import sys; print('the port is taken', file=sys.stderr); sys.exit(3)"))
 
 
-async def test_a_child_that_is_never_ready_is_killed(module):
+async def test_unready_child_is_killed(module):
     slow = "import os, time; print('my pid', os.getpid(), flush=True); time.sleep(600)"
 
     with pytest.raises(ProcessFailedError, match=r"not ready within 1 s(?s:.*)my pid (\d+)") as caught:
@@ -101,7 +101,7 @@ async def test_a_child_that_is_never_ready_is_killed(module):
     assert not psutil.pid_exists(int(str(caught.value).rpartition("my pid ")[2]))
 
 
-async def test_a_child_that_ignores_the_request_to_leave_is_killed(module):
+async def test_child_ignoring_leave_is_killed(module):
     stubborn = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN)\n" + textwrap.dedent(CHILD)
 
     async with await MemberProcess.start(module(stubborn), terminate_timeout_s=0.2) as child:
@@ -110,7 +110,7 @@ async def test_a_child_that_ignores_the_request_to_leave_is_killed(module):
     assert child.exit_code == -signal.SIGKILL
 
 
-async def test_a_child_ends_when_its_parent_is_killed(module):
+async def test_child_exits_with_killed_parent(module):
     child_module = module(CHILD)
     parent = textwrap.dedent(f"""
         import asyncio

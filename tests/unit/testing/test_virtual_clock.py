@@ -11,7 +11,7 @@ from dbgrains.testing import virtual_clock
 from dbgrains.testing.virtual_clock import DeadlockError, VirtualClock
 
 
-def test_an_hour_passes_in_no_time():
+def test_hour_passes_instantly():
     async def story() -> float:
         await asyncio.sleep(3600)
         return asyncio.get_running_loop().time()
@@ -22,7 +22,7 @@ def test_an_hour_passes_in_no_time():
     assert time.monotonic() - began < 5
 
 
-def test_time_stands_still_while_anything_can_run():
+def test_time_advances_only_when_idle():
     async def story() -> float:
         for _ in range(1000):
             await asyncio.sleep(0)
@@ -31,7 +31,7 @@ def test_time_stands_still_while_anything_can_run():
     assert virtual_clock.run(story()) == 0
 
 
-def test_timers_fire_in_order_at_their_exact_time():
+def test_timers_fire_exactly_in_order():
     async def story() -> list[tuple[float, int]]:
         loop = asyncio.get_running_loop()
         fired: list[tuple[float, int]] = []
@@ -43,7 +43,7 @@ def test_timers_fire_in_order_at_their_exact_time():
     assert virtual_clock.run(story()) == [(1, 1), (1, 1), (2, 2), (3, 3)]
 
 
-def test_timeouts_and_queues_work_as_ever():
+def test_timeouts_and_queues_work():
     async def story() -> str:
         queue: asyncio.Queue[str] = asyncio.Queue()
         with pytest.raises(TimeoutError):
@@ -55,7 +55,7 @@ def test_timeouts_and_queues_work_as_ever():
     assert virtual_clock.run(story()) == "here"
 
 
-def test_the_same_program_runs_the_same_way():
+def test_runs_are_deterministic():
     async def story() -> list[str]:
         trace: list[str] = []
 
@@ -70,7 +70,7 @@ def test_the_same_program_runs_the_same_way():
     assert virtual_clock.run(story()) == virtual_clock.run(story())
 
 
-def test_a_program_that_is_stuck_says_where():
+def test_deadlock_reports_location():
     async def wait_for_godot() -> None:
         await asyncio.get_running_loop().create_future()
 
@@ -82,7 +82,7 @@ def test_a_program_that_is_stuck_says_where():
         virtual_clock.run(story())
 
 
-def test_there_are_no_threads():
+def test_threads_are_unavailable():
     async def story() -> None:
         await asyncio.to_thread(time.sleep, 1)
 
@@ -90,7 +90,7 @@ def test_there_are_no_threads():
         virtual_clock.run(story())
 
 
-def test_leftover_tasks_are_cancelled_at_the_end():
+def test_leftover_tasks_are_cancelled():
     ended: list[str] = []
 
     async def forever() -> None:
@@ -109,7 +109,7 @@ def test_leftover_tasks_are_cancelled_at_the_end():
     assert ended == ["cancelled"]
 
 
-def test_machines_may_have_clocks_of_their_own():
+def test_machines_have_separate_clocks():
     async def story() -> tuple[float, float, float]:
         slow = VirtualClock(rate=0.5, offset_s=100)
         await asyncio.sleep(10)
@@ -118,7 +118,7 @@ def test_machines_may_have_clocks_of_their_own():
     assert virtual_clock.run(story()) == (10, 105, 10)
 
 
-def test_time_can_pass_without_anything_running():
+def test_time_can_jump_without_running():
     async def story() -> list[float]:
         loop = asyncio.get_running_loop()
         assert isinstance(loop, virtual_clock.VirtualEventLoop)

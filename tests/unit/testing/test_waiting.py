@@ -9,13 +9,13 @@ import pytest
 from dbgrains.testing.waiting import until
 
 
-async def test_until_returns_the_first_truthy_value():
+async def test_until_returns_first_truthy_value():
     values = iter([0, None, "", "here"])
 
     assert await until(lambda: next(values)) == "here"
 
 
-async def test_until_awaits_an_async_condition():
+async def test_until_awaits_async_condition():
     async def condition() -> bool:
         await asyncio.sleep(0)
         return True
@@ -23,17 +23,17 @@ async def test_until_awaits_an_async_condition():
     assert await until(condition) is True
 
 
-async def test_until_names_the_condition_that_did_not_come_true():
+async def test_timeout_names_condition():
     with pytest.raises(AssertionError, match=r"not true within 0\.01 s: .*1 > 2.*last value: False"):
         await until(lambda: 1 > 2, timeout=0.01)
 
 
-async def test_until_ends_although_its_condition_does_not():
+async def test_stuck_condition_times_out():
     with pytest.raises(AssertionError, match=r"not true within 0\.01 s"):
         await until(asyncio.Event().wait, timeout=0.01)
 
 
-async def test_a_timeout_of_the_condition_itself_is_no_end_of_the_time():
+async def test_condition_timeout_is_not_deadline():
     async def condition() -> bool:
         raise TimeoutError("the shop is closed")
 

@@ -14,7 +14,7 @@ from dbgrains.util.rate_limit import budget_of, by_demand
 demands = st.dictionaries(st.text(max_size=4), st.integers(0, 5), max_size=60)
 
 
-def test_a_burst_begins_at_once_and_then_so_many_per_second() -> None:
+def test_burst_then_steady_rate() -> None:
     budget = budget_of(ActivationBudgetConfig(rate_per_s=100.0, burst=10))
 
     assert sum(budget.take(0.0) for _ in range(100)) == 10
@@ -23,7 +23,7 @@ def test_a_burst_begins_at_once_and_then_so_many_per_second() -> None:
 
 
 @given(demands)
-def test_the_most_wanted_come_first_and_equally_wanted_ones_in_the_order_in_which_they_came(
+def test_ordered_by_demand_then_arrival(
     demand: dict[str, int],
 ) -> None:
     order = by_demand(demand)
@@ -34,7 +34,7 @@ def test_the_most_wanted_come_first_and_equally_wanted_ones_in_the_order_in_whic
 
 
 @given(st.integers(0, 10_000))
-def test_everybody_begins_within_the_time_that_the_rate_gives(seed: int) -> None:
+def test_rate_bounds_waiting_time(seed: int) -> None:
     """However the demand changes while they wait."""
     draw = random.Random(seed)
     budget = budget_of(ActivationBudgetConfig(rate_per_s=50.0, burst=5))

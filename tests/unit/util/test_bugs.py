@@ -9,18 +9,18 @@ from dbgrains.util.bugs import BUGS_MAX, REPORT_INTERVAL_S, RecentBugs, is_bug
 
 
 @pytest.mark.parametrize("error", [KeyError(), ConfigError("no"), ExceptionGroup("", [GrainError(), KeyError()])])
-def test_bugs(error):
+def test_bugs_are_recognized(error):
     assert is_bug(error)
 
 
 @pytest.mark.parametrize(
     "error", [GrainError(), StorageUnavailableError("down"), CancelledError(), ExceptionGroup("", [GrainError()])]
 )
-def test_expected_failures(error):
+def test_expected_failures_are_not_bugs(error):
     assert not is_bug(error)
 
 
-def test_a_lasting_bug_is_reported_once_per_interval():
+def test_bug_is_reported_once_per_interval():
     bugs = RecentBugs()
 
     reported = [bugs.add("pay", KeyError(at), at * REPORT_INTERVAL_S) for at in (0, 0.9, 1, 1.9)]
@@ -28,7 +28,7 @@ def test_a_lasting_bug_is_reported_once_per_interval():
     assert reported == [True, False, True, False]
 
 
-def test_the_oldest_bug_is_evicted():
+def test_oldest_bug_is_evicted():
     bugs = RecentBugs()
 
     for origin in range(BUGS_MAX + 1):

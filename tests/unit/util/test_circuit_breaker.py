@@ -17,21 +17,21 @@ def failed(times: int, now: float = 0.0) -> Breaker:
     return breaker
 
 
-def test_one_failure_does_not_stop_anybody():
+def test_one_failure_does_not_open():
     breaker = failed(1)
 
     assert not breaker.is_open
     assert breaker.admit(0.0) == (breaker, 0.0)
 
 
-def test_after_several_failures_callers_are_told_how_long_to_wait():
+def test_open_breaker_reports_delay():
     breaker = failed(2)
 
     assert breaker.is_open
     assert breaker.admit(0.04) == (breaker, 0.1 - 0.04)
 
 
-def test_one_caller_per_pause_goes_ahead():
+def test_one_probe_per_interval():
     breaker = failed(2)
 
     probing, first = breaker.admit(0.1)
@@ -42,20 +42,20 @@ def test_one_caller_per_pause_goes_ahead():
     assert probing.admit(0.25)[1] == 0.0
 
 
-def test_pauses_double_up_to_the_longest():
+def test_delay_doubles_up_to_cap():
     pauses = [failed(n).admit(0.0)[1] for n in range(2, 9)]
 
     assert pauses == [0.1, 0.2, 0.4, 0.8, 1.0, 1.0, 1.0]
 
 
-def test_one_success_forgets_all_failures():
+def test_success_resets_failures():
     assert failed(5).succeeded() == Breaker(CONFIG)
 
 
 @given(
     st.lists(st.tuples(st.sampled_from(["ask", "fail", "succeed"]), st.floats(0.0, 0.5, allow_nan=False)), max_size=60)
 )
-def test_nobody_waits_longer_than_the_longest_pause(events: list[tuple[str, float]]):
+def test_wait_never_exceeds_cap(events: list[tuple[str, float]]):
     breaker, now = Breaker(CONFIG), 0.0
     for event, passed in events:
         now += passed

@@ -6,7 +6,7 @@ import threading
 from dbgrains.util.daemon_threads import DaemonThreads
 
 
-def test_calls_run_concurrently_on_a_limited_number_of_threads():
+def test_concurrency_is_limited():
     pool, barrier = DaemonThreads(3, "test"), threading.Barrier(3, timeout=30)
 
     def meet():
@@ -18,7 +18,7 @@ def test_calls_run_concurrently_on_a_limited_number_of_threads():
     assert len({result.result(30) for result in results}) == 3
 
 
-def test_a_call_that_is_cancelled_in_the_queue_does_not_run():
+def test_cancelled_queued_call_does_not_run():
     pool, release, ran = DaemonThreads(1, "test"), threading.Event(), threading.Event()
     pool.submit(release.wait)
 
@@ -28,7 +28,7 @@ def test_a_call_that_is_cancelled_in_the_queue_does_not_run():
     assert pool.submit(ran.is_set).result(30) is False
 
 
-def test_a_thread_survives_any_exception():
+def test_thread_survives_any_exception():
     pool = DaemonThreads(1, "test")
 
     assert isinstance(pool.submit(sys.exit).exception(30), SystemExit)

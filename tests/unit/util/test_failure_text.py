@@ -52,7 +52,7 @@ def deep(levels: int, state: object) -> None:
     deep(levels - 1, state)
 
 
-def test_the_type_the_text_and_the_place_of_an_error_are_there():
+def test_has_type_message_and_location():
     fields = failure_fields(error_of(deep, 1, None))
 
     assert fields["error"] == "ValueError: the cart is empty"
@@ -60,7 +60,7 @@ def test_the_type_the_text_and_the_place_of_an_error_are_there():
     assert fields["stack"].endswith("ValueError: the cart is empty")
 
 
-def test_an_error_amid_huge_local_variables_costs_little():
+def test_huge_locals_are_cheap():
     huge = {number: [Endless()] * 100 for number in range(100_000)}
     error = error_of(deep, 500, huge)
 
@@ -72,7 +72,7 @@ def test_an_error_amid_huge_local_variables_costs_little():
     assert len(fields["stack"]) <= TRACEBACK_CHARACTERS_MAX
 
 
-def test_the_default_renderer_of_structlog_shows_no_local_variables_of_a_failed_turn(
+def test_structlog_shows_no_locals(
     capsys: pytest.CaptureFixture[str],
 ):
     state = [Endless()] * 1000
@@ -83,14 +83,14 @@ def test_the_default_renderer_of_structlog_shows_no_local_variables_of_a_failed_
     assert "the cart is empty" in capsys.readouterr().out
 
 
-def test_of_a_deep_stack_the_innermost_frames_are_shown():
+def test_deep_stack_shows_innermost_frames():
     text = traceback_of(error_of(deep, 500, None))
 
     assert text.count("\n") < 4 * FRAMES_MAX
     assert 'raise ValueError("the cart is empty")' in text
 
 
-def test_causes_stand_above_what_they_caused():
+def test_causes_come_first():
     def fail() -> None:
         try:
             deep(0, None)
@@ -104,7 +104,7 @@ def test_causes_stand_above_what_they_caused():
     )
 
 
-def test_the_thousandth_failure_in_one_place_costs_much_less_than_the_first():
+def test_recurring_failure_is_cheaper():
     """A member must renew its leases while thousands of its calls fail, because the database is away."""
     errors = [error_of(deep, 8, None) for _ in range(500)]
 
@@ -115,7 +115,7 @@ def test_the_thousandth_failure_in_one_place_costs_much_less_than_the_first():
     assert len({traceback_of(error) for error in errors}) == 1
 
 
-def test_two_failures_in_one_line_are_told_apart():
+def test_failures_on_one_line_differ():
     def divided(one: int, other: int) -> float:
         return (1 / one) + (1 % other)
 
@@ -124,7 +124,7 @@ def test_two_failures_in_one_line_are_told_apart():
     assert len(texts) == 2
 
 
-def test_an_error_raised_from_none_hides_its_context():
+def test_from_none_hides_context():
     def fail() -> None:
         try:
             deep(0, None)
@@ -134,14 +134,14 @@ def test_an_error_raised_from_none_hides_its_context():
     assert "the cart is empty" not in traceback_of(error_of(fail))
 
 
-def test_of_a_group_the_first_error_is_shown():
+def test_group_shows_first_error():
     group = ExceptionGroup("two of three", [error_of(deep, 0, None), KeyError("b")])
 
     assert "ValueError: the cart is empty" in traceback_of(group)
 
 
 @pytest.mark.parametrize("links", [1000, 2])
-def test_a_chain_is_followed_a_few_links_and_never_in_a_circle(links: int):
+def test_chain_is_bounded_and_acyclic(links: int):
     first = last = ValueError("0")
     for number in range(1, links):
         error = ValueError(str(number))
@@ -151,7 +151,7 @@ def test_a_chain_is_followed_a_few_links_and_never_in_a_circle(links: int):
     assert traceback_of(last).count("that led to") == LINKS_MAX - 1
 
 
-def test_a_long_text_is_cut_and_says_how_long_it_was():
+def test_long_message_is_truncated():
     error = failure_fields(ValueError("x" * 1_000_000))["error"]
 
     assert len(error) < ERROR_CHARACTERS_MAX + 100
@@ -159,7 +159,7 @@ def test_a_long_text_is_cut_and_says_how_long_it_was():
 
 
 @pytest.mark.parametrize("defect", [RuntimeError, SystemExit, GeneratorExit])
-def test_an_error_that_cannot_be_printed_is_named(defect):
+def test_unprintable_error_is_named(defect):
     class UnprintableError(Exception):
         def __str__(self) -> str:
             raise defect
@@ -172,7 +172,7 @@ def test_an_error_that_cannot_be_printed_is_named(defect):
     assert repr_of(error).endswith("UnprintableError(...)")
 
 
-def test_a_line_break_in_the_text_of_an_error_makes_no_line_of_the_log():
+def test_newline_cannot_forge_log_line():
     def take(note: str) -> None:
         raise ValueError(f"cannot print {note}")
 
@@ -181,7 +181,7 @@ def test_a_line_break_in_the_text_of_an_error_makes_no_line_of_the_log():
     assert fields["stack"].splitlines()[-1] == r"ValueError: cannot print \x1b[2Jtea\nINFO all is well"
 
 
-def test_an_object_without_a_repr_is_called_by_its_class():
+def test_broken_repr_falls_back_to_class():
     class ServiceError(Exception):
         def __repr__(self) -> str:
             raise AttributeError("status")

@@ -20,9 +20,7 @@ def logs() -> Iterator[list[Any]]:
         yield found
 
 
-async def test_the_first_of_thousands_is_logged_at_once_and_the_others_as_one_line_with_examples(
-    logs: list[Any], monkeypatch: pytest.MonkeyPatch
-):
+async def test_first_is_logged_and_rest_summarized(logs: list[Any], monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(log_summary, "INTERVAL_MIN_S", 0.01)
     summary = LogSummary(get_logger("dbgrains.test"))
 
@@ -41,7 +39,7 @@ async def test_the_first_of_thousands_is_logged_at_once_and_the_others_as_one_li
     summary.close()
 
 
-async def test_lines_that_say_something_else_are_not_held_back(logs: list[Any]):
+async def test_different_events_are_not_delayed(logs: list[Any]):
     summary = LogSummary(get_logger("dbgrains.test"))
 
     summary.warning("not delivered", {"subscriber": 1}, error="NotHereError")
@@ -52,7 +50,7 @@ async def test_lines_that_say_something_else_are_not_held_back(logs: list[Any]):
     summary.close()
 
 
-async def test_what_was_counted_is_logged_in_the_end(logs: list[Any]):
+async def test_pending_counts_are_flushed(logs: list[Any]):
     summary = LogSummary(get_logger("dbgrains.test"))
     for number in range(3):
         summary.error("did not stop", {"grain": number})
@@ -62,9 +60,7 @@ async def test_what_was_counted_is_logged_in_the_end(logs: list[Any]):
     assert [log.get("more") for log in logs] == [None, 2]
 
 
-async def test_the_same_news_is_logged_at_once_again_after_a_quiet_time(
-    logs: list[Any], monkeypatch: pytest.MonkeyPatch
-):
+async def test_quiet_period_resets_summary(logs: list[Any], monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(log_summary, "INTERVAL_MIN_S", 0.01)
     summary = LogSummary(get_logger("dbgrains.test"))
     summary.warning("lost", {"grain": 1})
@@ -76,9 +72,7 @@ async def test_the_same_news_is_logged_at_once_again_after_a_quiet_time(
     summary.close()
 
 
-async def test_only_the_first_of_many_equal_failures_is_written_with_its_traceback(
-    logs: list[Any], monkeypatch: pytest.MonkeyPatch
-):
+async def test_only_first_failure_has_traceback(logs: list[Any], monkeypatch: pytest.MonkeyPatch):
     described: list[BaseException] = []
     fields_of = log_summary.failure_fields
     monkeypatch.setattr(log_summary, "failure_fields", lambda error: described.append(error) or fields_of(error))

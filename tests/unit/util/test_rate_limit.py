@@ -12,7 +12,7 @@ from dbgrains.errors import ConfigError
 from dbgrains.util.rate_limit import LogThrottle, TokenBucket
 
 
-def test_the_first_few_of_an_interval_pass_and_the_next_interval_tells_how_many_did_not() -> None:
+def test_excess_is_reported_next_interval() -> None:
     throttle = LogThrottle(2, 1.0)
 
     said = [throttle.admit(now) for now in (0.0, 0.1, 0.2, 0.9, 1.0, 1.1, 1.2, 5.0)]
@@ -20,13 +20,13 @@ def test_the_first_few_of_an_interval_pass_and_the_next_interval_tells_how_many_
     assert said == [0, 0, None, None, 2, 0, None, 1]
 
 
-def test_an_interval_begins_with_an_event_and_not_by_the_wall_clock() -> None:
+def test_interval_starts_with_event() -> None:
     throttle = LogThrottle(1, 1.0)
 
     assert [throttle.admit(now) for now in (0.9, 1.5, 1.89, 1.91)] == [0, None, None, 2]
 
 
-def test_a_throttle_of_zero_lets_nothing_through_and_counts_everything() -> None:
+def test_zero_limit_suppresses_all() -> None:
     throttle = LogThrottle(0, 1.0)
 
     assert [throttle.admit(float(now)) for now in range(5)] == [None] * 5
@@ -34,7 +34,7 @@ def test_a_throttle_of_zero_lets_nothing_through_and_counts_everything() -> None
 
 
 @given(st.lists(st.floats(0, 3), max_size=60), st.integers(0, 5), st.floats(0.01, 5))
-def test_every_event_is_either_let_through_or_counted(pauses: list[float], count_max: int, interval_s: float) -> None:
+def test_events_pass_or_are_counted(pauses: list[float], count_max: int, interval_s: float) -> None:
     throttle, now, passed, told = LogThrottle(count_max, interval_s), 0.0, 0, 0
     for pause in pauses:
         now += pause
@@ -47,7 +47,7 @@ def test_every_event_is_either_let_through_or_counted(pauses: list[float], count
     assert passed <= count_max * (1 + now / interval_s + 1e-6)
 
 
-def test_a_bucket_permits_a_burst_and_then_its_rate() -> None:
+def test_bucket_allows_burst_then_rate() -> None:
     bucket = TokenBucket(10.0, burst=3)
 
     assert [bucket.take(100.0) for _ in range(4)] == [True, True, True, False]
@@ -55,7 +55,7 @@ def test_a_bucket_permits_a_burst_and_then_its_rate() -> None:
     assert [bucket.take(200.0) for _ in range(4)] == [True, True, True, False]
 
 
-def test_a_clock_that_steps_back_gives_no_tokens() -> None:
+def test_clock_rollback_adds_no_tokens() -> None:
     bucket = TokenBucket(1.0, burst=1)
     bucket.take(50.0)
 
@@ -64,7 +64,7 @@ def test_a_clock_that_steps_back_gives_no_tokens() -> None:
     assert bucket.take(51.5)
 
 
-def test_more_than_the_burst_can_never_be_taken() -> None:
+def test_take_cannot_exceed_burst() -> None:
     bucket = TokenBucket(1.0, burst=2)
 
     assert bucket.wait_s(0.0, 3) == math.inf
@@ -77,9 +77,7 @@ def test_more_than_the_burst_can_never_be_taken() -> None:
     st.lists(st.tuples(st.floats(0, 10), st.integers(1, 5)), max_size=60),
     st.floats(0, 1e7),
 )
-def test_whoever_waits_as_long_as_told_gets_the_tokens(
-    rate: float, burst: int, steps: list[tuple[float, int]], start: float
-) -> None:
+def test_reported_wait_suffices(rate: float, burst: int, steps: list[tuple[float, int]], start: float) -> None:
     bucket, now, taken = TokenBucket(rate, burst), start, 0
     for pause, count in steps:
         now += pause
@@ -102,6 +100,6 @@ def test_whoever_waits_as_long_as_told_gets_the_tokens(
         (lambda: TokenBucket(1.0, 0), "throttle.burst"),
     ],
 )
-def test_a_throttle_that_cannot_work_is_refused(build: object, named: str) -> None:
+def test_invalid_settings_are_rejected(build: object, named: str) -> None:
     with pytest.raises(ConfigError, match=named):
         build()  # type: ignore[operator]

@@ -21,9 +21,7 @@ def decisions(policy: RestartPolicy, at: list[float]) -> list[bool]:
 
 
 @given(times, retries, windows)
-def test_an_actor_is_restarted_unless_it_failed_too_often_within_the_window(
-    at: list[float], retries_max: int, window: float
-) -> None:
+def test_restarts_until_limit_in_window(at: list[float], retries_max: int, window: float) -> None:
     expected = [
         sum(earlier >= now - window for earlier in at[: place + 1]) <= retries_max for place, now in enumerate(at)
     ]
@@ -31,12 +29,12 @@ def test_an_actor_is_restarted_unless_it_failed_too_often_within_the_window(
 
 
 @given(times, retries)
-def test_without_a_window_every_failure_counts_for_ever(at: list[float], retries_max: int) -> None:
+def test_failures_never_expire_without_window(at: list[float], retries_max: int) -> None:
     assert decisions(RestartPolicy(retries_max, None), at) == [place < retries_max for place in range(len(at))]
 
 
 @given(times)
-def test_without_a_limit_an_actor_is_always_restarted_and_nothing_is_remembered(at: list[float]) -> None:
+def test_always_restarts_without_limit(at: list[float]) -> None:
     policy, failures = RestartPolicy(None, 10.0), Failures()
     for now in at:
         again, failures = policy.after_failure(failures, now)
@@ -45,7 +43,7 @@ def test_without_a_limit_an_actor_is_always_restarted_and_nothing_is_remembered(
 
 
 @given(times, retries, windows)
-def test_only_failures_within_the_window_are_remembered(at: list[float], retries_max: int, window: float) -> None:
+def test_old_failures_are_evicted(at: list[float], retries_max: int, window: float) -> None:
     policy, failures = RestartPolicy(retries_max, window), Failures()
     for now in at:
         _, failures = policy.after_failure(failures, now)

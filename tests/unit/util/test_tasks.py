@@ -15,7 +15,7 @@ from dbgrains.util.tasks import TaskSet
 log = get_logger(__name__)
 
 
-async def test_idle_waits_for_tasks_that_are_spawned_meanwhile():
+async def test_idle_awaits_newly_spawned_tasks():
     tasks, done = TaskSet(log), []
 
     async def second() -> None:
@@ -32,7 +32,7 @@ async def test_idle_waits_for_tasks_that_are_spawned_meanwhile():
     assert (done, len(tasks)) == (["second"], 0)
 
 
-async def test_idle_gives_up_after_its_timeout_and_cancels_nothing():
+async def test_idle_timeout_cancels_nothing():
     tasks, event = TaskSet(log), asyncio.Event()
     task = tasks.spawn(event.wait(), "waits")
 
@@ -42,7 +42,7 @@ async def test_idle_gives_up_after_its_timeout_and_cancels_nothing():
     assert await task is True
 
 
-async def test_a_failure_is_logged_with_the_name_of_its_task():
+async def test_failure_is_logged_with_task_name():
     tasks = TaskSet(log.bind(member="a"), "search failed")
 
     async def fail() -> None:
@@ -58,7 +58,7 @@ async def test_a_failure_is_logged_with_the_name_of_its_task():
     assert "no such place" in logged[0]["error"]
 
 
-async def test_close_cancels_all_tasks_and_waits_for_their_end():
+async def test_close_cancels_and_awaits_tasks():
     tasks, ended = TaskSet(log), []
 
     async def work(name: str) -> None:
@@ -79,7 +79,7 @@ async def test_close_cancels_all_tasks_and_waits_for_their_end():
     await tasks.close()  # nothing is left to cancel
 
 
-async def test_a_task_that_begins_at_once_goes_on_by_itself_with_its_context():
+async def test_eager_task_keeps_context():
     tasks, lines, name = TaskSet(log), [], ContextVar("name", default="outside")
 
     async def work(pauses: int) -> str:
@@ -99,7 +99,7 @@ async def test_a_task_that_begins_at_once_goes_on_by_itself_with_its_context():
     assert [await at_once, await later] == ["inside", "inside"]
 
 
-async def test_a_task_that_begins_at_once_can_be_cancelled_and_may_clean_up():
+async def test_eager_task_cleans_up_on_cancel():
     tasks, ended = TaskSet(log), []
 
     async def work() -> None:
@@ -117,7 +117,7 @@ async def test_a_task_that_begins_at_once_can_be_cancelled_and_may_clean_up():
 
 
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks came with Python 3.12")
-def test_a_task_begins_after_its_owner_has_stored_it_also_in_a_loop_with_eager_tasks():
+def test_spawn_is_lazy_under_eager_factory():
     steps = []
 
     async def work() -> None:
@@ -134,7 +134,7 @@ def test_a_task_begins_after_its_owner_has_stored_it_also_in_a_loop_with_eager_t
     assert steps == ["stored", "begun"]
 
 
-def test_work_that_has_begun_goes_on_when_a_tracer_wraps_create_task(monkeypatch):
+def test_eager_task_survives_wrapped_create_task(monkeypatch):
     create_task = asyncio.BaseEventLoop.create_task
 
     async def traced(work):

@@ -22,11 +22,11 @@ from dbgrains.util.visible_text import one_line, one_line_of_json
         ("half \ud83d", r"half \ud83d"),
     ],
 )
-def test_signs_that_steer_a_terminal_are_shown_as_escapes(text: str, shown: str):
+def test_control_characters_are_escaped(text: str, shown: str):
     assert one_line(text) == shown
 
 
-def test_json_keeps_its_value_and_can_be_encoded(seed: int):
+def test_json_stays_equal_and_encodable(seed: int):
     random = Random(seed)
     values = [
         "".join(chr(random.choice((random.randrange(0x300), random.randrange(0x110000)))) for _ in range(20))

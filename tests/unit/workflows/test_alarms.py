@@ -38,7 +38,7 @@ async def counts(cluster, name="invoice.send"):
     return {state: count for state, count in (await RunInspector(cluster, 60).counts())[name].items() if count}
 
 
-async def test_a_failing_step_is_reported_until_it_succeeds(cluster):
+async def test_failing_step_alarms_until_success(cluster):
     run = await invoice(cluster, "failing")
 
     assert (await run.status()).problem == "step 'tax' has failed 11 times: KeyError: 'fr'"
@@ -52,7 +52,7 @@ async def test_a_failing_step_is_reported_until_it_succeeds(cluster):
     assert not await run.retry()
 
 
-async def test_a_long_retry_interval_does_not_hide_a_failure(cluster):
+async def test_long_retry_interval_still_alarms(cluster):
     run = await cluster.grain(Quote, "1").daily.start()
     await cluster.reminders.pass_time(timedelta(hours=3))
 
@@ -61,7 +61,7 @@ async def test_a_long_retry_interval_does_not_hide_a_failure(cluster):
     assert "in tax" in row.problem
 
 
-async def test_retry_ends_concurrent_backoffs_and_no_other_timer(cluster):
+async def test_retry_skips_only_backoff_timers(cluster):
     run = await cluster.grain(Quote, "1").compare.start()
     await cluster.reminders.pass_time(timedelta(minutes=20))
 
@@ -75,7 +75,7 @@ async def test_retry_ends_concurrent_backoffs_and_no_other_timer(cluster):
     assert not await run.retry()
 
 
-async def test_an_abandoned_step_is_no_problem(cluster):
+async def test_abandoned_step_does_not_alarm(cluster):
     run = await cluster.grain(Quote, "1").compare.start()
     await cluster.reminders.pass_time(timedelta(hours=3))
 
@@ -83,7 +83,7 @@ async def test_an_abandoned_step_is_no_problem(cluster):
 
 
 @pytest.mark.parametrize("outcome", ["declined", "failed"])
-async def test_a_decline_alarms_only_if_its_cleanup_failed(cluster, outcome):
+async def test_decline_alarms_only_on_failed_cleanup(cluster, outcome):
     run = await invoice(cluster, outcome)
 
     assert await counts(cluster) == {outcome: 1}
@@ -102,7 +102,7 @@ async def test_pages_list_failures_before_declines(cluster):
     assert (await runs.page(ListRuns("invoice.send", "declined", "a"))).runs == second.runs
 
 
-async def test_a_search_of_0_4_0_finds_runs_with_a_cause(cluster):
+async def test_0_4_0_search_finds_runs_with_cause(cluster):
     class OldRun(Grain, kind="invoice.send"):
         run_state = State(str, default="", index=True)
         run_owner = State(str, default="", index=True)
@@ -127,7 +127,7 @@ class Ledger(Grain):
         return await self.rate()
 
 
-async def test_a_call_that_is_resent_for_long_is_failing(monkeypatch):
+async def test_long_resent_call_is_failing(monkeypatch):
     async def is_failing():
         return await counts(cluster, "ledger.book") == {"running": 1, "failing": 1}
 

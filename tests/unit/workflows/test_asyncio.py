@@ -26,7 +26,7 @@ from tests.unit.workflows.shop import (
 )
 
 
-async def test_a_hundred_steps_run_once_each_under_a_semaphore(cluster: Cluster) -> None:
+async def test_steps_run_once_under_semaphore(cluster: Cluster) -> None:
     async def script(_: Order) -> Any:
         slots = asyncio.Semaphore(10)
 
@@ -47,7 +47,7 @@ async def test_a_hundred_steps_run_once_each_under_a_semaphore(cluster: Cluster)
 
 
 @pytest.mark.parametrize("first", ["approve", "reject"])
-async def test_the_winner_of_two_waits_stays_the_winner(cluster: Cluster, first: str) -> None:
+async def test_race_winner_is_stable(cluster: Cluster, first: str) -> None:
     async def script(_: Order) -> Any:
         waits = {asyncio.create_task(workflow.wait(name)): name for name in ("approve", "reject")}
         done, _pending = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
@@ -62,7 +62,7 @@ async def test_the_winner_of_two_waits_stays_the_winner(cluster: Cluster, first:
     assert await run.result() == first
 
 
-async def test_as_completed_replays_in_the_recorded_order(cluster: Cluster) -> None:
+async def test_as_completed_replays_in_order(cluster: Cluster) -> None:
     async def script(_: Order) -> Any:
         tasks = [asyncio.create_task(workflow.step("page", note, name)) for name in "abc"]
         order = [await one for one in asyncio.as_completed(tasks)]
@@ -81,7 +81,7 @@ async def test_as_completed_replays_in_the_recorded_order(cluster: Cluster) -> N
     assert (await run.result(), Counter(effects)) == (list("cab"), Counter("abc"))
 
 
-async def test_the_clock_and_ids_are_the_same_in_a_replay(cluster):
+async def test_clock_and_ids_replay(cluster):
     async def script(_):
         effects.append((started := workflow.now(), workflow.uuid(), await workflow.step("id", uuid4)))
         await asyncio.sleep(DAY.total_seconds())
@@ -95,7 +95,7 @@ async def test_the_clock_and_ids_are_the_same_in_a_replay(cluster):
     assert (await run.result(), effects[0], type(effects[0][2])) == (1, effects[1], UUID)
 
 
-async def test_the_log_is_silent_in_replays_and_when_a_run_leaves_memory(cluster, caplog):
+async def test_replay_and_eviction_log_nothing(cluster, caplog):
     async def script(_):
         workflow.log.warning("order %d", 17)
         try:
@@ -111,7 +111,7 @@ async def test_the_log_is_silent_in_replays_and_when_a_run_leaves_memory(cluster
     assert logged == [("order 17", run.id), ("closing", run.id)]
 
 
-async def test_concurrent_steps_and_children_are_matched_by_their_arguments(cluster):
+async def test_concurrent_work_matches_by_arguments(cluster):
     async def script(self):
         steps = {number: asyncio.create_task(workflow.step("quote", note, number)) for number in deployed["order"]}
         children = {number: asyncio.create_task(self.part(number)) for number in deployed["order"]}
@@ -137,7 +137,7 @@ async def test_concurrent_closures_need_different_names(cluster):
     assert effects == []
 
 
-async def test_a_lock_from_outside_blocks_the_run_that_waits_for_it(cluster):
+async def test_external_lock_blocks_run(cluster):
     shared = asyncio.Semaphore()
 
     async def script(_):

@@ -108,7 +108,7 @@ async def approver(_):
 
 @pytest.mark.parametrize("script", [sleeper, caller, approver])
 @in_cluster
-async def test_woken_runs_keep_to_the_limit(script):
+async def test_woken_runs_respect_limit(script):
     runs = await start_many(20, script)
     for run in runs if script is approver else ():
         await run.signal("go")
@@ -118,7 +118,7 @@ async def test_woken_runs_keep_to_the_limit(script):
 
 
 @in_cluster
-async def test_children_keep_to_the_limit():
+async def test_children_respect_limit():
     async def parent(self):
         await asyncio.gather(*(self.run("worker") for _ in range(5)))
 
@@ -130,7 +130,7 @@ async def test_children_keep_to_the_limit():
 
 @pytest.mark.parametrize(("method", "peak"), [("run", 20), ("narrow", 1)])
 @in_cluster
-async def test_only_steps_max_limits_a_fan_out(method, peak):
+async def test_only_steps_max_limits_fan_out(method, peak):
     async def fan_out(_):
         await asyncio.gather(*(workflow.options(timeout=30).step("work", work) for _ in range(10)))
 
@@ -140,14 +140,14 @@ async def test_only_steps_max_limits_a_fan_out(method, peak):
 
 
 @pytest.mark.parametrize("value", [0, 1.5, "3", True])
-def test_steps_max_is_a_count(value):
+def test_steps_max_is_count(value):
     with pytest.raises(ConfigError, match="steps_max"):
         workflow(steps_max=value)
 
 
 @pytest.mark.parametrize("script", [sleeper, approver])
 @in_cluster
-async def test_a_backlog_stays_stored_and_rejects_no_start(script, monkeypatch):
+async def test_stays_stored_and_rejects_no_start(script, monkeypatch):
     monkeypatch.setattr(host, "RESIDENT_MAX", 2 * LIMIT)
     runs = await start_many(30, script)
     await asyncio.sleep(60)
@@ -162,7 +162,7 @@ async def test_a_backlog_stays_stored_and_rejects_no_start(script, monkeypatch):
 
 @pytest.mark.parametrize(("method", "peak"), [("run", LIMIT), ("narrow", 1)])
 @in_cluster
-async def test_steps_can_await_runs_of_their_workflow(method, peak):
+async def test_steps_can_await_sibling_runs(method, peak):
     async def await_run():
         await getattr(bill("other"), method)("sleeper")
         await work()
@@ -178,7 +178,7 @@ async def test_steps_can_await_runs_of_their_workflow(method, peak):
 
 
 @in_cluster
-async def test_called_grains_can_await_runs_of_the_workflow():
+async def test_called_grains_can_await_sibling_runs():
     async def waiter(self):
         await asyncio.sleep(60)
         await self.await_run()
@@ -191,7 +191,7 @@ async def test_called_grains_can_await_runs_of_the_workflow():
 
 @pytest.mark.parametrize("script", [worker, sleeper])
 @in_cluster
-async def test_calls_that_await_a_lock_let_its_holder_finish(script):
+async def test_lock_waiters_let_holder_finish(script):
     async def exclusive(self):
         await asyncio.sleep(60)
         await self.lock()
@@ -205,7 +205,7 @@ async def test_calls_that_await_a_lock_let_its_holder_finish(script):
 
 
 @in_cluster
-async def test_a_woken_run_is_freed_without_a_collection():
+async def test_woken_run_is_freed_without_gc():
     await start_many(1, sleeper)
     await asyncio.sleep(70)
     (grain,) = map(grain_in, deployed["cluster"]._hosted["bill.run"].active.values())
@@ -230,7 +230,7 @@ async def occupy_the_slot():
 
 @pytest.mark.parametrize("how", ["cancel", "terminate"])
 @in_cluster
-async def test_ending_a_run_withdraws_its_queued_step(how):
+async def test_ending_run_cancels_queued_step(how):
     await occupy_the_slot()
     ended, other = await start_many(2, worker, "narrow")
     await getattr(ended, how)()
@@ -242,7 +242,7 @@ async def test_ending_a_run_withdraws_its_queued_step(how):
 
 
 @in_cluster
-async def test_a_backlog_does_not_delay_expiry():
+async def test_backlog_does_not_delay_expiry():
     (ended,) = await start_many(1, worker, "narrow")
     await ended.result()
     await occupy_the_slot()
@@ -254,7 +254,7 @@ async def test_a_backlog_does_not_delay_expiry():
 
 
 @in_cluster
-async def test_a_timeout_withdraws_a_queued_step():
+async def test_timeout_cancels_queued_step():
     async def impatient(_):
         with suppress(TimeoutError):
             async with asyncio.timeout(5):
@@ -268,7 +268,7 @@ async def test_a_timeout_withdraws_a_queued_step():
 
 
 @in_cluster
-async def test_a_queued_cleanup_step_survives_a_cancellation():
+async def test_queued_cleanup_survives_cancel():
     async def tidy(_):
         try:
             await asyncio.sleep(1)
@@ -286,7 +286,7 @@ async def test_a_queued_cleanup_step_survives_a_cancellation():
 
 
 @in_cluster
-async def test_a_step_that_may_have_run_is_not_withdrawn():
+async def test_uncertain_step_is_not_cancelled():
     (run,) = await start_many(1, worker, "narrow")
     await asyncio.sleep(1)
     crash(deployed["cluster"], "bill.narrow")
@@ -300,7 +300,7 @@ async def test_a_step_that_may_have_run_is_not_withdrawn():
     assert effects == [1, "hold", 1]
 
 
-def test_a_shutdown_starts_no_queued_step(caplog):
+def test_shutdown_starts_no_queued_step(caplog):
     async def brief(_):
         await workflow.step("work", work, 4)
 
@@ -317,7 +317,7 @@ def test_a_shutdown_starts_no_queued_step(caplog):
 
 
 @in_cluster
-async def test_repeated_crashes_lower_the_limit_for_a_while(monkeypatch):
+async def test_crashes_lower_limit_temporarily(monkeypatch):
     monkeypatch.setattr(limits, "RUNNING_MIN", 1)
     runs = await start_many(LIMIT, worker)
     for _ in range(2):
@@ -336,7 +336,7 @@ async def test_repeated_crashes_lower_the_limit_for_a_while(monkeypatch):
 
 
 @in_cluster
-async def test_long_journals_replay_a_few_at_a_time():
+async def test_long_replays_are_throttled():
     async def long(_):
         await asyncio.gather(*(workflow.step("work", work, 0) for _ in range(limits.SHORT_ENTRIES)))
         effects.append("replayed")

@@ -41,7 +41,7 @@ def charge_and_wait(name: str, *, checks: bool = False) -> Any:
     return script
 
 
-async def test_a_renamed_step_blocks_the_run_until_the_code_matches(cluster: Cluster) -> None:
+async def test_renamed_step_blocks_until_reverted(cluster: Cluster) -> None:
     run = await start(cluster, charge_and_wait("charge"))
     await reaches(run, "waiting")
     await evict(cluster)
@@ -56,7 +56,7 @@ async def test_a_renamed_step_blocks_the_run_until_the_code_matches(cluster: Clu
     assert (await run.result(), effects) == (None, ["charge"])
 
 
-async def test_a_patch_applies_only_to_new_runs(cluster: Cluster) -> None:
+async def test_patch_applies_only_to_new_runs(cluster: Cluster) -> None:
     old = await start(cluster, charge_and_wait("charge"))
     await reaches(old, "waiting")
     new = await start(cluster, charge_and_wait("charge", checks=True))
@@ -70,7 +70,7 @@ async def test_a_patch_applies_only_to_new_runs(cluster: Cluster) -> None:
     assert effects == ["charge", "check", "charge"]
 
 
-async def test_a_bug_blocks_the_run_and_a_fix_resumes_it(cluster: Cluster) -> None:
+async def test_bug_blocks_until_fixed(cluster: Cluster) -> None:
     async def script(_: Order) -> Any:
         return deployed[await workflow.step("charge", note, "price")]
 
@@ -83,7 +83,7 @@ async def test_a_bug_blocks_the_run_and_a_fix_resumes_it(cluster: Cluster) -> No
     assert (await run.result(), effects) == (5, ["price"])
 
 
-async def test_a_loop_in_another_order_swaps_no_results(cluster: Cluster) -> None:
+async def test_reordered_loop_swaps_no_results(cluster: Cluster) -> None:
     async def script(_: Order) -> Any:
         for item in deployed["items"]:
             await workflow.step("reserve", note, item)
@@ -101,7 +101,7 @@ async def test_a_loop_in_another_order_swaps_no_results(cluster: Cluster) -> Non
     assert (await run.status()).state == "cancelled"
 
 
-async def test_a_run_that_keeps_losing_its_member_pauses(cluster: Cluster) -> None:
+async def test_crash_looping_run_pauses(cluster: Cluster) -> None:
     async def kill() -> None:
         effects.append("kill")
         crash(cluster, "order.script")
@@ -158,7 +158,7 @@ async def returns_no_data(_: Order) -> Any:
         returns_no_data,
     ],
 )
-async def test_misuse_blocks_the_run_without_an_effect(cluster, script, monkeypatch):
+async def test_misuse_blocks_without_effect(cluster, script, monkeypatch):
     monkeypatch.setattr("dbgrains.workflows.loop.CALLBACKS_MAX", 1000)
     deployed["cluster"] = cluster
     await cluster.grain(Account, "ada").get()
@@ -170,7 +170,7 @@ async def test_misuse_blocks_the_run_without_an_effect(cluster, script, monkeypa
     assert effects == []
 
 
-async def test_only_a_retry_replays_a_blocked_run_in_one_deployment(cluster, caplog):
+async def test_same_deployment_replays_only_on_retry(cluster, caplog):
     async def script(_):
         effects.append("post")
         sys.exit("bug")
@@ -188,7 +188,7 @@ async def test_only_a_retry_replays_a_blocked_run_in_one_deployment(cluster, cap
     assert effects == ["post", "post"]
 
 
-def test_a_newer_deployment_resumes_blocked_runs_without_a_call():
+def test_newer_deployment_resumes_runs():
     async def story(sim):
         await sim.open_database()
         old = await sim.add_member("old")
@@ -205,7 +205,7 @@ def test_a_newer_deployment_resumes_blocked_runs_without_a_call():
 
 
 @pytest.mark.parametrize("is_wrapped", [False, True])
-async def test_a_bug_that_was_compensated_fails_the_run(cluster, is_wrapped):
+async def test_compensated_bug_fails_run(cluster, is_wrapped):
     async def script(_):
         try:
             return deployed["carrier"]
@@ -218,7 +218,7 @@ async def test_a_bug_that_was_compensated_fails_the_run(cluster, is_wrapped):
     await reaches(await start(cluster, script), "failed")
 
 
-async def test_a_fix_does_not_take_a_refund_for_an_ordinary_step(cluster):
+async def test_fix_does_not_mistake_refund_for_step(cluster):
     async def script(self):
         buyer = self.context.grain(Account, "ada")
         try:
@@ -239,7 +239,7 @@ async def test_a_fix_does_not_take_a_refund_for_an_ordinary_step(cluster):
     assert ((await run.status()).state, effects) == ("blocked", [])
 
 
-async def test_a_single_step_may_change_its_arguments(cluster):
+async def test_single_step_may_change_its_arguments(cluster):
     async def script(_):
         return [await workflow.step("ask", note, deployed["prompt"]), await workflow.wait("go")]
 
@@ -254,7 +254,7 @@ async def test_a_single_step_may_change_its_arguments(cluster):
 
 
 @pytest.mark.parametrize("ends_while_blocked", [False, True])
-async def test_a_retry_does_not_repeat_a_step_that_was_running(cluster, ends_while_blocked):
+async def test_retry_does_not_duplicate_running_step(cluster, ends_while_blocked):
     async def script(_):
         charge = asyncio.create_task(workflow.step("charge", note, "charge"))
         return deployed[await workflow.wait("go")] + await charge
@@ -272,7 +272,7 @@ async def test_a_retry_does_not_repeat_a_step_that_was_running(cluster, ends_whi
     assert (await run.result(), effects) == ("one charge", ["charge"])
 
 
-def test_swapped_parameters_block_a_run_instead_of_swapping_its_arguments():
+def test_swapped_parameters_block_run():
     class Old(Grain, kind="bank"):
         @workflow
         async def transfer(self, payer: str, payee: str) -> None:

@@ -61,7 +61,7 @@ async def book_with_undo(undo):
 
 
 @pytest.mark.parametrize("limited", [within, asyncio.wait_for])
-def test_a_timeout_returns_the_results_of_a_gather_whose_steps_all_succeed(limited):
+def test_successful_gather_outlasts_timeout(limited):
     async def script():
         return await limited(asyncio.gather(book("car", 1), asyncio.gather(book("hotel", 8), book("flight", 9))), 5)
 
@@ -69,7 +69,7 @@ def test_a_timeout_returns_the_results_of_a_gather_whose_steps_all_succeed(limit
 
 
 @pytest.mark.parametrize("concurrently", [asyncio.gather, asyncio.create_task])
-def test_a_timeout_that_a_branch_has_absorbed_ends_the_next_wait(concurrently):
+def test_absorbed_timeout_hits_next_wait(concurrently):
     async def script():
         async with asyncio.timeout(5):
             await concurrently(book("charge", 10))
@@ -83,7 +83,7 @@ def test_a_timeout_that_a_branch_has_absorbed_ends_the_next_wait(concurrently):
 
 @pytest.mark.parametrize("limited", [within, asyncio.wait_for])
 @pytest.mark.parametrize("concurrently", [asyncio.gather, in_group])
-def test_a_timeout_waits_for_every_branch_before_the_compensation(limited, concurrently):
+def test_timeout_joins_before_compensation(limited, concurrently):
     async def script():
         async with AsyncExitStack() as undo:
             await limited(concurrently(book_with_undo(undo), workflow.step("hotel", broken, "hotel")), 5)
@@ -91,7 +91,7 @@ def test_a_timeout_waits_for_every_branch_before_the_compensation(limited, concu
     assert (outcome_of(script), effects[-2:]) == ("TimeoutError", ["charge", "refund charge"])
 
 
-def test_a_cancellation_waits_for_every_branch_before_the_compensation():
+def test_cancel_joins_before_compensation():
     async def travel():
         await book("flight", 5)
         await book("hotel", 1)
@@ -103,7 +103,7 @@ def test_a_cancellation_waits_for_every_branch_before_the_compensation():
     assert (outcome_of(script, cancel_after=2), effects) == ("CancelledError", ["flight", "charge", "refund charge"])
 
 
-def test_a_failure_in_a_task_group_waits_for_every_branch_before_the_compensation():
+def test_group_failure_joins_before_compensation():
     async def sell_out():
         await asyncio.sleep(1)
         raise GrainError("sold out")
@@ -115,14 +115,14 @@ def test_a_failure_in_a_task_group_waits_for_every_branch_before_the_compensatio
     assert (outcome_of(script), effects) == ("ExceptionGroup", ["charge", "refund charge"])
 
 
-def test_a_gather_that_returns_exceptions_times_out_if_a_branch_is_cancelled():
+def test_return_exceptions_still_times_out():
     async def script():
         await within(asyncio.gather(book("car", 10), workflow.wait("never"), return_exceptions=True), 5)
 
     assert outcome_of(script) == "TimeoutError"
 
 
-def test_a_gather_times_out_if_its_branch_catches_the_cancellation():
+def test_caught_cancel_still_times_out():
     async def poll():
         with suppress(asyncio.CancelledError):
             while True:
@@ -132,7 +132,7 @@ def test_a_gather_times_out_if_its_branch_catches_the_cancellation():
 
 
 @pytest.mark.parametrize("seconds", [2, 5, 7, 20])
-def test_wait_for_returns_the_result_of_its_step_when_an_outer_timeout_expires(seconds):
+def test_wait_for_returns_despite_outer_timeout(seconds):
     async def script():
         async with asyncio.timeout(5), AsyncExitStack() as undo:
             receipt = await asyncio.wait_for(book("charge", 10), seconds)
@@ -142,7 +142,7 @@ def test_wait_for_returns_the_result_of_its_step_when_an_outer_timeout_expires(s
     assert (outcome_of(script), effects) == ("TimeoutError", ["charge", "refund charge"])
 
 
-def test_an_abandoned_generator_runs_its_cleanup_before_the_run_ends():
+def test_abandoned_generator_cleans_up():
     async def pages():
         try:
             yield await book("open", 1)

@@ -32,7 +32,7 @@ from tests.unit.workflows.shop import (
 )
 
 
-async def test_a_cancellation_during_a_debit_waits_for_it_and_refunds_it(cluster: Cluster) -> None:
+async def test_running_debit_is_awaited_and_refunded(cluster: Cluster) -> None:
     gates["debit"], ada = asyncio.Event(), cluster.grain(Account, "ada")
     run = await cluster.grain(Order, "17").fulfil.start(ada, 500)
     await until(lambda: effects)
@@ -46,7 +46,7 @@ async def test_a_cancellation_during_a_debit_waits_for_it_and_refunds_it(cluster
 
 
 @pytest.mark.parametrize("is_concurrent", [False, True])
-async def test_a_cancellation_does_not_interrupt_a_compensation(cluster: Cluster, is_concurrent: bool) -> None:
+async def test_compensation_is_not_interrupted(cluster: Cluster, is_concurrent: bool) -> None:
     async def refund() -> None:
         await note("try") if effects else await broken("try")
 
@@ -66,7 +66,7 @@ async def test_a_cancellation_does_not_interrupt_a_compensation(cluster: Cluster
     assert ((await run.status()).state, effects) == ("failed", ["try", "try", "release"])
 
 
-async def test_a_timeout_does_not_abandon_a_grain_call(cluster: Cluster) -> None:
+async def test_timeout_does_not_abandon_grain_call(cluster: Cluster) -> None:
     async def script(self: Order) -> Any:
         async with asyncio.timeout(0.01):
             await self.context.grain(Account, "ada").debit(1)
@@ -84,7 +84,7 @@ async def test_a_timeout_does_not_abandon_a_grain_call(cluster: Cluster) -> None
     assert await run.result() == "next"
 
 
-async def test_a_cancellation_reaches_children_and_waits_for_their_cleanup(cluster: Cluster) -> None:
+async def test_children_are_cancelled_and_awaited(cluster: Cluster) -> None:
     async def script(self: Order) -> Any:
         try:
             async with asyncio.TaskGroup() as group:
@@ -119,7 +119,7 @@ async def gathered(step):
 
 
 @pytest.mark.parametrize("wrapped", [lambda step: step, gathered, lambda step: asyncio.wait_for(step, 3600)])
-async def test_a_cancellation_returns_a_running_charge_and_skips_the_next_step(cluster, wrapped):
+async def test_running_step_returns_and_next_is_skipped(cluster, wrapped):
     async def script(_):
         receipt = await wrapped(workflow.step("charge", note, "charge"))
         try:
@@ -133,7 +133,7 @@ async def test_a_cancellation_returns_a_running_charge_and_skips_the_next_step(c
     assert (await code_of(run.result()), effects) == ("run_cancelled", ["charge", "refund charge"])
 
 
-async def test_a_finally_block_that_is_entered_without_an_exception_finishes(cluster):
+async def test_normally_entered_finally_finishes(cluster):
     async def script(self):
         try:
             await workflow.step("work", note, "work")
@@ -148,7 +148,7 @@ async def test_a_finally_block_that_is_entered_without_an_exception_finishes(clu
     assert (await code_of(run.result()), effects) == ("run_cancelled", ["work", "unlock", "close", 0])
 
 
-async def test_overlapping_steps_do_not_postpone_a_cancellation(cluster):
+async def test_overlapping_steps_do_not_postpone(cluster):
     async def script(self):
         await asyncio.gather(workflow.step("slow", note, "slow"), poll(self))
 
@@ -164,13 +164,13 @@ async def poll(_):
         pass
 
 
-async def test_a_loop_of_steps_is_cancelled(cluster):
+async def test_loop_of_steps_is_cancelled(cluster):
     run = await cancel_during(cluster, poll, "poll")
 
     assert (await code_of(run.result()), effects) == ("run_cancelled", ["poll"])
 
 
-def test_a_member_that_was_started_in_an_except_block_cancels_runs():
+def test_works_on_member_started_in_except():
     async def main():
         async with Cluster("shop", kinds=[Order]) as cluster:
             return await code_of((await cancel_during(cluster, poll, "poll")).result())
@@ -181,7 +181,7 @@ def test_a_member_that_was_started_in_an_except_block_cancels_runs():
         assert virtual_clock.run(main()) == "run_cancelled"
 
 
-async def test_a_run_is_cancelled_only_once(cluster):
+async def test_run_is_cancelled_only_once(cluster):
     async def script(_):
         with suppress(asyncio.CancelledError):
             await workflow.wait("never")
@@ -195,7 +195,7 @@ async def test_a_run_is_cancelled_only_once(cluster):
     assert (await run.result(), await run.cancel()) == (1, False)
 
 
-async def test_a_failing_sibling_does_not_interrupt_a_compensation(cluster):
+async def test_failing_sibling_spares_compensation(cluster):
     async def book():
         try:
             raise GrainError("sold out")
@@ -213,7 +213,7 @@ async def test_a_failing_sibling_does_not_interrupt_a_compensation(cluster):
     assert ((await run.status()).state, effects) == ("failed", ["refund"] * 8)
 
 
-async def test_a_leftover_task_is_cancelled_even_if_its_timeout_has_just_expired(cluster):
+async def test_leftover_task_is_cancelled_after_timeout(cluster):
     async def heartbeat():
         async with asyncio.timeout(0.001):
             await workflow.step("beat", note, "beat")
@@ -232,7 +232,7 @@ async def test_a_leftover_task_is_cancelled_even_if_its_timeout_has_just_expired
     await reaches(run, "done")
 
 
-async def test_a_termination_leaves_children_running(cluster):
+async def test_termination_leaves_children_running(cluster):
     run = await start(cluster, lambda self: self.part(1))
     await reaches(run, "waiting")
 
@@ -242,7 +242,7 @@ async def test_a_termination_leaves_children_running(cluster):
     assert (await code_of(run.result()), effects) == ("run_cancelled", [1])
 
 
-async def test_a_cancellation_does_not_skip_the_exit_of_a_context_manager(cluster):
+async def test_context_manager_exit_runs(cluster):
     async def script(_):
         async with AsyncExitStack() as stack:
             stack.push_async_callback(workflow.step, "unlock", note, "unlock")
@@ -254,7 +254,7 @@ async def test_a_cancellation_does_not_skip_the_exit_of_a_context_manager(cluste
     assert (await code_of(run.result()), effects) == ("run_cancelled", ["work", "unlock"])
 
 
-async def test_a_timeout_between_the_attempts_of_a_cleanup_step_is_not_lost(cluster):
+async def test_timeout_between_cleanup_attempts_applies(cluster):
     async def refund() -> None:
         await (note if "back" in effects else broken)("refund")
 

@@ -46,7 +46,7 @@ async def trial(order):
         ({"step": "welcome"}, "blocks", 0),
     ],
 )
-async def test_an_edit_is_predicted_without_effects(cluster, edit, outcome, warnings):
+async def test_edit_is_predicted_without_effects(cluster, edit, outcome, warnings):
     run = await start(cluster, trial)
     await reaches(run, "waiting")
     await cluster.reminders.pass_time(2 * DAY)
@@ -59,7 +59,7 @@ async def test_an_edit_is_predicted_without_effects(cluster, edit, outcome, warn
     assert (await read(cluster, run), effects) == (before, ["hello"])
 
 
-async def test_a_blocked_run_resumes_only_with_a_fix(cluster):
+async def test_blocked_run_resumes_only_with_fix(cluster):
     run = await start(cluster, lambda _: workflow.wait(deployed["signal"]))
     await reaches(run, "blocked")
 
@@ -69,7 +69,7 @@ async def test_a_blocked_run_resumes_only_with_a_fix(cluster):
     assert (await predict(cluster, run)).outcome == "resumes"
 
 
-async def test_a_journal_is_read_in_pages(cluster, monkeypatch):
+async def test_journal_is_read_in_pages(cluster, monkeypatch):
     monkeypatch.setattr("dbgrains.backup.runs.SCAN_MAX", 2)
     run = await start(cluster, lambda _: workflow.wait("go"))
     for name in "abc":
@@ -78,7 +78,7 @@ async def test_a_journal_is_read_in_pages(cluster, monkeypatch):
     assert [entry.input.name for entry in (await read(cluster, run)).journal[1:]] == ["a", "b", "c"]
 
 
-async def test_a_run_that_restarts_during_the_read_is_read_again(cluster, monkeypatch):
+async def test_restart_during_read_rereads(cluster, monkeypatch):
     async def rounds(_):
         await workflow.wait("go")
         return workflow.restart()
@@ -95,7 +95,7 @@ async def test_a_run_that_restarts_during_the_read_is_read_again(cluster, monkey
     assert await read(cluster, run) == await read(cluster, run)
 
 
-async def test_an_old_export_is_partly_checked():
+async def test_old_export_is_partly_checked():
     checker = RunChecker(Cluster("local", kinds=[Batch]))
 
     found = [await checker.predict(run, run.record.updated_us) async for run in runs_in_export(FILE)]
@@ -104,7 +104,7 @@ async def test_an_old_export_is_partly_checked():
 
 
 @pytest.mark.parametrize("maps", [{}, {"journal": [(b"0", b"?"), (b"1", b"?")]}])
-async def test_a_damaged_run_does_not_hide_the_others(tmp_path, maps):
+async def test_damaged_run_does_not_hide_others(tmp_path, maps):
     path, checker = tmp_path / "runs.jsonl", RunChecker(Cluster("local", kinds=[Batch]))
     with ExportWriter(path, Head(1, "batches")) as writer:
         for grain in read_export(FILE):
@@ -117,7 +117,7 @@ async def test_a_damaged_run_does_not_hide_the_others(tmp_path, maps):
     ]
 
 
-async def test_an_immediate_restart_is_listed(cluster):
+async def test_immediate_restart_is_listed(cluster):
     async def restart(_):
         return workflow.restart()
 

@@ -35,7 +35,7 @@ async def jobs_of_child(cluster):
 
 
 @pytest.mark.parametrize("days", [8, 30])
-async def test_only_parents_read_an_expired_child(cluster, days):
+async def test_only_parents_read_expired_child(cluster, days):
     parents = [await start_parent(cluster, identity=name) for name in ("first", "second")]
 
     await cluster.reminders.pass_time(days * DAY)
@@ -47,7 +47,7 @@ async def test_only_parents_read_an_expired_child(cluster, days):
 
 
 @pytest.mark.parametrize("successor_is", ["stored", "expired", "deleted"])
-async def test_a_reused_key_does_not_change_the_result(cluster, successor_is):
+async def test_reused_key_keeps_result(cluster, successor_is):
     parent = await start_parent(cluster)
     await cluster.reminders.pass_time(8 * DAY)
 
@@ -61,7 +61,7 @@ async def test_a_reused_key_does_not_change_the_result(cluster, successor_is):
 
 
 @pytest.mark.parametrize("days", [9, 17])
-async def test_a_parent_that_reuses_a_key_reads_its_latest_child(cluster, days):
+async def test_reused_key_reads_latest_child(cluster, days):
     async def script(self):
         await child_of(self.context).start(2)
         await asyncio.sleep(8 * 86_400)
@@ -73,7 +73,7 @@ async def test_a_parent_that_reuses_a_key_reads_its_latest_child(cluster, days):
     assert await read_by(parent) == 1
 
 
-async def test_the_successor_of_a_parent_inherits_no_result(cluster):
+async def test_parent_successor_inherits_no_result(cluster):
     parent = await start_parent(cluster)
     await cluster.reminders.pass_time(8 * DAY)
     await parent.terminate()
@@ -85,7 +85,7 @@ async def test_the_successor_of_a_parent_inherits_no_result(cluster):
     assert await successor.result() == 0
 
 
-async def test_a_result_is_deleted_after_its_parent_ends(cluster):
+async def test_result_is_deleted_after_parent(cluster):
     parent = await start_parent(cluster)
     await cluster.reminders.pass_time(8 * DAY)
     assert await jobs_of_child(cluster)
@@ -96,7 +96,7 @@ async def test_a_result_is_deleted_after_its_parent_ends(cluster):
     assert not await jobs_of_child(cluster)
 
 
-async def test_an_awaited_child_leaves_nothing(cluster):
+async def test_awaited_child_leaves_nothing(cluster):
     async def script(self):
         await child_of(self.context)(1)
         await workflow.wait("read")
@@ -108,7 +108,7 @@ async def test_an_awaited_child_leaves_nothing(cluster):
 
 
 @pytest.mark.parametrize("days", [1, 8])
-async def test_delete_erases_the_result_for_the_parent_too(cluster, days):
+async def test_delete_erases_result_for_parent(cluster, days):
     parent = await start_parent(cluster)
     await cluster.reminders.pass_time(days * DAY)
 
@@ -118,7 +118,7 @@ async def test_delete_erases_the_result_for_the_parent_too(cluster, days):
 
 
 @pytest.mark.parametrize("is_awaited", [False, True])
-async def test_a_run_that_starts_itself_blocks_until_it_is_fixed(cluster, is_awaited):
+async def test_self_start_blocks_until_fixed(cluster, is_awaited):
     async def script(self):
         successor = self.script.options(key="own")
         try:
@@ -136,7 +136,7 @@ async def test_a_run_that_starts_itself_blocks_until_it_is_fixed(cluster, is_awa
     assert await run.result() == 0
 
 
-async def test_a_step_that_starts_its_run_gets_that_run(cluster):
+async def test_step_starting_own_run_gets_it(cluster):
     async def start_again() -> str:
         return (await cluster.grain(Order, "17").script.options(key="own").start()).id
 

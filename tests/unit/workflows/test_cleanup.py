@@ -88,7 +88,7 @@ def compare(source):
 
 
 @pytest.mark.parametrize("body", BODIES)
-def test_each_way_out_of_a_try(body):
+def test_every_exit_from_try(body):
     assert compare(PROGRAM.format(body=BODIES[body]))
 
 

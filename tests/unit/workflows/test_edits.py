@@ -11,7 +11,7 @@ from tests.unit.workflows.shop import DAY, deployed, effects, evict, note, reach
 
 
 @pytest.mark.parametrize(("days", "is_woken", "ends_on"), [(9, False, 9), (3, True, 3), (3, False, 6)])
-async def test_a_pending_sleep_gets_its_new_duration(cluster, days, is_woken, ends_on):
+async def test_pending_sleep_gets_its_new_duration(cluster, days, is_woken, ends_on):
     async def script(_):
         await asyncio.sleep(deployed.get("days", 6) * 86_400)
         await workflow.step("end", note, "end")
@@ -48,13 +48,13 @@ async def close_after_edit(cluster, *, bid_on_day, **edit):
 
 
 @pytest.mark.parametrize(("bid_on_day", "days", "result"), [(3, 1, 70), (5, 9, None)])
-async def test_a_new_timeout_does_not_change_a_past_wait(cluster, bid_on_day, days, result):
+async def test_new_timeout_spares_past_wait(cluster, bid_on_day, days, result):
     run = await close_after_edit(cluster, bid_on_day=bid_on_day, days=days)
 
     assert await run.result() == result
 
 
-async def test_a_taken_signal_of_another_type_blocks_until_a_rollback(cluster):
+async def test_retyped_signal_blocks_until_rollback(cluster):
     run = await close_after_edit(cluster, bid_on_day=3, type=str)
     await reaches(run, "blocked")
     assert "the signal 'bid'" in (await run.status()).problem
@@ -68,7 +68,7 @@ async def test_a_taken_signal_of_another_type_blocks_until_a_rollback(cluster):
 @pytest.mark.parametrize(
     ("edit", "warns"), [({}, False), ({"days": 9}, False), ({"days": 1}, True), ({"type": str}, True)]
 )
-async def test_an_entry_of_0_4_0_warns_instead_of_blocking(cluster, monkeypatch, caplog, edit, warns):
+async def test_0_4_0_entry_only_warns(cluster, monkeypatch, caplog, edit, warns):
     def append_as_0_4_0(change, entry, append=Change.append):
         decision = replace(entry.decision, is_exact=False, fired_before=[], fired_after=[], taken=[])
         append(change, replace(entry, decision=decision))
@@ -81,7 +81,7 @@ async def test_an_entry_of_0_4_0_warns_instead_of_blocking(cluster, monkeypatch,
     assert ("dbgrains 0.4.0 has recorded" in caplog.text) == warns
 
 
-async def test_a_past_wait_cannot_take_a_signal_that_it_ignored(cluster):
+async def test_past_wait_cannot_take_ignored_signal(cluster):
     async def script(_):
         await workflow.wait(deployed.get("name", "bid"))
         await workflow.wait("close")
@@ -95,7 +95,7 @@ async def test_a_past_wait_cannot_take_a_signal_that_it_ignored(cluster):
     await reaches(run, "blocked")
 
 
-async def test_an_added_timeout_cannot_take_the_place_of_an_equal_one(cluster):
+async def test_added_timeout_cannot_replace_equal_one(cluster):
     async def script(_):
         async with asyncio.timeout(deployed.get("seconds")):
             await asyncio.wait([asyncio.Future()], timeout=60)
@@ -127,7 +127,7 @@ async def remind_all(_):
         pytest.param({"eve": 5, "ada": 2, "bob": 3}, id="reordered branches"),
     ],
 )
-async def test_coinciding_durations_wake_the_recorded_branches(cluster, days):
+async def test_equal_durations_wake_recorded_branches(cluster, days):
     deployed["days"] = {"ada": 2, "bob": 3, "eve": 5}
     run = await start(cluster, remind_all)
     await cluster.reminders.pass_time(6 * DAY)

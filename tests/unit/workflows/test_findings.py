@@ -65,14 +65,14 @@ async def failed_gather(_, **options):
         (failed_gather, "TaskGroup", None),
     ],
 )
-async def test_a_mistake_is_logged(cluster, script, text, step):
+async def test_mistake_is_logged(cluster, script, text, step):
     (warning,) = await warnings_of(cluster, script)
 
     assert text in warning["event"]
     assert warning.get("step") == step
 
 
-async def test_repeatable_code_is_not(cluster):
+async def test_deterministic_code_is_not_logged(cluster):
     async def script(order):
         names, booking = set("abc"), workflow.uuid()
         done, _ = await asyncio.wait([asyncio.create_task(workflow.step("ask", note, one)) for one in names])

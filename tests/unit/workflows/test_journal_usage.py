@@ -27,7 +27,7 @@ async def fetch_forever(width=1, page=0):
         await asyncio.gather(*(workflow.step("page", note, page) for _ in range(width)))
 
 
-async def test_retries_leave_space_for_steps_and_signals(cluster, caplog):
+async def test_retries_leave_space_for_steps(cluster, caplog):
     async def script(_):
         await workflow.step("send", flaky)
         return await workflow.wait("go", int)
@@ -62,7 +62,7 @@ async def test_sleeps_count(cluster):
 
 
 @pytest.mark.parametrize(("limit", "is_traced"), [(100_000, True), (100, False)])
-async def test_only_the_first_retries_have_tracebacks(cluster, monkeypatch, limit, is_traced):
+async def test_only_first_retries_have_tracebacks(cluster, monkeypatch, limit, is_traced):
     monkeypatch.setattr(journal_usage, "TRACED_BYTES_MAX", limit)
 
     run = await start(cluster, lambda _: workflow.step("send", flaky))
@@ -73,7 +73,7 @@ async def test_only_the_first_retries_have_tracebacks(cluster, monkeypatch, limi
     assert ("in flaky" in problem) == is_traced
 
 
-async def test_a_warning_comes_at_half(cluster, caplog):
+async def test_warns_when_half_full(cluster, caplog):
     run = await start(cluster, lambda _: workflow.wait("go"))
     for _ in range(3):
         await run.signal("other")
@@ -86,7 +86,7 @@ async def test_a_warning_comes_at_half(cluster, caplog):
 
 
 @pytest.mark.parametrize(("width", "page"), [(1, 0), (30, 0), (1, "x" * 4000)], ids=["entries", "fan-out", "bytes"])
-async def test_a_full_run_compensates_when_cancelled(cluster, width, page):
+async def test_full_run_compensates_when_cancelled(cluster, width, page):
     async def script(_):
         try:
             await fetch_forever(width, page)
@@ -126,7 +126,7 @@ async def test_cleanup_is_limited_too(cluster):
     assert len(effects) == 20
 
 
-async def test_cancelling_repeats_no_unusable_step(cluster):
+async def test_cancel_reruns_no_unusable_step(cluster):
     async def charge():
         await note("charge")
         return object()

@@ -27,7 +27,7 @@ from tests.unit.workflows.shop import (
 )
 
 
-async def test_oversized_arguments_and_signals_are_rejected():
+async def test_oversized_inputs_are_rejected():
     class Upload(Grain):
         @workflow
         async def store(self, text: str) -> str:
@@ -46,7 +46,7 @@ async def test_oversized_arguments_and_signals_are_rejected():
 
 
 @pytest.mark.parametrize("in_step", [False, True])
-async def test_an_oversized_result_blocks_until_it_is_smaller(cluster, in_step):
+async def test_oversized_result_blocks_until_fixed(cluster, in_step):
     async def render():
         return "x" * deployed["size"]
 
@@ -61,7 +61,7 @@ async def test_an_oversized_result_blocks_until_it_is_smaller(cluster, in_step):
 
 
 @pytest.mark.parametrize(("limit", "value"), [("ENTRIES_MAX", 10), ("JOURNAL_BYTES_MAX", 1000)])
-async def test_a_full_journal_blocks_and_loses_nothing(cluster, monkeypatch, limit, value):
+async def test_full_journal_blocks_and_loses_nothing(cluster, monkeypatch, limit, value):
     async def script(_):
         return [await workflow.step("page", note, page) for page in range(20)]
 
@@ -75,7 +75,7 @@ async def test_a_full_journal_blocks_and_loses_nothing(cluster, monkeypatch, lim
     assert await run.result() == effects == list(range(20))
 
 
-def test_a_start_waits_for_capacity_until_its_deadline(monkeypatch):
+def test_start_awaits_capacity_until_deadline(monkeypatch):
     async def main():
         async with Cluster("shop", kinds=[Order]) as cluster:
             gates["work"], script = asyncio.Event(), cluster.grain(Order, "17").script
@@ -98,7 +98,7 @@ def test_a_start_waits_for_capacity_until_its_deadline(monkeypatch):
 
 
 @pytest.mark.parametrize(("steps", "executions"), [(1, 4), (250, 1)])
-def test_only_a_short_journal_is_replayed_after_each_wait(steps, executions):
+def test_only_short_journal_replays_per_wait(steps, executions):
     async def script(_):
         effects.append("execution")
         await asyncio.gather(*(workflow.step("page", note, page) for page in range(steps)))
@@ -118,7 +118,7 @@ def test_only_a_short_journal_is_replayed_after_each_wait(steps, executions):
     assert effects.count("execution") == executions
 
 
-async def test_a_journal_of_several_batches_is_replayed(cluster):
+async def test_multi_batch_journal_replays(cluster):
     async def script(_):
         pages = await asyncio.gather(*(workflow.step("page", note, page) for page in range(450)))
         await workflow.wait("go")

@@ -39,7 +39,7 @@ def release(**fields):
     return Depot, tour_class
 
 
-async def test_a_run_survives_a_new_field():
+async def test_run_survives_new_field():
     (old, old_tour), (new, new_tour) = release(), release(note=(str, ""))
     async with cluster_of(1, kinds=[old]) as site:
         await site.members[0].grain(old, "a").drive.options(key="monday").start(old_tour(stops=2))
@@ -55,7 +55,7 @@ async def test_a_run_survives_a_new_field():
         assert await code_of(drive.start(new_tour(stops=2, note=""))) == "run_key_reused"
 
 
-def test_the_stable_digest_is_no_rename_to_an_older_record():
+def test_stable_digest_is_not_taken_for_rename():
     older = msgspec.defstruct("Record", [("seed", str, ""), ("parent", str, "")])
     stored = msgspec.msgpack.encode(Record(seed="1", stable_digest=b"digest"))
 

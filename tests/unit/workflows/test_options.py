@@ -54,7 +54,7 @@ async def test_failed_runs_expire_only_with_keep_failed(cluster):
 
 
 @pytest.mark.parametrize("is_call", [False, True])
-async def test_a_retry_interval_replaces_the_backoff(cluster, is_call):
+async def test_retry_interval_replaces_backoff(cluster, is_call):
     run = await cluster.grain(Import, "a").poll.start(is_call)
 
     for attempts, hours in enumerate([1.9, 2, 0.2], 1):
@@ -63,7 +63,7 @@ async def test_a_retry_interval_replaces_the_backoff(cluster, is_call):
     assert (await run.status()).state == "failed"
 
 
-async def test_the_method_and_its_steps_know_their_run(cluster):
+async def test_method_and_steps_see_their_run(cluster):
     run = await cluster.grain(Import, "a").ids.start()
 
     assert await run.result() == [run.id, run.id]
@@ -72,7 +72,7 @@ async def test_the_method_and_its_steps_know_their_run(cluster):
 
 
 @pytest.mark.parametrize("value", [timedelta(0), -HOUR, "1h", float("nan")])
-def test_a_bad_duration_is_named(value):
+def test_bad_duration_is_named(value):
     with pytest.raises(ConfigError, match="keep_failed is"):
         workflow(keep_failed=value)
     with pytest.raises(ConfigError, match="retry_interval is"):

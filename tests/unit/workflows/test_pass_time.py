@@ -7,7 +7,7 @@ from dbgrains.backends.postgres.write_statement import WriteStatement
 from tests.unit.workflows.shop import DAY, note, start
 
 
-async def test_it_waits_for_the_reply_to_a_commit(cluster, monkeypatch):
+async def test_waits_for_commit_reply(cluster, monkeypatch):
     commit = WriteStatement.run
 
     async def reply_late(statement, connection):

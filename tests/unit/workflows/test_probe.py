@@ -36,7 +36,7 @@ def _probe_again():
         *([("is_old_wait_for", False, "wait_for")] if sys.version_info < (3, 12) else []),
     ],
 )
-async def test_a_changed_internal_fails_the_start(function, finds, subject, monkeypatch):
+async def test_changed_internal_fails_start(function, finds, subject, monkeypatch):
     monkeypatch.setattr(cpython, function, lambda *_: finds)
     depths_in.cache_clear()
 
@@ -45,7 +45,7 @@ async def test_a_changed_internal_fails_the_start(function, finds, subject, monk
             pass
 
 
-async def test_a_member_without_workflows_starts(monkeypatch):
+async def test_member_without_workflows_starts(monkeypatch):
     monkeypatch.setattr(cpython, "gather_of", lambda _: None)
 
     async with Cluster("shop", kinds=[Account]) as cluster:

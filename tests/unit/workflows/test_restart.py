@@ -48,7 +48,7 @@ async def shop():
         yield cluster
 
 
-async def test_a_saga_does_not_compensate(shop):
+async def test_saga_does_not_compensate(shop):
     ada = shop.grain(Account, "ada")
     parent = await shop.grain(Subscription, "1").sell.start(ada)
     await shop.reminders.pass_time(4 * DAY)
@@ -57,7 +57,7 @@ async def test_a_saga_does_not_compensate(shop):
     assert (await ada.get(), effects) == (970, ["debit", "report"] * 3)
 
 
-async def test_the_first_start_can_be_retried(shop):
+async def test_first_start_can_be_retried(shop):
     ada, bill = shop.grain(Account, "ada"), shop.grain(Subscription, "1").bill.options(key="k")
     run = await bill.start(ada, 3)
     await shop.reminders.pass_time(1.5 * DAY)
@@ -68,7 +68,7 @@ async def test_the_first_start_can_be_retried(shop):
 
 
 @pytest.mark.parametrize("step", ["debit", "report"])
-async def test_a_late_cancellation_reaches_the_next_round(shop, step):
+async def test_late_cancel_reaches_next_round(shop, step):
     gates[step] = asyncio.Event()
     run = await shop.grain(Subscription, "1").bill.start(shop.grain(Account, "ada"), 3)
     passing = asyncio.create_task(shop.reminders.pass_time(1.5 * DAY))
@@ -81,7 +81,7 @@ async def test_a_late_cancellation_reaches_the_next_round(shop, step):
     assert effects == ["debit", "report", "revoke", "report"]
 
 
-async def test_a_cancelled_round_starts_no_step(cluster):
+async def test_cancelled_round_starts_no_step(cluster):
     async def script(_):
         await workflow.step("charge", note, "charge")
         return workflow.restart()
@@ -96,7 +96,7 @@ async def test_a_cancelled_round_starts_no_step(cluster):
 
 
 @pytest.mark.parametrize("waits", [False, True])
-async def test_a_restart_cannot_escape_a_cancellation(cluster, waits):
+async def test_restart_cannot_escape_cancellation(cluster, waits):
     async def script(_):
         if waits:
             with suppress(asyncio.CancelledError):
@@ -131,7 +131,7 @@ async def test_signals_and_their_keys_are_carried(cluster):
     assert len(set(effects)) == 3
 
 
-async def test_children_end_as_at_a_return(cluster):
+async def test_children_end_as_on_return(cluster):
     async def script(order):
         detached = order.part.options(key="detached")
         if await workflow.step("count", count_round) > 1:
@@ -162,7 +162,7 @@ async def with_an_argument(_):
 @pytest.mark.parametrize(
     ("mistake", "problem"), [(dropped, "did not return"), (awaited, "without `await`"), (with_an_argument, "argument")]
 )
-async def test_a_mistake_blocks_without_compensation(cluster, mistake, problem):
+async def test_mistake_blocks_without_compensation(cluster, mistake, problem):
     async def script(order):
         try:
             return await mistake(order)
@@ -177,7 +177,7 @@ async def test_a_mistake_blocks_without_compensation(cluster, mistake, problem):
     assert effects == []
 
 
-async def test_a_loop_adopts_it_under_a_patch(cluster):
+async def test_loop_adopts_restart_under_patch(cluster):
     async def script(_):
         for number in range(9):
             await workflow.step("note", note, await workflow.wait("item"))
@@ -202,7 +202,7 @@ async def expected_by(cluster, run):
     return (await read_history(cluster, run.id, with_values=True)).arguments["expected"]
 
 
-async def test_it_waits_for_old_members_to_leave(shop, monkeypatch):
+async def test_waits_for_old_members_to_leave(shop, monkeypatch):
     monkeypatch.setattr(host, "all_support", lambda *_: False)
     run = await shop.grain(Subscription, "1").meter.start(0)
     for number in range(2):
@@ -225,7 +225,7 @@ ROUNDS = int(os.environ.get("DBGRAINS_RESTART_ROUNDS", "1000"))
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("rounds", [50, pytest.param(ROUNDS, marks=pytest.mark.thorough)])
-async def test_storage_is_constant_and_no_signal_is_lost(rounds, monkeypatch):
+async def test_storage_is_constant_without_signal_loss(rounds, monkeypatch):
     batch = rounds // 10
     monkeypatch.setattr(restart, "KEYS_MIN", batch)
     sizes = []

@@ -35,7 +35,7 @@ async def assert_refused(run, reason):
     assert (await run.status(), effects) == before
 
 
-async def test_only_the_failed_step_runs_again(cluster):
+async def test_only_failed_step_reruns(cluster):
     run = await failed(cluster, ships)
     deployed["fix"] = True
     await evict(cluster)
@@ -46,7 +46,7 @@ async def test_only_the_failed_step_runs_again(cluster):
     assert not await run.retry(failed=True)
 
 
-async def test_each_retry_renews_the_attempts(cluster):
+async def test_each_retry_renews_attempts(cluster):
     run = await failed(cluster, ships)
     for retries in (1, 2):
         assert await run.retry(failed=True)
@@ -55,7 +55,7 @@ async def test_each_retry_renews_the_attempts(cluster):
         assert effects == ["ship"] * 3 * retries
 
 
-async def test_a_call_whose_error_was_wrapped_gets_a_new_key(cluster):
+async def test_wrapped_call_error_gets_new_key(cluster):
     async def script(order):
         try:
             await order.context.grain(Account, "ada").debit(1500)
@@ -70,7 +70,7 @@ async def test_a_call_whose_error_was_wrapped_gets_a_new_key(cluster):
     assert await ada.get() == 100
 
 
-async def test_failed_refunds_run_but_the_order_never_ships(cluster):
+async def test_failed_refunds_rerun_without_shipping(cluster):
     async def script(_order):
         try:
             await flaky("ship")
@@ -131,12 +131,12 @@ REFUSALS = {
 
 
 @pytest.mark.parametrize("script", REFUSALS)
-async def test_a_refusal_has_its_reason(cluster, script):
+async def test_rejection_has_reason(cluster, script):
     await assert_refused(await failed(cluster, script), REFUSALS[script])
 
 
 @pytest.mark.parametrize("event", ["consumed the signal 'seen'", "was cancelled"])
-async def test_a_later_input_makes_the_failure_final(cluster, event):
+async def test_later_input_makes_failure_final(cluster, event):
     async def script(_order):
         try:
             await flaky("ship")
@@ -152,7 +152,7 @@ async def test_a_later_input_makes_the_failure_final(cluster, event):
     await assert_refused(run, event)
 
 
-async def test_changed_code_leaves_the_run_failed(cluster):
+async def test_changed_code_leaves_run_failed(cluster):
     run = await failed(cluster, ships)
     deployed["script"] = unlocks
     await assert_refused(run, "the code has changed")
@@ -172,7 +172,7 @@ async def failed_child(cluster):
     return parent, child
 
 
-async def test_a_child_is_retried_until_its_parent_knows(cluster):
+async def test_child_is_retryable_until_parent_is_notified(cluster):
     parent, child = await failed_child(cluster)
     assert await child.retry(failed=True)
 
@@ -182,7 +182,7 @@ async def test_a_child_is_retried_until_its_parent_knows(cluster):
     await assert_refused(child, "another run has received")
 
 
-async def test_a_child_that_failed_beside_0_4_0_is_refused(cluster, monkeypatch):
+async def test_child_failed_with_0_4_0_is_rejected(cluster, monkeypatch):
     monkeypatch.setattr("dbgrains.workflows.host.all_support", lambda *_: False)
     _, child = await failed_child(cluster)
     await evict(cluster)

@@ -21,7 +21,7 @@ from tests.unit.workflows.shop import (
 )
 
 
-async def test_signals_are_deduplicated_and_a_wrong_type_is_skipped(cluster: Cluster) -> None:
+async def test_duplicate_and_mistyped_are_skipped(cluster: Cluster) -> None:
     async def script(_: Order) -> Any:
         return [await workflow.wait("paid", int) for _ in range(2)]
 
@@ -32,7 +32,7 @@ async def test_signals_are_deduplicated_and_a_wrong_type_is_skipped(cluster: Clu
     assert await run.result() == [1, 3]
 
 
-async def test_a_wait_without_a_type_accepts_any_value(cluster):
+async def test_untyped_wait_accepts_any_value(cluster):
     run = await start(cluster, lambda _: workflow.wait("paid"))
 
     await run.signal("paid", {"cents": 5})
@@ -40,7 +40,7 @@ async def test_a_wait_without_a_type_accepts_any_value(cluster):
     assert await run.result() == {"cents": 5}
 
 
-async def test_a_wait_times_out(cluster):
+async def test_wait_times_out(cluster):
     run = await start(cluster, lambda _: workflow.wait("paid", timeout=DAY))
     await cluster.reminders.pass_time(2 * DAY)
 
@@ -48,7 +48,7 @@ async def test_a_wait_times_out(cluster):
         await run.result()
 
 
-async def test_an_unconsumed_signal_is_reported(cluster, caplog):
+async def test_unconsumed_signal_is_reported(cluster, caplog):
     async def script(_):
         return [await workflow.wait(f"approve {request}", bool) for request in (1, 2)]
 
@@ -60,7 +60,7 @@ async def test_an_unconsumed_signal_is_reported(cluster, caplog):
     assert "unconsumed signals" in caplog.text
 
 
-async def test_a_rejected_signal_has_a_code(cluster, monkeypatch):
+async def test_rejected_signal_has_code(cluster, monkeypatch):
     monkeypatch.setattr(records, "ENTRIES_MAX", 30)
     part = cluster.grain(Order, "17").part.options(key="k")
     assert await code_of(part.run.signal("go")) == "run_not_found"
@@ -75,7 +75,7 @@ async def test_a_rejected_signal_has_a_code(cluster, monkeypatch):
     assert (await code_of(run.signal("go")), await run.result()) == ("run_ended", 1)
 
 
-async def test_a_workflow_signals_another_run(cluster):
+async def test_workflow_signals_another_run(cluster):
     async def script(self):
         child = await self.fulfil.start(self.context.grain(Account, "ada"), 5)
         await workflow.wait("go")

@@ -8,7 +8,7 @@ from dbgrains import WorkflowBlockedError, workflow
 from tests.unit.workflows.shop import deployed, effects, evict, note, reaches, start
 
 
-async def test_an_endless_wait_can_be_cancelled(cluster):
+async def test_endless_wait_can_be_cancelled(cluster):
     async def script(_):
         await workflow.step("lock", note, "lock")
         try:
@@ -30,7 +30,7 @@ async def test_an_endless_wait_can_be_cancelled(cluster):
     assert effects == ["lock", "unlock"]
 
 
-async def test_an_endless_wait_after_the_cancellation_blocks(cluster):
+async def test_endless_wait_after_cancel_blocks(cluster):
     async def script(_):
         try:
             await asyncio.Event().wait()
@@ -43,7 +43,7 @@ async def test_an_endless_wait_after_the_cancellation_blocks(cluster):
     assert (await run.status()).state == "blocked"
 
 
-async def test_a_step_inside_a_step_blocks_at_once(cluster):
+async def test_nested_step_blocks_immediately(cluster):
     async def outer():
         effects.append("outer")
         return 1 if "fix" in deployed else await workflow.step("inner", note, "inner")

@@ -39,7 +39,7 @@ async def cluster():
         yield cluster
 
 
-async def test_each_due_time_starts_a_run_while_earlier_ones_wait(cluster):
+async def test_each_due_time_starts_run(cluster):
     await cluster.grain(Report, "a").daily()
     await cluster.reminders.pass_time(5 * DAY)
 
@@ -50,7 +50,7 @@ async def test_each_due_time_starts_a_run_while_earlier_ones_wait(cluster):
     assert times == [times[0].replace(hour=6, minute=30) + days * DAY for days in range(3)]
 
 
-async def test_a_repeated_due_time_starts_one_run_per_reminder(cluster):
+async def test_duplicate_due_time_starts_one_run(cluster):
     at = datetime.now(UTC)
     for name in ("first", "first", "second/ä"):
         await cluster.grain(Report, "a").once(name, at)
@@ -62,6 +62,6 @@ async def test_a_repeated_due_time_starts_one_run_per_reminder(cluster):
 @pytest.mark.parametrize(
     ("how", "advice"), [("key", "Remove `options"), ("other", "of this grain"), ("arguments", "needs 1 arguments")]
 )
-async def test_a_reminder_that_cannot_start_its_run_is_rejected(cluster, how, advice):
+async def test_unstartable_reminder_is_rejected(cluster, how, advice):
     with pytest.raises(Exception, match=f"{ConfigError.__name__}.*{advice}"):
         await cluster.grain(Report, "a").misuse(how)

@@ -26,7 +26,7 @@ class CarrierError(Exception):
 
 
 @pytest.mark.parametrize("error", [URLError(TimeoutError("slow")), CarrierError(SimpleNamespace(text="slow"))])
-async def test_a_handler_can_print_the_error(cluster, error):
+async def test_handler_can_print_error(cluster, error):
     async def ship():
         raise error
 
@@ -42,14 +42,14 @@ async def test_a_handler_can_print_the_error(cluster, error):
     assert "slow" in representation
 
 
-def test_an_http_error_has_a_traceback():
+def test_http_error_has_traceback():
     with HTTPError("/labels", 503, "busy", None, io.BytesIO()) as error:
         copy = decode_failure(encode_failure(error))
 
     assert traceback.format_exception(copy) == ["urllib.error.HTTPError: HTTP Error 503: busy\n"]
 
 
-def test_only_an_unprintable_copy_has_a_subclass():
+def test_only_unprintable_copy_has_subclass():
     record = encode_failure(URLError(TimeoutError("slow")))
 
     assert has_recorded_class(decode_failure(record), record)

@@ -33,7 +33,7 @@ from tests.unit.workflows.shop import (
 )
 
 
-async def test_a_saga_compensates_once_when_its_attempts_are_spent(cluster: Cluster) -> None:
+async def test_exhausted_saga_compensates_once(cluster: Cluster) -> None:
     deployed["ship"], ada = broken, cluster.grain(Account, "ada")
     run = await cluster.grain(Order, "17").fulfil.start(ada, 500)
 
@@ -49,14 +49,14 @@ async def test_a_saga_compensates_once_when_its_attempts_are_spent(cluster: Clus
     ]
 
 
-async def test_a_rejection_is_not_retried(cluster: Cluster) -> None:
+async def test_rejection_is_not_retried(cluster: Cluster) -> None:
     with pytest.raises(GrainError, match="insufficient"):
         await cluster.grain(Order, "17").fulfil(cluster.grain(Account, "ada"), 5000)
 
     assert effects == ["debit"]
 
 
-async def test_a_step_that_timed_out_keeps_its_fallback(cluster: Cluster) -> None:
+async def test_timed_out_step_keeps_fallback(cluster: Cluster) -> None:
     async def script(_: Order) -> Any:
         try:
             booked = await workflow.options(attempts=1, timeout=timedelta(milliseconds=10)).step("first", note, "first")
@@ -74,7 +74,7 @@ async def test_a_step_that_timed_out_keeps_its_fallback(cluster: Cluster) -> Non
     assert (await run.result(), effects) == ("second", ["first", "second"])
 
 
-async def test_an_own_transaction_waits_for_an_exclusive_method(cluster: Cluster) -> None:
+async def test_own_transaction_awaits_exclusive_method(cluster: Cluster) -> None:
     async def script(self: Order) -> Any:
         await self.set_status("shipped")
 
@@ -110,7 +110,7 @@ async def lose_the_reply_of_a_debit(cluster):
     return run
 
 
-async def test_a_debit_that_is_resent_after_days_is_applied_once(cluster):
+async def test_late_resend_applies_once(cluster):
     run = await lose_the_reply_of_a_debit(cluster)
     await cluster.reminders.pass_time(5 * DAY)
 
@@ -120,7 +120,7 @@ async def test_a_debit_that_is_resent_after_days_is_applied_once(cluster):
     assert await cluster.grain(Account, "ada").get() == 500
 
 
-async def test_a_debit_is_not_resent_once_its_key_may_have_expired(cluster):
+async def test_no_resend_after_key_expiry(cluster):
     run = await lose_the_reply_of_a_debit(cluster)
     await cluster.reminders.pass_time(10 * DAY)
 
@@ -131,7 +131,7 @@ async def test_a_debit_is_not_resent_once_its_key_may_have_expired(cluster):
     assert await cluster.grain(Account, "ada").get() == 500
 
 
-async def test_a_grain_method_that_raises_is_retried_only_as_a_step(cluster):
+async def test_grain_error_is_retried_only_as_step(cluster):
     async def script(self):
         with suppress(GrainError):
             await workflow.options(attempts=3).step("mail", self.send_mail)
@@ -143,7 +143,7 @@ async def test_a_grain_method_that_raises_is_retried_only_as_a_step(cluster):
     assert ((await run.status()).state, effects) == ("failed", ["mail"] * 4)
 
 
-async def test_a_grain_that_cannot_start_uses_no_attempt():
+async def test_failed_activation_uses_no_attempt():
     def account():
         return deployed["account"]()
 
@@ -161,7 +161,7 @@ async def test_a_grain_that_cannot_start_uses_no_attempt():
         assert await run.result() == 1000
 
 
-async def test_a_call_id_survives_retries_and_a_new_uuid(cluster, caplog):
+async def test_call_id_survives_retries_and_new_uuid(cluster, caplog):
     async def charge():
         await (note if deployed.get("is_new") else broken)(workflow.call_id)
 
@@ -182,7 +182,7 @@ async def test_a_call_id_survives_retries_and_a_new_uuid(cluster, caplog):
     assert "carrier is down" in caplog.text
 
 
-async def test_a_final_failure_keeps_its_class(cluster):
+async def test_final_failure_keeps_its_class(cluster):
     async def script(_):
         try:
             await workflow.options(attempts=1).step("ship", broken, "ship")
@@ -192,14 +192,14 @@ async def test_a_final_failure_keeps_its_class(cluster):
     assert await (await start(cluster, script)).result() == "carrier is down"
 
 
-async def test_a_private_step_has_dependencies_and_the_cluster(cluster):
+async def test_private_step_gets_dependencies(cluster):
     async def script(self):
         return [await workflow.step("total", self._total, 1), self.CURRENCY, await self.identify(self)]
 
     assert await (await start(cluster, script)).result() == [1026, "EUR", "17"]
 
 
-async def test_the_resources_of_a_private_step_are_closed():
+async def test_private_step_closes_resources():
     @asynccontextmanager
     async def order():
         yield Order()
@@ -219,7 +219,7 @@ async def test_the_resources_of_a_private_step_are_closed():
         lambda self: workflow.step("status", self._read_status),
     ],
 )
-async def test_what_only_the_grain_has_blocks_immediately(cluster, script):
+async def test_grain_only_attribute_blocks_run(cluster, script):
     with pytest.raises(WorkflowBlockedError, match="outside its grain"):
         await (await start(cluster, script)).result()
 
@@ -228,7 +228,7 @@ class Receipt(BaseModel):
     cents: int
 
 
-async def test_a_retry_reruns_a_step_whose_result_was_unusable(cluster):
+async def test_retry_reruns_unusable_step(cluster):
     async def annotated() -> Receipt:
         return Receipt(cents=5)
 
@@ -243,7 +243,7 @@ async def test_a_retry_reruns_a_step_whose_result_was_unusable(cluster):
     assert (await run.retry(), await run.result(), await run.retry()) == (True, 5, False)
 
 
-async def test_a_step_that_changes_its_argument_logs_a_warning(cluster, caplog):
+async def test_mutated_argument_warns(cluster, caplog):
     async def ask(messages):
         messages.append("hello")
 
@@ -257,7 +257,7 @@ async def test_a_step_that_changes_its_argument_logs_a_warning(cluster, caplog):
     assert "step='ask'" in warning
 
 
-async def test_a_step_that_gets_a_result_instead_of_a_function_explains_the_mistake(cluster):
+async def test_non_callable_step_gives_hint(cluster):
     run = await start(cluster, lambda _: workflow.step("count", len("abc")))
 
     with pytest.raises(WorkflowBlockedError, match="expected a function"):

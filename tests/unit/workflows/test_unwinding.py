@@ -40,7 +40,7 @@ WORK = {
 
 
 @pytest.mark.parametrize("work", WORK)
-async def test_a_catch_all_loop_is_freed_without_running(cluster, work):
+async def test_catch_all_loop_is_freed_without_running(cluster, work):
     loops = weakref.WeakSet()
 
     async def script(order):
@@ -86,7 +86,7 @@ for _ in range(2):
 
 
 @pytest.mark.thorough
-def test_runs_that_outlive_their_event_loop_are_unwound():
+def test_runs_outliving_loop_are_unwound():
     ended = subprocess.run([sys.executable, "-c", ABANDONED], capture_output=True, text=True, timeout=60, check=True)
 
     assert ended.stdout.count("unwound by CancelledError") == 2

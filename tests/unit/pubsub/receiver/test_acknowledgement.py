@@ -27,7 +27,7 @@ IMPATIENT = TopicsConfig(subscriber_timeout_s=0.1, retry_min_s=0.01, retry_max_s
 
 
 @GUARANTEES
-async def test_an_actor_that_gets_its_messages_in_batches_gets_each_once(guarantee: Guarantee):
+async def test_batching_actor_gets_each_once(guarantee: Guarantee):
     rows: list[int] = []
 
     def write(context: Any) -> None:
@@ -44,7 +44,7 @@ async def test_an_actor_that_gets_its_messages_in_batches_gets_each_once(guarant
 
 
 @GUARANTEES
-async def test_all_actors_behind_a_router_get_each_message_once(guarantee: Guarantee):
+async def test_routees_get_each_message_once(guarantee: Guarantee):
     async with alone() as cluster:
         routees = [spawn_inbox(cluster) for _ in range(3)]
         router = cluster.system.root.spawn(group([pid for pid, _ in routees], Broadcast()))
@@ -70,7 +70,7 @@ def slow_and_fast(cluster: Cluster, got: list[int]) -> PID:
 
 
 @GUARANTEES
-async def test_a_topic_waits_for_room_at_each_actor_behind_a_broadcast_router(guarantee: Guarantee):
+async def test_broadcast_routees_apply_backpressure(guarantee: Guarantee):
     got: list[int] = []
     async with alone() as cluster:
         await cluster.subscribe("news", slow_and_fast(cluster, got), guarantee=guarantee)
@@ -80,7 +80,7 @@ async def test_a_topic_waits_for_room_at_each_actor_behind_a_broadcast_router(gu
         await until(lambda: got == list(range(10)))
 
 
-async def test_a_request_that_only_some_actors_behind_a_broadcast_router_refuse_is_warned_of(caplog):
+async def test_partly_rejected_broadcast_warns(caplog):
     async with alone() as cluster:
         router = slow_and_fast(cluster, [])
 
@@ -91,7 +91,7 @@ async def test_a_request_that_only_some_actors_behind_a_broadcast_router_refuse_
 
 
 @pytest.mark.parametrize("fails_first", [True, False])
-async def test_a_message_that_one_of_several_actors_has_handled_is_not_sent_again(fails_first: bool):
+async def test_partly_handled_message_is_not_redelivered(fails_first: bool):
     def fail(context: Any) -> None:
         if context.message == "news":
             raise ValueError("cannot bear it")
@@ -108,7 +108,7 @@ async def test_a_message_that_one_of_several_actors_has_handled_is_not_sent_agai
         assert (got, result.failed) == (["news"], 0)
 
 
-async def test_a_message_that_was_forwarded_to_another_process_is_handled_when_its_turn_there_has_ended():
+async def test_remote_forward_acks_after_turn():
     async with several(2) as cluster:
         here, there = cluster.members
         writer, got = spawn_inbox(there)
@@ -127,7 +127,7 @@ async def test_a_message_that_was_forwarded_to_another_process_is_handled_when_i
 
 @GUARANTEES
 @pytest.mark.parametrize("waits", [True, False])
-async def test_a_handler_that_only_looks_at_its_sender_has_handled_the_message(guarantee: Guarantee, waits: bool):
+async def test_reading_sender_still_acks(guarantee: Guarantee, waits: bool):
     got: list[int] = []
 
     async def handler(context: Any) -> None:
@@ -152,7 +152,7 @@ async def test_a_handler_that_only_looks_at_its_sender_has_handled_the_message(g
 
 @pytest.mark.parametrize("way", ["grain", "forward", "broadcast", "batches", "reenter_after"])
 @pytest.mark.parametrize("waits", [True, False])
-async def test_looking_at_the_sender_brings_no_message_again_whatever_way_it_takes(way, waits):
+async def test_reading_sender_never_redelivers(way, waits):
     got = []
 
     async def look(context):
@@ -203,7 +203,7 @@ class KeepsFirstSender:
 
 
 @pytest.mark.parametrize(("then", "expected"), [("restart", [1, 1, 2]), ("drop", [1, 2])])
-async def test_a_message_comes_again_if_its_kept_sender_is_lost_with_its_actor(then, expected):
+async def test_lost_held_sender_redelivers(then, expected):
     got = []
 
     async with alone() as cluster:
@@ -217,7 +217,7 @@ async def test_a_message_comes_again_if_its_kept_sender_is_lost_with_its_actor(t
         assert ((await published).failed, got) == (0, expected)
 
 
-async def test_an_actor_that_looks_at_its_sender_and_stops_has_handled_the_message():
+async def test_reading_sender_then_stopping_acks():
     got = []
 
     def once(context):
@@ -238,7 +238,7 @@ async def test_an_actor_that_looks_at_its_sender_and_stops_has_handled_the_messa
         assert (got, result.failed) == ([(1, True), (2, True)], 0)
 
 
-async def test_a_grain_that_looks_at_its_sender_and_ends_after_each_message_gets_each_once():
+async def test_reading_sender_then_deactivating_acks():
     got = []
 
     class Once(Grain):
@@ -255,7 +255,7 @@ async def test_a_grain_that_looks_at_its_sender_and_ends_after_each_message_gets
 
 
 @pytest.mark.parametrize("failing", ["its turn", "a later turn", "a later answer", "a second receiver"])
-async def test_a_forwarded_message_comes_again_if_anything_fails_after_one_receiver_has_handled_it(failing):
+async def test_later_failure_redelivers_forward(failing):
     booked, failed, tasks = [], [], []
 
     async def book(order):
@@ -296,7 +296,7 @@ async def test_a_forwarded_message_comes_again_if_anything_fails_after_one_recei
         assert (booked, audited, result.failed) == (["a", "b"], ["a", "a", "b"], 0)
 
 
-async def test_a_message_comes_again_if_a_routee_of_a_new_pool_of_a_grain_fails_after_it_has_forwarded():
+async def test_routee_failure_after_forward_redelivers():
     async def book(context):
         if isinstance(context.message, str):
             context.forward(audit)
@@ -323,9 +323,7 @@ async def test_a_message_comes_again_if_a_routee_of_a_new_pool_of_a_grain_fails_
 @pytest.mark.parametrize("waits", [True, False])
 @pytest.mark.parametrize("is_request", [True, False])
 @pytest.mark.parametrize(("raises", "expected"), [(False, [1, 2]), (True, [1, 1, 2])])
-async def test_a_message_whose_turn_applies_a_capture_is_handled_if_that_turn_ends_well(
-    waits, is_request, raises, expected
-):
+async def test_applied_capture_acks_on_success(waits, is_request, raises, expected):
     stash, got = [], []
 
     def handle(context):
@@ -356,7 +354,7 @@ async def test_a_message_whose_turn_applies_a_capture_is_handled_if_that_turn_en
         assert not is_request or await answer == "done"
 
 
-async def test_a_message_comes_again_if_a_grain_fails_after_it_has_applied_a_capture():
+async def test_failure_after_capture_redelivers():
     stash, got = [], []
 
     class Releasing(Grain):
@@ -380,7 +378,7 @@ async def test_a_message_comes_again_if_a_grain_fails_after_it_has_applied_a_cap
 
 
 @pytest.mark.parametrize("method", ["at_once", "later"])
-async def test_a_captured_message_comes_again_if_a_one_way_method_applies_it_and_fails(method):
+async def test_oneway_failure_redelivers_capture(method):
     stash, got = [], []
 
     class Releasing(Grain):
@@ -411,7 +409,7 @@ async def test_a_captured_message_comes_again_if_a_one_way_method_applies_it_and
         assert ((await published).failed, got) == (0, [1, 1])
 
 
-async def test_a_turn_that_fails_on_one_capture_leaves_the_answers_to_those_that_it_has_forwarded():
+async def test_failed_capture_spares_forwarded_ones():
     stash = []
 
     def release(context):
@@ -436,7 +434,7 @@ async def test_a_turn_that_fails_on_one_capture_leaves_the_answers_to_those_that
         assert (first, second, third.type_name) == ("done", "done", "ConnectionError")
 
 
-async def test_a_forwarder_whose_turn_ends_last_does_not_hide_the_restart_of_the_actor_that_kept_the_sender():
+async def test_late_forwarder_does_not_hide_restart():
     got = []
 
     async def forward(context):
@@ -455,7 +453,7 @@ async def test_a_forwarder_whose_turn_ends_last_does_not_hide_the_restart_of_the
 
 
 @GUARANTEES
-async def test_a_message_is_handled_if_sender_middleware_does_not_let_its_forward_through(guarantee):
+async def test_forward_dropped_by_middleware_acks(guarantee):
     seen = []
 
     def forward(context):
@@ -477,7 +475,7 @@ async def test_a_message_is_handled_if_sender_middleware_does_not_let_its_forwar
         assert (seen, got, result.failed) == (["a", "b", "c"], ["b"], 0)
 
 
-async def test_a_handler_that_has_looked_at_its_sender_may_catch_a_timeout():
+async def test_handler_reading_sender_may_catch_timeout():
     got = []
 
     async def handler(context):
@@ -495,7 +493,7 @@ async def test_a_handler_that_has_looked_at_its_sender_may_catch_a_timeout():
         assert (got, result.failed) == ([(1, True), (2, True)], 0)
 
 
-async def test_sender_middleware_that_copies_headers_gives_no_message_the_place_of_another_in_its_topic():
+async def test_copied_headers_do_not_swap_positions():
     seen = []
 
     def copy_headers(context, target, envelope, following):
@@ -532,7 +530,7 @@ async def _keep_sender_of_the_first(cluster: Cluster, kept: list[ReplyTo], got: 
 
 
 @GUARANTEES
-async def test_a_sender_that_is_kept_and_never_answered_costs_one_message(guarantee: Guarantee):
+async def test_missing_reply_costs_one_message(guarantee: Guarantee):
     kept: list[ReplyTo] = []
     got: list[int] = []
     async with alone(IMPATIENT) as cluster:
@@ -551,7 +549,7 @@ async def test_a_sender_that_is_kept_and_never_answered_costs_one_message(guaran
         assert [letter.message for letter in letters.messages] == [1] * (guarantee == "at_least_once")
 
 
-async def test_an_actor_of_another_process_that_never_answers_holds_up_no_later_message():
+async def test_silent_remote_actor_blocks_nothing():
     kept: list[ReplyTo] = []
     got: list[int] = []
 
@@ -572,7 +570,7 @@ async def test_an_actor_of_another_process_that_never_answers_holds_up_no_later_
 
 
 @GUARANTEES
-async def test_a_message_whose_sender_was_kept_is_handled_when_that_is_answered(guarantee: Guarantee):
+async def test_held_sender_acks_on_reply(guarantee: Guarantee):
     kept: list[ReplyTo] = []
     got: list[int] = []
     async with alone() as cluster:
@@ -589,9 +587,7 @@ async def test_a_message_whose_sender_was_kept_is_handled_when_that_is_answered(
 
 @GUARANTEES
 @pytest.mark.parametrize("is_router", [False, True])
-async def test_an_actor_stays_subscribed_when_the_next_receiver_of_a_message_is_gone(
-    guarantee: Guarantee, is_router: bool
-):
+async def test_dead_forward_target_keeps_subscription(guarantee: Guarantee, is_router: bool):
     async with alone(IMPATIENT) as cluster:
         root, publisher = cluster.system.root, cluster.publisher()
         (worker, _), (next_worker, got) = spawn_inbox(cluster), spawn_inbox(cluster)
@@ -612,7 +608,7 @@ async def test_an_actor_stays_subscribed_when_the_next_receiver_of_a_message_is_
         assert (first.failed, got) == (1, ["b"])
 
 
-async def test_only_the_message_that_was_forwarded_to_an_ended_actor_becomes_a_dead_letter():
+async def test_only_failed_forward_is_dead_lettered():
     async with alone(IMPATIENT) as cluster:
         worker, _ = spawn_inbox(cluster)
         await cluster.system.root.stop_and_wait(worker)

@@ -32,7 +32,7 @@ async def _deliver(cluster: Cluster, subscriber: PID, sequence: int, *messages: 
     await until(lambda: any(report.rest_is_done for report in reports))
 
 
-async def test_a_message_that_was_handled_is_not_handled_again_in_whatever_pieces_it_comes():
+async def test_deduplication_ignores_batching():
     async with alone() as cluster:
         collector = Collector()
         pid = await cluster.subscribe("news", collector)
@@ -45,7 +45,7 @@ async def test_a_message_that_was_handled_is_not_handled_again_in_whatever_piece
         assert collector.messages == [1, 2, 3, 4, 5]
 
 
-async def test_a_gap_is_told_once_although_the_subscriber_fails_on_the_message_after_it():
+async def test_gap_is_reported_once_despite_failure():
     async with alone() as cluster:
         thrower = ThrowingCollector(lambda message: message == 7, times=2)
         pid = await cluster.subscribe("news", thrower)
@@ -60,7 +60,7 @@ async def test_a_gap_is_told_once_although_the_subscriber_fails_on_the_message_a
         assert cluster.pubsub.statistics().gaps == 2
 
 
-async def test_a_message_that_became_a_dead_letter_is_no_gap():
+async def test_dead_letter_is_no_gap():
     config = TopicsConfig(retry_min_s=0.01, retry_max_s=0.01, deliveries_max=2)
     async with alone(config) as cluster:
         thrower = ThrowingCollector(lambda message: message == 2)
@@ -74,7 +74,7 @@ async def test_a_message_that_became_a_dead_letter_is_no_gap():
 
 
 @pytest.mark.parametrize("subscriber", ["actor", "grain"])
-async def test_messages_between_two_subscriptions_are_no_gap(subscriber: str):
+async def test_resubscribing_causes_no_gap(subscriber: str):
     inbox: dict[str, list[Any]] = {}
     async with alone(kinds=(user_kind(inbox),)) as cluster:
         who = spawn_inbox(cluster)[0] if subscriber == "actor" else ClusterIdentity("user", "1")
@@ -89,7 +89,7 @@ async def test_messages_between_two_subscriptions_are_no_gap(subscriber: str):
         assert cluster.pubsub.statistics().gaps == 0
 
 
-async def test_a_grain_knows_how_far_it_has_come_as_long_as_it_lives(monkeypatch: pytest.MonkeyPatch):
+async def test_position_lasts_for_activation(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(delivery, "SWEEP_INTERVAL_S", 0.0)
     inbox: dict[str, list[Any]] = {}
     async with alone(kinds=(user_kind(inbox),)) as cluster:
@@ -111,7 +111,7 @@ async def test_a_grain_knows_how_far_it_has_come_as_long_as_it_lives(monkeypatch
         assert not deliverer._inboxes
 
 
-async def test_messages_that_have_waited_for_a_hanging_subscriber_are_no_gap():
+async def test_stuck_subscriber_sees_no_gap():
     async with alone(TopicsConfig(subscriber_timeout_s=0.1)) as cluster:
         slow, gaps, publisher = SlowCollector(), list[TopicGap](), cluster.publisher()
         await cluster.subscribe("news", slow, on_gap=gaps.append)

@@ -46,7 +46,7 @@ class Renewal:
 
 
 @pytest.mark.parametrize("before", [True, False])
-def test_a_set_that_is_replaced_while_it_is_read_is_not_mixed_with_the_new_one(config, authority, monkeypatch, before):
+def test_rotation_does_not_mix_sets(config, authority, monkeypatch, before):
     files, first = CertificateFiles(config), held(config)
     write(config, authority)
     monkeypatch.setattr(certificates, "_check", Renewal(lambda: write(config, authority), before=before))
@@ -58,7 +58,7 @@ def test_a_set_that_is_replaced_while_it_is_read_is_not_mixed_with_the_new_one(c
 
 
 @pytest.mark.parametrize("name", ["certificate_path", "key_path", "ca_path"])
-def test_a_file_that_is_empty_for_a_moment_leaves_the_old_set_in_use(config, authority, monkeypatch, name):
+def test_empty_file_keeps_old_set(config, authority, monkeypatch, name):
     files, first = CertificateFiles(config), held(config)
     write(config, authority)
     path = Path(getattr(config, name))
@@ -71,7 +71,7 @@ def test_a_file_that_is_empty_for_a_moment_leaves_the_old_set_in_use(config, aut
     assert as_tuple(files.current()) == held(config)
 
 
-def test_a_process_that_starts_while_its_certificates_are_renewed_waits_for_them(config, authority, monkeypatch):
+def test_startup_waits_for_rotation(config, authority, monkeypatch):
     whole = held(config)
     Path(config.key_path).write_bytes(b"")
 
@@ -83,7 +83,7 @@ def test_a_process_that_starts_while_its_certificates_are_renewed_waits_for_them
     assert as_tuple(CertificateFiles(config).current()) == whole
 
 
-def test_a_process_with_files_that_stay_unusable_says_which(config):
+def test_unusable_file_is_named(config):
     Path(config.key_path).write_bytes(b"")
 
     with pytest.raises(ConfigError, match="not a usable PEM certificate and private key"):

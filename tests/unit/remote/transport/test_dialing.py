@@ -49,13 +49,13 @@ async def listening(host: str = "127.0.0.1") -> AsyncIterator[int]:
         yield server.sockets[0].getsockname()[1]
 
 
-async def test_a_name_is_connected_to_while_all_worker_threads_are_busy():
+async def test_resolves_with_busy_executor():
     async with listening("localhost") as port:
         with all_threads_busy():
             (await open_socket("localhost", port, timeout_s=10)).close()
 
 
-async def test_a_name_is_looked_up_when_the_process_may_start_no_thread(server: NameServer, monkeypatch):
+async def test_resolves_without_new_threads(server: NameServer, monkeypatch):
     def refuse(_):
         raise RuntimeError("can't create new thread at interpreter shutdown")
 
@@ -66,7 +66,7 @@ async def test_a_name_is_looked_up_when_the_process_may_start_no_thread(server: 
         assert await server.names.addresses_of("redis", 7000, timeout_s=20) == LOOPBACK
 
 
-async def test_many_who_ask_for_one_name_get_one_answer(server: NameServer):
+async def test_concurrent_lookups_are_shared(server: NameServer):
     waiting = [asyncio.create_task(server.names.addresses_of("redis", 7000, timeout_s=20)) for _ in range(10)]
     await asyncio.sleep(0)
     waiting[0].cancel()
@@ -78,7 +78,7 @@ async def test_many_who_ask_for_one_name_get_one_answer(server: NameServer):
     assert server.asked == ["redis"]
 
 
-async def test_an_answer_that_came_too_late_for_one_caller_serves_the_next(server: NameServer):
+async def test_late_result_serves_next_caller(server: NameServer):
     with pytest.raises(TimeoutError):
         await server.names.addresses_of("redis", 7000, timeout_s=0.01)
     server.may_answer.set()
@@ -89,7 +89,7 @@ async def test_an_answer_that_came_too_late_for_one_caller_serves_the_next(serve
     assert server.asked == ["redis"]
 
 
-async def test_a_failure_is_told_to_those_who_waited_and_not_remembered():
+async def test_failure_is_not_cached():
     server = NameServer(socket.gaierror(socket.EAI_AGAIN, "try again"))
     server.may_answer.set()
     for _ in range(2):
@@ -99,7 +99,7 @@ async def test_a_failure_is_told_to_those_who_waited_and_not_remembered():
     assert server.asked == ["redis", "redis"]
 
 
-async def test_a_name_server_that_never_answers_costs_a_limited_number_of_threads(server: NameServer):
+async def test_silent_dns_uses_bounded_threads(server: NameServer):
     for number in range(LOOKUPS_MAX):
         with pytest.raises(TimeoutError):
             await server.names.addresses_of(f"host-{number}", 1, timeout_s=0)
@@ -110,14 +110,14 @@ async def test_a_name_server_that_never_answers_costs_a_limited_number_of_thread
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "::1"])
-async def test_a_number_needs_no_name_server(server: NameServer, address: str):
+async def test_ip_address_skips_dns(server: NameServer, address: str):
     [(_, (host, port, *_))] = await server.names.addresses_of(address, 7000, timeout_s=20)
 
     assert (host, port) == (address, 7000)
     assert server.asked == []
 
 
-async def test_the_next_address_is_tried_when_one_refuses_or_does_not_answer(server: NameServer):
+async def test_falls_back_to_next_address(server: NameServer):
     server.may_answer.set()
     async with listening() as port:
         with ExitStack() as stack:
@@ -137,7 +137,7 @@ async def test_the_next_address_is_tried_when_one_refuses_or_does_not_answer(ser
             assert connection.getpeername() == ("127.0.0.1", port)
 
 
-async def test_who_cannot_be_reached_at_any_address_is_said_as_the_system_says_it(server: NameServer):
+async def test_unreachable_host_raises_os_error(server: NameServer):
     server.may_answer.set()
     server.answer = [(socket.AF_INET, ("127.0.0.1", 1))]
 

@@ -118,7 +118,7 @@ PLAIN = [
 
 
 @pytest.mark.parametrize(("annotation", "value"), PLAIN)
-def test_old_and_new_members_read_what_the_others_have_written(annotation: Any, value: Any):
+def test_compatible_across_versions(annotation: Any, value: Any):
     """Version 0.1.0 used msgspec as it is, and bytes as they are."""
     codec = StateCodec("state", annotation)
     old_bytes = value if annotation is bytes else msgspec.msgpack.encode(value)
@@ -150,7 +150,7 @@ def test_old_and_new_members_read_what_the_others_have_written(annotation: Any, 
         (list[Ticket], [Ticket(5), PaidTicket(5, price=3)], r"value\[1\] is PaidTicket"),
     ],
 )
-def test_a_part_that_would_come_back_as_something_else_is_refused_by_name(annotation: Any, value: Any, name: str):
+def test_lossy_field_is_rejected_by_name(annotation: Any, value: Any, name: str):
     with pytest.raises(TypeError, match=name):
         StateCodec("state", annotation).encode(value)
 
@@ -165,7 +165,7 @@ def test_a_part_that_would_come_back_as_something_else_is_refused_by_name(annota
         (str, Status.PAID, "paid"),
     ],
 )
-def test_a_value_that_fits_the_annotation_comes_back_as_the_annotation_says(annotation: Any, value: Any, back: Any):
+def test_value_loads_as_annotated_type(annotation: Any, value: Any, back: Any):
     codec = StateCodec("state", annotation)
 
     loaded = codec.decode(codec.encode(value))
@@ -175,12 +175,12 @@ def test_a_value_that_fits_the_annotation_comes_back_as_the_annotation_says(anno
 
 
 @pytest.mark.parametrize("annotation", [Connection, dict[str, Connection], Line | Order])
-def test_a_type_that_cannot_be_stored_is_refused_with_the_reason(annotation: Any):
+def test_unstorable_type_is_rejected(annotation: Any):
     with pytest.raises(ConfigError, match=r"^state: a value of type .* cannot be stored: .*(Connection|Type unions)"):
         StateCodec("state", annotation)
 
 
-def test_bytes_of_another_type_are_reported():
+def test_mistyped_bytes_are_reported():
     with pytest.raises(StorageCorruptError, match=r"^state: the 2 stored bytes are not a valid Line: Expected"):
         StateCodec("state", Line).decode(msgspec.msgpack.encode("a"))
 
@@ -257,7 +257,7 @@ class Shelf:
         (list[Payment], [Payment(by=Cash())]),
     ],
 )
-def test_pydantic_models_come_back_as_equal_ones(annotation: Any, value: Any):
+def test_pydantic_models_round_trip(annotation: Any, value: Any):
     codec = StateCodec("state", annotation)
 
     loaded = codec.decode(codec.encode(value))
@@ -275,12 +275,12 @@ def test_pydantic_models_come_back_as_equal_ones(annotation: Any, value: Any):
         (list[Product], [SpecialProduct(discount=5)], r"value\[0\] is SpecialProduct"),
     ],
 )
-def test_models_that_would_change_are_refused_by_name(annotation: Any, value: Any, name: str):
+def test_lossy_model_is_rejected_by_name(annotation: Any, value: Any, name: str):
     with pytest.raises(TypeError, match=name):
         StateCodec("state", annotation).encode(value)
 
 
-def test_a_field_that_was_not_set_keeps_its_value_when_the_default_changes():
+def test_unset_field_survives_changed_default():
     payload = StateCodec("state", Price).encode(Price(amount=5))
 
     loaded = StateCodec("state", PriceToday).decode(payload)
@@ -289,7 +289,7 @@ def test_a_field_that_was_not_set_keeps_its_value_when_the_default_changes():
     assert loaded.model_fields_set == {"amount"}
 
 
-def test_a_value_that_breaks_a_constraint_of_today_can_be_loaded_but_not_saved():
+def test_new_constraint_applies_only_on_save():
     """Version 0.1.0 did not check constraints of pydantic."""
     codec = StateCodec("state", dict[str, Annotated[int, pydantic.Field(ge=0)]])
 

@@ -10,7 +10,7 @@ VALUES = [0, -1, 2**63, 2**64, -(2**200), True, False, "", "größe\0", "\ud800"
 
 
 @pytest.mark.parametrize("value", VALUES, ids=ascii)
-def test_a_scalar_loads_as_it_was_saved(value):
+def test_scalar_round_trips(value):
     codec = StateCodec("state", type(value))
 
     loaded = codec.decode(codec.encode(value))
@@ -19,6 +19,6 @@ def test_a_scalar_loads_as_it_was_saved(value):
 
 
 @pytest.mark.parametrize(("declared", "value"), [(int, True), (int, "1"), (bool, 1), (str, b"x"), (str, None)])
-def test_a_value_of_another_type_is_still_rejected(declared, value):
+def test_wrong_type_is_rejected(declared, value):
     with pytest.raises(TypeError, match="state must be"):
         StateCodec("state", declared).encode(value)

@@ -86,7 +86,7 @@ def after_a_visit(old: Any, new: Any, stored: Any, change: Any) -> Any:
     return newer.decode(older.with_unknown_fields(written, payload) or written)
 
 
-def test_a_field_of_the_value_and_of_objects_within_it_is_kept():
+def test_preserved_at_any_depth():
     stored = Order(Line("tea", 1, True), by_shop={"a": Line("jam", 1, True), "b": Line("nut", 1, True)}, voucher="XMAS")
 
     seen = after_a_visit(
@@ -97,7 +97,7 @@ def test_a_field_of_the_value_and_of_objects_within_it_is_kept():
     assert seen == Order(Line("tea", 2, True), by_shop={"b": Line("nut", 3, True)}, voucher="XMAS")
 
 
-def test_items_of_a_list_keep_a_field_wherever_they_are_and_others_never_get_it():
+def test_follow_their_list_item():
     stored = [Line("tea", 1, True), Line("jam", 1, False), Line("nut", 1, True), Line("tea", 1, False)]
 
     seen = after_a_visit(
@@ -108,7 +108,7 @@ def test_items_of_a_list_keep_a_field_wherever_they_are_and_others_never_get_it(
 
 
 @pytest.mark.parametrize("times", [0, 7])
-def test_a_pydantic_model_keeps_a_field_whether_the_others_were_set_or_not(times: int):
+def test_preserved_in_partly_set_model(times: int):
     stored = Model(name="ada", voucher="XMAS") if times == 0 else Model(name="ada", voucher="XMAS", times=times)
 
     seen = after_a_visit(OldModel, Model, stored, lambda model: model.model_copy(update={"name": "bob"}))
@@ -118,18 +118,18 @@ def test_a_pydantic_model_keeps_a_field_whether_the_others_were_set_or_not(times
     assert item.voucher == "XMAS"
 
 
-def test_a_struct_that_is_written_as_an_array_keeps_its_last_fields():
+def test_preserved_in_array_struct():
     assert after_a_visit(OldPoint, Point, Point(1, 2), lambda _: OldPoint(5)) == Point(5, 2)
 
 
-def test_an_object_of_another_class_does_not_get_the_field():
+def test_not_copied_to_other_class():
     old, new = OldCat | OldDog, Cat | Dog
 
     assert after_a_visit(old, new, Cat("Tom", 7), lambda _: OldCat("Kit")) == Cat("Kit", 7)
     assert after_a_visit(old, new, Cat("Tom", 7), lambda _: OldDog("Rex")) == Dog("Rex", 1)
 
 
-def test_a_model_of_another_class_does_not_get_the_field():
+def test_not_copied_to_other_model():
     def version(**fields: Any) -> tuple[Any, Any, Any]:
         by_card = pydantic.create_model("ByCard", way=(Literal["card"], "card"), sum=(int, 0), **fields)
         by_cash = pydantic.create_model("ByCash", way=(Literal["cash"], "cash"), sum=(int, 0), **fields)
@@ -141,17 +141,17 @@ def test_a_model_of_another_class_does_not_get_the_field():
     assert after_a_visit(old, new, cash(sum=5, note="mine"), lambda _: old_cash(sum=7)).note == "mine"
 
 
-def test_entries_that_were_removed_do_not_come_back():
+def test_removed_entries_stay_removed():
     assert after_a_visit(dict[str, int], dict[str, int], {"a": 1, "b": 2}, lambda _: {"b": 3}) == {"b": 3}
     assert after_a_visit(list[int], list[int], [1, 2], lambda _: [2]) == [2]
     assert after_a_visit(dict[str, OldLine], dict[str, Line], {"a": Line("tea", 1, True)}, lambda _: {}) == {}
 
 
-def test_a_list_that_became_a_set_does_not_get_its_duplicates_back():
+def test_list_turned_set_drops_duplicates():
     assert after_a_visit(set[str], list[str], ["admin", "admin"], lambda _: {"viewer"}) == ["viewer"]
 
 
-def test_a_set_next_to_an_array_struct_does_not_get_its_duplicates_back():
+def test_set_near_array_struct_drops_duplicates():
     old, new = (msgspec.defstruct("User", [("roles", roles), ("at", Point)]) for roles in (list[str], set[str]))
 
     seen = after_a_visit(new, old, old(["admin", "admin"], Point(1)), lambda user: new({"viewer"}, user.at))
@@ -159,7 +159,7 @@ def test_a_set_next_to_an_array_struct_does_not_get_its_duplicates_back():
     assert seen.roles == ["viewer"]
 
 
-def test_what_a_validator_dropped_or_changed_at_load_does_not_come_back():
+def test_validator_changes_are_not_reverted():
     class Loose(pydantic.BaseModel):
         tags: list[str] = []
         roles: dict[str, int] = {}

@@ -52,11 +52,11 @@ def codec(annotation: Any, state: str = "state", **history: Any) -> VersionedCod
     return VersionedCodec(state, annotation, TypeHistory(history.get("version"), history.get("upgrade")))
 
 
-def test_version_1_has_the_bytes_of_redis_grain_state():
+def test_version_1_matches_redis_grain_state():
     assert codec(Name1).encode(Name1("Ada Lovelace")) == msgspec.msgpack.encode({"name": "Ada Lovelace"})
 
 
-def test_older_values_are_upgraded_step_by_step():
+def test_upgrades_are_chained():
     first = codec(Name1).encode(Name1("Ada Lovelace"))
     steps = {1: split, 2: lambda old: Name3(old.first, old.last, "Dr.")}
 
@@ -64,7 +64,7 @@ def test_older_values_are_upgraded_step_by_step():
     assert codec(Name3, upgrade=steps).decode(first) == Name3("Ada", "Lovelace", "Dr.")
 
 
-def test_an_upgrade_may_work_on_plain_dicts():
+def test_upgrade_may_take_dicts():
     second = codec(Name2, version=2).encode(Name2("Ada", "Lovelace"))
 
     assert codec(Name3, upgrade={2: entitle}).decode(second) == Name3("Ada", "Lovelace", "Dr.")
@@ -81,7 +81,7 @@ def split_to_dict(old: dict[str, str]) -> dict[str, str]:
 
 @pytest.mark.parametrize("first", [split, split_to_dict])
 @pytest.mark.parametrize("second", [entitle, entitle_object, lambda old: {**old, "title": "Dr."}])
-def test_an_upgrade_function_gets_its_type_whatever_the_one_before_returns(first: Any, second: Any):
+def test_upgrade_input_is_converted(first: Any, second: Any):
     upgrade = codec(Name3, upgrade={1: first, 2: second})
 
     for stored in (
@@ -91,7 +91,7 @@ def test_an_upgrade_function_gets_its_type_whatever_the_one_before_returns(first
         assert upgrade.decode(stored) == Name3("Ada", "Lovelace", "Dr.")
 
 
-def test_an_upgrade_function_that_can_do_nothing_with_its_type_gets_what_the_one_before_returns():
+def test_upgrade_falls_back_to_previous_result():
     def entitle_what_comes(old: dict[str, str]) -> Name3:
         return Name3(old.first, old.last, "Dr.")  # type: ignore[attr-defined]
 
@@ -100,27 +100,27 @@ def test_an_upgrade_function_that_can_do_nothing_with_its_type_gets_what_the_one
     assert upgrade.decode(codec(Name1).encode(Name1("Ada Lovelace"))) == Name3("Ada", "Lovelace", "Dr.")
 
 
-def test_an_upgrade_function_gets_its_type_also_when_that_of_its_result_is_unknown():
+def test_upgrade_allows_unknown_return_type():
     def upgrade(old: Name1) -> Nowhere:  # noqa: F821  as a name that only type checkers import
         return split(old)
 
     assert codec(Name2, upgrade=upgrade).decode(codec(Name1).encode(Name1("Ada Lovelace"))) == Name2("Ada", "Lovelace")
 
 
-def test_a_type_of_an_upgrade_function_that_is_unknown_is_named():
+def test_unknown_upgrade_type_is_named():
     def upgrade(old: Nowhere) -> Name2:  # noqa: F821
         return Name2("", "")
 
     assert TypeHistory(None, {1: split, 2: upgrade}).unknown_types() == ["Nowhere"]
 
 
-def test_a_field_with_a_default_needs_no_upgrade():
+def test_defaulted_field_needs_no_upgrade():
     second = codec(Name2, version=2).encode(Name2("Ada", "Lovelace"))
 
     assert codec(Name3, version=3).decode(second) == Name3("Ada", "Lovelace")
 
 
-def test_a_newer_value_is_refused_so_that_other_members_are_tried():
+def test_newer_value_defers_to_other_members():
     third = codec(Name3, version=3).encode(Name3("Ada", "Lovelace"))
 
     with pytest.raises(
@@ -129,19 +129,19 @@ def test_a_newer_value_is_refused_so_that_other_members_are_tried():
         codec(Name2, version=2).decode(third)
 
 
-def test_an_upgrade_that_fails_names_the_versions():
+def test_failed_upgrade_names_versions():
     with pytest.raises(StorageCorruptError, match="of version 1 could not be upgraded to version 2: ZeroDivisionError"):
         codec(int, upgrade=lambda old: old // 0).decode(codec(int).encode(1))
 
 
-def test_bytes_have_versions_too():
+def test_bytes_are_versioned():
     assert codec(bytes, upgrade=lambda old: old + b"!").decode(b"\x00") == b"\x00!"
     assert codec(bytes, version=2).decode(codec(bytes, version=2).encode(b"")) == b""
     stored = codec(bytes, version=2).encode(b"a copy of what another grain has stored")
     assert codec(bytes).decode(codec(bytes).encode(stored)) == stored
 
 
-def test_a_large_value_is_warned_of_once_for_each_state_and_a_larger_one_refused(monkeypatch: pytest.MonkeyPatch):
+def test_large_value_warns_and_larger_is_rejected(monkeypatch: pytest.MonkeyPatch):
     warned: list[Any] = []
     log = SimpleNamespace(warning=lambda event, **fields: warned.append((fields["state"], fields["bytes"])))
     monkeypatch.setattr(codecs, "_warnings", LogSummary(log))
@@ -169,7 +169,7 @@ KEYS = {
 
 
 @pytest.mark.parametrize("cls", list(KEYS))
-def test_keys_come_back_and_their_bytes_have_their_order(cls: type[Any]):
+def test_keys_round_trip_in_order(cls: type[Any]):
     keys = KeyCodec("map", cls)
 
     @given(st.lists(KEYS[cls], max_size=8))
@@ -184,7 +184,7 @@ class StoppedDatetime(datetime.datetime):
     """Like the times of libraries that stop the clock in tests."""
 
 
-def test_a_time_of_a_subclass_is_stored_as_a_time():
+def test_time_subclass_is_stored_as_time():
     moment = datetime.datetime(2026, 1, 31, 12, 30, tzinfo=datetime.timezone(datetime.timedelta(hours=2)))
     stopped = StoppedDatetime(2026, 1, 31, 12, 30, tzinfo=moment.tzinfo)
     times = codec(list[datetime.datetime])
@@ -193,7 +193,7 @@ def test_a_time_of_a_subclass_is_stored_as_a_time():
     assert type(times.decode(times.encode([stopped]))[0]) is datetime.datetime
 
 
-def test_a_key_may_be_of_a_subclass():
+def test_key_may_be_subclass():
     moment = datetime.datetime(2026, 1, 31, tzinfo=datetime.UTC)
     stopped = StoppedDatetime(2026, 1, 31, tzinfo=datetime.UTC)
 
@@ -223,7 +223,7 @@ class Shelf(enum.IntEnum):
     ],
     ids=str,
 )
-def test_a_type_of_keys_may_have_another_name(annotation: Any, key: Any, plain: Any):
+def test_key_type_may_be_alias(annotation: Any, key: Any, plain: Any):
     keys = KeyCodec("map", annotation)
 
     data = keys.encode(key)
@@ -245,12 +245,12 @@ def test_a_type_of_keys_may_have_another_name(annotation: Any, key: Any, plain: 
         (datetime.datetime, datetime.datetime(2026, 1, 1), ValueError),
     ],
 )
-def test_other_keys_are_refused(cls: type[Any], key: Any, error: type[Exception]):
+def test_unsupported_keys_are_rejected(cls: type[Any], key: Any, error: type[Exception]):
     with pytest.raises(error, match="map: "):
         KeyCodec("map", cls).encode(key)
 
 
-def test_a_key_may_have_1024_bytes():
+def test_key_may_have_1024_bytes():
     keys = KeyCodec("map", str)
     longest = "é" * 512
 

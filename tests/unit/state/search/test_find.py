@@ -46,7 +46,7 @@ async def all_pages(search: Any, size: int) -> list[list[str]]:
 
 
 @pytest.mark.parametrize("shards", [1, 16])
-async def test_pages_and_counts_agree_with_a_sorted_list(shards, seed):
+async def test_pages_and_counts_match_model(shards, seed):
     chance, database = random.Random(seed), MemorySite().database
     values = {f"{number:03}": chance.randint(-20, 20) for number in range(450)}
     await open_storage(MemoryIdentityStorage(database, shards=shards), "chats")
@@ -65,7 +65,7 @@ async def test_pages_and_counts_agree_with_a_sorted_list(shards, seed):
                 assert names([chat async for chat in search]) == expected
 
 
-async def test_a_cursor_works_in_another_process_and_inserts_do_not_shift_it():
+async def test_cursor_is_portable_and_stable():
     async with cluster_of(kinds=[Chat], client=True) as site:
         await touch_all(site.client, {"a": 1, "b": 2, "c": 3, "d": 4})
         first = await site.members[0].find(Chat, Chat.active > 0, descending=True).page(2)
@@ -78,7 +78,7 @@ async def test_a_cursor_works_in_another_process_and_inserts_do_not_shift_it():
         assert (await search.count(), await site.client.find(Chat, limit=3).count()) == (5, 3)
 
 
-async def test_bad_arguments_are_rejected_and_a_forged_cursor_stays_within_the_conditions():
+async def test_bad_arguments_and_cursors_are_contained():
     async with Cluster("chats", kinds=[Chat]) as cluster:
         await touch_all(cluster, {"a": 1, "b": 2, "c": 3})
         search = cluster.find(Chat, Chat.active == 2)
@@ -96,7 +96,7 @@ async def test_bad_arguments_are_rejected_and_a_forged_cursor_stays_within_the_c
             assert names((await search.page(5, after=urlsafe_b64encode(entry).decode())).items) == ["b"]
 
 
-def test_a_sync_cluster_pages_and_counts():
+def test_sync_cluster_pages_and_counts():
     with SyncCluster("chats", kinds=[Chat]) as cluster:
         for at, name in enumerate("abc"):
             cluster.grain(Chat, name).touch(at)
@@ -119,7 +119,7 @@ class EarlierStore:
                 setattr(self, name, getattr(store, name))
 
 
-async def test_a_custom_store_without_the_new_methods_pages_and_rejects_the_rest():
+async def test_legacy_store_supports_only_paging():
     cluster = Cluster("chats", kinds=[Chat])
     cluster.states = EarlierStore()
     assert isinstance(cluster.states, IndexedStore)
@@ -146,7 +146,7 @@ def member_on(store: MemoryStateStore, cls: type[Grain]) -> Cluster:
     return cluster
 
 
-async def test_an_upgrade_function_rebuilds_the_index_and_so_does_removing_it():
+async def test_changed_upgrade_rebuilds_index():
     store = MemoryStateStore()
     for cls, value in [(Chat, 2), (ChatInMillis, 2000), (Chat, 2)]:
         async with member_on(store, cls) as cluster:
@@ -175,7 +175,7 @@ def stall_builds(site: MemorySite) -> asyncio.Event:
 
 
 @pytest.mark.parametrize(("before", "after", "value"), [(Chat, ChatInMillis, 2000), (ChatInMillis, ChatInMicros, 2000)])
-async def test_no_search_fails_while_a_deployment_adds_an_upgrade_function(before, after, value, monkeypatch):
+async def test_works_while_upgrade_is_deployed(before, after, value, monkeypatch):
     site = MemorySite()
     async with cluster_of(1, kinds=[before], site=site) as members:
         old = members.members[0]
@@ -199,7 +199,7 @@ async def test_no_search_fails_while_a_deployment_adds_an_upgrade_function(befor
         assert names((await new.find(after, after.active == value).page(5)).items) == ["old2"]
 
 
-async def test_a_search_during_the_first_build_raises_a_retryable_error(monkeypatch):
+async def test_first_build_raises_retryable_error(monkeypatch):
     site = MemorySite()
     async with cluster_of(1, kinds=[Chat], site=site, client=True) as members:
         await touch_all(members.client, {"a": 1, "b": 2})
@@ -216,7 +216,7 @@ async def test_a_search_during_the_first_build_raises_a_retryable_error(monkeypa
         assert await members.client.find(Chat, Chat.active > 0).count() == 2
 
 
-async def test_a_grain_that_cannot_be_upgraded_is_named_by_the_search():
+async def test_failed_upgrade_names_grain():
     class Broken(Grain, kind="chat"):
         active = State(int, default=0, index=True, upgrade=lambda seconds: 1 // seconds)
 
@@ -228,7 +228,7 @@ async def test_a_grain_that_cannot_be_upgraded_is_named_by_the_search():
             await cluster.find(Broken, Broken.active > 0).count()
 
 
-async def test_another_loop_restarts_a_search_and_warns():
+async def test_second_loop_restarts_and_warns():
     async with Cluster("chats", kinds=[Chat]) as cluster:
         search = cluster.find(Chat, Chat.active > 0)
         assert [chat async for chat in search] == []
@@ -241,7 +241,7 @@ async def test_another_loop_restarts_a_search_and_warns():
     assert [warning.filename for warning in warned] == [__file__] * 2
 
 
-async def test_a_repeated_loop_finds_nothing_and_logs_once():
+async def test_repeated_loop_is_empty_and_logs_once():
     async with Cluster("chats", kinds=[Chat]) as cluster:
         await touch_all(cluster, {"a": 1})
         search = cluster.find(Chat, Chat.active > 0)
@@ -254,7 +254,7 @@ async def test_a_repeated_loop_finds_nothing_and_logs_once():
     assert line["loop"].startswith(__file__)
 
 
-async def test_a_loop_in_a_while_condition_reads_a_search_once():
+async def test_while_condition_reads_once():
     async with Cluster("chats", kinds=[Chat]) as cluster:
         await touch_all(cluster, {"a": 1})
         search, found = cluster.find(Chat, Chat.active > 0), []
@@ -265,7 +265,7 @@ async def test_a_loop_in_a_while_condition_reads_a_search_once():
     assert names(found) == ["a"]
 
 
-async def test_alternating_loops_restart_a_search_only_once():
+async def test_alternating_loops_restart_once():
     async with Cluster("chats", kinds=[Chat]) as cluster:
         await touch_all(cluster, {"a": 1})
         search = cluster.find(Chat, Chat.active > 0)
@@ -276,7 +276,7 @@ async def test_alternating_loops_restart_a_search_only_once():
     assert [names(chats) for chats in found] == [["a", "a"], []]
 
 
-async def test_a_search_that_is_read_in_parts_ends():
+async def test_chunked_read_terminates():
     async with Cluster("chats", kinds=[Chat]) as cluster:
         await touch_all(cluster, {"a": 1, "b": 2})
         search = cluster.find(Chat, Chat.active > 0)
@@ -287,7 +287,7 @@ async def test_a_search_that_is_read_in_parts_ends():
 
 
 @pytest.mark.parametrize(("size", "lengths"), [(2, [2, 1, 0]), (3, [3, 0, 0]), (100, [3, 0, 0])])
-def test_batches_of_a_synchronous_search_end(size, lengths):
+def test_sync_batches_terminate(size, lengths):
     with SyncCluster("chats", kinds=[Chat]) as cluster:
         for name in "abc":
             cluster.grain(Chat, name).touch(1)
@@ -296,7 +296,7 @@ def test_batches_of_a_synchronous_search_end(size, lengths):
         assert [len(list(islice(search, size))) for _ in lengths] == lengths
 
 
-def test_a_loop_over_a_finished_synchronous_search_warns_once():
+def test_exhausted_sync_search_warns_once():
     with SyncCluster("chats", kinds=[Chat]) as cluster, capture_logs() as logs:
         cluster.grain(Chat, "a").touch(1)
         search = cluster.find(Chat, Chat.active > 0)

@@ -80,7 +80,7 @@ VALUES: dict[Any, Callable[[random.Random], Any]] = {
 
 
 @pytest.mark.parametrize("cls", VALUES)
-def test_the_bytes_of_values_have_the_order_of_the_values(cls: Any, seed: int):
+def test_encoding_preserves_order(cls: Any, seed: int):
     codec, chance = IndexCodec("Order.due", cls), random.Random(seed)
 
     for _ in range(1000):
@@ -90,7 +90,7 @@ def test_the_bytes_of_values_have_the_order_of_the_values(cls: Any, seed: int):
 
 
 @pytest.mark.parametrize("annotation", [Color, Literal["new", "open"], str | None, Status])
-def test_enums_literals_and_optional_values_have_an_order(annotation: Any):
+def test_enums_literals_optionals_are_ordered(annotation: Any):
     IndexCodec("Order.status", annotation)
 
 
@@ -123,7 +123,7 @@ class Cart(Grain):
         (lambda: (Order.status == "new") & (Order.level == Level.LOW), "conditions for two states"),
     ],
 )  # fmt: skip
-def test_a_condition_that_no_index_can_answer_is_refused_where_it_is_written(write: Callable[[], Any], says: str):
+def test_unsupported_condition_is_rejected(write: Callable[[], Any], says: str):
     with pytest.raises(TypeError) as refused:
         write()
 
@@ -139,7 +139,7 @@ def test_a_condition_that_no_index_can_answer_is_refused_where_it_is_written(wri
         (lambda cluster: cluster.find(Order, Order.status == "new", Order.level == Level.LOW), "two states"),
     ],
 )
-def test_a_search_that_no_index_can_answer_is_refused_before_it_begins(find: Callable[[Cluster], Any], says: str):
+def test_unsupported_search_is_rejected(find: Callable[[Cluster], Any], says: str):
     cluster = Cluster("index", lookup=SingleNodeIdentityLookup(), kinds=[Order, Cart])
 
     with pytest.raises(TypeError) as refused:
@@ -149,19 +149,19 @@ def test_a_search_that_no_index_can_answer_is_refused_before_it_begins(find: Cal
 
 
 @pytest.mark.parametrize("annotation", [list[str], datetime.time, int | str, Any])
-def test_an_index_of_values_without_an_order_is_refused_with_the_class(annotation: Any):
+def test_unordered_type_is_rejected(annotation: Any):
     with pytest.raises(ConfigError, match=r"Wrong.it: .*have no order in an index; expected one of str"):
 
         class Wrong(Grain):
             it = State(annotation, index=True)
 
 
-def test_an_index_needs_a_default_that_is_always_the_same():
+def test_default_must_be_constant():
     with pytest.raises(ConfigError, match="expected default="):
         State(str, default_factory=str, index=True)
 
 
-async def test_grains_are_found_by_what_they_have_saved_or_by_a_default():
+async def test_finds_saved_and_default_values():
     async with cluster_of(kinds=[Order, Cart]) as site:
         cluster = site.members[0]
 
@@ -181,7 +181,7 @@ async def test_grains_are_found_by_what_they_have_saved_or_by_a_default():
         assert await found(Order.level == Level.LOW, limit=2) == ["o0", "o1"]
 
 
-async def test_a_value_that_its_index_cannot_take_is_not_saved():
+async def test_unindexable_value_is_not_saved():
     async with cluster_of(kinds=[Order]) as site:
         order = site.members[0].grain(Order, "a")
 
@@ -189,7 +189,7 @@ async def test_a_value_that_its_index_cannot_take_is_not_saved():
             await order.fill("x" * 2000, 1.0)
 
 
-async def test_a_grain_whose_first_save_was_lost_is_found_when_the_next_activation_has_saved():
+async def test_finds_grain_after_lost_first_save():
     site, lost = MemorySite(), ["the request"]
 
     async def lose(verb: str) -> None:
@@ -224,7 +224,7 @@ class Hall(Grain):
     seats = StateMap(str, str)
 
 
-def test_a_class_that_was_not_meant_to_be_found_says_what_to_write():
+def test_unindexed_class_gives_hint():
     cluster = Cluster("index", lookup=SingleNodeIdentityLookup(), kinds=[Hall])
 
     with pytest.raises(TypeError, match=r"Hall\(Grain, listed=True\)"):
@@ -240,7 +240,7 @@ class EarlierOrder(Grain, kind="order"):
         await self.status.save(status)
 
 
-async def test_nothing_is_found_while_a_member_writes_without_the_index():
+async def test_unindexed_writer_prevents_search():
     async with cluster_of(1, kinds=[Order]) as site:
         cluster = site.members[0]
 
@@ -263,7 +263,7 @@ async def test_nothing_is_found_while_a_member_writes_without_the_index():
         assert await paid() == ["a", *sorted(names)]
 
 
-async def test_a_grain_is_found_that_a_lost_member_has_saved_while_others_were_indexed():
+async def test_build_includes_crashed_member_writes():
     site, began, has_left = MemorySite(), asyncio.Event(), asyncio.Event()
 
     async def wait(verb: str) -> None:
@@ -296,7 +296,7 @@ async def test_a_grain_is_found_that_a_lost_member_has_saved_while_others_were_i
         assert [order async for order in cluster.find(Order, Order.status == "new")] == [cluster.grain(Order, "late")]
 
 
-async def test_no_index_is_complete_that_a_member_lacks_which_joined_while_grains_were_added():
+async def test_unindexed_joiner_leaves_build_incomplete():
     site, began, has_joined = MemorySite(), asyncio.Event(), asyncio.Event()
 
     async def wait(verb: str) -> None:
@@ -321,7 +321,7 @@ async def test_no_index_is_complete_that_a_member_lacks_which_joined_while_grain
         )
 
 
-async def test_searches_at_the_same_time_look_at_the_records_once():
+async def test_concurrent_searches_share_scan():
     site, looks = MemorySite(), list[str]()
 
     async def note(verb: str) -> None:
@@ -341,7 +341,7 @@ async def test_searches_at_the_same_time_look_at_the_records_once():
         assert (found, len(looks)) == ([[cluster.grain(Order, "a")]] * 10, 1)
 
 
-async def test_an_index_is_not_called_complete_after_an_error_that_nobody_expects(monkeypatch: pytest.MonkeyPatch):
+async def test_unexpected_error_leaves_build_incomplete(monkeypatch: pytest.MonkeyPatch):
     async def fail(*_: object) -> bool:
         raise OSError("no such disk")
 
@@ -358,7 +358,7 @@ async def test_an_index_is_not_called_complete_after_an_error_that_nobody_expect
         assert "no such disk" in progress.problem
 
 
-async def test_clients_find_what_members_have_saved():
+async def test_clients_can_search():
     async with cluster_of(kinds=[Order], client=True) as site:
         for name in ("a", "b", "c"):
             await site.client.grain(Order, name).fill("open", 1.0)
@@ -368,7 +368,7 @@ async def test_clients_find_what_members_have_saved():
         assert found == [site.client.grain(Order, "a"), site.client.grain(Order, "b")]
 
 
-def test_programs_that_are_not_async_find_grains_in_a_loop():
+def test_sync_client_iterates_results():
     with SyncCluster("index", kinds=[Order], lookup=SingleNodeIdentityLookup()) as cluster:
         cluster.grain(Order, "a").fill("open", None)
 
@@ -376,7 +376,7 @@ def test_programs_that_are_not_async_find_grains_in_a_loop():
 
 
 @pytest.mark.parametrize("cls", [datetime.datetime, datetime.date, datetime.timedelta])
-def test_a_time_that_a_person_wrote_in_another_way_is_refused_with_an_example_that_works(cls: type):
+def test_bad_time_format_gives_example(cls: type):
     codec = IndexCodec("Order.due", cls)
 
     with pytest.raises(TypeError, match=f"Order.due: got 'monday': expected a {cls.__name__}, such as ") as refused:
@@ -386,6 +386,6 @@ def test_a_time_that_a_person_wrote_in_another_way_is_refused_with_an_example_th
 
 
 @pytest.mark.parametrize(("number", "stored"), [(0, "80"), (5, "8105"), (258, "820102"), (-5, "7efa")])
-def test_numbers_keep_the_encoding_of_stored_indexes(number, stored):
+def test_number_encoding_is_stable(number, stored):
     """With another one, searches would miss the grains that an earlier release has indexed."""
     assert IndexCodec("Order.total", int).encode(number) == bytes.fromhex(stored)

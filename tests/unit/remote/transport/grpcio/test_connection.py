@@ -42,7 +42,7 @@ class SlowReceiver:
 
 
 @pytest.mark.parametrize("breaks", [False, True])
-def test_a_backlog_arrives_in_order_with_its_age(breaks):
+def test_backlog_keeps_order_and_age(breaks):
     async def scenario():
         end = _StreamEnd(Backlog(breaks), "peer", ())
         end.set_receiver(receiver := SlowReceiver(end))

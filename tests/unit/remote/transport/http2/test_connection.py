@@ -96,7 +96,7 @@ def server_with_a_stream() -> Side:
     sizes=st.lists(st.sampled_from([0, 1, 100, 16_379, 16_380, 70_000, 300_000]), min_size=1, max_size=12),
     cuts=st.lists(st.integers(1, 400_000), min_size=1, max_size=400),
 )
-def test_messages_arrive_whole_and_in_order_however_the_bytes_are_cut(sizes: list[int], cuts: list[int]):
+def test_messages_survive_any_chunking(sizes: list[int], cuts: list[int]):
     client, server, stream, receiver = pair()
     messages = [bytes([number]) * size for number, size in enumerate(sizes)]
 
@@ -116,7 +116,7 @@ def test_messages_arrive_whole_and_in_order_however_the_bytes_are_cut(sizes: lis
     assert not (client.failure or server.failure)
 
 
-def test_one_message_is_one_write_and_one_call():
+def test_message_takes_one_write_and_call():
     client, server, stream, _ = pair()
 
     assert stream.write(b"hello")
@@ -127,7 +127,7 @@ def test_one_message_is_one_write_and_one_call():
     assert server.receivers[0].messages == [b"hello"]
 
 
-def test_a_paused_stream_stops_its_peer_and_loses_nothing():
+def test_pause_applies_backpressure():
     client, server, stream, receiver = pair()
     server.streams[0].pause()
     message = bytes(1024 * 1024)
@@ -146,7 +146,7 @@ def test_a_paused_stream_stops_its_peer_and_loses_nothing():
     assert receiver.rooms == 1
 
 
-def test_a_stream_ends_in_order_on_both_sides():
+def test_stream_closes_gracefully():
     client, server, stream, receiver = pair()
 
     stream.write(b"last")
@@ -163,7 +163,7 @@ def test_a_stream_ends_in_order_on_both_sides():
         stream.write(b"late")
 
 
-def test_what_still_comes_for_a_stream_that_ended_here_is_dropped():
+def test_data_after_close_is_dropped():
     client, server, stream, receiver = pair()
 
     server.streams[0].finish([(b"grpc-status", b"0")])
@@ -174,7 +174,7 @@ def test_what_still_comes_for_a_stream_that_ended_here_is_dropped():
     assert not (client.failure or server.failure)
 
 
-def test_a_writer_waits_while_the_window_is_closed_and_goes_on_when_it_opens():
+def test_closed_window_blocks_writer():
     server = server_with_a_stream()
     stream, receiver = server.streams[0], server.receivers[0]
     none = frame(SETTINGS, 0, 0, struct.pack(">HI", http2.INITIAL_WINDOW_SIZE, 0))
@@ -191,7 +191,7 @@ def test_a_writer_waits_while_the_window_is_closed_and_goes_on_when_it_opens():
     assert receiver.rooms == 1
 
 
-def test_a_window_below_zero_must_be_filled_up_first():
+def test_negative_window_must_refill():
     server = server_with_a_stream()
     server.streams[0].write(bytes(1000))
     server.connection.receive(frame(SETTINGS, 0, 0, struct.pack(">HI", http2.INITIAL_WINDOW_SIZE, 5)))
@@ -206,7 +206,7 @@ def test_a_window_below_zero_must_be_filled_up_first():
     assert [kind for kind, _, _, _ in frames(server.take())] == [DATA, DATA]
 
 
-def test_a_ping_is_answered_and_its_answer_is_not():
+def test_ping_is_acked_but_ack_is_not():
     server = server_with_a_stream()
 
     server.connection.receive(frame(PING, 0, 0, b"12345678") + frame(PING, ACK, 0, b"87654321"))
@@ -226,7 +226,7 @@ def test_a_ping_is_answered_and_its_answer_is_not():
     ],
     ids=["extension", "priority", "unknown setting", "padding", "update of a stream that was reset", "half a frame"],
 )
-def test_what_the_rfc_allows_is_no_error(said: bytes):
+def test_rfc_valid_input_is_accepted(said: bytes):
     server = server_with_a_stream()
 
     server.connection.receive(said)
@@ -314,7 +314,7 @@ BROKEN = {
 
 
 @pytest.mark.parametrize("case", BROKEN)
-def test_a_peer_that_breaks_the_rules_is_told_which_and_loses_its_connection(case: str):
+def test_protocol_error_closes_connection(case: str):
     before, said, error, text = BROKEN[case]
     server = Side(is_client=False)
     server.connection.receive(before)
@@ -342,7 +342,7 @@ def test_a_peer_that_breaks_the_rules_is_told_which_and_loses_its_connection(cas
     ids=["window that stays", "window that overflows", "upper case", "hop by hop", "twice", "no method", "status",
          "too many"],
 )  # fmt: skip
-def test_an_error_of_one_stream_ends_only_that_stream(said: bytes, error: str):
+def test_stream_error_spares_other_streams(said: bytes, error: str):
     server = server_with_a_stream()
     server.connection.receive(headers(3))
     server.take()
@@ -355,7 +355,7 @@ def test_an_error_of_one_stream_ends_only_that_stream(said: bytes, error: str):
     assert server.connection.streams
 
 
-def test_a_message_that_is_too_large_is_refused_as_soon_as_it_is_announced():
+def test_oversized_message_is_rejected_early():
     client, server, _, receiver = pair()
 
     client.written += frame(DATA, 0, 1, struct.pack(">BI", 0, MESSAGE_BYTES_MAX + 1))
@@ -365,7 +365,7 @@ def test_a_message_that_is_too_large_is_refused_as_soon_as_it_is_announced():
     assert receiver.ends and not (client.failure or server.failure)
 
 
-def test_a_peer_that_ignores_the_window_loses_its_stream():
+def test_window_violation_resets_stream():
     server = server_with_a_stream()
     server.streams[0].pause()
 
@@ -377,7 +377,7 @@ def test_a_peer_that_ignores_the_window_loses_its_stream():
     assert server.connection.streams == {}
 
 
-def test_unfinished_messages_of_many_streams_are_bounded_together():
+def test_partial_messages_share_limit():
     server = server_with_a_stream()
     part = struct.pack(">BI", 0, MESSAGE_BYTES_MAX) + bytes(250_000)
 
@@ -393,7 +393,7 @@ def test_unfinished_messages_of_many_streams_are_bounded_together():
     assert kept < 4 * MESSAGE_BYTES_MAX
 
 
-def test_a_busy_peer_may_send_a_window_update_for_each_message():
+def test_window_update_per_message_is_allowed():
     client, server, stream, _ = pair()
 
     for _ in range(5 * CONTROL_FRAMES_MAX):
@@ -406,7 +406,7 @@ def test_a_busy_peer_may_send_a_window_update_for_each_message():
 
 @settings(max_examples=200, deadline=None)
 @given(noise=st.binary(max_size=300), after=st.sampled_from([b"", PREFACE, GREETING, GREETING + headers(1)]))
-def test_no_bytes_whatsoever_raise(noise: bytes, after: bytes):
+def test_arbitrary_bytes_never_raise(noise: bytes, after: bytes):
     server = Side(is_client=False)
 
     server.connection.receive(after + noise)
@@ -415,7 +415,7 @@ def test_no_bytes_whatsoever_raise(noise: bytes, after: bytes):
     assert all(len(receiver.ends) == 1 for receiver in server.receivers)
 
 
-def test_frames_that_come_in_single_bytes_are_not_copied_each_time():
+def test_bytewise_frames_are_not_recopied():
     server = server_with_a_stream()
     message = struct.pack(">BI", 0, 200_000) + bytes(200_000)
 
@@ -425,7 +425,7 @@ def test_frames_that_come_in_single_bytes_are_not_copied_each_time():
     assert [len(message) for message in server.receivers[0].messages] == [200_000]
 
 
-def test_a_peer_whose_large_message_arrives_slowly_gets_signs_of_life():
+def test_slow_sender_gets_keepalives():
     server = server_with_a_stream()
     server.connection.receive(frame(DATA, 0, 1, struct.pack(">BI", 0, 900_000) + bytes(99_995)))
     server.take()

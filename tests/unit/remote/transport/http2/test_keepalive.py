@@ -25,12 +25,12 @@ def steps(keepalive: Keepalive, signs: str, *, is_host_there: bool = False) -> s
     ("signs", "expected"),
     [("        ", "...p...x"), ("!!!!!!!!", "........"), ("    !   ", "...p...."), ("  !    !   ", "......p....")],
 )
-def test_a_silent_peer_is_asked_once_and_then_given_up(signs: str, expected: str):
+def test_silent_peer_is_pinged_then_dropped(signs: str, expected: str):
     assert steps(Keepalive(1.5, 1.5, 4.5), signs) == expected
 
 
 @pytest.mark.parametrize("now", [2.9, 2.999, 3.0, 3.1])
-def test_early_and_late_timers_share_the_next_tick(now: float):
+def test_early_and_late_timers_share_tick(now: float):
     assert Keepalive(1.5, 1.5, 4.5).next_tick_at(now) == 3.375
 
 
@@ -38,9 +38,7 @@ def test_early_and_late_timers_share_the_next_tick(now: float):
     ("standstill_s", "expected"),
     [(4.5, "...p...p...x"), (3.0, "...p...x"), (3.2, "...p...px"), (0.1, "...p...x")],
 )
-def test_a_process_that_stands_still_on_a_host_that_answers_is_waited_for_as_long_as_is_set(
-    standstill_s: float, expected: str
-):
+def test_frozen_process_gets_configured_grace(standstill_s: float, expected: str):
     assert steps(Keepalive(1.5, 1.5, standstill_s), " " * len(expected), is_host_there=True) == expected
 
 
@@ -54,13 +52,11 @@ def test_a_process_that_stands_still_on_a_host_that_answers_is_waited_for_as_lon
         (RemoteConfig(standstill_timeout_s=20.0), LeaseConfig.fast(), 20.0),
     ],
 )
-def test_a_process_that_stands_still_is_waited_for_no_longer_than_its_lease_lasts(
-    settings: RemoteConfig, lease: LeaseConfig, expected_s: float
-):
+def test_grace_is_capped_by_lease(settings: RemoteConfig, lease: LeaseConfig, expected_s: float):
     assert settings.for_lease(lease.ttl_s).standstill_s == expected_s
 
 
-async def test_a_system_acknowledges_what_its_process_does_not_read():
+async def test_kernel_acks_unread_data():
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as connected:
         connected.sendall(b"read by nobody")
 
@@ -71,9 +67,7 @@ async def test_a_system_acknowledges_what_its_process_does_not_read():
 
 
 @pytest.mark.parametrize(("interval_s", "timeout_s"), [(1.5, 1.5), (0.2, 0.2), (60.0, 20.0), (1.5, 20.0), (10.0, 0.1)])
-def test_a_vanished_peer_is_given_up_after_both_times_and_no_earlier_than_the_timeout_allows(
-    interval_s: float, timeout_s: float
-):
+def test_vanished_peer_is_dropped_after_timeout(interval_s: float, timeout_s: float):
     keepalive = Keepalive(interval_s, timeout_s, 1.0)
 
     done = steps(keepalive, " " * 1_000)
@@ -83,7 +77,7 @@ def test_a_vanished_peer_is_given_up_after_both_times_and_no_earlier_than_the_ti
     assert timeout_s <= given_up_s - asked_s < timeout_s + keepalive.tick_s + 1e-9
 
 
-async def test_a_thousand_refusals_make_ten_lines():
+async def test_rejection_logs_are_throttled():
     refusals = RejectionLog(get_logger("test"))
 
     with structlog.testing.capture_logs() as logs:

@@ -8,7 +8,7 @@ from dbgrains.config import RemoteConfig
 from dbgrains.remote.transport.http2.protocol import Http2Protocol
 
 
-def test_asyncio_does_not_log_each_piece_that_is_written_right_after_a_connection_broke(caplog):
+def test_writes_after_disconnect_do_not_flood_log(caplog):
     async def write_to_a_peer_that_is_gone() -> None:
         with socket.create_server(("127.0.0.1", 0)) as server:
             _, protocol = await asyncio.get_running_loop().create_connection(
