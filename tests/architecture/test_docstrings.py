@@ -1,4 +1,4 @@
-"""A newcomer finds out what every module and each exported name is for by reading it there."""
+"""Every module and exported name has a docstring that can be read alone."""
 
 from __future__ import annotations
 

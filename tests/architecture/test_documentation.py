@@ -1,4 +1,4 @@
-"""What the documentation shows is true: its Python runs, its links lead somewhere, its settings exist."""
+"""The documentation's examples run, its links resolve, and its reference pages match the code."""
 
 from __future__ import annotations
 

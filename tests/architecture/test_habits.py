@@ -1,4 +1,4 @@
-"""Habits that a reviewer would otherwise have to look for."""
+"""Coding conventions that a reviewer would otherwise have to check."""
 
 from __future__ import annotations
 

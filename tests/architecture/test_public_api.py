@@ -1,4 +1,4 @@
-"""`__all__` says what a package offers, and nothing else decides it. That of `dbgrains` follows from its stub."""
+"""`__all__` alone defines the exports of a package. The exports of `dbgrains` come from its stub."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Programs that the documentation of a released version shows go on working, with a DeprecationWarning at most."""
+"""The documented examples of each release still run, with at most a DeprecationWarning."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Grains that a released version has generated from a .proto go on working, with a DeprecationWarning at most."""
+"""Grains that a release generated from a .proto still run, with at most a DeprecationWarning."""
 
 from __future__ import annotations
 

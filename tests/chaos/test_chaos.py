@@ -1,4 +1,4 @@
-"""A short part of the chaos table: what holds at every commit, however busy the machine is. All of it: make chaos."""
+"""The short chaos scenarios, which must pass even on a busy machine. `make chaos` runs all scenarios."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The checkers of `make proof` find what they are for: members that break the lease, and histories written by hand."""
+"""The checkers of `make proof` detect members that ignore their lease, and violations in constructed histories."""
 
 from __future__ import annotations
 

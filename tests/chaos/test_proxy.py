@@ -1,4 +1,4 @@
-"""The proxy does to connections only what a network can do."""
+"""The proxy injects only faults that a real network can cause."""
 
 from __future__ import annotations
 

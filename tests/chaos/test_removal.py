@@ -1,7 +1,4 @@
-"""A dead member's records go without a trace and without keeping Redis busy, however many they are.
-
-A million of them: make chaos.
-"""
+"""All records of a dead member are removed without blocking Redis. `make chaos` tests a million records."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`make mutants` finds the mistakes that matter, and tells which of them no test notices."""
+"""`make mutants` generates plausible bugs, and lists those that no test detects."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a real API server says to the manifests in `deploy/kubernetes`: `make registries ARGS="test kubernetes"`."""
+"""A real API server accepts the manifests in `deploy/kubernetes`: `make registries ARGS="test kubernetes"`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What only the real servers can tell: what they say to wrong tokens, and whether members survive a storm on them.
+"""Real registries reject wrong tokens, and members survive random faults on them.
 
 `make registries` runs these tests and the provider suites of `tests/conformance/membership/test_registry_providers.py`.
 """

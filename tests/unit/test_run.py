@@ -1,4 +1,4 @@
-"""A member process: what ends it, and with which exit code. The second signal is in tests/multiprocess."""
+"""What stops a member process, and with which exit code. A second signal is tested in tests/multiprocess."""
 
 from __future__ import annotations
 

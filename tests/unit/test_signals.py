@@ -1,4 +1,4 @@
-"""Signals come here first, whoever handles them and however, and reach the others when they are passed on."""
+"""`FirstHandler` receives a signal first, however other handlers are installed, and forwards it on request."""
 
 from __future__ import annotations
 

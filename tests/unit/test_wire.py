@@ -1,4 +1,4 @@
-"""The generated code is what the contracts say, and runs wherever the package does."""
+"""The generated protobuf code is up to date, and runs on every supported protobuf version."""
 
 from __future__ import annotations
 

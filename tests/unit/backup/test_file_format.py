@@ -1,4 +1,4 @@
-"""A file of `dbgrains export` that is not whole is refused before anything is written."""
+"""Export files: a damaged file is rejected before anything is imported, and an interrupted export resumes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Calls that are stored, and then made until they have succeeded."""
+"""Outbox calls are persisted, and retried until they succeed."""
 
 from __future__ import annotations
 

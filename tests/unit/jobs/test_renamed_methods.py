@@ -1,4 +1,4 @@
-"""Stored calls of a method that has another name now."""
+"""Outbox calls to a renamed method."""
 
 from __future__ import annotations
 

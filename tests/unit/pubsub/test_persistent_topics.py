@@ -1,4 +1,4 @@
-"""Topics that keep their messages, in one process."""
+"""Persistent topics in one process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The batching producer: the twelve cases of its life, and what surrounds them."""
+"""The batching producer: ordering, retries, backpressure, cancellation and closing."""
 
 from __future__ import annotations
 

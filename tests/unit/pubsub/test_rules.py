@@ -1,4 +1,4 @@
-"""What topics and producers decide, as tables; and what the wire form refuses."""
+"""The decision tables of topics and producers, and the validation of their wire format."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who may subscribe, and what it means to subscribe or unsubscribe the same again."""
+"""Valid subscribers, and duplicate, concurrent or failed changes of a subscription."""
 
 from __future__ import annotations
 

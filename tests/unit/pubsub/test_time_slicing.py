@@ -1,4 +1,4 @@
-"""However many topics and subscribers a process has, its event loop goes on with its other work."""
+"""Delivery does not block the event loop, however many topics and subscribers a process has."""
 
 from __future__ import annotations
 

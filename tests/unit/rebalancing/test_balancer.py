@@ -1,4 +1,4 @@
-"""How often a member goes through activations that it can't hand over."""
+"""How often the balancer scans activations that it cannot move."""
 
 from __future__ import annotations
 

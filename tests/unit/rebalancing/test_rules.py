@@ -1,4 +1,4 @@
-"""When grains are handed over to other members, and how many."""
+"""When grains are rebalanced to other members, and how many."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Calls that a reminder makes."""
+"""Which failures of a reminder call use an attempt."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What follows a due time: tables of the rules. Moments are seconds after the due time, which is `DUE_S`."""
+"""The state transitions of a reminder. Times are seconds after the due time, `DUE_S`."""
 
 from __future__ import annotations
 

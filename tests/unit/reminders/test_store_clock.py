@@ -1,4 +1,4 @@
-"""The time of the reminders' server between its answers."""
+"""Estimating the clock of the reminder store between its responses."""
 
 from dbgrains.reminders import store_clock
 from dbgrains.reminders.schedule import SECOND_US

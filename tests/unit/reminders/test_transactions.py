@@ -1,4 +1,4 @@
-"""Reminders that are set, cancelled and acknowledged in one step with the states of their grain."""
+"""Reminders are set, cancelled and acknowledged atomically with their grain's state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A message whose class has a codec of the application is sent as it was at the call."""
+"""A message with a custom codec is sent as it was at the time of the call."""
 
 from __future__ import annotations
 

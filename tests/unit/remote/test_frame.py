@@ -1,4 +1,4 @@
-"""Frames: what is encoded is what is decoded, whatever is decoded is safe."""
+"""Frames round-trip, and malformed frames are rejected safely."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Requests and answers that share a frame, and those that must not wait for others."""
+"""Which requests and responses are batched into a frame, and which are sent immediately."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Peers that were given up: how long that is remembered, and what ends it earlier."""
+"""The cache of unreachable peers: when its entries expire, and what clears them earlier."""
 
 from __future__ import annotations
 

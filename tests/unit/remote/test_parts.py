@@ -1,4 +1,4 @@
-"""Small modules of links: addresses, the block list, health, the network in memory."""
+"""Addresses, the block list, the health service and the in-memory network."""
 
 from __future__ import annotations
 

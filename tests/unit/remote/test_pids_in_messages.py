@@ -1,4 +1,4 @@
-"""A PID that was made before its process had an address gets that address when it leaves in a message."""
+"""A PID created before its process had an address gains that address when it is serialized."""
 
 from dataclasses import dataclass
 

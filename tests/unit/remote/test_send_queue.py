@@ -1,4 +1,4 @@
-"""The send queue: order, bounds, and that every request ends exactly once with what is known about it."""
+"""The send queue keeps its order and limits, and completes each request once with the right outcome."""
 
 from __future__ import annotations
 

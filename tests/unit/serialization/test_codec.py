@@ -1,4 +1,4 @@
-"""Values come back as what they were, whatever library describes them; or they are refused with their place."""
+"""Values of every supported library round-trip, or are rejected with the path of the offending field."""
 
 from __future__ import annotations
 

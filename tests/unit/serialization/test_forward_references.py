@@ -1,4 +1,4 @@
-"""Classes that name one that is defined later, or imported only under `TYPE_CHECKING`."""
+"""Annotations that name a class defined later, or imported only under `TYPE_CHECKING`."""
 
 import dataclasses
 import enum

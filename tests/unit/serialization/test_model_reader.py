@@ -1,4 +1,4 @@
-"""A model arrives with its defaults, and its own code sees only its fields."""
+"""A model round-trips with its defaults, and its own code sees only its fields."""
 
 import dataclasses
 import typing

@@ -1,4 +1,4 @@
-"""Unions within pydantic models arrive as the class that was sent, or are refused."""
+"""A union in a pydantic model deserializes to the class that was sent, or is rejected."""
 
 from dataclasses import dataclass
 from datetime import date

@@ -1,4 +1,4 @@
-"""Whatever types stand around a value, it arrives as it was sent, or its sender is told."""
+"""A value round-trips in any nesting of types, or the problem is reported to its sender."""
 
 import random
 from typing import Annotated, Literal

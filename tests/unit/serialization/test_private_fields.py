@@ -1,4 +1,4 @@
-"""Fields of attrs classes that begin with an underscore travel, and are stored."""
+"""Fields of attrs classes that start with an underscore are sent and persisted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The warning for classes whose `__post_init__` changes a value on its way."""
+"""The warning for classes whose `__post_init__` changes a value during deserialization."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An alias of a `type` statement travels as the type that it names."""
+"""The alias of a `type` statement is serialized as the type that it names."""
 
 import dataclasses
 import datetime

@@ -1,4 +1,4 @@
-"""Parts of a model that pydantic would not read in their plain form arrive as they are, wherever they stand."""
+"""Model fields that pydantic cannot read in their plain form round-trip at any depth."""
 
 import dataclasses
 import datetime

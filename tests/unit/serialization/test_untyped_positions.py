@@ -1,4 +1,4 @@
-"""Values where an annotation names no type: `Any`, `dict`, `list`. Models arrive as dicts there, with all fields."""
+"""Values annotated as `Any`, `dict` or `list`. Models deserialize to dicts there, with all their fields."""
 
 from __future__ import annotations
 

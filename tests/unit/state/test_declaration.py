@@ -1,4 +1,4 @@
-"""Declared states: which classes are refused, and where the states of a cluster are kept."""
+"""Which state declarations are rejected, and where a cluster stores its state."""
 
 from __future__ import annotations
 

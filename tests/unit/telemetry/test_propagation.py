@@ -1,4 +1,4 @@
-"""Values and traces in what follows from a call: messages of topics, timers, callbacks, and the start of a grain."""
+"""Request context and traces propagate to topic messages, timers, callbacks, activations and reminders."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Values that travel with calls, through grains of several members."""
+"""The request context propagates with calls across members."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The page of metrics of a web server that has several workers on one port."""
+"""The metrics page of a web server with several workers on one port."""
 
 from __future__ import annotations
 

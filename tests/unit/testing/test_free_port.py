@@ -1,4 +1,4 @@
-"""Ports at which a server can be started again."""
+"""`free_port` returns ports on which a server can be restarted."""
 
 from __future__ import annotations
 

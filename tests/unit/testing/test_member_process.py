@@ -1,4 +1,4 @@
-"""Child processes get ready, are steered by signals, and never outlive their parent."""
+"""Child processes report readiness, respond to signals, and never outlive their parent."""
 
 from __future__ import annotations
 

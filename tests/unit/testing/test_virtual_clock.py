@@ -1,4 +1,4 @@
-"""The virtual clock: time jumps, the order is always the same, and being stuck is an error."""
+"""The virtual clock skips idle time, runs deterministically, and raises on a deadlock."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Laws of the budget for grains that a lost member left behind."""
+"""The rate limit for reactivating the grains of a failed member."""
 
 from __future__ import annotations
 

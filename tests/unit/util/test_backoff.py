@@ -1,4 +1,4 @@
-"""Laws of the pause between attempts."""
+"""Properties of the exponential backoff."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""When a server that fails is asked again."""
+"""When the circuit breaker opens, and when it allows a retry."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Errors in a log are short, say what went wrong, and contain no state."""
+"""Logged errors are short, name the cause, and contain no state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Thousands of log lines that say the same become a few."""
+"""Thousands of similar log events are summarized in a few lines."""
 
 from __future__ import annotations
 

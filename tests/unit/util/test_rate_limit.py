@@ -1,4 +1,4 @@
-"""Throttles: tables and laws."""
+"""Event throttles and token buckets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Laws of how often a failed actor is started again."""
+"""How often a failed actor is restarted."""
 
 from __future__ import annotations
 

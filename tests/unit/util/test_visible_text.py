@@ -1,4 +1,4 @@
-"""What a customer wrote is shown, and does nothing."""
+"""Control characters in users' strings are escaped, so that a terminal does not interpret them."""
 
 from __future__ import annotations
 

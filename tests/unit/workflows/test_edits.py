@@ -1,4 +1,4 @@
-"""Edits of timers and waits apply to the future of a run, and leave its past alone."""
+"""Edits of timers and waits change the future of a run, but not its past."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""When a subscriber has handled a message: its turn has ended, or it has answered."""
+"""A subscriber acknowledges a message by finishing its turn or by responding."""
 
 from __future__ import annotations
 

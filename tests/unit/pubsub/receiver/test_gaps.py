@@ -1,4 +1,4 @@
-"""Which messages a subscriber is told to have missed, and which it gets only once although they are sent again."""
+"""Subscribers are notified of missed messages, and redelivered messages are deduplicated."""
 
 from __future__ import annotations
 

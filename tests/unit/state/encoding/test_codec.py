@@ -1,4 +1,4 @@
-"""Values of states come back as what they were, or are refused by name."""
+"""State values round-trip, or are rejected with the name of the offending field."""
 
 from __future__ import annotations
 

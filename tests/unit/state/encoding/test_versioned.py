@@ -1,4 +1,4 @@
-"""Values of older versions, their sizes, and the keys of maps."""
+"""Upgrades of stored values, size limits and map keys."""
 
 from __future__ import annotations
 

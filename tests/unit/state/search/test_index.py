@@ -1,4 +1,4 @@
-"""Indexes of declared states: the order of their values, the conditions for a search, and what is refused."""
+"""State indexes: value ordering, search conditions, builds and validation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""When a silent peer is asked for a sign of life, and when it is given up; and how many refusals are logged."""
+"""When a silent peer is pinged and declared unreachable, and how many rejections are logged."""
 
 from __future__ import annotations
 
