@@ -13,7 +13,7 @@ from contextlib import AsyncExitStack
 from functools import partial
 from typing import Final
 
-from benchmarks import peers
+from benchmarks.calls import local_peers
 from benchmarks.calls.local_baselines import BareActors, await_in_a_loop, nothing
 from benchmarks.fixtures.counter import QUICK, SUSPENDING, WAITING, Increment, kinds
 from benchmarks.harness.catalog import Effort
@@ -92,7 +92,7 @@ async def rows(effort: Effort) -> list[Row]:
 
 async def measure(effort: Effort) -> dict[str, Result]:
     """Ours, the baselines and the peers, in alternating rounds."""
-    others = peers.installed_peers() if effort.peers else []  # before the member starts: imports block the loop
+    others = local_peers.installed_peers() if effort.peers else []  # before the member starts: imports block the loop
     detection = FailureDetectionConfig(stalled_after_s=TIMEOUT_S)  # the callers saturate the loop
     config = ClusterConfig(failure_detection=detection)
     cluster = Cluster(name="bench", config=config, lookup=SingleNodeIdentityLookup(), kinds=kinds())
@@ -121,7 +121,7 @@ async def measure(effort: Effort) -> dict[str, Result]:
 
         return await measured(callers(count, operations, caller), operations)
 
-    async def peer(increment: peers.Increment, operations: int) -> Sample:
+    async def peer(increment: local_peers.Increment, operations: int) -> Sample:
         async def caller(numbers: Iterator[int]) -> None:
             for _ in numbers:
                 await increment(0)

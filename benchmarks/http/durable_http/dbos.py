@@ -14,7 +14,7 @@ from dbos import DBOS, SetWorkflowID, SQLAlchemyDatasource
 from fastapi import FastAPI, Request
 from sqlalchemy import text
 
-from benchmarks import counter
+from benchmarks.fixtures import counter
 from benchmarks.http.durable_http.service import (
     EXPIRING,
     READY_S,
