@@ -16,6 +16,7 @@ from hypothesis import HealthCheck, settings
 
 from dbgrains import ClusterConfig, LeaseConfig
 from dbgrains.testing import cluster_fixture
+from tests.support.event_loop import LOOP, new_event_loop
 
 # Failures of shipped suites are explained as those of our own tests. Here, because several folders import them.
 pytest.register_assert_rewrite("dbgrains.testing.conformance")
@@ -55,12 +56,7 @@ def pytest_report_header() -> str:
 
 
 def pytest_asyncio_loop_factories() -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:
-    """Tests run on the loop that members run on."""
-    try:
-        import uvloop
-    except ImportError:  # not made for Windows
-        return {"asyncio": asyncio.new_event_loop}
-    return {"uvloop": uvloop.new_event_loop}
+    return {LOOP: new_event_loop}
 
 
 @pytest.fixture

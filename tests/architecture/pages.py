@@ -23,9 +23,9 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
-import uvloop
 
 from dbgrains.codegen.command import Job, write
+from tests.support.event_loop import new_event_loop
 
 REDIS_URL = "redis://localhost:6379"
 POSTGRES_URL = "postgresql://localhost/shop"
@@ -111,7 +111,7 @@ def run_examples(page: Path, request: pytest.FixtureRequest) -> None:
     shown = "".join(block.text for block in python)
     urls = {url: request.getfixturevalue(fixture) for url, fixture in servers.items() if url in shown}
 
-    with warnings.catch_warnings(), asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    with warnings.catch_warnings(), asyncio.Runner(loop_factory=new_event_loop) as runner:
         # An example that fails leaves its clusters open. As an error, the warning of that keeps uvloop from ending.
         warnings.simplefilter("ignore", ResourceWarning)
         for block in python:
