@@ -7,6 +7,7 @@ import pytest
 from redis import Redis
 
 from dbgrains.testing.redis_server import DebianRedis, EmbeddedRedis, Redis62, RedisServer
+from tests.support.lua import require_lua
 
 needs_redis = [
     pytest.mark.redis_server,
@@ -26,6 +27,7 @@ ALL_SERVERS = [pytest.param(EmbeddedRedis, id="valkey"), *REDIS_SERVERS]
 
 def fake_server() -> fakeredis.FakeServer:
     """A fakeredis that calls itself 6.2: it has no EVALSHA_RO, which later servers are sent."""
+    require_lua()
     return fakeredis.FakeServer(version=(6, 2))
 
 

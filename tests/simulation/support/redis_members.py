@@ -10,11 +10,9 @@ old primary serves on, and its clock jumps.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Sized
 from functools import cache
 from typing import Any
-
-from lupa import lua51
 
 from dbgrains.backends.memory.database import MemoryShard
 from dbgrains.backends.redis.client.client import Script
@@ -23,6 +21,7 @@ from dbgrains.errors import StorageUnavailableError
 from dbgrains.testing.simulation.database import SimulatedDatabase
 from dbgrains.testing.simulation.simulation import NAME, Simulation
 from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
+from tests.support.lua import require_lua
 
 FACTS = f"{{dg:{NAME}:members}}:M"
 
@@ -51,7 +50,7 @@ class LuaServer:
     """Runs scripts as Redis does, with the few commands that those of the member list use."""
 
     def __init__(self) -> None:
-        self._lua = lua51.LuaRuntime(unpack_returned_tuples=True)
+        self._lua = require_lua().LuaRuntime(unpack_returned_tuples=True)
         self._functions: dict[str, Any] = {}
         self._database: Any = None
         self._redis = self._lua.table_from({"call": self._call, "pcall": self._call})
@@ -96,9 +95,11 @@ class LuaServer:
 
 
 def _reply(value: Any) -> Any:
-    if lua51.lua_type(value) == "table":
+    if isinstance(value, str):
+        return value.encode()
+    if isinstance(value, Sized):  # a Lua table
         return [_reply(value[number]) for number in range(1, len(value) + 1)]
-    return value.encode() if isinstance(value, str) else value
+    return value
 
 
 lua_server: Callable[[], LuaServer] = cache(LuaServer)
@@ -108,6 +109,7 @@ class RedisRegistry:
     """Gives each process a `RedisProvider` whose scripts run on the database that the process is connected to."""
 
     def __init__(self, timeline: Timeline) -> None:
+        require_lua()
         self.sim: Simulation | None = None
         self.is_cut_off: Callable[[SimulatedProcess], bool] = lambda process: False
         self.missed: set[str] = set()

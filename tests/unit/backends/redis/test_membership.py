@@ -18,6 +18,7 @@ from fakeredis.commands_mixins import server_mixin
 from dbgrains.backends.redis.client.client import load_scripts
 from dbgrains.config import LeaseConfig
 from tests.released.packages import unpack
+from tests.support.lua import require_lua
 
 SCRIPTS = Path(__file__).parents[4] / "dbgrains/backends/redis/lua/membership"
 LEASE = LeaseConfig()
@@ -99,6 +100,7 @@ class Server:
 
 @pytest.fixture
 def server(monkeypatch: pytest.MonkeyPatch) -> Server:
+    require_lua()
     server = Server(fakeredis.FakeRedis(server=fakeredis.FakeServer()))
     monkeypatch.setattr(server_mixin, "time", SimpleNamespace(time=lambda: server.now))
     monkeypatch.setitem(_commands.SUPPORTED_COMMANDS, "info", Signature("info", "info", (bytes,)))
