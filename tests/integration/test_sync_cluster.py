@@ -9,7 +9,7 @@ import multiprocessing
 import threading
 import uuid
 from collections.abc import AsyncIterator, Iterator
-from concurrent.futures import CancelledError, ThreadPoolExecutor
+from concurrent.futures import CancelledError, Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -676,3 +676,25 @@ def test_method_named_call_accepts_none():
 
     with SyncCluster("test", kinds=[Phone]) as cluster:
         assert cluster.grain(Phone, "one").call(None) == "nobody"
+
+
+class Idle(Grain):
+    async def ping(self) -> None:
+        """Do nothing."""
+
+
+def test_close_waits_for_starting_thread(monkeypatch: pytest.MonkeyPatch):
+    cluster, start = SyncCluster("early", kinds=[Idle]), threading.Thread.start
+    closing: list[Future[None]] = []
+    with ThreadPoolExecutor(1) as pool:
+
+        def close_before(thread: threading.Thread) -> None:
+            if thread.name == "cluster early":
+                closing.append(pool.submit(cluster.close))
+                wait(closing, timeout=0.1)
+            start(thread)
+
+        monkeypatch.setattr(threading.Thread, "start", close_before)
+        cluster.start()
+
+        closing[0].result()

@@ -1,4 +1,4 @@
-"""A rolling upgrade from the previous release, under topic load from clients of both versions."""
+"""Topics and `outbox.publish` during a rolling upgrade from the previous release."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ import pytest
 
 from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.redis_server import EmbeddedRedis
+from tests.multiprocess.pubsub.publish_member import shop
 from tests.multiprocess.pubsub.topic_load import is_poison
 from tests.released.packages import PREVIOUS, environment_of, unpack
+from tests.support.publishing_grain import Hall, published
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.multiprocess
@@ -67,3 +69,23 @@ def check(topic: str, result: dict) -> None:
     for name in ("flaky", "grain"):
         assert set(result[name]) >= (set(failures) if "persistent" in topic else settled), f"{topic}: {name}"
     assert list(dict.fromkeys(result["flaky"])) == [n for n in result["picky"] if n in result["flaky"]], topic
+
+
+@pytest.mark.timeout(180)
+async def test_stored_messages_are_published_once(tmp_path):
+    environment = environment_of(unpack(PREVIOUS, tmp_path))
+    async with EmbeddedRedis(skip_quarantine=True) as redis:
+        old = await MemberProcess.start(
+            "tests.multiprocess.pubsub.publish_member", redis.url, environment=environment, ready_timeout_s=90
+        )
+        async with old, shop(redis.url, kinds=[Hall]) as new:
+            assert str(tmp_path) in old.announcement["package"]
+
+            for number in range(60):
+                await new.grain(Hall, str(number)).book([number])
+            assert await old.terminate() == 0
+            messages = new.messages("bookings", start="first")
+            for _ in range(61):
+                await anext(messages)
+
+            assert sorted(await published(new)) == list(range(-1, 60))

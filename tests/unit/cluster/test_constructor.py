@@ -1,4 +1,4 @@
-"""A Cluster validates its arguments in the constructor, not at the first call."""
+"""The constructor of `Cluster` checks its arguments, and needs no event loop."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from dbgrains import (
     DbIdentityLookup,
     Grain,
     IdentityLookup,
+    InMemoryAgent,
     InMemoryProvider,
     LeaseConfig,
     PartitionIdentityLookup,
@@ -73,3 +74,15 @@ async def test_unsupported_available_guarantee_is_rejected(lookup: IdentityLooku
 def test_url_is_rejected_as_storage():
     with pytest.raises(ConfigError, match=r"storage: got 'redis://h'; .*RedisIdentityStorage\(url\)"):
         DbIdentityLookup("redis://h")  # type: ignore[arg-type]
+
+
+def test_constructor_needs_no_event_loop():
+    cluster = Cluster(name="early", provider=InMemoryProvider(InMemoryAgent()), lookup=SingleNodeIdentityLookup())
+
+    assert cluster.state.value == "new"
+
+
+def test_topics_and_reminders_need_no_event_loop():
+    cluster = Cluster("early", redis="redis://localhost")
+
+    assert cluster.state.value == "new"

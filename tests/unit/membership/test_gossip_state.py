@@ -1,4 +1,4 @@
-"""Gossip state: the algebraic laws of merging, and deltas that contain exactly the missing entries."""
+"""Gossip state: merging, deltas and consensus."""
 
 from __future__ import annotations
 
@@ -9,10 +9,12 @@ from hypothesis import strategies as st
 
 from dbgrains.membership.gossip_state import (
     HASHES_END,
+    Agreement,
     Delta,
     GossipIndex,
     State,
     StateEntry,
+    agreement,
     delta_of,
     hash_of,
     merge,
@@ -193,3 +195,43 @@ def test_index_tracks_joins_and_leaves():
 
     digest = index.digest(0, 10)
     assert (digest.hashes, digest.versions) == ((hash_of("a"),), (2,))
+
+
+MEMBERS = ("a", "b", "c")
+
+said = st.dictionaries(st.sampled_from([*MEMBERS, "gone"]), st.dictionaries(st.sampled_from(["x", "y"]), st.booleans()))
+
+
+def state_of(values: dict[str, dict[str, object]]) -> State:
+    state: State = {}
+    for owner, entries in values.items():
+        state = write(state, owner, entries, 0.0)
+    return state
+
+
+@given(said, st.sets(st.sampled_from(MEMBERS)))
+def test_all_live_members_must_agree(values, members):
+    found = agreement(state_of(values), members, ["x"])
+
+    opinions = [values.get(member, {}).get("x") for member in members]
+    if members and None not in opinions and len(set(opinions)) == 1:
+        assert found == Agreement((opinions[0],))
+    else:
+        assert found is None
+
+
+def test_all_keys_must_agree():
+    state = state_of({"a": {"x": 1, "y": 2}, "b": {"x": 1, "y": 2}, "c": {"x": 1, "y": 3}})
+
+    assert agreement(state, ["a", "b"], ["x", "y"]) == Agreement((1, 2))
+    assert agreement(state, MEMBERS, ["x", "y"]) is None
+
+
+def test_only_extracted_value_must_match():
+    state = state_of({"a": {"x": (1, "noise")}, "b": {"x": (1, "other")}})
+
+    assert agreement(state, ["a", "b"], ["x"], read=lambda value: value[0]) == Agreement((1,))
+
+
+def test_no_members_means_no_consensus():
+    assert agreement({}, [], ["x"]) is None

@@ -1,14 +1,38 @@
-"""Members with different `keep`, and the warnings about subscriptions that a restart would break."""
+"""`keep`: its rules, expired messages, members that disagree, and subscriptions that a restart would break."""
 
-from datetime import timedelta
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from datetime import datetime, timedelta
+from typing import Any
 
 import pytest
 from structlog.testing import capture_logs
 
-from dbgrains import Cluster, Grain, Topics
+from dbgrains import Cluster, ClusterIdentity, Grain, TopicGap, Topics
+from dbgrains.errors import (
+    ConfigError,
+)
+from dbgrains.pubsub.message_log import StoredBatch
+from dbgrains.pubsub.messages import (
+    Content,
+)
+from dbgrains.pubsub.rules import Position
+from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
+from dbgrains.pubsub.subscription import TopicSubscription
 from dbgrains.testing.cluster_fixture import cluster_of
+from tests.support.topics import (
+    QUICK,
+    Collector,
+    Number,
+    SlowCollector,
+    user_kind,
+)
+from tests.support.waiting import until
+from tests.unit.pubsub.persistent import end_topic, keeping, lose, numbers
 
-KEEP = {"orders/*": timedelta(days=7)}
+RETENTION = {"orders/*": timedelta(days=7)}
 
 
 class Mailer(Grain):
@@ -19,7 +43,7 @@ async def mail(context): ...
 
 
 async def test_keep_applies_to_all_members():
-    keeps, topics = iter([{}, KEEP]), [f"orders/{number}" for number in range(20)]
+    keeps, topics = iter([{}, RETENTION]), [f"orders/{number}" for number in range(20)]
     async with cluster_of(1, extensions=lambda: [Topics(keep=next(keeps))]) as fixture:
         (old,) = fixture.members
         for topic in topics[:10]:
@@ -57,7 +81,7 @@ async def test_unshareable_keep_still_applies():
     ],
 )
 async def test_volatile_at_least_once_warns_once(prefix, subscriber, options, remedy):
-    async with Cluster("shop", kinds=[Mailer], extensions=[Topics(keep=KEEP)]) as cluster:
+    async with Cluster("shop", kinds=[Mailer], extensions=[Topics(keep=RETENTION)]) as cluster:
         with capture_logs() as logs:
             for name in "ab":
                 who = cluster.grain(Mailer, name) if subscriber is Mailer else subscriber
@@ -65,3 +89,165 @@ async def test_volatile_at_least_once_warns_once(prefix, subscriber, options, re
 
     remedies = [line["help"] for line in logs if "at-least-once" in line["event"]]
     assert [remedy in text for text in remedies] == ([True] if remedy else [])
+
+
+async def test_byte_limit_applies_without_encoding(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("dbgrains.pubsub.engine.persistent_log.TRIM_S", 0.0)
+    store = MemorySubscriberStore()
+    async with keeping(store, replace(QUICK, kept_bytes_max=3_500)) as cluster:
+        for letter in "abcdefghij":
+            await cluster.publisher().publish("kept", 1_000 * letter)
+
+        async def is_trimmed() -> bool:
+            return (await store.log.look("kept")).first == 8
+
+        await until(is_trimmed)
+
+
+async def test_trimmed_messages_are_gap():
+    gaps: list[TopicGap] = []
+    async with keeping() as cluster:
+        slow = SlowCollector()
+        await cluster.subscribe("kept", slow, on_gap=gaps.append, guarantee="at_least_once")
+        await cluster.publisher().publish("kept", Number(0))
+        await until(lambda: slow.began)
+        dispatcher = cluster.pubsub._runtime.dispatchers["kept"]
+        dispatcher.log._ring.clear()
+        for number in range(1, 5):
+            await cluster.publisher().publish("kept", Number(number))
+            dispatcher.log._ring.clear()
+        log = dispatcher.log.store
+        batches = log._logs["kept"].batches
+        batches.popleft(), batches.popleft(), batches.popleft()
+
+        slow.go.set()
+
+        await until(lambda: slow.count == 3)
+        assert slow.messages == [Number(0), Number(3), Number(4)]
+        assert [gap.missing for gap in gaps] == [2]
+
+
+async def test_no_reactivation_without_retention():
+    store = MemorySubscriberStore()
+    async with keeping(store):
+        for number in range(100):
+            await store.log.note_active(f"formerly/{number}", True)
+        await store.log.note_active("room/1", True)
+    async with keeping(store) as cluster:
+        await until(lambda: "room/1" in cluster.pubsub._runtime.dispatchers)
+
+        assert "formerly/1" not in cluster.pubsub._runtime.dispatchers
+
+
+async def test_missing_retention_is_reported():
+    async with keeping() as cluster:
+        with pytest.raises(ConfigError, match="topic 'other' is not persistent"):
+            await numbers(cluster, "other", 1)
+        with pytest.raises(ConfigError, match="is not persistent"):
+            await cluster.subscribe("other", Collector(), start="first")
+        with pytest.raises(ConfigError, match="expected 'first', the position of a message, or a datetime with"):
+            await cluster.subscribe("kept", Collector(), start=datetime.now())
+        with pytest.raises(ConfigError, match=r"^after: got 'junk'"):
+            cluster.messages("kept", after="junk")
+
+
+@pytest.mark.parametrize(
+    ("keep", "text"),
+    [
+        ({"a*b": timedelta(1)}, "a prefix followed by"),
+        ({"a": 60}, "expected a time such as timedelta"),
+        ({"a": timedelta(0)}, "expected a time such as timedelta"),
+        (["a"], "expected names and times"),
+    ],
+)
+def test_invalid_rule_is_rejected(keep: Any, text: str):
+    with pytest.raises(ConfigError, match=text):
+        Topics(MemorySubscriberStore(), keep=keep)
+
+
+@pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
+async def test_trimming_undelivered_is_reported(guarantee: Any):
+    store, slow = MemorySubscriberStore(), SlowCollector()
+    async with keeping(store, replace(QUICK, subscriber_timeout_s=60.0)) as cluster:
+        publisher = cluster.publisher()
+        await cluster.subscribe("kept", slow, guarantee=guarantee)
+        await publisher.publish("kept", Number(1))
+        await until(lambda: slow.began)
+        waiting = asyncio.create_task(publisher.publish("kept", Number(2), wait_for="delivered"))
+        await until(lambda: cluster.pubsub.statistics().published == 2)
+        await publisher.publish("kept", Number(3))
+        await publisher.publish("kept", Number(4))
+        lose(cluster, store, 1, 2, 3)
+
+        slow.go.set()
+
+        assert [(failure.sequence, failure.count) for failure in (await waiting).failures] == [(2, 1)]
+        assert cluster.pubsub.statistics().failed == 2
+
+
+async def test_trimming_before_subscribe_is_no_loss():
+    store, collector = MemorySubscriberStore(), Collector()
+    async with keeping(store) as cluster:
+        for number in range(1, 4):
+            await cluster.publisher().publish("kept", Number(number))
+        lose(cluster, store, 1, 2)
+    async with keeping(store) as cluster:
+        await cluster.subscribe("kept", collector, start="first")
+
+        await until(lambda: collector.messages == [Number(3)])
+        assert not cluster.pubsub.statistics().failed
+
+
+async def test_actor_resubscribes_without_retention():
+    store, collector = MemorySubscriberStore(), Collector()
+    async with keeping(store) as cluster:
+        await cluster.subscribe("kept", collector)
+        cluster.pubsub._retention.own.clear()
+        cluster.pubsub._runtime.topics["kept"]._cell.deactivate()
+        await until(lambda: not cluster.pubsub.statistics().topics)
+        store.forget("kept")
+
+        await cluster.pubsub._refresh()
+        await cluster.publisher().publish("kept", Number(1), wait_for="delivered")
+
+        assert collector.messages == [Number(1)]
+
+
+async def test_log_survives_non_persistent_activation(monkeypatch: pytest.MonkeyPatch):
+    collector = Collector()
+    async with keeping() as cluster:
+        publish = cluster.publisher().publish
+        await cluster.subscribe("kept", collector, guarantee="at_least_once")
+        with monkeypatch.context() as patch:
+            patch.setattr(
+                "dbgrains.pubsub.engine.dispatcher.TopicDispatcher._serve_stored", lambda *_, **__: asyncio.sleep(0)
+            )
+            await publish("kept", Number(1))
+            await end_topic(cluster)
+            patch.setattr(cluster.pubsub._runtime, "keep_s", lambda _: None)  # as on a member of an older version
+            await publish("kept", Number(2), wait_for="delivered")
+            await end_topic(cluster)
+
+        await publish("kept", Number(3), wait_for="delivered")
+
+        assert collector.messages == [Number(2), Number(1), Number(3)]
+
+
+def test_exact_name_beats_pattern():
+    topics = Topics(keep={"room/*": timedelta(minutes=1), "room/1": timedelta(hours=1)})
+
+    assert (topics._retention.keep_s("room/1"), topics._retention.keep_s("room/2")) == (3600, 60)
+
+
+async def test_next_activation_reports_early_expiry():
+    store, ada = MemorySubscriberStore(), TopicSubscription(ClusterIdentity("user", "ada"), "at_least_once")
+    await store.start("kept")
+    epoch = (await store.open("kept")).epoch
+    await store.change("kept", epoch, [ada], [])
+    await store.log.move("kept", epoch, {ada.key: Position(0, 0)}, 60)
+    await store.log.append("kept", epoch, StoredBatch(Position(epoch, 3), 1, 1, Content([Number(3)], None)), 60)
+
+    async with keeping(store, kinds=[user_kind({})]) as cluster:
+        await cluster.publisher().publish("kept", Number(4), wait_for="delivered")
+
+        assert cluster.pubsub.statistics().failed == 2

@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Any
 from unittest.mock import AsyncMock
 
+import anyio
 import pytest
 
 from dbgrains import (
@@ -26,15 +27,30 @@ from dbgrains import (
     cancellable,
 )
 from dbgrains.actor.scheduler.budget import BEGUN_MAX
-from dbgrains.errors import Outcome, RequestTimeoutError, StorageUnavailableError
-from dbgrains.pubsub.messages import ChangeSubscription
+from dbgrains.errors import (
+    Outcome,
+    RequestTimeoutError,
+    StorageUnavailableError,
+)
+from dbgrains.pubsub.messages import (
+    ChangeSubscription,
+    SubscriberRemoved,
+)
 from dbgrains.pubsub.rules import TopicGap
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.pubsub.subscription import TopicSubscription
 from dbgrains.pubsub.subscription_client import SubscriptionClient
 from dbgrains.pubsub.topics import TICK_S, Topics
 from dbgrains.testing.cluster_fixture import cluster_of
-from tests.support.topics import Collector, SlowCollector, alone, several, spawn_inbox, user_kind
+from tests.support.topics import (
+    Chat,
+    Collector,
+    SlowCollector,
+    alone,
+    several,
+    spawn_inbox,
+    user_kind,
+)
 from tests.support.waiting import until
 
 
@@ -639,3 +655,124 @@ async def test_concurrent_changes_apply_in_call_order(count: int, *, is_grain: b
 
         assert results[1::2] == [True] * 3
         assert (await cluster.publisher().publish("news", "hello", wait_for="delivered")).subscribers == count % 2
+
+
+async def test_subscription_changes_are_idempotent():
+    async with alone() as cluster:
+        pid, messages = spawn_inbox(cluster)
+        await cluster.subscribe("news", pid)
+        await cluster.subscribe("news", pid)
+
+        result = await cluster.publisher().publish("news", "once", wait_for="delivered")
+
+        assert result.subscribers == 1
+        assert messages == ["once"]
+        assert await cluster.unsubscribe("news", ClusterIdentity("user", "nobody")) is False
+
+
+async def test_unsubscribe_stops_delivery_and_actor():
+    async with alone() as cluster:
+        collector, other = Collector(), Collector()
+        pid = await cluster.subscribe("news", collector)
+        await cluster.subscribe("news", other)
+        publisher = cluster.publisher()
+        await publisher.publish("news", "before", wait_for="delivered")
+
+        assert await cluster.unsubscribe("news", pid)
+        result = await publisher.publish("news", "after", wait_for="delivered")
+
+        assert result.subscribers == 1
+        assert collector.messages == ["before"]
+        assert other.messages == ["before", "after"]
+        await until(lambda: cluster.system.registry.get(pid.id) is None)
+
+
+async def test_unsubscribe_survives_cancellation():
+    """As web frameworks end the stream of a page that was closed."""
+    async with alone() as cluster:
+        collector = Collector()
+        pid = await cluster.subscribe("news", collector)
+
+        with anyio.CancelScope() as page:
+            page.cancel()
+            await cluster.unsubscribe("news", collector)
+
+        await until(lambda: cluster.system.registry.get(pid.id) is None)
+        assert (await cluster.publisher().publish("news", "after", wait_for="delivered")).subscribers == 0
+
+
+async def test_unsubscribe_affects_one_topic():
+    async with alone() as cluster:
+        collector = Collector()
+        news = await cluster.subscribe("news", collector)
+        await cluster.subscribe("weather", collector)
+
+        assert await cluster.unsubscribe("news", collector)
+
+        assert not await cluster.unsubscribe("news", collector)
+        publisher = cluster.publisher()
+        assert (await publisher.publish("news", "a", wait_for="delivered")).subscribers == 0
+        assert (await publisher.publish("weather", "b", wait_for="delivered")).subscribers == 1
+        assert collector.messages == ["b"]
+        await until(lambda: cluster.system.registry.get(news.id) is None)
+
+
+async def test_renewal_does_not_undo_unsubscribe(monkeypatch: pytest.MonkeyPatch):
+    go = asyncio.Event()
+    change = SubscriptionClient.send
+
+    async def late(self, requests: Any, topic: str, wanted: ChangeSubscription, *rest: Any) -> Any:
+        if not wanted.remove:
+            await go.wait()
+        return await change(self, requests, topic, wanted, *rest)
+
+    async with several(1) as cluster:
+        (member,) = cluster.members
+        pids = [spawn_inbox(member)[0] for _ in range(2)]
+        for pid in pids:
+            await member.subscribe("news", pid)
+        monkeypatch.setattr(SubscriptionClient, "send", late)
+        refreshing = asyncio.create_task(member.pubsub._refresh())
+        await asyncio.sleep(0)  # it has asked for the first one, and not yet for the second one
+
+        for pid in pids:
+            assert await member.unsubscribe("news", pid)
+        go.set()
+        await refreshing
+
+        assert (await member.publisher().publish("news", Chat("late"), wait_for="delivered")).subscribers == 0
+
+
+async def test_failed_unsubscribe_can_be_retried(
+    monkeypatch: pytest.MonkeyPatch,
+):
+    async def unavailable(*_: object) -> None:
+        raise StorageUnavailableError("the database is away")
+
+    async with alone() as cluster:
+        pid = await cluster.subscribe("news", Collector())
+        with monkeypatch.context() as patch:
+            patch.setattr(MemorySubscriberStore, "change", unavailable)
+            with pytest.raises(StorageUnavailableError):
+                await cluster.unsubscribe("news", pid)
+
+        assert await cluster.unsubscribe("news", pid)
+
+        await until(lambda: cluster.system.registry.get(pid.id) is None)
+
+
+async def test_stopped_actor_is_unsubscribed():
+    removed: list[SubscriberRemoved] = []
+    async with alone() as cluster:
+        cluster.system.event_stream.subscribe(SubscriberRemoved, removed.append)
+        pid, _ = spawn_inbox(cluster)
+        await cluster.subscribe("news", pid)
+        await cluster.system.root.stop_and_wait(pid)
+        publisher = cluster.publisher()
+
+        first = await publisher.publish("news", 1, wait_for="delivered")
+        second = await publisher.publish("news", 2, wait_for="delivered")
+
+        assert (first.failed, first.failures[0].error_type) == (1, "NotHereError")
+        assert (second.subscribers, second.failed) == (0, 0)
+        assert len(removed) == 1

@@ -8,8 +8,7 @@ from typing import Any
 
 import pytest
 
-from dbgrains.api.cluster import Cluster
-from dbgrains.api.grain import Grain
+from dbgrains import Cluster, Grain, State, transaction
 from dbgrains.backends.redis.reminders import RedisReminderStore
 from dbgrains.compat.atomic import atomic
 from dbgrains.errors import GrainError, ReminderOutdatedError
@@ -20,7 +19,6 @@ from dbgrains.reminders.memory import MemoryReminderStore
 from dbgrains.reminders.messages import REMINDERS_ID, CallReminded
 from dbgrains.reminders.rules import Progress
 from dbgrains.reminders.schedule import to_us
-from dbgrains.state.value import State
 
 DAY = timedelta(days=1)
 
@@ -240,3 +238,29 @@ def test_redis_server_id_omits_secrets():
     one: Any = RedisReminderStore("redis://:secret@localhost/1")
 
     assert one.location == "redis://:***@localhost:6379/1"
+
+
+class Membership(Grain):
+    fees = State(int, default=0)
+
+    async def open(self) -> None:
+        await self.reminders.set("fee", self.charge, every=timedelta(days=1))
+
+    async def charge(self) -> None:
+        async with transaction(self):
+            self.fees.value += 1
+            await self.reminders.acknowledge()
+        raise ConnectionError("failed to send the receipt")
+
+    async def count(self) -> int:
+        return self.fees.value
+
+
+async def test_later_failure_is_not_retried():
+    async with Cluster("club", kinds=[Membership]) as cluster:
+        membership = cluster.grain(Membership, "ada")
+        await membership.open()
+
+        await cluster.reminders.pass_time(timedelta(days=3, hours=1))
+
+        assert await membership.count() == 3

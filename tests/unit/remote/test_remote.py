@@ -1410,3 +1410,14 @@ async def test_connect_during_shutdown_requests_receipt(peers: Peers):
     await until(lambda: got and a.remote.statistics.messages_received)
 
     assert (got, outbox.awaits_receipt) == (["early"], False)
+
+
+def test_constructor_needs_no_loop():
+    system = ActorSystem("early")
+    remote = Remote(system, RemoteConfig())
+
+    async def run() -> None:
+        async with system:
+            await remote.start()
+
+    asyncio.run(run())

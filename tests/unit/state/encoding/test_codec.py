@@ -296,3 +296,21 @@ def test_new_constraint_applies_only_on_save():
     assert codec.decode(msgspec.msgpack.encode({"tea": -1})) == {"tea": -1}
     with pytest.raises(TypeError, match="greater than or equal to 0"):
         codec.encode({"tea": -1})
+
+
+VALUES = [0, -1, 2**63, 2**64, -(2**200), True, False, "", "größe\0", "\ud800", "\ud83d\ude00"]
+
+
+@pytest.mark.parametrize("value", VALUES, ids=ascii)
+def test_scalar_round_trips(value):
+    codec = StateCodec("state", type(value))
+
+    loaded = codec.decode(codec.encode(value))
+
+    assert (type(loaded), loaded) == (type(value), value)
+
+
+@pytest.mark.parametrize(("declared", "value"), [(int, True), (int, "1"), (bool, 1), (str, b"x"), (str, None)])
+def test_wrong_type_is_rejected(declared, value):
+    with pytest.raises(TypeError, match="state must be"):
+        StateCodec("state", declared).encode(value)

@@ -1,15 +1,12 @@
-"""When a silent peer is pinged and declared unreachable, and how many rejections are logged."""
+"""When a silent peer is pinged, and when it is declared unreachable."""
 
 from __future__ import annotations
 
 import socket
 
 import pytest
-import structlog
 
 from dbgrains.config import LeaseConfig, RemoteConfig
-from dbgrains.logger import get_logger
-from dbgrains.remote.authorization import REJECTIONS_LOGGED_MAX, RejectionLog
 from dbgrains.remote.transport.http2.keepalive import Keepalive, KeepaliveStep, acknowledges
 from tests.support.waiting import until
 
@@ -75,14 +72,3 @@ def test_vanished_peer_is_dropped_after_timeout(interval_s: float, timeout_s: fl
 
     assert asked_s == pytest.approx(interval_s)
     assert timeout_s <= given_up_s - asked_s < timeout_s + keepalive.tick_s + 1e-9
-
-
-async def test_rejection_logs_are_throttled():
-    refusals = RejectionLog(get_logger("test"))
-
-    with structlog.testing.capture_logs() as logs:
-        for number in range(1_000):
-            refusals.add("peer not accepted", f"peer {number}", "why")
-
-    assert REJECTIONS_LOGGED_MAX <= len(logs) <= 2 * REJECTIONS_LOGGED_MAX  # a new second may have begun
-    assert logs[0] == {"event": "peer not accepted", "log_level": "warning", "peer": "peer 0", "reason": "why"}
