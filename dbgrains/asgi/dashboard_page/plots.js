@@ -42,19 +42,30 @@ function drawing(points, now, top, format, label) {
   const y = ({ value }) => (HEIGHT * (1 - value / top)).toFixed(1);
   const line = (segment) => `M${segment.map((point) => `${x(point)},${y(point)}`).join("L")}h0`; // h0: a lone point
   const area = (segment) => `${line(segment)}V${HEIGHT}H${x(segment[0])}Z`;
-  const tooltip = (point) => svg("rect", { x: x(point) - 1.5, width: 3, height: HEIGHT },
-    svg("title", {}, `${time(point.at)}: ${format(point.value)}`));
+  const tooltip = (point) =>
+    svg(
+      "rect",
+      { x: x(point) - 1.5, width: 3, height: HEIGHT },
+      svg("title", {}, `${time(point.at)}: ${format(point.value)}`),
+    );
   const segments = splitAtGaps(points);
   const viewBox = `0 0 ${WINDOW_S} ${HEIGHT}`;
-  return svg("svg", { viewBox, preserveAspectRatio: "none", role: "img", "aria-label": label },
+  return svg(
+    "svg",
+    { viewBox, preserveAspectRatio: "none", role: "img", "aria-label": label },
     svg("path", { class: "grid", d: [0, HEIGHT / 2, HEIGHT].map((level) => `M0,${level}H${WINDOW_S}`).join("") }),
     svg("path", { class: "area", d: segments.map(area).join("") }),
     svg("path", { class: "line", d: segments.map(line).join("") }),
-    points.map(tooltip));
+    points.map(tooltip),
+  );
 }
 
 function axis(name, labels) {
-  return h("div", { class: name, "aria-hidden": "true" }, labels.map((label) => h("span", {}, label)));
+  return h(
+    "div",
+    { class: name, "aria-hidden": "true" },
+    labels.map((label) => h("span", {}, label)),
+  );
 }
 
 function plot({ name, title, field, format, topOf }, view) {
@@ -63,16 +74,27 @@ function plot({ name, title, field, format, topOf }, view) {
   const top = topOf(peak.value);
   const latest = points.at(-1);
   const summary = peak.value ? `peak of ${format(peak.value)} at ${time(peak.at)}` : latest ? "zero" : "no data";
-  return h("figure", { class: `plot ${peak.value ? name : "flat"}` },
+  return h(
+    "figure",
+    { class: `plot ${peak.value ? name : "flat"}` },
     h("figcaption", {}, h("span", {}, title), h("b", {}, latest?.at === view.at ? format(latest.value) : "…")),
     axis("y-axis", [format(top), format(top / 2), "0"]),
     drawing(points, view.at, top, format, `${title} in the last ${WINDOW_S / 60} minutes: ${summary}`),
-    axis("x-axis", [`${duration(WINDOW_S)} ago`, "now"]));
+    axis("x-axis", [`${duration(WINDOW_S)} ago`, "now"]),
+  );
 }
 
 export function plots(view) {
   const hasGaps = splitAtGaps(view.history).length !== 1 || view.at - view.history[0].at < WINDOW_S - GAP_S;
-  return h("div", { class: "plots" }, SERIES.map((series) => plot(series, view)),
-    h("p", { class: "quiet" }, "The backlog is the due jobs, reminders and runs that have not started.",
-      hasGaps ? " The plots are recorded only while this page is open." : ""));
+  return h(
+    "div",
+    { class: "plots" },
+    SERIES.map((series) => plot(series, view)),
+    h(
+      "p",
+      { class: "quiet" },
+      "The backlog is the due jobs, reminders and runs that have not started.",
+      hasGaps ? " The plots are recorded only while this page is open." : "",
+    ),
+  );
 }

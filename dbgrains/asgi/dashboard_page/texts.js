@@ -10,14 +10,27 @@ export function duration(seconds) {
   if (seconds === null || seconds === undefined) return "";
   if (seconds > 0 && seconds < 0.00005) return "<\u00a00.1\u00a0ms";
   if (seconds < 1) return `${number(seconds * 1000, seconds < 0.01 ? 1 : 0)}\u00a0ms`;
-  for (const [size, unit] of [[86400, "d"], [3600, "h"], [60, "min"]]) if (seconds >= 2 * size) return `${number(seconds / size)}\u00a0${unit}`;
+  for (const [size, unit] of [
+    [86400, "d"],
+    [3600, "h"],
+    [60, "min"],
+  ])
+    if (seconds >= 2 * size) return `${number(seconds / size)}\u00a0${unit}`;
   return `${number(seconds, seconds < 10 ? 1 : 0)}\u00a0s`;
 }
 
 export const nameOf = (kind, identity) => `${kind.replaceAll("%", "%25").replaceAll("/", "%2F")}/${identity}`;
 
 export function grain(kind, identity, text = `${kind}/${identity}`) {
-  return h("a", { class: "name", href: `#/grain/${encodeURIComponent(nameOf(kind, identity))}`, title: `${kind}/${identity}`.slice(0, 300) }, text);
+  return h(
+    "a",
+    {
+      class: "name",
+      href: `#/grain/${encodeURIComponent(nameOf(kind, identity))}`,
+      title: `${kind}/${identity}`.slice(0, 300),
+    },
+    text,
+  );
 }
 
 export function grains(kind, after, text) {

@@ -4,19 +4,51 @@ import { h } from "./elements.js";
 import { block, duration, grain, heading, nameOf, number, when } from "./texts.js";
 import { axisOf, seconds, track } from "./timeline.js";
 
-const STATES = ["running", "waiting", "failing", "unhosted", "paused", "blocked", "failed", "declined", "done", "cancelled"];
+const STATES = [
+  "running",
+  "waiting",
+  "failing",
+  "unhosted",
+  "paused",
+  "blocked",
+  "failed",
+  "declined",
+  "done",
+  "cancelled",
+];
 const PROBLEMS = ["failing", "unhosted", "paused", "blocked", "failed"];
 const UNFINISHED = ["running", "waiting", "paused", "blocked"];
 const DUE = { waiting: "next timer", paused: "resumes" };
 
 const COMMANDS = [
-  { title: "Retry", states: ["failing", "paused", "blocked"], effect: "A step that keeps failing or has no usable result runs again now.", reply: "Retrying" },
-  { title: "Cancel", states: UNFINISHED, effect: "Its cleanup steps still run.", reply: "Requested the cancellation of" },
-  { title: "Terminate", states: UNFINISHED, effect: "Its cleanup steps do not run, and its children continue.", reply: "Terminated" },
-  { title: "Delete", states: ["failed", "done", "cancelled"], effect: "Its history and result are lost.", reply: "Deleted" },
+  {
+    title: "Retry",
+    states: ["failing", "paused", "blocked"],
+    effect: "A step that keeps failing or has no usable result runs again now.",
+    reply: "Retrying",
+  },
+  {
+    title: "Cancel",
+    states: UNFINISHED,
+    effect: "Its cleanup steps still run.",
+    reply: "Requested the cancellation of",
+  },
+  {
+    title: "Terminate",
+    states: UNFINISHED,
+    effect: "Its cleanup steps do not run, and its children continue.",
+    reply: "Terminated",
+  },
+  {
+    title: "Delete",
+    states: ["failed", "done", "cancelled"],
+    effect: "Its history and result are lost.",
+    reply: "Deleted",
+  },
 ];
 
-const listUrl = (workflow, state = "", cursor = "") => `#/workflows/${encodeURIComponent(nameOf(workflow, `${state === "unhosted" ? "" : state}/${cursor}`))}`;
+const listUrl = (workflow, state = "", cursor = "") =>
+  `#/workflows/${encodeURIComponent(nameOf(workflow, `${state === "unhosted" ? "" : state}/${cursor}`))}`;
 const runLink = (id) => h("a", { class: "name", href: `#/run/${encodeURIComponent(id)}`, title: id }, id);
 const badge = (state) => (state ? h("span", { class: `badge is-${state}` }, state) : null);
 const date = (timestamp) => (timestamp ? when(seconds(timestamp) * 1e6) : "");
@@ -24,20 +56,52 @@ const between = (from, to) => duration(seconds(to) - seconds(from));
 
 // The lines for the Cluster page.
 export function runProblems(counts) {
-  return Object.entries(counts ?? {}).flatMap(([workflow, of]) => PROBLEMS.filter((state) => of[state]).map((state) =>
-    h("li", {}, h("a", { href: listUrl(workflow, state) }, `${number(of[state])} ${state} ${of[state] === 1 ? "run" : "runs"} of ${workflow}`))));
+  return Object.entries(counts ?? {}).flatMap(([workflow, of]) =>
+    PROBLEMS.filter((state) => of[state]).map((state) =>
+      h(
+        "li",
+        {},
+        h(
+          "a",
+          { href: listUrl(workflow, state) },
+          `${number(of[state])} ${state} ${of[state] === 1 ? "run" : "runs"} of ${workflow}`,
+        ),
+      ),
+    ),
+  );
 }
 
 export function workflowsPage(view, { table }) {
   const names = Object.keys(view.counts);
-  const count = (name, state) => h("a", { class: `badge is-${state}`, href: listUrl(name, state), "aria-current": name === view.workflow && state === view.state && "true" },
-    `${number(view.counts[name][state])} ${state}`);
+  const count = (name, state) =>
+    h(
+      "a",
+      {
+        class: `badge is-${state}`,
+        href: listUrl(name, state),
+        "aria-current": name === view.workflow && state === view.state && "true",
+      },
+      `${number(view.counts[name][state])} ${state}`,
+    );
   return [
     heading("Workflows"),
-    names.length ? table([
-      ["workflow", (name) => h("a", { class: "name", href: listUrl(name) }, name)],
-      ["runs", (name) => h("div", { class: "row" }, STATES.filter((state) => view.counts[name][state]).map((state) => count(name, state)))],
-    ], names) : h("p", { class: "quiet" }, "No member hosts a workflow."),
+    names.length
+      ? table(
+          [
+            ["workflow", (name) => h("a", { class: "name", href: listUrl(name) }, name)],
+            [
+              "runs",
+              (name) =>
+                h(
+                  "div",
+                  { class: "row" },
+                  STATES.filter((state) => view.counts[name][state]).map((state) => count(name, state)),
+                ),
+            ],
+          ],
+          names,
+        )
+      : h("p", { class: "quiet" }, "No member hosts a workflow."),
     view.page ? runList(view, table) : null,
   ];
 }
@@ -45,12 +109,21 @@ export function workflowsPage(view, { table }) {
 function runList({ workflow, state, page }, table) {
   return [
     h("h2", {}, `Runs of ${workflow}${state ? `: ${state}` : ""}`),
-    page.runs.length ? table([
-      ["run", (run) => runLink(run.id)],
-      ["state", (run) => badge(run.cause || run.state)],
-      ["started", (run) => date(run.started_at), { number: true, extra: true }],
-      ["updated", (run) => date(run.updated_at), { number: true }],
-    ], page.runs, (run) => (run.problem ? h("span", { class: run.cause === "declined" ? "quiet" : "bad" }, run.problem.split("\n")[0]) : null)) : h("p", { class: "quiet" }, "None."),
+    page.runs.length
+      ? table(
+          [
+            ["run", (run) => runLink(run.id)],
+            ["state", (run) => badge(run.cause || run.state)],
+            ["started", (run) => date(run.started_at), { number: true, extra: true }],
+            ["updated", (run) => date(run.updated_at), { number: true }],
+          ],
+          page.runs,
+          (run) =>
+            run.problem
+              ? h("span", { class: run.cause === "declined" ? "quiet" : "bad" }, run.problem.split("\n")[0])
+              : null,
+        )
+      : h("p", { class: "quiet" }, "None."),
     page.next ? h("p", {}, h("a", { href: listUrl(workflow, state, page.next) }, "Next page")) : null,
   ];
 }
@@ -58,26 +131,71 @@ function runList({ workflow, state, page }, table) {
 export function runPage(view, { table, act }) {
   const { run } = view;
   const [problem, ...traceback] = run.problem.split("\n");
-  const button = ({ title, effect, reply }) => h("button", {
-    "aria-label": `${title} ${run.id}`,
-    onclick: () => act("change-run", { id: run.id, command: title.toLowerCase() }, `${title} ${run.id}? ${effect}`, `${reply} ${run.id}.`, title === "Delete" ? listUrl(view.workflow) : null),
-  }, title);
-  const figures = [[run.cause || run.state, "state", `is-${run.cause || run.state}`], [date(run.started_at), "started"], [between(run.started_at, view.until), "duration"]];
+  const button = ({ title, effect, reply }) =>
+    h(
+      "button",
+      {
+        "aria-label": `${title} ${run.id}`,
+        onclick: () =>
+          act(
+            "change-run",
+            { id: run.id, command: title.toLowerCase() },
+            `${title} ${run.id}? ${effect}`,
+            `${reply} ${run.id}.`,
+            title === "Delete" ? listUrl(view.workflow) : null,
+          ),
+      },
+      title,
+    );
+  const figures = [
+    [run.cause || run.state, "state", `is-${run.cause || run.state}`],
+    [date(run.started_at), "started"],
+    [between(run.started_at, view.until), "duration"],
+  ];
   if (view.due_at) figures.push([date(view.due_at), DUE[run.state] ?? "kept until"]);
-  const value = (title, data) => (data === null ? null : [h("h2", {}, title), block(title, JSON.stringify(data, null, 2))]);
+  const value = (title, data) =>
+    data === null ? null : [h("h2", {}, title), block(title, JSON.stringify(data, null, 2))];
   return [
     heading(run.id, { class: "name" }),
-    h("div", { class: "row" },
-      h("p", { class: "quiet" }, "A run of ", h("a", { href: listUrl(view.workflow) }, view.workflow), " for ", grain(view.kind, view.identity), view.parent ? [", started by ", runLink(view.parent)] : null),
-      view.has_actions ? COMMANDS.filter((one) => one.states.includes(run.state) || one.states.includes(run.cause)).map(button) : null),
-    run.problem ? h("ul", { class: run.cause === "declined" ? "news good" : "news", "aria-label": "Problem" }, h("li", {}, problem)) : null,
+    h(
+      "div",
+      { class: "row" },
+      h(
+        "p",
+        { class: "quiet" },
+        "A run of ",
+        h("a", { href: listUrl(view.workflow) }, view.workflow),
+        " for ",
+        grain(view.kind, view.identity),
+        view.parent ? [", started by ", runLink(view.parent)] : null,
+      ),
+      view.has_actions
+        ? COMMANDS.filter((one) => one.states.includes(run.state) || one.states.includes(run.cause)).map(button)
+        : null,
+    ),
+    run.problem
+      ? h(
+          "ul",
+          { class: run.cause === "declined" ? "news good" : "news", "aria-label": "Problem" },
+          h("li", {}, problem),
+        )
+      : null,
     traceback.length ? block("Traceback", traceback.join("\n")) : null,
-    h("ul", { class: "figures" }, figures.map(([text, name, style]) => h("li", {}, h("b", { class: style }, text), h("span", {}, name)))),
+    h(
+      "ul",
+      { class: "figures" },
+      figures.map(([text, name, style]) => h("li", {}, h("b", { class: style }, text), h("span", {}, name))),
+    ),
     h("h2", {}, "Timeline"),
     view.omitted ? h("p", { class: "quiet" }, `Earlier rows that are not shown: ${number(view.omitted)}.`) : null,
     view.rows.length ? timeline(view, table) : h("p", { class: "quiet" }, "No steps, waits or children."),
-    view.has_values ? [value("Arguments", view.arguments), value("Result", view.result)]
-      : h("p", { class: "quiet" }, "Arguments and results are hidden. Operators see them with --states, if the members allow it."),
+    view.has_values
+      ? [value("Arguments", view.arguments), value("Result", view.result)]
+      : h(
+          "p",
+          { class: "quiet" },
+          "Arguments and results are hidden. Operators see them with --states, if the members allow it.",
+        ),
   ];
 }
 
@@ -86,20 +204,49 @@ function timeline(view, table) {
   const start = (row) => row.periods[0].started_at;
   const last = (row) => row.periods.at(-1);
   // A long identity would push the method's name out of its cell.
-  const label = (row) => row.name.replace(/^(.*)\./, (prefix, target) => (target === `${view.kind}/${view.identity}` ? "self." : prefix));
-  return h("div", { class: "timeline" }, table([
-    ["what", (row) => h("div", { class: "what" }, h("span", { class: "quiet" }, row.type), row.type === "child" ? runLink(row.name) : h("span", { class: "name", title: row.name }, label(row)))],
-    [axis.long.length ? "time (shaded gaps are shortened)" : "time", (row) => track(row, axis)],
-    ["start", (row) => h("time", { title: start(row) }, `+${between(view.run.started_at, start(row))}`), { number: true, extra: true }],
-    ["duration", (row) => (last(row).outcome ? between(start(row), last(row).ended_at ?? view.until) : ""), { number: true, extra: true }],
-    ["outcome", (row) => badge(last(row).outcome), { number: true }],
-  ], view.rows, details));
+  const label = (row) =>
+    row.name.replace(/^(.*)\./, (prefix, target) => (target === `${view.kind}/${view.identity}` ? "self." : prefix));
+  return h(
+    "div",
+    { class: "timeline" },
+    table(
+      [
+        [
+          "what",
+          (row) =>
+            h(
+              "div",
+              { class: "what" },
+              h("span", { class: "quiet" }, row.type),
+              row.type === "child" ? runLink(row.name) : h("span", { class: "name", title: row.name }, label(row)),
+            ),
+        ],
+        [axis.long.length ? "time (shaded gaps are shortened)" : "time", (row) => track(row, axis)],
+        [
+          "start",
+          (row) => h("time", { title: start(row) }, `+${between(view.run.started_at, start(row))}`),
+          { number: true, extra: true },
+        ],
+        [
+          "duration",
+          (row) => (last(row).outcome ? between(start(row), last(row).ended_at ?? view.until) : ""),
+          { number: true, extra: true },
+        ],
+        ["outcome", (row) => badge(last(row).outcome), { number: true }],
+      ],
+      view.rows,
+      details,
+    ),
+  );
 }
 
 // The errors and the value of a row. Of many attempts, only the first and the latest are sent.
 function details(row) {
-  const attempt = (index) => (row.attempts > 1 ? `Attempt ${index ? row.attempts - row.periods.length + index + 1 : 1}: ` : "");
-  const lines = row.periods.flatMap((one, index) => (one.error ? [h("div", { class: "bad" }, attempt(index), one.error)] : []));
+  const attempt = (index) =>
+    row.attempts > 1 ? `Attempt ${index ? row.attempts - row.periods.length + index + 1 : 1}: ` : "";
+  const lines = row.periods.flatMap((one, index) =>
+    one.error ? [h("div", { class: "bad" }, attempt(index), one.error)] : [],
+  );
   if (row.value !== null) lines.push(h("code", { class: "quiet" }, JSON.stringify(row.value)));
   return lines.length ? h("div", { class: "details" }, lines) : null;
 }

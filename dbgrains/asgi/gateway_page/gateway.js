@@ -14,7 +14,7 @@ let schemas = {};
 
 // --- schemas -----------------------------------------------------------------------------------------------
 
-const resolved = (schema) => (schema?.$ref ? schemas[schema.$ref.split("/").pop()] ?? {} : schema ?? {});
+const resolved = (schema) => (schema?.$ref ? (schemas[schema.$ref.split("/").pop()] ?? {}) : (schema ?? {}));
 
 // A human-readable type name: `Order`, `text`, `list of Line`.
 function typeOf(schema, depth = 0) {
@@ -26,7 +26,7 @@ function typeOf(schema, depth = 0) {
   if (schema.enum) return schema.enum.map((one) => JSON.stringify(one)).join(" or ");
   if (schema.type === "array") return schema.items ? `list of ${typeOf(schema.items, depth + 1)}` : "list";
   if (Array.isArray(schema.type)) return schema.type.join(" or ");
-  return schema.format ? `${schema.type} (${schema.format})` : schema.type ?? schema.title ?? "anything";
+  return schema.format ? `${schema.type} (${schema.format})` : (schema.type ?? schema.title ?? "anything");
 }
 
 // An initial example value, with only the required fields.
@@ -40,7 +40,9 @@ function exampleOf(schema, depth = 0) {
   if (choices) return exampleOf(choices[0], depth + 1);
   switch (Array.isArray(found.type) ? found.type[0] : found.type) {
     case "object":
-      return Object.fromEntries((found.required ?? []).map((name) => [name, exampleOf(found.properties?.[name], depth + 1)]));
+      return Object.fromEntries(
+        (found.required ?? []).map((name) => [name, exampleOf(found.properties?.[name], depth + 1)]),
+      );
     case "array":
       return (found.prefixItems ?? []).map((one) => exampleOf(one, depth + 1));
     case "integer":
@@ -58,9 +60,19 @@ function exampleOf(schema, depth = 0) {
 function fieldsOf(schema) {
   const { properties = {}, required = [] } = resolved(schema);
   const rows = Object.entries(properties).map(([name, one]) =>
-    h("tr", {}, h("td", {}, h("code", {}, name)), h("td", {}, typeOf(one)),
-      h("td", {}, required.includes(name) ? "required" : "default" in one ? `default ${JSON.stringify(one.default)}` : "optional"),
-      h("td", {}, one.description ?? "")));
+    h(
+      "tr",
+      {},
+      h("td", {}, h("code", {}, name)),
+      h("td", {}, typeOf(one)),
+      h(
+        "td",
+        {},
+        required.includes(name) ? "required" : "default" in one ? `default ${JSON.stringify(one.default)}` : "optional",
+      ),
+      h("td", {}, one.description ?? ""),
+    ),
+  );
   return rows.length ? h("table", {}, h("tbody", {}, rows)) : h("p", { class: "quiet" }, "It takes no arguments.");
 }
 
@@ -76,7 +88,11 @@ async function call(path, identity, text, answer) {
     const url = path.slice(1).replace("{identity}", encodeURIComponent(identity));
     const response = await fetch(url, { method: "POST", headers, body: text.trim() || "{}" });
     const took = `${Math.round(performance.now() - began)} ms`;
-    const heading = h("p", { class: response.ok ? "good" : "bad", role: "status" }, `${response.status} ${response.statusText}, ${took}`);
+    const heading = h(
+      "p",
+      { class: response.ok ? "good" : "bad", role: "status" },
+      `${response.status} ${response.statusText}, ${took}`,
+    );
     const body = h("pre", {});
     answer.replaceChildren(heading, body);
     if (response.headers.get("Content-Type")?.startsWith("text/event-stream")) await read(response, body);
@@ -114,31 +130,52 @@ function methodOf(path, operation) {
   const text = h("textarea", { rows: 6, spellcheck: "false" });
   text.value = JSON.stringify(exampleOf(schema) ?? {}, null, 2);
   const answer = h("div", {});
-  const form = h("form", { class: "call" },
-    h("label", {}, "Identity of the grain", identity), h("label", {}, "Arguments, as JSON", text), h("button", {}, "Call"));
+  const form = h(
+    "form",
+    { class: "call" },
+    h("label", {}, "Identity of the grain", identity),
+    h("label", {}, "Arguments, as JSON", text),
+    h("button", {}, "Call"),
+  );
   form.addEventListener("submit", (event) => {
     event.preventDefault();
     call(path, identity.value, text.value, answer);
   });
-  return h("details", { "data-name": path.toLowerCase() },
+  return h(
+    "details",
+    { "data-name": path.toLowerCase() },
     h("summary", {}, h("span", { class: "path" }, `POST ${path}`)),
     operation.description ? h("p", {}, operation.description) : null,
     fieldsOf(schema),
-    h("p", {}, type === "text/event-stream" ? "Yields, as server-sent events: " : "Returns: ", h("code", {}, typeOf(result.schema))),
-    form, answer);
+    h(
+      "p",
+      {},
+      type === "text/event-stream" ? "Yields, as server-sent events: " : "Returns: ",
+      h("code", {}, typeOf(result.schema)),
+    ),
+    form,
+    answer,
+  );
 }
 
 function classes() {
-  const names = Object.keys(schemas).filter((name) => name !== "Error").sort();
+  const names = Object.keys(schemas)
+    .filter((name) => name !== "Error")
+    .sort();
   if (!names.length) return null;
-  return h("section", {}, h("h2", {}, "Types"), names.map((name) =>
-    h("details", {}, h("summary", {}, name), h("pre", {}, JSON.stringify(schemas[name], null, 2)))));
+  return h(
+    "section",
+    {},
+    h("h2", {}, "Types"),
+    names.map((name) => h("details", {}, h("summary", {}, name), h("pre", {}, JSON.stringify(schemas[name], null, 2)))),
+  );
 }
 
 function search() {
   const wanted = filter.value.trim().toLowerCase();
   for (const one of document.querySelectorAll("[data-name]")) one.hidden = !one.dataset.name.includes(wanted);
-  for (const section of document.querySelectorAll("[data-kind]")) section.hidden = !section.querySelector("details:not([hidden])");
+  for (const section of document.querySelectorAll("[data-kind]"))
+    section.hidden = !section.querySelector("details:not([hidden])");
 }
 
 async function run() {
@@ -149,9 +186,19 @@ async function run() {
     schemas = description.components.schemas;
     document.title = document.getElementById("title").textContent = description.info.title;
     const kinds = new Map();
-    for (const [path, { post }] of Object.entries(description.paths)) kinds.set(post.tags[0], [...(kinds.get(post.tags[0]) ?? []), [path, post]]);
-    main.replaceChildren(...[...kinds].map(([kind, paths]) =>
-      h("section", { "data-kind": kind }, h("h2", {}, kind), paths.map(([path, post]) => methodOf(path, post)))), classes() ?? "");
+    for (const [path, { post }] of Object.entries(description.paths))
+      kinds.set(post.tags[0], [...(kinds.get(post.tags[0]) ?? []), [path, post]]);
+    main.replaceChildren(
+      ...[...kinds].map(([kind, paths]) =>
+        h(
+          "section",
+          { "data-kind": kind },
+          h("h2", {}, kind),
+          paths.map(([path, post]) => methodOf(path, post)),
+        ),
+      ),
+      classes() ?? "",
+    );
     status.textContent = "Each method is called with an identity and a JSON object of its arguments.";
   } catch (error) {
     status.className = "bad";
