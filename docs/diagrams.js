@@ -1,5 +1,6 @@
 // Extends the options with which the theme initializes Mermaid. Only pages with a diagram load this file.
 {
+  const { mermaid } = window;
   const initialize = mermaid.initialize;
   mermaid.initialize = (options) =>
     initialize({

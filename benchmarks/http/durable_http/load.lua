@@ -50,7 +50,7 @@ function request()
   return requests[(first + sent) % #requests + 1]:format(first + sent) -- numbers the key or the run
 end
 
-function response(status, headers, body)
+function response(status, _, body)
   if status >= 300 or (expected_body ~= '' and body ~= expected_body) then
     print('status ' .. status .. ': ' .. body)
     os.exit(1)

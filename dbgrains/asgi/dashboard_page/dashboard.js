@@ -40,7 +40,10 @@ function morph(old, fresh) {
   for (const { name, value } of fresh.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
   old.onclick = fresh.onclick;
   const children = [...fresh.childNodes];
-  children.forEach((child, index) => (old.childNodes[index] ? morph(old.childNodes[index], child) : old.append(child)));
+  for (const [index, child] of children.entries()) {
+    if (old.childNodes[index]) morph(old.childNodes[index], child);
+    else old.append(child);
+  }
   while (old.childNodes.length > children.length) old.lastChild.remove();
 }
 

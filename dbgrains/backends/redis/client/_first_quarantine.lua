@@ -1,8 +1,8 @@
 -- Shorten the quarantine of a server that has no data for a cluster, where that is safe.
 --
--- The quarantine lets leases expire that the server may have lost. If this process has lost nothing, any such lease came
--- from an earlier process, which had released the address before this one started. So the quarantine can be counted from
--- the start of this process. And a server that dbgrains has just created had no predecessor.
+-- The quarantine lets leases expire that the server may have lost. If this process has lost nothing, any such lease
+-- came from an earlier process, which had released the address before this one started. So the quarantine can be
+-- counted from the start of this process. And a server that dbgrains has just created had no predecessor.
 --
 -- Callers use this only for a new member that reaches a single server on loopback, and only if no history is stored.
 --
@@ -13,9 +13,9 @@
 --   INFO is unavailable     the full quarantine
 --
 -- INFO does not reveal keys that were deleted one by one, a loopback tunnel that was switched to another empty server,
--- or an uptime that a clock step has inflated. So `gap` of the quarantine always remains. That is longer than the renewal
--- interval, and the renewal of any earlier member restores the full quarantine, also with the scripts of 0.2.0. A grain
--- can thus run twice only if one of these three coincides with a new member's start and with a missed renewal.
+-- or an uptime that a clock step has inflated. So `gap` of the quarantine always remains. That is longer than the
+-- renewal interval, and the renewal of any earlier member restores the full quarantine, also with the scripts of 0.2.0.
+-- A grain can thus run twice only if one of these three coincides with a new member's start and with a missed renewal.
 
 local MAY_LOSE_KEYS = { 'flushall', 'flushdb', 'swapdb', 'debug', 'replicaof', 'slaveof', 'config', 'config|resetstat' }
 

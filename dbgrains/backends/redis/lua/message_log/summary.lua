@@ -1,8 +1,9 @@
 -- @reads_only
 --
 -- Summarize a topic's log.
--- KEYS: the log, the positions. Returns {position of the first batch, its number of messages, position of the last batch,
--- its time in ms, size in bytes}. A log that has expired counts as an empty batch at its end; nothing if that is unknown.
+-- KEYS: the log, the positions. Returns {position of the first batch, its number of messages, position of the last
+-- batch, its time in ms, size in bytes}. A log that has expired counts as an empty batch at its end; nothing if that is
+-- unknown.
 local first = redis.call('XRANGE', KEYS[1], '-', '+', 'COUNT', 1)[1]
 if not first then
   local last = redis.call('HGET', KEYS[2], '@l')
