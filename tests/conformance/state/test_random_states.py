@@ -7,7 +7,7 @@ import os
 import random
 import time
 import uuid
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 
@@ -96,12 +96,6 @@ async def test_in_redis(seed: int, valkey: RedisServer):
 @pytest.mark.thorough
 async def test_in_redis_cluster(seed: int, cluster_servers):
     await compare(seed, redis=cluster_servers.url, config=replace(ClusterConfig.for_tests(), lease=LeaseConfig()))
-
-
-@pytest.fixture(scope="module")
-def postgres() -> Iterator[PostgresServer]:
-    with PostgresServer() as server:
-        yield server
 
 
 @pytest.mark.thorough

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import inspect
 import uuid
-from collections.abc import Iterator
 from contextlib import asynccontextmanager
 from datetime import datetime, timedelta
 
 import pytest
 
 from dbgrains import Cluster, ConfigError, Grain, PostgresStateStore, Reminders, State, atomic
-from dbgrains.testing.postgres_server import PostgresServer, binaries
+from dbgrains.testing.postgres_server import PostgresServer
 from tests.architecture.pages import examples
 from tests.architecture.source import ROOT
 
@@ -45,14 +44,6 @@ class Bill(Grain):
 
     async def billed(self) -> list[datetime]:
         return self.days.value
-
-
-@pytest.fixture(scope="module")
-def postgres() -> Iterator[PostgresServer]:
-    if binaries() is None:
-        pytest.skip("PostgreSQL is not installed")
-    with PostgresServer() as server:
-        yield server
 
 
 def in_postgres(dsn: str, redis: str | None = None) -> Cluster:

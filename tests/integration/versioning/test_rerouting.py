@@ -34,6 +34,7 @@ from dbgrains.reminders.memory import MemoryReminderStore
 from dbgrains.reminders.messages import QUEUE_KIND
 from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
 from dbgrains.testing.simulation.simulation import Simulation, Stage
+from tests.support.simulation import start_with_client
 from tests.support.waiting import until
 
 
@@ -426,9 +427,7 @@ def test_moving_call_follows_accepted_one_way_calls(calls_back: str | None):
             ran.append("closed")
 
     async def story(sim: Simulation) -> None:
-        await sim.open_database()
-        await sim.add_member("old")
-        client = await sim.add_client("client")
+        client = await start_with_client(sim, ["old"])
 
         async def add(numbers: range) -> None:
             for number in numbers:

@@ -14,6 +14,7 @@ from dbgrains.actor.mailbox.batching import batching
 from dbgrains.actor.messages import POISON_PILL
 from dbgrains.errors import DbgrainsError, FencedError, NoReplyError, Outcome, RequestError
 from dbgrains.testing.simulation.simulation import Simulation, Stage
+from tests.support.simulation import plain_stage
 
 
 def actor(receive):
@@ -31,7 +32,7 @@ def play(props, work):
         member.link.is_cut = False
         return task.result()
 
-    return Simulation(Stage(kinds=lambda _: [ClusterKind("desk", props)], config=ClusterConfig())).run(story)
+    return Simulation(plain_stage(ClusterKind("desk", props))).run(story)
 
 
 def test_fenced_grain_dead_letters_completed_request():

@@ -10,6 +10,7 @@ import pytest
 from dbgrains import ClusterConfig, Grain, RemoteConfig, oneway
 from dbgrains.errors import Outcome
 from dbgrains.testing.simulation.simulation import Simulation, Stage
+from tests.support.simulation import start_with_client
 
 COUNT = 300
 
@@ -33,9 +34,7 @@ def test_burst_runs_in_order(method: str):
         await asyncio.gather(*(getattr(grain, method)(number) for number, grain in enumerate(grains)))
 
     async def story(simulation: Simulation) -> None:
-        await simulation.open_database()
-        await simulation.add_member("a")
-        client = await simulation.add_client("client")
+        client = await start_with_client(simulation, ["a"])
         await client.process.run(burst(client.cluster))
         await simulation.until(lambda: len(ran) >= COUNT)
 
@@ -59,9 +58,7 @@ def test_retries_beyond_key_limit_run_once(seed: int, lost: str):
         return await asyncio.gather(*calls, return_exceptions=True)
 
     async def story(simulation):
-        await simulation.open_database()
-        await simulation.add_member("a")
-        client = await simulation.add_client("c")
+        client = await start_with_client(simulation, ["a"], client="c")
         await client.process.run(client.cluster.get("ada", "account"))
         way = ("a", "c") if lost == "answers" else ("c", "a")
         simulation.network.block(*way)

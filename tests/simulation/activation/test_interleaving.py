@@ -28,17 +28,7 @@ from dbgrains.actor.mailbox.batching import batching
 from dbgrains.errors import DbgrainsError, RequestTimeoutError, SerializationError, StreamLostError
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.testing.virtual_clock import VirtualClock, run
-
-
-def play(kind, work):
-    """Run `work(cluster)` on one member in virtual time, and return its result."""
-
-    async def story(sim):
-        await sim.open_database()
-        member = await sim.add_member("a")
-        return await member.process.run(work(member.cluster))
-
-    return Simulation(Stage(kinds=lambda _: [kind], config=ClusterConfig())).run(story)
+from tests.support.simulation import plain_stage, run_on_member, start_with_client
 
 
 class Account(Grain):
@@ -80,7 +70,7 @@ def test_reentrant_self_calls_run_serially(lets_in):
         await working
         return await account.read()
 
-    assert play(Account.kind(call_chain_reentrancy=lets_in), work) == [100, 0, 1, 2, 3]
+    assert run_on_member(work, plain_stage(Account.kind(call_chain_reentrancy=lets_in))) == [100, 0, 1, 2, 3]
 
 
 def test_plain_self_calls_lose_no_update():
@@ -89,7 +79,7 @@ def test_plain_self_calls_lose_no_update():
         await asyncio.gather(*(account.work(0, number) for number in range(10)))
         return sorted(await account.read())
 
-    assert play(Account.kind(call_chain_reentrancy=True), work) == list(range(10))
+    assert run_on_member(work, plain_stage(Account.kind(call_chain_reentrancy=True))) == list(range(10))
 
 
 def feed_kind(life):
@@ -131,7 +121,7 @@ def test_callback_error_fails_only_call(waits, type_name):
         await cluster.grain(feed, "a").ping()
         return raised.value.type_name, list(life)
 
-    assert play(feed, work) == (type_name, ["started"])
+    assert run_on_member(work, plain_stage(feed)) == (type_name, ["started"])
 
 
 def test_restart_ends_streams():
@@ -149,7 +139,7 @@ def test_restart_ends_streams():
         await grain.ping()
         return list(life)
 
-    assert play(feed, work) == ["started", "stopped", "started"]
+    assert run_on_member(work, plain_stage(feed)) == ["started", "stopped", "started"]
 
 
 def test_request_during_self_call_prevents_idling():
@@ -177,7 +167,7 @@ def test_request_during_self_call_prevents_idling():
             stage = await job.progress()
         return stage
 
-    assert play(Job.kind(idle_timeout_s=30), work) == "done"
+    assert run_on_member(work, plain_stage(Job.kind(idle_timeout_s=30))) == "done"
 
 
 @pytest.mark.parametrize("way", ["batches", "middleware", "new headers", "callbacks", "reentrant calls"])
@@ -230,7 +220,7 @@ def test_self_calls_do_not_prevent_idling(way):
         return list(ended)
 
     kind = Busy.kind(idle_timeout_s=10) if is_typed else ClusterKind("busy", props, idle_timeout_s=10)
-    assert play(kind, work) == [way]
+    assert run_on_member(work, plain_stage(kind)) == [way]
 
 
 def test_timers_aligned_with_sweep_allow_idling():
@@ -253,7 +243,7 @@ def test_timers_aligned_with_sweep_allow_idling():
         await asyncio.sleep(40)
         return len(ended)
 
-    assert play(Poller.kind(idle_timeout_s=8), work) == 20
+    assert run_on_member(work, plain_stage(Poller.kind(idle_timeout_s=8))) == 20
 
 
 def test_quiet_stream_outlasts_opening_deadline():
@@ -276,7 +266,7 @@ def test_quiet_stream_outlasts_opening_deadline():
         await cluster.grain(Relay, "reader", timeout=1).follow()
         return await cluster.grain(Relay, "reader").result()
 
-    assert play(Relay, work) == [1]
+    assert run_on_member(work, plain_stage(Relay)) == [1]
 
 
 @pytest.mark.parametrize(("pause_s", "gives_up"), [(0.05, "cancel"), (0.05, "deadline"), (1000, "deadline")])
@@ -302,7 +292,7 @@ def test_stream_read_inherits_caller_deadline(pause_s, gives_up):
                 await cluster.grain(Relay, "reader", timeout=1).read()
         await asyncio.sleep(1 + cluster.config.request_timeout_s)  # the grace period
 
-    play(Relay, work)
+    run_on_member(work, plain_stage(Relay))
 
     assert [type(error) for error in errors] == [RequestTimeoutError]
 
@@ -362,9 +352,7 @@ def test_abandoned_opening_stream_takes_no_items(after_s):
             return [await anext(items), await anext(items)]
 
     async def story(sim):
-        await sim.open_database()
-        await sim.add_member("a")
-        client = await sim.add_client("web")
+        client = await start_with_client(sim, ["a"], client="web")
         return await client.process.run(work(client.cluster.grain(Jobs, "one")))
 
     assert Simulation(Stage(kinds=lambda _: [Jobs], config=ClusterConfig()), seed=1).run(story) == [1, 2]
@@ -395,7 +383,7 @@ def test_stuck_stream_close_allows_final_save():
         await items.aclose()
         return token
 
-    assert play(Feed, work) == saved[0]
+    assert run_on_member(work, plain_stage(Feed)) == saved[0]
 
 
 def test_keyed_retries_prevent_idling():
@@ -410,7 +398,7 @@ def test_keyed_retries_prevent_idling():
             await cluster.grain(Till, "one", idempotency_key="once").pay()
             await asyncio.sleep(1)
 
-    play(Till.kind(idle_timeout_s=5), work)
+    run_on_member(work, plain_stage(Till.kind(idle_timeout_s=5)))
 
     assert paid == [1]
 
@@ -437,7 +425,7 @@ def test_stream_starts_after_first_read_times_out():
         await room.say("hello")
         return await asyncio.wait_for(anext(items), 1)
 
-    assert play(Room, work) == "hello"
+    assert run_on_member(work, plain_stage(Room)) == "hello"
 
 
 def test_cancelled_task_closes_its_stream():
@@ -462,7 +450,7 @@ def test_cancelled_task_closes_its_stream():
         await asyncio.sleep(1)
         return task.cancelled(), closed.is_set()
 
-    assert play(Feed, work) == (True, True)
+    assert run_on_member(work, plain_stage(Feed)) == (True, True)
 
 
 def test_failed_start_dead_letters_forwarded_request():
@@ -488,7 +476,7 @@ def test_failed_start_dead_letters_forwarded_request():
         assert await root.request_async(front, "order") == "ok"
         await asyncio.sleep(3)
 
-    play(Audit, work)
+    run_on_member(work, plain_stage(Audit))
 
     assert dead == ["order"]
 
@@ -554,7 +542,7 @@ def test_abandoned_call_stops_interface_stream():
             await cluster.grain(Feed, "reader", timeout=1).read()
         return await cluster.grain(Feed, "reader", timeout=5).ping()
 
-    assert play(Feed, work) == "pong"
+    assert run_on_member(work, plain_stage(Feed)) == "pong"
 
 
 @pytest.mark.parametrize("has_lease", [True, False])
@@ -590,7 +578,7 @@ def test_own_stream_does_not_prevent_idling(has_lease):
 
     kind = Clock.kind(idle_timeout_s=5)
 
-    assert (play(kind, work) if has_lease else run(alone())) == [True]
+    assert (run_on_member(work, plain_stage(kind)) if has_lease else run(alone())) == [True]
     assert len(read) >= 4
 
 
@@ -605,7 +593,7 @@ def test_serialization_error_in_stream_fails_method():
             async for _ in cluster.grain(Feed, "one").items():
                 pass
 
-    play(Feed, work)
+    run_on_member(work, plain_stage(Feed))
 
 
 @pytest.mark.parametrize("how", ["method", "beside", "message"])
@@ -627,7 +615,7 @@ def test_error_after_response_is_logged(how, caplog):
         desk = cluster.grain(Desk, "one")
         return await (cluster.request("one", "desk", "job") if how == "message" else getattr(desk, how)())
 
-    assert play(Desk, work) == 1
+    assert run_on_member(work, plain_stage(Desk)) == 1
     assert "after the answer" in caplog.text
 
 
@@ -642,6 +630,6 @@ def test_error_of_abandoned_call_is_logged(caplog):
             await cluster.grain(Desk, "one", timeout=1).sign()
         await asyncio.sleep(2)
 
-    play(Desk, work)
+    run_on_member(work, plain_stage(Desk))
 
     assert "too late to be heard" in caplog.text

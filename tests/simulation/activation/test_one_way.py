@@ -15,6 +15,7 @@ from dbgrains.telemetry.request_context import RequestContext, request_values
 from dbgrains.telemetry.tracing import Tracing
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.parameters import thorough_after_first
+from tests.support.simulation import start_members, start_with_client
 
 
 def sent_while_members_leave(seed, *, count, each_s, all_leave):
@@ -28,8 +29,7 @@ def sent_while_members_leave(seed, *, count, each_s, all_leave):
             sent.append(number)
 
     async def story(simulation):
-        await simulation.open_database()
-        members = [await simulation.add_member(name) for name in "ab"]
+        members = await start_members(simulation, "ab")
         client = await simulation.add_client("c")
         await simulation.sleep(2)
 
@@ -73,10 +73,7 @@ def test_handed_over_calls_survive_full_mailbox(seed):
             sent.append(number)
 
     async def story(simulation):
-        await simulation.open_database()
-        for name in "ab":
-            await simulation.add_member(name)
-        client = await simulation.add_client("c")
+        client = await start_with_client(simulation, "ab", client="c")
         await simulation.sleep(2)
 
         async def tell(number):
@@ -117,8 +114,7 @@ def test_buffered_calls_survive_full_mailbox(seed, absence):
                     told.append(number)
 
     async def story(simulation):
-        await simulation.open_database()
-        members = [await simulation.add_member(name) for name in "abc"]
+        members = await start_members(simulation, "abc")
         client = await simulation.add_client("client")
         await simulation.sleep(2)
         for number in range(30):
@@ -215,8 +211,7 @@ def test_final_calls_survive_cluster_shutdown(seed):
     sessions = list("abcdefghijkl")
 
     async def story(simulation):
-        await simulation.open_database()
-        members = [await simulation.add_member(name) for name in "ab"]
+        members = await start_members(simulation, "ab")
         await simulation.sleep(2)
         for identity, kind in [("j", "journal"), *((session, "session") for session in sessions)]:
             await members[0].process.run(members[0].cluster.get(identity, kind))
@@ -269,8 +264,7 @@ def test_large_calls_to_dead_member_block_no_turn(seed):
             return longest_s
 
     async def story(simulation):
-        await simulation.open_database()
-        members = [await simulation.add_member(name) for name in "abc"]
+        members = await start_members(simulation, "abc")
         await simulation.sleep(2)
         scanner = members[2].cluster.grain(Scanner, "s", timeout=60)
         await members[2].process.run(scanner.scan([0]))
@@ -300,10 +294,7 @@ def test_resent_call_survives_key_churn_and_shutdown(seed):
             sent.append(number)
 
     async def story(simulation):
-        await simulation.open_database()
-        for name in "ab":
-            await simulation.add_member(name)
-        client = await simulation.add_client("c")
+        client = await start_with_client(simulation, "ab", client="c")
         await simulation.sleep(2)
 
         async def tell(number):
@@ -353,10 +344,7 @@ def test_only_callerless_calls_survive_failed_starts(seed, members, failure):
                 await self.context.grain(Mailer, "m").send(number)
 
     async def story(simulation):
-        await simulation.open_database()
-        for name in members:
-            await simulation.add_member(name)
-        client = await simulation.add_client("client")
+        client = await start_with_client(simulation, members)
         await client.process.run(client.cluster.grain(Shop, "tea").sell())
         if failure is OSError:
             with pytest.raises(ActivationFailedError):
@@ -395,8 +383,7 @@ def test_start_cycle_is_detected_behind_buffered_calls(asks):
                     await archive.count()
 
     async def story(simulation):
-        await simulation.open_database()
-        members = [await simulation.add_member(name) for name in "abc"]
+        members = await start_members(simulation, "abc")
         await simulation.sleep(2)
         scanner = members[2].cluster.grain(Scanner, "s", timeout=60)
         await members[2].process.run(scanner.scan([0], True))
@@ -433,8 +420,7 @@ def test_start_uses_deadline_of_call_behind_buffer():
             await self.context.grain(Archive, "all").keep()
 
     async def story(simulation):
-        await simulation.open_database()
-        *_, caller = [await simulation.add_member(name) for name in "abc"]
+        *_, caller = await start_members(simulation, "abc")
         await simulation.sleep(2)
         archive = caller.cluster.grain(Archive, "all", timeout=60)
         await caller.process.run(archive.ping())
@@ -475,8 +461,7 @@ def test_remote_start_cycle_is_detected_behind_buffer(run):
             await archive.ping()
 
     async def story(simulation):
-        await simulation.open_database()
-        *hosts, caller = [await simulation.add_member(name) for name in "abcd"]
+        *hosts, caller = await start_members(simulation, "abcd")
         await simulation.sleep(2)
         scanner = caller.cluster.grain(Scanner, "s", timeout=60)
         await caller.process.run(scanner.scan([0]))
@@ -514,10 +499,7 @@ def test_calls_sent_during_shutdown_keep_order(beside_others):
             await self.context.grain(Receiver, receiver, timeout=20).put(number)
 
     async def story(simulation):
-        await simulation.open_database()
-        for name in "abc":
-            await simulation.add_member(name)
-        client = await simulation.add_client("client")
+        client = await start_with_client(simulation, "abc")
         relay = client.cluster.grain(Relay, "1", timeout=20)
         await client.process.run(relay.start())
         home = simulation.owner("1", "relay")
@@ -562,10 +544,7 @@ def leave_with_own_messages(count: int, *, loops: bool = False) -> tuple[list[in
                 self.context.send(self.context.self, number + 1)
 
     async def story(sim: Simulation) -> float:
-        await sim.open_database()
-        for name in "ab":
-            await sim.add_member(name)
-        client = await sim.add_client("client")
+        client = await start_with_client(sim, "ab")
         for numbers in (range(count // 2), range(count // 2, count)):
             await client.process.run(client.cluster.grain(Order, "a").cancel(list(numbers)))
         began = sim.now
@@ -628,9 +607,7 @@ def test_late_self_messages_warn_without_await():
             self.context.send(self.context.self, "closed")
 
     async def story(sim: Simulation) -> None:
-        await sim.open_database()
-        await sim.add_member("a")
-        client = await sim.add_client("client")
+        client = await start_with_client(sim, ["a"])
         await client.process.run(client.cluster.get("a", "order"))
         await client.process.run(client.cluster.grain(Order, "a").close())
         await sim.sleep(1)
@@ -689,10 +666,7 @@ def called_back_while_leaving(clerks: list[str], *, each_s: float, is_reentrant:
             pass
 
     async def story(sim: Simulation) -> list[int]:
-        await sim.open_database()
-        for name in "ab":
-            await sim.add_member(name)
-        client = await sim.add_client("client")
+        client = await start_with_client(sim, "ab")
 
         async def add() -> None:
             for number in range(len(clerks)):

@@ -17,6 +17,7 @@ from dbgrains.state.value import State
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.simulation.support.random_faults import strike
 from tests.support.parameters import thorough_after_first
+from tests.support.simulation import start_with_client
 
 ACCOUNTS, AT_FIRST = 8, 1000
 
@@ -50,10 +51,7 @@ def test_money_is_conserved_under_faults(seed: int, shards: int):
 
     async def story(sim: Simulation) -> None:
         draw = sim.random("payments")
-        await sim.open_database()
-        for name in ("one", "two", "three"):
-            await sim.add_member(name)
-        client = await sim.add_client("client")
+        client = await start_with_client(sim, ("one", "two", "three"))
         accounts: list[Any] = [client.cluster.grain(Account, str(number)) for number in range(ACCOUNTS)]
         sent = 0
         for _ in range(5):

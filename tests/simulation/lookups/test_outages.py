@@ -28,6 +28,7 @@ from dbgrains.testing.simulation.simulation import SimulatedClient, SimulatedMem
 from dbgrains.testing.simulation.storm import quiet
 from tests.simulation.support.scenarios import LEASE
 from tests.support.parameters import thorough_after_first
+from tests.support.simulation import start_with_client
 
 KIND = "basket"
 BASKETS = [f"b{number}" for number in range(4)]
@@ -101,10 +102,7 @@ def test_long_outage_costs_one_quarantine(comes_back: Callable[[SimulatedDatabas
             await asyncio.sleep(0.01)
 
     async def story(sim: Simulation) -> float:
-        await sim.open_database()
-        for name in ("a", "b"):
-            await sim.add_member(name)
-        client = await sim.add_client("c")
+        client = await start_with_client(sim, ("a", "b"), client="c")
         asking = [client.spawn(ask(sim, client, basket, timeout_s)) for basket in BASKETS for timeout_s in (0.1, 1.0)]
         await sim.until(lambda: len(answered) == len(BASKETS))
         sim.primary.stall()

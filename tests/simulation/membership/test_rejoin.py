@@ -16,14 +16,14 @@ from dbgrains.testing.simulation.storm import quiet
 from tests.simulation.support.redis_members import RedisRegistry, open_list
 from tests.simulation.support.scenarios import KIND, LEASE, STAGE, Act
 from tests.support.parameters import thorough_after_first
+from tests.support.simulation import start_members
 
 SEEDS = thorough_after_first(range(3))
 
 
 async def trio(sim: Simulation) -> list[SimulatedMember]:
     """Three members that know each other, on a database that grants."""
-    await sim.open_database()
-    members = [await sim.add_member(name) for name in "abc"]
+    members = await start_members(sim, "abc")
     await sim.until(lambda: all(len(one.cluster.member_list.members) == 3 for one in members))
     return members
 
@@ -245,8 +245,7 @@ def test_fast_restart_is_counted_once(seed: int):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_network_recovery_blocks_no_member(seed: int):
     async def story(sim: Simulation) -> None:
-        await sim.open_database()
-        members = [await sim.add_member(name) for name in "abcde"]
+        members = await start_members(sim, "abcde")
         ids = {member.id for member in members}
         await sim.sleep(2)  # until each has heard of each
         for one, other in combinations("abcde", 2):

@@ -25,6 +25,7 @@ from dbgrains.errors import ActorFailedError, NotHereError, Outcome, StorageUnav
 from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.parameters import thorough_after_first
+from tests.support.simulation import start_with_client
 
 
 class Account(Grain):
@@ -155,10 +156,7 @@ PAYER = ClusterKind("payer", Props.from_function(pay_and_fail))
 
 def as_client(seed, program, *, members="a", desk=Desk):
     async def story(simulation):
-        await simulation.open_database()
-        for name in members:
-            await simulation.add_member(name)
-        client = await simulation.add_client("client")
+        client = await start_with_client(simulation, members)
         await client.process.run(program(client.cluster, simulation))
 
     Simulation(Stage(kinds=lambda _: [Account, PAYER, desk], extensions=lambda _: [Topics()]), seed=seed).run(story)

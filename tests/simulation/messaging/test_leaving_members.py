@@ -9,6 +9,7 @@ from dbgrains.config import ClusterConfig
 from dbgrains.testing.simulation.network import ALL_PROCESSES
 from dbgrains.testing.simulation.simulation import OrderedRegistry, Simulation, Stage
 from tests.support.parameters import thorough_after_first
+from tests.support.simulation import start_members
 
 
 def told_while_a_member_leaves(seed, *, asks):
@@ -35,8 +36,7 @@ def told_while_a_member_leaves(seed, *, asks):
                 await self.context.grain(Sink, "s").tell(number)
 
     async def story(simulation):
-        await simulation.open_database()
-        leaver, sender = [await simulation.add_member(name) for name in "ac"]
+        leaver, sender = await start_members(simulation, "ac")
         await simulation.sleep(2)
         sink = sender.cluster.grain(Sink, "s")
         await sender.process.run(sink.touch())
@@ -89,8 +89,7 @@ def test_awaited_call_is_not_overtaken(seed, next_call):
                 await cluster.grain(Sink, "s", timeout=0.45 if next_call == "times out meanwhile" else 5).touch()
 
     async def story(simulation):
-        await simulation.open_database()
-        leaver, sender = [await simulation.add_member(name) for name in "ac"]
+        leaver, sender = await start_members(simulation, "ac")
         await simulation.sleep(2)
         sink = sender.cluster.grain(Sink, "s")
         await sender.process.run(sink.take(0))
@@ -139,8 +138,7 @@ def test_order_survives_stalled_connections(seed, way, stop_s, is_goodbye_first)
                 await asyncio.sleep(0.02)
 
     async def story(simulation):
-        await simulation.open_database()
-        leaver, sender = [await simulation.add_member(name) for name in "ac"]
+        leaver, sender = await start_members(simulation, "ac")
         await simulation.sleep(2)
         await sender.process.run(sender.cluster.get("s", "sink"))
         await sender.process.run(sender.cluster.get("s", "slow"))
@@ -181,8 +179,7 @@ def test_long_call_to_unlisted_member_delays_briefly(seed):
 
     async def story(simulation):
         simulation.network.keepalive_s = 3.0
-        await simulation.open_database()
-        host, sender = [await simulation.add_member(name) for name in "ac"]
+        host, sender = await start_members(simulation, "ac")
         await simulation.sleep(2)
         await sender.process.run(sender.cluster.grain(Room, "r").touch())
         waiting = sender.spawn(sender.cluster.grain(Room, "r", timeout=60).wait())
@@ -217,8 +214,7 @@ def test_forwarded_request_blocks_no_calls(seed):
             await asyncio.sleep(6)
 
     async def story(simulation):
-        await simulation.open_database()
-        leaver, sender = [await simulation.add_member(name) for name in "ac"]
+        leaver, sender = await start_members(simulation, "ac")
         await simulation.sleep(2)
         desk = sender.cluster.grain(Desk, "d", timeout=2)
         await sender.process.run(desk.touch())
@@ -262,8 +258,7 @@ def test_hash_lookup_move_does_not_delay_stop(seed, caplog):
             await asyncio.sleep(0.05)
 
     async def story(simulation):
-        await simulation.open_database()
-        leaver, _ = [await simulation.add_member(name) for name in "ab"]
+        leaver, _ = await start_members(simulation, "ab")
         client = await simulation.add_client("client")
         await simulation.sleep(1)
         simulation.network.lag_s = 0.002
@@ -320,8 +315,7 @@ def test_start_cycle_is_detected_among_buffered_calls(seed, pause_s):
             await asyncio.gather(archive.count(), archive.keep(-1))
 
     async def story(simulation):
-        await simulation.open_database()
-        *_, sender = [await simulation.add_member(name) for name in "abc"]
+        *_, sender = await start_members(simulation, "abc")
         await simulation.sleep(2)
         scanner = sender.cluster.grain(Scanner, "one", timeout=60)
         await sender.process.run(scanner.scan([0]))

@@ -20,6 +20,7 @@ import pytest
 from dbgrains import DbgrainsError, Grain, GrainError, Outcome, StorageUnavailableError, oneway, readonly, reentrant
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.parameters import thorough_after_first
+from tests.support.simulation import start_with_client
 
 GRAINS = 4
 CALLS = 120
@@ -229,10 +230,7 @@ def test_calls_run_once_with_timely_true_outcome(seed: int):
 
     def story(sim: Simulation):
         async def run() -> None:
-            await sim.open_database()
-            for name in ("one", "two"):
-                await sim.add_member(name)
-            client = await sim.add_client("client")
+            client = await start_with_client(sim, ("one", "two"))
             caller = Caller(sim, book, client.cluster, seed)
 
             async def all_calls() -> None:

@@ -15,6 +15,7 @@ from dbgrains.errors import DbgrainsError, QueueTimeoutError
 from dbgrains.messaging.store_and_forward import StoreAndForward
 from dbgrains.pubsub.messages import TOPIC_KIND
 from dbgrains.testing.simulation.simulation import Simulation, Stage
+from tests.support.simulation import start_members, start_with_client
 from tests.support.waiting import until
 
 ROOM = 5
@@ -71,10 +72,7 @@ def play(seed: int, kind: str, story: Callable[[Simulation, Any, str], Awaitable
     """Run a story with a client, and the name of a clerk on another member than the grain "news" of this kind."""
 
     async def whole(sim: Simulation) -> None:
-        await sim.open_database()
-        for name in "abc":
-            await sim.add_member(name)
-        client = await sim.add_client("client")
+        client = await start_with_client(sim, "abc")
         await client.process.run(client.cluster.get("news", kind))
         for name in map(str, range(100)):
             await client.process.run(client.cluster.get(name, "clerk"))
@@ -184,8 +182,7 @@ def test_slow_starting_receiver_runs_all_calls(seed: int):
     names = list("abcdefghijkl")
 
     async def story(sim: Simulation) -> None:
-        await sim.open_database()
-        members = [await sim.add_member(name) for name in "abc"]
+        members = await start_members(sim, "abc")
         await asyncio.gather(*(members[0].process.run(members[0].cluster.grain(Sensor, n).report()) for n in names))
         await sim.sleep(60)
 
@@ -212,8 +209,7 @@ def test_heavy_mutual_senders_resume_after_stall(seed: int):
         pass
 
     async def story(sim: Simulation) -> None:
-        await sim.open_database()
-        members = [await sim.add_member(name) for name in "ab"]
+        members = await start_members(sim, "ab")
         await sim.sleep(2)
         for number in range(80):
             for member, kind in zip(members, (East, West), strict=True):
@@ -253,9 +249,7 @@ def relay(seed: int, members: str, way: str, turn_s: dict[str, float], count: in
             sent.append(number)
 
     async def story(sim: Simulation) -> None:
-        await sim.open_database()
-        for name in members:
-            await sim.add_member(name)
+        await start_members(sim, members)
         client, numbers = await sim.add_client("client"), iter(range(count))
         for _ in range(10):
             client.spawn(keep_sending(client.cluster, numbers))
@@ -308,8 +302,7 @@ def test_waiting_call_reaches_next_activation(seed: int):
                 await self.context.grain(Mailer, "all").send(number)
 
     async def story(sim: Simulation) -> None:
-        await sim.open_database()
-        members = [await sim.add_member(name) for name in "ab"]
+        members = await start_members(sim, "ab")
         await sim.sleep(2)
         await members[0].process.run(members[0].cluster.grain(Shop, "tea", timeout=60).sell())
         await sim.sleep(20)

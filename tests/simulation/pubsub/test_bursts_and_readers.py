@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from dbgrains import TopicsConfig
-from tests.simulation.pubsub.test_slow_subscribers import play
+from tests.support.simulation import run_on_member, topic_stage
 
 
 @pytest.mark.thorough
@@ -27,7 +27,7 @@ def test_publishes_do_not_overtake_burst(seed: int):
                 if number >= 150:
                     await asyncio.sleep(0)
 
-    play(seed, work)
+    run_on_member(work, topic_stage(), seed=seed, settle_s=600)
 
     assert got == list(range(170))
 
@@ -40,4 +40,4 @@ def test_reader_survives_topic_deactivations(seed: int):
         await cluster.publisher().publish("kept", "late")
         assert (await first).value == "late"
 
-    play(seed, work, config=TopicsConfig(idle_timeout_s=10.0))
+    run_on_member(work, topic_stage(topics=TopicsConfig(idle_timeout_s=10.0)), seed=seed, settle_s=600)

@@ -8,15 +8,13 @@ from datetime import timedelta
 from dbgrains import Topics
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.simulation.support.operator_events import logged
+from tests.support.simulation import start_with_client
 
 STAGE = Stage(extensions=lambda sim: [Topics(keep={"payments": timedelta(days=7)})])
 
 
 async def story(sim: Simulation) -> tuple[str, str]:
-    await sim.open_database()
-    await sim.add_member("one")
-    await sim.add_member("two")
-    client = await sim.add_client("client")
+    client = await start_with_client(sim, ["one", "two"])
     await client.process.run(client.cluster.publisher().publish("payments", "tea"))
     owner = sim.owner("payments", "dbgrains.topic")
     assert owner is not None

@@ -32,6 +32,7 @@ from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
 from dbgrains.testing.virtual_clock import EPOCH_S
 from tests.support.parameters import thorough_after_first
+from tests.support.simulation import start_members
 
 GUARANTEES: tuple[Guarantee, ...] = ("at_least_once", "at_most_once")
 FAULTS = ("leave", "join", "idle", "kill", "freeze", "cut", "break")
@@ -293,9 +294,7 @@ def test_close_deadlines_do_not_spin_loop():
 
 async def kept_topics(sim: Simulation) -> Any:
     """Start three members, and return a client."""
-    await sim.open_database()
-    for name in "abc":
-        await sim.add_member(name, offset_s=0)
+    await start_members(sim, "abc", offset_s=0)
     await sim.sleep(1)
     return await sim.add_client("client")
 

@@ -17,6 +17,7 @@ from dbgrains.pubsub.subscription import Guarantee
 from dbgrains.pubsub.subscription_client import SubscriptionClient
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.parameters import thorough_after_first
+from tests.support.simulation import start_members, start_with_client
 
 COUNT = 500
 
@@ -43,8 +44,7 @@ class Scene:
 
     def run(self, seed: int, story: Callable[[Simulation], Awaitable[Any]], *, is_together: bool = False) -> Any:
         async def whole(sim: Simulation) -> Any:
-            await sim.open_database()
-            members = [await sim.add_member(name) for name in "abc"]
+            members = await start_members(sim, "abc")
             self.client = client = await sim.add_client("client")
             self.publisher = client.cluster.publisher()
             await client.process.run(client.cluster.get("news", TOPIC_KIND))
@@ -247,10 +247,7 @@ def test_resubscribing_grain_gets_messages(seed: int, guarantee: Guarantee, unsu
                 await self.context.cluster.unsubscribe("news", self)
 
     async def story(sim: Simulation) -> None:
-        await sim.open_database()
-        for name in "abcd":
-            await sim.add_member(name)
-        client = await sim.add_client("client")
+        client = await start_with_client(sim, "abcd")
         run, cluster = client.process.run, client.cluster
         await run(cluster.subscribe("news", cluster.grain(User, "x"), guarantee=guarantee))
         await run(cluster.publisher().publish_batch("news", [1, 2, 3]))

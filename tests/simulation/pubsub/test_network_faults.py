@@ -18,6 +18,7 @@ from dbgrains.pubsub.messages import TOPIC_KIND
 from dbgrains.pubsub.subscription import Guarantee
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.parameters import thorough_after_first
+from tests.support.simulation import start_members
 
 CONFIG = TopicsConfig(subscriber_timeout_s=1.0, deliveries_max=50, retry_min_s=0.01, retry_max_s=0.2)
 GUARANTEES: tuple[Guarantee, ...] = ("at_least_once", "at_most_once")
@@ -26,8 +27,7 @@ MESSAGES = 150
 
 async def two_members(sim: Simulation) -> tuple[Any, Any]:
     """Start two members. Returns the one that has the topic "news", and the other."""
-    await sim.open_database()
-    one, two = [await sim.add_member(name) for name in "ab"]
+    one, two = await start_members(sim, "ab")
     await sim.sleep(1)
     await one.process.run(one.cluster.get("news", TOPIC_KIND))
     return (one, two) if sim.owner("news", TOPIC_KIND) is one else (two, one)

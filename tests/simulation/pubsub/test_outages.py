@@ -29,6 +29,7 @@ from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
 from tests.simulation.support.scenarios import LEASE
 from tests.support.parameters import thorough_after_first
+from tests.support.simulation import start_with_client
 
 TOPICS = 20
 USERS = 50
@@ -176,10 +177,7 @@ def test_persistent_topic_resumes_after_long_outage():
             got.add(number)
 
     async def story(sim: Simulation) -> None:
-        await sim.open_database()
-        for name in "ab":
-            await sim.add_member(name)
-        client = await sim.add_client("client")
+        client = await start_with_client(sim, "ab")
         run, cluster = client.process.run, client.cluster
         await run(cluster.subscribe("kept", cluster.grain(Slow, "ada"), guarantee="at_least_once"))
         await run(cluster.publisher().publish_batch("kept", range(1500)))
@@ -239,10 +237,7 @@ def test_failed_activations_get_messages_later(database: str, away_s: int):
             got[self.context.identity].append(number)
 
     async def story(sim: Simulation) -> None:
-        await sim.open_database()
-        for name in "ab":
-            await sim.add_member(name)
-        client = await sim.add_client("client")
+        client = await start_with_client(sim, "ab")
         run, cluster = client.process.run, client.cluster
         for guarantee in ("at_most_once", "at_least_once"):
             await run(cluster.subscribe("news", cluster.grain(Sleeper, guarantee), guarantee=guarantee))
@@ -299,10 +294,7 @@ def test_timed_out_activations_get_messages_later(members: str, fails_after_s: f
 
     async def story(sim: Simulation) -> None:
         nonlocal is_away
-        await sim.open_database()
-        for name in members:
-            await sim.add_member(name)
-        client = await sim.add_client("client")
+        client = await start_with_client(sim, members)
         run, cluster = client.process.run, client.cluster
         for guarantee in ("at_most_once", "at_least_once"):
             await run(cluster.subscribe("news", cluster.grain(Sleeper, guarantee), guarantee=guarantee))

@@ -36,6 +36,7 @@ from dbgrains.pubsub.messages import TOPIC_KIND
 from dbgrains.remote.serializer import EncodedMessage
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.parameters import thorough_after_first
+from tests.support.simulation import start_members, start_with_client
 
 
 @dataclass
@@ -68,9 +69,7 @@ def play(story: Callable[[Simulation, Any], Awaitable[None]], members: str = "ab
     """Run a story with a client, and members whose clocks agree."""
 
     async def whole(sim: Simulation) -> None:
-        await sim.open_database()
-        for name in members:
-            await sim.add_member(name, offset_s=0)
+        await start_members(sim, members, offset_s=0)
         await story(sim, await sim.add_client("client"))
 
     keep = {"kept": timedelta(days=1)}
@@ -258,9 +257,7 @@ def test_close_waits_for_full_topic_after_retry():
         await asyncio.sleep(2)
 
     async def story(sim: Simulation) -> None:
-        await sim.open_database()
-        await sim.add_member("a")
-        client = await sim.add_client("client")
+        client = await start_with_client(sim, ["a"])
         await client.process.run(client.cluster.subscribe("news", slow, guarantee="at_least_once"))
         config = BatchingProducerConfig(
             batch_size=10, on_error=lambda *_: PublishingErrorDecision.retry_batch_after(0.2)
@@ -294,10 +291,7 @@ def test_full_queue_uses_no_attempt(topic: str):
         handled.append(context.message)
 
     async def story(sim: Simulation) -> None:
-        await sim.open_database()
-        for name in "ab":
-            await sim.add_member(name, offset_s=0)
-        client = await sim.add_client("client")
+        client = await start_with_client(sim, "ab", offset_s=0)
         letters = await dead_letters(client)
         await client.process.run(client.cluster.subscribe(topic, slow, guarantee="at_least_once"))
         for first in range(0, 300, 150 if topic == "kept" else 10):
@@ -455,10 +449,7 @@ def test_unsubscribe_with_member_warns(caplog: pytest.LogCaptureFixture):
 )
 def test_producer_survives_topic_crash(lease):
     async def story(sim: Simulation) -> None:
-        await sim.open_database()
-        for name in "abc":
-            await sim.add_member(name, offset_s=0)
-        client = await sim.add_client("client")
+        client = await start_with_client(sim, "abc", offset_s=0)
 
         async def produce() -> None:
             async with client.cluster.batching_producer("news") as producer:

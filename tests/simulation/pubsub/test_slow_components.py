@@ -3,37 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
-from datetime import timedelta
 from typing import Any
 
 import pytest
 
 from dbgrains import (
     Cluster,
-    ClusterConfig,
     Grain,
     MemorySubscriberStore,
     Props,
     TopicMessage,
-    Topics,
 )
 from dbgrains.pubsub.runtime import TopicRuntime
-from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.parameters import thorough_after_first
-
-
-def play(work: Callable[[Cluster], Coroutine[Any, Any, Any]], *kinds: Any, store: Any = None, seed: int = 0) -> Any:
-    async def story(sim: Simulation) -> Any:
-        await sim.open_database()
-        members = [await sim.add_member(name) for name in "abc"]
-        result = await members[0].process.run(work(members[0].cluster))
-        await sim.sleep(20)
-        return result
-
-    keep = {"kept": timedelta(days=1)}
-    stage = Stage(kinds=lambda _: kinds, extensions=lambda _: [Topics(store, keep=keep)], config=ClusterConfig())
-    return Simulation(stage, seed=seed).run(story)
+from tests.support.simulation import run_on_member, topic_stage
 
 
 def position_in(context: Any) -> str:
@@ -69,7 +52,7 @@ def test_resubscribed_function_handles_messages_once(seed: int, forwards: bool):
         await cluster.unsubscribe("kept", handler)
         await cluster.subscribe("kept", handler, start=positions[-1])
 
-    play(work, seed=seed)
+    run_on_member(work, topic_stage(), seed=seed, members="abc", settle_s=20)
 
     assert got == list(range(200))
 
@@ -89,7 +72,7 @@ def test_resuming_grain_needs_no_notice(monkeypatch: pytest.MonkeyPatch):
         await cluster.subscribe("kept", cluster.grain(Resuming, "x"))
         await cluster.publisher().publish_batch("kept", range(10))
 
-    play(work, Resuming)
+    run_on_member(work, topic_stage(Resuming), members="abc", settle_s=20)
 
     assert got == list(range(10))
 
@@ -111,7 +94,7 @@ def test_activation_waits_for_silent_store_once():
         await cluster.get("x", "listener")
         return cluster.system.now() - began
 
-    assert play(work, Listener, store=Silent()) < 1
+    assert run_on_member(work, topic_stage(Listener, store=Silent()), members="abc", settle_s=20) < 1
 
 
 @pytest.mark.parametrize("topic", ["news", "kept"])
@@ -124,4 +107,4 @@ def test_publisher_gets_overdue_count(seed: int, topic: str):
         result = await cluster.publisher().publish_batch(topic, [0, 1, 2], wait_for="delivered")
         return [(one.count, one.overdue) for one in result.failures]
 
-    assert play(work, seed=seed) == [(2, 2)]
+    assert run_on_member(work, topic_stage(), seed=seed, members="abc", settle_s=20) == [(2, 2)]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -31,6 +30,7 @@ from dbgrains.pubsub.messages import SubscriberFailing
 from dbgrains.pubsub.topic import TopicActor
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.parameters import thorough_after_first
+from tests.support.simulation import run_on_member, start_members, topic_stage
 
 SMALL = TopicsConfig(backlog_count_max=100, batch_count_max=100, subscriber_timeout_s=3600.0)
 
@@ -85,29 +85,13 @@ def test_close_ends_despite_endless_retries(seed: int):
     assert took_s < 320
 
 
-def play(seed: int, work: Callable[[Any], Coroutine[Any, Any, None]], *kinds: Any, config: Any = None) -> None:
-    """Run `work` on one member, and give its subscribers ten minutes."""
-
-    async def story(simulation: Simulation) -> None:
-        await simulation.open_database()
-        member = await simulation.add_member("a")
-        await member.process.run(work(member.cluster))
-        await simulation.sleep(600)
-
-    keep = {"kept": timedelta(days=1)}
-    stage = Stage(
-        kinds=lambda _: kinds, config=ClusterConfig(), extensions=lambda _: [Topics(config=config, keep=keep)]
-    )
-    Simulation(stage, seed=seed).run(story)
-
-
 @pytest.mark.thorough
 def test_linger_does_not_stall_virtual_time(seed: int):
     async def work(cluster: Any) -> None:
         async with cluster.batching_producer("news", BatchingProducerConfig(linger_s=0.05)) as producer:
             assert [await producer.produce(number) for number in range(20)] == list(range(1, 21))
 
-    play(seed, work)
+    run_on_member(work, topic_stage(), seed=seed, settle_s=600)
 
 
 DELIVERED = BatchingProducerConfig(wait_for="delivered")
@@ -130,7 +114,7 @@ def test_producer_waits_for_batch_delivery(seed: int, topic: str, guarantee: str
         assert [number.result() for number in numbers] == list(range(1, 1101))
         assert len(got) == 1100
 
-    play(seed, work)
+    run_on_member(work, topic_stage(), seed=seed, settle_s=600)
 
     assert got == list(range(1100))
 
@@ -146,7 +130,7 @@ def test_delivery_wait_includes_others_backlog(seed: int):
         async with cluster.batching_producer("news", DELIVERED) as producer:
             assert await producer.produce("last") == 4001
 
-    play(seed, work)
+    run_on_member(work, topic_stage(), seed=seed, settle_s=600)
 
 
 @pytest.mark.thorough
@@ -236,7 +220,7 @@ def test_backlog_reaches_next_activation(seed: int, topic: str):
         result = await cluster.publisher().publish_batch(topic, range(200), wait_for="delivered")
         assert [(one.sequence, one.count, one.error_type) for one in result.failures] == [(51, 1, "ValueError")]
 
-    play(seed, work, User)
+    run_on_member(work, topic_stage(User), seed=seed, settle_s=600)
 
     assert got == list(range(200))
 
@@ -261,7 +245,7 @@ def test_slow_failure_is_only_dead_letter(seed: int, topic: str):
         await cluster.subscribe(topic, handler, guarantee="at_least_once")
         await cluster.publisher().publish_batch(topic, range(6))
 
-    play(seed, work)
+    run_on_member(work, topic_stage(), seed=seed, settle_s=600)
 
     assert (got, letters) == ([0, 1, 2, 4, 5], [3])
 
@@ -286,7 +270,7 @@ def test_backpressure_precedes_loss_at_equal_pace(seed: int, guarantee: str, bat
         for _ in range(count):
             await cluster.publisher().publish_batch("news", batch)
 
-    play(seed, work, User)
+    run_on_member(work, topic_stage(User), seed=seed, settle_s=600)
 
     assert list(got.values()) == [len(batch) * count] * 2
 
@@ -313,7 +297,7 @@ def test_fastest_subscriber_loses_nothing(seed: int, guarantee: str, other_s: fl
         for first in range(0, 300, 10):
             await cluster.publisher().publish_batch("news", range(first, first + 10))
 
-    play(seed, work, config=TINY)
+    run_on_member(work, topic_stage(topics=TINY), seed=seed, settle_s=600)
 
     assert got == list(range(300))
 
@@ -336,7 +320,7 @@ def test_publishers_resume_after_subscriber_recovers(seed: int):
         for first in range(0, 300, 10):
             await cluster.publisher().publish_batch("news", range(first, first + 10), timeout=30)
 
-    play(seed, work, config=TINY)
+    run_on_member(work, topic_stage(topics=TINY), seed=seed, settle_s=600)
 
     assert got == list(range(300))
 
@@ -357,7 +341,7 @@ def test_timeout_excludes_activation_time(seed: int):
         for number in range(100):
             await cluster.publisher().publish("news", number)
 
-    play(seed, work, User)
+    run_on_member(work, topic_stage(User), seed=seed, settle_s=600)
 
     assert got == list(range(100))
 
@@ -377,7 +361,7 @@ def test_progress_on_other_topic_is_not_stuck(seed: int, topic: str):
             await cluster.subscribe(name, cluster.grain(User, "ada"))
             await cluster.publisher().publish_batch(name, numbers)
 
-    play(seed, work, User)
+    run_on_member(work, topic_stage(User), seed=seed, settle_s=600)
 
     assert sorted(got) == list(range(200))
 
@@ -396,7 +380,7 @@ def test_other_messages_do_not_extend_response_timeout(seed: int):
         result = await cluster.publisher().publish("news", "news", wait_for="delivered")
         assert [one.error_type for one in result.failures] == ["RequestTimeoutError"]
 
-    play(seed, work)
+    run_on_member(work, topic_stage(), seed=seed, settle_s=600)
 
 
 @pytest.mark.thorough
@@ -417,8 +401,7 @@ def test_woken_grain_keeps_messages_in_topic_shutdown(seed: int):
         await asyncio.gather(*(cluster.publisher().publish("news", number) for number in range(150)))
 
     async def story(simulation: Simulation) -> None:
-        await simulation.open_database()
-        members = [await simulation.add_member(name) for name in "abc"]
+        members = await start_members(simulation, "abc")
         await members[0].process.run(work(members[0].cluster))
         await simulation.sleep(1)
         leaving = simulation.owner("news", "dbgrains.topic")
@@ -448,7 +431,7 @@ def test_stuck_subscriber_does_not_overflow_slow_one(seed: int):
         for first in range(0, 100, 10):
             await cluster.publisher().publish_batch("news", range(first, first + 10), timeout=300)
 
-    play(seed, work, config=TINY)
+    run_on_member(work, topic_stage(topics=TINY), seed=seed, settle_s=600)
 
     assert got == list(range(100))
 
@@ -469,7 +452,7 @@ def test_router_busy_with_other_topic_is_not_stuck(seed: int, topic: str):
             await cluster.subscribe(name, router)
             await cluster.publisher().publish_batch(name, numbers)
 
-    play(seed, work)
+    run_on_member(work, topic_stage(), seed=seed, settle_s=600)
 
     assert sorted(got) == list(range(200))
 
@@ -492,7 +475,7 @@ def test_one_stuck_routee_marks_router_stuck(seed: int):
         await asyncio.sleep(10)
         assert [event.timeouts for event in failing] == [1]
 
-    play(seed, work)
+    run_on_member(work, topic_stage(), seed=seed, settle_s=600)
 
 
 @pytest.mark.thorough
@@ -516,7 +499,7 @@ def test_grain_draining_old_backlog_is_not_stuck(seed: int, topic: str, guarante
         result = await cluster.publisher().publish_batch(topic, range(60, 100), wait_for="delivered", timeout=60)
         assert (result.failures, cluster.pubsub.statistics().failed) == ((), 0)
 
-    play(seed, work, User)
+    run_on_member(work, topic_stage(User), seed=seed, settle_s=600)
 
     assert sorted(got) == list(range(100))
 
@@ -566,8 +549,7 @@ def test_earlier_deactivations_cause_no_dead_letter(seed: int, topic: str):
         await cluster.publisher().publish(topic, "news")
 
     async def story(simulation: Simulation) -> None:
-        await simulation.open_database()
-        members = [await simulation.add_member(name) for name in "ab"]
+        members = await start_members(simulation, "ab")
         await members[0].process.run(work(members[0].cluster))
         await simulation.sleep(60)
         assert list(got.values()) == [["first", "news"]] * 6
@@ -599,8 +581,7 @@ def test_paused_full_topic_loses_no_publish(seed: int, batch: int):
                     published.extend(range(first, first + batch))
 
     async def story(simulation: Simulation) -> None:
-        await simulation.open_database()
-        members = [await simulation.add_member(name) for name in "ab"]
+        members = await start_members(simulation, "ab")
         await members[0].process.run(members[0].cluster.subscribe("news", handler))
         owner = simulation.owner("news", "dbgrains.topic")
         for name in map(str, range(100)):
@@ -673,7 +654,7 @@ def test_failing_subscriber_is_counted_once_per_batch(seed: int, topic: str):
         await cluster.subscribe(topic, handler, guarantee="at_least_once")
         results.append(await cluster.publisher().publish_batch(topic, range(3), wait_for="delivered"))
 
-    play(seed, work, config=TopicsConfig(deliveries_max=1))
+    run_on_member(work, topic_stage(topics=TopicsConfig(deliveries_max=1)), seed=seed, settle_s=600)
 
     assert [(one.subscribers, one.failed, len(one.failures)) for one in results] == [(1, 1, 3)]
 
@@ -696,7 +677,7 @@ def test_slow_subscriber_blocks_fast_one_at_most_60_s(seed: int):
         for first in range(0, 200, 20):
             await cluster.publisher().publish_batch("news", range(first, first + 20), timeout=70)
 
-    play(seed, work, config=replace(TINY, batch_count_max=20))
+    run_on_member(work, topic_stage(topics=replace(TINY, batch_count_max=20)), seed=seed, settle_s=600)
 
     assert got[-100:] == list(range(100, 200))
 
@@ -710,7 +691,7 @@ def test_shutdown_logs_in_flight_dead_letters(seed: int, caplog: pytest.LogCaptu
         await cluster.publisher().publish_batch("news", range(100))
         await cluster.shutdown()
 
-    play(seed, work)
+    run_on_member(work, topic_stage(), seed=seed, settle_s=600)
 
     assert len([text for text in caplog.messages if "dead letters lost" in text and "count=100" in text]) == 1
 
@@ -735,20 +716,9 @@ def test_producer_outlives_creating_call():
         with pytest.raises(RequestTimeoutError):
             await cluster.grain(Importer, "1", timeout=1).begin()
 
-    on_one_member([Importer], work, then_s=10)
+    run_on_member(work, Stage(kinds=lambda _: [Importer], extensions=lambda _: [Topics()]), settle_s=10)
 
     assert got == list(range(10))
-
-
-def on_one_member(kinds, work, *, then_s):
-    async def story(sim):
-        await sim.open_database()
-        member = await sim.add_member("a")
-        result = await member.process.run(work(member.cluster))
-        await sim.sleep(then_s)
-        return result
-
-    return Simulation(Stage(kinds=lambda _: kinds, extensions=lambda _: [Topics()])).run(story)
 
 
 def test_awaiting_own_producer_is_cycle():
@@ -766,4 +736,4 @@ def test_awaiting_own_producer_is_cycle():
     async def work(cluster):
         return await cluster.grain(Echo, "1", timeout=1).say()
 
-    assert "CallCycleError" in on_one_member([Echo], work, then_s=0)
+    assert "CallCycleError" in run_on_member(work, Stage(kinds=lambda _: [Echo], extensions=lambda _: [Topics()]))

@@ -12,6 +12,7 @@ from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.simulation.support.random_faults import strike
 from tests.support.parameters import thorough_after_first
 from tests.support.publishing_grain import Hall, published
+from tests.support.simulation import start_with_client
 
 STAGE = Stage(kinds=lambda sim: [Hall], extensions=lambda sim: [Reminders(), Topics(keep={"bookings": timedelta(1)})])
 
@@ -25,10 +26,7 @@ def test_commits_publish_once_under_faults(seed):
     async def story(sim):
         draw = sim.random("faults")
         sim.add_member = partial(sim.add_member, offset_s=0)  # the search for duplicates needs clocks that agree
-        await sim.open_database()
-        for name in ("one", "two"):
-            await sim.add_member(name)
-        client = await sim.add_client("client")
+        client = await start_with_client(sim, ("one", "two"))
         hall = client.cluster.grain(Hall, "main", timeout=60)
 
         for first in range(0, 60, 10):

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from datetime import timedelta
 from typing import Any
 
 import pytest
 from structlog.testing import capture_logs
 
-from dbgrains import ClusterConfig, Grain, TopicGap, Topics, TopicsConfig
-from dbgrains.testing.simulation.simulation import Simulation, Stage
+from dbgrains import ClusterConfig, Grain, TopicGap, TopicsConfig
+from dbgrains.testing.simulation.simulation import Simulation
 from tests.support.parameters import thorough_after_first
+from tests.support.simulation import topic_stage
 from tests.support.topics import SlowCollector
 
 TOPICS = pytest.mark.parametrize("topic", ["news", "kept"])
@@ -40,12 +40,7 @@ def play(
         await simulation.sleep(30)
         counts.extend(node.cluster.pubsub.statistics() for node in nodes)
 
-    stage = Stage(
-        kinds=lambda _: kinds,
-        config=cluster_config or ClusterConfig(),
-        extensions=lambda _: [Topics(config=config, keep={"kept": timedelta(days=1)})],
-    )
-    Simulation(stage, seed=seed).run(story)
+    Simulation(topic_stage(*kinds, topics=config, config=cluster_config), seed=seed).run(story)
     assert not any(one.lag for one in counts)
     return sum(one.delivered for one in counts), sum(one.failed for one in counts), sum(one.gaps for one in counts)
 

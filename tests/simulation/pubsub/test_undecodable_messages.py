@@ -13,6 +13,7 @@ from dbgrains import ClusterConfig, Grain, TopicGap, Topics
 from dbgrains.pubsub.messages import TOPIC_KIND
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.parameters import thorough_after_first
+from tests.support.simulation import start_with_client
 
 OldOrder: Any = make_dataclass("Order", [("price", int)])
 NewOrder: Any = make_dataclass("Order", [("price", str)])
@@ -75,10 +76,7 @@ def test_moved_grain_gets_rest_of_batch(seed: int, topic: str):
             await asyncio.sleep(0.01)
 
     async def story(simulation: Simulation) -> None:
-        await simulation.open_database()
-        for name in "ab":
-            await simulation.add_member(name)
-        client = await simulation.add_client("c")
+        client = await start_with_client(simulation, "ab", client="c")
         cluster, run = client.cluster, client.process.run
         cluster.register_messages(NewOrder)
         await run(cluster.get(topic, TOPIC_KIND))

@@ -24,6 +24,7 @@ from dbgrains.state.value import State
 from dbgrains.testing.simulation.simulation import Simulation, Stage, simulated_config
 from tests.simulation.support.random_faults import strike
 from tests.support.parameters import thorough_after_first
+from tests.support.simulation import start_with_client
 
 PERIOD = timedelta(seconds=5)
 ALARMS = 12
@@ -67,62 +68,63 @@ def due_times(first: datetime) -> list[int]:
     return [to_us(first + number * PERIOD) for number in range(ROUNDS)]
 
 
-def stage(logs: list[Log]) -> Stage:
-    class Alarm(Grain):
-        seen = State(list[int], default_factory=list)
+class Alarm(Grain):
+    seen = State(list[int], default_factory=list)
 
-        async def begin(self) -> datetime:
-            reminder = await self.reminders.set("ring", self.ring, every=PERIOD, times=ROUNDS, missed="all")
-            return reminder.due
+    def __init__(self, log: Log) -> None:
+        self._log = log
 
-        async def for_ever(self) -> None:
-            await self.reminders.set("ring", self.ring, every=PERIOD)
+    async def begin(self) -> datetime:
+        reminder = await self.reminders.set("ring", self.ring, every=PERIOD, times=ROUNDS, missed="all")
+        return reminder.due
 
-        async def begin_once(self) -> datetime:
-            async with transaction(self):
-                reminder = await self.reminders.set("once", self.once, every=PERIOD, times=ROUNDS, missed="all")
-                await self.seen.save([])
-            return reminder.due
+    async def for_ever(self) -> None:
+        await self.reminders.set("ring", self.ring, every=PERIOD)
 
-        async def once(self, due: datetime) -> None:
-            await asyncio.sleep(0.05)
-            async with transaction(self):
-                self.seen.value.append(to_us(due))
-                await self.reminders.acknowledge()
-            await asyncio.sleep(0.05)
+    async def begin_once(self) -> datetime:
+        async with transaction(self):
+            reminder = await self.reminders.set("once", self.once, every=PERIOD, times=ROUNDS, missed="all")
+            await self.seen.save([])
+        return reminder.due
 
-        async def all_seen(self) -> list[int]:
-            return self.seen.value
+    async def once(self, due: datetime) -> None:
+        await asyncio.sleep(0.05)
+        async with transaction(self):
+            self.seen.value.append(to_us(due))
+            await self.reminders.acknowledge()
+        await asyncio.sleep(0.05)
 
-        async def ring(self, due: datetime) -> None:
-            log = logs[-1]
-            call = Call(to_us(due), log.now_us, self.context.system.id)
-            log.calls[self.context.identity].append(call)
-            await asyncio.sleep(0.05)
-            if self.context.may_act:
-                call.ended_us = log.now_us
+    async def all_seen(self) -> list[int]:
+        return self.seen.value
 
-    return Stage(kinds=lambda sim: [Alarm], extensions=lambda sim: [Reminders()], shards=2)
+    async def ring(self, due: datetime) -> None:
+        log = self._log
+        call = Call(to_us(due), log.now_us, self.context.system.id)
+        log.calls[self.context.identity].append(call)
+        await asyncio.sleep(0.05)
+        if self.context.may_act:
+            call.ended_us = log.now_us
+
+
+def alarm_simulation(seed: int, **options: Any) -> tuple[Simulation, Log]:
+    """A simulation that hosts `Alarm`, and the log of its reminder calls. `options` are those of `Stage`."""
+    kind = Alarm.kind(lambda: Alarm(log))
+    sim = Simulation(Stage(kinds=lambda _: [kind], extensions=lambda _: [Reminders()], shards=2, **options), seed=seed)
+    log = Log(sim)
+    return sim, log
 
 
 @pytest.mark.parametrize("seed", thorough_after_first(range(2)))
 def test_guarantees_hold_under_faults(seed: int):
-    logs: list[Log] = []
-    alarm = stage(logs)
+    simulation, log = alarm_simulation(seed)
 
     async def story(sim: Simulation) -> None:
-        log = Log(sim)
-        logs.append(log)
         draw = sim.random("reminders")
-        await sim.open_database()
-        for name in ("one", "two", "three"):
-            await sim.add_member(name)
-        client = await sim.add_client("client")
-        [kind] = alarm.kinds(sim)
+        client = await start_with_client(sim, ("one", "two", "three"))
         dues = {}
         for number in range(ALARMS):
             identity = str(number)
-            grain: Any = client.cluster.grain(kind, identity)  # type: ignore[type-var]
+            grain = client.cluster.grain(Alarm, identity)
             dues[identity] = await client.process.run(grain.begin())
         for _ in range(3):
             await sim.sleep(draw.uniform(2, 6))
@@ -135,23 +137,19 @@ def test_guarantees_hold_under_faults(seed: int):
         await sim.until(is_over, timeout_s=120)
         log.check(dues)
 
-    Simulation(alarm, seed=seed).run(story)
+    simulation.run(story)
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", thorough_after_first(range(2)))
 def test_atomic_reminder_applies_once(seed: int):
     """Also when the database loses its last seconds: it loses both, and the call is repeated."""
-    alarm = stage([])
+    simulation, _ = alarm_simulation(seed)
 
     async def story(sim: Simulation) -> None:
         draw = sim.random("reminders")
-        await sim.open_database()
-        for name in ("one", "two", "three"):
-            await sim.add_member(name)
-        client = await sim.add_client("client")
-        [kind] = alarm.kinds(sim)
-        grains: list[Any] = [client.cluster.grain(kind, str(number)) for number in range(ALARMS)]  # type: ignore[type-var]
+        client = await start_with_client(sim, ("one", "two", "three"))
+        grains = [client.cluster.grain(Alarm, str(number)) for number in range(ALARMS)]
         dues = [await client.process.run(grain.begin_once()) for grain in grains]
         for _ in range(4):
             await sim.sleep(draw.uniform(1, 5))
@@ -161,25 +159,18 @@ def test_atomic_reminder_applies_once(seed: int):
         for grain, first in zip(grains, dues, strict=True):
             assert await client.process.run(grain.all_seen()) == due_times(first)
 
-    Simulation(alarm, seed=seed).run(story)
+    simulation.run(story)
 
 
 @pytest.mark.thorough
 def test_reminders_survive_rolling_restart():
-    logs: list[Log] = []
-    alarm = stage(logs)
+    simulation, log = alarm_simulation(seed=2)
 
     async def story(sim: Simulation) -> None:
-        log = Log(sim)
-        logs.append(log)
-        await sim.open_database()
-        for name in ("one", "two", "three"):
-            await sim.add_member(name)
-        client = await sim.add_client("client")
-        [kind] = alarm.kinds(sim)
+        client = await start_with_client(sim, ("one", "two", "three"))
         identities = {str(number) for number in range(4 * ALARMS)}
         for identity in identities:
-            grain: Any = client.cluster.grain(kind, identity)  # type: ignore[type-var]
+            grain = client.cluster.grain(Alarm, identity)
             await client.process.run(grain.for_ever())
         for name in ("one", "two", "three"):
             member = sim.member(name)
@@ -192,22 +183,15 @@ def test_reminders_survive_rolling_restart():
 
         assert {identity for identity, calls in log.calls.items() if len(calls) >= 2} == identities
 
-    Simulation(alarm, seed=2).run(story)
+    simulation.run(story)
 
 
 def test_reminder_can_be_reset_after_flush():
-    logs: list[Log] = []
-    alarm = stage(logs)
+    simulation, log = alarm_simulation(seed=4)
 
     async def story(sim: Simulation) -> None:
-        log = Log(sim)
-        logs.append(log)
-        await sim.open_database()
-        for name in ("one", "two"):
-            await sim.add_member(name)
-        client = await sim.add_client("client")
-        [kind] = alarm.kinds(sim)
-        grains: list[Any] = [client.cluster.grain(kind, str(number)) for number in range(ALARMS)]  # type: ignore[type-var]
+        client = await start_with_client(sim, ("one", "two"))
+        grains = [client.cluster.grain(Alarm, str(number)) for number in range(ALARMS)]
         for _ in range(2):
             for grain in grains:
                 await client.process.run(grain.for_ever())
@@ -216,23 +200,19 @@ def test_reminder_can_be_reset_after_flush():
             sim.primary.flush()
             await sim.sleep(sim.random("flush").uniform(0, 8))
 
-    Simulation(alarm, seed=4).run(story)
+    simulation.run(story)
 
 
 @pytest.mark.thorough
 def test_new_members_share_late_reminders():
-    logs: list[Log] = []
-    alarm = stage(logs)
+    simulation, log = alarm_simulation(seed=3)
 
     async def story(sim: Simulation) -> None:
-        log = Log(sim)
-        logs.append(log)
         await sim.open_database()
         night = await sim.add_member("night")
-        [kind] = alarm.kinds(sim)
         identities = [str(number) for number in range(20 * ALARMS)]
         for identity in identities:
-            grain: Any = night.cluster.grain(kind, identity)  # type: ignore[type-var]
+            grain = night.cluster.grain(Alarm, identity)
             await night.process.run(grain.for_ever())
         await night.leave()
         log.calls.clear()
@@ -246,21 +226,15 @@ def test_new_members_share_late_reminders():
         assert len(shares) == 3
         assert max(shares.values()) < 0.6 * len(identities)
 
-    Simulation(alarm, seed=3).run(story)
+    simulation.run(story)
 
 
 def test_clock_jumps_neither_drop_nor_flood():
-    logs: list[Log] = []
-    alarm = stage(logs)
+    simulation, log = alarm_simulation(seed=1)
 
     async def story(sim: Simulation) -> None:
-        log = Log(sim)
-        logs.append(log)
-        await sim.open_database()
-        await sim.add_member("one")
-        client = await sim.add_client("client")
-        [kind] = alarm.kinds(sim)
-        grain: Any = client.cluster.grain(kind, "x")  # type: ignore[type-var]
+        client = await start_with_client(sim, ["one"])
+        grain = client.cluster.grain(Alarm, "x")
         await client.process.run(grain.for_ever())
         await sim.until(lambda: len(log.calls["x"]) >= 2)
 
@@ -271,21 +245,17 @@ def test_clock_jumps_neither_drop_nor_flood():
 
         assert len(log.calls["x"]) <= 9
 
-    Simulation(alarm, seed=1).run(story)
+    simulation.run(story)
 
 
 def test_fenced_queue_neither_calls_nor_writes():
-    logs: list[Log] = []
-    alarm = stage(logs)
+    simulation, log = alarm_simulation(seed=5)
 
     async def story(sim: Simulation) -> None:
-        log = Log(sim)
-        logs.append(log)
         await sim.open_database()
         one = await sim.add_member("one")
         client = await sim.add_client("client")
-        [kind] = alarm.kinds(sim)
-        grain: Any = client.cluster.grain(kind, "x")  # type: ignore[type-var]
+        grain = client.cluster.grain(Alarm, "x")
         await client.process.run(grain.for_ever())
         [before] = sim.primary.reminders("simulated").entries.values()
 
@@ -297,11 +267,11 @@ def test_fenced_queue_neither_calls_nor_writes():
         one.link.heal()
         await sim.until(lambda: log.calls["x"])
 
-    Simulation(alarm, seed=5).run(story)
+    simulation.run(story)
 
 
 def test_waiting_call_is_dropped_on_lease_expiry():
-    logs: list[Log] = []
+    is_armed = False
     searching: set[str] = set()
     is_found = False
 
@@ -309,26 +279,21 @@ def test_waiting_call_is_dropped_on_lease_expiry():
         """Doesn't find the grain of a reminder before `is_found`."""
 
         async def locate(self, identity: ClusterIdentity, avoid: frozenset[str]) -> Member | None:
-            while identity.kind == "alarm" and logs and not is_found:
+            while identity.kind == "alarm" and is_armed and not is_found:
                 searching.add(identity.identity)
                 await asyncio.sleep(0.01)
             return await super().locate(identity, avoid)
 
-    alarm = replace(stage(logs), lookup=lambda sim, process, storage: SlowLookup(storage))
+    simulation, log = alarm_simulation(seed=5, lookup=lambda sim, process, storage: SlowLookup(storage))
 
     async def story(sim: Simulation) -> None:
-        nonlocal is_found
-        await sim.open_database()
-        for name in ("one", "two"):
-            await sim.add_member(name)
-        client = await sim.add_client("client")
-        [kind] = alarm.kinds(sim)
+        nonlocal is_armed, is_found
+        client = await start_with_client(sim, ("one", "two"))
         queue_of = {str(number): str(shard_of(f"alarm/{number}", QUEUES_MIN)) for number in range(ALARMS)}
         for identity in queue_of:
-            grain: Any = client.cluster.grain(kind, identity)  # type: ignore[type-var]
+            grain = client.cluster.grain(Alarm, identity)
             await client.process.run(grain.for_ever())
-        log = Log(sim)
-        logs.append(log)
+        is_armed = True
         await sim.until(lambda: len(searching) > 2)
         identity = next(iter(searching))
         calling = sim.owner(queue_of[identity], QUEUE_KIND)
@@ -344,7 +309,7 @@ def test_waiting_call_is_dropped_on_lease_expiry():
         calling.link.heal()
         await sim.until(lambda: log.calls[identity])
 
-    Simulation(alarm, seed=5).run(story)
+    simulation.run(story)
 
 
 @pytest.mark.thorough

@@ -5,6 +5,7 @@ import asyncio
 from dbgrains import Props
 from dbgrains.actor.dead_letter import DeadLetterResponse
 from dbgrains.testing.simulation.simulation import Simulation, Stage
+from tests.support.simulation import start_members
 
 
 def test_unsent_requests_get_dead_letter_response():
@@ -14,8 +15,7 @@ def test_unsent_requests_get_dead_letter_response():
         return member.system.root.spawn(Props.from_function(receive, messages_only=True))
 
     async def story(sim):
-        await sim.open_database()
-        here, there, _ = [await sim.add_member(name) for name in "abc"]
+        here, there, _ = await start_members(sim, "abc")
         worker = await there.process.run(spawn(there, lambda _: "done"))
 
         def ask(context):

@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Coroutine
-from datetime import timedelta
 from typing import Any
 
 import pytest
 
 from dbgrains import (
     Cluster,
-    ClusterConfig,
     Grain,
     GrainError,
     State,
     StateMap,
     StorageUnavailableError,
-    Topics,
     transaction,
 )
 from dbgrains.state.session import session_of
-from dbgrains.testing.simulation.simulation import Simulation, Stage
+from tests.support.simulation import run_on_member, topic_stage
 
 
 class Ledger(Grain):
@@ -62,16 +60,12 @@ class Ledger(Grain):
 def play(work: Callable[[Cluster], Coroutine[Any, Any, Any]], kind: type[Ledger]) -> tuple[str, int]:
     """Returns what the grain "x" has stored a minute after `work`."""
 
-    async def story(sim: Simulation) -> tuple[str, int]:
-        await sim.open_database()
-        member = await sim.add_member("a")
-        await member.process.run(work(member.cluster))
-        await sim.sleep(60)
-        return await member.process.run(member.cluster.grain(kind, "x").read())
+    async def work_and_read(cluster: Cluster) -> tuple[str, int]:
+        await work(cluster)
+        await asyncio.sleep(60)
+        return await cluster.grain(kind, "x").read()
 
-    keep = {"kept": timedelta(days=1)}
-    stage = Stage(kinds=lambda _: [kind], extensions=lambda _: [Topics(keep=keep)], config=ClusterConfig())
-    return Simulation(stage).run(story)
+    return run_on_member(work_and_read, topic_stage(kind))
 
 
 async def refuse(*_):

@@ -13,6 +13,7 @@ from dbgrains.versioning import contract_check
 from dbgrains.versioning.plugin import Versioning
 from tests.simulation.support.operator_events import events_of, logged
 from tests.support.parameters import thorough_after_first
+from tests.support.simulation import start_with_client
 
 
 class Assistant(Grain):
@@ -31,9 +32,7 @@ class Newer(Assistant, kind="assistant"):
 @pytest.mark.parametrize("seed", thorough_after_first([1, 2]))
 def test_busy_grain_moves_after_long_turn(seed: int):
     async def story(sim: Simulation) -> None:
-        await sim.open_database()
-        await sim.add_member("older")
-        client = await sim.add_client("web")
+        client = await start_with_client(sim, ["older"], client="web")
         answers: list[str] = []
 
         async def ask() -> None:
@@ -138,9 +137,7 @@ def move_during_a_poll(*, poll_s: float, save_s: float) -> tuple[float, BaseExce
             pass
 
     async def story(sim: Simulation) -> tuple[float, BaseException | None, bool]:
-        await sim.open_database()
-        await sim.add_member("older")
-        client = await sim.add_client("web")
+        client = await start_with_client(sim, ["older"], client="web")
         poll = client.spawn(client.cluster.grain(Room, "a", timeout=90).poll())
         await sim.sleep(1)
         await sim.add_member("newer")

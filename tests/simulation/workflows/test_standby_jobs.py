@@ -7,6 +7,7 @@ import pytest
 from dbgrains import Grain, Reminders, workflow
 from dbgrains.reminders.queue_calls import QueueCalls
 from dbgrains.testing.simulation.simulation import Simulation, Stage
+from tests.support.simulation import start_with_client
 
 steps: list[str] = []
 
@@ -24,10 +25,7 @@ class Chain(Grain):
 
 def simulate(story):
     async def with_members(sim):
-        await sim.open_database()
-        for name in "abc":
-            await sim.add_member(name)
-        client = await sim.add_client("client")
+        client = await start_with_client(sim, "abc")
         await story(sim, client.process, client.cluster.grain(Chain, "one"))
 
     steps.clear()

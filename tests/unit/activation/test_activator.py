@@ -2,33 +2,22 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-from typing import Any
-
 import pytest
 
-from dbgrains import ActivationFailedError, ActorSystem, ClusterConfig, ClusterKind, NotHereError, Props
-from dbgrains.activation.activator import Activator
-from dbgrains.actor.future import Future
+from dbgrains import ActivationFailedError, ActorSystem, ClusterConfig, NotHereError
 from dbgrains.errors import MovedError, StorageUnavailableError
 from dbgrains.interfaces.plugins import Asker, Elsewhere, Granted, Later
-from dbgrains.messaging.grain_client import GrainMessaging
 from dbgrains.model.identity import ClusterIdentity
+from tests.unit.support.activator import GrainHost, GrantingLookup
 
 
-class BulkLookup:
+class BulkLookup(GrantingLookup):
     """Lookup that answers when the test wants it to."""
-
-    settings = "lookup=test"
 
     def __init__(self) -> None:
         self.asked: list[tuple[str, Asker]] = []
         self.admitted = 0
         self.broken = False
-
-    async def start(self, services: Any) -> None: ...
-
-    async def locate(self, identity: ClusterIdentity, avoid: frozenset[str]) -> None: ...
 
     async def admit(self, identity: ClusterIdentity) -> Granted:
         self.admitted += 1
@@ -39,46 +28,16 @@ class BulkLookup:
             raise RuntimeError("a bug")
         self.asked.append((identity.identity, asker))
 
-    async def release(self, identity: ClusterIdentity, token: int) -> None: ...
-
-    async def find(self, identity: ClusterIdentity) -> None: ...
-
-    async def stop(self) -> None: ...
-
-
-class Scene:
-    def __init__(self) -> None:
-        self.system = ActorSystem("test")
-        self.lookup = BulkLookup()
-        self.log: list[object] = []
-        kind = ClusterKind("user", Props.from_function(self._receive))
-        requests: Any = SimpleNamespace(_is_away=lambda kind, identity: False)
-        self.activator = Activator(
-            self.system, ClusterConfig(), [kind], self.lookup, GrainMessaging(self.system, ClusterConfig(), requests)
-        )
-
-    def _receive(self, context: Any) -> object:
-        if isinstance(context.message, int):
-            self.log.append((context.message, context.token))
-            return context.message
-        return None
-
-    def place(self, identity: str, message: object) -> Future:
-        future = Future(self.system, timeout=10.0)
-        self.activator.post_request("user", identity, message, future, None, None)
-        return future
-
 
 @pytest.fixture
 async def scene():
-    scene = Scene()
+    scene = GrainHost(ActorSystem("test"), BulkLookup(), ClusterConfig())
     yield scene
-    await scene.activator.cancel_tasks()
-    await scene.system.shutdown()
+    await scene.stop()
 
 
 async def test_one_claim_admits_waiters_in_order(scene):
-    calls = [scene.place("1", number) for number in range(3)]
+    calls = [scene.call("1", number) for number in range(3)]
     ((identity, asker),) = scene.lookup.asked
     assert not scene.activator.is_empty
 
@@ -92,7 +51,7 @@ async def test_one_claim_admits_waiters_in_order(scene):
 
 
 async def test_rejection_and_redirect_reach_all_waiters(scene):
-    refused, moved = [scene.place("1", 0), scene.place("1", 1)], scene.place("2", 2)
+    refused, moved = [scene.call("1", 0), scene.call("1", 1)], scene.call("2", 2)
     (_, first), (_, second) = scene.lookup.asked
 
     first.refused(StorageUnavailableError("away"))
@@ -108,7 +67,7 @@ async def test_rejection_and_redirect_reach_all_waiters(scene):
 
 
 async def test_deferred_admission_is_retried(scene):
-    call = scene.place("1", 0)
+    call = scene.call("1", 0)
     ((_, asker),) = scene.lookup.asked
 
     assert asker.admitted(Later(0.01, "closed"))
@@ -121,12 +80,12 @@ async def test_lookup_error_fails_waiters_without_leak(scene):
     scene.lookup.broken = True
 
     with pytest.raises(ActivationFailedError, match="a bug"):
-        await scene.place("1", 0)
+        await scene.call("1", 0)
     assert scene.activator.is_empty
 
 
 async def test_closed_activator_declines_late_grant(scene):
-    call = scene.place("1", 0)
+    call = scene.call("1", 0)
     ((_, asker),) = scene.lookup.asked
     scene.activator.close("it leaves")
     assert not scene.activator.is_empty

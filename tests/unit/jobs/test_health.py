@@ -14,6 +14,7 @@ from dbgrains.reminders.health import CACHE_S, PAGES_MAX
 from dbgrains.telemetry import metrics
 from dbgrains.testing import virtual_clock
 from dbgrains.testing.simulation.simulation import Simulation, Stage
+from tests.support.simulation import start_members
 
 NONE = {"failed": 0, "without_method": 0, "overdue": 0}
 
@@ -181,8 +182,7 @@ def test_scrape_reads_bounded_pages():
 
 def test_member_reports_add_up():
     async def scenario(sim):
-        await sim.open_database()
-        members = [await sim.add_member(name) for name in "abc"]
+        members = await start_members(sim, "abc")
         client = await sim.add_client("doctor")
         for number in range(40):
             order = client.cluster.grain(Order, str(number))

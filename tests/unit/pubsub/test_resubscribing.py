@@ -14,6 +14,7 @@ from dbgrains.pubsub.messages import (
 )
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.testing.simulation.simulation import Simulation, Stage, simulated_links
+from tests.support.simulation import start_members
 from tests.support.topics import (
     QUICK,
     Number,
@@ -73,8 +74,7 @@ def test_replay_survives_full_send_queue(seed: int):
         await cluster.publisher().publish("kept", Number(1), wait_for="delivered")
 
     async def story(sim: Simulation) -> None:
-        await sim.open_database()
-        members = [await sim.add_member(name) for name in "ab"]
+        members = await start_members(sim, "ab")
         await sim.sleep(1)
         await members[0].process.run(members[0].cluster.get("kept", TOPIC_KIND))
         home = sim.owner("kept", TOPIC_KIND)

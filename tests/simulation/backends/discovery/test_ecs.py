@@ -15,6 +15,7 @@ from dbgrains.testing.simulation.storm import quiet
 from tests.simulation.support.ecs import LateEcs, Task, call_some, in_a_task, simulation  # noqa: F401
 from tests.simulation.support.scenarios import ACT, KIND, Tell
 from tests.support.parameters import thorough_after_first
+from tests.support.simulation import start_members
 
 
 @pytest.mark.parametrize("lookup", thorough_after_first([PartitionIdentityLookup, ConsistentHashIdentityLookup]))
@@ -148,8 +149,7 @@ def test_grains_recover_from_partly_listed_crash(monkeypatch, lookup, one_leaves
 @pytest.mark.parametrize("lookup", [None, PartitionIdentityLookup, ConsistentHashIdentityLookup])
 def test_draining_task_keeps_grains(monkeypatch, lookup):
     async def story(sim: Simulation) -> None:
-        await sim.open_database()
-        a, b, c = [await sim.add_member(name) for name in "abc"]
+        a, b, c = await start_members(sim, "abc")
         await sim.sleep(30)
         await call_some(b)
         ids, grains = {a.id, b.id, c.id}, set(a.active(KIND))

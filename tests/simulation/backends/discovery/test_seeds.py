@@ -15,6 +15,7 @@ from dbgrains.testing.simulation.storm import quiet
 from tests.simulation.support.scenarios import ACT, KIND, LEASE, STAGE, Tell
 from tests.simulation.support.seed_provider import CONFIG, SEEDED, Seeds
 from tests.support.parameters import thorough_after_first
+from tests.support.simulation import start_members
 
 FORGOTTEN_S = 15.0
 """Cut off for so long, the members have forgotten each other."""
@@ -230,8 +231,7 @@ def test_incompatible_seed_with_database_starts_then_stops(members: str, startin
 
 def test_incompatible_loner_spares_returning_seed():
     async def story(sim: Simulation) -> None:
-        await sim.open_database()
-        seed, other = [await sim.add_member(name) for name in "ab"]
+        seed, other = await start_members(sim, "ab")
         await sim.sleep(10)
         await seed.leave()
         await add_misfit(sim, "x")
@@ -289,8 +289,7 @@ def test_older_of_two_incompatible_loners_stays(names: str, apart_s: float):
 @pytest.mark.parametrize("poll_interval_s", thorough_after_first([0.1, 0.2, 0.5]))
 def test_incompatible_seed_stops_despite_fast_polling(monkeypatch, poll_interval_s: float):
     async def story(sim: Simulation) -> None:
-        await sim.open_database()
-        seed, other = [await sim.add_member(name) for name in "ab"]
+        seed, other = await start_members(sim, "ab")
         await sim.sleep(10)
         seed.crash(power=False)
 
@@ -307,9 +306,7 @@ def test_incompatible_seed_stops_despite_fast_polling(monkeypatch, poll_interval
 @pytest.mark.parametrize("later_s", [0, 0.001, 0.003, 0.01])
 def test_join_succeeds_despite_incompatible_seed(monkeypatch, later_s: float):
     async def story(sim: Simulation) -> None:
-        await sim.open_database()
-        for name in "ab":
-            await sim.add_member(name)
+        await start_members(sim, "ab")
         await sim.sleep(1)
 
         misfit = asyncio.create_task(add_misfit(sim, "c"))

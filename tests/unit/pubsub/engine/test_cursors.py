@@ -16,6 +16,7 @@ from dbgrains.pubsub.message_log import Changed
 from dbgrains.pubsub.rules import Position
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.testing.simulation.simulation import Simulation, Stage
+from tests.support.simulation import start_members
 from tests.support.topics import (
     QUICK,
     Collector,
@@ -199,8 +200,7 @@ def test_resubscribe_at_position_has_no_duplicates(guarantee: Any, is_grain: boo
             await handle(self.context, self.context.cluster, self)
 
     async def story(sim: Simulation) -> int:
-        await sim.open_database()
-        members = [await sim.add_member(name) for name in "abc"]
+        members = await start_members(sim, "abc")
         run, cluster = members[0].process.run, members[0].cluster
 
         async def function(context: Any) -> None:

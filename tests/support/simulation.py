@@ -1,0 +1,63 @@
+"""The usual ways to start a simulated cluster, and to run a test's code in it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Iterable
+from datetime import timedelta
+from typing import Any, TypeVar
+
+from dbgrains import Cluster, ClusterConfig, Topics, TopicsConfig
+from dbgrains.testing.simulation.simulation import SimulatedClient, SimulatedMember, Simulation, Stage
+
+T = TypeVar("T")
+
+
+def plain_stage(*kinds: Any) -> Stage:
+    """A stage with the production timeouts, where `Stage` defaults to short ones."""
+    return Stage(kinds=lambda _: kinds, config=ClusterConfig())
+
+
+def topic_stage(
+    *kinds: Any, topics: TopicsConfig | None = None, store: Any = None, config: ClusterConfig | None = None
+) -> Stage:
+    """A stage with the production timeouts and with topics, of which "kept" is persistent."""
+    return Stage(
+        kinds=lambda _: kinds,
+        config=config or ClusterConfig(),
+        extensions=lambda _: [Topics(store, topics, keep={"kept": timedelta(days=1)})],
+    )
+
+
+async def start_members(
+    sim: Simulation, names: Iterable[str], *, offset_s: float | None = None
+) -> list[SimulatedMember]:
+    """Open the database and start the members in order. "abc" names three, and `offset_s=0` makes clocks agree."""
+    await sim.open_database()
+    return [await sim.add_member(name, offset_s=offset_s) for name in names]
+
+
+async def start_with_client(
+    sim: Simulation, names: Iterable[str], *, client: str = "client", offset_s: float | None = None
+) -> SimulatedClient:
+    """Start the members as `start_members` does, then start and return a client."""
+    await start_members(sim, names, offset_s=offset_s)
+    return await sim.add_client(client)
+
+
+def run_on_member(
+    work: Callable[[Cluster], Coroutine[Any, Any, T]],
+    stage: Stage,
+    *,
+    seed: int = 0,
+    members: str = "a",
+    settle_s: float = 0,
+) -> T:
+    """Run `work` on the first member of a new simulation, let `settle_s` pass, and return the result of `work`."""
+
+    async def scenario(sim: Simulation) -> T:
+        first, *_ = await start_members(sim, members)
+        result = await first.process.run(work(first.cluster))
+        await sim.sleep(settle_s)
+        return result
+
+    return Simulation(stage, seed=seed).run(scenario)
