@@ -64,28 +64,28 @@ def exchange_bytes(size: int) -> int:
 
 def _consensus(size: int) -> Row:
     """All members start together, and the provider gives each of them the full list."""
-    world = SimulatedMembers(size, seed=1)
-    took_s = world.run_until(world.topology_consensus, 30.0)
+    cluster = SimulatedMembers(size, seed=1)
+    took_s = cluster.run_until(cluster.topology_consensus, 30.0)
     assert took_s is not None
-    rounds = took_s / world.config.gossip.interval_s
+    rounds = took_s / cluster.config.gossip.interval_s
     return Row.of(f"rounds to topology consensus, {size} members", rounds, "rounds", Target(at_most=10))
 
 
 def _cost(size: int) -> list[Row]:
     """When nothing happens but heartbeats."""
-    world = SimulatedMembers(size, seed=1, through_wire=True)
-    interval_s = world.config.gossip.interval_s
-    world.run(WARM_ROUNDS * interval_s)
-    for process in world.members:
+    cluster = SimulatedMembers(size, seed=1, through_wire=True)
+    interval_s = cluster.config.gossip.interval_s
+    cluster.run(WARM_ROUNDS * interval_s)
+    for process in cluster.members:
         process.traffic = Traffic()
     gc.collect()
     rounds = min(10, 1200 // size)
     began = time.process_time()
-    world.run(rounds * interval_s)
+    cluster.run(rounds * interval_s)
     cpu_s = time.process_time() - began
     share = 100 * cpu_s / (rounds * interval_s * size)
-    sent = sum(process.traffic.bytes for process in world.members) / rounds / size
-    messages = sum(process.traffic.messages for process in world.members) / (rounds * interval_s * size)
+    sent = sum(process.traffic.bytes for process in cluster.members) / rounds / size
+    messages = sum(process.traffic.messages for process in cluster.members) / (rounds * interval_s * size)
     note = f"{messages:.0f} messages/s"
     target = Target(at_most=2.0) if size == 100 else Target()
     return [

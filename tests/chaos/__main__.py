@@ -16,9 +16,9 @@ import time
 
 import structlog
 
+from tests.chaos.deployment import PAUSE_S
 from tests.chaos.experiment import ROWS, experiments
 from tests.chaos.member import DATABASE, LOOKUPS
-from tests.chaos.world import PAUSE_S
 from tests.support.progress import say
 
 

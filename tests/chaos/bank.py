@@ -1,7 +1,7 @@
 """A bank, written as the manual recommends: keyed deposits, transfers through the outbox, sagas and a ledger.
 
 Each request moves an amount that no other request has, so an entry's amount identifies its request. The sagas are the
-sales of `make workflows`. `bank_audit` has the checks, and `bank_world` runs the bank on processes.
+sales of `make workflows`. `bank_audit` has the checks, and `bank_deployment` runs the bank on processes.
 """
 
 from __future__ import annotations

@@ -16,10 +16,10 @@ from pathlib import Path
 
 from dbgrains.testing.redis_deployments import SentinelServers
 from dbgrains.testing.redis_server import RedisServer, embedded_binary
+from tests.chaos.deployment import Deployment
 from tests.chaos.faults_of_redis import BEHIND, start_with_other_settings
 from tests.chaos.proxy import Proxy, Way
 from tests.chaos.soaks import FAULTS as REDIS_FAULTS
-from tests.chaos.world import World
 
 CLOCK_LIBRARIES = sorted(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"))
 
@@ -29,59 +29,59 @@ class Fault:
     """`hurt` returns when it has healed what it did, and says to whom it did what."""
 
     name: str
-    hurt: Callable[[World, random.Random], Awaitable[str]]
+    hurt: Callable[[Deployment, random.Random], Awaitable[str]]
     is_of_database: bool = False
 
 
 # --- members ----------------------------------------------------------------------------------------------
 
 
-def _seconds(world: World, draw: random.Random) -> float:
+def _seconds(deployment: Deployment, draw: random.Random) -> float:
     """Sometimes less than a lease, sometimes more."""
-    return draw.uniform(0.2, world.lease.ttl_s + 3)
+    return draw.uniform(0.2, deployment.lease.ttl_s + 3)
 
 
-async def _killed(world: World, draw: random.Random) -> str:
-    node = draw.choice(world.nodes)
-    world.members[node].kill()
+async def _killed(deployment: Deployment, draw: random.Random) -> str:
+    node = draw.choice(deployment.nodes)
+    deployment.members[node].kill()
     return node
 
 
-async def _left(world: World, draw: random.Random) -> str:
-    node = draw.choice(world.nodes)
-    world.members[node].send_signal(signal.SIGTERM)
+async def _left(deployment: Deployment, draw: random.Random) -> str:
+    node = draw.choice(deployment.nodes)
+    deployment.members[node].send_signal(signal.SIGTERM)
     with contextlib.suppress(TimeoutError):
-        await world.members[node].wait(30)
+        await deployment.members[node].wait(30)
     return node
 
 
-async def _stood_still(world: World, draw: random.Random) -> str:
-    node, seconds = draw.choice(world.nodes), _seconds(world, draw)
-    member = world.members[node]
+async def _stood_still(deployment: Deployment, draw: random.Random) -> str:
+    node, seconds = draw.choice(deployment.nodes), _seconds(deployment, draw)
+    member = deployment.members[node]
     member.pause()
-    await world.quiet(seconds)
+    await deployment.quiet(seconds)
     member.resume()
     return f"{node}, {seconds:.1f} s"
 
 
-async def _cut_off_from_database(world: World, draw: random.Random) -> str:
-    node, seconds = draw.choice(world.nodes), _seconds(world, draw)
-    world.redis[node].set(Way.CUT)
-    await world.quiet(seconds)
-    world.redis[node].set(Way.OPEN)
+async def _cut_off_from_database(deployment: Deployment, draw: random.Random) -> str:
+    node, seconds = draw.choice(deployment.nodes), _seconds(deployment, draw)
+    deployment.redis[node].set(Way.CUT)
+    await deployment.quiet(seconds)
+    deployment.redis[node].set(Way.OPEN)
     return f"{node}, {seconds:.1f} s"
 
 
-async def _not_reached(world: World, draw: random.Random) -> str:
-    node, way, seconds = draw.choice(world.nodes), draw.choice([Way.CUT, Way.REFUSED]), _seconds(world, draw)
-    world.doors[node].set(way)
-    await world.quiet(seconds)
-    world.doors[node].set(Way.OPEN)
+async def _not_reached(deployment: Deployment, draw: random.Random) -> str:
+    node, way, seconds = draw.choice(deployment.nodes), draw.choice([Way.CUT, Way.REFUSED]), _seconds(deployment, draw)
+    deployment.doors[node].set(way)
+    await deployment.quiet(seconds)
+    deployment.doors[node].set(Way.OPEN)
     return f"{node}, connections {'silent' if way is Way.CUT else 'refused'} for {seconds:.1f} s"
 
 
-async def _other_settings(world: World, draw: random.Random) -> str:
-    said = await start_with_other_settings(world)
+async def _other_settings(deployment: Deployment, draw: random.Random) -> str:
+    said = await start_with_other_settings(deployment)
     return "refused" if said else "it joined"
 
 
@@ -121,31 +121,31 @@ class RedisWithAClock(RedisServer):
         self._clock.write_text(f"{seconds:+.3f}")
 
 
-def _of_redis(name: str) -> Callable[[World, random.Random], Awaitable[str]]:
-    async def hurt(world: World, draw: random.Random) -> str:
-        seconds = _seconds(world, draw)
-        await REDIS_FAULTS[name](world, seconds)
+def _of_redis(name: str) -> Callable[[Deployment, random.Random], Awaitable[str]]:
+    async def hurt(deployment: Deployment, draw: random.Random) -> str:
+        seconds = _seconds(deployment, draw)
+        await REDIS_FAULTS[name](deployment, seconds)
         return "" if name == "emptied" else f"{seconds:.1f} s"
 
     return hurt
 
 
-async def _older_picture(world: World, draw: random.Random) -> str:
+async def _older_picture(deployment: Deployment, draw: random.Random) -> str:
     """A member joins after the picture was taken."""
-    server, node = world.servers, draw.choice(world.nodes)
+    server, node = deployment.servers, draw.choice(deployment.nodes)
     await asyncio.to_thread(server.reply_to, "SAVE")
-    world.members[node].kill()
-    await world.restart(node)
-    await world.quiet(draw.uniform(0.5, 3))
+    deployment.members[node].kill()
+    await deployment.restart(node)
+    await deployment.quiet(draw.uniform(0.5, 3))
     await asyncio.to_thread(server.kill)
     await asyncio.to_thread(server.start)
     return f"{node} has joined since"
 
 
-async def _clock_set(world: World, draw: random.Random) -> str:
-    seconds = draw.choice([-1, 1]) * draw.uniform(0.5, 3 * world.lease.ttl_s)
-    world.servers.set_clock(seconds)
-    await world.quiet(2)
+async def _clock_set(deployment: Deployment, draw: random.Random) -> str:
+    seconds = draw.choice([-1, 1]) * draw.uniform(0.5, 3 * deployment.lease.ttl_s)
+    deployment.servers.set_clock(seconds)
+    await deployment.quiet(2)
     return f"by {seconds:+.1f} s"
 
 
@@ -167,27 +167,27 @@ FORGETTING = (
 # --- Redis with Sentinels ---------------------------------------------------------------------------------
 
 
-async def _promoted(world: World, draw: random.Random) -> str:
-    servers: SentinelServers = world.servers
+async def _promoted(deployment: Deployment, draw: random.Random) -> str:
+    servers: SentinelServers = deployment.servers
     before = servers.primary()
     await asyncio.to_thread(servers.cut_replication)
-    await world.quiet(0.3)
+    await deployment.quiet(0.3)
     before.kill()
     await asyncio.to_thread(servers.wait_for_promotion, before)
     await asyncio.to_thread(servers.take_back, before)
     return "the writes of 0.3 s are lost"
 
 
-async def _two_primaries(world: World, draw: random.Random) -> str:
-    servers: SentinelServers = world.servers
-    seconds = world.lease.quarantine_s - world.lease.ttl_s  # a replaced primary may serve for so long
+async def _two_primaries(deployment: Deployment, draw: random.Random) -> str:
+    servers: SentinelServers = deployment.servers
+    seconds = deployment.lease.quarantine_s - deployment.lease.ttl_s  # a replaced primary may serve for so long
     for node in BEHIND:
-        world.redis[node].set(Way.CUT)
+        deployment.redis[node].set(Way.CUT)
     before = await asyncio.to_thread(servers.split)
-    await world.quiet(seconds)
+    await deployment.quiet(seconds)
     before.kill()
     for node in BEHIND:
-        world.redis[node].set(Way.OPEN)
+        deployment.redis[node].set(Way.OPEN)
     await asyncio.to_thread(servers.take_back, before)
     return f"{' and '.join(BEHIND)} stay with the old one for {seconds:.1f} s"
 
@@ -201,11 +201,11 @@ FAILING_OVER = (
 # --- PostgreSQL alone -------------------------------------------------------------------------------------
 
 
-async def _postgres_restarted(world: World, draw: random.Random, *, crashes: bool) -> str:
-    seconds = _seconds(world, draw)
-    await asyncio.to_thread(world.servers.stop, crashes=crashes)
-    await world.quiet(seconds)
-    await asyncio.to_thread(world.servers.start)
+async def _postgres_restarted(deployment: Deployment, draw: random.Random, *, crashes: bool) -> str:
+    seconds = _seconds(deployment, draw)
+    await asyncio.to_thread(deployment.servers.stop, crashes=crashes)
+    await deployment.quiet(seconds)
+    await asyncio.to_thread(deployment.servers.start)
     return f"{seconds:.1f} s"
 
 
@@ -220,49 +220,49 @@ RESTARTING = (
 
 RESETS = 8
 
-Proxies = Callable[[World], Iterable[Proxy]]
+Proxies = Callable[[Deployment], Iterable[Proxy]]
 
 
-def _to_members(world: World) -> Iterable[Proxy]:
-    return world.doors.values()
+def _to_members(deployment: Deployment) -> Iterable[Proxy]:
+    return deployment.doors.values()
 
 
-def _to_database(world: World) -> Iterable[Proxy]:
-    return world.redis.values()
+def _to_database(deployment: Deployment) -> Iterable[Proxy]:
+    return deployment.redis.values()
 
 
-async def _set_for(world: World, proxies: Proxies, way: Way, seconds: float) -> None:
-    for proxy in proxies(world):
+async def _set_for(deployment: Deployment, proxies: Proxies, way: Way, seconds: float) -> None:
+    for proxy in proxies(deployment):
         proxy.set(way)
-    await world.quiet(seconds)
-    for proxy in proxies(world):
+    await deployment.quiet(seconds)
+    for proxy in proxies(deployment):
         proxy.set(Way.OPEN)
 
 
-async def _replies_lost(proxies: Proxies, world: World, draw: random.Random) -> str:
-    seconds = _seconds(world, draw)
-    await _set_for(world, proxies, Way.LOSING_REPLIES, seconds)
+async def _replies_lost(proxies: Proxies, deployment: Deployment, draw: random.Random) -> str:
+    seconds = _seconds(deployment, draw)
+    await _set_for(deployment, proxies, Way.LOSING_REPLIES, seconds)
     return f"{seconds:.1f} s"
 
 
-async def _connections_reset(proxies: Proxies, world: World, draw: random.Random) -> str:
+async def _connections_reset(proxies: Proxies, deployment: Deployment, draw: random.Random) -> str:
     for _ in range(RESETS):
-        await _set_for(world, proxies, Way.LOSING_REPLIES, 0.2)  # so that the reset finds requests in flight
-        await _set_for(world, proxies, Way.REFUSED, 0)
-        await world.quiet(draw.uniform(0.1, 0.8))
+        await _set_for(deployment, proxies, Way.LOSING_REPLIES, 0.2)  # so that the reset finds requests in flight
+        await _set_for(deployment, proxies, Way.REFUSED, 0)
+        await deployment.quiet(draw.uniform(0.1, 0.8))
     return f"{RESETS} times"
 
 
-async def _deployed(world: World, draw: random.Random) -> str:
+async def _deployed(deployment: Deployment, draw: random.Random) -> str:
     codes = []
-    for node in world.nodes:
-        codes.append(await world.members[node].terminate())
-        await world.restart(node)
+    for node in deployment.nodes:
+        codes.append(await deployment.members[node].terminate())
+        await deployment.restart(node)
     return f"exit codes {codes}"
 
 
-async def _postgres_failed_over(world: World, draw: random.Random) -> str:
-    await asyncio.to_thread(world.servers.fail_over)
+async def _postgres_failed_over(deployment: Deployment, draw: random.Random) -> str:
+    await asyncio.to_thread(deployment.servers.fail_over)
     return ""
 
 

@@ -18,11 +18,11 @@ from tests.chaos import (
     faults_of_reminders,
     soaks,
 )
+from tests.chaos.deployment import CLIENTS, NODES, PAUSE_S, Deployment
 from tests.chaos.judge import double_activations, lost_updates
 from tests.chaos.member import DATABASE, Used, now
 from tests.chaos.network import Network, what_is_missing
 from tests.chaos.row import Outcome, Row, Stand
-from tests.chaos.world import CLIENTS, NODES, PAUSE_S, World
 
 ROWS = [
     *faults_of_members.ROWS,
@@ -34,7 +34,7 @@ ROWS = [
 ]
 WARM_S = 1.5
 ROWS_MAX = 6
-"""In one world: its traces grow, and who reads them holds up the proxies, which are in the same process."""
+"""In one deployment: its traces grow, and who reads them holds up the proxies, which are in the same process."""
 
 SETTLED_S = 120.0
 """How long the processes get until they hold no more than before. A busy machine is slow to close, and what closes by
@@ -52,33 +52,35 @@ KIB_MORE = 24 * 1024
 
 
 @asynccontextmanager
-async def a_world(stand: Stand, lease: str, minutes: float, pause_s: float, lookup: str) -> AsyncIterator[World]:
+async def deploy(stand: Stand, lease: str, minutes: float, pause_s: float, lookup: str) -> AsyncIterator[Deployment]:
     """The processes of a stand, under load."""
     async with AsyncExitStack() as stack:
         if stand == "sentinel":
             sentinel = await stack.enter_async_context(SentinelServers(down_after_s=0.5))
-            world = World(
+            deployment = Deployment(
                 sentinel.url, redis_ports=[one.port for one in sentinel.sentinels], lease=lease, lookup=lookup
             )
-            world.servers = sentinel
+            deployment.servers = sentinel
         elif stand == "redis cluster":
             nodes = await stack.enter_async_context(ClusterServers(replicas=1))
-            world = World(nodes.url, lease=lease, lookup=lookup)
-            world.servers = nodes
+            deployment = Deployment(nodes.url, lease=lease, lookup=lookup)
+            deployment.servers = nodes
         elif stand == "network":
             network = await stack.enter_async_context(Network(NODES))
             options = {"bind": f"127.0.0.1 {network.host}", "protected-mode": "no"}
             server = await stack.enter_async_context(EmbeddedRedis(options=options))
-            world = World(f"redis://{network.host}:{server.port}", network=network, lease=lease, lookup=lookup)
-            world.servers = server
+            deployment = Deployment(
+                f"redis://{network.host}:{server.port}", network=network, lease=lease, lookup=lookup
+            )
+            deployment.servers = server
         elif stand == "server only":
-            world = World("")
-            world.servers = await stack.enter_async_context(EmbeddedRedis())
-            yield world
+            deployment = Deployment("")
+            deployment.servers = await stack.enter_async_context(EmbeddedRedis())
+            yield deployment
             return
         else:
             server = await stack.enter_async_context(EmbeddedRedis(persistent=stand == "redis with a file"))
-            world = World(
+            deployment = Deployment(
                 server.url,
                 redis_ports=[server.port],
                 lease=lease,
@@ -86,37 +88,37 @@ async def a_world(stand: Stand, lease: str, minutes: float, pause_s: float, look
                 tls=stand == "tls",
                 lookup=lookup,
             )
-            world.servers = server
-        world.minutes, world.pause_s = minutes, pause_s
-        stack.callback(shutil.rmtree, world.folder, ignore_errors=True)
-        await stack.enter_async_context(world)
-        await world.quiet(WARM_S)
-        yield world
+            deployment.servers = server
+        deployment.minutes, deployment.pause_s = minutes, pause_s
+        stack.callback(shutil.rmtree, deployment.folder, ignore_errors=True)
+        await stack.enter_async_context(deployment)
+        await deployment.quiet(WARM_S)
+        yield deployment
 
 
-async def experiment(world: World, row: Row) -> Outcome:
-    """One row in a world that may have seen others."""
+async def experiment(deployment: Deployment, row: Row) -> Outcome:
+    """One row in a deployment that may have seen others."""
     outcome = Outcome()
     if row.stand == "server only":
-        await row.run(world, outcome)
+        await row.run(deployment, outcome)
         return outcome
     began = now()
-    before = {node: await world.usage(node) for node in NODES}
-    await row.run(world, outcome)
-    await world.quiet(0.5)
-    effects = [effect for effect in world.effects() if effect.at >= began]
+    before = {node: await deployment.usage(node) for node in NODES}
+    await row.run(deployment, outcome)
+    await deployment.quiet(0.5)
+    effects = [effect for effect in deployment.effects() if effect.at >= began]
     outcome.none_of("double activations", double_activations(effects), in_each_row=True)
     if row.keeps_state:
-        lost = lost_updates([call for call in world.calls() if call.ended >= began])
+        lost = lost_updates([call for call in deployment.calls() if call.ended >= began])
         outcome.none_of("lost acknowledged writes", lost, in_each_row=True)
-    outcome.none_of("leaks", await _leaks(world, before, row.new_tasks), in_each_row=True)
+    outcome.none_of("leaks", await _leaks(deployment, before, row.new_tasks), in_each_row=True)
     return outcome
 
 
 async def experiments(
     rows: Iterable[Row], lease: str, minutes: float = 1.0, pause_s: float = PAUSE_S, lookup: str = DATABASE
 ) -> AsyncIterator[tuple[Row, Outcome]]:
-    """Rows that stand on the same thing share a world, one after another; after a failure they get another one."""
+    """Rows that stand on the same thing share a deployment, one after another; after a failure they get another one."""
     for stand, group in groupby(sorted(rows, key=lambda row: row.stand), key=lambda row: row.stand):
         waiting, missing = [], what_is_missing() if stand == "network" else None
         for row in group:
@@ -127,11 +129,11 @@ async def experiments(
             else:
                 waiting.append(row)
         while waiting:
-            async with a_world(stand, lease, minutes, pause_s, lookup) as world:
+            async with deploy(stand, lease, minutes, pause_s, lookup) as deployment:
                 for _ in range(min(ROWS_MAX, len(waiting))):
                     row = waiting.pop(0)
                     try:
-                        outcome = await experiment(world, row)
+                        outcome = await experiment(deployment, row)
                     except Exception as error:  # noqa: BLE001  a row that cannot be run is a row that failed
                         outcome = Outcome()
                         outcome.is_so("could be run", holds=False, value=f"{type(error).__name__}: {error!s:.300}")
@@ -140,13 +142,13 @@ async def experiments(
                         break
 
 
-async def _leaks(world: World, before: dict[str, Used], new_tasks: int) -> list[str]:
+async def _leaks(deployment: Deployment, before: dict[str, Used], new_tasks: int) -> list[str]:
     """What members hold more than before, once they had the time to let go. A new process is not compared."""
     deadline = now() + SETTLED_S
     while True:
         found = []
         for node in NODES:
-            used, was = await world.usage(node), before[node]
+            used, was = await deployment.usage(node), before[node]
             if used.member != was.member:
                 continue
             links = used.links - was.links

@@ -10,25 +10,27 @@ import random
 from contextlib import ExitStack
 
 from tests.chaos.bank import Customers
-from tests.chaos.bank_world import BankWorld
+from tests.chaos.bank_deployment import BankDeployment
 from tests.chaos.drawn_faults import Fault
 
 
-async def _lagging_replica_promoted(world: BankWorld, draw: random.Random) -> str:
+async def _lagging_replica_promoted(deployment: BankDeployment, draw: random.Random) -> str:
     seconds = draw.uniform(2, 5)
-    async with world.customers.repeating_requests():
-        await asyncio.to_thread(world.servers.start_lagging)
-        await world.quiet(seconds)
-        await asyncio.to_thread(world.servers.promote_lagging)
-        await world.quiet(world.lease.ttl_s)  # by then, a member has seen the new primary or has stopped serving
+    async with deployment.customers.repeating_requests():
+        await asyncio.to_thread(deployment.servers.start_lagging)
+        await deployment.quiet(seconds)
+        await asyncio.to_thread(deployment.servers.promote_lagging)
+        await deployment.quiet(
+            deployment.lease.ttl_s
+        )  # by then, a member has seen the new primary or has stopped serving
     return f"the acknowledged writes of {seconds:.1f} s are lost"
 
 
-async def _staging_started(world: BankWorld, draw: random.Random) -> str:
+async def _staging_started(deployment: BankDeployment, draw: random.Random) -> str:
     stack = ExitStack()
     try:
-        url = await asyncio.to_thread(stack.enter_context, world.servers.copy())
-        async with world.staging(url) as client:
+        url = await asyncio.to_thread(stack.enter_context, deployment.servers.copy())
+        async with deployment.staging(url) as client:
             await Customers(client, draw, pause_s=0).deposit_play_money()
     finally:
         await asyncio.to_thread(stack.close)

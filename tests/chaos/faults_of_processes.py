@@ -15,12 +15,12 @@ from pathlib import Path
 
 from dbgrains import ActorFailedError, Outcome, RequestError
 from dbgrains.testing.member_process import MemberProcess, ProcessFailedError
+from tests.chaos.deployment import Deployment
 from tests.chaos.driver import TIMEOUT_S
 from tests.chaos.judge import CallLog, failures, longest_s, p99_s, recovery_s
 from tests.chaos.member import CLAIMED, DATABASE, SERVANT, STARTING, Allocate, Hold, Increment, Usage, now
 from tests.chaos.row import Outcome as Seen
 from tests.chaos.row import Row
-from tests.chaos.world import World
 from tests.support.waiting import until
 
 LEAVING_S = 15.0
@@ -30,72 +30,72 @@ AT_ONCE_S = 1.0
 """For a process that ends without further ado, on a machine that has something else to do."""
 
 
-async def killed_while_starting(world: World, seen: Seen) -> None:
-    await _killed_at(world, seen, STARTING, "a")
+async def killed_while_starting(deployment: Deployment, seen: Seen) -> None:
+    await _killed_at(deployment, seen, STARTING, "a")
 
 
-async def killed_when_granted(world: World, seen: Seen) -> None:
-    await _killed_at(world, seen, CLAIMED, "b")
+async def killed_when_granted(deployment: Deployment, seen: Seen) -> None:
+    await _killed_at(deployment, seen, CLAIMED, "b")
 
 
-async def _killed_at(world: World, seen: Seen, point: str, node: str) -> None:
+async def _killed_at(deployment: Deployment, seen: Seen, point: str, node: str) -> None:
     """The node's process dies at `point` of an identity's first activation; one call goes on through it all."""
-    identity, dead = f"{node}/{point}", world.id_of(node)
-    hit = world.owned_by(node)
-    world.hooks.arm(point)
+    identity, dead = f"{node}/{point}", deployment.id_of(node)
+    hit = deployment.owned_by(node)
+    deployment.hooks.arm(point)
     at = now()
-    call = asyncio.create_task(_answer(world, identity))
-    code = await world.members[node].wait(20)
+    call = asyncio.create_task(_answer(deployment, identity))
+    code = await deployment.members[node].wait(20)
     died = now()
     seen.is_so("the process died there", code == -signal.SIGKILL, f"exit code {code}")
     answered_by = await call
-    seen.at_most("the identity answers elsewhere", now() - died, world.lease.ttl_s + 1)
+    seen.at_most("the identity answers elsewhere", now() - died, deployment.lease.ttl_s + 1)
     seen.is_so("by another member", answered_by != dead)
-    await world.answers(died)
-    recovered_s = recovery_s([call for call in world.calls() if call.identity in hit], died)
-    seen.at_most("its grains are back (p99)", recovered_s, world.lease.ttl_s + 1)
-    others = set(world.identities) - hit
-    seen.none_of("failed calls of other members' grains", failures(world.calls(), at, died + recovered_s, others))
-    if world.lookup == DATABASE:
-        owner = world.record_of(SERVANT, identity)
+    await deployment.answers(died)
+    recovered_s = recovery_s([call for call in deployment.calls() if call.identity in hit], died)
+    seen.at_most("its grains are back (p99)", recovered_s, deployment.lease.ttl_s + 1)
+    others = set(deployment.identities) - hit
+    seen.none_of("failed calls of other members' grains", failures(deployment.calls(), at, died + recovered_s, others))
+    if deployment.lookup == DATABASE:
+        owner = deployment.record_of(SERVANT, identity)
         seen.is_so("its record names who answered", owner == answered_by, owner)
-    await world.restart(node)
+    await deployment.restart(node)
 
 
-async def _answer(world: World, identity: str) -> str:
+async def _answer(deployment: Deployment, identity: str) -> str:
     """Who answers, errors that say that nothing ran included."""
     deadline = now() + TIMEOUT_S
     while True:
         with contextlib.suppress(RequestError):
-            used = await world.client.request(identity, SERVANT, Usage(), timeout=TIMEOUT_S)
+            used = await deployment.client.request(identity, SERVANT, Usage(), timeout=TIMEOUT_S)
             return str(used.member)
         if now() > deadline:
             raise TimeoutError(f"{identity} does not answer")
         await asyncio.sleep(0.05)
 
 
-async def left_with_endless_turns(world: World, seen: Seen) -> None:
-    hit = world.owned_by("b")
-    held = [asyncio.create_task(_held(world, "b", deaf=deaf)) for deaf in (False, True)]
-    await _turns_run(world, "b", 2)
+async def left_with_endless_turns(deployment: Deployment, seen: Seen) -> None:
+    hit = deployment.owned_by("b")
+    held = [asyncio.create_task(_held(deployment, "b", deaf=deaf)) for deaf in (False, True)]
+    await _turns_run(deployment, "b", 2)
     at = now()
-    world.members["b"].send_signal(signal.SIGTERM)
-    code = await world.members["b"].wait(2 * LEAVING_S)
+    deployment.members["b"].send_signal(signal.SIGTERM)
+    code = await deployment.members["b"].wait(2 * LEAVING_S)
     seen.at_most("gone", now() - at, LEAVING_S)
     seen.is_so("exit code 0", code == 0, str(code))
     told = await asyncio.gather(*held)
     seen.is_so("both callers were told that it may have run", told == [Outcome.MAY_HAVE_RUN] * 2, _names(told))
-    await world.answers(at)
-    seen.none_of("failed calls to its other grains", failures(world.calls(), at, now(), hit))
-    await world.start("b")
+    await deployment.answers(at)
+    seen.none_of("failed calls to its other grains", failures(deployment.calls(), at, now(), hit))
+    await deployment.start("b")
 
 
-async def _held(world: World, node: str, *, deaf: bool) -> Outcome | None:
+async def _held(deployment: Deployment, node: str, *, deaf: bool) -> Outcome | None:
     try:
-        await world.client.request(
+        await deployment.client.request(
             f"{node}/{'deaf' if deaf else 'endless'}",
             SERVANT,
-            Hold(str(world.folder / f"{node}-holds-{deaf}"), deaf),
+            Hold(str(deployment.folder / f"{node}-holds-{deaf}"), deaf),
             timeout=60,
         )
     except RequestError as error:
@@ -103,20 +103,20 @@ async def _held(world: World, node: str, *, deaf: bool) -> Outcome | None:
     return None
 
 
-async def _turns_run(world: World, node: str, count: int) -> None:
+async def _turns_run(deployment: Deployment, node: str, count: int) -> None:
     """Until so many turns of that node have begun to hold."""
-    await until(lambda: len(list(world.folder.glob(f"{node}-holds-*.begun"))) >= count, timeout=30)
+    await until(lambda: len(list(deployment.folder.glob(f"{node}-holds-*.begun"))) >= count, timeout=30)
 
 
 def _names(outcomes: list[Outcome | None]) -> str:
     return ", ".join("answered" if one is None else one.value for one in outcomes)
 
 
-async def signalled_twice(world: World, seen: Seen) -> None:
+async def signalled_twice(deployment: Deployment, seen: Seen) -> None:
     for number, code in ((signal.SIGTERM, 143), (signal.SIGINT, 130)):
-        held = asyncio.create_task(_held(world, "c", deaf=True))
-        await _turns_run(world, "c", 1)
-        process = world.members["c"]
+        held = asyncio.create_task(_held(deployment, "c", deaf=True))
+        await _turns_run(deployment, "c", 1)
+        process = deployment.members["c"]
         process.send_signal(signal.SIGTERM)
         await until(lambda process=process: "leaving the cluster" in process.output, timeout=30)  # type: ignore[misc]
         at = now()
@@ -126,37 +126,37 @@ async def signalled_twice(world: World, seen: Seen) -> None:
         seen.is_so(f"exit code {code}", found == code, str(found))
         seen.is_so("no traceback", "Traceback" not in process.output)
         await held
-        for file in world.folder.glob("c-holds-*"):
+        for file in deployment.folder.glob("c-holds-*"):
             file.unlink()
-        await world.start("c")
-        await world.answers()
+        await deployment.start("c")
+        await deployment.answers()
 
 
-async def starved_of_processor(world: World, seen: Seen) -> None:
+async def starved_of_processor(deployment: Deployment, seen: Seen) -> None:
     """One member at a tenth of the others' share, and a program per processor that takes what it gets."""
-    ids = {node: world.id_of(node) for node in world.members}
+    ids = {node: deployment.id_of(node) for node in deployment.members}
     mine = {f"c/starved-{number}" for number in range(10)}
-    path, log = world.folder / "starved", CallLog()
-    async with await world.drive(path.name, sorted(mine)):
+    path, log = deployment.folder / "starved", CallLog()
+    async with await deployment.drive(path.name, sorted(mine)):
         await until(lambda: _read(log, path), timeout=60)
         before = now()
-        await world.quiet(STARVED_S / 4)
+        await deployment.quiet(STARVED_S / 4)
         at = now()
         niceness = os.getpriority(os.PRIO_PROCESS, 0) + 10
-        for task in Path(f"/proc/{world.members['c'].pid}/task").iterdir():
+        for task in Path(f"/proc/{deployment.members['c'].pid}/task").iterdir():
             os.setpriority(os.PRIO_PROCESS, int(task.name), niceness)
         async with _busy_processors():
-            await world.quiet(STARVED_S)
+            await deployment.quiet(STARVED_S)
         over = now()
-        await world.answers(over)
+        await deployment.answers(over)
     _read(log, path)
-    seen.is_so("no member was blocked", not world.blocked() & set(ids.values()) and not _gone(world))
+    seen.is_so("no member was blocked", not deployment.blocked() & set(ids.values()) and not _gone(deployment))
     seen.none_of("calls to it that another one answered", [c for c in log.calls if c.ok and c.member != ids["c"]])
     seen.none_of("failed calls to it", failures(log.calls, at, over))
     calm_s, starved_s = p99_s(log.calls, before, at, mine), p99_s(log.calls, at, over, mine)
     seen.saw("p99 of calls to it before", f"{calm_s * 1000:.1f} ms")
     seen.at_most("p99 of calls to it, times that", starved_s / calm_s, 10, "")
-    await _replaced(world, "c")
+    await _replaced(deployment, "c")
 
 
 STARVED_S = 60.0
@@ -176,64 +176,66 @@ async def _busy_processors() -> AsyncIterator[None]:
         await asyncio.gather(*(process.wait() for process in spinning))
 
 
-def _gone(world: World) -> list[str]:
-    return [node for node, process in world.members.items() if process.exit_code is not None]
+def _gone(deployment: Deployment) -> list[str]:
+    return [node for node, process in deployment.members.items() if process.exit_code is not None]
 
 
-async def _replaced(world: World, node: str) -> None:
+async def _replaced(deployment: Deployment, node: str) -> None:
     """What was done to its process can't be undone: let it leave, and start another."""
-    world.members[node].send_signal(signal.SIGTERM)
-    await world.restart(node)
-    await world.answers()
+    deployment.members[node].send_signal(signal.SIGTERM)
+    await deployment.restart(node)
+    await deployment.answers()
 
 
-async def out_of_memory(world: World, seen: Seen) -> None:
-    process = world.members["d"]
-    before = world.id_of("d")
+async def out_of_memory(deployment: Deployment, seen: Seen) -> None:
+    process = deployment.members["d"]
+    before = deployment.id_of("d")
     at = now()
     used_bytes = int(Path(f"/proc/{process.pid}/statm").read_text().split()[0]) * resource.getpagesize()
     with _limited(process, resource.RLIMIT_AS, used_bytes + SPARE_BYTES):
         try:
-            answer = await world.client.request("d/greedy", SERVANT, Allocate(4 * SPARE_BYTES // 2**20), timeout=20)
+            answer = await deployment.client.request(
+                "d/greedy", SERVANT, Allocate(4 * SPARE_BYTES // 2**20), timeout=20
+            )
         except ActorFailedError as error:
             said = error.type_name
         else:
             said = str(answer)
         seen.is_so("its caller gets the MemoryError", said == "MemoryError", said)
-        again = await world.client.request("d/greedy", SERVANT, Usage(), timeout=20)
+        again = await deployment.client.request("d/greedy", SERVANT, Usage(), timeout=20)
         seen.is_so("the grain answers, and its member lives", again.member == before)
-    await world.answers(at)
-    pulses = world.of_kind("p")
-    seen.none_of("failed calls of other grains", failures(world.calls(), at, now(), pulses))
-    seen.at_most("longest call of those", longest_s(world.calls(), at, now(), pulses), 1.0)
+    await deployment.answers(at)
+    pulses = deployment.of_kind("p")
+    seen.none_of("failed calls of other grains", failures(deployment.calls(), at, now(), pulses))
+    seen.at_most("longest call of those", longest_s(deployment.calls(), at, now(), pulses), 1.0)
 
 
 SPARE_BYTES = 512 * 2**20
 
 
-async def out_of_descriptors(world: World, seen: Seen) -> None:
-    process = world.members["e"]
-    mine = world.owned_by("e") & world.of_kind("p")
-    before = world.id_of("e")
+async def out_of_descriptors(deployment: Deployment, seen: Seen) -> None:
+    process = deployment.members["e"]
+    mine = deployment.owned_by("e") & deployment.of_kind("p")
+    before = deployment.id_of("e")
     at = now()
     taken = {int(file.name) for file in Path(f"/proc/{process.pid}/fd").iterdir()}
     lowest_free = next(number for number in range(len(taken) + 1) if number not in taken)
     log = CallLog()
     async with AsyncExitStack() as stack:
         with _limited(process, resource.RLIMIT_NOFILE, lowest_free):
-            await stack.enter_async_context(await world.drive("newcomer", [world.servant_on("e")]))
+            await stack.enter_async_context(await deployment.drive("newcomer", [deployment.servant_on("e")]))
             started = now()
-            await until(lambda: _read(log, world.folder / "newcomer"), timeout=60)
+            await until(lambda: _read(log, deployment.folder / "newcomer"), timeout=60)
             first = next(call for call in log.calls if call.ok)
-            await world.answers(now())
+            await deployment.answers(now())
         released = now()
-        await until(lambda: _read(log, world.folder / "newcomer", after=released), timeout=60)
+        await until(lambda: _read(log, deployment.folder / "newcomer", after=released), timeout=60)
     # The member can't take the client's connection; another one that is connected to it passes the calls on.
     seen.at_most("a new client's first answer", first.ended - started, 8)
     again = next(call for call in log.calls if call.ok and call.begun > released)
     seen.at_most("its answers when there are descriptors again", again.ended - released, 5)
-    seen.none_of("failed calls of who was connected", failures(world.calls(), at, now(), mine))
-    seen.is_so("the member lives", process.exit_code is None and world.id_of("e") == before)
+    seen.none_of("failed calls of who was connected", failures(deployment.calls(), at, now(), mine))
+    seen.is_so("the member lives", process.exit_code is None and deployment.id_of("e") == before)
 
 
 def _read(log: CallLog, path: Path, after: float = 0.0) -> bool:
@@ -253,46 +255,46 @@ def _limited(process: MemberProcess, what: int, limit: int) -> Iterator[None]:
         resource.prlimit(process.pid, what, before)
 
 
-async def stormed(world: World, seen: Seen) -> None:
-    before = await world.usage("a")
+async def stormed(deployment: Deployment, seen: Seen) -> None:
+    before = await deployment.usage("a")
     at = now()
-    file = world.folder / "a-holds-storm"
-    holding = asyncio.create_task(world.client.request("a/busy", SERVANT, Hold(str(file)), timeout=60))
-    await _turns_run(world, "a", 1)
+    file = deployment.folder / "a-holds-storm"
+    holding = asyncio.create_task(deployment.client.request("a/busy", SERVANT, Hold(str(file)), timeout=60))
+    await _turns_run(deployment, "a", 1)
     calls = [
-        asyncio.create_task(world.client.request("a/busy", SERVANT, Increment(), timeout=30)) for _ in range(STORM)
+        asyncio.create_task(deployment.client.request("a/busy", SERVANT, Increment(), timeout=30)) for _ in range(STORM)
     ]
     await asyncio.sleep(0)
-    used = await world.usage("a")  # the question comes after the calls
+    used = await deployment.usage("a")  # the question comes after the calls
     file.touch()
     await holding
     ended = await asyncio.gather(*calls, return_exceptions=True)
     counts = Counter(type(one).__name__ if isinstance(one, BaseException) else "answered" for one in ended)
     seen.is_so(f"answered of {STORM:,}, when the grain was free", counts["answered"] == STORM, f"{dict(counts)}")
     seen.at_most("memory more meanwhile", (used.kib - before.kib) / 1024, 200, "MiB")
-    pulses = world.of_kind("p")
-    seen.none_of("failed calls of other grains", failures(world.calls(), at, now(), pulses))
+    pulses = deployment.of_kind("p")
+    seen.none_of("failed calls of other grains", failures(deployment.calls(), at, now(), pulses))
 
 
 STORM = 10_000
 
 
-async def copied(world: World, seen: Seen) -> None:
+async def copied(deployment: Deployment, seen: Seen) -> None:
     """A process with the identity of a living one, as from a copied image or state folder."""
     at = now()
-    arguments = [*world.arguments("a"), "--ulid", world.id_of("a").partition(".")[2]]
+    arguments = [*deployment.arguments("a"), "--ulid", deployment.id_of("a").partition(".")[2]]
     said = "it joined"
     try:
         async with await MemberProcess.start("tests.chaos.member", *arguments, ready_timeout_s=60):
             pass
     except ProcessFailedError as error:
         said = str(error)
-    why = "DUP" if world.lookup == DATABASE else "another process is registered"
-    is_refused = "ended with 78" in said and world.id_of("a") in said and why in said
+    why = "DUP" if deployment.lookup == DATABASE else "another process is registered"
+    is_refused = "ended with 78" in said and deployment.id_of("a") in said and why in said
     seen.is_so("refused with exit code 78 and the reason", is_refused, "" if is_refused else said[-200:])
-    await world.answers(now())
-    seen.is_so("the first one goes on", world.members["a"].exit_code is None)
-    seen.none_of("failed calls", failures(world.calls(), at, now(), world.of_kind("p")))
+    await deployment.answers(now())
+    seen.is_so("the first one goes on", deployment.members["a"].exit_code is None)
+    seen.none_of("failed calls", failures(deployment.calls(), at, now(), deployment.of_kind("p")))
 
 
 ROWS = [

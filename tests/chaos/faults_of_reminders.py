@@ -6,8 +6,8 @@ import tempfile
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+from tests.chaos.deployment import Deployment
 from tests.chaos.row import Outcome, Row
-from tests.chaos.world import World
 from tests.multiprocess.jobs import payments
 from tests.multiprocess.pubsub import persistent_orders
 from tests.multiprocess.reminders.campaign import TIMES, Night, calls_in
@@ -22,7 +22,7 @@ TIMEOUT_S = 300.0
 ACCOUNTS = 1_000
 
 
-async def through_a_night(_: World, seen: Outcome) -> None:
+async def through_a_night(_: Deployment, seen: Outcome) -> None:
     with tempfile.TemporaryDirectory() as folder:
         night = Night(COUNT, WINDOW_S, Path(folder) / "calls")
         await night.run(timeout_s=TIMEOUT_S)
@@ -30,14 +30,14 @@ async def through_a_night(_: World, seen: Outcome) -> None:
         seen.saw("calls that were repeated", f"{len(calls_in(night.log)) - COUNT * TIMES:,}")
 
 
-def payments_on(store: str) -> Callable[[World, Outcome], Awaitable[None]]:
-    async def run(_: World, seen: Outcome) -> None:
+def payments_on(store: str) -> Callable[[Deployment, Outcome], Awaitable[None]]:
+    async def run(_: Deployment, seen: Outcome) -> None:
         seen.none_of("payments lost, doubled or miscounted", await payments.experiment(COUNT, ACCOUNTS, store))
 
     return run
 
 
-async def orders_in_a_topic(_: World, seen: Outcome) -> None:
+async def orders_in_a_topic(_: Deployment, seen: Outcome) -> None:
     seen.none_of("accepted orders lost, or counted twice", await persistent_orders.experiment(COUNT))
 
 

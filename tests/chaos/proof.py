@@ -32,7 +32,8 @@ from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_deployments import SentinelServers
 from dbgrains.testing.redis_server import free_port
 from tests.chaos.accounts import Account, Book
-from tests.chaos.bank_world import a_bank
+from tests.chaos.bank_deployment import a_bank
+from tests.chaos.deployment import Deployment
 from tests.chaos.drawn_faults import (
     BANK_MEMBER_FAULTS,
     BANK_POSTGRES_FAULTS,
@@ -52,8 +53,7 @@ from tests.chaos.judge import Call, double_activations
 from tests.chaos.member import DATABASE, LOOKUPS, POSTGRES_ALONE, WITH_THE_LOOKUP, now
 from tests.chaos.page import write_page
 from tests.chaos.soaks import rounds
-from tests.chaos.supervised import WORKER_FAULTS, SupervisedWorld
-from tests.chaos.world import World
+from tests.chaos.supervised import WORKER_FAULTS, SupervisedDeployment
 from tests.support.progress import say
 
 IDENTITIES = 24
@@ -159,9 +159,9 @@ class Run:
 
 
 @asynccontextmanager
-async def a_world(
+async def deploy(
     setting: Setting, postgres: str, lease: str, seed: int, pause_s: float = PAUSE_S
-) -> AsyncIterator[World]:
+) -> AsyncIterator[Deployment]:
     """A cluster under load."""
     accounts = WITH_THE_LOOKUP if setting.store == "Redis" else postgres
     async with AsyncExitStack() as stack:
@@ -179,13 +179,13 @@ async def a_world(
             made = RedisWithAClock(folder, persistent=setting.store == "Redis")
             servers = await stack.enter_async_context(made)
             url, ports = servers.url, [servers.port]
-        world = (SupervisedWorld if setting in WORKERS else World)(
+        deployment = (SupervisedDeployment if setting in WORKERS else Deployment)(
             url, redis_ports=ports, lease=lease, lookup=setting.lookup, identities=IDENTITIES,
             accounts=accounts, seed=seed, anywhere=True,
         )  # fmt: skip
-        world.servers, world.pause_s = servers, pause_s
-        stack.callback(shutil.rmtree, world.folder, ignore_errors=True)
-        yield await stack.enter_async_context(world)
+        deployment.servers, deployment.pause_s = servers, pause_s
+        stack.callback(shutil.rmtree, deployment.folder, ignore_errors=True)
+        yield await stack.enter_async_context(deployment)
 
 
 async def run(
@@ -199,20 +199,20 @@ async def run(
 ) -> Run:
     """Hurt one cluster for so long, and judge what it answered."""
     draw = random.Random(f"{seed} {setting}")
-    async with a_world(setting, postgres, lease, seed, pause_s) as world:
+    async with deploy(setting, postgres, lease, seed, pause_s) as deployment:
         done = Run(setting, now())
         member_faults = WORKER_FAULTS if setting in WORKERS else MEMBER_FAULTS
         if setting in WORKERS:  # each alone first, because a database outage would hide a wrong proof of death
             for fault in WORKER_FAULTS:
-                await _one_round(world, [fault], draw, done)
+                await _one_round(deployment, [fault], draw, done)
         while now() < done.began + 60 * minutes:
             pair = [draw.choice(member_faults), draw.choice(setting.faults)]
-            await _one_round(world, [draw.choice(pair)] if draw.random() < 0.5 else pair, draw, done)
-        await world.stop_calling()
-        done.calls = world.calls()
-        books = await _settled(world, done)
+            await _one_round(deployment, [draw.choice(pair)] if draw.random() < 0.5 else pair, draw, done)
+        await deployment.stop_calling()
+        done.calls = deployment.calls()
+        books = await _settled(deployment, done)
         done.ended = now()
-        done.broken += [f"two activations acted: {found}" for found in double_activations(world.effects())]
+        done.broken += [f"two activations acted: {found}" for found in double_activations(deployment.effects())]
     done.judgements = await judge(histories(done.calls, books, done.ended), porcupine)
     return done
 
@@ -220,52 +220,52 @@ async def run(
 async def run_bank(setting: BankSetting, *, lease: str, seed: int, minutes: float, only: str = "") -> Run:
     """Inject each fault at least once, and audit the bank. `only` selects faults by name, and injects them alone."""
     draw = random.Random(f"{seed} {setting}")
-    async with a_bank(setting.store, lease=lease, seed=seed) as world:
-        done, world.minutes = Run(setting, now()), minutes
-        for fault in rounds(world, setting.faults_named(only), draw):
+    async with a_bank(setting.store, lease=lease, seed=seed) as deployment:
+        done, deployment.minutes = Run(setting, now()), minutes
+        for fault in rounds(deployment, setting.faults_named(only), draw):
             other = draw.choice(BANK_MEMBER_FAULTS if fault.is_of_database else setting.faults)
-            await _one_round(world, [fault] if only or draw.random() < 0.5 else [fault, other], draw, done)
-        await world.stop_calling()
-        done.broken += await world.customers.check(SETTLED_S)
-        done.calls, done.audited, done.ended = world.calls(), str(world.customers), now()
+            await _one_round(deployment, [fault] if only or draw.random() < 0.5 else [fault, other], draw, done)
+        await deployment.stop_calling()
+        done.broken += await deployment.customers.check(SETTLED_S)
+        done.calls, done.audited, done.ended = deployment.calls(), str(deployment.customers), now()
     return done
 
 
-async def _one_round(world: World, chosen: Sequence[Fault], draw: random.Random, done: Run) -> None:
+async def _one_round(deployment: Deployment, chosen: Sequence[Fault], draw: random.Random, done: Run) -> None:
     """A fault, or two at once: one of a member and one of the database."""
-    hurt = await asyncio.gather(*(_hurt(world, fault, draw) for fault in chosen))
+    hurt = await asyncio.gather(*(_hurt(deployment, fault, draw) for fault in chosen))
     done.faults += hurt
     healed = now()
     try:
-        answered_s = await world.answers(healed)
+        answered_s = await deployment.answers(healed)
     except TimeoutError as error:
         done.broken.append(f"after {' and '.join(map(str, hurt))}: {error}")
         answered_s = math.inf
     for one in hurt:
         one.answered_s = answered_s
-    for node in world.nodes:  # only now: a process needs a moment to end
-        code = world.members[node].exit_code
+    for node in deployment.nodes:  # only now: a process needs a moment to end
+        code = deployment.members[node].exit_code
         if code is not None:
             if code not in ENDED_BY_FAULTS:
-                done.broken.append(f"member {node} ended with {code}: {world.members[node].output[-300:]}")
-            await world.restart(node)
+                done.broken.append(f"member {node} ended with {code}: {deployment.members[node].output[-300:]}")
+            await deployment.restart(node)
 
 
-async def _hurt(world: World, fault: Fault, draw: random.Random) -> Hurt:
+async def _hurt(deployment: Deployment, fault: Fault, draw: random.Random) -> Hurt:
     began = now()
-    detail = await fault.hurt(world, draw)
+    detail = await fault.hurt(deployment, draw)
     return Hurt(fault, detail, began, now())
 
 
-async def _settled(world: World, done: Run) -> dict[str, Book]:
+async def _settled(deployment: Deployment, done: Run) -> dict[str, Book]:
     """What the accounts have kept, when all money that was sent has arrived."""
     sent = [call for call in done.calls if call.to]
     deadline = now() + SETTLED_S
     while True:
         books, wrong = dict[str, Book](), list[str]()
-        for identity in sorted(world.of_kind("a")):
+        for identity in sorted(deployment.of_kind("a")):
             try:
-                books[identity] = await world.client.grain(Account, identity, timeout=10.0).read()
+                books[identity] = await deployment.client.grain(Account, identity, timeout=10.0).read()
             except RequestError as error:
                 wrong.append(f"account {identity} can't be read: {type(error).__name__}: {error}")
         wrong += [

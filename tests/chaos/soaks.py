@@ -12,19 +12,19 @@ from itertools import takewhile
 from typing import TypeVar
 
 from dbgrains.testing.member_process import MemberProcess
+from tests.chaos.deployment import NODES, Deployment
 from tests.chaos.judge import Call, Effect, double_activations, failures, lost_updates, recovery_s
 from tests.chaos.member import now
 from tests.chaos.proxy import Way
 from tests.chaos.row import Outcome, Row
-from tests.chaos.world import NODES, World
 from tests.support.certificates import write
 
 T = TypeVar("T")
 
 
-def rounds(world: World, faults: list[T], draw: random.Random) -> Iterator[T]:
+def rounds(deployment: Deployment, faults: list[T], draw: random.Random) -> Iterator[T]:
     """Faults until the time is up, each at least once, in an order that is drawn."""
-    end = now() + 60 * world.minutes
+    end = now() + 60 * deployment.minutes
     yield from draw.sample(faults, len(faults))
     while now() < end:
         yield from takewhile(lambda _: now() < end, draw.sample(faults, len(faults)))
@@ -36,41 +36,41 @@ ENDED_BY = {"killed": {-signal.SIGKILL}, "frozen": {-signal.SIGALRM}}
 """How a fault may end the process that it hits. The kernel ends one that stood still for longer than its lease."""
 
 
-async def members_with_tls(world: World, outcome: Outcome) -> None:
+async def members_with_tls(deployment: Deployment, outcome: Outcome) -> None:
     """Members are hurt while connections to all of them break off during the handshake, at all moments."""
-    assert world.authority is not None
+    assert deployment.authority is not None
     draw, seen, crashed = random.Random(59), Counter[str](), list[str]()
-    ports = [str(world.port_of(node)) for node in NODES]
-    async with await MemberProcess.start("tests.chaos.stranger", str(world.folder), *ports):
-        for fault in rounds(world, ["killed", "frozen", "cut off", "renewed"], draw):
-            node, seconds = draw.choice(NODES), draw.uniform(0.5, world.lease.ttl_s + 3)
+    ports = [str(deployment.port_of(node)) for node in NODES]
+    async with await MemberProcess.start("tests.chaos.stranger", str(deployment.folder), *ports):
+        for fault in rounds(deployment, ["killed", "frozen", "cut off", "renewed"], draw):
+            node, seconds = draw.choice(NODES), draw.uniform(0.5, deployment.lease.ttl_s + 3)
             seen[fault] += 1
             match fault:
                 case "killed":
-                    world.members[node].kill()
+                    deployment.members[node].kill()
                 case "frozen":
-                    world.members[node].pause()
-                    await world.quiet(seconds)
-                    world.members[node].resume()
+                    deployment.members[node].pause()
+                    await deployment.quiet(seconds)
+                    deployment.members[node].resume()
                 case "cut off":
                     for way in (Way.CUT, Way.OPEN):
-                        world.redis[node].set(way)
-                        world.doors[node].set(way)
-                        await world.quiet(seconds if way is Way.CUT else 0.0)
+                        deployment.redis[node].set(way)
+                        deployment.doors[node].set(way)
+                        await deployment.quiet(seconds if way is Way.CUT else 0.0)
                 case _:
-                    write(world.certificates, world.authority)
+                    write(deployment.certificates, deployment.authority)
             healed = now()
             try:
-                await world.answers(healed)
+                await deployment.answers(healed)
             except TimeoutError as error:
                 raise TimeoutError(f"after {node} was {fault} for {seconds:.1f} s: {error}") from None
             for one in NODES:
-                code = world.members[one].exit_code
+                code = deployment.members[one].exit_code
                 if code is None:
                     continue
                 if one != node or code not in ENDED_BY.get(fault, set()):
                     crashed.append(f"{one} ended with {code} when {node} was {fault}")
-                await world.restart(one)
+                await deployment.restart(one)
     outcome.saw("faults", ", ".join(f"{count} × {fault}" for fault, count in seen.items()))
     outcome.none_of("processes that ended by themselves", crashed)
 
@@ -89,31 +89,31 @@ class Outage:
     """When all grains had answered again."""
 
 
-async def _restarted(world: World, seconds: float) -> None:
+async def _restarted(deployment: Deployment, seconds: float) -> None:
     """It comes back with all that it had acknowledged: a process that is killed has written that to its file."""
-    await asyncio.to_thread(world.servers.kill)
-    await world.quiet(seconds)
-    await asyncio.to_thread(world.servers.start)
+    await asyncio.to_thread(deployment.servers.kill)
+    await deployment.quiet(seconds)
+    await asyncio.to_thread(deployment.servers.start)
 
 
-async def _frozen(world: World, seconds: float) -> None:
-    world.servers.pause()
-    await world.quiet(seconds)
-    world.servers.resume()
+async def _frozen(deployment: Deployment, seconds: float) -> None:
+    deployment.servers.pause()
+    await deployment.quiet(seconds)
+    deployment.servers.resume()
 
 
-async def _emptied(world: World, seconds: float) -> None:
-    await asyncio.to_thread(world.servers.reply_to, "FLUSHALL")
+async def _emptied(deployment: Deployment, seconds: float) -> None:
+    await asyncio.to_thread(deployment.servers.reply_to, "FLUSHALL")
 
 
-async def _replaced(world: World, seconds: float) -> None:
+async def _replaced(deployment: Deployment, seconds: float) -> None:
     """Another server at the same address, which knows nothing."""
-    await asyncio.to_thread(world.servers.close)
-    await world.quiet(seconds)
-    await asyncio.to_thread(world.servers.start)
+    await asyncio.to_thread(deployment.servers.close)
+    await deployment.quiet(seconds)
+    await asyncio.to_thread(deployment.servers.start)
 
 
-FAULTS: dict[str, Callable[[World, float], Awaitable[None]]] = {
+FAULTS: dict[str, Callable[[Deployment, float], Awaitable[None]]] = {
     "restarted": _restarted,
     "frozen": _frozen,
     "emptied": _emptied,
@@ -122,28 +122,28 @@ FAULTS: dict[str, Callable[[World, float], Awaitable[None]]] = {
 LOSES_ALL = ("emptied", "replaced")
 
 
-async def redis_under_load(world: World, outcome: Outcome) -> None:
+async def redis_under_load(deployment: Deployment, outcome: Outcome) -> None:
     draw, outages, begun = random.Random(60), list[Outage](), now()
     longest, slowest = 0.0, ""
-    for fault in rounds(world, list(FAULTS), draw):
-        began, seconds = now(), draw.uniform(0.2, world.lease.ttl_s + 3)
-        await FAULTS[fault](world, seconds)
+    for fault in rounds(deployment, list(FAULTS), draw):
+        began, seconds = now(), draw.uniform(0.2, deployment.lease.ttl_s + 3)
+        await FAULTS[fault](deployment, seconds)
         back = now()
-        fresh_s = await world.fresh()
-        await world.answers(back)
-        took_s = max(fresh_s, recovery_s(world.calls(), back))
+        fresh_s = await deployment.fresh()
+        await deployment.answers(back)
+        took_s = max(fresh_s, recovery_s(deployment.calls(), back))
         if took_s > longest:
             longest, slowest = took_s, f"{fault}, away for {back - began:.1f} s"
-        await world.quiet(1.0)  # for the calls by which the next fault is judged
+        await deployment.quiet(1.0)  # for the calls by which the next fault is judged
         outages.append(Outage(fault, began, back, now()))
     counts = Counter(outage.fault for outage in outages)
     outcome.saw("faults", ", ".join(f"{count} × {fault}" for fault, count in counts.items()))
-    allowed_s = world.lease.quarantine_s + 2 + world.pause_s  # an outage is seen to be over by the next call
+    allowed_s = deployment.lease.quarantine_s + 2 + deployment.pause_s  # an outage is seen to be over by the next call
     outcome.at_most(f"longest outage after Redis was back ({slowest})", longest, allowed_s)
-    calls = [call for call in world.calls() if call.begun >= begun]
-    outcome.none_of("tokens that fell", double_activations([one for one in world.effects() if one.at >= begun]))
+    calls = [call for call in deployment.calls() if call.begun >= begun]
+    outcome.none_of("tokens that fell", double_activations([one for one in deployment.effects() if one.at >= begun]))
     outcome.none_of("increments that were lost or counted twice", _miscounted(calls, outages, begun))
-    outcome.none_of("grains that were not told of a loss", not_told(calls, outages, world.losses()))
+    outcome.none_of("grains that were not told of a loss", not_told(calls, outages, deployment.losses()))
 
 
 def _miscounted(calls: list[Call], outages: list[Outage], begun: float) -> list[str]:

@@ -15,10 +15,10 @@ import psutil
 
 from dbgrains import Cluster
 from dbgrains.testing.member_process import MemberProcess, announce
+from tests.chaos.deployment import STARTING_S, Deployment
 from tests.chaos.drawn_faults import Fault
 from tests.chaos.member import cluster_of, parser
 from tests.chaos.proxy import Way
-from tests.chaos.world import STARTING_S, World
 from tests.support.waiting import until
 
 WORKERS = 2
@@ -39,7 +39,7 @@ def cluster() -> Cluster:
     return member
 
 
-class SupervisedWorld(World):
+class SupervisedDeployment(Deployment):
     """Each node is a supervisor with its workers. All share one lock directory."""
 
     def __init__(self, url: str, **options) -> None:
@@ -54,13 +54,13 @@ class SupervisedWorld(World):
         return await MemberProcess.start(*command, environment=environment, ready_timeout_s=STARTING_S)
 
 
-async def _draw_node(world: World, draw: random.Random) -> tuple[str, list[psutil.Process]]:
+async def _draw_node(deployment: Deployment, draw: random.Random) -> tuple[str, list[psutil.Process]]:
     """Return a node and its workers, once all have joined."""
-    node = draw.choice(world.nodes)
-    supervisor = psutil.Process(world.members[node].pid)
+    node = draw.choice(deployment.nodes)
+    supervisor = psutil.Process(deployment.members[node].pid)
 
     def has_joined() -> bool:
-        listed = [member for member in world.client.members if member.id.startswith(f"{node}.")]
+        listed = [member for member in deployment.client.members if member.id.startswith(f"{node}.")]
         return len(listed) == len(supervisor.children()) == WORKERS
 
     await until(has_joined, timeout=STARTING_S)
@@ -71,47 +71,47 @@ def _replace_with_copy(path: Path) -> None:
     Path(shutil.copy2(path, path.with_suffix(".copy"))).replace(path)
 
 
-async def _worker_killed(world: World, draw: random.Random) -> str:
-    node, workers = await _draw_node(world, draw)
+async def _worker_killed(deployment: Deployment, draw: random.Random) -> str:
+    node, workers = await _draw_node(deployment, draw)
     with suppress(psutil.NoSuchProcess):
         draw.choice(workers).kill()
     return node
 
 
-async def _worker_frozen(world: World, draw: random.Random) -> str:
-    node, workers = await _draw_node(world, draw)
-    worker, seconds = draw.choice(workers), draw.uniform(1, world.lease.ttl_s + 3)
+async def _worker_frozen(deployment: Deployment, draw: random.Random) -> str:
+    node, workers = await _draw_node(deployment, draw)
+    worker, seconds = draw.choice(workers), draw.uniform(1, deployment.lease.ttl_s + 3)
     with suppress(psutil.NoSuchProcess):
         worker.suspend()
         try:
-            await world.quiet(seconds)
+            await deployment.quiet(seconds)
         finally:
             worker.resume()
     return f"{node}, {seconds:.1f} s"
 
 
-async def _locks_damaged(damage: Callable[[Path], None], world: World, draw: random.Random) -> str:
+async def _locks_damaged(damage: Callable[[Path], None], deployment: Deployment, draw: random.Random) -> str:
     """Cut a node off from the database too, so that its workers would keep running after a wrong proof."""
-    node, _ = await _draw_node(world, draw)
-    world.redis[node].set(Way.CUT)
-    for path in list(world.folder.glob("locks/*.lock")):
+    node, _ = await _draw_node(deployment, draw)
+    deployment.redis[node].set(Way.CUT)
+    for path in list(deployment.folder.glob("locks/*.lock")):
         if f'"{node}.' in path.read_text():
             damage(path)
-    await world.quiet(world.lease.ttl_s / 2)
-    world.redis[node].set(Way.OPEN)
+    await deployment.quiet(deployment.lease.ttl_s / 2)
+    deployment.redis[node].set(Way.OPEN)
     return node
 
 
-async def _supervisor_killed(world: World, draw: random.Random) -> str:
-    node, _ = await _draw_node(world, draw)
-    world.members[node].kill()
-    await world.members[node].wait(STARTING_S)  # also for its workers, which share its output
+async def _supervisor_killed(deployment: Deployment, draw: random.Random) -> str:
+    node, _ = await _draw_node(deployment, draw)
+    deployment.members[node].kill()
+    await deployment.members[node].wait(STARTING_S)  # also for its workers, which share its output
     return node
 
 
-async def _container_killed(world: World, draw: random.Random) -> str:
-    node, workers = await _draw_node(world, draw)
-    for process in (world.members[node], *workers):
+async def _container_killed(deployment: Deployment, draw: random.Random) -> str:
+    node, workers = await _draw_node(deployment, draw)
+    for process in (deployment.members[node], *workers):
         with suppress(psutil.NoSuchProcess):
             process.kill()
     return node

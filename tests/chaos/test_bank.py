@@ -18,7 +18,7 @@ from tests.chaos import bank
 STAGE = Stage(kinds=lambda _: bank.kinds(), extensions=lambda _: [Reminders(), bank.topics()])
 
 
-async def story(sim):
+async def scenario(sim):
     """A member crashes before it has recorded which jobs and messages it delivered."""
     sim.add_member = partial(sim.add_member, offset_s=0)  # `outbox.publish` needs clocks that agree
     await sim.open_database()
@@ -40,7 +40,7 @@ async def story(sim):
 
 def failed_checks():
     with quiet():
-        violations = Simulation(STAGE, seed=0).run(story)
+        violations = Simulation(STAGE, seed=0).run(scenario)
         gc.collect()  # unwinds the runs of the crashed member
     return {violation.partition(":")[0] for violation in violations}
 

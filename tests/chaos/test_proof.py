@@ -8,13 +8,13 @@ import pytest
 
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.chaos.accounts import Book
+from tests.chaos.deployment import Deployment
 from tests.chaos.history import Judgement, build_porcupine, first_unexplained, histories, is_explained, judge
 from tests.chaos.judge import Call, lost_updates
 from tests.chaos.member import DATABASE, now
 from tests.chaos.page import write_page
 from tests.chaos.proof import SETTINGS, Run
 from tests.chaos.proxy import Way
-from tests.chaos.world import World
 from tests.support.waiting import until
 
 
@@ -111,25 +111,25 @@ async def test_both_checkers_detect_missing_lease(lookup: str, tmp_path: Path):
     porcupine = build_porcupine()
 
     async def judged() -> list[Judgement]:
-        await world.quiet(0.5)  # the proxies need this process
-        return await judge(histories(world.calls(), {}, now()), porcupine)
+        await deployment.quiet(0.5)  # the proxies need this process
+        return await judge(histories(deployment.calls(), {}, now()), porcupine)
 
     async def is_found() -> bool:
         done.judgements = await judged()
         return not done.is_right
 
     async with EmbeddedRedis() as server:
-        world = World(
+        deployment = Deployment(
             server.url, redis_ports=[server.port], lookup=lookup, identities=60, nodes=("a", "b"), anywhere=True,
             unfenced="a",
         )  # fmt: skip
-        world.pause_s *= 2
-        async with world:
+        deployment.pause_s *= 2
+        async with deployment:
             done = Run(SETTINGS[0], now())
             before = await judged()
-            world.redis["a"].set(Way.CUT)
+            deployment.redis["a"].set(Way.CUT)
             await until(is_found, timeout=60)
-            done.calls, done.ended = world.calls(), now()
+            done.calls, done.ended = deployment.calls(), now()
 
     write_page(tmp_path / "page.html", [done], {"seed": "1"})
     found = [judgement for judgement in done.judgements if judgement.is_wrong]

@@ -23,20 +23,20 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="signals of Unix")
 
 OURS, OTHER = signal.SIGUSR1, signal.SIGUSR2
-Story = Callable[[Coroutine[Any, Any, None]], None]
+Runner = Callable[[Coroutine[Any, Any, None]], None]
 SetHandler = Callable[[signal.Signals, Callable[[int], object]], None]
 
 
 @pytest.fixture(params=["asyncio", "uvloop"])
-def on_loop(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Story]:
+def on_loop(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Runner]:
     """Runs a coroutine on a loop of this kind; the process's handlers are as before afterwards."""
     monkeypatch.setattr(signals, "CHECK_INTERVAL_S", 0.01)
     before = {number: signal.getsignal(number) for number in (OURS, OTHER)}
 
-    def run(story: Coroutine[Any, Any, None]) -> None:
+    def run(scenario: Coroutine[Any, Any, None]) -> None:
         factory = asyncio.new_event_loop if request.param == "asyncio" else loop_factory()
         with asyncio.Runner(loop_factory=factory) as runner:
-            runner.run(story)
+            runner.run(scenario)
 
     yield run
     for number, handler in before.items():
@@ -59,8 +59,8 @@ async def put_behind() -> None:
 
 @pytest.mark.parametrize("set_handler", [by_python, by_loop])
 @pytest.mark.parametrize("later", [False, True], ids=["set before", "set later"])
-def test_handler_runs_once_after_forwarding(on_loop: Story, set_handler: SetHandler, later: bool):
-    async def story() -> None:
+def test_handler_runs_once_after_forwarding(on_loop: Runner, set_handler: SetHandler, later: bool):
+    async def scenario() -> None:
         first: list[int] = []
         heard: list[int] = []
         if not later:
@@ -84,22 +84,22 @@ def test_handler_runs_once_after_forwarding(on_loop: Story, set_handler: SetHand
         await until(lambda: heard == [OURS, OURS])
         assert first == [OURS, OURS]
 
-    on_loop(story())
+    on_loop(scenario())
 
 
-def test_other_signals_reach_loop(on_loop: Story):
-    async def story() -> None:
+def test_other_signals_reach_loop(on_loop: Runner):
+    async def scenario() -> None:
         heard: list[int] = []
         by_loop(OTHER, heard.append)
         with FirstHandler((OURS,), heard.append):
             os.kill(os.getpid(), OTHER)
             await until(lambda: heard == [OTHER])
 
-    on_loop(story())
+    on_loop(scenario())
 
 
-def test_chained_handler_reaches_server(on_loop: Story):
-    async def story() -> None:
+def test_chained_handler_reaches_server(on_loop: Runner):
+    async def scenario() -> None:
         heard: list[str] = []
         by_python(OURS, lambda _: heard.append("server"))
         with FirstHandler((OURS,), lambda _: handler.pass_on(OURS)) as handler:
@@ -115,13 +115,13 @@ def test_chained_handler_reaches_server(on_loop: Story):
             os.kill(os.getpid(), OURS)
             await until(lambda: heard == ["application", "server"])
 
-    on_loop(story())
+    on_loop(scenario())
 
 
-def test_restored_handler_is_no_replacement(on_loop: Story):
+def test_restored_handler_is_no_replacement(on_loop: Runner):
     """A web server sets its handlers while it serves, and puts back what it found."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         with FirstHandler((OURS,), lambda _: None) as handler:
             found = signal.signal(OURS, lambda number, frame: None)
             await put_behind()
@@ -130,7 +130,7 @@ def test_restored_handler_is_no_replacement(on_loop: Story):
             assert not handler.is_replaced(OURS)
         assert signal.getsignal(OURS) == signal.SIG_DFL
 
-    on_loop(story())
+    on_loop(scenario())
 
 
 def wait_to_be_ended(ready: Connection) -> None:
@@ -139,8 +139,8 @@ def wait_to_be_ended(ready: Connection) -> None:
         time.sleep(0.01)
 
 
-def test_signal_to_fork_spares_parent(on_loop: Story) -> None:
-    async def story() -> None:
+def test_signal_to_fork_spares_parent(on_loop: Runner) -> None:
+    async def scenario() -> None:
         context = multiprocessing.get_context("fork")
         first: list[int] = []
         with FirstHandler((signal.SIGTERM,), first.append):
@@ -154,4 +154,4 @@ def test_signal_to_fork_spares_parent(on_loop: Story) -> None:
             assert child.exitcode == -signal.SIGTERM
             assert first == []
 
-    on_loop(story())
+    on_loop(scenario())

@@ -269,7 +269,7 @@ class Program:
 
 
 @dataclass(frozen=True)
-class World:
+class Candidate:
     """One of the things that may be true of a notebook."""
 
     stored: Stored
@@ -285,42 +285,42 @@ class Model:
     """All that may be true of a notebook."""
 
     def __init__(self) -> None:
-        self.worlds = [World(Stored())]
+        self.candidates = [Candidate(Stored())]
 
     def follow(self, events: Sequence[Event]) -> None:
         """Take note of what a program has done."""
         for event in events:
             if event.outcome == "saved":
-                self.worlds = [after for world in self.worlds for after in _saved(world, event)]
+                self.candidates = [after for candidate in self.candidates for after in _saved(candidate, event)]
             elif event.outcome == "unknown":
-                self.worlds = [after for world in self.worlds for after in _unknown(world, event)]
+                self.candidates = [after for candidate in self.candidates for after in _unknown(candidate, event)]
 
     def check(self, seen: Stored) -> None:
         """Compare what a call sees, and go on from there."""
-        possible = {world.stored for world in self.worlds}
+        possible = {candidate.stored for candidate in self.candidates}
         assert seen in possible, f"the grain sees {seen}, expected one of {possible}"
-        self.worlds = [World(seen)]
+        self.candidates = [Candidate(seen)]
 
 
-def _saved(world: World, event: Event) -> Iterator[World]:
+def _saved(candidate: Candidate, event: Event) -> Iterator[Candidate]:
     """What is stored after a change that has succeeded."""
     change = event.change
-    if world.has_arrived and event.is_connected:
+    if candidate.has_arrived and event.is_connected:
         return  # refused when it asked for the connection
-    if world.has_arrived and change == world.lost:
-        yield World(world.stored)  # the same change saved again is one change
-        if not world.was_asked:
+    if candidate.has_arrived and change == candidate.lost:
+        yield Candidate(candidate.stored)  # the same change saved again is one change
+        if not candidate.was_asked:
             return
-    if not (world.has_arrived and _undoes_a_half(world.lost, change)):
-        yield World(change.on(world.stored))
+    if not (candidate.has_arrived and _undoes_a_half(candidate.lost, change)):
+        yield Candidate(change.on(candidate.stored))
 
 
-def _unknown(world: World, event: Event) -> Iterator[World]:
+def _unknown(candidate: Candidate, event: Event) -> Iterator[Candidate]:
     """What may be stored after a change without an answer: it was not sent, or refused, or sent and done or not."""
-    yield replace(world, was_asked=True)
-    yield World(world.stored, event.change)
-    for after in _saved(world, event):
-        yield World(after.stored, event.change, has_arrived=True)
+    yield replace(candidate, was_asked=True)
+    yield Candidate(candidate.stored, event.change)
+    for after in _saved(candidate, event):
+        yield Candidate(after.stored, event.change, has_arrived=True)
 
 
 def _undoes_a_half(earlier: Change | None, later: Change) -> bool:

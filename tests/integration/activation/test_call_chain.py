@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from dbgrains import ActorFailedError, ClusterKind, Grain, GrainError, Props
-from tests.integration.support.typed_grains import WORLDS, caller_in
+from tests.integration.support.typed_grains import LAYOUTS, caller_in
 from tests.support.waiting import until
 
 
@@ -95,9 +95,9 @@ class Busy:
 
 
 @pytest.mark.parametrize("words", ["call a", "gather a", "tell q call a"])
-@pytest.mark.parametrize("world", WORLDS)
-async def test_actor_cycle_fails_fast_and_names_chain(world: str, words: str):
-    async with caller_in(world, KINDS) as caller:
+@pytest.mark.parametrize("layout", LAYOUTS)
+async def test_actor_cycle_fails_fast_and_names_chain(layout: str, words: str):
+    async with caller_in(layout, KINDS) as caller:
         with pytest.raises(GrainError) as caught:
             await caller.grain(Asker, "a", timeout=30.0).ask("p", words)
 
@@ -105,9 +105,9 @@ async def test_actor_cycle_fails_fast_and_names_chain(world: str, words: str):
     assert f"asker/a.ask -> {through} -> asker/a.quick: " in str(caught.value)
 
 
-@pytest.mark.parametrize("world", WORLDS)
-async def test_self_request_fails_fast(world: str):
-    async with caller_in(world, KINDS) as caller:
+@pytest.mark.parametrize("layout", LAYOUTS)
+async def test_self_request_fails_fast(layout: str):
+    async with caller_in(layout, KINDS) as caller:
         with pytest.raises(ActorFailedError, match=r"CallCycleError: actor/p.str -> actor/q.str -> actor/p.str: "):
             await caller.request("p", "actor", "tell q tell p done", timeout=30.0)
 

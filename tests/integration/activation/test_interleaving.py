@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from dbgrains import CallCycleError, Cluster, GrainError, Outcome, RequestCancelledError, RequestTimeoutError
-from tests.integration.support.typed_grains import WORLDS, Node, Watcher, caller_in, fixture_in, kinds
+from tests.integration.support.typed_grains import LAYOUTS, Node, Watcher, caller_in, fixture_in, kinds
 from tests.support.waiting import until
 
 
@@ -17,7 +17,7 @@ def watcher() -> Watcher:
     return Watcher()
 
 
-@pytest.fixture(params=WORLDS)
+@pytest.fixture(params=LAYOUTS)
 async def caller(request: pytest.FixtureRequest, watcher: Watcher) -> AsyncIterator[Cluster]:
     async with caller_in(request.param, kinds(watcher)) as cluster:
         yield cluster
@@ -159,9 +159,9 @@ async def test_cycle_error_is_not_started(watcher: Watcher):
         assert await caller.grain(Node, "a").look() == 0
 
 
-@pytest.mark.parametrize("world", WORLDS)
-async def test_kind_may_allow_chain_reentrancy(world: str, watcher: Watcher):
-    async with caller_in(world, kinds(watcher, call_chain_reentrancy=True)) as caller:
+@pytest.mark.parametrize("layout", LAYOUTS)
+async def test_kind_may_allow_chain_reentrancy(layout: str, watcher: Watcher):
+    async with caller_in(layout, kinds(watcher, call_chain_reentrancy=True)) as caller:
         assert await caller.grain(Node, "a").visit(["b", "c", "a"], "quick") == 1
         assert await caller.grain(Node, "a").visit([], "quick") == 2
 

@@ -27,7 +27,7 @@ from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.testing.cluster_fixture import Parts, cluster_of
 from tests.integration.support.actor_grains import MESSAGES, Ask, Diary, Leave, Say, Self, Wait, kinds
-from tests.integration.support.clusters import WORLDS, AloneSite, caller_in, fixture_in
+from tests.integration.support.clusters import LAYOUTS, AloneSite, caller_in, fixture_in
 from tests.support.waiting import until
 
 
@@ -36,14 +36,14 @@ def diary() -> Diary:
     return Diary()
 
 
-@pytest.mark.parametrize("world", WORLDS)
+@pytest.mark.parametrize("layout", LAYOUTS)
 class TestInEveryWorld:
-    async def test_started_turn_precedes_requests(self, world, diary):
+    async def test_started_turn_precedes_requests(self, layout, diary):
         async def slowly(context) -> None:
             await diary.door.wait()
 
         diary.on_started = slowly
-        async with caller_in(world, diary) as caller:
+        async with caller_in(layout, diary) as caller:
             requests = [asyncio.create_task(caller.request("1", "slow", Say(str(n)))) for n in range(20)]
             await until(lambda: diary.of("1") == ["started"])
             diary.door.set()
@@ -51,12 +51,12 @@ class TestInEveryWorld:
 
             assert diary.of("1") == ["started", *map(str, range(20))]
 
-    async def test_failed_start_fails_waiters_and_backs_off(self, world, diary):
+    async def test_failed_start_fails_waiters_and_backs_off(self, layout, diary):
         async def fail(context) -> None:
             raise RuntimeError("no database")
 
         diary.on_started = fail
-        async with caller_in(world, diary) as caller:
+        async with caller_in(layout, diary) as caller:
             answers = await asyncio.gather(
                 *(caller.request("1", "slow", Say("a")) for _ in range(10)), return_exceptions=True
             )
@@ -69,7 +69,7 @@ class TestInEveryWorld:
             with pytest.raises(ActivationFailedError):
                 await caller.request("1", "slow", Say("a"))
 
-    async def test_storage_outage_postpones_activation(self, world, diary):
+    async def test_storage_outage_postpones_activation(self, layout, diary):
         away = True
 
         async def load(context) -> None:
@@ -77,7 +77,7 @@ class TestInEveryWorld:
                 raise StorageUnavailableError("no database", retry_after_s=0.25)
 
         diary.on_started = load
-        async with caller_in(world, diary) as caller:
+        async with caller_in(layout, diary) as caller:
             with pytest.raises(StorageUnavailableError, match="no database") as error:
                 await caller.request("1", "slow", Say("a"))
             away = False
@@ -86,13 +86,13 @@ class TestInEveryWorld:
         assert error.value.retryable
         assert error.value.retry_after_s == 0.25
 
-    async def test_activation_is_retried_after_backoff(self, world, diary):
+    async def test_activation_is_retried_after_backoff(self, layout, diary):
         async def fail_once(context) -> None:
             if diary.of("1").count("started") == 1:
                 raise RuntimeError("not yet")
 
         diary.on_started = fail_once
-        async with caller_in(world, diary) as caller:
+        async with caller_in(layout, diary) as caller:
             with pytest.raises(ActivationFailedError):
                 await caller.request("1", "slow", Say("a"))
 
@@ -104,27 +104,27 @@ class TestInEveryWorld:
 
             assert await until(again) == ["b"]
 
-    async def test_stuck_activation_times_out(self, world, diary):
+    async def test_stuck_activation_times_out(self, layout, diary):
         async def hang(context) -> None:
             await asyncio.Event().wait()
 
         diary.on_started = hang
-        async with caller_in(world, diary, config={"activation_timeout_s": 0.2}) as caller:
+        async with caller_in(layout, diary, config={"activation_timeout_s": 0.2}) as caller:
             with pytest.raises(ActivationFailedError, match=r"did not finish its Started turn within 0\.2 s"):
                 await caller.request("1", "slow", Say("a"))
 
             assert diary.of("1") == ["started", "stopping", "stopped"]
 
-    async def test_next_request_reactivates_grain(self, world, diary):
-        async with caller_in(world, diary) as caller:
+    async def test_next_request_reactivates_grain(self, layout, diary):
+        async with caller_in(layout, diary) as caller:
             await caller.request("1", "slow", Say("a"))
             assert await caller.request("1", "slow", Leave()) == "left"
 
             assert await caller.request("1", "slow", Say("b")) == ["b"]
             assert diary.of("1") == ["started", "a", "stopping", "stopped", "started", "b"]
 
-    async def test_queued_requests_survive_deactivation_in_order(self, world, diary):
-        async with caller_in(world, diary) as caller:
+    async def test_queued_requests_survive_deactivation_in_order(self, layout, diary):
+        async with caller_in(layout, diary) as caller:
             first = asyncio.create_task(caller.request("1", "slow", Wait("w")))
             await until(lambda: diary.waiting)
             leaving = asyncio.create_task(caller.request("1", "slow", Leave()))
@@ -137,8 +137,8 @@ class TestInEveryWorld:
             assert events[:5] == ["started", "w", "w done", "stopping", "stopped"]
             assert events[5:] == ["started", *map(str, range(10))]
 
-    async def test_only_idle_grain_is_deactivated(self, world, diary):
-        async with caller_in(world, diary, idle_timeout_s=0.3) as caller:
+    async def test_only_idle_grain_is_deactivated(self, layout, diary):
+        async with caller_in(layout, diary, idle_timeout_s=0.3) as caller:
             await caller.request("idle", "slow", Say("a"))
             waiting = asyncio.create_task(caller.request("busy", "slow", Wait()))
 
@@ -155,12 +155,12 @@ class TestInEveryWorld:
             diary.door.set()
             await waiting
 
-    async def test_slow_predicate_times_out(self, world, diary):
+    async def test_slow_predicate_times_out(self, layout, diary):
         async def ask(identity: str) -> bool:
             await asyncio.sleep(0 if identity != "slow" else 10)
             return identity != "no"
 
-        async with caller_in(world, diary, can_spawn=ask, config={"can_spawn_timeout_s": 0.2}) as caller:
+        async with caller_in(layout, diary, can_spawn=ask, config={"can_spawn_timeout_s": 0.2}) as caller:
             assert await caller.request("yes", "slow", Say("a")) == ["a"]
             with pytest.raises(IdentityRefusedError, match="kind 'slow' refuses identity 'no'"):
                 await caller.request("no", "slow", Say("a"))
@@ -169,16 +169,16 @@ class TestInEveryWorld:
 
             assert [who for who, _ in diary.events] == ["yes", "yes"]
 
-    async def test_raising_predicate_fails_activation(self, world, diary):
+    async def test_raising_predicate_fails_activation(self, layout, diary):
         def ask(identity: str) -> bool:
             raise KeyError(identity)
 
-        async with caller_in(world, diary, can_spawn=ask) as caller:
+        async with caller_in(layout, diary, can_spawn=ask) as caller:
             with pytest.raises(ActivationFailedError, match="can_spawn of kind 'slow' raised KeyError"):
                 await caller.request("1", "slow", Say("a"))
 
-    async def test_keyed_request_runs_once(self, world, diary):
-        async with caller_in(world, diary) as caller:
+    async def test_keyed_request_runs_once(self, layout, diary):
+        async with caller_in(layout, diary) as caller:
             first = asyncio.create_task(caller.request("1", "slow", Wait("w"), idempotency_key="k"))
             await until(lambda: diary.waiting)
             joined = asyncio.create_task(caller.request("1", "slow", Wait("w"), idempotency_key="k"))
@@ -193,8 +193,8 @@ class TestInEveryWorld:
             await caller.request("1", "slow", Wait("w"), idempotency_key="other")
             assert diary.of("1").count("w") == 2
 
-    async def test_key_of_unstarted_request_is_reusable(self, world, diary):
-        async with caller_in(world, diary) as caller:
+    async def test_key_of_unstarted_request_is_reusable(self, layout, diary):
+        async with caller_in(layout, diary) as caller:
             before = asyncio.create_task(caller.request("1", "slow", Wait("before")))
             await until(lambda: diary.waiting)
             cancelled = asyncio.create_task(caller.request("1", "slow", Say("b"), idempotency_key="l"))
@@ -208,8 +208,8 @@ class TestInEveryWorld:
             assert await caller.request("1", "slow", Say("a"), 2.0, idempotency_key="k") == ["a"]
             assert await caller.request("1", "slow", Say("b"), 2.0, idempotency_key="l") == ["a", "b"]
 
-    async def test_duplicate_request_has_its_own_deadline(self, world, diary):
-        async with caller_in(world, diary) as caller:
+    async def test_duplicate_request_has_its_own_deadline(self, layout, diary):
+        async with caller_in(layout, diary) as caller:
             before = asyncio.create_task(caller.request("1", "slow", Wait("before")))
             await until(lambda: diary.waiting)
             hasty = asyncio.create_task(caller.request("1", "slow", Say("a"), 0.1, idempotency_key="k"))

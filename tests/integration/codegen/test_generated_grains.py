@@ -21,7 +21,7 @@ from dbgrains.api import generated
 from dbgrains.codegen.command import Job, write
 from dbgrains.model.contract import differences
 from dbgrains.testing.cluster_fixture import cluster_of
-from tests.integration.support.typed_grains import WORLDS, caller_in
+from tests.integration.support.typed_grains import LAYOUTS, caller_in
 from tests.support.waiting import until
 
 PROTOS = Path(__file__).parents[2] / "typing" / "protos"
@@ -118,7 +118,7 @@ def grains(protos: SimpleNamespace) -> SimpleNamespace:
     return SimpleNamespace(CounterGrain=CounterGrain, LateCounter=LateCounter, Stall=Stall, Gate=Gate)
 
 
-@pytest.fixture(params=WORLDS)
+@pytest.fixture(params=LAYOUTS)
 async def caller(
     request: pytest.FixtureRequest, protos: SimpleNamespace, grains: SimpleNamespace
 ) -> AsyncIterator[Cluster]:
@@ -214,9 +214,9 @@ async def test_wrong_message_type_is_named(caller: Cluster, protos: SimpleNamesp
     assert ran.value.outcome is Outcome.RAN
 
 
-@pytest.mark.parametrize("world", WORLDS)
-async def test_method_may_defer_response(world: str, protos: SimpleNamespace, grains: SimpleNamespace):
-    async with caller_in(world, [protos.counter.CounterGrainActor.kind(grains.LateCounter)]) as caller:
+@pytest.mark.parametrize("layout", LAYOUTS)
+async def test_method_may_defer_response(layout: str, protos: SimpleNamespace, grains: SimpleNamespace):
+    async with caller_in(layout, [protos.counter.CounterGrainActor.kind(grains.LateCounter)]) as caller:
         counter = protos.counter.get_counter_grain(caller, "late")
         await counter.increment()
         with pytest.raises(GrainError, match="RuntimeError: one is no answer"):
@@ -240,7 +240,7 @@ async def test_reenter_form_alone_is_sufficient(protos: SimpleNamespace):
         def get_current_value_reenter(self, respond: Any, on_error: Any) -> None:
             respond(protos.counter_messages.CounterValue(value=4))
 
-    async with caller_in(WORLDS[0], [protos.counter.CounterGrainActor.kind(OnlyLate)]) as caller:
+    async with caller_in(LAYOUTS[0], [protos.counter.CounterGrainActor.kind(OnlyLate)]) as caller:
         assert (await protos.counter.get_counter_grain(caller, "late").get_current_value()).value == 4
 
 
@@ -251,7 +251,7 @@ async def test_callback_error_fails_deferred_call(protos: SimpleNamespace):
         def get_current_value_reenter(self, respond: Any, on_error: Any) -> None:
             self.context.reenter_after(asyncio.sleep(0), lambda _: respond(1 / 0))
 
-    async with caller_in(WORLDS[0], [protos.counter.CounterGrainActor.kind(Failing)]) as caller:
+    async with caller_in(LAYOUTS[0], [protos.counter.CounterGrainActor.kind(Failing)]) as caller:
         with pytest.raises(GrainError, match="ZeroDivisionError"):
             await protos.counter.get_counter_grain(caller, "failing").get_current_value()
 
@@ -371,9 +371,9 @@ async def test_request_is_copied_at_call_time(caller: Cluster, protos: SimpleNam
 
 
 @pytest.mark.parametrize("made", [Keeper, LateKeeper])
-@pytest.mark.parametrize("world", WORLDS)
-async def test_response_is_copied(world: str, made: type[Keeper]):
-    async with caller_in(world, [KeeperActor.kind(made)]) as caller:
+@pytest.mark.parametrize("layout", LAYOUTS)
+async def test_response_is_copied(layout: str, made: type[Keeper]):
+    async with caller_in(layout, [KeeperActor.kind(made)]) as caller:
         keeper = KeeperClient(caller, "k")
         await keeper.keep(StringValue(value="tea"))
 
@@ -382,9 +382,9 @@ async def test_response_is_copied(world: str, made: type[Keeper]):
         assert (await keeper.kept()).value == "tea"
 
 
-@pytest.mark.parametrize("world", WORLDS)
-async def test_unserializable_response_is_rejected(world: str):
-    async with caller_in(world, [KeeperActor.kind(Keeper)]) as caller:
+@pytest.mark.parametrize("layout", LAYOUTS)
+async def test_unserializable_response_is_rejected(layout: str):
+    async with caller_in(layout, [KeeperActor.kind(Keeper)]) as caller:
         keeper = KeeperClient(caller, "k")
 
         with pytest.raises(

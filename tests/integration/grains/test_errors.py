@@ -22,7 +22,7 @@ from dbgrains import (
     StorageUnavailableError,
     readonly,
 )
-from tests.integration.support.typed_grains import WORLDS, caller_in
+from tests.integration.support.typed_grains import LAYOUTS, caller_in
 from tests.support.waiting import until
 
 TOO_LARGE = 5_000_000
@@ -84,7 +84,7 @@ class Shelf(Grain):
         """Waits for `wait`."""
 
 
-@pytest.fixture(params=WORLDS)
+@pytest.fixture(params=LAYOUTS)
 async def caller(request: pytest.FixtureRequest) -> AsyncIterator[Cluster]:
     async with caller_in(request.param, [Shelf.kind(mailbox_count_max=1)]) as cluster:
         yield cluster
@@ -141,9 +141,9 @@ async def test_errors_name_method(caller: Cluster):
     assert not [error for error in errors if "Call" in str(error)]
 
 
-@pytest.mark.parametrize("world", WORLDS[1:])
-async def test_oversized_payload_is_named(world: str):
-    async with caller_in(world, [Shelf]) as caller:
+@pytest.mark.parametrize("layout", LAYOUTS[1:])
+async def test_oversized_payload_is_named(layout: str):
+    async with caller_in(layout, [Shelf]) as caller:
         shelves = [caller.grain(Shelf, f"s{number}") for number in range(8)]  # some of them live elsewhere
         arguments = await asyncio.gather(*(shelf.label(bytes(TOO_LARGE)) for shelf in shelves), return_exceptions=True)
         answers = await asyncio.gather(*(shelf.picture(TOO_LARGE) for shelf in shelves), return_exceptions=True)

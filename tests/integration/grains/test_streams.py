@@ -17,7 +17,7 @@ from dbgrains.actor.process import ReplyTo
 from dbgrains.grains import streams as grain_streams
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.integration.support.clusters import LEASE, AloneSite
-from tests.integration.support.typed_grains import WORLDS, Feed, Watcher, caller_in, kinds
+from tests.integration.support.typed_grains import LAYOUTS, Feed, Watcher, caller_in, kinds
 from tests.support.waiting import until
 
 
@@ -26,7 +26,7 @@ def watcher() -> Watcher:
     return Watcher()
 
 
-@pytest.fixture(params=WORLDS)
+@pytest.fixture(params=LAYOUTS)
 async def caller(request: pytest.FixtureRequest, watcher: Watcher) -> AsyncIterator[Cluster]:
     async with caller_in(request.param, kinds(watcher)) as cluster:
         yield cluster

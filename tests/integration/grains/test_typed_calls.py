@@ -35,7 +35,7 @@ from dbgrains.cluster.lifecycle import ClusterState
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 from tests.integration.support.clusters import LEASE
 from tests.integration.support.typed_grains import (
-    WORLDS,
+    LAYOUTS,
     Cart,
     Colour,
     Everything,
@@ -63,7 +63,7 @@ FORM = Form(
 )
 
 
-@pytest.fixture(params=WORLDS)
+@pytest.fixture(params=LAYOUTS)
 async def caller(request: pytest.FixtureRequest) -> AsyncIterator[Cluster]:
     async with caller_in(request.param, kinds(Watcher())) as cluster:
         yield cluster
@@ -232,9 +232,9 @@ async def test_error_carries_code_and_details(caller: Cluster):
     assert caught.value.details == {"sku": "tea", "left": 0}
 
 
-@pytest.mark.parametrize("world", WORLDS)
-async def test_kind_may_expose_tracebacks(world: str):
-    async with caller_in(world, [Cart.kind(tracebacks=True)]) as caller:
+@pytest.mark.parametrize("layout", LAYOUTS)
+async def test_kind_may_expose_tracebacks(layout: str):
+    async with caller_in(layout, [Cart.kind(tracebacks=True)]) as caller:
         with pytest.raises(GrainError) as caught:
             await caller.grain(Cart, "c").fail("no tea")
 
@@ -362,8 +362,8 @@ async def test_copied_headers_do_not_deduplicate():
     assert heard == [("one", "y"), ("two", "y")]
 
 
-@pytest.mark.parametrize("world", ["alone", "client"])
-async def test_key_reuse_for_other_message_is_rejected(world: str):
+@pytest.mark.parametrize("layout", ["alone", "client"])
+async def test_key_reuse_for_other_message_is_rejected(layout: str):
     heard: list[object] = []
 
     def hear(context: GrainCell) -> object:
@@ -372,7 +372,7 @@ async def test_key_reuse_for_other_message_is_rejected(world: str):
         heard.append(context.message)
         return context.message.upper()
 
-    async with caller_in(world, [ClusterKind("hearer", Props.from_function(hear))]) as caller:
+    async with caller_in(layout, [ClusterKind("hearer", Props.from_function(hear))]) as caller:
         answers = [await caller.request("1", "hearer", "one", idempotency_key="k") for _ in range(2)]
         with pytest.raises(GrainError) as refused:
             await caller.request("1", "hearer", "two", idempotency_key="k")
@@ -450,9 +450,9 @@ class Counting(Grain):
         return self.calls
 
 
-@pytest.mark.parametrize("world", WORLDS)
-async def test_decorator_runs_once(world: str):
-    async with caller_in(world, [Counting]) as caller:
+@pytest.mark.parametrize("layout", LAYOUTS)
+async def test_decorator_runs_once(layout: str):
+    async with caller_in(layout, [Counting]) as caller:
         grain = caller.grain(Counting, "c")
         assert await grain.put(["tea"]) == 1
 
@@ -462,9 +462,9 @@ async def test_decorator_runs_once(world: str):
         assert await grain.count() == 2
 
 
-@pytest.mark.parametrize("world", ["alone", "client"])
+@pytest.mark.parametrize("layout", ["alone", "client"])
 @pytest.mark.parametrize("by_sender", [False, True])
-async def test_early_reentrant_response_reaches_own_caller(world: str, by_sender: bool):
+async def test_early_reentrant_response_reaches_own_caller(layout: str, by_sender: bool):
     has_begun, has_answered = asyncio.Event(), asyncio.Event()
 
     class Desk(Grain):
@@ -481,7 +481,7 @@ async def test_early_reentrant_response_reaches_own_caller(world: str, by_sender
             await has_answered.wait()
             return "for bob"
 
-    async with caller_in(world, [Desk]) as caller:
+    async with caller_in(layout, [Desk]) as caller:
         desk = caller.grain(Desk, "a")
 
         assert list(await asyncio.gather(desk.early(), desk.plain())) == ["for ann", "for bob"]

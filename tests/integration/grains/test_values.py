@@ -25,7 +25,7 @@ from dbgrains import (
     oneway,
 )
 from dbgrains.testing.cluster_fixture import cluster_of
-from tests.integration.support.typed_grains import WORLDS, caller_in
+from tests.integration.support.typed_grains import LAYOUTS, caller_in
 
 
 class Change(pydantic.BaseModel):
@@ -99,7 +99,7 @@ class Book(Grain):
             yield book
 
 
-@pytest.fixture(params=WORLDS)
+@pytest.fixture(params=LAYOUTS)
 async def caller(request: pytest.FixtureRequest) -> AsyncIterator[Cluster]:
     async with caller_in(request.param, [Book]) as cluster:
         yield cluster
@@ -237,9 +237,9 @@ class MemoryCounter(Counter, kind="counter"):
         return [Line(line.sku, self.count)]
 
 
-@pytest.mark.parametrize("world", WORLDS)
-async def test_callers_need_only_interface(world: str):
-    async with caller_in(world, [MemoryCounter]) as cluster:
+@pytest.mark.parametrize("layout", LAYOUTS)
+async def test_callers_need_only_interface(layout: str):
+    async with caller_in(layout, [MemoryCounter]) as cluster:
         counter = cluster.grain(Counter, "a")
 
         assert await counter.add(Line("tea", 1), by=2) == [Line("tea", 2)]
@@ -268,10 +268,10 @@ def defined(answer: Any, **methods: Any) -> type[Any]:
     return Clock
 
 
-@pytest.mark.parametrize("world", WORLDS)
-async def test_redefined_class_is_callable(world: str):
+@pytest.mark.parametrize("layout", LAYOUTS)
+async def test_redefined_class_is_callable(layout: str):
     first, again, other, wrong = defined(int), defined(int), defined(None), defined(str)
-    async with caller_in(world, [first]) as cluster:
+    async with caller_in(layout, [first]) as cluster:
         assert await cluster.grain(first, "a").ring(5) == 5
         for cls in (again, other):
             assert await cluster.grain(cls, "a").tell(cls.Time(7)) == cls.Time(8)  # type: ignore[attr-defined]
@@ -282,10 +282,10 @@ async def test_redefined_class_is_callable(world: str):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("world", WORLDS)
-async def test_error_names_newly_added_method(world: str):
+@pytest.mark.parametrize("layout", LAYOUTS)
+async def test_error_names_newly_added_method(layout: str):
     first, edited = defined(None), defined(int)
-    async with caller_in(world, [first]) as cluster:
+    async with caller_in(layout, [first]) as cluster:
         with pytest.raises(UnknownMessageTypeError, match="ring"):
             await cluster.grain(edited, "a").ring(5)
 

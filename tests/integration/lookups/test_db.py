@@ -12,7 +12,7 @@ from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.config import LeaseConfig
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.support.waiting import until
-from tests.unit.lookups.db.members import TestMember, World
+from tests.unit.lookups.db.members import DbLookupCluster, TestMember
 
 pytestmark = pytest.mark.thorough
 
@@ -28,7 +28,7 @@ LEASE = LeaseConfig(
 )
 
 
-class Redises(World):
+class Redises(DbLookupCluster):
     """Members on one server."""
 
     def __init__(self, server: EmbeddedRedis) -> None:
@@ -43,21 +43,21 @@ class Redises(World):
 
 
 @pytest_asyncio.fixture
-async def world() -> AsyncIterator[Redises]:
+async def servers() -> AsyncIterator[Redises]:
     async with EmbeddedRedis(persistent=True) as server:
-        world = Redises(server)
-        watch = asyncio.create_task(world.watch())
-        await world.member("one")
-        await world.member("two")
-        await world.opened()
-        yield world
+        servers = Redises(server)
+        watch = asyncio.create_task(servers.watch())
+        await servers.member("one")
+        await servers.member("two")
+        await servers.opened()
+        yield servers
         watch.cancel()
-        await asyncio.gather(*(member.stop() for member in world.members if not member.wire.crashed))
-        for member in world.members:
+        await asyncio.gather(*(member.stop() for member in servers.members if not member.wire.crashed))
+        for member in servers.members:
             if member.wire.crashed:
                 member.wire.crashed = False
                 await member.lookup.stop()
-        assert world.violations == []
+        assert servers.violations == []
 
 
 async def answers(member: TestMember, name: str, timeout_s: float) -> None:
@@ -67,8 +67,8 @@ async def answers(member: TestMember, name: str, timeout_s: float) -> None:
     await until(answered, timeout_s)
 
 
-async def test_grains_move_only_after_owner_crashes(world: Redises):
-    one, two = world.members
+async def test_grains_move_only_after_owner_crashes(servers: Redises):
+    one, two = servers.members
     assert await one.call("x") == "ok"
     assert await two.call("x") == f"moved:{one.id}"
     token = one.active["x"].token
@@ -79,14 +79,14 @@ async def test_grains_move_only_after_owner_crashes(world: Redises):
     assert two.active["x"].token > token
 
 
-async def test_active_grains_survive_flush(world: Redises):
-    one, two = world.members
+async def test_active_grains_survive_flush(servers: Redises):
+    one, two = servers.members
     names = [f"x{n}" for n in range(40)]
     assert await asyncio.gather(*(one.call(name) for name in names)) == ["ok"] * 40
-    await asyncio.to_thread(world.server.reply_to, "FLUSHALL")
+    await asyncio.to_thread(servers.server.reply_to, "FLUSHALL")
 
-    end = world.now + LEASE.quarantine_s + 1
-    while world.now < end:
+    end = servers.now + LEASE.quarantine_s + 1
+    while servers.now < end:
         assert await one.call("x1") == "ok"
         await asyncio.sleep(0.02)
 
@@ -95,14 +95,14 @@ async def test_active_grains_survive_flush(world: Redises):
     assert {await two.call(name) for name in names} == {f"moved:{one.id}"}
 
 
-async def test_active_grains_survive_restart(world: Redises):
-    one, two = world.members
+async def test_active_grains_survive_restart(servers: Redises):
+    one, two = servers.members
     assert await one.call("x") == "ok"
     grain = one.active["x"]
-    await asyncio.to_thread(world.server.restart)
+    await asyncio.to_thread(servers.server.restart)
 
-    end = world.now + LEASE.quarantine_s + 1
-    while world.now < end:
+    end = servers.now + LEASE.quarantine_s + 1
+    while servers.now < end:
         await one.call("x")
         await asyncio.sleep(0.02)
 
@@ -110,23 +110,23 @@ async def test_active_grains_survive_restart(world: Redises):
     assert await two.call("x") == f"moved:{one.id}"
 
 
-async def test_long_server_pause_suspends_grains(world: Redises):
-    one, _ = world.members
+async def test_long_server_pause_suspends_grains(servers: Redises):
+    one, _ = servers.members
     assert await one.call("x") == "ok"
     grain = one.active["x"]
-    world.server.pause()
+    servers.server.pause()
     await until(lambda: not grain.may_act, LEASE.ttl_s + 1)
     assert await one.call("new") == "refused"
-    world.server.resume()
+    servers.server.resume()
 
     await answers(one, "x", LEASE.quarantine_s + 2)
     assert one.active["x"] is grain
 
 
-async def test_shutdown_releases_identities(world: Redises):
-    one, two = world.members
+async def test_shutdown_releases_identities(servers: Redises):
+    one, two = servers.members
     assert await one.call("x") == "ok"
     await one.stop()
-    world.members.remove(one)
+    servers.members.remove(one)
 
     assert await two.call("x") == "ok"

@@ -11,7 +11,7 @@ import pytest
 
 from dbgrains import Cluster, ClusterConfig, Grain, Outcome, QueueTimeoutError, oneway
 from dbgrains.testing.cluster_fixture import cluster_of
-from tests.integration.support.clusters import LEASE, WORLDS, AloneSite
+from tests.integration.support.clusters import LAYOUTS, LEASE, AloneSite
 from tests.support.waiting import until
 
 COUNT = 600
@@ -45,19 +45,19 @@ class Ledger(Grain):
         return len(page)
 
 
-@pytest.fixture(params=WORLDS)
+@pytest.fixture(params=LAYOUTS)
 async def caller(request: pytest.FixtureRequest) -> AsyncIterator[Cluster]:
     """The caller of ledgers whose mailboxes have little room."""
     Ledger.door = asyncio.Event()
-    world = request.param
+    layout = request.param
     async with cluster_of(
-        1 if world == "alone" else 2,
+        1 if layout == "alone" else 2,
         kinds=[Ledger.kind(mailbox_count_max=5)],
-        client=world == "client",
-        site=AloneSite() if world == "alone" else None,
+        client=layout == "client",
+        site=AloneSite() if layout == "alone" else None,
         config=ClusterConfig(lease=LEASE, parked_requests_max=5),
     ) as fixture:
-        yield fixture.client if world == "client" else fixture.members[0]
+        yield fixture.client if layout == "client" else fixture.members[0]
 
 
 async def test_calls_to_one_grain_run_in_order(caller: Cluster):

@@ -23,10 +23,10 @@ from dbgrains import (
     UnknownMessageTypeError,
 )
 from tests.integration.support.actor_grains import Ask, Diary, Raise, Say, Self, Silent, Wait
-from tests.integration.support.clusters import WORLDS, caller_in
+from tests.integration.support.clusters import LAYOUTS, caller_in
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.parametrize("world", WORLDS)
+pytestmark = pytest.mark.parametrize("layout", LAYOUTS)
 
 
 @pytest.fixture
@@ -35,8 +35,8 @@ def diary() -> Diary:
 
 
 @pytest.fixture
-async def caller(world: str, diary: Diary) -> AsyncIterator[Cluster]:
-    async with caller_in(world, diary) as caller:
+async def caller(layout: str, diary: Diary) -> AsyncIterator[Cluster]:
+    async with caller_in(layout, diary) as caller:
         yield caller
 
 
@@ -216,8 +216,8 @@ class Unregistered:
     pass
 
 
-async def test_unregistered_message_fails_alone(caller, world):
-    if world == "alone":
+async def test_unregistered_message_fails_alone(caller, layout):
+    if layout == "alone":
         pytest.skip("nothing travels here")
     others = asyncio.gather(*(caller.request(str(n), "slow", Say("a")) for n in range(20)))
 
@@ -235,8 +235,8 @@ async def test_unregistered_message_fails_alone(caller, world):
     assert await others == [["a"]] * 20
 
 
-async def test_full_mailbox_rejects_without_wait_queue(world, diary):
-    async with caller_in(world, diary, config={"waiting_line": None}, mailbox_count_max=3) as caller:
+async def test_full_mailbox_rejects_without_wait_queue(layout, diary):
+    async with caller_in(layout, diary, config={"waiting_line": None}, mailbox_count_max=3) as caller:
         waiting = [asyncio.create_task(caller.request("1", "slow", Wait()))]
         await until(lambda: diary.waiting)
         waiting += [asyncio.create_task(caller.request("1", "slow", Say(str(n)))) for n in range(3)]

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from dbgrains import Grain, GrainError, State, StorageUnavailableError, reentrant
-from tests.integration.support.typed_grains import WORLDS, caller_in
+from tests.integration.support.typed_grains import LAYOUTS, caller_in
 
 
 class Meter(Grain):
@@ -75,9 +75,9 @@ async def test_concurrent_send_is_not_reentrant_effect():
         assert error.retryable
 
 
-@pytest.mark.parametrize("world", WORLDS)
-async def test_started_timer_prevents_rerun(world: str):
-    async with caller_in(world, [Meter]) as caller:
+@pytest.mark.parametrize("layout", LAYOUTS)
+async def test_started_timer_prevents_rerun(layout: str):
+    async with caller_in(layout, [Meter]) as caller:
         meter = caller.grain(Meter, "m", idempotency_key="k")
         for _ in range(2):
             with pytest.raises(GrainError) as caught:

@@ -19,7 +19,7 @@ from tests.integration.support.actor_grains import MESSAGES, Diary, kinds
 LEASE = LeaseConfig(ttl_s=5.0, renew_interval_s=0.7, margin_s=1.2, gap_s=1.1, quarantine_s=5.0, storage_timeout_s=0.6)
 """Leases that a busy machine keeps; these tests lose no member."""
 
-WORLDS = ["alone", "member", "client"]
+LAYOUTS = ["alone", "member", "client"]
 """The caller is the only member; is one of two; or is a client of two."""
 
 
@@ -37,22 +37,22 @@ class AloneSite:
 
 
 @asynccontextmanager
-async def caller_in(world: str, diary: Diary, *, config: Any = None, **options: Any) -> AsyncIterator[Cluster]:
-    """Who calls the grains in this world."""
-    async with fixture_in(world, diary, config=config, **options) as fixture:
-        yield fixture.client if world == "client" else fixture.members[0]
+async def caller_in(layout: str, diary: Diary, *, config: Any = None, **options: Any) -> AsyncIterator[Cluster]:
+    """Who calls the grains in this layout."""
+    async with fixture_in(layout, diary, config=config, **options) as fixture:
+        yield fixture.client if layout == "client" else fixture.members[0]
 
 
 @asynccontextmanager
-async def fixture_in(world: str, diary: Diary, *, config: Any = None, **options: Any) -> AsyncIterator[ClusterFixture]:
-    """The whole cluster of this world."""
+async def fixture_in(layout: str, diary: Diary, *, config: Any = None, **options: Any) -> AsyncIterator[ClusterFixture]:
+    """The whole cluster of this layout."""
     settings = dict(lease=LEASE, **(config or {}))
     async with cluster_of(
-        1 if world == "alone" else 2,
+        1 if layout == "alone" else 2,
         kinds=kinds(diary, **options),
         messages=MESSAGES,
-        client=world == "client",
-        site=AloneSite() if world == "alone" else None,
+        client=layout == "client",
+        site=AloneSite() if layout == "alone" else None,
         config=ClusterConfig(**settings),
     ) as fixture:
         yield fixture

@@ -24,7 +24,7 @@ from dbgrains.grains.kind import HasClusterKind
 from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
 from tests.integration.support.clusters import LEASE, AloneSite
 
-WORLDS = ["alone", "member", "client"]
+LAYOUTS = ["alone", "member", "client"]
 """The caller is the only member; is one of two, the other one owning the grain; or is a client."""
 
 
@@ -365,14 +365,14 @@ def kinds(watcher: Watcher, **options: Any) -> list[HasClusterKind]:
 
 @asynccontextmanager
 async def fixture_in(
-    world: str, hosted: Iterable[HasClusterKind], config: dict[str, Any] | None = None
+    layout: str, hosted: Iterable[HasClusterKind], config: dict[str, Any] | None = None
 ) -> AsyncIterator[ClusterFixture]:
-    """The whole cluster of this world; in "member" the second one hosts the grains."""
+    """The whole cluster of this layout; in "member" the second one hosts the grains."""
     settings = ClusterConfig(**{"lease": LEASE, **(config or {})})
-    if world == "alone":
+    if layout == "alone":
         async with cluster_of(1, kinds=hosted, site=AloneSite(), config=settings) as fixture:
             yield fixture
-    elif world == "client":
+    elif layout == "client":
         async with cluster_of(1, kinds=hosted, client=True, config=settings) as fixture:
             yield fixture
     else:
@@ -384,8 +384,8 @@ async def fixture_in(
 
 @asynccontextmanager
 async def caller_in(
-    world: str, hosted: Iterable[HasClusterKind], config: dict[str, Any] | None = None
+    layout: str, hosted: Iterable[HasClusterKind], config: dict[str, Any] | None = None
 ) -> AsyncIterator[Cluster]:
-    """Who calls the grains in this world."""
-    async with fixture_in(world, hosted, config) as fixture:
-        yield fixture.client if world == "client" else fixture.members[-1]
+    """Who calls the grains in this layout."""
+    async with fixture_in(layout, hosted, config) as fixture:
+        yield fixture.client if layout == "client" else fixture.members[-1]

@@ -176,7 +176,7 @@ async def test_grains_never_move_to_older_member():
 def test_any_deadline_names_outdated_member():
     """It goes back and forth between that member and one that says where the grain is."""
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         await sim.add_member("new")
         kinds[:] = [Old]
@@ -196,7 +196,7 @@ def test_any_deadline_names_outdated_member():
         assert [text for text in texts if f"Too old for it: {last.id}" not in text] == []
 
     kinds: list[type] = [New]
-    Simulation(Stage(kinds=lambda _: list(kinds)), seed=1).run(story)
+    Simulation(Stage(kinds=lambda _: list(kinds)), seed=1).run(scenario)
 
 
 async def test_rollback_loses_no_call():
@@ -426,7 +426,7 @@ def test_moving_call_follows_accepted_one_way_calls(calls_back: str | None):
         async def close(self) -> None:
             ran.append("closed")
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         client = await start_with_client(sim, ["old"])
 
         async def add(numbers: range) -> None:
@@ -444,7 +444,7 @@ def test_moving_call_follows_accepted_one_way_calls(calls_back: str | None):
         assert ran == [*range(30), "closed"]
 
     kinds: list[type] = [Till, Clerk]
-    Simulation(Stage(kinds=lambda _: list(kinds), config=ClusterConfig()), seed=1).run(story)
+    Simulation(Stage(kinds=lambda _: list(kinds), config=ClusterConfig()), seed=1).run(scenario)
 
 
 async def test_new_message_type_moves_grain():

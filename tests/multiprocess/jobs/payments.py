@@ -189,7 +189,7 @@ async def pay(
 def pay_in_memory(count: int, accounts: int, seed: int) -> list[str]:
     """The same with simulated members and their database in memory."""
 
-    async def story(sim: Simulation) -> list[str]:
+    async def scenario(sim: Simulation) -> list[str]:
         await sim.open_database()
         for name in ("one", "two", "three"):
             await sim.add_member(name)
@@ -218,7 +218,7 @@ def pay_in_memory(count: int, accounts: int, seed: int) -> list[str]:
         return await client.process.run(customers.check())
 
     with quiet():
-        return Simulation(Stage(kinds=lambda _: [Account], extensions=lambda _: [Reminders()]), seed=seed).run(story)
+        return Simulation(Stage(kinds=lambda _: [Account], extensions=lambda _: [Reminders()]), seed=seed).run(scenario)
 
 
 async def experiment(count: int, accounts: int, store: str, *, seed: int = 1) -> list[str]:

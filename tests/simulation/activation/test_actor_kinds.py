@@ -21,10 +21,10 @@ def actor(receive):
     return Props.from_function(receive, messages_only=True)
 
 
-def play(props, work):
+def run_with_kind(props, work):
     """Run `work(cluster, link to the database)` on a member that has `props` as the kind "desk"."""
 
-    async def story(sim):
+    async def scenario(sim):
         await sim.open_database()
         member = await sim.add_member("a")
         task = member.spawn(work(member.cluster, member.link))
@@ -32,7 +32,7 @@ def play(props, work):
         member.link.is_cut = False
         return task.result()
 
-    return Simulation(plain_stage(ClusterKind("desk", props))).run(story)
+    return Simulation(plain_stage(ClusterKind("desk", props))).run(scenario)
 
 
 def test_fenced_grain_dead_letters_completed_request():
@@ -50,7 +50,7 @@ def test_fenced_grain_dead_letters_completed_request():
         await asyncio.sleep(30)
         return cluster.system.dead_letters.count
 
-    dead_count = play(actor(lambda context: got.append(context.message)), work)
+    dead_count = run_with_kind(actor(lambda context: got.append(context.message)), work)
 
     assert 0 < dead_count == 30 - len(got)
 
@@ -71,7 +71,7 @@ def test_forwarding_completed_request_is_not_cycle():
         assert await cluster.request("one", "desk", "work") == "taken"
         await asyncio.sleep(1)
 
-    play(actor(receive), work)
+    run_with_kind(actor(receive), work)
 
     assert got == ["job"]
 
@@ -88,7 +88,7 @@ def test_error_details_are_copied():
             await cluster.request("one", "desk", "job")
         return raised.value.details
 
-    assert play(actor(receive), work) == {"seen": [1]}
+    assert run_with_kind(actor(receive), work) == {"seen": [1]}
 
 
 def test_fenced_grain_cannot_respond_in_batch():
@@ -103,7 +103,7 @@ def test_fenced_grain_cannot_respond_in_batch():
         with pytest.raises(FencedError):
             await answer
 
-    play(actor(receive).with_mailbox(batching(9)), work)
+    run_with_kind(actor(receive).with_mailbox(batching(9)), work)
 
 
 def test_batch_callers_get_separate_details():
@@ -117,7 +117,7 @@ def test_batch_callers_get_separate_details():
         first.details["seen"].append("first")
         return second.details
 
-    assert play(actor(receive).with_mailbox(batching(9)), work) == {"seen": []}
+    assert run_with_kind(actor(receive).with_mailbox(batching(9)), work) == {"seen": []}
 
 
 def test_fenced_child_cannot_respond_to_batch():
@@ -132,7 +132,7 @@ def test_fenced_child_cannot_respond_to_batch():
         with pytest.raises(FencedError):
             await answer
 
-    play(actor(lambda context: context.forward(context.spawn(actor(write)))).with_mailbox(batching(9)), work)
+    run_with_kind(actor(lambda context: context.forward(context.spawn(actor(write)))).with_mailbox(batching(9)), work)
 
 
 def test_lifecycle_messages_are_not_forwarded():
@@ -146,7 +146,7 @@ def test_lifecycle_messages_are_not_forwarded():
         await asyncio.sleep(1)
         return list(got)
 
-    assert play(Props.from_function(lambda context: got.append(type(context.message))), work) == [Started, str]
+    assert run_with_kind(Props.from_function(lambda context: got.append(type(context.message))), work) == [Started, str]
 
 
 def test_fenced_grain_dead_letters_forwarded_batch():
@@ -165,7 +165,7 @@ def test_fenced_grain_dead_letters_forwarded_batch():
     async def receive(context):
         await asyncio.sleep(6)
 
-    assert play(actor(receive), work) == 1
+    assert run_with_kind(actor(receive), work) == 1
 
 
 @pytest.mark.parametrize("is_bare", [True, False])
@@ -181,7 +181,7 @@ def test_dead_weak_proxy_does_not_block_grain(is_bare):
         root.request_future(desk, "proxy")
         return await root.request_async(desk, "go on")
 
-    assert play(actor(receive), work) == "next"
+    assert run_with_kind(actor(receive), work) == "next"
 
 
 def test_decimal_context_does_not_leak_into_turns():
@@ -217,7 +217,7 @@ def test_deactivating_after_each_message_loses_none(message):
             cluster.system.root.send(desk, message)
         await asyncio.sleep(10)
 
-    play(actor(receive), work)
+    run_with_kind(actor(receive), work)
 
     assert len(got) == 40
 
@@ -238,7 +238,7 @@ def test_repeated_constant_survives_deactivations(has_batches):
             await asyncio.sleep(0.005)
         await asyncio.sleep(10)
 
-    play(actor(receive).with_mailbox(batching(2)) if has_batches else actor(receive), work)
+    run_with_kind(actor(receive).with_mailbox(batching(2)) if has_batches else actor(receive), work)
 
     assert len(got) == 120
 
@@ -262,7 +262,7 @@ def test_inherited_messages_precede_pid_sends(messages):
             await asyncio.sleep(0.01 if number > 2 else 0)
         await asyncio.sleep(10)
 
-    play(Props.from_function(receive), work)
+    run_with_kind(Props.from_function(receive), work)
 
     assert got == messages
 
@@ -283,7 +283,7 @@ def test_self_stopping_grain_does_not_restart_forever():
         await asyncio.sleep(10)
         return cluster.system.dead_letters.count
 
-    assert play(Props.from_function(receive), work) > 0
+    assert run_with_kind(Props.from_function(receive), work) > 0
     assert len(starts) < 20
 
 
@@ -292,7 +292,7 @@ def test_raising_property_does_not_block_keyed_call():
         await cluster.request("one", "desk", "odd", idempotency_key="k")
         return await cluster.request("one", "desk", "go on")
 
-    assert play(actor(lambda context: Unreadable() if context.message == "odd" else "next"), work) == "next"
+    assert run_with_kind(actor(lambda context: Unreadable() if context.message == "odd" else "next"), work) == "next"
 
 
 def test_keyed_retry_omits_earlier_mutations():
@@ -306,7 +306,7 @@ def test_keyed_retry_omits_earlier_mutations():
             await asyncio.sleep(1)
         return "done"
 
-    async def story(sim):
+    async def scenario(sim):
         await sim.open_database()
         first = await sim.add_member("a")
         await first.process.run(first.cluster.get("one", "desk"))
@@ -320,7 +320,7 @@ def test_keyed_retry_omits_earlier_mutations():
         await sim.until(call.done, 70)
         assert call.result() == "done"
 
-    Simulation(Stage(kinds=lambda _: [ClusterKind("desk", actor(receive))], config=ClusterConfig())).run(story)
+    Simulation(Stage(kinds=lambda _: [ClusterKind("desk", actor(receive))], config=ClusterConfig())).run(scenario)
 
     assert [items for items in got if items] == [[1, 2, 3, 4, 5, 6]] * 2
 
@@ -341,7 +341,7 @@ def test_frozen_list_dataclass_is_copied():
         rows.clear()
         return await answer
 
-    assert play(actor(receive), work) == [1, 2]
+    assert run_with_kind(actor(receive), work) == [1, 2]
 
 
 def test_withheld_response_fails_on_lease_renewal():
@@ -360,7 +360,7 @@ def test_withheld_response_fails_on_lease_renewal():
             await cluster.request("one", "desk", "pay", 30, idempotency_key="k")
         return caught.value.outcome
 
-    assert play(actor(receive), work) is Outcome.MAY_HAVE_RUN
+    assert run_with_kind(actor(receive), work) is Outcome.MAY_HAVE_RUN
     assert runs == ["pay"]
 
 
@@ -385,7 +385,7 @@ def test_duplicate_waits_until_its_own_deadline(timeout_s, expected):
         await asyncio.gather(*earlier)
         return answer
 
-    assert play(actor(receive).with_mailbox(bounded(2, "wait")), work) == expected
+    assert run_with_kind(actor(receive).with_mailbox(bounded(2, "wait")), work) == expected
 
 
 @pytest.mark.parametrize("in_tasks", [False, True])
@@ -410,7 +410,7 @@ def test_send_wait_keeps_order_during_reactivation(in_tasks):
                 await (asyncio.sleep(0.007) if in_tasks else sent)
         await asyncio.sleep(5)
 
-    play(Props.from_function(receive).with_mailbox(bounded(3, "wait")), work)
+    run_with_kind(Props.from_function(receive).with_mailbox(bounded(3, "wait")), work)
 
     assert got == list(range(20))
 
@@ -421,4 +421,4 @@ def test_poison_pill_requests_report_no_response():
         calls = [cluster.system.root.request_async(desk, POISON_PILL) for _ in range(2)]
         return [type(error) for error in await asyncio.gather(*calls, return_exceptions=True)]
 
-    assert play(actor(lambda _: None), work) == [NoReplyError] * 2
+    assert run_with_kind(actor(lambda _: None), work) == [NoReplyError] * 2

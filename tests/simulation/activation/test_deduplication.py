@@ -33,13 +33,13 @@ def test_burst_runs_in_order(method: str):
         grains = [cluster.grain(Ledger, "shop", idempotency_key=key) for key in longest_keys]
         await asyncio.gather(*(getattr(grain, method)(number) for number, grain in enumerate(grains)))
 
-    async def story(simulation: Simulation) -> None:
+    async def scenario(simulation: Simulation) -> None:
         client = await start_with_client(simulation, ["a"])
         await client.process.run(burst(client.cluster))
         await simulation.until(lambda: len(ran) >= COUNT)
 
     config = ClusterConfig(mailbox_count_max=10, idempotency_count_max=20)
-    Simulation(Stage(kinds=lambda _: [Ledger], config=config, links=RemoteConfig())).run(story)
+    Simulation(Stage(kinds=lambda _: [Ledger], config=config, links=RemoteConfig())).run(scenario)
 
     assert ran == list(range(COUNT))
 
@@ -57,7 +57,7 @@ def test_retries_beyond_key_limit_run_once(seed: int, lost: str):
         calls = (cluster.grain(Account, "ada", idempotency_key=str(number)).add(number) for number in range(300))
         return await asyncio.gather(*calls, return_exceptions=True)
 
-    async def story(simulation):
+    async def scenario(simulation):
         client = await start_with_client(simulation, ["a"], client="c")
         await client.process.run(client.cluster.get("ada", "account"))
         way = ("a", "c") if lost == "answers" else ("c", "a")
@@ -70,7 +70,7 @@ def test_retries_beyond_key_limit_run_once(seed: int, lost: str):
         return adding.result()
 
     stage = Stage(kinds=lambda _: [Account], config=ClusterConfig(idempotency_count_max=100), links=RemoteConfig())
-    ends = Simulation(stage, seed=seed).run(story)
+    ends = Simulation(stage, seed=seed).run(scenario)
 
     answered = [end for end in ends if isinstance(end, int)]
     assert ran == list(range(300 if lost == "answers" else 101))
@@ -91,7 +91,7 @@ def test_retries_run_once_on_any_route(seed: int, way: str):
         calls = (cluster.grain(Account, "ada", idempotency_key=str(number)).add(number) for number in range(300))
         await asyncio.gather(*calls, return_exceptions=True)
 
-    async def story(simulation):
+    async def scenario(simulation):
         network = simulation.network
         await simulation.open_database()
         first = await simulation.add_member("a")
@@ -118,6 +118,6 @@ def test_retries_run_once_on_any_route(seed: int, way: str):
         await simulation.until(adding.done)
 
     stage = Stage(kinds=lambda _: [Account], config=ClusterConfig(idempotency_count_max=100), links=RemoteConfig())
-    Simulation(stage, seed=seed).run(story)
+    Simulation(stage, seed=seed).run(scenario)
 
     assert len(ran) == len(set(ran))

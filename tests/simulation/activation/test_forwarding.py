@@ -44,7 +44,7 @@ class Front:
 def test_topic_message_reaches_each_forward_target(then: str, room: int) -> None:
     handled: list[int] = []
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         member = await sim.add_member("a")
 
@@ -56,7 +56,7 @@ def test_topic_message_reaches_each_forward_target(then: str, room: int) -> None
         await member.process.run(publish())
         await sim.sleep(45)
 
-    Simulation(Stage(config=ClusterConfig(), extensions=lambda _: [Topics()])).run(story)
+    Simulation(Stage(config=ClusterConfig(), extensions=lambda _: [Topics()])).run(scenario)
 
     assert handled == NUMBERS
 
@@ -66,7 +66,7 @@ def test_keyed_request_is_handled_or_dead_lettered() -> None:
     dead: list[object] = []
     kind = ClusterKind("front", Props.from_producer(partial(Front, handled, 2, "answers")))
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         member = await sim.add_member("a")
 
@@ -78,6 +78,6 @@ def test_keyed_request_is_handled_or_dead_lettered() -> None:
         await member.process.run(ask())
         await sim.sleep(45)
 
-    Simulation(Stage(kinds=lambda _: [kind], config=ClusterConfig())).run(story)
+    Simulation(Stage(kinds=lambda _: [kind], config=ClusterConfig())).run(scenario)
 
     assert handled + dead == NUMBERS

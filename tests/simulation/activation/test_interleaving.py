@@ -310,7 +310,7 @@ def test_one_way_loops_do_not_delay_shutdown(names):
                 if name != self.context.identity or len(names) == 1:
                     await self.context.grain(Job, name).step(number + 1)
 
-    async def story(sim):
+    async def scenario(sim):
         await sim.open_database()
         first = await sim.add_member("first")
         for name in names:
@@ -323,7 +323,7 @@ def test_one_way_loops_do_not_delay_shutdown(names):
         await sim.sleep(10)
         return took_s
 
-    assert Simulation(Stage(kinds=lambda _: [Job], config=ClusterConfig())).run(story) < 1
+    assert Simulation(Stage(kinds=lambda _: [Job], config=ClusterConfig())).run(scenario) < 1
     assert sorted(steps) == sorted([*range(101)] * len(names))
 
 
@@ -351,11 +351,11 @@ def test_abandoned_opening_stream_takes_no_items(after_s):
         async with aclosing(jobs.feed()) as items, asyncio.timeout(5):
             return [await anext(items), await anext(items)]
 
-    async def story(sim):
+    async def scenario(sim):
         client = await start_with_client(sim, ["a"], client="web")
         return await client.process.run(work(client.cluster.grain(Jobs, "one")))
 
-    assert Simulation(Stage(kinds=lambda _: [Jobs], config=ClusterConfig()), seed=1).run(story) == [1, 2]
+    assert Simulation(Stage(kinds=lambda _: [Jobs], config=ClusterConfig()), seed=1).run(scenario) == [1, 2]
 
 
 def test_stuck_stream_close_allows_final_save():
@@ -498,7 +498,7 @@ def test_queued_call_keeps_order_in_lapsed_lease(seed, method):
         async def tell(self, number: int) -> None:
             writes.append(number)
 
-    async def story(sim):
+    async def scenario(sim):
         await sim.open_database()
         member, client = await sim.add_member("a"), await sim.add_client("c")
         document = client.cluster.grain(Document, "d", timeout=10)
@@ -514,7 +514,7 @@ def test_queued_call_keeps_order_in_lapsed_lease(seed, method):
         member.link.is_cut = False
         await sim.until(lambda: calling.done() and len(writes) == 4)
 
-    Simulation(Stage(kinds=lambda _: [Document], config=ClusterConfig()), seed=seed).run(story)
+    Simulation(Stage(kinds=lambda _: [Document], config=ClusterConfig()), seed=seed).run(scenario)
 
     assert writes == [0, 1, 2, 3]
 

@@ -28,7 +28,7 @@ def sent_while_members_leave(seed, *, count, each_s, all_leave):
             await asyncio.sleep(each_s)
             sent.append(number)
 
-    async def story(simulation):
+    async def scenario(simulation):
         members = await start_members(simulation, "ab")
         client = await simulation.add_client("c")
         await simulation.sleep(2)
@@ -42,7 +42,7 @@ def sent_while_members_leave(seed, *, count, each_s, all_leave):
         await asyncio.gather(*(member.leave() for member in leaving))
         await simulation.sleep(60)
 
-    Simulation(Stage(kinds=lambda _: [Mailer], config=ClusterConfig()), seed=seed).run(story)
+    Simulation(Stage(kinds=lambda _: [Mailer], config=ClusterConfig()), seed=seed).run(scenario)
     return sent
 
 
@@ -72,7 +72,7 @@ def test_handed_over_calls_survive_full_mailbox(seed):
             await asyncio.sleep(1)
             sent.append(number)
 
-    async def story(simulation):
+    async def scenario(simulation):
         client = await start_with_client(simulation, "ab", client="c")
         await simulation.sleep(2)
 
@@ -87,7 +87,7 @@ def test_handed_over_calls_survive_full_mailbox(seed):
         await simulation.sleep(120)
         assert all(caller.done() for caller in callers)
 
-    Simulation(Stage(kinds=lambda _: [Mailer], config=ClusterConfig(mailbox_count_max=50)), seed=seed).run(story)
+    Simulation(Stage(kinds=lambda _: [Mailer], config=ClusterConfig(mailbox_count_max=50)), seed=seed).run(scenario)
 
     assert sorted(sent) == sorted(accepted)
 
@@ -113,7 +113,7 @@ def test_buffered_calls_survive_full_mailbox(seed, absence):
                     await self.context.grain(Mailer, "m").send(number)
                     told.append(number)
 
-    async def story(simulation):
+    async def scenario(simulation):
         members = await start_members(simulation, "abc")
         client = await simulation.add_client("client")
         await simulation.sleep(2)
@@ -131,7 +131,9 @@ def test_buffered_calls_survive_full_mailbox(seed, absence):
         await simulation.until(lambda: all(shop.done() for shop in selling), 200)
         await simulation.sleep(90)  # all calls take 80 s
 
-    Simulation(Stage(kinds=lambda _: [Mailer, Shop], config=ClusterConfig(mailbox_count_max=50)), seed=seed).run(story)
+    Simulation(Stage(kinds=lambda _: [Mailer, Shop], config=ClusterConfig(mailbox_count_max=50)), seed=seed).run(
+        scenario
+    )
 
     assert len(told) >= 100
     assert sorted(sent) == sorted(told)
@@ -155,7 +157,7 @@ def test_buffered_calls_with_headers_await_capacity(seed, extension):
             with request_values(tenant="acme"):
                 await self.context.grain(Mailer, "m").send(self.context.identity)
 
-    async def story(simulation):
+    async def scenario(simulation):
         await simulation.open_database()
         member = await simulation.add_member("a")
         for shop in shops:
@@ -164,7 +166,7 @@ def test_buffered_calls_with_headers_await_capacity(seed, extension):
 
     kinds = [Mailer.kind(mailbox_count_max=2), Shop]
     stage = Stage(kinds=lambda _: kinds, config=ClusterConfig(), extensions=lambda _: [extension()])
-    Simulation(stage, seed=seed).run(story)
+    Simulation(stage, seed=seed).run(scenario)
 
     assert sorted(sent) == shops
 
@@ -179,7 +181,7 @@ def test_eviction_prefers_idle_grain(seed):
             await asyncio.sleep(seconds)
             sent.append(self.context.identity)
 
-    async def story(simulation):
+    async def scenario(simulation):
         await simulation.open_database()
         member = await simulation.add_member("a")
         for identity, seconds in {"slow": 20, "a": 0, "b": 0}.items():
@@ -187,7 +189,7 @@ def test_eviction_prefers_idle_grain(seed):
             await simulation.sleep(1)
         await simulation.sleep(20)
 
-    Simulation(Stage(kinds=lambda _: [Mailer.kind(max_active=2)], config=ClusterConfig()), seed=seed).run(story)
+    Simulation(Stage(kinds=lambda _: [Mailer.kind(max_active=2)], config=ClusterConfig()), seed=seed).run(scenario)
 
     assert sent == ["a", "b", "slow"]
 
@@ -210,14 +212,14 @@ def test_final_calls_survive_cluster_shutdown(seed):
 
     sessions = list("abcdefghijkl")
 
-    async def story(simulation):
+    async def scenario(simulation):
         members = await start_members(simulation, "ab")
         await simulation.sleep(2)
         for identity, kind in [("j", "journal"), *((session, "session") for session in sessions)]:
             await members[0].process.run(members[0].cluster.get(identity, kind))
         await asyncio.gather(*(member.leave() for member in members))
 
-    Simulation(Stage(kinds=lambda _: [Journal, Session], config=ClusterConfig()), seed=seed).run(story)
+    Simulation(Stage(kinds=lambda _: [Journal, Session], config=ClusterConfig()), seed=seed).run(scenario)
 
     assert sorted(noted) == sessions
 
@@ -233,7 +235,7 @@ def test_last_member_skips_unrunnable_calls(seed):
         async def say_goodbye(self) -> None:
             pass
 
-    async def story(simulation):
+    async def scenario(simulation):
         await simulation.open_database()
         member = await simulation.add_member("a")
         for name in ("ada", "eve"):
@@ -242,7 +244,7 @@ def test_last_member_skips_unrunnable_calls(seed):
         await member.leave()
         return simulation.now - began
 
-    assert Simulation(Stage(kinds=lambda _: [Player], config=ClusterConfig()), seed=seed).run(story) < 3
+    assert Simulation(Stage(kinds=lambda _: [Player], config=ClusterConfig()), seed=seed).run(scenario) < 3
 
 
 def test_large_calls_to_dead_member_block_no_turn(seed):
@@ -263,7 +265,7 @@ def test_large_calls_to_dead_member_block_no_turn(seed):
                 await asyncio.sleep(0.002)
             return longest_s
 
-    async def story(simulation):
+    async def scenario(simulation):
         members = await start_members(simulation, "abc")
         await simulation.sleep(2)
         scanner = members[2].cluster.grain(Scanner, "s", timeout=60)
@@ -275,7 +277,7 @@ def test_large_calls_to_dead_member_block_no_turn(seed):
         await simulation.until(lambda: len(kept) == 200)
 
     kinds = [[Archive], [Archive], [Scanner]]  # of one member after the other
-    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig()), seed=seed).run(story)
+    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig()), seed=seed).run(scenario)
 
     assert kept == list(range(200))
 
@@ -293,7 +295,7 @@ def test_resent_call_survives_key_churn_and_shutdown(seed):
             await asyncio.sleep(0.6)
             sent.append(number)
 
-    async def story(simulation):
+    async def scenario(simulation):
         client = await start_with_client(simulation, "ab", client="c")
         await simulation.sleep(2)
 
@@ -314,7 +316,7 @@ def test_resent_call_survives_key_churn_and_shutdown(seed):
         await owner.leave()
         await simulation.sleep(20)
 
-    Simulation(Stage(kinds=lambda _: [Mailer], config=ClusterConfig(idempotency_count_max=10)), seed=seed).run(story)
+    Simulation(Stage(kinds=lambda _: [Mailer], config=ClusterConfig(idempotency_count_max=10)), seed=seed).run(scenario)
 
     assert sent == list(range(31))
 
@@ -343,7 +345,7 @@ def test_only_callerless_calls_survive_failed_starts(seed, members, failure):
             for number in range(100):
                 await self.context.grain(Mailer, "m").send(number)
 
-    async def story(simulation):
+    async def scenario(simulation):
         client = await start_with_client(simulation, members)
         await client.process.run(client.cluster.grain(Shop, "tea").sell())
         if failure is OSError:
@@ -351,7 +353,7 @@ def test_only_callerless_calls_survive_failed_starts(seed, members, failure):
                 await client.process.run(client.cluster.grain(Mailer, "m").send(-1))
         await simulation.sleep(20)
 
-    Simulation(Stage(kinds=lambda _: [Mailer, Shop], config=ClusterConfig()), seed=seed).run(story)
+    Simulation(Stage(kinds=lambda _: [Mailer, Shop], config=ClusterConfig()), seed=seed).run(scenario)
 
     assert sent == list(range(100))
 
@@ -382,7 +384,7 @@ def test_start_cycle_is_detected_behind_buffered_calls(asks):
                 with suppress(CallCycleError):
                     await archive.count()
 
-    async def story(simulation):
+    async def scenario(simulation):
         members = await start_members(simulation, "abc")
         await simulation.sleep(2)
         scanner = members[2].cluster.grain(Scanner, "s", timeout=60)
@@ -393,7 +395,7 @@ def test_start_cycle_is_detected_behind_buffered_calls(asks):
         await simulation.sleep(15)
 
     kinds = [[Archive], [Archive], [Scanner]]  # of one member after the other
-    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig()), seed=0).run(story)
+    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig()), seed=0).run(scenario)
 
     assert kept == list(range(20))
 
@@ -419,7 +421,7 @@ def test_start_uses_deadline_of_call_behind_buffer():
         async def scan(self) -> None:
             await self.context.grain(Archive, "all").keep()
 
-    async def story(simulation):
+    async def scenario(simulation):
         *_, caller = await start_members(simulation, "abc")
         await simulation.sleep(2)
         archive = caller.cluster.grain(Archive, "all", timeout=60)
@@ -431,7 +433,7 @@ def test_start_uses_deadline_of_call_behind_buffer():
         await caller.process.run(archive.ping())
 
     kinds = [[Archive], [Archive], [Scanner, Source]]  # of one member after the other
-    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig()), seed=0).run(story)
+    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig()), seed=0).run(scenario)
 
     assert len(loads) == 1
 
@@ -460,7 +462,7 @@ def test_remote_start_cycle_is_detected_behind_buffer(run):
                 await archive.keep(number)
             await archive.ping()
 
-    async def story(simulation):
+    async def scenario(simulation):
         *hosts, caller = await start_members(simulation, "abcd")
         await simulation.sleep(2)
         scanner = caller.cluster.grain(Scanner, "s", timeout=60)
@@ -473,7 +475,7 @@ def test_remote_start_cycle_is_detected_behind_buffer(run):
         await caller.process.run(scanner.scan(list(range(1, 20))))
 
     kinds = [*([Archive.kind(local_affinity=True)] for _ in "abc"), [Scanner]]  # of one member after the other
-    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig()), seed=run).run(story)
+    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig()), seed=run).run(scenario)
 
     assert kept == list(range(20))
 
@@ -498,7 +500,7 @@ def test_calls_sent_during_shutdown_keep_order(beside_others):
             await asyncio.sleep(0 if number else 0.1)
             await self.context.grain(Receiver, receiver, timeout=20).put(number)
 
-    async def story(simulation):
+    async def scenario(simulation):
         client = await start_with_client(simulation, "abc")
         relay = client.cluster.grain(Relay, "1", timeout=20)
         await client.process.run(relay.start())
@@ -521,7 +523,7 @@ def test_calls_sent_during_shutdown_keep_order(beside_others):
 
     for seed in range(5):
         got.clear()
-        Simulation(Stage(kinds=lambda _: [Receiver, Relay], config=ClusterConfig()), seed=seed).run(story)
+        Simulation(Stage(kinds=lambda _: [Receiver, Relay], config=ClusterConfig()), seed=seed).run(scenario)
         assert got == [0, 1, 2, 3], f"seed {seed}"
 
 
@@ -543,7 +545,7 @@ def leave_with_own_messages(count: int, *, loops: bool = False) -> tuple[list[in
             if loops:
                 self.context.send(self.context.self, number + 1)
 
-    async def story(sim: Simulation) -> float:
+    async def scenario(sim: Simulation) -> float:
         client = await start_with_client(sim, "ab")
         for numbers in (range(count // 2), range(count // 2, count)):
             await client.process.run(client.cluster.grain(Order, "a").cancel(list(numbers)))
@@ -552,7 +554,7 @@ def leave_with_own_messages(count: int, *, loops: bool = False) -> tuple[list[in
         return sim.now - began
 
     with capture_logs() as logs:
-        took_s = Simulation(Stage(kinds=lambda _: [Order], config=ClusterConfig()), seed=1).run(story)
+        took_s = Simulation(Stage(kinds=lambda _: [Order], config=ClusterConfig()), seed=1).run(scenario)
     return done, took_s, [one["event"] for one in logs if one["log_level"] == "warning" and "itself" in one["event"]]
 
 
@@ -587,7 +589,7 @@ def test_late_self_messages_warn_but_timers_do_not(by_timer: bool):
                 self.context.send(self.context.self, "closed")
             await asyncio.sleep(0.5)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         member, client = await sim.add_member("a"), await sim.add_client("client")
         await client.process.run(client.cluster.grain(Order, "a").close())
@@ -595,7 +597,7 @@ def test_late_self_messages_warn_but_timers_do_not(by_timer: bool):
         assert not member.active("order")
 
     with capture_logs() as logs:
-        Simulation(Stage(kinds=lambda _: [Order]), seed=1).run(story)
+        Simulation(Stage(kinds=lambda _: [Order]), seed=1).run(scenario)
 
     assert [one["event"] for one in logs].count("message from a grain to itself was lost") == (0 if by_timer else 1)
 
@@ -606,14 +608,14 @@ def test_late_self_messages_warn_without_await():
             self.context.deactivate()
             self.context.send(self.context.self, "closed")
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         client = await start_with_client(sim, ["a"])
         await client.process.run(client.cluster.get("a", "order"))
         await client.process.run(client.cluster.grain(Order, "a").close())
         await sim.sleep(1)
 
     with capture_logs() as logs:
-        Simulation(Stage(kinds=lambda _: [Order]), seed=1).run(story)
+        Simulation(Stage(kinds=lambda _: [Order]), seed=1).run(scenario)
 
     assert [one["event"] for one in logs].count("message from a grain to itself was lost") == 1
 
@@ -633,7 +635,7 @@ def test_grain_can_call_during_join(monkeypatch):
         async def place(self) -> str:
             return await self.context.grain(Audit, "a").note()
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         client = await sim.add_client("client")
         monkeypatch.setattr(CompatibilityCheck, "wait_until_accepted", slowly)
@@ -642,7 +644,7 @@ def test_grain_can_call_during_join(monkeypatch):
 
         assert placed.result() == "starting"
 
-    Simulation(Stage(kinds=lambda _: [Order, Audit], config=ClusterConfig()), seed=1).run(story)
+    Simulation(Stage(kinds=lambda _: [Order, Audit], config=ClusterConfig()), seed=1).run(scenario)
 
 
 def called_back_while_leaving(clerks: list[str], *, each_s: float, is_reentrant: bool, after_s: float) -> list[int]:
@@ -665,7 +667,7 @@ def called_back_while_leaving(clerks: list[str], *, each_s: float, is_reentrant:
         async def look(self) -> None:
             pass
 
-    async def story(sim: Simulation) -> list[int]:
+    async def scenario(sim: Simulation) -> list[int]:
         client = await start_with_client(sim, "ab")
 
         async def add() -> None:
@@ -677,7 +679,7 @@ def called_back_while_leaving(clerks: list[str], *, each_s: float, is_reentrant:
         await sim.sleep(after_s)
         return list(checked)
 
-    return Simulation(Stage(kinds=lambda _: [Till, Clerk], config=ClusterConfig()), seed=1).run(story)
+    return Simulation(Stage(kinds=lambda _: [Till, Clerk], config=ClusterConfig()), seed=1).run(scenario)
 
 
 def test_callbacks_succeed_during_shutdown():

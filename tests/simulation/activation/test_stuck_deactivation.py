@@ -67,7 +67,7 @@ def test_each_stuck_stage_times_out(hanging: list[str]):
         async def on_stopped(self) -> None:
             await step("on_stopped")
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         member = await sim.add_member("only")
         job = member.cluster.grain(Job, "one", timeout=100)
@@ -82,7 +82,7 @@ def test_each_stuck_stage_times_out(hanging: list[str]):
         assert (work.exception() is not None) == ("method" in hanging)
 
     config = ClusterConfig()
-    Simulation(Stage(config=config, kinds=lambda sim: [Job]), seed=1).run(story)
+    Simulation(Stage(config=config, kinds=lambda sim: [Job]), seed=1).run(scenario)
 
 
 def test_child_can_save_after_slow_on_stopping():
@@ -101,13 +101,13 @@ def test_child_can_save_after_slow_on_stopping():
         async def on_stopping(self) -> None:
             await asyncio.sleep(9)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         member = await sim.add_member("only")
         await member.process.run(member.cluster.grain(Job, "one").end())
         await sim.sleep(13)
 
-    Simulation(Stage(config=ClusterConfig(), kinds=lambda sim: [Job]), seed=1).run(story)
+    Simulation(Stage(config=ClusterConfig(), kinds=lambda sim: [Job]), seed=1).run(scenario)
 
     assert saved.is_set()
 
@@ -121,7 +121,7 @@ def test_slow_restart_leaves_full_stop_timeout():
         await asyncio.sleep(0.9 * config.activation_timeout_s)
         ended.append(type(context.message))
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         member = await sim.add_member("only")
         with pytest.raises(ActorFailedError):
@@ -132,7 +132,7 @@ def test_slow_restart_leaves_full_stop_timeout():
 
     config = ClusterConfig()
     kind = ClusterKind("job", Props.from_function(receive))
-    Simulation(Stage(config=config, kinds=lambda sim: [kind]), seed=1).run(story)
+    Simulation(Stage(config=config, kinds=lambda sim: [kind]), seed=1).run(scenario)
 
 
 @pytest.mark.parametrize("hanging", [Restarting, Started])
@@ -148,7 +148,7 @@ def test_stuck_restart_passes_calls_to_successor(hanging: type):
             await asyncio.Event().wait()
         return context.token if context.message == "token" else None
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         member = await sim.add_member("only")
 
@@ -165,4 +165,4 @@ def test_stuck_restart_passes_calls_to_successor(hanging: type):
 
     config = ClusterConfig()
     kind = ClusterKind("job", Props.from_function(receive))
-    Simulation(Stage(config=config, kinds=lambda sim: [kind]), seed=1).run(story)
+    Simulation(Stage(config=config, kinds=lambda sim: [kind]), seed=1).run(scenario)

@@ -1,7 +1,7 @@
 """Thousands of storms over whole clusters, in parallel processes: part of `make sim`, or
 `python -m tests.simulation.cluster.campaign --seeds 20000 --jobs 2`.
 
-Prints a line per hundred seeds and process, the whole story of the first failures, and how many there were.
+Prints a line per hundred seeds and process, a full report of the first failures, and how many there were.
 """
 
 from __future__ import annotations

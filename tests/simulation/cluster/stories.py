@@ -1,8 +1,7 @@
 """Write docs/design/stories.md: python -m tests.simulation.cluster.stories
 
-Each story is one fault and what follows from it: played by whole members in virtual time, and told by what they and the
-database did. A test compares the page with what happens today. Look at each line that changes: it is a change of what
-dbgrains does.
+Each scenario injects one fault into a simulated cluster, and traces what the members and the database do. A test
+compares the page with the current traces. Review each changed line: it is a change in the behavior of dbgrains.
 """
 
 from __future__ import annotations
@@ -85,30 +84,30 @@ class Account(Grain):
 
     balance = State(int, default=0)
 
-    def __init__(self, story: Story) -> None:
-        self.story = story
+    def __init__(self, trace: Trace) -> None:
+        self.trace = trace
 
     async def on_started(self) -> None:
-        self._tell(f"activates {self.context.identity}, balance {self.balance.value}")
+        self._log(f"activates {self.context.identity}, balance {self.balance.value}")
 
     async def on_receive(self, deposit: Deposit) -> int:
         if deposit.takes_s:
-            self._tell(f"starts deposit({deposit.amount}), duration {deposit.takes_s:g} s")
+            self._log(f"starts deposit({deposit.amount}), duration {deposit.takes_s:g} s")
             await asyncio.sleep(deposit.takes_s)
         try:
             async with transaction(self):
                 self.balance.value += deposit.amount
         except (StateLostError, StateFencedError) as error:
-            self._tell(f"transaction raises {type(error).__name__}")
+            self._log(f"transaction raises {type(error).__name__}")
             raise
         return self.balance.value
 
-    def _tell(self, text: str) -> None:
-        self.story.tell(_name(self.context.system.id), text)
+    def _log(self, text: str) -> None:
+        self.trace.log(_name(self.context.system.id), text)
 
 
-class Story:
-    """A cluster to which something happens, and the lines that tell of it."""
+class Trace:
+    """A simulated cluster, and the log of its events."""
 
     def __init__(self) -> None:
         self.lines: list[str] = []
@@ -123,19 +122,19 @@ class Story:
                 messages=(Deposit,),
                 config=simulated_config(LeaseConfig()),
                 lookup=self._lookup,
-                storage=lambda database, shards: ToldStorage(self, database, shards=shards),
+                storage=lambda database, shards: TracedStorage(self, database, shards=shards),
             )
         )
         self._began = float("inf")
         self._lookups: dict[str, DbIdentityLookup] = {}
         self._tokens: dict[int, int] = {}
-        self._told: dict[tuple[str, str, str], str] = {}
+        self._last_replies: dict[tuple[str, str, str], str] = {}
         """The sort of the last answer to a member, by what was asked about which grain."""
 
         self._ended: set[tuple[str, str]] = set()
 
-    def play(self, happens: Callable[[Story], Awaitable[None]]) -> str:
-        """Let it happen, and return the lines."""
+    def record(self, scenario: Callable[[Trace], Awaitable[None]]) -> str:
+        """Run the scenario, and return the log."""
 
         async def run(sim: Simulation) -> None:
             await sim.open_database()
@@ -143,20 +142,20 @@ class Story:
             self.client = await sim.add_client("client")
             self._began = sim.now
             watching = asyncio.create_task(self._watch_leases())
-            await happens(self)
+            await scenario(self)
             watching.cancel()
 
         with quiet():
             self.sim.run(run)
         return "\n".join(self.lines)
 
-    def tell(self, who: str, what: str) -> None:
+    def log(self, who: str, what: str) -> None:
         """Add a line."""
         if self.sim.now >= self._began:
             self.lines.append(f"{self.sim.now - self._began:5.1f} s  {who:<6}  {what}")
 
     def token(self, token: int) -> int:
-        """The number of a token in this story."""
+        """The number of a token in this trace."""
         return self._tokens.setdefault(token, len(self._tokens) + 1)
 
     # --- what may happen
@@ -164,21 +163,21 @@ class Story:
     async def b_joins(self) -> None:
         """A second member."""
         self.b = await self.sim.add_member("b")
-        self.tell("b", "joins")
+        self.log("b", "joins")
         await asyncio.sleep(2)
 
     async def deposit(
         self, amount: int, *, to: str = "ann", takes_s: float = 0.0, timeout_s: float = 30.0, via: Any = None
     ) -> None:
-        """Have the client, or a member, call the account, and tell how that ended."""
+        """Have the client, or a member, call the account, and log how that ended."""
         caller = via or self.client
-        self.tell(caller.name, f"calls {to}.deposit({amount})")
+        self.log(caller.name, f"calls {to}.deposit({amount})")
         try:
             balance = await caller.request(to, "account", Deposit(amount, takes_s), timeout_s)
         except (RequestError, GrainError) as error:
-            self.tell(caller.name, f"deposit({amount}) raises {type(error).__name__}: {OUTCOMES[error.outcome]}")
+            self.log(caller.name, f"deposit({amount}) raises {type(error).__name__}: {OUTCOMES[error.outcome]}")
         else:
-            self.tell(caller.name, f"deposit({amount}) returns {balance}")
+            self.log(caller.name, f"deposit({amount}) returns {balance}")
 
     def begin(self, *args: Any, **named: Any) -> asyncio.Task[None]:
         """Begin a deposit, and go on."""
@@ -212,16 +211,16 @@ class Story:
             self._ended.discard((who, whose))
         elif (who, whose) not in self._ended:
             self._ended.add((who, whose))
-            self.tell(who, what)
+            self.log(who, what)
 
     def answered(self, member: str, verb: str, about: list[str], reply: Any) -> None:
         """Tell what Redis has answered to a member, if it is worth a line."""
         for grain, one in zip(about or [""], reply if isinstance(reply, list) else [reply], strict=False):
             what = self._answer(member, verb, grain.removeprefix("account/"), one)
             sort = f"{type(one).__name__} {getattr(one, 'code', '')}"
-            if what and self._told.get((member, verb, grain)) != sort:
-                self.tell("Redis", what)
-            self._told[member, verb, grain] = sort
+            if what and self._last_replies.get((member, verb, grain)) != sort:
+                self.log("Redis", what)
+            self._last_replies[member, verb, grain] = sort
 
     def _answer(self, member: str, verb: str, grain: str, reply: Any) -> str:
         match reply:
@@ -254,12 +253,12 @@ class Story:
         return ""
 
 
-class ToldStorage(SimulatedStorage):
-    """Tells the story what the database answers, at the moment in which it does."""
+class TracedStorage(SimulatedStorage):
+    """Adds each reply of the database to the trace, when the database computes it."""
 
-    def __init__(self, story: Story, *args: Any, **named: Any) -> None:
+    def __init__(self, trace: Trace, *args: Any, **named: Any) -> None:
         super().__init__(*args, **named)
-        self._story = story
+        self._trace = trace
         self._about: list[str] = []
         """Grains that the next step is about."""
 
@@ -282,135 +281,135 @@ class ToldStorage(SimulatedStorage):
     async def _on(self, shard: int, verb: str, step: Callable[[MemoryShard, Moment], Any]) -> Any:
         member, about, self._about = running_process().name, self._about, []
 
-        def told(on: MemoryShard, at: Moment) -> Any:
+        def traced(on: MemoryShard, at: Moment) -> Any:
             reply = step(on, at)
-            self._story.answered(member, verb, about, reply)
+            self._trace.answered(member, verb, about, reply)
             return reply
 
-        return await super()._on(shard, verb, told)
+        return await super()._on(shard, verb, traced)
 
 
 def _name(member_id: str) -> str:
     return member_id.partition(".")[0]
 
 
-# --- the stories ----------------------------------------------------------------------------------------------
+# --- the scenarios --------------------------------------------------------------------------------------------
 
 
-async def a_member_is_paused_for_longer_than_its_lease(story: Story) -> None:
+async def a_member_is_paused_for_longer_than_its_lease(trace: Trace) -> None:
     """The member resumes in the middle of a method, and its own lease check rejects the save. Redis would reject a
     write that was already in flight, because of its old token."""
-    await story.deposit(10)
-    await story.b_joins()
-    first = story.begin(5, takes_s=1)
+    await trace.deposit(10)
+    await trace.b_joins()
+    first = trace.begin(5, takes_s=1)
     await asyncio.sleep(0.5)
-    story.tell("a", "is paused for 9 s")
-    story.sim.timeline.after(9, lambda: story.tell("a", "resumes"))
-    story.a.pause(9)
+    trace.log("a", "is paused for 9 s")
+    trace.sim.timeline.after(9, lambda: trace.log("a", "resumes"))
+    trace.a.pause(9)
     await first
-    await story.deposit(7)
+    await trace.deposit(7)
     await asyncio.sleep(6)
 
 
-async def a_member_is_killed(story: Story) -> None:
+async def a_member_is_killed(trace: Trace) -> None:
     """A silent member may only be slow, so its lease must expire first."""
-    await story.deposit(10)
-    await story.b_joins()
-    story.tell("a", "is killed")
-    story.a.crash()
+    await trace.deposit(10)
+    await trace.b_joins()
+    trace.log("a", "is killed")
+    trace.a.crash()
     await asyncio.sleep(0.5)
-    await story.deposit(7)
+    await trace.deposit(7)
 
 
-async def a_member_shuts_down_gracefully(story: Story) -> None:
+async def a_member_shuts_down_gracefully(trace: Trace) -> None:
     """The running call finishes, and the next one moves without waiting for a lease."""
-    await story.deposit(10)
-    await story.b_joins()
-    running = story.begin(5, takes_s=0.5)
+    await trace.deposit(10)
+    await trace.b_joins()
+    running = trace.begin(5, takes_s=0.5)
     await asyncio.sleep(0.1)
-    story.tell("a", "receives SIGTERM")
-    leaving = asyncio.create_task(story.a.leave())
+    trace.log("a", "receives SIGTERM")
+    leaving = asyncio.create_task(trace.a.leave())
     await asyncio.sleep(0.1)
-    await asyncio.gather(running, story.deposit(7), leaving)
+    await asyncio.gather(running, trace.deposit(7), leaving)
 
 
-async def a_member_cannot_reach_redis(story: Story) -> None:
+async def a_member_cannot_reach_redis(trace: Trace) -> None:
     """The member is healthy, but suspends its grains before another member can claim them."""
-    await story.deposit(10)
-    await story.b_joins()
-    story.tell("a", "loses its Redis connection")
-    story.a.link.is_cut = True
+    await trace.deposit(10)
+    await trace.b_joins()
+    trace.log("a", "loses its Redis connection")
+    trace.a.link.is_cut = True
     await asyncio.sleep(4)
-    await story.deposit(7)
-    story.tell("a", "reconnects to Redis")
-    story.a.link.is_cut = False
+    await trace.deposit(7)
+    trace.log("a", "reconnects to Redis")
+    trace.a.link.is_cut = False
     await asyncio.sleep(2)
 
 
-async def redis_is_flushed(story: Story) -> None:
+async def redis_is_flushed(trace: Trace) -> None:
     """Members restore their records during the quarantine. New activations wait."""
-    await story.deposit(10)
-    await story.b_joins()
-    story.tell("Redis", "runs FLUSHALL")
-    story.sim.primary.flush()
-    new = story.begin(1, to="bob")
+    await trace.deposit(10)
+    await trace.b_joins()
+    trace.log("Redis", "runs FLUSHALL")
+    trace.sim.primary.flush()
+    new = trace.begin(1, to="bob")
     await asyncio.sleep(1)
-    await story.deposit(5)
+    await trace.deposit(5)
     await new
 
 
-async def redis_fails_over_and_loses_a_write(story: Story) -> None:
+async def redis_fails_over_and_loses_a_write(trace: Trace) -> None:
     """The member compares its grains with Redis, and recreates this one from the state that Redis still has."""
-    await story.deposit(10)
-    await story.b_joins()
-    before = story.sim.primary.snapshot()
-    await story.deposit(5)
-    story.tell("Redis", "fails over, losing the last write")
-    story.sim.primary = story.sim.primary.promote(lose_after=before)
-    story.sim.connect_to(story.sim.primary, [story.a, story.b])
+    await trace.deposit(10)
+    await trace.b_joins()
+    before = trace.sim.primary.snapshot()
+    await trace.deposit(5)
+    trace.log("Redis", "fails over, losing the last write")
+    trace.sim.primary = trace.sim.primary.promote(lose_after=before)
+    trace.sim.connect_to(trace.sim.primary, [trace.a, trace.b])
     await asyncio.sleep(1)
-    await story.deposit(7)
+    await trace.deposit(7)
 
 
-async def the_clock_of_redis_jumps(story: Story) -> None:
+async def the_clock_of_redis_jumps(trace: Trace) -> None:
     """All leases seem to have expired. Redis detects the jump, and grants nothing until every member has renewed."""
-    await story.deposit(10)
-    await story.b_joins()
-    story.tell("Redis", "clock jumps forward one hour")
-    story.sim.primary.step_clock(3600)
-    await asyncio.gather(story.deposit(5), story.deposit(1, to="bob"))
+    await trace.deposit(10)
+    await trace.b_joins()
+    trace.log("Redis", "clock jumps forward one hour")
+    trace.sim.primary.step_clock(3600)
+    await asyncio.gather(trace.deposit(5), trace.deposit(1, to="bob"))
 
 
-async def two_members_claim_the_same_grain(story: Story) -> None:
+async def two_members_claim_the_same_grain(trace: Trace) -> None:
     """Redis grants the first claim, and the other call is redirected."""
-    await story.b_joins()
-    await asyncio.gather(story.deposit(5, via=story.a), story.deposit(7, via=story.b))
+    await trace.b_joins()
+    await asyncio.gather(trace.deposit(5, via=trace.a), trace.deposit(7, via=trace.b))
 
 
-async def a_call_finds_a_full_mailbox(story: Story) -> None:
+async def a_call_finds_a_full_mailbox(trace: Trace) -> None:
     """This mailbox holds two messages. A call that gets no space before its deadline fails without running."""
-    await story.deposit(10)
+    await trace.deposit(10)
     calls = []
     for amount, timeout_s in ((1, 30), (2, 30), (3, 30), (4, 1), (5, 30)):
-        calls.append(story.begin(amount, takes_s=2, timeout_s=timeout_s))
+        calls.append(trace.begin(amount, takes_s=2, timeout_s=timeout_s))
         await asyncio.sleep(0.1)
     await asyncio.gather(*calls)
 
 
-async def a_member_reaches_redis_but_no_other_member(story: Story) -> None:
+async def a_member_reaches_redis_but_no_other_member(trace: Trace) -> None:
     """Its grains are unreachable, so the other members evict it, and Redis stops renewing its lease."""
-    await story.deposit(10)
-    await story.b_joins()
-    await story.sim.add_member("c")
-    story.tell("c", "joins")
+    await trace.deposit(10)
+    await trace.b_joins()
+    await trace.sim.add_member("c")
+    trace.log("c", "joins")
     await asyncio.sleep(1)
-    story.tell("a", "is partitioned from members and client")
-    story.sim.network.cut("a")
+    trace.log("a", "is partitioned from members and client")
+    trace.sim.network.cut("a")
     await asyncio.sleep(2)
-    await story.deposit(7)
+    await trace.deposit(7)
 
 
-STORIES: Final = (
+SCENARIOS: Final = (
     a_member_is_paused_for_longer_than_its_lease,
     a_member_is_killed,
     a_member_cannot_reach_redis,
@@ -424,12 +423,12 @@ STORIES: Final = (
 )
 
 
-def section(happens: Callable[[Story], Awaitable[None]]) -> str:
-    """A story as the page shows it."""
-    title = happens.__name__.replace("_", " ").replace("redis", "Redis")
-    trace = Story().play(happens).removeprefix(OPENING)
-    return f"## {title[0].upper()}{title[1:]}\n\n{inspect.getdoc(happens)}\n\n```text\n{trace}\n```\n"
+def section(scenario: Callable[[Trace], Awaitable[None]]) -> str:
+    """The page's section for a scenario."""
+    title = scenario.__name__.replace("_", " ").replace("redis", "Redis")
+    trace = Trace().record(scenario).removeprefix(OPENING)
+    return f"## {title[0].upper()}{title[1:]}\n\n{inspect.getdoc(scenario)}\n\n```text\n{trace}\n```\n"
 
 
 if __name__ == "__main__":
-    PAGE.write_text("\n".join([INTRODUCTION, *[section(happens) for happens in STORIES]]))
+    PAGE.write_text("\n".join([INTRODUCTION, *[section(scenario) for scenario in SCENARIOS]]))

@@ -10,7 +10,7 @@ from dbgrains.testing.simulation.storm import run_storm
 from tests.simulation.membership.random_faults import with_the_list_in_redis
 from tests.simulation.support import ablations, scenarios
 from tests.simulation.support.ablations import Ablation, without
-from tests.simulation.support.scenarios import Play, play
+from tests.simulation.support.scenarios import Scenario, violations_of
 from tests.simulation.support.workload import storm_of
 from tests.support.parameters import thorough_after_first
 
@@ -23,7 +23,7 @@ class Defence:
 
     name: str
     ablation: Ablation
-    scene: Play
+    scenario: Scenario
     breaks: str
     rate: float = 1.0
 
@@ -58,7 +58,7 @@ NAMES = [defence.name for defence in DEFENCES]
 @pytest.mark.parametrize("defence", thorough_after_first(DEFENCES, 4), ids=NAMES)
 def test_scenario_passes_with_defence(defence: Defence):
     for seed in SEEDS:
-        violations = play(defence.scene, seed, rate=defence.rate)
+        violations = violations_of(defence.scenario, seed, rate=defence.rate)
 
         assert violations == [], f"seed {seed}"
 
@@ -68,7 +68,7 @@ def test_scenario_fails_without_defence(defence: Defence):
     found = []
     with without(defence.ablation):
         for seed in SEEDS:
-            found.append({violation.rule for violation in play(defence.scene, seed, rate=defence.rate)})
+            found.append({violation.rule for violation in violations_of(defence.scenario, seed, rate=defence.rate)})
 
     assert any(defence.breaks in rules for rules in found), found
 

@@ -19,7 +19,7 @@ from tests.simulation.support.scenarios import LEASE, STAGE
 def test_concurrent_mismatches_harm_no_member(members: str, misfits: str):
     config = replace(STAGE.config, lease=replace(LEASE, quarantine_s=LEASE.quarantine_s + 1))
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         there = [await sim.add_member(name) for name in members]
         await sim.until(lambda: all(len(one.cluster.members) == len(members) for one in there))
@@ -34,7 +34,7 @@ def test_concurrent_mismatches_harm_no_member(members: str, misfits: str):
         assert [one.id for one in there if one.is_running] == ids
 
     with quiet():
-        Simulation(STAGE).run(story)
+        Simulation(STAGE).run(scenario)
 
 
 @pytest.mark.parametrize("members", ["a", "abc"])
@@ -43,7 +43,7 @@ def test_mismatch_is_rejected_before_registration(members: str):
     stage = replace(STAGE, registry=OrderedRegistry, lookup=lambda *_: PartitionIdentityLookup())
     config = replace(STAGE.config, lease=replace(LEASE, quarantine_s=LEASE.quarantine_s + 1))
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         there = [await sim.add_member(name) for name in members]
         await sim.until(lambda: all(len(one.cluster.members) == len(members) for one in there))
         assert isinstance(sim.registry, OrderedRegistry)
@@ -56,14 +56,14 @@ def test_mismatch_is_rejected_before_registration(members: str):
         assert sim.registry.look() == before
 
     with quiet():
-        Simulation(stage).run(story)
+        Simulation(stage).run(scenario)
 
 
 @pytest.mark.parametrize("members", ["ab", "abc"])
 def test_returning_outdated_member_stops_no_others(members: str):
     config = replace(STAGE.config, lease=replace(LEASE, quarantine_s=LEASE.quarantine_s + 1))
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         former = await sim.add_member("x")
         former.pause(3.0)
@@ -80,4 +80,4 @@ def test_returning_outdated_member_stops_no_others(members: str):
         assert any(former_id in one.cluster.block_list for one in there)
 
     with quiet():
-        Simulation(STAGE).run(story)
+        Simulation(STAGE).run(scenario)

@@ -26,7 +26,7 @@ def unordered(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -
 
 @pytest.mark.thorough
 def test_unreachable_group_cannot_join(unordered: Simulation):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         members = [await sim.add_member(name) for name in "ab"]
         ids = {member.id for member in members}
         await sim.sleep(9)
@@ -40,25 +40,25 @@ def test_unreachable_group_cannot_join(unordered: Simulation):
         await call_some(members[0], 10)
 
     with quiet():
-        unordered.run(story)
+        unordered.run(scenario)
 
 
 def test_all_members_start_concurrently(unordered: Simulation):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         members = await asyncio.gather(*(sim.add_member(name) for name in "abcde"))
 
         await sim.until(lambda: all(len(member.cluster.members) == 5 for member in members))
         await call_some(members[0])
 
     with quiet():
-        unordered.run(story)
+        unordered.run(scenario)
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("lookup", [None, PartitionIdentityLookup])
 @pytest.mark.parametrize(("running", "newcomers"), [("abc", "xy"), ("ab", "xy")], ids=["fewer", "as many"])
 def test_isolated_newcomers_evict_no_member(lookup, running, newcomers):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         open_list(sim)
         members = [await sim.add_member(name, offset_s=0) for name in running]
@@ -75,12 +75,12 @@ def test_isolated_newcomers_evict_no_member(lookup, running, newcomers):
 
     stage = replace(STAGE, config=ClusterConfig(), links=RemoteConfig(), registry=RedisRegistry)
     with quiet():
-        Simulation(stage if lookup is None else replace(stage, lookup=lambda *_: lookup())).run(story)
+        Simulation(stage if lookup is None else replace(stage, lookup=lambda *_: lookup())).run(scenario)
 
 
 @pytest.mark.thorough
 def test_unreachable_group_cannot_join_paused_cluster(unordered: Simulation):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         members = [await sim.add_member(name) for name in "ab"]
         await sim.sleep(9)
         for old, new in product("ab", "xyz"):
@@ -94,11 +94,11 @@ def test_unreachable_group_cannot_join_paused_cluster(unordered: Simulation):
         assert [type(end) for end in await starts] == [UnreachableError] * 3
 
     with quiet():
-        unordered.run(story)
+        unordered.run(scenario)
 
 
 def test_unreachable_newcomer_fails_no_call_with_seeds():
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         members = [await sim.add_member(name) for name in "ab"]
         await sim.until(lambda: len(members[0].cluster.members) == 2)
         for old in "ab":
@@ -113,11 +113,11 @@ def test_unreachable_newcomer_fails_no_call_with_seeds():
         assert isinstance(start.exception(), UnreachableError)
 
     with quiet():
-        Simulation(replace(SEEDED, config=simulated_config(LeaseConfig()))).run(story)
+        Simulation(replace(SEEDED, config=simulated_config(LeaseConfig()))).run(scenario)
 
 
 def test_blocked_unreachable_process_names_address():
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         for old in "ab":
             await sim.add_member(old)
             sim.network.reject(old, "x")
@@ -127,4 +127,4 @@ def test_blocked_unreachable_process_names_address():
             await sim.add_member("x")
 
     with quiet():
-        Simulation(replace(STAGE, config=ClusterConfig())).run(story)
+        Simulation(replace(STAGE, config=ClusterConfig())).run(scenario)

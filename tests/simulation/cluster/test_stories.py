@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.cluster.stories import PAGE, STORIES, section
+from tests.simulation.cluster.stories import PAGE, SCENARIOS, section
 
 
-@pytest.mark.parametrize("happens", STORIES, ids=[happens.__name__ for happens in STORIES])
-def test_page_matches_scenario(happens):
-    told = section(happens)
+@pytest.mark.parametrize("scenario", SCENARIOS, ids=[scenario.__name__ for scenario in SCENARIOS])
+def test_page_matches_scenario(scenario):
+    told = section(scenario)
 
     page = PAGE.read_text(encoding="utf-8")
 
@@ -18,12 +18,12 @@ def test_page_matches_scenario(happens):
     assert _events(written) == _events(told), f"`make docs` writes the page anew; look at what changes:\n{told}"
 
 
-def _events(story: str) -> list[str]:
-    """The lines of a story. Those of one moment are in any order, which may change with every draw of a pause."""
-    return sorted(story.strip().splitlines())
+def _events(trace: str) -> list[str]:
+    """The lines of a trace. Those of one moment are in any order, which may change with every draw of a pause."""
+    return sorted(trace.strip().splitlines())
 
 
 def test_page_has_no_extra_scenario():
     page = PAGE.read_text(encoding="utf-8")
 
-    assert page.count("\n## ") == len(STORIES)
+    assert page.count("\n## ") == len(SCENARIOS)

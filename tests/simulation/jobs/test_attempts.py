@@ -68,7 +68,7 @@ async def outlast_lease(sim):
 @pytest.mark.parametrize(("fault", "members"), thorough_after_first([(crash, 1), (crash, 3), (outlast_lease, 3)]))
 @pytest.mark.parametrize(("attempts", "runs"), [(1, 3), (4, 4)])
 def test_lost_attempts_fail_only_their_job(fault, members, attempts, runs):
-    async def story(sim, client):
+    async def scenario(sim, client):
         run, ada = client.process.run, client.cluster.grain(Worker, "ada")
         outbox = client.cluster.outbox.options(attempts=attempts, on_failure=ada.report)
         jobs = [await run(outbox.call_later(SOON, ada.work, name)) for name in ("poison", "harmless")]
@@ -81,11 +81,11 @@ def test_lost_attempts_fail_only_their_job(fault, members, attempts, runs):
         assert (SEEN.count("poison"), SEEN.count("harmless")) == (runs, 1)
         assert [await run(client.cluster.outbox.status(job)) for job in jobs] == ["failed", None]
 
-    simulate(story, [Worker], members=members)
+    simulate(scenario, [Worker], members=members)
 
 
 def test_blocking_job_succeeds_after_lease_returns():
-    async def story(sim, client):
+    async def scenario(sim, client):
         ada = client.cluster.grain(Worker, "ada")
         await client.process.run(client.cluster.outbox.options(attempts=1).call(ada.work, "report"))
         await sim.until(lambda: SEEN)
@@ -93,7 +93,7 @@ def test_blocking_job_succeeds_after_lease_returns():
         sim.members[0].pause(6)
         await sim.until(lambda: not entries(sim))
 
-    simulate(story, [Worker], members=1)
+    simulate(scenario, [Worker], members=1)
 
     assert SEEN == ["report"]
 
@@ -109,7 +109,7 @@ class StoredPicture(Picture):
 
 @pytest.mark.parametrize("kind", [Picture, StoredPicture])
 def test_crashes_count_without_await(kind):
-    async def story(sim, client):
+    async def scenario(sim, client):
         outbox = client.cluster.outbox
         job = await client.process.run(
             outbox.options(attempts=1).call_later(SOON, client.cluster.grain(kind, "a").resize)
@@ -125,11 +125,11 @@ def test_crashes_count_without_await(kind):
 
         assert (len(SEEN), await client.process.run(outbox.status(job))) == (3, "failed")
 
-    simulate(story, [kind], members=1)
+    simulate(scenario, [kind], members=1)
 
 
 def test_finished_steps_reset_crash_count():
-    async def story(sim, client):
+    async def scenario(sim, client):
         ada = client.cluster.grain(Worker, "ada")
         await client.process.run(client.cluster.outbox.options(attempts=1).call(ada.work_in_steps))
 
@@ -138,7 +138,7 @@ def test_finished_steps_reset_crash_count():
             await crash(sim)
         await sim.until(lambda: not entries(sim), timeout_s=400)
 
-    simulate(story, [Worker], members=1)
+    simulate(scenario, [Worker], members=1)
 
     assert "".join(SEEN) == "abbccddee"
 
@@ -147,7 +147,7 @@ def test_finished_steps_reset_crash_count():
 @pytest.mark.parametrize("timeout", [None, timedelta(seconds=0.2)])
 @pytest.mark.parametrize("outage_s", thorough_after_first([0.1, 10]))
 def test_lost_commit_reply_skips_failure_handler(method, timeout, outage_s):
-    async def story(sim, client):
+    async def scenario(sim, client):
         run, link = client.process.run, sim.members[0].link
         await run(client.cluster.grain(Worker, "ada").pay(method, timeout))
 
@@ -159,12 +159,12 @@ def test_lost_commit_reply_skips_failure_handler(method, timeout, outage_s):
 
         assert (SEEN, await run(client.cluster.grain(Worker, "bob").read())) == ([], 1)
 
-    simulate(story, [Worker], members=1)
+    simulate(scenario, [Worker], members=1)
 
 
 @pytest.mark.parametrize("options", [{}, {"key": "once", "attempts": 2}])
 def test_lost_removal_does_not_rerun_job(options):
-    async def story(sim, client):
+    async def scenario(sim, client):
         ada, link = client.cluster.grain(Worker, "ada"), sim.members[0].link
         await client.process.run(client.cluster.outbox.options(**options).call_later(SOON, ada.work, "mail"))
         await sim.until(lambda: SEEN)
@@ -174,13 +174,13 @@ def test_lost_removal_does_not_rerun_job(options):
         link.heal()
         await sim.until(lambda: not entries(sim))
 
-    simulate(story, [Worker], members=1)
+    simulate(scenario, [Worker], members=1)
 
     assert SEEN == ["mail"]
 
 
 def test_client_waits_for_member_until_timeout():
-    async def story(sim, client):
+    async def scenario(sim, client):
         outbox, ada = client.cluster.outbox, client.cluster.grain(Worker, "ada")
         await sim.members[0].leave()
 
@@ -191,6 +191,6 @@ def test_client_waits_for_member_until_timeout():
         await sim.add_member("next")
         await sim.until(lambda: storing.done() and SEEN)
 
-    simulate(story, [Worker], members=1)
+    simulate(scenario, [Worker], members=1)
 
     assert SEEN == ["in time"]

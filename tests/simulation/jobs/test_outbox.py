@@ -49,7 +49,7 @@ class Account(Grain):
 def test_money_is_conserved_under_faults(seed: int, shards: int):
     """Also when the database loses its last seconds: it loses both ends of a payment, or none."""
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         draw = sim.random("payments")
         client = await start_with_client(sim, ("one", "two", "three"))
         accounts: list[Any] = [client.cluster.grain(Account, str(number)) for number in range(ACCOUNTS)]
@@ -71,13 +71,13 @@ def test_money_is_conserved_under_faults(seed: int, shards: int):
         assert len(set(balances)) > 1
 
     stage = Stage(kinds=lambda sim: [Account], extensions=lambda sim: [Reminders()], shards=shards)
-    Simulation(stage, seed=seed).run(story)
+    Simulation(stage, seed=seed).run(scenario)
 
 
 def test_lost_completed_payment_is_redone():
     """The queue could not write that the call had ended before the database went back to a moment before the call."""
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         member = await sim.add_member("one")
         ada, bob = (member.cluster.grain(Account, name) for name in ("ada", "bob"))
@@ -99,11 +99,11 @@ def test_lost_completed_payment_is_redone():
         assert await other.process.run(other.cluster.grain(Account, "bob").has()) == AT_FIRST + 10
 
     stage = Stage(kinds=lambda sim: [Account], extensions=lambda sim: [Reminders()])
-    Simulation(stage, seed=1).run(story)
+    Simulation(stage, seed=1).run(scenario)
 
 
 def test_unacknowledged_payment_is_not_undone():
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         member = await sim.add_member("one")
         ada, bob = (member.cluster.grain(Account, name, timeout=20) for name in ("ada", "bob"))
@@ -122,7 +122,7 @@ def test_unacknowledged_payment_is_not_undone():
         assert await member.process.run(bob.has()) == AT_FIRST + 10 - spent
 
     stage = Stage(kinds=lambda sim: [Account], extensions=lambda sim: [Reminders()])
-    Simulation(stage, seed=1).run(story)
+    Simulation(stage, seed=1).run(scenario)
 
 
 def test_long_wait_for_busy_receiver_warns(caplog):
@@ -137,13 +137,13 @@ def test_long_wait_for_busy_receiver_warns(caplog):
             begun.append(page)
             await asyncio.sleep(4)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         member = await sim.add_member("one")
         await member.process.run(member.cluster.grain(Printer, "1").queue())
         await sim.until(lambda: len(set(begun)) == 5, 120)
 
-    Simulation(Stage(kinds=lambda _: [Printer], extensions=lambda _: [Reminders(call_timeout_s=10)])).run(story)
+    Simulation(Stage(kinds=lambda _: [Printer], extensions=lambda _: [Reminders(call_timeout_s=10)])).run(scenario)
 
     assert "job timed out waiting for its turn" in caplog.text
 
@@ -159,7 +159,7 @@ def test_order_survives_lapsed_lease():
         async def write(self, number: int) -> None:
             lines.append(number)
 
-    async def story(simulation):
+    async def scenario(simulation):
         await simulation.open_database()
         member = await simulation.add_member("a")
         await member.process.run(member.cluster.grain(Book, "one").plan())
@@ -169,7 +169,7 @@ def test_order_survives_lapsed_lease():
         simulation.primary.resume()
         await simulation.until(lambda: len(set(lines)) == 100)
 
-    Simulation(Stage(kinds=lambda _: [Book], config=ClusterConfig(), extensions=lambda _: [Reminders()])).run(story)
+    Simulation(Stage(kinds=lambda _: [Book], config=ClusterConfig(), extensions=lambda _: [Reminders()])).run(scenario)
 
     assert list(dict.fromkeys(lines)) == list(range(100))
 
@@ -193,12 +193,12 @@ def test_waiting_step_does_not_outlive_its_attempt():
             if len(attempts) < 3:
                 await asyncio.gather(self.outbox.step("reserve", reserve), self.outbox.step("charge", charge))
 
-    async def story(simulation):
+    async def scenario(simulation):
         await simulation.open_database()
         member = await simulation.add_member("a")
         await member.process.run(member.cluster.outbox.call(member.cluster.grain(Order, "one").fulfil))
         await simulation.sleep(100)
 
-    Simulation(Stage(kinds=lambda _: [Order], config=ClusterConfig(), extensions=lambda _: [Reminders()])).run(story)
+    Simulation(Stage(kinds=lambda _: [Order], config=ClusterConfig(), extensions=lambda _: [Reminders()])).run(scenario)
 
     assert (len(attempts), charges) == (3, [1])

@@ -18,7 +18,7 @@ from tests.support.parameters import thorough_after_first
 
 @pytest.mark.parametrize("seed", thorough_after_first(range(4)))
 def test_signals_and_steps_survive_faults(seed):
-    async def story(sim, client):
+    async def scenario(sim, client):
         draw, customers = sim.random("faults"), Customers(client.cluster, 24)
         for member in sim.members:
             member.link.loss = member.link.late = 0.01
@@ -33,11 +33,11 @@ def test_signals_and_steps_survive_faults(seed):
 
         assert await client.process.run(customers.check(10)) == []
 
-    simulate(story, [Order, Shop], seed=seed, shards=3)
+    simulate(scenario, [Order, Shop], seed=seed, shards=3)
 
 
 def test_waiting_job_is_visible_and_cancellable():
-    async def story(sim, client):
+    async def scenario(sim, client):
         cluster, run = client.cluster, client.process.run
         await run(cluster.grain(Shop, "7").place())
         job = await run(cluster.outbox.options().call(cluster.grain(Order, "8").fulfil))
@@ -50,7 +50,7 @@ def test_waiting_job_is_visible_and_cancellable():
         assert [await run(cluster.outbox.cancel(job)) for _ in range(2)] == [True, False]
         assert await run(describe_waiting_jobs(cluster, "order", "8")) == []
 
-    simulate(story, [Order, Shop])
+    simulate(scenario, [Order, Shop])
 
 
 @pytest.mark.parametrize("jobs_max", [None, 1])
@@ -68,13 +68,13 @@ def test_job_may_outlast_call_timeout(jobs_max):
                 await asyncio.sleep(4.7)
                 await self.context.grain(Progress, "all").report()
 
-    async def story(sim, client):
+    async def scenario(sim, client):
         for number in range(4):
             job = client.cluster.outbox.options(attempts=1).call(client.cluster.grain(Import, str(number)).run)
             await client.process.run(job)
         await sim.until(lambda: not entries(sim), timeout_s=200)
 
-    simulate(story, [Import.kind(jobs_max=jobs_max), Progress], members=2, call_timeout_s=10)
+    simulate(scenario, [Import.kind(jobs_max=jobs_max), Progress], members=2, call_timeout_s=10)
 
     assert events == {"start": 4, "report": 28}
 
@@ -95,7 +95,7 @@ def test_jobs_max_is_per_member_and_kind():
         async def send(self) -> None:
             done.append("mail")
 
-    async def story(sim, client):
+    async def scenario(sim, client):
         cluster = client.cluster
 
         async def store():
@@ -107,7 +107,7 @@ def test_jobs_max_is_per_member_and_kind():
         await client.process.run(store())
         await sim.until(lambda: not entries(sim), timeout_s=200)
 
-    simulate(story, [Render.kind(jobs_max=3), Mail], members=2, calls_max=80)
+    simulate(scenario, [Render.kind(jobs_max=3), Mail], members=2, calls_max=80)
 
     assert list(peak.values()) == [3, 3]
     assert len(done) == len(set(done)) == 151

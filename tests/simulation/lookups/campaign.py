@@ -22,17 +22,17 @@ CLUSTERS_EVERY = 20
 def run(seed: int, block: Block) -> None:
     storm_run = storm(seed)
     block.answered += storm_run.answers.get("ok", 0)
-    if storm_run.world.violations:
+    if storm_run.cluster.violations:
         lookup = list(LOOKUPS)[seed % len(LOOKUPS)]
-        block.stories.append(
-            f"--- seed {seed}, {lookup}: {storm_run.world.violations[:3]}, schedule: {storm_run.schedule}"
+        block.failures.append(
+            f"--- seed {seed}, {lookup}: {storm_run.cluster.violations[:3]}, schedule: {storm_run.schedule}"
         )
     if seed % CLUSTERS_EVERY == 0:
         whole = storm_of(seed // CLUSTERS_EVERY)
         report = run_storm(whole, seed)
         block.answered += report.answered
         if report.violations:
-            block.stories.append(f"--- seed {seed}, whole clusters\n{explain(whole, report)}")
+            block.failures.append(f"--- seed {seed}, whole clusters\n{explain(whole, report)}")
 
 
 def run_block(seeds: range) -> Block:

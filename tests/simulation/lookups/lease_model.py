@@ -113,7 +113,7 @@ class Replaced(Struct, frozen=True):
     until: int
 
 
-class World(Struct, frozen=True):
+class Snapshot(Struct, frozen=True):
     """Everything at one moment. `shard` is never changed, but copied."""
 
     now: int
@@ -137,12 +137,12 @@ class World(Struct, frozen=True):
     def moment(self) -> Moment:
         return Moment(self.now * SECOND + self.ahead_us, str(self.history))
 
-    def with_member(self, member: Member, shard: MemoryShard | None = None) -> World:
+    def with_member(self, member: Member, shard: MemoryShard | None = None) -> Snapshot:
         members = tuple([member if one.name == member.name else one for one in self.members])
         return replace(self, members=members, shard=self.shard if shard is None else shard)
 
-    def swapped(self) -> World:
-        """The world as members see it that are behind: the two primaries have changed places. Twice is the same."""
+    def swapped(self) -> Snapshot:
+        """The snapshot as members see it that are behind: the two primaries have changed places. Twice is the same."""
         old = self.replaced
         assert old is not None
         return replace(
@@ -150,165 +150,169 @@ class World(Struct, frozen=True):
         )
 
 
-Events: TypeAlias = Iterator[tuple[str, World]]
-"""What may happen, in words, and the world after it."""
+Events: TypeAlias = Iterator[tuple[str, Snapshot]]
+"""What may happen, in words, and the snapshot after it."""
 
 
-def members_that_renew(*names: str) -> World:
+def members_that_renew(*names: str) -> Snapshot:
     """Members that have just renewed their leases. The grain runs on the first one."""
-    world = World(BEGINNING, MemoryShard(), 1, tuple([Member(name) for name in names]))
+    snapshot = Snapshot(BEGINNING, MemoryShard(), 1, tuple([Member(name) for name in names]))
     for _ in range(int(CONFIG.quarantine_s) + 1):
-        world = a_second_later(world)
-    _, world = next(_claiming(world, world.members[0]))
-    return a_second_later(world)
+        snapshot = a_second_later(snapshot)
+    _, snapshot = next(_claiming(snapshot, snapshot.members[0]))
+    return a_second_later(snapshot)
 
 
-def a_second_later(world: World) -> World:
-    """The world after a second in which all members that aren't away have renewed their leases."""
-    world = replace(world, now=world.now + 1, shard=world.shard.copy())
-    if (old := world.replaced) is not None:
-        world = replace(world, replaced=replace(old, shard=old.shard.copy()) if world.now <= old.until else None)
+def a_second_later(snapshot: Snapshot) -> Snapshot:
+    """The snapshot after a second in which all members that aren't away have renewed their leases."""
+    snapshot = replace(snapshot, now=snapshot.now + 1, shard=snapshot.shard.copy())
+    if (old := snapshot.replaced) is not None:
+        snapshot = replace(
+            snapshot, replaced=replace(old, shard=old.shard.copy()) if snapshot.now <= old.until else None
+        )
     members = []
-    for member in world.members:
-        if member.is_behind and world.replaced is None:
+    for member in snapshot.members:
+        if member.is_behind and snapshot.replaced is None:
             member = replace(member, is_behind=False)
         if not member.away and member.lease.phase is not Phase.ENDED:
-            seen = world.swapped() if member.is_behind else world
+            seen = snapshot.swapped() if member.is_behind else snapshot
             # Whatever had no answer within the second has failed.
-            member = _renewed(replace(member, question=None), seen.shard, seen.moment, world.now)
+            member = _renewed(replace(member, question=None), seen.shard, seen.moment, snapshot.now)
         members.append(member)
-    return _acted(replace(world, members=tuple(members)))
+    return _acted(replace(snapshot, members=tuple(members)))
 
 
-def violation(world: World) -> str:
+def violation(snapshot: Snapshot) -> str:
     """Tell which promise is broken; '' for none."""
     acting = [
-        (member.name, member.active.token) for member in world.members if member.active and member.may_act(world.now)
+        (member.name, member.active.token)
+        for member in snapshot.members
+        if member.active and member.may_act(snapshot.now)
     ]
     if len(acting) > 1:
         return f"two activations of {GRAIN} may act at the same time: on {' and '.join([name for name, _ in acting])}"
-    if acting and acting[0][1] < world.newest:
+    if acting and acting[0][1] < snapshot.newest:
         return f"{GRAIN} may act on {acting[0][0]}, and a newer activation has acted before"
     return ""
 
 
 class NoSuchEventError(Exception):
-    """An event of a story can't happen at this moment."""
+    """An event of a trace can't happen at this moment."""
 
 
-def played(world: World, *story: str) -> World:
-    """The world after a story: the words of events, and `3 s pass`."""
-    for event in story:
+def replay(snapshot: Snapshot, *trace: str) -> Snapshot:
+    """The snapshot after a trace: the words of events, and `3 s pass`."""
+    for event in trace:
         if event.endswith(" s pass"):
             for _ in range(int(event.removesuffix(" s pass"))):
-                world = a_second_later(world)
+                snapshot = a_second_later(snapshot)
         else:
-            following = dict(events(world, FAULTS))
+            following = dict(events(snapshot, FAULTS))
             if event not in following:
                 raise NoSuchEventError(f"{event!r} can't happen now; expected one of: {', '.join(following)}")
-            world = following[event]
-    return world
+            snapshot = following[event]
+    return snapshot
 
 
 # --- events ---------------------------------------------------------------------------------------------------
 
 
-def events(world: World, faults: Iterable[str]) -> Events:
+def events(snapshot: Snapshot, faults: Iterable[str]) -> Events:
     """Everything that may happen at this moment, with these faults of the database."""
-    for event, after in _events(world, faults):
+    for event, after in _events(snapshot, faults):
         yield event, _acted(after)
 
 
-def _acted(world: World) -> World:
-    """The world, in which whoever may act does."""
-    newest = max([one.active.token for one in world.members if one.active and one.may_act(world.now)], default=0)
-    return world if newest <= world.newest else replace(world, newest=newest)
+def _acted(snapshot: Snapshot) -> Snapshot:
+    """The snapshot, in which whoever may act does."""
+    newest = max([one.active.token for one in snapshot.members if one.active and one.may_act(snapshot.now)], default=0)
+    return snapshot if newest <= snapshot.newest else replace(snapshot, newest=newest)
 
 
-def _events(world: World, faults: Iterable[str]) -> Events:
-    for member in world.members:
+def _events(snapshot: Snapshot, faults: Iterable[str]) -> Events:
+    for member in snapshot.members:
         if member.lease.phase is Phase.ENDED:
             continue
         if member.is_behind:
-            yield f"{member.name} follows the new primary", world.with_member(replace(member, is_behind=False))
-            yield from ((event, after.swapped()) for event, after in _doing(world.swapped(), member))
+            yield f"{member.name} follows the new primary", snapshot.with_member(replace(member, is_behind=False))
+            yield from ((event, after.swapped()) for event, after in _doing(snapshot.swapped(), member))
         else:
-            yield from _doing(world, member)
+            yield from _doing(snapshot, member)
     for fault in faults:
-        yield from FAULTS[fault](world)
+        yield from FAULTS[fault](snapshot)
 
 
-def _doing(world: World, member: Member) -> Events:
+def _doing(snapshot: Snapshot, member: Member) -> Events:
     if member.away:
-        yield from _returning(world, member)
+        yield from _returning(snapshot, member)
         return
-    yield from _leaving(world, member)
-    if member.lease.sent_at < world.now or _has_other_history(world, member):
-        shard = world.shard.copy()
-        after = _renewed(member, shard, world.moment, world.now)
-        yield f"{member.name} renews its lease", world.with_member(after, shard)
-    yield from _asking(world, member)
+    yield from _leaving(snapshot, member)
+    if member.lease.sent_at < snapshot.now or _has_other_history(snapshot, member):
+        shard = snapshot.shard.copy()
+        after = _renewed(member, shard, snapshot.moment, snapshot.now)
+        yield f"{member.name} renews its lease", snapshot.with_member(after, shard)
+    yield from _asking(snapshot, member)
 
 
-def _has_other_history(world: World, member: Member) -> bool:
+def _has_other_history(snapshot: Snapshot, member: Member) -> bool:
     """True if the database has restarted, or lost data, since the member renewed its lease."""
-    past = world.shard.history
-    return past is None or (past.id, past.generation) != (str(world.history), member.lease.generation)
+    past = snapshot.shard.history
+    return past is None or (past.id, past.generation) != (str(snapshot.history), member.lease.generation)
 
 
-def _leaving(world: World, member: Member) -> Events:
-    yield f"{member.name} stands still", world.with_member(replace(member, away=True))
-    shard = world.shard.copy()
-    asked = _answered(_renewal(member, world.now), member, shard, world.moment)
+def _leaving(snapshot: Snapshot, member: Member) -> Events:
+    yield f"{member.name} stands still", snapshot.with_member(replace(member, away=True))
+    shard = snapshot.shard.copy()
+    asked = _answered(_renewal(member, snapshot.now), member, shard, snapshot.moment)
     yield (
         f"{member.name} stands still, and has yet to read the answer to its last renewal",
-        world.with_member(replace(member, away=True, renewal=asked), shard),
+        snapshot.with_member(replace(member, away=True, renewal=asked), shard),
     )
 
 
-def _returning(world: World, member: Member) -> Events:
+def _returning(snapshot: Snapshot, member: Member) -> Events:
     back = replace(member, away=False, renewal=None)
-    yield f"{member.name} goes on", world.with_member(back)
+    yield f"{member.name} goes on", snapshot.with_member(back)
     if member.renewal is not None:
-        shard = world.shard.copy()
-        after = _with_renewal(back, member.renewal, shard, world.moment, world.now)
-        yield f"{member.name} goes on, and reads the old answer to its renewal", world.with_member(after, shard)
+        shard = snapshot.shard.copy()
+        after = _with_renewal(back, member.renewal, shard, snapshot.moment, snapshot.now)
+        yield f"{member.name} goes on, and reads the old answer to its renewal", snapshot.with_member(after, shard)
 
 
-def _asking(world: World, member: Member) -> Events:
+def _asking(snapshot: Snapshot, member: Member) -> Events:
     """Claim the grain, settle its activation after an event, or end it."""
     name, lease, active = member.name, member.lease, member.active
     if member.question is not None:
         if member.question.answer is not ON_ITS_WAY:
-            yield f"{name} reads the answer about {GRAIN}", world.with_member(_with_answer(member, world.now))
+            yield f"{name} reads the answer about {GRAIN}", snapshot.with_member(_with_answer(member, snapshot.now))
             return
-        shard = world.shard.copy()
-        member = replace(member, question=_answered(member.question, member, shard, world.moment))
+        shard = snapshot.shard.copy()
+        member = replace(member, question=_answered(member.question, member, shard, snapshot.moment))
         event = f"the question of {name} about {GRAIN} arrives, and {name} reads the answer"
-        yield event, world.with_member(_with_answer(member, world.now), shard)
+        yield event, snapshot.with_member(_with_answer(member, snapshot.now), shard)
     elif active is None:
-        if decide.reason_not_to_claim(lease, world.now) is None:
-            yield from _claiming(world, member)
+        if decide.reason_not_to_claim(lease, snapshot.now) is None:
+            yield from _claiming(snapshot, member)
         if lease.reconciling and not lease.past:
-            yield _without_orphans(world, member)
+            yield _without_orphans(snapshot, member)
     else:
         era = member.era(active.era)
-        mode = Mode.DROP if era is None else reconcile.mode_of(era, world.now, CONFIG)
+        mode = Mode.DROP if era is None else reconcile.mode_of(era, snapshot.now, CONFIG)
         if mode is Mode.DROP:
-            yield f"{name} drops its activation", world.with_member(_tidied(replace(member, active=None)))
+            yield f"{name} drops its activation", snapshot.with_member(_tidied(replace(member, active=None)))
             return
-        shard = world.shard.copy()
+        shard = snapshot.shard.copy()
         shard.release(name, [(GRAIN, active.token)])
-        yield f"{name} ends its activation", world.with_member(_tidied(replace(member, active=None)), shard)
+        yield f"{name} ends its activation", snapshot.with_member(_tidied(replace(member, active=None)), shard)
         if active.era != lease.current.number:
             restore = mode is Mode.RESTORE
-            asked = _question(member, world.now, token=active.token, restore=restore)
+            asked = _question(member, snapshot.now, token=active.token, restore=restore)
             wish = "to have the record of its activation restored" if restore else "whether it still has the record"
-            yield from _sent(world, member, asked, f"{name} asks {wish}")
+            yield from _sent(snapshot, member, asked, f"{name} asks {wish}")
 
 
-def _claiming(world: World, member: Member) -> Events:
-    yield from _sent(world, member, _question(member, world.now), f"{member.name} claims {GRAIN}")
+def _claiming(snapshot: Snapshot, member: Member) -> Events:
+    yield from _sent(snapshot, member, _question(member, snapshot.now), f"{member.name} claims {GRAIN}")
 
 
 def _question(member: Member, now: int, *, token: int = 0, restore: bool = False) -> Question:
@@ -318,23 +322,23 @@ def _question(member: Member, now: int, *, token: int = 0, restore: bool = False
     )
 
 
-def _sent(world: World, member: Member, asked: Question, event: str) -> Events:
+def _sent(snapshot: Snapshot, member: Member, asked: Question, event: str) -> Events:
     """Ask the database about the grain. The question may take time, and so may the answer."""
     member = replace(member, questions=asked.number, question=asked)
-    shard = world.shard.copy()
-    answered = replace(member, question=_answered(asked, member, shard, world.moment))
-    yield event, world.with_member(_with_answer(answered, world.now), shard)
-    yield f"{event}, and the answer takes time", world.with_member(answered, shard)
-    yield f"{event}, and the question takes time", world.with_member(member)
+    shard = snapshot.shard.copy()
+    answered = replace(member, question=_answered(asked, member, shard, snapshot.moment))
+    yield event, snapshot.with_member(_with_answer(answered, snapshot.now), shard)
+    yield f"{event}, and the answer takes time", snapshot.with_member(answered, shard)
+    yield f"{event}, and the question takes time", snapshot.with_member(member)
 
 
-def _without_orphans(world: World, member: Member) -> tuple[str, World]:
-    shard = world.shard.copy()
+def _without_orphans(snapshot: Snapshot, member: Member) -> tuple[str, Snapshot]:
+    shard = snapshot.shard.copy()
     record = shard.records.get(GRAIN)
     if record is not None and record.owner == member.name:
         shard.release(member.name, [(GRAIN, record.token)])
     lease = decide.reconciled(member.lease, member.lease.generation)
-    return f"{member.name} has settled everything", world.with_member(replace(member, lease=lease), shard)
+    return f"{member.name} has settled everything", snapshot.with_member(replace(member, lease=lease), shard)
 
 
 # --- questions to the database, and what follows from the answers ----------------------------------------------
@@ -417,45 +421,47 @@ def _uses(member: Member, era: Era) -> bool:
 # --- faults of the database -----------------------------------------------------------------------------------
 
 
-def _restarts(world: World) -> Events:
-    yield "the database restarts", _after_fault(world, history=world.history + 1)
+def _restarts(snapshot: Snapshot) -> Events:
+    yield "the database restarts", _after_fault(snapshot, history=snapshot.history + 1)
 
 
-def _loses_everything(world: World) -> Events:
-    yield "the database loses everything", _after_fault(world, shard=MemoryShard())
+def _loses_everything(snapshot: Snapshot) -> Events:
+    yield "the database loses everything", _after_fault(snapshot, shard=MemoryShard())
 
 
-def _comes_back_with_older_data(world: World) -> Events:
-    if world.kept is None:
-        yield "the database writes its data to the disk", replace(world, kept=world.shard)
+def _comes_back_with_older_data(snapshot: Snapshot) -> Events:
+    if snapshot.kept is None:
+        yield "the database writes its data to the disk", replace(snapshot, kept=snapshot.shard)
     else:
-        after = _after_fault(world, shard=world.kept, kept=None, history=world.history + 1)
+        after = _after_fault(snapshot, shard=snapshot.kept, kept=None, history=snapshot.history + 1)
         yield "the database restarts with what is on the disk", after
 
 
-def _fails_over(world: World) -> Events:
+def _fails_over(snapshot: Snapshot) -> Events:
     """The replica has what is on the disk, or else everything. One member doesn't hear of it yet."""
-    if world.kept is None:
-        yield "the database writes its data to the disk", replace(world, kept=world.shard)
-    old = Replaced(world.shard, world.history, world.now + round(CONFIG.quarantine_s - CONFIG.ttl_s))
-    after = _after_fault(world, shard=world.kept or world.shard, kept=None, history=world.history + 1, replaced=old)
-    for member in world.members:
+    if snapshot.kept is None:
+        yield "the database writes its data to the disk", replace(snapshot, kept=snapshot.shard)
+    old = Replaced(snapshot.shard, snapshot.history, snapshot.now + round(CONFIG.quarantine_s - CONFIG.ttl_s))
+    after = _after_fault(
+        snapshot, shard=snapshot.kept or snapshot.shard, kept=None, history=snapshot.history + 1, replaced=old
+    )
+    for member in snapshot.members:
         event = f"a replica is promoted, and {member.name} stays with the old primary"
         yield event, after.with_member(replace(member, is_behind=True))
 
 
-def _clock_jumps(world: World) -> Events:
+def _clock_jumps(snapshot: Snapshot) -> Events:
     # Back by almost 6 s: the clock hardly ever shows the same microsecond twice.
     for seconds, way, change_us in ((1, "forward", SECOND), (3, "forward", 3 * SECOND), (6, "back", 1 - 6 * SECOND)):
-        after = _after_fault(world, ahead_us=world.ahead_us + change_us)
+        after = _after_fault(snapshot, ahead_us=snapshot.ahead_us + change_us)
         yield f"the database's clock jumps {seconds} s {way}", after
 
 
-def _after_fault(world: World, **changes: Any) -> World:
-    return replace(world, faults=world.faults + 1, **changes)
+def _after_fault(snapshot: Snapshot, **changes: Any) -> Snapshot:
+    return replace(snapshot, faults=snapshot.faults + 1, **changes)
 
 
-FAULTS: Final[dict[str, Callable[[World], Events]]] = {
+FAULTS: Final[dict[str, Callable[[Snapshot], Events]]] = {
     "restart": _restarts,
     "loss": _loses_everything,
     "older data": _comes_back_with_older_data,
@@ -464,26 +470,26 @@ FAULTS: Final[dict[str, Callable[[World], Events]]] = {
 }
 
 
-# --- equal worlds ---------------------------------------------------------------------------------------------
+# --- equal snapshots ---------------------------------------------------------------------------------------------
 
 
-def fingerprint(world: World) -> int:
-    """Equal for worlds from which the same can follow.
+def fingerprint(snapshot: Snapshot) -> int:
+    """Equal for snapshots from which the same can follow.
 
     Times count from now, and only while they can matter. Of tokens and generations only the order counts, because new
     ones are larger than all that there were. Members that have changed places make no difference. One thing is left
     out that could matter: for how long a lease has been over, which shows when the database's clock is set back.
 
     Past times are counted as ages, because Python has one hash for -1 and -2. These are hashes of 64 bits: of a million
-    worlds, one is taken for another by chance in one walk of ten million.
+    snapshots, one is taken for another by chance in one walk of ten million.
     """
-    now, moment, shards = world.now, world.moment, [world.shard]
-    if world.kept is not None:
-        shards.append(world.kept)
-    if world.replaced is not None:
-        shards.append(world.replaced.shard)
-    tokens, generations = {0, world.newest}, {0}
-    for member in world.members:
+    now, moment, shards = snapshot.now, snapshot.moment, [snapshot.shard]
+    if snapshot.kept is not None:
+        shards.append(snapshot.kept)
+    if snapshot.replaced is not None:
+        shards.append(snapshot.replaced.shard)
+    tokens, generations = {0, snapshot.newest}, {0}
+    for member in snapshot.members:
         lease = member.lease
         generations.add(lease.generation)
         tokens.add(lease.token_seen)
@@ -509,20 +515,20 @@ def fingerprint(world: World) -> int:
     members = [
         hash(
             (
-                _of_member(member, now, world.ahead_us, token, generation),
+                _of_member(member, now, snapshot.ahead_us, token, generation),
                 *[_of_member_in(shard, member, moment.now) for shard in shards],
             )
         )
-        for member in world.members
+        for member in snapshot.members
     ]
     members.sort()
     return hash(
         (
             *members,
             *[_of_shard(shard, moment, token, generation) for shard in shards],
-            token[world.newest],
-            None if world.replaced is None else world.replaced.until - now,
-            world.faults,
+            token[snapshot.newest],
+            None if snapshot.replaced is None else snapshot.replaced.until - now,
+            snapshot.faults,
         )
     )
 

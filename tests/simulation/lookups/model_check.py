@@ -1,8 +1,8 @@
 """Every order of events in a small cluster, up to a number of events: `make orders`.
 
-The storms and scenes of the simulation try many orders. Here all of them are tried, for two or three members and one
+The storms and scenarios of the simulation try many orders. Here all of them are tried, for two or three members and one
 grain; `lease_model` has the events. States are looked at in the order of their distance, and each one once, so the
-first violation that is met has a story with the fewest events.
+first violation that is met has a trace with the fewest events.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from msgspec import Struct
 
 from tests.simulation.lookups.lease_model import (
     FAULTS,
-    World,
+    Snapshot,
     a_second_later,
     events,
     fingerprint,
     members_that_renew,
-    played,
+    replay,
     violation,
 )
 from tests.support.progress import say
@@ -34,15 +34,15 @@ from tests.support.progress import say
 RUNNING: Final = members_that_renew("a", "b")
 """The grain runs on `a`."""
 
-TAKEN_OVER: Final = played(
+TAKEN_OVER: Final = replay(
     RUNNING, "the database writes its data to the disk", "a stands still", "3 s pass", "b claims order/1"
 )
 """`a` stands still, so `b` has been granted the grain. The data on the disk is from before."""
 
-BACK: Final = played(TAKEN_OVER, "a goes on", "1 s pass")
+BACK: Final = replay(TAKEN_OVER, "a goes on", "1 s pass")
 """`a` has just renewed its lease, and has yet to ask about its activation."""
 
-LATE: Final = played(RUNNING, "a stands still", "1 s pass", "a goes on")
+LATE: Final = replay(RUNNING, "a stands still", "1 s pass", "a goes on")
 """`a` has missed a renewal, and may still act."""
 
 THREE: Final = members_that_renew("a", "b", "c")
@@ -61,11 +61,11 @@ class Walk(Struct, frozen=True):
 
     states: int
     violation: str = ""
-    story: tuple[str, ...] = ()
+    trace: tuple[str, ...] = ()
     """The events that lead to the violation."""
 
 
-def walk(start: World, *, events_max: int, faults: Iterable[str] = (), faults_max: int = 1) -> Walk:
+def walk(start: Snapshot, *, events_max: int, faults: Iterable[str] = (), faults_max: int = 1) -> Walk:
     """Look at every state that at most `events_max` events lead to, and stop at the first violation.
 
     Any time may pass before, between and after the events.
@@ -73,33 +73,33 @@ def walk(start: World, *, events_max: int, faults: Iterable[str] = (), faults_ma
     came_from: dict[int, tuple[int, str]] = {}
     """The state before each one that was seen, and the event between them."""
 
-    def new_states(world: World, before: int, event: str) -> Iterator[tuple[World, int]]:
+    def new_states(snapshot: Snapshot, before: int, event: str) -> Iterator[tuple[Snapshot, int]]:
         """This state and those that time makes of it, until one that was seen."""
-        while (state := fingerprint(world)) not in came_from:
+        while (state := fingerprint(snapshot)) not in came_from:
             came_from[state] = before, event
-            yield world, state
-            world, before, event = a_second_later(world), state, "1 s pass"
+            yield snapshot, state
+            snapshot, before, event = a_second_later(snapshot), state, "1 s pass"
 
     with _without_garbage_collection():
-        following: Iterable[tuple[World, int, str]] = [(start, 0, "")]
+        following: Iterable[tuple[Snapshot, int, str]] = [(start, 0, "")]
         for distance in range(events_max + 1):
             reached = []
             for after, before, event in following:
-                for world, state in new_states(after, before, event):
-                    if broken := violation(world):
+                for snapshot, state in new_states(after, before, event):
+                    if broken := violation(snapshot):
                         return Walk(len(came_from), broken, _story(state, came_from))
                     if distance < events_max:
-                        reached.append((world, state))
+                        reached.append((snapshot, state))
             following = (
                 (after, state, event)
-                for world, state in reached
-                for event, after in events(world, faults if world.faults < faults_max else ())
+                for snapshot, state in reached
+                for event, after in events(snapshot, faults if snapshot.faults < faults_max else ())
             )
     return Walk(len(came_from))
 
 
 def _story(state: int, came_from: dict[int, tuple[int, str]]) -> tuple[str, ...]:
-    story: list[str] = []
+    trace: list[str] = []
     seconds = 0
     while state:
         state, event = came_from[state]
@@ -107,11 +107,11 @@ def _story(state: int, came_from: dict[int, tuple[int, str]]) -> tuple[str, ...]
             seconds += 1
             continue
         if seconds:
-            story.append(f"{seconds} s pass")
+            trace.append(f"{seconds} s pass")
         if event:
-            story.append(event)
+            trace.append(event)
         seconds = 0
-    return tuple(reversed(story))
+    return tuple(reversed(trace))
 
 
 @contextmanager
@@ -146,7 +146,7 @@ def main() -> int:
             states += seen.states
             if seen.violation:
                 found += 1
-                say("\n".join([f"  {seen.violation}:", *(f"    {event}" for event in seen.story)]))
+                say("\n".join([f"  {seen.violation}:", *(f"    {event}" for event in seen.trace)]))
     say(f"every order of {options.events} events: {states:,} states, {found} violations")
     return 1 if found else 0
 

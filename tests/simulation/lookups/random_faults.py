@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from dbgrains.interfaces.plugins import IdentityLookup
 from dbgrains.testing import virtual_clock
-from tests.simulation.support.lookup_members import LEASE, LOOKUPS, SimulatedMember, World
+from tests.simulation.support.lookup_members import LEASE, LOOKUPS, LookupCluster, SimulatedMember
 
 NAMES: Final = [f"g{number}" for number in range(8)]
 MEMBERS_AT_FIRST: Final = 3
@@ -29,31 +29,31 @@ class Storm:
     """One run."""
 
     def __init__(self, seed: int, make_lookup: Callable[[], IdentityLookup], *, ordered: bool = True) -> None:
-        self.world = World(seed, make_lookup, ordered=ordered)
+        self.cluster = LookupCluster(seed, make_lookup, ordered=ordered)
         self.schedule: list[str] = []
         self.answers: dict[str, int] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
 
     async def run(self) -> Storm:
-        world = self.world
+        cluster = self.cluster
         for _ in range(MEMBERS_AT_FIRST):
-            await world.join()
+            await cluster.join()
         watch = self._spawn(self._watch())
         load = [self._spawn(self._load()) for _ in range(CALLERS)]
-        while world.now < STORM_S:
-            await asyncio.sleep(world.random.expovariate(1 / 0.6))
-            await self._strike(world.random.choice(FAULTS))
+        while cluster.now < STORM_S:
+            await asyncio.sleep(cluster.random.expovariate(1 / 0.6))
+            await self._strike(cluster.random.choice(FAULTS))
         for task in load:
             task.cancel()
         self._heal()
-        await asyncio.sleep(PEACE_S if self.world.ordered else PEACE_S + LEASE.ttl_s)
-        world.judge_in_peace()
+        await asyncio.sleep(PEACE_S if self.cluster.ordered else PEACE_S + LEASE.ttl_s)
+        cluster.judge_in_peace()
         for name in NAMES:
-            if (answer := await world.request(name, within_s=5.0)) != "ok":
-                world.violations.append(f"in peace {name} does not answer: {answer}")
-        world.judge_in_peace()
+            if (answer := await cluster.request(name, within_s=5.0)) != "ok":
+                cluster.violations.append(f"in peace {name} does not answer: {answer}")
+        cluster.judge_in_peace()
         watch.cancel()
-        for member in world.members:
+        for member in cluster.members:
             if not member.crashed:
                 member.crash()
                 await member.lookup.stop()
@@ -63,26 +63,26 @@ class Storm:
         return self
 
     async def _load(self) -> None:
-        draw = self.world.random
+        draw = self.cluster.random
         while True:
             await asyncio.sleep(draw.expovariate(8))
-            answer = await self.world.request(draw.choice(NAMES), within_s=draw.choice((0.3, 1.0, 3.0)))
+            answer = await self.cluster.request(draw.choice(NAMES), within_s=draw.choice((0.3, 1.0, 3.0)))
             kind = answer.partition(":")[0]
             self.answers[kind] = self.answers.get(kind, 0) + 1
 
     async def _watch(self) -> None:
         while True:
-            self.world.judge()
+            self.cluster.judge()
             await asyncio.sleep(0.1)
 
     async def _strike(self, fault: str) -> None:
-        world, draw = self.world, self.world.random
-        self.schedule.append(f"{world.now:.2f} {fault}")
-        alive = world.alive()
+        cluster, draw = self.cluster, self.cluster.random
+        self.schedule.append(f"{cluster.now:.2f} {fault}")
+        alive = cluster.alive()
         victim = draw.choice(alive)
         match fault:
             case "join" if len(alive) < MEMBERS_MAX:
-                await world.join()
+                await cluster.join()
             case "leave" if len(alive) > 1:
                 self._spawn(victim.leave())
                 victim.leaving = True
@@ -90,14 +90,14 @@ class Storm:
                 victim.crash()
                 self._spawn(victim.lookup.stop())
                 if draw.random() < 0.7:
-                    await world.join()
+                    await cluster.join()
             case "cut" if len(alive) > 1:
                 self._cut(victim, [draw.choice(alive)])
             case "cut newcomer" if len(alive) < MEMBERS_MAX:
-                self._cut(await world.join(), [victim])
+                self._cut(await cluster.join(), [victim])
             case "alone":
                 self._cut(victim, alive)
-                self._after(draw.uniform(0.2, 1), partial(world.registry.revoke, victim.id))
+                self._after(draw.uniform(0.2, 1), partial(cluster.registry.revoke, victim.id))
             case "isolate":
                 self._cut(victim, alive)
                 victim.cut_off = True
@@ -106,22 +106,22 @@ class Storm:
                 victim.cut_off = True
                 self._after(draw.uniform(0.2, 4), lambda: setattr(victim, "cut_off", False))
             case "loss":
-                world.loss = draw.choice((0.05, 0.2, 0.4))
-                self._after(draw.uniform(0.2, 2), lambda: setattr(world, "loss", 0.0))
+                cluster.loss = draw.choice((0.05, 0.2, 0.4))
+                self._after(draw.uniform(0.2, 2), lambda: setattr(cluster, "loss", 0.0))
             case "end":
                 for grain in victim.activations():
                     victim.passivate(grain)
 
     def _cut(self, victim: SimulatedMember, others: list[SimulatedMember]) -> None:
         cuts = {frozenset((victim.name, other.name)) for other in others if other is not victim}
-        self.world.cuts |= cuts
-        self._after(self.world.random.uniform(0.2, 4), lambda: self.world.cuts.difference_update(cuts))
+        self.cluster.cuts |= cuts
+        self._after(self.cluster.random.uniform(0.2, 4), lambda: self.cluster.cuts.difference_update(cuts))
 
     def _heal(self) -> None:
-        world = self.world
-        world.loss = 0.0
-        world.cuts.clear()
-        for member in world.members:
+        cluster = self.cluster
+        cluster.loss = 0.0
+        cluster.cuts.clear()
+        for member in cluster.members:
             member.cut_off = False
 
     def _after(self, seconds: float, what: Callable[[], object]) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from dbgrains.interfaces.plugins import IdentityLookup
-from tests.simulation.support.lookup_members import LEASE, SimulatedMember, World
+from tests.simulation.support.lookup_members import LEASE, LookupCluster, SimulatedMember
 
 MANY: Final = [f"r{number}" for number in range(150)]
 NEWS_S: Final = 2 * LEASE.renew_interval_s
@@ -17,14 +17,14 @@ HANDED_OVER_S: Final = 2.5
 """Within this time all have told the new owners, where messages that go astray are repeated after a second."""
 
 
-async def changes_while_many_start(seed: int, make_lookup: Callable[[], IdentityLookup]) -> World:
+async def changes_while_many_start(seed: int, make_lookup: Callable[[], IdentityLookup]) -> LookupCluster:
     """Members come and go while one member starts grain after grain; then another one is asked for the same."""
-    world = await _world(seed, make_lookup)
-    world.latency_s = 0.02  # so that many answers are on their way when the news come
-    draw = world.random
+    cluster = await _start_cluster(seed, make_lookup)
+    cluster.latency_s = 0.02  # so that many answers are on their way when the news come
+    draw = cluster.random
 
     async def change() -> None:
-        newcomer = await world.join()
+        newcomer = await cluster.join()
         await asyncio.sleep(draw.uniform(0.05, 0.3))
         if draw.random() < 0.7:
             newcomer.leaving = True
@@ -35,25 +35,25 @@ async def changes_while_many_start(seed: int, make_lookup: Callable[[], Identity
         await one.call(name)
 
     for _ in range(3):
-        one, other = draw.sample(world.alive(), 2)
+        one, other = draw.sample(cluster.alive(), 2)
         await asyncio.gather(change(), *(call_later(name) for name in MANY))
         await asyncio.gather(*(other.call(name) for name in MANY))
-        world.judge()
-        for member in world.alive():
+        cluster.judge()
+        for member in cluster.alive():
             for grain in member.activations():
                 member.passivate(grain)
         await asyncio.sleep(0.2)
-    return await _ended(world)
+    return await _ended(cluster)
 
 
-async def guest_whom_one_member_never_saw(seed: int, make_lookup: Callable[[], IdentityLookup]) -> World:
+async def guest_whom_one_member_never_saw(seed: int, make_lookup: Callable[[], IdentityLookup]) -> LookupCluster:
     """A member joins and leaves while another one hears no news: what that one runs changed hands twice meanwhile."""
-    world = await _world(seed, make_lookup)
-    holder, *others = world.alive()
+    cluster = await _start_cluster(seed, make_lookup)
+    holder, *others = cluster.alive()
     for name in MANY:
         await holder.call(name)
     holder.cut_off = True
-    guest = await world.join()
+    guest = await cluster.join()
     await asyncio.sleep(NEWS_S)
     guest.leaving = True
     await guest.leave()
@@ -61,47 +61,47 @@ async def guest_whom_one_member_never_saw(seed: int, make_lookup: Callable[[], I
     await asyncio.sleep(NEWS_S)
     for member in others:
         await asyncio.gather(*(member.call(name) for name in MANY))
-    world.judge()
-    return await _ended(world)
+    cluster.judge()
+    return await _ended(cluster)
 
 
-async def newcomer_whom_one_member_never_reaches(seed: int, make_lookup: Callable[[], IdentityLookup]) -> World:
+async def newcomer_whom_one_member_never_reaches(seed: int, make_lookup: Callable[[], IdentityLookup]) -> LookupCluster:
     """A member joins that one of the others never reaches. Whatever is called must answer all the same."""
-    world = await _world(seed, make_lookup)
-    one = world.random.choice(world.alive())
+    cluster = await _start_cluster(seed, make_lookup)
+    one = cluster.random.choice(cluster.alive())
     for name in MANY:
         await one.call(name)
-    newcomer = SimulatedMember(world, "newcomer")
-    world.cuts.add(frozenset((one.name, newcomer.name)))
-    world.members.append(newcomer)
+    newcomer = SimulatedMember(cluster, "newcomer")
+    cluster.cuts.add(frozenset((one.name, newcomer.name)))
+    cluster.members.append(newcomer)
     await newcomer.start()
     await asyncio.sleep(HANDED_OVER_S)
     for name in MANY:
-        if (answer := await world.request(name, within_s=1.0)) != "ok":
-            world.violations.append(f"{name} waits for two members that don't reach each other: {answer}")
+        if (answer := await cluster.request(name, within_s=1.0)) != "ok":
+            cluster.violations.append(f"{name} waits for two members that don't reach each other: {answer}")
     for member in (one, newcomer):  # what ends is given back across the cut as well, and begins anew anywhere
         for grain in member.activations():
             member.passivate(grain)
     await asyncio.sleep(HANDED_OVER_S)
     for name in MANY:
-        if (answer := await world.request(name, within_s=1.0)) != "ok":
-            world.violations.append(f"{name} is looked for where it has ended: {answer}")
-    world.judge()
-    return await _ended(world)
+        if (answer := await cluster.request(name, within_s=1.0)) != "ok":
+            cluster.violations.append(f"{name} is looked for where it has ended: {answer}")
+    cluster.judge()
+    return await _ended(cluster)
 
 
-async def _world(seed: int, make_lookup: Callable[[], IdentityLookup]) -> World:
+async def _start_cluster(seed: int, make_lookup: Callable[[], IdentityLookup]) -> LookupCluster:
     """Three members that agree."""
-    world = World(seed, make_lookup)
+    cluster = LookupCluster(seed, make_lookup)
     for _ in range(3):
-        await world.join()
+        await cluster.join()
     await asyncio.sleep(NEWS_S)
-    return world
+    return cluster
 
 
-async def _ended(world: World) -> World:
-    for member in world.members:
+async def _ended(cluster: LookupCluster) -> LookupCluster:
+    for member in cluster.members:
         if not member.crashed:
             member.crash()
             await member.lookup.stop()
-    return world
+    return cluster

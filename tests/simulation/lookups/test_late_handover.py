@@ -42,7 +42,7 @@ def test_late_chunk_revives_no_moved_grain(seed):
         await sim.sleep(0.9)
         sim.network.unblock("r", "o")
 
-    async def story(_):
+    async def scenario(_):
         first, _owner, second, _relay = [await sim.add_member(name) for name in "monr"]
         await call_all(first, 0.0, 6)
         sim.network.reject("m", "o")
@@ -58,6 +58,6 @@ def test_late_chunk_revives_no_moved_grain(seed):
         )
 
     with quiet():
-        sim.run(story)
+        sim.run(scenario)
 
     assert not list(one_at_a_time(sim.history))

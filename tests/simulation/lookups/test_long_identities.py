@@ -18,7 +18,7 @@ def test_handover_fits_smallest_message_limit():
         links=RemoteConfig(message_bytes_max=64 * 1024),
     )
 
-    async def story(sim):
+    async def scenario(sim):
         first = await sim.add_member("a")
         await asyncio.gather(*(first.request(f"{number:01000}", KIND, 0.0, 30) for number in range(200)))
 
@@ -27,4 +27,4 @@ def test_handover_fits_smallest_message_limit():
         await sim.until(lambda: not second.cluster.lookup.trouble, 5)
 
     with quiet():
-        Simulation(stage).run(story)
+        Simulation(stage).run(scenario)

@@ -11,11 +11,11 @@ from tests.simulation.lookups import lease_model
 from tests.simulation.lookups.lease_model import (
     FAULTS,
     NoSuchEventError,
-    World,
+    Snapshot,
     a_second_later,
     events,
     fingerprint,
-    played,
+    replay,
     violation,
 )
 from tests.simulation.lookups.model_check import BACK, LATE, RUNNING, STARTS, TAKEN_OVER, THREE, walk
@@ -37,7 +37,7 @@ class Rule:
 
     name: str
     ablation: Ablation
-    start: World
+    start: Snapshot
     faults: tuple[str, ...] = ()
     events_max: int = 3
 
@@ -60,10 +60,10 @@ def test_removing_rule_duplicates_activation(rule: Rule):
     with without(rule.ablation):
         seen = walk(rule.start, events_max=rule.events_max, faults=rule.faults)
 
-    say("\n  ".join([seen.violation, *seen.story]))
+    say("\n  ".join([seen.violation, *seen.trace]))
     assert seen.violation, f"{seen.states} states"
-    with suppress(NoSuchEventError):  # with the rule no member asks the question that the story ends with
-        assert violation(played(rule.start, *seen.story)) == "", "the rule makes no difference to this story"
+    with suppress(NoSuchEventError):  # with the rule no member asks the question that the trace ends with
+        assert violation(replay(rule.start, *seen.trace)) == "", "the rule makes no difference to this trace"
 
 
 @pytest.mark.parametrize(
@@ -81,11 +81,11 @@ def test_removing_rule_duplicates_activation(rule: Rule):
     ),
     ids=["short", "longer", "three members", "running", "taken over", "back", "late"],
 )
-def test_no_order_duplicates_activation(start: World, events_max: int, faults: list[str]):
+def test_no_order_duplicates_activation(start: Snapshot, events_max: int, faults: list[str]):
     seen = walk(start, events_max=events_max, faults=faults)
 
     say(f"{seen.states:,} states")
-    assert seen.violation == "", "\n".join([seen.violation, *seen.story])
+    assert seen.violation == "", "\n".join([seen.violation, *seen.trace])
     assert seen.states > 1_000
 
 
@@ -96,20 +96,20 @@ def test_initial_violation_is_detected():
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("start", STARTS.values(), ids=STARTS)
-def test_equal_fingerprints_behave_equally(start: World):
+def test_equal_fingerprints_behave_equally(start: Snapshot):
     faults = [fault for fault in FAULTS if fault != "clock"]  # `fingerprint` says what it leaves out there
 
-    def what_follows(world: World) -> set[int]:
-        after = [one for _, one in events(world, faults if not world.faults else ())]
-        return {fingerprint(one) for one in (a_second_later(world), *after)}
+    def what_follows(snapshot: Snapshot) -> set[int]:
+        after = [one for _, one in events(snapshot, faults if not snapshot.faults else ())]
+        return {fingerprint(one) for one in (a_second_later(snapshot), *after)}
 
     first: dict[int, set[int]] = {}
     reached = [start]
     for _ in range(3):
         known, reached = reached, []
-        for world in known:
-            later = a_second_later(world)
-            for one in (world, later, a_second_later(later)):
+        for snapshot in known:
+            later = a_second_later(snapshot)
+            for one in (snapshot, later, a_second_later(later)):
                 follows = what_follows(one)
                 if first.setdefault(fingerprint(one), follows) is follows:
                     reached += [after for _, after in events(one, faults if not one.faults else ())]
@@ -119,7 +119,7 @@ def test_equal_fingerprints_behave_equally(start: World):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("start", STARTS.values(), ids=STARTS)
-def test_hash_collisions_merge_no_worlds(start: World, monkeypatch: pytest.MonkeyPatch):
+def test_hash_collisions_merge_no_worlds(start: Snapshot, monkeypatch: pytest.MonkeyPatch):
     states = walk(start, events_max=3).states
 
     numbers: dict[object, int] = {}

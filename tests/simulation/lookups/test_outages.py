@@ -101,7 +101,7 @@ def test_long_outage_costs_one_quarantine(comes_back: Callable[[SimulatedDatabas
                 answered.setdefault(basket, sim.now)
             await asyncio.sleep(0.01)
 
-    async def story(sim: Simulation) -> float:
+    async def scenario(sim: Simulation) -> float:
         client = await start_with_client(sim, ("a", "b"), client="c")
         asking = [client.spawn(ask(sim, client, basket, timeout_s)) for basket in BASKETS for timeout_s in (0.1, 1.0)]
         await sim.until(lambda: len(answered) == len(BASKETS))
@@ -118,7 +118,7 @@ def test_long_outage_costs_one_quarantine(comes_back: Callable[[SimulatedDatabas
 
     sim = Simulation(STAGE, seed=seed)
     with quiet():
-        took_s = sim.run(story)
+        took_s = sim.run(scenario)
 
     assert [violation for check in PROTOCOL for violation in check(sim.history)] == []
     assert took_s < LEASE.quarantine_s + 2 * LEASE.renew_interval_s + LEASE.storage_timeout_s
@@ -163,7 +163,7 @@ def test_unstartable_calls_fail_fast(members: int, seed: int):
             answer = error
         ended.append(Ended(name, sim.now, answer))
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         parties: list[SimulatedMember | SimulatedClient] = [await sim.add_member(f"m{n}") for n in range(members)]
         parties.append(await sim.add_client("client"))
@@ -200,7 +200,7 @@ def test_unstartable_calls_fail_fast(members: int, seed: int):
         assert busy == []
 
     with quiet():
-        Simulation(STAGE, seed=seed).run(story)
+        Simulation(STAGE, seed=seed).run(scenario)
 
     assert wrong == []
 
@@ -214,7 +214,7 @@ def test_isolated_process_finds_moved_grains(seed: int):
     """
     answers: list[float] = []
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         members = [await sim.add_member(f"m{number}") for number in range(3)]
         for basket in BASKETS:
@@ -232,6 +232,6 @@ def test_isolated_process_finds_moved_grains(seed: int):
             await asyncio.sleep(0.05)
 
     with quiet():
-        Simulation(STAGE, seed=seed).run(story)
+        Simulation(STAGE, seed=seed).run(scenario)
 
     assert max(answers) < 0.2

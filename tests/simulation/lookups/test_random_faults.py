@@ -29,7 +29,7 @@ from tests.simulation.lookups.scenarios import (
     guest_whom_one_member_never_saw,
     newcomer_whom_one_member_never_reaches,
 )
-from tests.simulation.support.lookup_members import LEASE, LOOKUPS, World
+from tests.simulation.support.lookup_members import LEASE, LOOKUPS, LookupCluster
 from tests.support.parameters import thorough_after_first
 
 SEEDS = range(int(os.environ.get("DBGRAINS_STORM_SEEDS", "200")))
@@ -59,7 +59,7 @@ def test_storm_duplicates_no_activation(first: int):
     for seed in SEEDS[first : first + BLOCK]:
         run = storm(seed)
 
-        assert run.world.violations[:3] == [], f"seed {seed}, {list(LOOKUPS)[seed % 3]}, schedule: {run.schedule}"
+        assert run.cluster.violations[:3] == [], f"seed {seed}, {list(LOOKUPS)[seed % 3]}, schedule: {run.schedule}"
         answered += run.answers.get("ok", 0)
     assert answered > 20 * len(SEEDS[first : first + BLOCK])
 
@@ -68,7 +68,7 @@ def test_storm_duplicates_no_activation(first: int):
 def test_unordered_provider_converges(seed: int):
     run = storm(seed, ordered=False)
 
-    assert run.world.violations[:3] == [], f"seed {seed}, schedule: {run.schedule}"
+    assert run.cluster.violations[:3] == [], f"seed {seed}, schedule: {run.schedule}"
 
 
 @pytest.mark.parametrize(("law", "instead"), [("settled", Tenure.owns), ("owned_throughout", lambda *_: True)])
@@ -76,22 +76,22 @@ def test_checker_detects_impatient_owner(law: str, instead: object, monkeypatch)
     """Without one of the two laws of a tenure the storms must fail, or they would prove nothing."""
     monkeypatch.setattr(Tenure, law, instead)
 
-    assert any(storm(seed).world.violations for seed in range(1, 41, 3))
+    assert any(storm(seed).cluster.violations for seed in range(1, 41, 3))
 
 
-Scene = Callable[[int, Callable[[], IdentityLookup]], Coroutine[Any, Any, World]]
+Scenario = Callable[[int, Callable[[], IdentityLookup]], Coroutine[Any, Any, LookupCluster]]
 
 
 @pytest.mark.parametrize(
-    "scene",
+    "scenario",
     thorough_after_first(
         [changes_while_many_start, guest_whom_one_member_never_saw, newcomer_whom_one_member_never_reaches]
     ),
 )
 @pytest.mark.parametrize("lookup", LOOKUPS)
-def test_rare_scenarios_are_safe_and_live(lookup: str, scene: Scene):
+def test_rare_scenarios_are_safe_and_live(lookup: str, scenario: Scenario):
     for seed in range(3):
-        assert virtual_clock.run(scene(seed, LOOKUPS[lookup])).violations[:3] == [], f"seed {seed}"
+        assert virtual_clock.run(scenario(seed, LOOKUPS[lookup])).violations[:3] == [], f"seed {seed}"
 
 
 def _accept_gaps(
@@ -102,7 +102,7 @@ def _accept_gaps(
 
 
 @pytest.mark.parametrize(
-    ("where", "name", "instead", "scene"),
+    ("where", "name", "instead", "scenario"),
     thorough_after_first(
         [
             (Handover, "is_current", lambda *_: True, changes_while_many_start),
@@ -113,13 +113,13 @@ def _accept_gaps(
     ids=["grants that outlive their view", "what changed, taken for everything", "nobody relays"],
 )
 def test_scenarios_catch_bugs_storms_miss(
-    where: object, name: str, instead: object, scene: Scene, monkeypatch: pytest.MonkeyPatch
+    where: object, name: str, instead: object, scenario: Scenario, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(where, name, instead)
 
-    runs = (virtual_clock.run(scene(seed, LOOKUPS["partition, pushing"])) for seed in range(3))
+    runs = (virtual_clock.run(scenario(seed, LOOKUPS["partition, pushing"])) for seed in range(3))
 
-    assert any(world.violations for world in runs)
+    assert any(cluster.violations for cluster in runs)
 
 
 CUT_S = 10.0
@@ -135,37 +135,37 @@ def test_overlap_window_during_partition(lookup: str, ordered: bool):
     the others begin when its row has run out and it was waited for as long again: 4 s, of which the lease is 2 s.
     """
 
-    async def story() -> World:
-        world = World(3, LOOKUPS[lookup], ordered=ordered)
-        members = [await world.join() for _ in range(3)]
+    async def scenario() -> LookupCluster:
+        cluster = LookupCluster(3, LOOKUPS[lookup], ordered=ordered)
+        members = [await cluster.join() for _ in range(3)]
         await asyncio.sleep(2.0)
         for name in NAMES:
-            assert await world.request(name, within_s=5.0) == "ok"
+            assert await cluster.request(name, within_s=5.0) == "ok"
         victim = max(members, key=lambda member: len(member.active))
         theirs = list(victim.active)
         victim.cut_off = True
-        world.cuts |= {frozenset((victim.name, one.name)) for one in members if one is not victim}
+        cluster.cuts |= {frozenset((victim.name, one.name)) for one in members if one is not victim}
         victim.unreachable = True
-        end = world.now + CUT_S
-        while world.now < end:
+        end = cluster.now + CUT_S
+        while cluster.now < end:
             for name in theirs:
-                await world.request(name, within_s=0.1)
-            world.judge()
+                await cluster.request(name, within_s=0.1)
+            cluster.judge()
             await asyncio.sleep(0.05)
-        world.cuts.clear()
+        cluster.cuts.clear()
         victim.cut_off = victim.unreachable = False
         await asyncio.sleep(5.0)
-        world.judge()
-        world.judge_in_peace()
+        cluster.judge()
+        cluster.judge_in_peace()
         for member in members:
             member.crash()
             await member.lookup.stop()
-        return world
+        return cluster
 
-    world = virtual_clock.run(story())
+    cluster = virtual_clock.run(scenario())
 
-    assert world.violations == []
+    assert cluster.violations == []
     if ordered:
-        assert world.double_s == 0
+        assert cluster.double_s == 0
     else:
-        assert CUT_S - 2 * LEASE.ttl_s - 1 < world.double_s < CUT_S - 2 * LEASE.ttl_s + 1
+        assert CUT_S - 2 * LEASE.ttl_s - 1 < cluster.double_s < CUT_S - 2 * LEASE.ttl_s + 1

@@ -28,7 +28,7 @@ def stage_with(lookup: type) -> Stage:
 def test_stale_primary_registration_expiry_is_safe(lookup, left_s, is_left_out):
     """`a` renews on the new primary, `left_s` before its time is over. `b` stays with the old one while it may."""
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         open_list(sim)
         a, b = await sim.add_member("a"), await sim.add_member("b")
         await sim.sleep(1)
@@ -57,7 +57,7 @@ def test_stale_primary_registration_expiry_is_safe(lookup, left_s, is_left_out):
 
     sim = Simulation(stage_with(lookup))
     with quiet():
-        sim.run(story)
+        sim.run(scenario)
 
     assert not list(one_at_a_time(sim.history))
 
@@ -66,7 +66,7 @@ def test_stale_primary_registration_expiry_is_safe(lookup, left_s, is_left_out):
 def test_stale_primary_lease_expiry_is_safe(left_s, is_left_out):
     """The same with the database lookup."""
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         a = await sim.add_member("a")
         await a.request("x", KIND, ACT)
@@ -88,13 +88,13 @@ def test_stale_primary_lease_expiry_is_safe(left_s, is_left_out):
 
     sim = Simulation(replace(STAGE, config=simulated_config(LEASE)))
     with quiet():
-        sim.run(story)
+        sim.run(scenario)
 
     assert not list(one_at_a_time(sim.history))
 
 
 def test_late_renewal_after_restart_keeps_grains():
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         open_list(sim)
         a = await sim.add_member("a")
         token = await a.request("x", KIND, ACT)
@@ -108,11 +108,11 @@ def test_late_renewal_after_restart_keeps_grains():
         assert await a.request("x", KIND, ACT, LEASE.quarantine_s + 1) == token
 
     with quiet():
-        Simulation(stage_with(PartitionIdentityLookup)).run(story)
+        Simulation(stage_with(PartitionIdentityLookup)).run(scenario)
 
 
 def test_client_tolerates_slower_server_clock():
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         open_list(sim)
         a, client = await sim.add_member("a"), await sim.add_client("client")
         await client.request("x", KIND, ACT)
@@ -126,4 +126,4 @@ def test_client_tolerates_slower_server_clock():
         assert await client.request("x", KIND, ACT)
 
     with quiet():
-        Simulation(stage_with(ConsistentHashIdentityLookup)).run(story)
+        Simulation(stage_with(ConsistentHashIdentityLookup)).run(scenario)

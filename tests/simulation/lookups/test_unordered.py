@@ -45,7 +45,7 @@ def test_delayed_release_spares_next_activation(monkeypatch):
         await member.request(name, KIND, "end", 20)
         await member.request(name, KIND, 0.0, 20)
 
-    async def story(_):
+    async def scenario(_):
         a, b, c = [await sim.add_member(name) for name in "abc"]
         await sim.sleep(3)
         await call_all(b, 0.0)
@@ -58,13 +58,13 @@ def test_delayed_release_spares_next_activation(monkeypatch):
     monkeypatch.setattr(Directory, "claim", claim_with_equal_tokens)
     sim = simulation_of(PartitionIdentityLookup)
     with quiet():
-        sim.run(story)
+        sim.run(scenario)
 
     assert not list(one_at_a_time(sim.history))
 
 
 def test_leavers_entry_spares_other_activation():
-    async def story(_):
+    async def scenario(_):
         a, leaving = [await sim.add_member(name, offset_s=0) for name in "ac"]
         await sim.sleep(3)
         await call_all(leaving, 0.0)
@@ -85,12 +85,12 @@ def test_leavers_entry_spares_other_activation():
 
     sim = simulation_of(PartitionIdentityLookup)
     with quiet():
-        sim.run(story)
+        sim.run(scenario)
 
 
 @pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
 def test_tokens_grow_across_joins_and_restarts(lookup):
-    async def story(_):
+    async def scenario(_):
         a = await sim.add_member("a", offset_s=0)
         first = await call_all(a, "end")
         b = await sim.add_member("b", offset_s=0)
@@ -104,4 +104,4 @@ def test_tokens_grow_across_joins_and_restarts(lookup):
 
     sim = simulation_of(lookup)
     with quiet():
-        sim.run(story)
+        sim.run(scenario)

@@ -155,28 +155,28 @@ async def split(sim: Simulation, one: str, other: str, newcomers: str, for_s: fl
     [(2, "a", "b", "c", "bc"), pytest.param(3, "ab", "cd", "e", "cde", marks=pytest.mark.thorough)],
 )
 def test_larger_side_wins_mutual_block(monkeypatch, seed: int, one: str, other: str, newcomers: str, staying: str):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         assert await split(sim, one, other, newcomers, 15) == set(staying)
 
     with quiet():
-        simulation_of(seed, monkeypatch).run(story)
+        simulation_of(seed, monkeypatch).run(scenario)
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", MORE_SEEDS)
 def test_partition_with_joins_heals(monkeypatch, seed: int):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         draw = sim.random("split")
         parts = draw.choice([("a", "b", "c"), ("a", "b", "cd"), ("ab", "c", "de"), ("ab", "cd", "e"), ("a", "bc", "d")])
         sim.registry.addresses = tuple(f"127.0.0.1:{10000 + number}" for number in range(len(MACHINES)))
         await split(sim, *parts, draw.uniform(0, 20))
 
     with quiet():
-        simulation_of(seed, monkeypatch).run(story)
+        simulation_of(seed, monkeypatch).run(scenario)
 
 
 def test_lone_blocker_evicts_no_member(monkeypatch):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         a, b, c = [await sim.add_member(name) for name in "abc"]
         await sim.sleep(6)  # until each has heard of each
         ids = [a.id, b.id, c.id]
@@ -191,11 +191,11 @@ def test_lone_blocker_evicts_no_member(monkeypatch):
         assert [b.id, c.id] == ids[1:]
 
     with quiet():
-        simulation_of(2, monkeypatch).run(story)
+        simulation_of(2, monkeypatch).run(scenario)
 
 
 def test_departed_member_is_not_awaited(monkeypatch):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         a, b = [await sim.add_member(name) for name in "ab"]
         await call_all(b)
         b.spawn(b.cluster.request(next(iter(b.active(KIND))), KIND, 4.0, 30))
@@ -208,7 +208,7 @@ def test_departed_member_is_not_awaited(monkeypatch):
         assert sim.now - left_at < 0.7  # one pause between reminders
 
     with quiet():
-        simulation_of(0, monkeypatch).run(story)
+        simulation_of(0, monkeypatch).run(scenario)
 
 
 async def leave_during_turns(sim: Simulation, member: SimulatedMember, turn_s: float) -> asyncio.Future[Any]:
@@ -226,7 +226,7 @@ async def leave_during_turns(sim: Simulation, member: SimulatedMember, turn_s: f
 
 @pytest.mark.parametrize("fault", thorough_after_first(["reject", "cut"]))
 def test_indirectly_reachable_leaver_is_awaited(monkeypatch, fault: str):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         _, b, c = [await sim.add_member(name) for name in "abc"]
         leaving = await leave_during_turns(sim, c, 9.0)
 
@@ -235,13 +235,13 @@ def test_indirectly_reachable_leaver_is_awaited(monkeypatch, fault: str):
 
     sim = simulation_of(0, monkeypatch)
     with quiet():
-        sim.run(story)
+        sim.run(scenario)
 
     assert not list(one_at_a_time(sim.history))
 
 
 def test_blocked_leaver_drops_grains(monkeypatch):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         a, b, c = [await sim.add_member(name) for name in "abc"]
         leaving = await leave_during_turns(sim, c, 9.0)
 
@@ -250,13 +250,13 @@ def test_blocked_leaver_drops_grains(monkeypatch):
 
     sim = simulation_of(0, monkeypatch)
     with quiet():
-        sim.run(story)
+        sim.run(scenario)
 
     assert not list(one_at_a_time(sim.history))
 
 
 def test_slow_leaver_keeps_connections(monkeypatch):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         a = sim.make_member("a", config=ClusterConfig(shutdown_timeout_s=2))
         await a.process.run(a.cluster.start_member())
         b = await sim.add_member("b")
@@ -270,12 +270,12 @@ def test_slow_leaver_keeps_connections(monkeypatch):
         assert await turn
 
     with quiet():
-        simulation_of(0, monkeypatch).run(story)
+        simulation_of(0, monkeypatch).run(scenario)
 
 
 @pytest.mark.thorough
 def test_unreachable_rejoiner_is_not_listed(monkeypatch):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         a, _, c = [await sim.add_member(name) for name in "abc"]
         await sim.sleep(6)  # until each has heard of each
         for name in "ab":
@@ -290,12 +290,12 @@ def test_unreachable_rejoiner_is_not_listed(monkeypatch):
         await sim.until(lambda: c.is_running and len(a.cluster.members) == 3)
 
     with quiet():
-        simulation_of(1, monkeypatch).run(story)
+        simulation_of(1, monkeypatch).run(scenario)
 
 
 @pytest.mark.thorough
 def test_one_connection_suffices_to_rejoin(monkeypatch):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         a, _, _, d = [await sim.add_member(name) for name in "abcd"]
         await sim.sleep(6)  # until each has heard of each
         for name in "abc":
@@ -307,7 +307,7 @@ def test_one_connection_suffices_to_rejoin(monkeypatch):
         await sim.until(lambda: d.is_running and len(a.cluster.members) == 4)
 
     with quiet():
-        simulation_of(0, monkeypatch).run(story)
+        simulation_of(0, monkeypatch).run(scenario)
 
 
 def test_resent_chunk_still_resolves_duplicates(monkeypatch):
@@ -326,7 +326,7 @@ def test_resent_chunk_still_resolves_duplicates(monkeypatch):
     async def end(member: SimulatedMember, name: str) -> None:
         member.cluster._node.drop(member.active(KIND)[name], "for the test")
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         sim.network.cut("a", "b")
         a, b = [await sim.add_member(name) for name in "ab"]
         await call_all(a)
@@ -340,7 +340,7 @@ def test_resent_chunk_still_resolves_duplicates(monkeypatch):
 
     monkeypatch.setattr(Handover, "_on_chunk", lose_answer_once)
     with quiet():
-        sim.run(story)
+        sim.run(scenario)
 
 
 @pytest.mark.thorough
@@ -353,7 +353,7 @@ def test_registration_expires_if_replies_are_lost(monkeypatch):
             raise StorageUnavailableError("no answer")
         return reply
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         open_list(sim)
         a, _, c = [await sim.add_member(name) for name in "abc"]
         await sim.sleep(6)  # until each has heard of each
@@ -367,4 +367,4 @@ def test_registration_expires_if_replies_are_lost(monkeypatch):
 
     monkeypatch.setattr(SimulatedAccess, "run", lose_answer)
     with quiet():
-        Simulation(stage_of(PartitionIdentityLookup, RedisRegistry), seed=0).run(story)
+        Simulation(stage_of(PartitionIdentityLookup, RedisRegistry), seed=0).run(scenario)

@@ -31,112 +31,123 @@ SEEDS = thorough_after_first(range(3))
 
 def settled(size: int, seed: int, **options) -> SimulatedMembers:
     """A cluster in which all know each other."""
-    world = SimulatedMembers(size, seed=seed, **options)
-    assert world.run_until(world.topology_consensus, 10) is not None
-    return world
+    cluster = SimulatedMembers(size, seed=seed, **options)
+    assert cluster.run_until(cluster.topology_consensus, 10) is not None
+    return cluster
 
 
-def all_back(world: SimulatedMembers) -> bool:
+def all_back(cluster: SimulatedMembers) -> bool:
     """Whether every process runs, and all see exactly each other."""
-    return len(world.up()) == len(world.members) and world.agree()
+    return len(cluster.up()) == len(cluster.members) and cluster.agree()
 
 
-def blocked(world: SimulatedMembers) -> set[str]:
-    return {record.member_id for record in world.block_records}
+def blocked(cluster: SimulatedMembers) -> set[str]:
+    return {record.member_id for record in cluster.block_records}
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 10, 50])
 def test_concurrent_starters_agree_on_topology(size):
-    world = SimulatedMembers(size, seed=size)
+    cluster = SimulatedMembers(size, seed=size)
 
-    took = world.run_until(world.topology_consensus, 10)
+    took = cluster.run_until(cluster.topology_consensus, 10)
 
-    rounds = took / world.config.gossip.interval_s
+    rounds = took / cluster.config.gossip.interval_s
     assert rounds <= 2 + math.log(size, 2)
-    assert len({m.view.hash for m in world.members}) == 1
+    assert len({m.view.hash for m in cluster.members}) == 1
 
 
 def test_expired_block_is_not_revived():
     config = ClusterConfig.for_lan()
     config = replace(config, failure_detection=replace(config.failure_detection, block_expiry_s=30.0))
-    world = settled(5, 1, config=config)
-    victim = world.members[0]
+    cluster = settled(5, 1, config=config)
+    victim = cluster.members[0]
 
-    world.kill(victim)
-    assert world.run_until(world.agree, KILLED_S) is not None
-    world.run(20)
-    assert all(victim.id in m.machine.block_list.blocks for m in world.up())
-    del world.registered[victim.id]
-    world.run(40)
+    cluster.kill(victim)
+    assert cluster.run_until(cluster.agree, KILLED_S) is not None
+    cluster.run(20)
+    assert all(victim.id in m.machine.block_list.blocks for m in cluster.up())
+    del cluster.registered[victim.id]
+    cluster.run(40)
 
-    assert not any(victim.id in m.machine.block_list.blocks for m in world.up())
-    assert world.agree()
+    assert not any(victim.id in m.machine.block_list.blocks for m in cluster.up())
+    assert cluster.agree()
 
 
 def test_unblock_propagates():
-    world = settled(5, 1)
+    cluster = settled(5, 1)
     stranger = "x.0000000001AAAAAAAAAAAAAAAA"
 
-    world._do(world.members[0], world.members[0].machine.block(stranger, "by hand", world.now, 0.0))
-    assert world.run_until(lambda: all(m.machine.block_list.blocks[stranger].blocked for m in world.up() if
-                                       stranger in m.machine.block_list.blocks) and
-                           all(stranger in m.machine.block_list.blocks for m in world.up()), 5) is not None  # fmt: skip
-    world._do(world.members[3], world.members[3].machine.clear(stranger, world.now, 0.0))
+    cluster._do(cluster.members[0], cluster.members[0].machine.block(stranger, "by hand", cluster.now, 0.0))
+    assert (
+        cluster.run_until(
+            lambda: (
+                all(
+                    m.machine.block_list.blocks[stranger].blocked
+                    for m in cluster.up()
+                    if stranger in m.machine.block_list.blocks
+                )
+                and all(stranger in m.machine.block_list.blocks for m in cluster.up())
+            ),
+            5,
+        )
+        is not None
+    )
+    cluster._do(cluster.members[3], cluster.members[3].machine.clear(stranger, cluster.now, 0.0))
 
     assert (
-        world.run_until(lambda: not any(m.machine.block_list.blocks[stranger].blocked for m in world.up()), 5)
+        cluster.run_until(lambda: not any(m.machine.block_list.blocks[stranger].blocked for m in cluster.up()), 5)
         is not None
     )
 
 
 @pytest.mark.thorough
 def test_300_members_agree_in_ten_rounds():
-    world = SimulatedMembers(300, seed=1)
+    cluster = SimulatedMembers(300, seed=1)
 
-    took = world.run_until(world.topology_consensus, 10)
+    took = cluster.run_until(cluster.topology_consensus, 10)
 
     assert took is not None
-    assert took / world.config.gossip.interval_s <= 10
+    assert took / cluster.config.gossip.interval_s <= 10
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_healthy_members_are_never_suspected(seed):
-    world = settled(10, seed)
+    cluster = settled(10, seed)
 
-    world.run(40)
+    cluster.run(40)
 
-    assert not world.block_records
-    assert all(m.machine.health.score == 0 for m in world.members)
-    assert world.topology_consensus()
+    assert not cluster.block_records
+    assert all(m.machine.health.score == 0 for m in cluster.members)
+    assert cluster.topology_consensus()
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("size", [2, 3, 10])
 def test_killed_member_is_blocked_in_time(size, seed):
-    world = settled(size, seed)
-    candidates = world.members if size > 2 else [max(world.members, key=lambda process: by_age(process.id))]
-    victim = world.random.choice(candidates)
+    cluster = settled(size, seed)
+    candidates = cluster.members if size > 2 else [max(cluster.members, key=lambda process: by_age(process.id))]
+    victim = cluster.random.choice(candidates)
 
-    world.kill(victim)
-    took = world.run_until(world.agree, 20)
+    cluster.kill(victim)
+    took = cluster.run_until(cluster.agree, 20)
 
     assert took is not None
     assert took <= KILLED_S
-    assert blocked(world) == {victim.id}
+    assert blocked(cluster) == {victim.id}
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_provider_removes_older_of_two_members(seed):
     """A firewall that rejects connections looks the same, and then each of the two would end the other one."""
-    world = settled(2, seed)
-    older, newer = sorted(world.members, key=lambda process: by_age(process.id))
+    cluster = settled(2, seed)
+    older, newer = sorted(cluster.members, key=lambda process: by_age(process.id))
 
-    world.kill(older)
-    world.run(20)
-    assert not world.block_records
+    cluster.kill(older)
+    cluster.run(20)
+    assert not cluster.block_records
 
-    del world.registered[older.id]
-    assert world.run_until(world.agree, KILLED_S) is not None
+    del cluster.registered[older.id]
+    assert cluster.run_until(cluster.agree, KILLED_S) is not None
     assert newer.is_up
 
 
@@ -144,386 +155,388 @@ def test_provider_removes_older_of_two_members(seed):
 @pytest.mark.parametrize("rejects", [False, True], ids=["silent", "refused"])
 @pytest.mark.parametrize("size", [3, 10])
 def test_outbound_only_member_is_blocked(size, rejects, seed):
-    world = settled(size, seed)
-    victim = world.random.choice(world.members)
-    others, former_id = [process for process in world.members if process is not victim], victim.id
-    world.rejoins = False
+    cluster = settled(size, seed)
+    victim = cluster.random.choice(cluster.members)
+    others, former_id = [process for process in cluster.members if process is not victim], victim.id
+    cluster.rejoins = False
 
-    world.wall_in(victim, rejects=rejects)
-    took = world.run_until(lambda: world.agree(others), 60)
-    world.run(2)
+    cluster.wall_in(victim, rejects=rejects)
+    took = cluster.run_until(lambda: cluster.agree(others), 60)
+    cluster.run(2)
 
     assert took is not None
-    assert world.config.failure_detection.unreachable_s <= took <= UNREACHED_S
-    assert blocked(world) == {former_id}
+    assert cluster.config.failure_detection.unreachable_s <= took <= UNREACHED_S
+    assert blocked(cluster) == {former_id}
     assert f"no member can connect to its address {victim.address}" in victim.lost[0]
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("size", thorough_after_first([3, 10]))
 def test_mostly_reachable_member_stays(size, seed):
-    world = settled(size, seed)
+    cluster = settled(size, seed)
 
-    world.network.reject(world.members[0], world.members[1])
-    world.run(40)
+    cluster.network.reject(cluster.members[0], cluster.members[1])
+    cluster.run(40)
 
-    assert not world.block_records
+    assert not cluster.block_records
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("size", [3, 10])
 def test_frozen_member_is_blocked_and_rejoins(size, seed):
-    world = settled(size, seed)
-    victim = world.random.choice(world.members)
+    cluster = settled(size, seed)
+    victim = cluster.random.choice(cluster.members)
     frozen_id = victim.id
 
-    world.freeze(victim)
-    others = [m for m in world.members if m is not victim]
-    took = world.run_until(lambda: world.agree(others), 20)
-    world.run(30 - took)
-    world.resume(victim)
-    back = world.run_until(lambda: all_back(world), 10)
+    cluster.freeze(victim)
+    others = [m for m in cluster.members if m is not victim]
+    took = cluster.run_until(lambda: cluster.agree(others), 20)
+    cluster.run(30 - took)
+    cluster.resume(victim)
+    back = cluster.run_until(lambda: all_back(cluster), 10)
 
     assert took <= FROZEN_S
     assert back is not None
     assert len(victim.lost) == 1
-    assert frozen_id not in {m.id for m in world.members}
-    assert blocked(world) == {frozen_id}
+    assert frozen_id not in {m.id for m in cluster.members}
+    assert blocked(cluster) == {frozen_id}
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_power_loss_is_treated_as_freeze(seed):
-    world = settled(5, seed)
+    cluster = settled(5, seed)
 
-    world.kill(world.members[2], refuses=False)
+    cluster.kill(cluster.members[2], refuses=False)
 
-    assert world.run_until(world.agree, FROZEN_S) is not None
+    assert cluster.run_until(cluster.agree, FROZEN_S) is not None
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_short_pause_is_harmless(seed):
-    world = settled(5, seed)
-    ids = {m.id for m in world.members}
+    cluster = settled(5, seed)
+    ids = {m.id for m in cluster.members}
 
-    for member in world.members:
-        world.freeze(member)
-        world.run(3.0)
-        world.resume(member)
-        world.run(2.0)
+    for member in cluster.members:
+        cluster.freeze(member)
+        cluster.run(3.0)
+        cluster.resume(member)
+        cluster.run(2.0)
 
-    assert not world.block_records
-    assert {m.id for m in world.members} == ids
-    assert world.run_until(world.agree, 2) is not None
+    assert not cluster.block_records
+    assert {m.id for m in cluster.members} == ids
+    assert cluster.run_until(cluster.agree, 2) is not None
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_paused_member_blames_no_peer(seed):
-    world = settled(5, seed)
-    slow = world.members[0]
+    cluster = settled(5, seed)
+    slow = cluster.members[0]
 
-    world.freeze(slow)
-    world.run(20)
-    world.resume(slow)
-    world.run(10)
+    cluster.freeze(slow)
+    cluster.run(20)
+    cluster.resume(slow)
+    cluster.run(10)
 
-    assert {record.by for record in world.block_records if record.member_id != slow.id} <= {m.id for m in world.members}
-    assert len(blocked(world)) == 1
-    assert world.agree()
+    assert {record.by for record in cluster.block_records if record.member_id != slow.id} <= {
+        m.id for m in cluster.members
+    }
+    assert len(blocked(cluster)) == 1
+    assert cluster.agree()
 
 
 @pytest.mark.parametrize("both", [True, False], ids=["both directions", "one direction"])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_one_broken_link_evicts_no_member(seed, both: bool):
-    world = settled(5, seed)
+    cluster = settled(5, seed)
 
-    world.cut(world.members[0], world.members[1], both=both)
-    world.run(30)
+    cluster.cut(cluster.members[0], cluster.members[1], both=both)
+    cluster.run(30)
 
-    assert not world.block_records
-    assert world.agree()
+    assert not cluster.block_records
+    assert cluster.agree()
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("rejects", thorough_after_first([False, True]), ids=["silent", "refused"])
 @pytest.mark.parametrize("sizes", [(1, 2), (2, 3), (1, 9)])
 def test_majority_continues_and_minority_blocks_none(sizes, rejects, seed):
-    world = settled(sum(sizes), seed)
-    small, large = world.members[: sizes[0]], world.members[sizes[0] :]
+    cluster = settled(sum(sizes), seed)
+    small, large = cluster.members[: sizes[0]], cluster.members[sizes[0] :]
     small_ids = {m.id for m in small}
 
-    world.split(small, large, rejects=rejects)
-    took = world.run_until(lambda: world.agree(large), 20)
-    world.run(20)
+    cluster.split(small, large, rejects=rejects)
+    took = cluster.run_until(lambda: cluster.agree(large), 20)
+    cluster.run(20)
     assert took <= FROZEN_S
-    assert {record.where for record in world.block_records} <= {m.id for m in large}
-    assert blocked(world) == small_ids
+    assert {record.where for record in cluster.block_records} <= {m.id for m in large}
+    assert blocked(cluster) == small_ids
 
-    world.heal()
-    back = world.run_until(lambda: all_back(world), 10)
+    cluster.heal()
+    back = cluster.run_until(lambda: all_back(cluster), 10)
     assert back is not None
-    assert not small_ids & {m.id for m in world.members}
-    assert world.run_until(world.topology_consensus, 10 * world.config.gossip.interval_s) is not None
+    assert not small_ids & {m.id for m in cluster.members}
+    assert cluster.run_until(cluster.topology_consensus, 10 * cluster.config.gossip.interval_s) is not None
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("rejects", [False, True], ids=["silent", "refused"])
 def test_oldest_member_breaks_tie(rejects, seed):
-    world = SimulatedMembers(1, seed=seed)
-    world.run(1)
+    cluster = SimulatedMembers(1, seed=seed)
+    cluster.run(1)
     for _ in range(3):
-        world.add()
-    assert world.run_until(world.topology_consensus, 10) is not None
-    old, young = world.members[:2], world.members[2:]
+        cluster.add()
+    assert cluster.run_until(cluster.topology_consensus, 10) is not None
+    old, young = cluster.members[:2], cluster.members[2:]
 
-    world.split(old, young, rejects=rejects)
-    world.run(20)
+    cluster.split(old, young, rejects=rejects)
+    cluster.run(20)
 
-    assert blocked(world) == {m.id for m in young}
-    assert world.agree(old)
+    assert blocked(cluster) == {m.id for m in young}
+    assert cluster.agree(old)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_total_partition_blocks_no_member(seed):
-    world = settled(3, seed)
-    world.run(2)
-    for member in world.members:
+    cluster = settled(3, seed)
+    cluster.run(2)
+    for member in cluster.members:
         member.listed = (member.member,)  # all that a provider without a server knows
 
-    first, second, third = world.members
-    world.split([second], [first, third])
-    world.run(0.5)
-    world.split([first], [third])
-    world.run(world.config.gossip.forget_after_s + 20)
+    first, second, third = cluster.members
+    cluster.split([second], [first, third])
+    cluster.run(0.5)
+    cluster.split([first], [third])
+    cluster.run(cluster.config.gossip.forget_after_s + 20)
 
-    assert not world.block_records
+    assert not cluster.block_records
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_crash_in_partition_is_detected_after_heal(seed):
-    world = settled(3, seed)
-    first, second, dead = world.members
-    world.split([first], [second, dead])
-    world.split([second], [dead])
-    world.run(10)
-    world.kill(dead)
+    cluster = settled(3, seed)
+    first, second, dead = cluster.members
+    cluster.split([first], [second, dead])
+    cluster.split([second], [dead])
+    cluster.run(10)
+    cluster.kill(dead)
 
-    world.heal()
-    took = world.run_until(world.agree, 20)
+    cluster.heal()
+    took = cluster.run_until(cluster.agree, 20)
 
     assert took is not None
-    assert took >= world.config.failure_detection.unreachable_s - world.config.gossip.interval_s
-    assert blocked(world) == {dead.id}
+    assert took >= cluster.config.failure_detection.unreachable_s - cluster.config.gossip.interval_s
+    assert blocked(cluster) == {dead.id}
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_short_partition_is_harmless(seed):
-    world = settled(5, seed)
+    cluster = settled(5, seed)
 
     for _ in range(3):
-        world.split(world.members[:2], world.members[2:])
-        world.run(2.5)
-        world.heal()
-        world.run(3)
+        cluster.split(cluster.members[:2], cluster.members[2:])
+        cluster.run(2.5)
+        cluster.heal()
+        cluster.run(3)
 
-    assert not world.block_records
-    assert world.topology_consensus()
+    assert not cluster.block_records
+    assert cluster.topology_consensus()
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", thorough_after_first(range(4)))
 def test_tolerates_one_third_message_loss(seed):
-    world = settled(10, seed)
+    cluster = settled(10, seed)
 
-    world.network.loss = 0.3
-    world.run(40)
-    assert not world.block_records
+    cluster.network.loss = 0.3
+    cluster.run(40)
+    assert not cluster.block_records
 
-    victim = world.random.choice(world.members)
-    world.kill(victim)
-    assert world.run_until(world.agree, 2 * KILLED_S) is not None
-    assert blocked(world) == {victim.id}
+    victim = cluster.random.choice(cluster.members)
+    cluster.kill(victim)
+    assert cluster.run_until(cluster.agree, 2 * KILLED_S) is not None
+    assert blocked(cluster) == {victim.id}
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("fault", ["empty", "partial", "hangs"])
 def test_incomplete_list_removes_no_member(fault, seed):
-    world = settled(5, seed)
-    world.run(2)  # until all have heard of all more than once
-    before = len(world.views)
+    cluster = settled(5, seed)
+    cluster.run(2)  # until all have heard of all more than once
+    before = len(cluster.views)
 
-    for member in world.members:
-        everybody = tuple(world.registered.values())
+    for member in cluster.members:
+        everybody = tuple(cluster.registered.values())
         if fault == "empty":
             member.listed = ()
         elif fault == "partial":
-            member.listed = tuple(world.random.sample(everybody, 2))
+            member.listed = tuple(cluster.random.sample(everybody, 2))
         else:
             member.list_hangs = True
-    world.run(30)
+    cluster.run(30)
 
-    assert not world.block_records
-    assert world.agree()
-    assert world.views[before:] == []
+    assert not cluster.block_records
+    assert cluster.agree()
+    assert cluster.views[before:] == []
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("size", [5, 40])
 def test_unlisted_member_survives_short_faults(size, seed):
-    world = settled(size, seed)
-    world.run(2)
-    for member in world.members:
+    cluster = settled(size, seed)
+    cluster.run(2)
+    for member in cluster.members:
         member.listed = ()
-    before = len(world.views)
+    before = len(cluster.views)
 
-    world.network.loss = 0.05
-    for member in world.members[:3]:
-        world.freeze(member)
-        world.run(0.9)
-        world.resume(member)
-        world.run(1)
+    cluster.network.loss = 0.05
+    for member in cluster.members[:3]:
+        cluster.freeze(member)
+        cluster.run(0.9)
+        cluster.resume(member)
+        cluster.run(1)
 
-    assert not world.block_records
-    assert world.views[before:] == []
+    assert not cluster.block_records
+    assert cluster.views[before:] == []
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_one_peer_reveals_all_members(seed):
-    world = settled(5, seed)
-    for member in world.members:
+    cluster = settled(5, seed)
+    for member in cluster.members:
         member.list_hangs = True
 
-    new = world.add(joined=False)
-    new.listed = (world.members[0].member,)
+    new = cluster.add(joined=False)
+    new.listed = (cluster.members[0].member,)
 
-    assert world.run_until(world.agree, 10) is not None
+    assert cluster.run_until(cluster.agree, 10) is not None
     assert len(new.view) == 6
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_stale_list_keeps_no_dead_member(seed):
-    world = settled(5, seed)
-    victim = world.members[1]
-    stale = tuple(world.registered.values())
-    for member in world.members:
+    cluster = settled(5, seed)
+    victim = cluster.members[1]
+    stale = tuple(cluster.registered.values())
+    for member in cluster.members:
         member.listed = stale
 
-    world.kill(victim)
+    cluster.kill(victim)
 
-    assert world.run_until(world.agree, KILLED_S) is not None
-    world.run(30)
-    assert world.agree()
+    assert cluster.run_until(cluster.agree, KILLED_S) is not None
+    cluster.run(30)
+    assert cluster.agree()
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_delisted_silent_member_is_not_awaited(seed):
-    world = SimulatedMembers(1, seed=seed)
-    world.run(1)
-    world.add()
-    assert world.run_until(world.topology_consensus, 10) is not None
-    victim = world.members[0]  # the older one: the other alone may not judge it
+    cluster = SimulatedMembers(1, seed=seed)
+    cluster.run(1)
+    cluster.add()
+    assert cluster.run_until(cluster.topology_consensus, 10) is not None
+    victim = cluster.members[0]  # the older one: the other alone may not judge it
 
-    world.kill(victim, refuses=False)
-    world.run(10)
-    assert not world.block_records
-    del world.registered[victim.id]
+    cluster.kill(victim, refuses=False)
+    cluster.run(10)
+    assert not cluster.block_records
+    del cluster.registered[victim.id]
 
-    assert world.run_until(world.agree, 2) is not None
+    assert cluster.run_until(cluster.agree, 2) is not None
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_clocks_may_jump(seed):
-    world = settled(5, seed)
+    cluster = settled(5, seed)
 
-    for member in world.members:
-        member.wall_offset_s = world.random.choice([-86_400.0, 3600.0, 10 * 365 * 86_400.0])
-        world.run(5)
-    assert not world.block_records
+    for member in cluster.members:
+        member.wall_offset_s = cluster.random.choice([-86_400.0, 3600.0, 10 * 365 * 86_400.0])
+        cluster.run(5)
+    assert not cluster.block_records
 
-    victim = world.members[0]
-    world.kill(victim)
-    assert world.run_until(world.agree, KILLED_S) is not None
-    world.run(10)
-    assert world.agree()
+    victim = cluster.members[0]
+    cluster.kill(victim)
+    assert cluster.run_until(cluster.agree, KILLED_S) is not None
+    cluster.run(10)
+    assert cluster.agree()
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_newer_member_wins_shared_address(seed):
-    world = settled(3, seed)
-    first = world.members[2]
+    cluster = settled(3, seed)
+    first = cluster.members[2]
 
-    world.run(1)
-    second = world.add(address=first.address)
-    world.kill(first)  # it is not reached at its address any more, whatever it does
-    took = world.run_until(world.agree, 5)
+    cluster.run(1)
+    second = cluster.add(address=first.address)
+    cluster.kill(first)  # it is not reached at its address any more, whatever it does
+    took = cluster.run_until(cluster.agree, 5)
 
     assert took is not None
-    assert second.id in {m.id for m in world.members[0].view.members}
-    assert first.id not in {m.id for m in world.members[0].view.members}
+    assert second.id in {m.id for m in cluster.members[0].view.members}
+    assert first.id not in {m.id for m in cluster.members[0].view.members}
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_shared_address_does_not_flap(seed):
-    world = settled(3, seed)
-    *others, first = world.members
-    world.run(1)
+    cluster = settled(3, seed)
+    *others, first = cluster.members
+    cluster.run(1)
 
-    second = world.add(address=first.address)
+    second = cluster.add(address=first.address)
     rest = [*others, second]
-    assert world.run_until(lambda: world.agree(rest), 5) is not None
-    changes = len(world.views)
-    world.run(20)
+    assert cluster.run_until(lambda: cluster.agree(rest), 5) is not None
+    changes = len(cluster.views)
+    cluster.run(20)
 
-    assert world.agree(rest)
-    assert len(world.views) == changes
-    assert not world.block_records
+    assert cluster.agree(rest)
+    assert len(cluster.views) == changes
+    assert not cluster.block_records
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_fast_restart_is_new_member(seed):
-    world = settled(5, seed)
-    process = world.members[3]
+    cluster = settled(5, seed)
+    process = cluster.members[3]
     old_id = process.id
 
-    world.kill(process)
-    world.run(0.1)
-    world.restart(process)
-    took = world.run_until(world.agree, 10)
+    cluster.kill(process)
+    cluster.run(0.1)
+    cluster.restart(process)
+    took = cluster.run_until(cluster.agree, 10)
 
     assert took is not None
     assert process.id != old_id
     assert not process.lost
-    assert blocked(world) <= {old_id}
+    assert blocked(cluster) <= {old_id}
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_leaver_is_removed_without_block(seed):
-    world = settled(10, seed)
-    leaving = world.members[4]
+    cluster = settled(10, seed)
+    leaving = cluster.members[4]
 
-    world.leave(leaving)
-    rest = [m for m in world.members if m is not leaving]
-    took = world.run_until(lambda: world.agree(rest), 5)
-    world.run(20)
+    cluster.leave(leaving)
+    rest = [m for m in cluster.members if m is not leaving]
+    took = cluster.run_until(lambda: cluster.agree(rest), 5)
+    cluster.run(20)
 
-    assert took <= world.config.gossip.interval_s
-    assert not world.block_records
-    assert world.agree()
+    assert took <= cluster.config.gossip.interval_s
+    assert not cluster.block_records
+    assert cluster.agree()
 
 
 def test_leaver_with_large_values_is_removed():
     config = ClusterConfig.for_lan()
     config = replace(config, gossip=replace(config.gossip, message_bytes_max=16 * 1024))
-    world = settled(3, 1, config=config)
-    leaving, *rest = world.members
+    cluster = settled(3, 1, config=config)
+    leaving, *rest = cluster.members
     values = {f"key{n}": n for n in range(500)}  # the simulation counts 100 bytes for each
-    world._do(leaving, leaving.machine.publish(values, world.now))
-    world.run(5)
+    cluster._do(leaving, leaving.machine.publish(values, cluster.now))
+    cluster.run(5)
 
-    world.leave(leaving)
-    world.kill(leaving)
+    cluster.leave(leaving)
+    cluster.kill(leaving)
 
-    assert world.run_until(lambda: world.agree(rest), config.gossip.interval_s) is not None
+    assert cluster.run_until(lambda: cluster.agree(rest), config.gossip.interval_s) is not None
 
 
 @pytest.mark.parametrize("seed", thorough_after_first(range(4)))
@@ -532,55 +545,55 @@ def test_members_converge_after_faults(seed):
     Goal: no member is blocked to which nothing ever happened, and ten rounds after all faults the members agree.
     Method: seven members; every second or so one of eight faults begins or ends, for a virtual minute.
     """
-    world = settled(7, seed)
-    choose = world.random
+    cluster = settled(7, seed)
+    choose = cluster.random
     hurt: set[str] = set()
     """Who was killed, frozen, or at the end of a cut."""
 
     for _ in range(50):
-        process = choose.choice(world.members)
+        process = choose.choice(cluster.members)
         match choose.randrange(8):
-            case 0 if process.is_up and len(world.up()) > 3:
+            case 0 if process.is_up and len(cluster.up()) > 3:
                 hurt.add(process.id)
-                world.kill(process, refuses=choose.random() < 0.5)
+                cluster.kill(process, refuses=choose.random() < 0.5)
             case 1 if not process.is_up and not process.answers_refusal:
-                world.restart(process)
+                cluster.restart(process)
             case 2 if process.is_up:
                 hurt.add(process.id)
-                world.freeze(process)
+                cluster.freeze(process)
             case 3:
-                world.resume(process)
+                cluster.resume(process)
             case 4:
-                other = choose.choice(world.members)
+                other = choose.choice(cluster.members)
                 hurt |= {process.id, other.id}
-                world.cut(process, other, both=choose.random() < 0.5)
+                cluster.cut(process, other, both=choose.random() < 0.5)
             case 5:
-                world.heal()
+                cluster.heal()
             case 6:
-                world.network.loss = choose.choice([0.0, 0.3])
+                cluster.network.loss = choose.choice([0.0, 0.3])
             case _:
-                process.listed = choose.choice([None, (), tuple(world.registered.values())])
-        world.run(choose.random() * 2)
+                process.listed = choose.choice([None, (), tuple(cluster.registered.values())])
+        cluster.run(choose.random() * 2)
 
-    world.heal()
-    world.network.loss = 0.0
-    for process in world.members:
-        world.resume(process)
+    cluster.heal()
+    cluster.network.loss = 0.0
+    for process in cluster.members:
+        cluster.resume(process)
         process.listed = None
-    for process in world.members:
+    for process in cluster.members:
         if not process.is_up:
-            world.restart(process)
+            cluster.restart(process)
 
-    assert world.run_until(world.topology_consensus, 10 * world.config.gossip.interval_s) is not None
-    assert blocked(world) <= hurt
+    assert cluster.run_until(cluster.topology_consensus, 10 * cluster.config.gossip.interval_s) is not None
+    assert blocked(cluster) <= hurt
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_other_cluster_is_rejected(seed):
-    world = settled(2, seed)
-    machine = world.members[0].machine
+    cluster = settled(2, seed)
+    machine = cluster.members[0].machine
 
-    reply, steps = machine.on_request(GossipRequest("other", "x.1"), world.now)
+    reply, steps = machine.on_request(GossipRequest("other", "x.1"), cluster.now)
 
     assert reply.refused == f"{machine.my_id} belongs to cluster 'sim', x.1 to 'other'"
     assert steps == []
@@ -590,14 +603,14 @@ def test_other_cluster_is_rejected(seed):
 def test_oversized_values_propagate(limit):
     config = ClusterConfig.for_lan()
     config = replace(config, gossip=replace(config.gossip, message_bytes_max=limit, max_send=3))
-    world = settled(10, 1, config=config)
+    cluster = settled(10, 1, config=config)
 
-    for member in world.members:
+    for member in cluster.members:
         values = {f"key{n}": n for n in range(500)}  # the simulation counts 100 bytes for each
-        world._do(member, member.machine.publish(values, world.now))
-    took = world.run_until(
+        cluster._do(member, member.machine.publish(values, cluster.now))
+    took = cluster.run_until(
         lambda: all(
-            len(m.machine.state[o.id].entries) >= 500 for m in world.members for o in world.members
+            len(m.machine.state[o.id].entries) >= 500 for m in cluster.members for o in cluster.members
         ), 60,
     )  # fmt: skip
 
@@ -611,37 +624,37 @@ def test_delisted_frozen_member_is_blocked(listed_s, seed):
     Goal: how long a provider lists a silent member changes nothing about whether the others judge it.
     Method: its row runs out before, while and after it is suspected.
     """
-    world = settled(5, seed)
-    world.run(2)
-    victim = world.random.choice(world.members)
+    cluster = settled(5, seed)
+    cluster.run(2)
+    victim = cluster.random.choice(cluster.members)
     frozen_id = victim.id
 
-    world.freeze(victim)
-    world.run(listed_s)
-    del world.registered[frozen_id]
-    others = [m for m in world.members if m is not victim]
-    took = world.run_until(lambda: all(frozen_id in m.machine.block_list.ids for m in others), 10)
+    cluster.freeze(victim)
+    cluster.run(listed_s)
+    del cluster.registered[frozen_id]
+    others = [m for m in cluster.members if m is not victim]
+    took = cluster.run_until(lambda: all(frozen_id in m.machine.block_list.ids for m in others), 10)
 
     assert took is not None
     assert took + listed_s <= FROZEN_S + 1
     assert not any(frozen_id in m.machine.state for m in others), "nobody counts what it said last"
-    world.resume(victim)
-    assert world.run_until(lambda: all_back(world), 10) is not None
-    assert blocked(world) == {frozen_id}
+    cluster.resume(victim)
+    assert cluster.run_until(lambda: all_back(cluster), 10) is not None
+    assert blocked(cluster) == {frozen_id}
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize(("listed_s", "apart_s"), [(0.0, 0.0), (4.0, 0.4)])
 def test_minority_blocks_no_delisted_member(listed_s, apart_s, seed):
-    world = settled(5, seed)
-    world.run(2)
-    small, large = world.members[:2], world.members[2:]
+    cluster = settled(5, seed)
+    cluster.run(2)
+    small, large = cluster.members[:2], cluster.members[2:]
 
-    world.split(small, large)
-    world.run(listed_s)
+    cluster.split(small, large)
+    cluster.run(listed_s)
     for one in large:
-        del world.registered[one.id]
-        world.run(apart_s)
-    world.run(20)
+        del cluster.registered[one.id]
+        cluster.run(apart_s)
+    cluster.run(20)
 
-    assert {record.where for record in world.block_records} <= {m.id for m in large}
+    assert {record.where for record in cluster.block_records} <= {m.id for m in large}

@@ -44,7 +44,7 @@ def unreachable_from(member: SimulatedMember) -> set[str]:
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_member_tracks_unreachable_peers(seed: int):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         a, b, c = await trio(sim)
         assert not any(unreachable_from(one) for one in (a, b, c))
 
@@ -57,12 +57,12 @@ def test_member_tracks_unreachable_peers(seed: int):
         await sim.until(lambda: not unreachable_from(a) and not unreachable_from(b), 5)
 
     with quiet():
-        Simulation(STAGE, seed=seed).run(story)
+        Simulation(STAGE, seed=seed).run(scenario)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_isolated_member_reaches_no_peer(seed: int):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         a, *_ = await trio(sim)
 
         sim.network.cut("a")
@@ -70,7 +70,7 @@ def test_isolated_member_reaches_no_peer(seed: int):
         await sim.until(lambda: unreachable_from(a) == {"b", "c"}, 5)
 
     with quiet():
-        Simulation(STAGE, seed=seed).run(story)
+        Simulation(STAGE, seed=seed).run(scenario)
 
 
 @pytest.mark.parametrize("expiry_s", [1.0, 60.0])
@@ -78,7 +78,7 @@ def test_isolated_member_reaches_no_peer(seed: int):
 def test_rejoined_member_calls_and_is_called(seed: int, expiry_s: float):
     stage = replace(STAGE, registry=lambda timeline: SimulatedRegistry(timeline, expiry_s=expiry_s))
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         members = a, b, _ = await trio(sim)
         await call_all(*members)
         await sim.sleep(2)  # until each has heard of each
@@ -94,7 +94,7 @@ def test_rejoined_member_calls_and_is_called(seed: int, expiry_s: float):
         await call_all(*members)
 
     with quiet():
-        Simulation(stage, seed=seed).run(story)
+        Simulation(stage, seed=seed).run(scenario)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -106,7 +106,7 @@ def test_relisted_member_is_called(seed: int):
     """
     stage = replace(STAGE, config=replace(STAGE.config, lease=replace(LEASE, sweep_grace_s=60.0)))
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         a, b = members = [await sim.add_member(name) for name in "ab"]
         await call_all(*members)
@@ -120,11 +120,11 @@ def test_relisted_member_is_called(seed: int):
             assert await b.request(str(number), KIND, Act(), timeout=3.0)
 
     with quiet():
-        Simulation(stage, seed=seed).run(story)
+        Simulation(stage, seed=seed).run(scenario)
 
 
 def test_member_with_stale_list_keeps_grains():
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         open_list(sim)
         members = a, b, _ = await trio(sim)
         await call_all(*members)
@@ -140,7 +140,7 @@ def test_member_with_stale_list_keeps_grains():
         assert before in b.cluster.member_list.topology
 
     with quiet():
-        Simulation(replace(STAGE, registry=RedisRegistry)).run(story)
+        Simulation(replace(STAGE, registry=RedisRegistry)).run(scenario)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -151,7 +151,7 @@ def test_old_suspicion_blocks_no_healthy_member(seed: int):
     order, so that the vote of one member is enough.
     """
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         a, b, c = await trio(sim)
         before = a.id
 
@@ -167,7 +167,7 @@ def test_old_suspicion_blocks_no_healthy_member(seed: int):
         await call_all(a, b)
 
     with quiet():
-        Simulation(STAGE, seed=seed).run(story)
+        Simulation(STAGE, seed=seed).run(scenario)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -181,7 +181,7 @@ def test_mutually_blocked_halves_merge(seed: int):
         for member_id in others:
             one.cluster.block_list.block(member_id, "its port refuses connections")
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         members = a, b, c, d = [await sim.add_member(name) for name in "abcd"]
         await sim.until(lambda: all(len(one.cluster.member_list.members) == 4 for one in members))
@@ -200,12 +200,12 @@ def test_mutually_blocked_halves_merge(seed: int):
         await call_all(*members)
 
     with quiet():
-        Simulation(STAGE, seed=seed).run(story)
+        Simulation(STAGE, seed=seed).run(scenario)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_paused_client_resumes_calls(seed: int):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await trio(sim)
         client = await sim.add_client("client")
         assert await client.request("x", KIND, Act())
@@ -217,12 +217,12 @@ def test_paused_client_resumes_calls(seed: int):
         assert not client.cluster.member_list.unreachable
 
     with quiet():
-        Simulation(STAGE, seed=seed).run(story)
+        Simulation(STAGE, seed=seed).run(scenario)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_fast_restart_is_counted_once(seed: int):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         a, b, c = await trio(sim)
         await call_all(a, b, c)
         await sim.sleep(2)
@@ -239,12 +239,12 @@ def test_fast_restart_is_counted_once(seed: int):
         assert set(heartbeats) == {again.id, b.id, c.id}
 
     with quiet():
-        Simulation(STAGE, seed=seed).run(story)
+        Simulation(STAGE, seed=seed).run(scenario)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_network_recovery_blocks_no_member(seed: int):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         members = await start_members(sim, "abcde")
         ids = {member.id for member in members}
         await sim.sleep(2)  # until each has heard of each
@@ -259,4 +259,4 @@ def test_network_recovery_blocks_no_member(seed: int):
             assert {one.id for one in member.cluster.members} == ids
 
     with quiet():
-        Simulation(replace(STAGE, config=ClusterConfig(), links=RemoteConfig()), seed=seed).run(story)
+        Simulation(replace(STAGE, config=ClusterConfig(), links=RemoteConfig()), seed=seed).run(scenario)

@@ -155,11 +155,11 @@ PAYER = ClusterKind("payer", Props.from_function(pay_and_fail))
 
 
 def as_client(seed, program, *, members="a", desk=Desk):
-    async def story(simulation):
+    async def scenario(simulation):
         client = await start_with_client(simulation, members)
         await client.process.run(program(client.cluster, simulation))
 
-    Simulation(Stage(kinds=lambda _: [Account, PAYER, desk], extensions=lambda _: [Topics()]), seed=seed).run(story)
+    Simulation(Stage(kinds=lambda _: [Account, PAYER, desk], extensions=lambda _: [Topics()]), seed=seed).run(scenario)
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ def told_while_a_member_leaves(seed, *, asks):
             for number in range(3):
                 await self.context.grain(Sink, "s").tell(number)
 
-    async def story(simulation):
+    async def scenario(simulation):
         leaver, sender = await start_members(simulation, "ac")
         await simulation.sleep(2)
         sink = sender.cluster.grain(Sink, "s")
@@ -59,7 +59,7 @@ def told_while_a_member_leaves(seed, *, asks):
 
     kinds = [[Sink, Slow], [Teller], [Sink, Slow]]  # of one member after the other
     stage = Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(), links=RemoteConfig())
-    Simulation(stage, seed=seed).run(story)
+    Simulation(stage, seed=seed).run(scenario)
     return got
 
 
@@ -88,7 +88,7 @@ def test_awaited_call_is_not_overtaken(seed, next_call):
             async with asyncio.timeout(0.01 if next_call == "is cancelled before" else 0.48):
                 await cluster.grain(Sink, "s", timeout=0.45 if next_call == "times out meanwhile" else 5).touch()
 
-    async def story(simulation):
+    async def scenario(simulation):
         leaver, sender = await start_members(simulation, "ac")
         await simulation.sleep(2)
         sink = sender.cluster.grain(Sink, "s")
@@ -111,7 +111,9 @@ def test_awaited_call_is_not_overtaken(seed, next_call):
         await simulation.sleep(5)
 
     kinds = [[Sink, Slow], [], [Sink, Slow]]
-    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(), links=RemoteConfig()), seed=seed).run(story)
+    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(), links=RemoteConfig()), seed=seed).run(
+        scenario
+    )
 
     assert got == [0, 1, 2]
 
@@ -137,7 +139,7 @@ def test_order_survives_stalled_connections(seed, way, stop_s, is_goodbye_first)
                 await self.context.grain(Sink, "s").tell(number)
                 await asyncio.sleep(0.02)
 
-    async def story(simulation):
+    async def scenario(simulation):
         leaver, sender = await start_members(simulation, "ac")
         await simulation.sleep(2)
         await sender.process.run(sender.cluster.get("s", "sink"))
@@ -164,7 +166,9 @@ def test_order_survives_stalled_connections(seed, way, stop_s, is_goodbye_first)
         await simulation.sleep(5)
 
     kinds = [[Sink, Slow], [Teller], [Sink, Slow]]
-    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(), links=RemoteConfig()), seed=seed).run(story)
+    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(), links=RemoteConfig()), seed=seed).run(
+        scenario
+    )
 
     assert got == list(range(200))
 
@@ -177,7 +181,7 @@ def test_long_call_to_unlisted_member_delays_briefly(seed):
 
         async def touch(self) -> None: ...
 
-    async def story(simulation):
+    async def scenario(simulation):
         simulation.network.keepalive_s = 3.0
         host, sender = await start_members(simulation, "ac")
         await simulation.sleep(2)
@@ -194,7 +198,7 @@ def test_long_call_to_unlisted_member_delays_briefly(seed):
 
     kinds = [[Room], []]
     stage = Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(lease=LeaseConfig()), links=RemoteConfig())
-    Simulation(stage, seed=seed).run(story)
+    Simulation(stage, seed=seed).run(scenario)
 
 
 def test_forwarded_request_blocks_no_calls(seed):
@@ -213,7 +217,7 @@ def test_forwarded_request_blocks_no_calls(seed):
         async def on_stopping(self) -> None:
             await asyncio.sleep(6)
 
-    async def story(simulation):
+    async def scenario(simulation):
         leaver, sender = await start_members(simulation, "ac")
         await simulation.sleep(2)
         desk = sender.cluster.grain(Desk, "d", timeout=2)
@@ -232,7 +236,9 @@ def test_forwarded_request_blocks_no_calls(seed):
         await leaving
 
     kinds = [[Desk, Slow], [Worker], [Desk, Slow]]
-    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(), links=RemoteConfig()), seed=seed).run(story)
+    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(), links=RemoteConfig()), seed=seed).run(
+        scenario
+    )
 
 
 def test_hash_lookup_move_does_not_delay_stop(seed, caplog):
@@ -257,7 +263,7 @@ def test_hash_lookup_move_does_not_delay_stop(seed, caplog):
             await teller.tell(first)
             await asyncio.sleep(0.05)
 
-    async def story(simulation):
+    async def scenario(simulation):
         leaver, _ = await start_members(simulation, "ab")
         client = await simulation.add_client("client")
         await simulation.sleep(1)
@@ -278,7 +284,7 @@ def test_hash_lookup_move_does_not_delay_stop(seed, caplog):
         registry=OrderedRegistry,
         lookup=lambda *_: ConsistentHashIdentityLookup(),
     )
-    Simulation(stage, seed=seed).run(story)
+    Simulation(stage, seed=seed).run(scenario)
 
     assert sorted(got) == sorted((identity, number) for identity in identities for number in range(30))
     assert "activation dropped" not in caplog.text
@@ -314,7 +320,7 @@ def test_start_cycle_is_detected_among_buffered_calls(seed, pause_s):
                 await archive.keep(number)
             await asyncio.gather(archive.count(), archive.keep(-1))
 
-    async def story(simulation):
+    async def scenario(simulation):
         *_, sender = await start_members(simulation, "abc")
         await simulation.sleep(2)
         scanner = sender.cluster.grain(Scanner, "one", timeout=60)
@@ -326,6 +332,8 @@ def test_start_cycle_is_detected_among_buffered_calls(seed, pause_s):
         await simulation.sleep(1)
 
     kinds = [[Archive], [Archive], [Scanner]]
-    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(), links=RemoteConfig()), seed=seed).run(story)
+    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(), links=RemoteConfig()), seed=seed).run(
+        scenario
+    )
 
     assert (kept, len(cycles)) == ([0, -1, 1, 2, 3, -1], 1)

@@ -29,7 +29,7 @@ def test_calls_keep_order_across_stale_location(pause_s: float):
                 calls.create_task(cluster.grain(Log, "x").add(number))
                 await asyncio.sleep(pause_s)
 
-    async def story(simulation: Simulation) -> None:
+    async def scenario(simulation: Simulation) -> None:
         await simulation.open_database()
         old = await simulation.add_member("a")
         client = await simulation.add_client("c")
@@ -42,6 +42,6 @@ def test_calls_keep_order_across_stale_location(pause_s: float):
         await client.process.run(add_all(client.cluster))
 
     stage = Stage(kinds=lambda _: [Log.kind(idle_timeout_s=3)], config=ClusterConfig(), links=RemoteConfig())
-    Simulation(stage, seed=2).run(story)
+    Simulation(stage, seed=2).run(scenario)
 
     assert ran == list(range(COUNT))

@@ -11,8 +11,8 @@ from dbgrains import ClusterConfig, Grain, OverloadedError, Topics, oneway
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 
 
-def simulate(story, turn_s=0.01, **settings):
-    """Run `story(sim, Stock, Shop)`. Returns the numbers that each stock has got."""
+def simulate(scenario, turn_s=0.01, **settings):
+    """Run `scenario(sim, Stock, Shop)`. Returns the numbers that each stock has got."""
     got = defaultdict(list)
 
     class Stock(Grain):
@@ -36,7 +36,7 @@ def simulate(story, turn_s=0.01, **settings):
 
     async def run(sim):
         await sim.open_database()
-        await story(sim, Stock, Shop)
+        await scenario(sim, Stock, Shop)
         await sim.sleep(60)
 
     stage = Stage(
@@ -49,19 +49,19 @@ def simulate(story, turn_s=0.01, **settings):
 
 
 def test_outbox_order_survives_full_mailbox():
-    async def story(sim, _, shop):
+    async def scenario(sim, _, shop):
         member = await sim.add_member("only")
         for number in range(100):
             await member.process.run(member.cluster.grain(shop, "a").report(number))
 
-    assert simulate(story, turn_s=0.1) == {"tea": list(range(100))}
+    assert simulate(scenario, turn_s=0.1) == {"tea": list(range(100))}
 
 
 @pytest.mark.thorough
 def test_one_way_calls_wait_at_next_activation():
     accepted = []
 
-    async def story(sim, stock, _):
+    async def scenario(sim, stock, _):
         first = await sim.add_member("a")
         client = await sim.add_client("client")
 
@@ -81,16 +81,16 @@ def test_one_way_calls_wait_at_next_activation():
         await sim.sleep(1)
         await first.process.run(first.cluster.shutdown())
 
-    assert sorted(simulate(story, turn_s=0.2)["tea"]) == sorted(accepted)
+    assert sorted(simulate(scenario, turn_s=0.2)["tea"]) == sorted(accepted)
 
 
 @pytest.mark.thorough
 def test_topic_messages_wait_at_next_activation():
-    async def story(sim, stock, _):
+    async def scenario(sim, stock, _):
         member = await sim.add_member("only")
         cluster, run = member.cluster, member.process.run
         for name in "abcdef":
             await run(cluster.subscribe("news", cluster.grain(stock, name)))
         await run(cluster.publisher().publish_batch("news", range(100)))
 
-    assert simulate(story, turn_s=0.1, max_active=2) == {name: list(range(100)) for name in "abcdef"}
+    assert simulate(scenario, turn_s=0.1, max_active=2) == {name: list(range(100)) for name in "abcdef"}

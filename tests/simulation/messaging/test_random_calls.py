@@ -228,7 +228,7 @@ SEEDS = (7, 71, 177, *range(40, 70))
 def test_calls_run_once_with_timely_true_outcome(seed: int):
     book = Book()
 
-    def story(sim: Simulation):
+    def scenario(sim: Simulation):
         async def run() -> None:
             client = await start_with_client(sim, ("one", "two"))
             caller = Caller(sim, book, client.cluster, seed)
@@ -253,7 +253,7 @@ def test_calls_run_once_with_timely_true_outcome(seed: int):
 
     sim = Simulation(Stage(kinds=lambda _: [Worker.kind(lambda: Worker(book))]), seed=seed)
     try:
-        sim.run(story)
+        sim.run(scenario)
     finally:
         sim.close()
 

@@ -98,7 +98,7 @@ def draw_receivers(random: Random) -> dict[str, Receiver]:
     }
 
 
-def play(seed: int) -> Record:
+def run_random_calls(seed: int) -> Record:
     random = Random(seed)
     record = Record(draw_receivers(random))
 
@@ -150,7 +150,7 @@ def play(seed: int) -> Record:
             await asyncio.gather(*(tell(cluster, sender, random.choice(receivers), 0) for _ in range(at_once)))
             await asyncio.sleep(pause_s)
 
-    async def story(simulation: Simulation) -> None:
+    async def scenario(simulation: Simulation) -> None:
         await simulation.open_database()
         members = [await simulation.add_member(name) for name in "abc"[: random.randint(1, 3)]]
         clients = [await simulation.add_client(name) for name in ("ada", "eve")]
@@ -183,9 +183,9 @@ def play(seed: int) -> Record:
         extensions=lambda _: [RequestContext()] if has_values else [],
     )
     simulation = Simulation(stage, seed=seed)
-    simulation.run(story)
+    simulation.run(scenario)
     return record
 
 
 def test_calls_run_once_in_order(seed: int):
-    assert play(seed).wrong == []
+    assert run_random_calls(seed).wrong == []

@@ -68,8 +68,8 @@ class Printer(Grain):
         self.printed.append(number)
 
 
-def play(seed: int, kind: str, story: Callable[[Simulation, Any, str], Awaitable[None]]) -> None:
-    """Run a story with a client, and the name of a clerk on another member than the grain "news" of this kind."""
+def run_with_remote_clerk(seed: int, kind: str, scenario: Callable[[Simulation, Any, str], Awaitable[None]]) -> None:
+    """Run a scenario with a client, and the name of a clerk on another member than the grain "news" of this kind."""
 
     async def whole(sim: Simulation) -> None:
         client = await start_with_client(sim, "abc")
@@ -77,7 +77,7 @@ def play(seed: int, kind: str, story: Callable[[Simulation, Any, str], Awaitable
         for name in map(str, range(100)):
             await client.process.run(client.cluster.get(name, "clerk"))
             if sim.owner(name, "clerk") is not sim.owner("news", kind):
-                return await story(sim, client, name)
+                return await scenario(sim, client, name)
         raise AssertionError("all clerks are on one member")
 
     stage = Stage(
@@ -92,7 +92,7 @@ def test_grain_waits_for_full_remote_topic(seed: int):
     async def slow(context: Any) -> None:
         await asyncio.sleep(1)
 
-    async def story(sim: Simulation, client: Any, name: str) -> None:
+    async def scenario(sim: Simulation, client: Any, name: str) -> None:
         run, clerk = client.process.run, client.cluster.grain(Clerk, name)
         await run(client.cluster.subscribe("news", slow, guarantee="at_least_once"))
 
@@ -100,22 +100,22 @@ def test_grain_waits_for_full_remote_topic(seed: int):
 
         assert accepted == [1] * 20
 
-    play(seed, TOPIC_KIND, story)
+    run_with_remote_clerk(seed, TOPIC_KIND, scenario)
 
 
 def test_permanently_full_receiver_fails_sender(seed: int):
-    async def story(sim: Simulation, client: Any, name: str) -> None:
+    async def scenario(sim: Simulation, client: Any, name: str) -> None:
         clerk = client.cluster.grain(Clerk, name, timeout=60)
 
         ends = [await client.process.run(clerk.tell("news", number, 15.0)) for number in range(ROOM + 2)]
 
         assert ends == ["told"] * (ROOM + 1) + ["QueueTimeoutError"]
 
-    play(seed, "clerk", story)
+    run_with_remote_clerk(seed, "clerk", scenario)
 
 
 def test_frozen_receiver_releases_sender_with_warning(seed: int):
-    async def story(sim: Simulation, client: Any, name: str) -> None:
+    async def scenario(sim: Simulation, client: Any, name: str) -> None:
         clerk = client.cluster.grain(Clerk, name)
         for number in range(ROOM + 1):
             await client.process.run(clerk.tell("news", number, 15.0))
@@ -130,14 +130,14 @@ def test_frozen_receiver_releases_sender_with_warning(seed: int):
         await sim.sleep(30)
 
     with capture_logs() as logs:
-        play(seed, "clerk", story)
+        run_with_remote_clerk(seed, "clerk", scenario)
 
     first = next(line for line in logs if line["event"] == "call failed after its caller went on")
     assert (first["log_level"], first["kind"], first["identity"]) == ("warning", "clerk", "news")
 
 
 def test_mutual_senders_do_not_deadlock(seed: int):
-    async def story(sim: Simulation, client: Any, name: str) -> None:
+    async def scenario(sim: Simulation, client: Any, name: str) -> None:
         one, other = client.cluster.grain(Clerk, name), client.cluster.grain(Clerk, "news")
         for number in range(ROOM + 3):
             client.spawn(one.pass_on("news", number))
@@ -147,12 +147,12 @@ def test_mutual_senders_do_not_deadlock(seed: int):
 
         assert [await client.process.run(clerk.noted()) for clerk in (one, other)] == [list(range(ROOM + 3))] * 2
 
-    play(seed, "clerk", story)
+    run_with_remote_clerk(seed, "clerk", scenario)
 
 
 @pytest.mark.thorough
 def test_slow_receiver_loses_no_call(seed: int):
-    async def story(sim: Simulation, client: Any, name: str) -> None:
+    async def scenario(sim: Simulation, client: Any, name: str) -> None:
         for number in range(30):
             await client.process.run(client.cluster.grain(Clerk, name).have_printed(number))
 
@@ -160,7 +160,7 @@ def test_slow_receiver_loses_no_call(seed: int):
 
         assert await client.process.run(client.cluster.grain(Printer, "news").pages()) == list(range(30))
 
-    play(seed, "printer", story)
+    run_with_remote_clerk(seed, "printer", scenario)
 
 
 def test_slow_starting_receiver_runs_all_calls(seed: int):
@@ -181,13 +181,13 @@ def test_slow_starting_receiver_runs_all_calls(seed: int):
 
     names = list("abcdefghijkl")
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         members = await start_members(sim, "abc")
         await asyncio.gather(*(members[0].process.run(members[0].cluster.grain(Sensor, n).report()) for n in names))
         await sim.sleep(60)
 
     kinds = [Archive.kind(mailbox_count_max=2), Sensor]
-    Simulation(Stage(kinds=lambda _: kinds, config=ClusterConfig()), seed=seed).run(story)
+    Simulation(Stage(kinds=lambda _: kinds, config=ClusterConfig()), seed=seed).run(scenario)
 
     assert sorted(got) == names
 
@@ -208,7 +208,7 @@ def test_heavy_mutual_senders_resume_after_stall(seed: int):
     class West(East):
         pass
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         members = await start_members(sim, "ab")
         await sim.sleep(2)
         for number in range(80):
@@ -220,7 +220,7 @@ def test_heavy_mutual_senders_resume_after_stall(seed: int):
         await sim.sleep(20)
 
     kinds = [[East], [West]]  # of one member after the other
-    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(mailbox_count_max=50)), seed=seed).run(story)
+    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(mailbox_count_max=50)), seed=seed).run(scenario)
 
     assert got == {"east": list(range(80)), "west": list(range(80))}
 
@@ -248,14 +248,14 @@ def relay(seed: int, members: str, way: str, turn_s: dict[str, float], count: in
             await cluster.grain(Station, way[0], timeout=600).take(number, 0)
             sent.append(number)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await start_members(sim, members)
         client, numbers = await sim.add_client("client"), iter(range(count))
         for _ in range(10):
             client.spawn(keep_sending(client.cluster, numbers))
         await sim.until(lambda: len(done) == count, 2 * count * sum(turn_s.get(name, 0) for name in way))
 
-    Simulation(Stage(kinds=lambda _: [Station], config=ClusterConfig(mailbox_count_max=20)), seed=seed).run(story)
+    Simulation(Stage(kinds=lambda _: [Station], config=ClusterConfig(mailbox_count_max=20)), seed=seed).run(scenario)
     return done, most
 
 
@@ -301,14 +301,16 @@ def test_waiting_call_reaches_next_activation(seed: int):
             for number in range(ROOM + 2):
                 await self.context.grain(Mailer, "all").send(number)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         members = await start_members(sim, "ab")
         await sim.sleep(2)
         await members[0].process.run(members[0].cluster.grain(Shop, "tea", timeout=60).sell())
         await sim.sleep(20)
 
     kinds = [[Shop], [Mailer]]  # of one member after the other
-    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(mailbox_count_max=ROOM)), seed=seed).run(story)
+    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(mailbox_count_max=ROOM)), seed=seed).run(
+        scenario
+    )
 
     assert got == list(range(ROOM + 2))
 
@@ -380,7 +382,7 @@ async def test_admitted_call_has_full_nested_timeout():
 
 @pytest.mark.parametrize("key", [None, "order-7"])
 def test_cancelled_waiting_call_does_not_run(seed: int, key: str | None):
-    async def story(sim: Simulation, client: Any, name: str) -> None:
+    async def scenario(sim: Simulation, client: Any, name: str) -> None:
         run, printer = client.process.run, client.cluster.grain(Printer, "news", timeout=60)
         for number in range(ROOM + 1):
             await run(printer.print(number))
@@ -390,7 +392,7 @@ def test_cancelled_waiting_call_does_not_run(seed: int, key: str | None):
 
         assert await run(printer.pages()) == list(range(ROOM + 1))
 
-    play(seed, "printer", story)
+    run_with_remote_clerk(seed, "printer", scenario)
 
 
 def test_many_waiters_are_polled_less_often(seed: int, monkeypatch: pytest.MonkeyPatch):
@@ -399,7 +401,7 @@ def test_many_waiters_are_polled_less_often(seed: int, monkeypatch: pytest.Monke
     monkeypatch.setattr("dbgrains.messaging.store_and_forward.CHECK_INTERVAL_PER_CALLER_S", 1e-3)
     monkeypatch.setattr(StoreAndForward, "_check_waiting", lambda self: (looks.append(None), look(self)))
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         member = await sim.add_member("a")
         for number in range(50):
@@ -411,5 +413,5 @@ def test_many_waiters_are_polled_less_often(seed: int, monkeypatch: pytest.Monke
         assert 10 <= len(looks) <= 30
 
     Simulation(Stage(kinds=lambda _: [Clerk, Printer], config=ClusterConfig(mailbox_count_max=ROOM)), seed=seed).run(
-        story
+        scenario
     )

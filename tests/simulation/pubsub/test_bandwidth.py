@@ -27,7 +27,7 @@ def bytes_sent(monkeypatch: pytest.MonkeyPatch, seed: int, topic: str, client_co
 
     monkeypatch.setattr(network._End, "deliver", count)
 
-    async def story(simulation: Simulation) -> None:
+    async def scenario(simulation: Simulation) -> None:
         await simulation.open_database()
         member, client = await simulation.add_member("a"), await simulation.add_client("client")
 
@@ -52,7 +52,7 @@ def bytes_sent(monkeypatch: pytest.MonkeyPatch, seed: int, topic: str, client_co
 
     configs = iter((TopicsConfig(), client_config))
     stage = Stage(extensions=lambda _: [Topics(config=next(configs), keep={"persistent": timedelta(days=1)})])
-    Simulation(stage, seed=seed).run(story)
+    Simulation(stage, seed=seed).run(scenario)
 
     assert received == [list(range(MESSAGES))] * SUBSCRIBERS
     assert 0 < max(cached) <= client_config.subscriber_queue_bytes_max
@@ -82,7 +82,7 @@ def test_cache_miss_after_flush_reports_loss(monkeypatch, seed: int):
         await asyncio.sleep(0.3)
         received.append(context.message)
 
-    async def story(simulation: Simulation) -> None:
+    async def scenario(simulation: Simulation) -> None:
         await simulation.open_database()
         member, client = await simulation.add_member("a"), await simulation.add_client("client")
         for handler in (fast, slow):
@@ -105,7 +105,7 @@ def test_cache_miss_after_flush_reports_loss(monkeypatch, seed: int):
         await simulation.sleep(10)
         assert runtime.statistics.failed == len(missed[0])
 
-    Simulation(Stage(extensions=lambda _: [Topics()]), seed=seed).run(story)
+    Simulation(Stage(extensions=lambda _: [Topics()]), seed=seed).run(scenario)
 
     assert received == [number for number in range(1, 11) if number not in missed[0]]
     assert received[-1] == 10

@@ -13,7 +13,7 @@ from tests.support.simulation import start_with_client
 STAGE = Stage(extensions=lambda sim: [Topics(keep={"payments": timedelta(days=7)})])
 
 
-async def story(sim: Simulation) -> tuple[str, str]:
+async def scenario(sim: Simulation) -> tuple[str, str]:
     client = await start_with_client(sim, ["one", "two"])
     await client.process.run(client.cluster.publisher().publish("payments", "tea"))
     owner = sim.owner("payments", "dbgrains.topic")
@@ -28,7 +28,7 @@ async def story(sim: Simulation) -> tuple[str, str]:
 
 
 def test_retained_message_survives_deterministically():
-    first, second = (Simulation(STAGE, seed=1).run(story) for _ in range(2))
+    first, second = (Simulation(STAGE, seed=1).run(scenario) for _ in range(2))
 
     assert first[0] == "tea"
     assert first == second
@@ -36,7 +36,7 @@ def test_retained_message_survives_deterministically():
 
 def test_simulation_end_fails_no_producer():
     with logged() as events:
-        Simulation(STAGE, seed=1).run(story)
+        Simulation(STAGE, seed=1).run(scenario)
 
     assert "connection lost" in events
     assert "producer failed" not in events

@@ -32,7 +32,7 @@ def dead_letters_of_a_leave(seed, topics, *, start_s=0.0):
         async for letter in cluster.messages("dead-letters", start="first"):
             dead.append(letter.value.message)
 
-    async def story(simulation):
+    async def scenario(simulation):
         await simulation.open_database()
         leaver = await simulation.add_member("a")
         client = await simulation.add_client("client")
@@ -54,7 +54,7 @@ def dead_letters_of_a_leave(seed, topics, *, start_s=0.0):
         links=RemoteConfig(),
         extensions=lambda _: [Topics(store, keep=keep)],
     )
-    Simulation(stage, seed=seed).run(story)
+    Simulation(stage, seed=seed).run(scenario)
     return sorted(dead)
 
 

@@ -166,7 +166,7 @@ async def subscribe(cluster: Any, subscriber: Subscriber, user: type[Grain]) -> 
                 cluster.system.root.send(who, "call")
 
 
-def play(seed: int) -> list[Subscriber]:
+def run_random_subscribers(seed: int) -> list[Subscriber]:
     random = Random(seed)
     subscribers = {one.name: one for one in draw_subscribers(random)}
 
@@ -192,7 +192,7 @@ def play(seed: int) -> list[Subscriber]:
     def count_handled() -> int:
         return sum(one.turns for one in subscribers.values())
 
-    async def story(simulation: Simulation) -> None:
+    async def scenario(simulation: Simulation) -> None:
         await simulation.open_database()
         processes: list[Any] = [await simulation.add_member(name) for name in "ab"[: random.randint(1, 2)]]
         processes.append(await simulation.add_client("client"))
@@ -223,10 +223,10 @@ def play(seed: int) -> list[Subscriber]:
         links=RemoteConfig(),
         extensions=lambda _: [Topics(config=CONFIG, keep={"kept": timedelta(days=1)})],
     )
-    Simulation(stage, seed=seed).run(story)
+    Simulation(stage, seed=seed).run(scenario)
     return list(subscribers.values())
 
 
 @pytest.mark.thorough
 def test_messages_arrive_once_in_order(seed: int):
-    assert [(one, one.wrong) for one in play(seed) if one.wrong] == []
+    assert [(one, one.wrong) for one in run_random_subscribers(seed) if one.wrong] == []

@@ -25,7 +25,7 @@ def missing_and_counted(end, *, turn_s):
     async def slow(_):
         await asyncio.sleep(0.05)
 
-    async def story(sim):
+    async def scenario(sim):
         await sim.open_database()
         first = await sim.add_member("a", offset_s=0)
         client = await sim.add_client("client")
@@ -49,7 +49,7 @@ def missing_and_counted(end, *, turn_s):
     keep = {"orders": timedelta(days=1)}
     config = replace(simulated_config(), request_timeout_s=5.0, activation_timeout_s=10.0, shutdown_timeout_s=15.0)
     stage = Stage(kinds=lambda _: [Worker], config=config, extensions=lambda _: [Topics(keep=keep)])
-    counted = Simulation(stage, seed=1).run(story)
+    counted = Simulation(stage, seed=1).run(scenario)
     return len(set(range(COUNT)) - set(got)), counted
 
 
@@ -80,7 +80,7 @@ def test_unsaved_position_is_not_loss():
     async def note(context):
         got.append(context.message)
 
-    async def story(sim):
+    async def scenario(sim):
         await sim.open_database()
         first = await sim.add_member("a")
         client = await sim.add_client("client")
@@ -95,4 +95,4 @@ def test_unsaved_position_is_not_loss():
 
     keep = {"orders": timedelta(days=1)}
     stage = Stage(kinds=lambda _: [], config=ClusterConfig(), extensions=lambda _: [Topics(store, keep=keep)])
-    assert Simulation(stage, seed=1).run(story) == 0
+    assert Simulation(stage, seed=1).run(scenario) == 0

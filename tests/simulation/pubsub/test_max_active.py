@@ -27,7 +27,7 @@ def burst(count, *, guarantee="at_most_once", keeps=False, members=1, turn_s=0.0
             if turn_s:
                 await asyncio.sleep(turn_s)
 
-    async def story(sim):
+    async def scenario(sim):
         await sim.open_database()
         member, *_ = [await sim.add_member(f"m{number}") for number in range(members)]
         cluster, run = member.cluster, member.process.run
@@ -44,7 +44,7 @@ def burst(count, *, guarantee="at_most_once", keeps=False, members=1, turn_s=0.0
     stage = Stage(
         kinds=lambda _: [User.kind(max_active=20)], config=ClusterConfig(), extensions=lambda _: [Topics(keep=keep)]
     )
-    took_s = Simulation(stage, seed=1).run(story)
+    took_s = Simulation(stage, seed=1).run(scenario)
     return list(got.values()), counts["starts"], took_s
 
 

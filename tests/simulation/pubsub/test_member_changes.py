@@ -208,7 +208,7 @@ class History:
         if fault == "join" or len(sim.members) < 3:
             await sim.add_member(f"m{number}", offset_s=0)
 
-    async def story(self, sim: Simulation) -> list[str]:
+    async def scenario(self, sim: Simulation) -> list[str]:
         await sim.open_database()
         for name in "abc":
             await sim.add_member(name, offset_s=0)  # the time of an idempotency key goes by the clocks of the members
@@ -242,7 +242,7 @@ class History:
 
     def broken_promises(self) -> list[str]:
         with quiet():
-            return self.sim.run(self.story)
+            return self.sim.run(self.scenario)
 
     def compare(self) -> list[str]:
         """The differences between what has happened so far and what the guarantees allow."""
@@ -309,7 +309,7 @@ KEEPING = Stage(extensions=lambda _: [Topics(None, TopicsConfig(deliveries_max=1
 
 
 def test_key_after_large_messages_survives_move(seed: int):
-    async def story(sim: Simulation) -> tuple[int, int]:
+    async def scenario(sim: Simulation) -> tuple[int, int]:
         client = await kept_topics(sim)
         publish = client.cluster.publisher().publish
         for _ in range(40):
@@ -321,7 +321,7 @@ def test_key_after_large_messages_survives_move(seed: int):
         again = await client.process.run(publish("news", "order", idempotency_key="order 1", timeout=20))
         return first.sequence, again.sequence
 
-    assert Simulation(KEEPING, seed=seed).run(story) == (41, 41)
+    assert Simulation(KEEPING, seed=seed).run(scenario) == (41, 41)
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -329,7 +329,7 @@ def test_retry_is_deduplicated_despite_key_churn(seed: int):
     async def slow(context: Any) -> None:
         await asyncio.sleep(0.5 if context.message == "order" else 0)
 
-    async def story(sim: Simulation) -> int:
+    async def scenario(sim: Simulation) -> int:
         client = await kept_topics(sim)
         publish, other = client.cluster.publisher().publish, await sim.add_client("other")
         await client.process.run(client.cluster.subscribe("news", slow))
@@ -344,7 +344,7 @@ def test_retry_is_deduplicated_despite_key_churn(seed: int):
         return order.result().sequence
 
     stage = replace(KEEPING, config=replace(KEEPING.config, idempotency_count_max=2))
-    assert Simulation(stage, seed=seed).run(story) == 1
+    assert Simulation(stage, seed=seed).run(scenario) == 1
 
 
 def test_pending_dead_letter_survives_crash(seed: int):
@@ -357,7 +357,7 @@ def test_pending_dead_letter_survives_crash(seed: int):
     async def note(context: Any) -> None:
         dead.append(context.message.message)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         client = await kept_topics(sim)
         cluster = client.cluster
         await client.process.run(cluster.subscribe("dead-letters", note, guarantee="at_least_once"))
@@ -372,7 +372,7 @@ def test_pending_dead_letter_survives_crash(seed: int):
         kill_member_of(sim, topic)
         await sim.until(lambda: dead)
 
-    Simulation(KEEPING, seed=seed).run(story)
+    Simulation(KEEPING, seed=seed).run(scenario)
 
     assert set(dead) == {"order"}
 
@@ -389,7 +389,7 @@ def test_frozen_member_does_not_reorder(seed: int):
             if number == 3:
                 self.context.deactivate()  # so that the frozen member may start it again
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         client = await kept_topics(sim)
         cluster, run = client.cluster, client.process.run
         publish = cluster.publisher().publish
@@ -409,7 +409,7 @@ def test_frozen_member_does_not_reorder(seed: int):
         await sim.sleep(10)
 
     store = MemorySubscriberStore()
-    Simulation(Stage(kinds=lambda _: [Reader], extensions=lambda _: [Topics(store)]), seed=seed).run(story)
+    Simulation(Stage(kinds=lambda _: [Reader], extensions=lambda _: [Topics(store)]), seed=seed).run(scenario)
 
     assert begun == [1, 3]
 
@@ -423,7 +423,7 @@ def test_order_survives_joint_shutdown(is_kept):
                 await asyncio.sleep(0.05)
                 await self.context.cluster.publisher().publish("ticks", number)
 
-    async def story(sim):
+    async def scenario(sim):
         got = []
 
         async def note(context):
@@ -452,7 +452,7 @@ def test_order_survives_joint_shutdown(is_kept):
     keep = {"ticks": timedelta(days=1)} if is_kept else None
     stage = Stage(kinds=lambda _: [Ticker], config=ClusterConfig(), extensions=lambda _: [Topics(keep=keep)])
     for seed in range(12):
-        assert Simulation(stage, seed=seed).run(story) == list(range(60)), f"seed {seed}"
+        assert Simulation(stage, seed=seed).run(scenario) == list(range(60)), f"seed {seed}"
 
 
 def test_unknown_log_error_loses_no_message():
@@ -474,10 +474,10 @@ def test_unknown_log_error_loses_no_message():
         async with asyncio.timeout(5):
             return [(await anext(messages)).value for _ in range(3)]
 
-    async def story(sim):
+    async def scenario(sim):
         await sim.open_database()
         member = await sim.add_member("a")
         return await member.process.run(work(member.cluster))
 
     stage = Stage(kinds=lambda _: [], extensions=lambda _: [Topics(store, keep={"orders": timedelta(days=1)})])
-    assert Simulation(stage).run(story) == ["tea", "milk", "bread"]
+    assert Simulation(stage).run(scenario) == ["tea", "milk", "bread"]

@@ -24,25 +24,25 @@ COUNT = 500
 both_kinds = pytest.mark.parametrize("is_kept", [False, True])
 
 
-class Scene:
+class MovingTopic:
     """Three members, a client, and a subscribed grain that needs `work_s` for each message."""
 
     def __init__(self, *, is_kept: bool, work_s: float = 0.02, guarantee: Guarantee = "at_most_once") -> None:
         self.got: list[int] = []
         self.after_work: Callable[[Any, int], None] = lambda context, number: None
         self._guarantee: Guarantee = guarantee
-        scene = self
+        moving = self
 
         class User(Grain):
             async def on_receive(self, number: int) -> None:
                 await asyncio.sleep(work_s)
-                scene.after_work(self.context, number)
-                scene.got.append(number)
+                moving.after_work(self.context, number)
+                moving.got.append(number)
 
         keep = {"news": timedelta(days=1)} if is_kept else {}
         self.stage = Stage(kinds=lambda _: [User], extensions=lambda _: [Topics(keep=keep)])
 
-    def run(self, seed: int, story: Callable[[Simulation], Awaitable[Any]], *, is_together: bool = False) -> Any:
+    def run(self, seed: int, scenario: Callable[[Simulation], Awaitable[Any]], *, is_together: bool = False) -> Any:
         async def whole(sim: Simulation) -> Any:
             members = await start_members(sim, "abc")
             self.client = client = await sim.add_client("client")
@@ -56,7 +56,7 @@ class Scene:
                     break
             self.user = ClusterIdentity("user", name)
             await client.process.run(client.cluster.subscribe("news", self.user, guarantee=self._guarantee))
-            result = await story(sim)
+            result = await scenario(sim)
             await sim.sleep(30)
             self.failed = sum(member.cluster.pubsub.statistics().failed for member in members)
             return result
@@ -83,79 +83,79 @@ class Scene:
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
 @pytest.mark.parametrize("how", ["leaves", "deactivates"])
 def test_slow_subscriber_causes_no_republish(seed: int, how: str, guarantee: Guarantee, is_kept: bool):
-    scene = Scene(is_kept=is_kept, guarantee=guarantee)
+    moving = MovingTopic(is_kept=is_kept, guarantee=guarantee)
 
     async def produce() -> list[Any]:
         config = BatchingProducerConfig(wait_for="delivered")
-        async with scene.client.cluster.batching_producer("news", config) as producer:
+        async with moving.client.cluster.batching_producer("news", config) as producer:
             return await asyncio.gather(*map(producer.produce, range(COUNT)), return_exceptions=True)
 
-    async def story(sim: Simulation) -> Any:
-        producing = scene.client.spawn(produce())
+    async def scenario(sim: Simulation) -> Any:
+        producing = moving.client.spawn(produce())
         await sim.sleep(0.1)
-        await scene.end_topic(sim, how)
+        await moving.end_topic(sim, how)
         await sim.until(producing.done, 60)
         return producing.result()[0]
 
-    error = scene.run(seed, story)
+    error = moving.run(seed, scenario)
 
     assert isinstance(error, DeliveryFailedError)
     assert error.result is not None
     assert (error.result.accepted, error.result.failed) == (COUNT, 1)
-    assert error.result.failures[0].subscriber == f"grain:user/{scene.user.identity}"
-    assert scene.got == list(range(COUNT))
+    assert error.result.failures[0].subscriber == f"grain:user/{moving.user.identity}"
+    assert moving.got == list(range(COUNT))
 
 
 @pytest.mark.thorough
 @both_kinds
 def test_move_is_transparent_to_keyed_publishers(seed: int, is_kept: bool):
-    scene = Scene(is_kept=is_kept, work_s=0.005, guarantee="at_least_once")
+    moving = MovingTopic(is_kept=is_kept, work_s=0.005, guarantee="at_least_once")
 
     async def publish(first: int) -> int:
         failed = 0
         for number in range(first, COUNT, 10):
             await asyncio.sleep(first / 1000)
-            result = await scene.publisher.publish("news", number, wait_for="delivered", idempotency_key=str(number))
+            result = await moving.publisher.publish("news", number, wait_for="delivered", idempotency_key=str(number))
             failed += result.failed
         return failed
 
-    async def story(sim: Simulation) -> int:
-        publishers = [scene.client.spawn(publish(first)) for first in range(10)]
+    async def scenario(sim: Simulation) -> int:
+        publishers = [moving.client.spawn(publish(first)) for first in range(10)]
         await sim.sleep(0.1)
-        await scene.home.leave()
+        await moving.home.leave()
         await sim.until(lambda: all(one.done() for one in publishers), 60)
         return sum(one.result() for one in publishers)
 
-    assert scene.run(seed, story) == 0
-    assert sorted(scene.got) == list(range(COUNT))
+    assert moving.run(seed, scenario) == 0
+    assert sorted(moving.got) == list(range(COUNT))
 
 
 @pytest.mark.thorough
 def test_next_activation_delivers_retained_backlog(seed: int):
-    scene = Scene(is_kept=True)
+    moving = MovingTopic(is_kept=True)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         for numbers in (range(10), range(10, COUNT), [COUNT]):  # the last two are read together
-            scene.client.spawn(scene.publisher.publish_batch("news", numbers, wait_for="delivered"))
+            moving.client.spawn(moving.publisher.publish_batch("news", numbers, wait_for="delivered"))
             await sim.sleep(0.05)
-        await sim.until(lambda: len(scene.got) > 10, 10)
-        await scene.home.leave()
+        await sim.until(lambda: len(moving.got) > 10, 10)
+        await moving.home.leave()
         await sim.sleep(30)
-        await scene.client.process.run(scene.publisher.publish("news", COUNT + 1))
+        await moving.client.process.run(moving.publisher.publish("news", COUNT + 1))
 
-    scene.run(seed, story)
+    moving.run(seed, scenario)
 
-    assert scene.got == list(range(COUNT + 2))
+    assert moving.got == list(range(COUNT + 2))
 
 
 @pytest.mark.thorough
 @both_kinds
 def test_backlog_handled_after_move_is_not_loss(seed: int, is_kept: bool):
-    scene = Scene(is_kept=is_kept)
+    moving = MovingTopic(is_kept=is_kept)
 
-    scene.run(seed, scene.fall_behind)
+    moving.run(seed, moving.fall_behind)
 
-    assert (scene.got, scene.failed) == (list(range(COUNT)), 0)
+    assert (moving.got, moving.failed) == (list(range(COUNT)), 0)
 
 
 @both_kinds
@@ -163,23 +163,23 @@ def test_backlog_handled_after_move_is_not_loss(seed: int, is_kept: bool):
 def test_rolling_restart_reports_lost_backlog(
     seed: int, is_together: bool, is_kept: bool, caplog: pytest.LogCaptureFixture
 ):
-    scene = Scene(is_kept=is_kept)
+    moving = MovingTopic(is_kept=is_kept)
 
-    async def story(sim: Simulation) -> None:
-        await scene.fall_behind(sim, "deactivates" if is_together else "leaves")
-        await scene.user_home.leave()
+    async def scenario(sim: Simulation) -> None:
+        await moving.fall_behind(sim, "deactivates" if is_together else "leaves")
+        await moving.user_home.leave()
 
-    scene.run(seed, story, is_together=is_together)
+    moving.run(seed, scenario, is_together=is_together)
 
     (line,) = [one.getMessage() for one in caplog.records if "topic messages not delivered" in one.getMessage()]
-    assert scene.failed == COUNT - len(scene.got) > 0
-    assert all(part in line for part in ("topic='news'", f"user/{scene.user.identity}", f"count={scene.failed}"))
+    assert moving.failed == COUNT - len(moving.got) > 0
+    assert all(part in line for part in ("topic='news'", f"user/{moving.user.identity}", f"count={moving.failed}"))
 
 
 @both_kinds
 @pytest.mark.parametrize("mishap", thorough_after_first(["raises", "deactivates"]))
 def test_loss_after_move_is_counted(seed: int, mishap: str, is_kept: bool):
-    scene = Scene(is_kept=is_kept)
+    moving = MovingTopic(is_kept=is_kept)
 
     def after_work(context: Any, number: int) -> None:
         if number in (5, 400) and mishap == "raises":
@@ -187,47 +187,47 @@ def test_loss_after_move_is_counted(seed: int, mishap: str, is_kept: bool):
         if number == 400:
             context.deactivate()
 
-    scene.after_work = after_work
+    moving.after_work = after_work
 
-    scene.run(seed, scene.fall_behind)
+    moving.run(seed, moving.fall_behind)
 
-    assert scene.failed == COUNT - len(scene.got) > 0
+    assert moving.failed == COUNT - len(moving.got) > 0
 
 
 @pytest.mark.thorough
 @both_kinds
 def test_loss_during_move_is_counted_once(seed: int, is_kept: bool):
-    scene = Scene(is_kept=is_kept, work_s=1.0)
+    moving = MovingTopic(is_kept=is_kept, work_s=1.0)
 
     def after_work(context: Any, number: int) -> None:
         raise ValueError("cannot bear it")
 
-    async def story(sim: Simulation) -> None:
-        scene.home.cluster.pubsub._runtime.report = lambda report: None  # each comes too late
-        await scene.client.process.run(scene.publisher.publish("news", 1))
+    async def scenario(sim: Simulation) -> None:
+        moving.home.cluster.pubsub._runtime.report = lambda report: None  # each comes too late
+        await moving.client.process.run(moving.publisher.publish("news", 1))
         await sim.sleep(0.1)
-        await scene.end_topic(sim, "deactivates")
+        await moving.end_topic(sim, "deactivates")
 
-    scene.after_work = after_work
+    moving.after_work = after_work
 
-    scene.run(seed, story)
+    moving.run(seed, scenario)
 
-    assert scene.failed == 1
+    assert moving.failed == 1
 
 
 def test_lagging_subscriber_sees_no_gap(seed: int):
-    scene, numbers = Scene(is_kept=False), list[int]()
-    scene.stage = replace(scene.stage, config=ClusterConfig())  # a topic that ends has its time
-    scene.after_work = lambda context, _: numbers.append(TopicMessage.of(context).sequence)
+    moving, numbers = MovingTopic(is_kept=False), list[int]()
+    moving.stage = replace(moving.stage, config=ClusterConfig())  # a topic that ends has its time
+    moving.after_work = lambda context, _: numbers.append(TopicMessage.of(context).sequence)
 
-    async def story(sim: Simulation) -> None:
-        await scene.fall_behind(sim)
-        await scene.client.process.run(scene.publisher.publish("news", COUNT))
+    async def scenario(sim: Simulation) -> None:
+        await moving.fall_behind(sim)
+        await moving.client.process.run(moving.publisher.publish("news", COUNT))
 
-    scene.run(seed, story)
+    moving.run(seed, scenario)
 
     assert numbers == list(range(1, COUNT + 2))
-    assert scene.user_home.cluster.pubsub.statistics().gaps == 0
+    assert moving.user_home.cluster.pubsub.statistics().gaps == 0
 
 
 @pytest.mark.parametrize("seed", thorough_after_first(range(2)))
@@ -246,7 +246,7 @@ def test_resubscribing_grain_gets_messages(seed: int, guarantee: Guarantee, unsu
             if unsubscribes and number == 3:
                 await self.context.cluster.unsubscribe("news", self)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         client = await start_with_client(sim, "abcd")
         run, cluster = client.process.run, client.cluster
         await run(cluster.subscribe("news", cluster.grain(User, "x"), guarantee=guarantee))
@@ -257,7 +257,7 @@ def test_resubscribing_grain_gets_messages(seed: int, guarantee: Guarantee, unsu
         await run(cluster.publisher().publish("news", 4, wait_for="delivered"))
 
     stage = Stage(kinds=lambda _: [User], extensions=lambda _: [Topics()], config=ClusterConfig(), links=RemoteConfig())
-    Simulation(stage, seed=seed).run(story)
+    Simulation(stage, seed=seed).run(scenario)
 
     assert got == ([1, 2, 3] if unsubscribes else [1, 2, 3, 4])
 
@@ -286,7 +286,7 @@ def test_late_subscribe_preserves_later_changes(
 
         async def on_receive(self, number: int) -> None: ...
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         member = await sim.add_member("a")
         await member.process.run(member.cluster.subscribe("news", ClusterIdentity("user", "ada")))
@@ -295,6 +295,6 @@ def test_late_subscribe_preserves_later_changes(
         note_guarantees(member.cluster)
 
     monkeypatch.setattr(SubscriptionClient, "send", change_late)
-    Simulation(Stage(kinds=lambda _: [User], extensions=lambda _: [Topics()], config=ClusterConfig())).run(story)
+    Simulation(Stage(kinds=lambda _: [User], extensions=lambda _: [Topics()], config=ClusterConfig())).run(scenario)
 
     assert seen == [[first], [then] if then else []]

@@ -85,7 +85,7 @@ def test_no_silent_loss_or_reordering(seed: int, is_kept: bool):
                 publishes.create_task(publish(number))
                 await asyncio.sleep(draw.choice([0.001, 0.001, 0.002, 0.05]))
 
-    async def story(sim: Simulation) -> bool:
+    async def scenario(sim: Simulation) -> bool:
         home, other = await two_members(sim)
         first_id = other.cluster.member.id
         for guarantee in GUARANTEES:
@@ -105,7 +105,7 @@ def test_no_silent_loss_or_reordering(seed: int, is_kept: bool):
 
     keep = {"news": timedelta(days=1)} if is_kept else {}
     stage = Stage(kinds=lambda _: [User], extensions=lambda _: [Topics(store, CONFIG, keep=keep)])
-    was_blocked = Simulation(stage, seed=seed).run(story)
+    was_blocked = Simulation(stage, seed=seed).run(scenario)
 
     assert results
     for name, (key, guarantee) in subscribers.items():
@@ -126,7 +126,7 @@ def test_at_least_once_waits_for_network(seed: int):
         async def on_receive(self, number: int) -> None:
             got[self.context.identity].append(number)
 
-    async def story(sim: Simulation) -> Any:
+    async def scenario(sim: Simulation) -> Any:
         home, other = await two_members(sim)
         await sim.add_member("c")
         await sim.sleep(1)
@@ -144,7 +144,7 @@ def test_at_least_once_waits_for_network(seed: int):
         return publishing.result()
 
     stage = Stage(kinds=lambda _: [User], extensions=lambda _: [Topics(store, CONFIG)])
-    result = Simulation(stage, seed=seed).run(story)
+    result = Simulation(stage, seed=seed).run(scenario)
 
     assert (list(got.values()), list(result.failures)) == ([[0, 1]] * 12, [])
 
@@ -158,7 +158,7 @@ def test_at_most_once_drops_overtaken_messages(seed: int):
             if number == last:
                 self.context.deactivate()
 
-    async def story(sim: Simulation) -> list[Any]:
+    async def scenario(sim: Simulation) -> list[Any]:
         home, other = await two_members(sim)
         publish = home.cluster.publisher().publish
         await home.process.run(home.cluster.subscribe("news", await user_on(sim, other, "ada")))
@@ -175,7 +175,7 @@ def test_at_most_once_drops_overtaken_messages(seed: int):
 
     config = replace(CONFIG, subscriber_timeout_s=0.3)
     stage = Stage(kinds=lambda _: [User], extensions=lambda _: [Topics(store, config)])
-    results = Simulation(stage, seed=seed).run(story)
+    results = Simulation(stage, seed=seed).run(scenario)
 
     assert got == sorted(got)
     assert got[-1] == last

@@ -66,7 +66,7 @@ def test_busy_member_recovers_quickly(away_s: float, seed: int):
         extensions=lambda sim: [Topics(store, TopicsConfig(subscriber_timeout_s=1.0, deliveries_max=1000))],
     )
 
-    async def story(sim: Simulation) -> tuple[float, int]:
+    async def scenario(sim: Simulation) -> tuple[float, int]:
         await sim.open_database()
         member = await sim.add_member("a")
         cluster = member.cluster
@@ -110,7 +110,7 @@ def test_busy_member_recovers_quickly(away_s: float, seed: int):
 
     sim = Simulation(stage, seed=seed)
     with quiet():
-        took_s, accepted = sim.run(story)
+        took_s, accepted = sim.run(scenario)
 
     assert accepted >= 2 * TOPICS
     assert took_s < BACK_S
@@ -147,7 +147,7 @@ def test_stored_subscription_reaches_topic(is_stored: bool):
         async def publish(self, number: int) -> None:
             await self.context.cluster.publisher().publish("news", number)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         member = await sim.add_member("a")
         run, cluster = member.process.run, member.cluster
@@ -162,7 +162,7 @@ def test_stored_subscription_reaches_topic(is_stored: bool):
     store = SlowStore()
     stage = Stage(kinds=lambda _: [Listener], extensions=lambda _: [Topics(store)], config=ClusterConfig())
     with quiet():
-        Simulation(stage).run(story)
+        Simulation(stage).run(scenario)
 
     assert got == [1]
 
@@ -176,7 +176,7 @@ def test_persistent_topic_resumes_after_long_outage():
             await asyncio.sleep(0.001)
             got.add(number)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         client = await start_with_client(sim, "ab")
         run, cluster = client.process.run, client.cluster
         await run(cluster.subscribe("kept", cluster.grain(Slow, "ada"), guarantee="at_least_once"))
@@ -191,7 +191,7 @@ def test_persistent_topic_resumes_after_long_outage():
 
     keep = {"kept": timedelta(days=1)}
     with quiet():
-        Simulation(Stage(kinds=lambda _: [Slow], extensions=lambda _: [Topics(store, keep=keep)])).run(story)
+        Simulation(Stage(kinds=lambda _: [Slow], extensions=lambda _: [Topics(store, keep=keep)])).run(scenario)
 
 
 @pytest.mark.parametrize("topic", thorough_after_first(["news", "kept"]))
@@ -204,7 +204,7 @@ def test_dead_letter_waits_for_database(topic: str):
     async def collect(context: Any) -> None:
         letters.append(context.message.message)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         member = await sim.add_member("a")
         run, cluster = member.process.run, member.cluster
@@ -219,7 +219,7 @@ def test_dead_letter_waits_for_database(topic: str):
 
     config, keep = TopicsConfig(idle_timeout_s=5.0), {"kept": timedelta(days=1)}
     with quiet():
-        Simulation(Stage(extensions=lambda _: [Topics(store, config, keep=keep)])).run(story)
+        Simulation(Stage(extensions=lambda _: [Topics(store, config, keep=keep)])).run(scenario)
 
     assert letters == ["order"]
 
@@ -236,7 +236,7 @@ def test_failed_activations_get_messages_later(database: str, away_s: int):
         async def on_receive(self, number: int) -> None:
             got[self.context.identity].append(number)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         client = await start_with_client(sim, "ab")
         run, cluster = client.process.run, client.cluster
         for guarantee in ("at_most_once", "at_least_once"):
@@ -255,7 +255,7 @@ def test_failed_activations_get_messages_later(database: str, away_s: int):
         kinds=lambda _: [Sleeper], extensions=lambda _: [Topics()], config=ClusterConfig(), links=RemoteConfig()
     )
     with quiet():
-        Simulation(stage).run(story)
+        Simulation(stage).run(scenario)
 
     assert got == {"at_most_once": [0, 1, 2, 3, 4], "at_least_once": [0, 1, 2, 3, 4]}
 
@@ -292,7 +292,7 @@ def test_timed_out_activations_get_messages_later(members: str, fails_after_s: f
                 await cluster.get(identity, "sleeper")
             await asyncio.sleep(0.2)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         nonlocal is_away
         client = await start_with_client(sim, members)
         run, cluster = client.process.run, client.cluster
@@ -315,7 +315,7 @@ def test_timed_out_activations_get_messages_later(members: str, fails_after_s: f
         links=RemoteConfig(),
     )
     with quiet():
-        Simulation(stage).run(story)
+        Simulation(stage).run(scenario)
 
     assert got == {"at_most_once": [0, 1, 2, 3, 4], "at_least_once": [0, 1, 2, 3, 4]}
 
@@ -334,7 +334,7 @@ def test_outage_uses_up_no_attempts(topic: str, saver: str):
             await store.open("any")
             saved.append(number)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         member = await sim.add_member("a")
         run, cluster = member.process.run, member.cluster
@@ -347,7 +347,7 @@ def test_outage_uses_up_no_attempts(topic: str, saver: str):
 
     keep = {"kept": timedelta(days=1)}
     with quiet():
-        Simulation(Stage(kinds=lambda _: [Saver], extensions=lambda _: [Topics(keep=keep)])).run(story)
+        Simulation(Stage(kinds=lambda _: [Saver], extensions=lambda _: [Topics(keep=keep)])).run(scenario)
 
     assert saved == list(range(10))
     assert tried.count(0) < 30  # the pauses grow
@@ -365,7 +365,7 @@ def test_long_restart_handles_or_dead_letters_all(topic: str):
     async def collect(context: Any) -> None:
         letters.add(context.message.message)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         member = await sim.add_member("a")
         run, cluster = member.process.run, member.cluster
@@ -381,6 +381,6 @@ def test_long_restart_handles_or_dead_letters_all(topic: str):
 
     keep = {"kept": timedelta(days=1)}
     with quiet():
-        Simulation(Stage(kinds=lambda _: [Slow], extensions=lambda _: [Topics(store, keep=keep)])).run(story)
+        Simulation(Stage(kinds=lambda _: [Slow], extensions=lambda _: [Topics(store, keep=keep)])).run(scenario)
 
     assert bool(letters) == (topic == "news")

@@ -29,7 +29,7 @@ def test_lost_message_is_stored_and_applied_once(is_job_deleted):
         async def read(self) -> list[str]:
             return list(self.entries)
 
-    async def story(sim):
+    async def scenario(sim):
         nonlocal has_failed_over
         await sim.open_database()
         member = await sim.add_member("one", offset_s=0)
@@ -58,4 +58,4 @@ def test_lost_message_is_stored_and_applied_once(is_job_deleted):
         config=ClusterConfig(),
     )
     with quiet():
-        Simulation(stage, seed=0).run(story)
+        Simulation(stage, seed=0).run(scenario)

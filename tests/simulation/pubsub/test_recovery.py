@@ -65,12 +65,12 @@ class Revenue(Grain):
         return self.orders.value
 
 
-def play(story: Callable[[Simulation, Any], Awaitable[None]], members: str = "abc") -> None:
-    """Run a story with a client, and members whose clocks agree."""
+def run_with_client(scenario: Callable[[Simulation, Any], Awaitable[None]], members: str = "abc") -> None:
+    """Run a scenario with a client, and members whose clocks agree."""
 
     async def whole(sim: Simulation) -> None:
         await start_members(sim, members, offset_s=0)
-        await story(sim, await sim.add_client("client"))
+        await scenario(sim, await sim.add_client("client"))
 
     keep = {"kept": timedelta(days=1)}
     Simulation(Stage(kinds=lambda _: [Revenue], messages=(Order,), extensions=lambda _: [Topics(keep=keep)])).run(whole)
@@ -92,7 +92,7 @@ async def dead_letters(process: Any) -> list[TopicDeadLetter]:
 
 @pytest.mark.parametrize("topic", thorough_after_first(["kept", "news"]))
 def test_relayed_dead_letter_keeps_message(topic: str):
-    async def story(sim: Simulation, client: Any) -> None:
+    async def scenario(sim: Simulation, client: Any) -> None:
         letters = await dead_letters(sim.members[0])
         await client.process.run(client.cluster.subscribe(topic, fails, guarantee="at_least_once"))
 
@@ -101,12 +101,12 @@ def test_relayed_dead_letter_keeps_message(topic: str):
 
         assert [letter.message for letter in letters] == [Order(1)]
 
-    play(story, "a")
+    run_with_client(scenario, "a")
 
 
 @pytest.mark.thorough
 def test_dead_letter_preserves_custom_codec():
-    async def story(sim: Simulation, client: Any) -> None:
+    async def scenario(sim: Simulation, client: Any) -> None:
         member, price = sim.members[0], Price(0)
         member.cluster.remote.serializers.register(
             Price, "Price", encode=lambda one: b"%d" % one.cents, decode=lambda data: Price(int(data))
@@ -121,11 +121,11 @@ def test_dead_letter_preserves_custom_codec():
 
         assert [letter.message.cents for letter in letters] == [1, 2]
 
-    play(story, "a")
+    run_with_client(scenario, "a")
 
 
 def test_reader_continues_past_undecodable_message():
-    async def story(sim: Simulation, client: Any) -> None:
+    async def scenario(sim: Simulation, client: Any) -> None:
         async def read() -> None:
             wire, _ = client.cluster.remote.serializers.encode(Order(2))
             of_another_version = EncodedMessage(wire, msgspec.msgpack.encode({"cents": 19.99}))
@@ -139,7 +139,7 @@ def test_reader_continues_past_undecodable_message():
 
         await client.process.run(read())
 
-    play(story, "a")
+    run_with_client(scenario, "a")
 
 
 async def revenue_after_a_kill(sim: Simulation, client: Any, guarantee: str, publish: Any, after_s: float) -> Any:
@@ -159,7 +159,7 @@ async def revenue_after_a_kill(sim: Simulation, client: Any, guarantee: str, pub
     ("guarantee", "first", "failed"), [("at_least_once", 0, 0), ("at_least_once", -1, 1), ("at_most_once", 0, 1)]
 )
 def test_keyed_publish_stores_once_and_reports_failure(guarantee: str, first: int, failed: int):
-    async def story(sim: Simulation, client: Any) -> None:
+    async def scenario(sim: Simulation, client: Any) -> None:
         numbers = range(first, 60)
         publish = client.cluster.publisher().publish_batch(
             "kept", numbers, wait_for="delivered", idempotency_key="k", timeout=100
@@ -170,7 +170,7 @@ def test_keyed_publish_stores_once_and_reports_failure(guarantee: str, first: in
         assert (result.sequence, result.accepted, result.failed) == (1, len(numbers), failed)
         assert count == 60 or (guarantee == "at_most_once" and count < 60)
 
-    play(story)
+    run_with_client(scenario)
 
 
 @pytest.mark.thorough
@@ -185,7 +185,7 @@ def test_retry_reports_failure_before_crash(monkeypatch):
     async def slow(context: Any) -> None:
         await asyncio.sleep(4)
 
-    async def story(sim: Simulation, client: Any) -> None:
+    async def scenario(sim: Simulation, client: Any) -> None:
         for handler in (picky, slow):
             await client.process.run(client.cluster.subscribe("kept", handler, guarantee="at_least_once"))
         await client.process.run(client.cluster.publisher().publish("kept", -1, wait_for="delivered"))
@@ -203,7 +203,7 @@ def test_retry_reports_failure_before_crash(monkeypatch):
 
         assert publishing.result().failed == 1
 
-    play(story)
+    run_with_client(scenario)
 
 
 @pytest.mark.thorough
@@ -214,7 +214,7 @@ def test_publisher_waits_through_subscriber_rejoin():
         await asyncio.sleep(0.2)
         handled.append(context.message)
 
-    async def story(sim: Simulation, client: Any) -> None:
+    async def scenario(sim: Simulation, client: Any) -> None:
         await client.process.run(client.cluster.get("kept", TOPIC_KIND))
         member = next(one for one in sim.members if one is not sim.owner("kept", TOPIC_KIND))
         former_id = member.cluster.member_id
@@ -228,7 +228,7 @@ def test_publisher_waits_through_subscriber_rejoin():
         assert member.cluster.member_id != former_id
         assert (publishing.result().failures, set(handled)) == ((), set(range(60)))
 
-    play(story)
+    run_with_client(scenario)
 
 
 @pytest.mark.parametrize("topic", ["news", "kept"])
@@ -238,7 +238,7 @@ def test_rejoin_does_not_duplicate_subscriber(topic: str):
     async def handler(context: Any) -> None:
         handled.append(context.message)
 
-    async def story(sim: Simulation, client: Any) -> None:
+    async def scenario(sim: Simulation, client: Any) -> None:
         member, former_id = sim.members[0], client.cluster.member_id
         await client.process.run(client.cluster.subscribe(topic, handler, guarantee="at_least_once"))
         member.process.loop.call_soon(member.cluster.block_list.block, former_id, "by the test")
@@ -249,14 +249,14 @@ def test_rejoin_does_not_duplicate_subscriber(topic: str):
         assert client.cluster.member_id != former_id
         assert (result.subscribers, result.failed, handled) == (1, 0, [1])
 
-    play(story)
+    run_with_client(scenario)
 
 
 def test_close_waits_for_full_topic_after_retry():
     async def slow(context: Any) -> None:
         await asyncio.sleep(2)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         client = await start_with_client(sim, ["a"])
         await client.process.run(client.cluster.subscribe("news", slow, guarantee="at_least_once"))
         config = BatchingProducerConfig(
@@ -278,7 +278,7 @@ def test_close_waits_for_full_topic_after_retry():
 
     small = TopicsConfig(backlog_count_max=10)
     stage = Stage(kinds=lambda _: [], config=ClusterConfig(), extensions=lambda sim: [Topics(sim.topics, small)])
-    Simulation(stage, seed=1).run(story)
+    Simulation(stage, seed=1).run(scenario)
 
 
 @pytest.mark.thorough
@@ -290,7 +290,7 @@ def test_full_queue_uses_no_attempt(topic: str):
         await asyncio.sleep(0.05)
         handled.append(context.message)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         client = await start_with_client(sim, "ab", offset_s=0)
         letters = await dead_letters(client)
         await client.process.run(client.cluster.subscribe(topic, slow, guarantee="at_least_once"))
@@ -306,7 +306,7 @@ def test_full_queue_uses_no_attempt(topic: str):
 
     config = TopicsConfig(deliveries_max=1, subscriber_queue_max=100)
     topics = partial(Topics, config=config, keep={"kept": timedelta(days=1)})
-    Simulation(Stage(kinds=lambda _: [], extensions=lambda _: [topics()]), seed=1).run(story)
+    Simulation(Stage(kinds=lambda _: [], extensions=lambda _: [topics()]), seed=1).run(scenario)
 
 
 @pytest.mark.thorough
@@ -320,7 +320,7 @@ def test_key_lifetime_starts_at_commit(monkeypatch):
 
     monkeypatch.setattr(MemoryMessageLog, "append", append_or_fail)
 
-    async def story(sim: Simulation, client: Any) -> None:
+    async def scenario(sim: Simulation, client: Any) -> None:
         def publish() -> Any:
             return client.process.run(client.cluster.publisher().publish("kept", 1, idempotency_key="order"))
 
@@ -333,19 +333,19 @@ def test_key_lifetime_starts_at_commit(monkeypatch):
 
         assert (await publish()).sequence == 1
 
-    play(story)
+    run_with_client(scenario)
 
 
 @pytest.mark.thorough
 def test_batch_awaiting_delivery_is_stored_once():
-    async def story(sim: Simulation, client: Any) -> None:
+    async def scenario(sim: Simulation, client: Any) -> None:
         async def produce() -> list[int]:
             async with client.cluster.batching_producer("kept", BatchingProducerConfig(wait_for="delivered")) as one:
                 return await asyncio.gather(*map(one.produce, range(20)))
 
         assert await revenue_after_a_kill(sim, client, "at_least_once", produce(), 2) == (list(range(1, 21)), 20)
 
-    play(story)
+    run_with_client(scenario)
 
 
 @pytest.mark.thorough
@@ -363,7 +363,7 @@ def test_in_flight_batches_deduplicate_with_unread_keys(monkeypatch, fault):
 
     monkeypatch.setattr(MemoryMessageLog, "read", read_or_fail)
 
-    async def story(sim: Simulation, client: Any) -> None:
+    async def scenario(sim: Simulation, client: Any) -> None:
         async def produce() -> list[Any]:
             config = BatchingProducerConfig(
                 wait_for="delivered",
@@ -382,7 +382,7 @@ def test_in_flight_batches_deduplicate_with_unread_keys(monkeypatch, fault):
             {Outcome.MAY_HAVE_RUN} if isinstance(fault, StorageCorruptError) else set()
         )
 
-    play(story)
+    run_with_client(scenario)
 
 
 async def other_member(sim: Simulation, client: Any) -> Any:
@@ -413,7 +413,7 @@ def test_rejoin_handles_or_dead_letters_each_message():
     async def handler(context: Any) -> None:
         handled.append(context.message)
 
-    async def story(sim: Simulation, client: Any) -> None:
+    async def scenario(sim: Simulation, client: Any) -> None:
         letters, member = await dead_letters(client), await other_member(sim, client)
         await member.process.run(member.cluster.subscribe("news", handler, guarantee="at_least_once"))
 
@@ -422,12 +422,12 @@ def test_rejoin_handles_or_dead_letters_each_message():
         assert not [one for one in letters if one.outcome is Outcome.NOT_STARTED and one.message in handled]
         assert {*handled, *(one.message for one in letters)} == set(range(60))
 
-    play(story)
+    run_with_client(scenario)
 
 
 @pytest.mark.thorough
 def test_unsubscribe_with_member_warns(caplog: pytest.LogCaptureFixture):
-    async def story(sim: Simulation, client: Any) -> None:
+    async def scenario(sim: Simulation, client: Any) -> None:
         member = await other_member(sim, client)
 
         async def ignore(context: Any) -> None: ...
@@ -439,7 +439,7 @@ def test_unsubscribe_with_member_warns(caplog: pytest.LogCaptureFixture):
 
         await publish_while_it_joins_again(sim, client, member)
 
-    play(story)
+    run_with_client(scenario)
 
     assert [one.levelname for one in caplog.records if "subscriber removed" in one.getMessage()] == ["WARNING"]
 
@@ -448,7 +448,7 @@ def test_unsubscribe_with_member_warns(caplog: pytest.LogCaptureFixture):
     "lease", thorough_after_first([LeaseConfig(), LeaseConfig.failover()]), ids=["default", "failover"]
 )
 def test_producer_survives_topic_crash(lease):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         client = await start_with_client(sim, "abc", offset_s=0)
 
         async def produce() -> None:
@@ -462,7 +462,7 @@ def test_producer_survives_topic_crash(lease):
         assert task.exception() is None
 
     stage = Stage(kinds=lambda _: [], config=ClusterConfig(lease=lease), extensions=lambda _: [Topics()])
-    Simulation(stage).run(story)
+    Simulation(stage).run(scenario)
 
 
 @pytest.mark.parametrize("topic", ["kept", "news"])
@@ -472,7 +472,7 @@ def test_handled_messages_do_not_fail_on_stop(topic):
         if context.message == 4:
             context.stop(context.self)
 
-    async def story(sim: Simulation, client: Any) -> None:
+    async def scenario(sim: Simulation, client: Any) -> None:
         async def publish() -> Any:
             actor = client.cluster.system.root.spawn(Props.from_function(receive, messages_only=True))
             await client.cluster.subscribe(topic, actor, guarantee="at_least_once")
@@ -481,4 +481,4 @@ def test_handled_messages_do_not_fail_on_stop(topic):
         result = await client.process.run(publish())
         assert [(failure.sequence, failure.count) for failure in result.failures] == [(5, 4)]
 
-    play(story)
+    run_with_client(scenario)

@@ -28,7 +28,7 @@ def slow_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(network._End, "deliver", deliver_slowly)
 
 
-def play(
+def publish_over_slow_link(
     topic: str, guarantee: str, sizes: list[int], config: TopicsConfig, *, leaves: bool = False
 ) -> tuple[list[int], int]:
     """The numbers of the messages that came, and the count of those that were reported as failed."""
@@ -37,7 +37,7 @@ def play(
     async def handler(context: Any) -> None:
         got.append(int(context.message))
 
-    async def story(simulation: Simulation) -> int:
+    async def scenario(simulation: Simulation) -> int:
         await simulation.open_database()
         member, client = await simulation.add_member("a"), await simulation.add_client("client")
         await client.process.run(client.cluster.subscribe(topic, handler, guarantee=guarantee))
@@ -56,14 +56,14 @@ def play(
         links=RemoteConfig(),
         extensions=lambda _: [Topics(config=config, keep={"kept": timedelta(days=1)})],
     )
-    return got, Simulation(stage).run(story)
+    return got, Simulation(stage).run(scenario)
 
 
 @pytest.mark.parametrize("topic", thorough_after_first(["news", "kept"]))
 @pytest.mark.parametrize("guarantee", thorough_after_first(["at_most_once", "at_least_once"]))
 @pytest.mark.parametrize("sizes", thorough_after_first([[50_000] * 100, [1_000_000] * 3]), ids=["many", "large"])
 def test_no_message_is_lost(topic: str, guarantee: str, sizes: list[int]):
-    assert play(topic, guarantee, sizes, TopicsConfig()) == (list(range(len(sizes))), 0)
+    assert publish_over_slow_link(topic, guarantee, sizes, TopicsConfig()) == (list(range(len(sizes))), 0)
 
 
 def test_backpressure_prevents_overflow():
@@ -71,20 +71,20 @@ def test_backpressure_prevents_overflow():
         redelivery_bytes_max=2_000_000, subscriber_queue_bytes_max=2_000_000, backlog_bytes_max=300_000
     )
 
-    got, failed = play("news", "at_most_once", [100_000] * 100, config)
+    got, failed = publish_over_slow_link("news", "at_most_once", [100_000] * 100, config)
 
     assert (got, failed) == (list(range(100)), 0)
 
 
 def test_shutdown_reports_undelivered_messages(caplog: pytest.LogCaptureFixture):
-    got, failed = play("news", "at_most_once", [50_000] * 100, TopicsConfig(), leaves=True)
+    got, failed = publish_over_slow_link("news", "at_most_once", [50_000] * 100, TopicsConfig(), leaves=True)
 
     assert failed >= 100 - len(got) > 0
     assert "topic messages not delivered" in caplog.text
 
 
 def test_shutdown_reports_undelivered_retained_message():
-    assert play("kept", "at_most_once", [1_500_000], TopicsConfig(), leaves=True) == ([], 1)
+    assert publish_over_slow_link("kept", "at_most_once", [1_500_000], TopicsConfig(), leaves=True) == ([], 1)
 
 
 @dataclass(frozen=True)
@@ -106,7 +106,7 @@ def test_large_one_way_calls_are_not_lost():
             for number in range(100):
                 await self.context.grain(Archive, "all").keep(Page(str(number).ljust(50_000)))
 
-    async def story(simulation: Simulation) -> None:
+    async def scenario(simulation: Simulation) -> None:
         await simulation.open_database()
         await simulation.add_member("far")
         near = await simulation.add_member("near")
@@ -114,6 +114,6 @@ def test_large_one_way_calls_are_not_lost():
         await simulation.sleep(60)
 
     kinds = [[Archive], [Scanner]]  # of one member after the other
-    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(), links=RemoteConfig())).run(story)
+    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(), links=RemoteConfig())).run(scenario)
 
     assert got == list(range(100))

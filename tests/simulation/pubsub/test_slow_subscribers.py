@@ -51,7 +51,7 @@ def produced(seed: int, pause_s: float, config: BatchingProducerConfig | None = 
                 await producer.produce_wait(number)
         times.append(cluster.system.now() - began)
 
-    async def story(simulation: Simulation) -> None:
+    async def scenario(simulation: Simulation) -> None:
         await simulation.open_database()
         member = await simulation.add_member("a")
         await member.process.run(member.cluster.subscribe("news", handler))
@@ -59,7 +59,7 @@ def produced(seed: int, pause_s: float, config: BatchingProducerConfig | None = 
         await simulation.sleep(30)
 
     stage = Stage(kinds=lambda _: [], config=ClusterConfig(), extensions=lambda _: [Topics(config=SMALL)])
-    Simulation(stage, seed=seed).run(story)
+    Simulation(stage, seed=seed).run(scenario)
     return got, times[0]
 
 
@@ -147,7 +147,7 @@ def test_delivery_wait_times_out(seed: int, monkeypatch: pytest.MonkeyPatch, *, 
             numbers = [producer.produce(number) for number in range(1000)]
         return numbers[-1].exception()
 
-    async def story(simulation: Simulation) -> None:
+    async def scenario(simulation: Simulation) -> None:
         await simulation.open_database()
         member, client = await simulation.add_member("a"), await simulation.add_client("c")
         await member.process.run(member.cluster.subscribe("news", handler, guarantee="at_least_once"))
@@ -158,7 +158,7 @@ def test_delivery_wait_times_out(seed: int, monkeypatch: pytest.MonkeyPatch, *, 
         await simulation.sleep(200)
         assert producing.result().outcome is Outcome.MAY_HAVE_RUN
 
-    Simulation(Stage(config=ClusterConfig(), extensions=lambda _: [Topics()]), seed=seed).run(story)
+    Simulation(Stage(config=ClusterConfig(), extensions=lambda _: [Topics()]), seed=seed).run(scenario)
 
 
 @pytest.mark.parametrize("topic", thorough_after_first(["news", "kept"]))
@@ -182,7 +182,7 @@ def test_only_error_handler_republishes_expired_batch(seed: int, topic: str, *, 
             for number in range(10):
                 producer.produce(number)
 
-    async def story(simulation: Simulation) -> None:
+    async def scenario(simulation: Simulation) -> None:
         await simulation.open_database()
         member, client = await simulation.add_member("a"), await simulation.add_client("c")
         await member.process.run(member.cluster.subscribe(topic, handler))
@@ -196,7 +196,7 @@ def test_only_error_handler_republishes_expired_batch(seed: int, topic: str, *, 
         config=ClusterConfig(idempotency_ttl_s=10.0),
         extensions=lambda _: [Topics(config=topics, keep={"kept": timedelta(days=1)})],
     )
-    Simulation(stage, seed=seed).run(story)
+    Simulation(stage, seed=seed).run(scenario)
 
     assert (got, outcomes) == (list(range(10)) * (1 + retries), [Outcome.MAY_HAVE_RUN])
 
@@ -400,7 +400,7 @@ def test_woken_grain_keeps_messages_in_topic_shutdown(seed: int):
             await cluster.subscribe("news", cluster.grain(User, name))
         await asyncio.gather(*(cluster.publisher().publish("news", number) for number in range(150)))
 
-    async def story(simulation: Simulation) -> None:
+    async def scenario(simulation: Simulation) -> None:
         members = await start_members(simulation, "abc")
         await members[0].process.run(work(members[0].cluster))
         await simulation.sleep(1)
@@ -411,7 +411,7 @@ def test_woken_grain_keeps_messages_in_topic_shutdown(seed: int):
         assert {len(got[name]) for name in staying} == {150}
 
     stage = Stage(kinds=lambda _: [User], config=ClusterConfig(), extensions=lambda _: [Topics()])
-    Simulation(stage, seed=seed).run(story)
+    Simulation(stage, seed=seed).run(scenario)
 
 
 @pytest.mark.thorough
@@ -509,7 +509,7 @@ def test_short_process_pause_is_not_failure(seed: int, topic: str):
     async def handler(_: Any) -> None:
         await asyncio.sleep(0.1)
 
-    async def story(simulation: Simulation) -> None:
+    async def scenario(simulation: Simulation) -> None:
         await simulation.open_database()
         member, client = await simulation.add_member("a"), await simulation.add_client("c")
         await client.process.run(client.cluster.subscribe(topic, handler))
@@ -522,7 +522,7 @@ def test_short_process_pause_is_not_failure(seed: int, topic: str):
 
     keep = {"kept": timedelta(days=1)}
     stage = Stage(config=ClusterConfig(), links=RemoteConfig(), extensions=lambda _: [Topics(keep=keep)])
-    Simulation(stage, seed=seed).run(story)
+    Simulation(stage, seed=seed).run(scenario)
 
 
 @pytest.mark.thorough
@@ -548,7 +548,7 @@ def test_earlier_deactivations_cause_no_dead_letter(seed: int, topic: str):
         await asyncio.gather(*(cluster.grain(User, name).work() for name in got for _ in range(15)))
         await cluster.publisher().publish(topic, "news")
 
-    async def story(simulation: Simulation) -> None:
+    async def scenario(simulation: Simulation) -> None:
         members = await start_members(simulation, "ab")
         await members[0].process.run(work(members[0].cluster))
         await simulation.sleep(60)
@@ -556,7 +556,7 @@ def test_earlier_deactivations_cause_no_dead_letter(seed: int, topic: str):
 
     keep = {"kept": timedelta(days=1)}
     stage = Stage(kinds=lambda _: [User], config=ClusterConfig(), extensions=lambda _: [Topics(keep=keep)])
-    Simulation(stage, seed=seed).run(story)
+    Simulation(stage, seed=seed).run(scenario)
 
 
 @pytest.mark.thorough
@@ -580,7 +580,7 @@ def test_paused_full_topic_loses_no_publish(seed: int, batch: int):
                     await self.context.cluster.publisher().publish_batch("news", range(first, first + batch))
                     published.extend(range(first, first + batch))
 
-    async def story(simulation: Simulation) -> None:
+    async def scenario(simulation: Simulation) -> None:
         members = await start_members(simulation, "ab")
         await members[0].process.run(members[0].cluster.subscribe("news", handler))
         owner = simulation.owner("news", "dbgrains.topic")
@@ -601,7 +601,7 @@ def test_paused_full_topic_loses_no_publish(seed: int, batch: int):
         links=RemoteConfig(),
         extensions=lambda _: [Topics(config=topics)],
     )
-    Simulation(stage, seed=seed).run(story)
+    Simulation(stage, seed=seed).run(scenario)
 
     assert len(published) > 200
     assert [number for number in got if number in published] == published
@@ -625,7 +625,7 @@ def test_slow_starting_full_topic_loses_no_publish(seed: int, monkeypatch: pytes
         async def work(self, number: int) -> None:
             await self.context.cluster.publisher().publish("news", number)
 
-    async def story(simulation: Simulation) -> None:
+    async def scenario(simulation: Simulation) -> None:
         await simulation.open_database()
         first = await simulation.add_member("a")
         await first.process.run(first.cluster.subscribe("news", first.cluster.grain(User, "ada")))
@@ -637,7 +637,7 @@ def test_slow_starting_full_topic_loses_no_publish(seed: int, monkeypatch: pytes
 
     topics = TopicsConfig(backlog_count_max=10, batch_count_max=10)
     stage = Stage(kinds=lambda _: [User, Source], config=ClusterConfig(), extensions=lambda _: [Topics(config=topics)])
-    Simulation(stage, seed=seed).run(story)
+    Simulation(stage, seed=seed).run(scenario)
 
     assert sorted(got) == list(range(40))
 

@@ -28,7 +28,7 @@ def test_messages_do_not_overtake_waiting_call():
             got.append(message)
             self.context.deactivate()
 
-    async def story(simulation: Simulation) -> None:
+    async def scenario(simulation: Simulation) -> None:
         await simulation.open_database()
         member = await simulation.add_member("a")
         cluster, run = member.cluster, member.process.run
@@ -48,7 +48,7 @@ def test_messages_do_not_overtake_waiting_call():
         assert call.result() == 0
 
     stage = Stage(kinds=lambda _: [User], config=ClusterConfig(), extensions=lambda _: [Topics()])
-    Simulation(stage).run(story)
+    Simulation(stage).run(scenario)
 
     assert got == list(range(COUNT))
 
@@ -64,7 +64,7 @@ def test_slow_activation_is_not_stuck(keep: dict[str, timedelta]):
         async def on_receive(self, message: int) -> None:
             got.append(message)
 
-    async def story(simulation: Simulation) -> None:
+    async def scenario(simulation: Simulation) -> None:
         await simulation.open_database()
         member = await simulation.add_member("a")
         cluster, run = member.cluster, member.process.run
@@ -74,7 +74,7 @@ def test_slow_activation_is_not_stuck(keep: dict[str, timedelta]):
         await run(cluster.publisher().publish("news", 1, wait_for="delivered", timeout=20))
 
     Simulation(Stage(kinds=lambda _: [User], config=ClusterConfig(), extensions=lambda _: [Topics(keep=keep)])).run(
-        story
+        scenario
     )
 
     assert got == [1]

@@ -23,7 +23,7 @@ def jobs(sim):
 
 @pytest.mark.parametrize("seed", thorough_after_first(range(6)))
 def test_commits_publish_once_under_faults(seed):
-    async def story(sim):
+    async def scenario(sim):
         draw = sim.random("faults")
         sim.add_member = partial(sim.add_member, offset_s=0)  # the search for duplicates needs clocks that agree
         client = await start_with_client(sim, ("one", "two"))
@@ -40,14 +40,14 @@ def test_commits_publish_once_under_faults(seed):
         assert len(committed) >= 20
         assert sorted(await client.process.run(published(client.cluster))) == sorted(committed)
 
-    Simulation(STAGE, seed=seed).run(story)
+    Simulation(STAGE, seed=seed).run(scenario)
 
 
 def test_backlog_publishes_in_order_after_outage():
     """The member crashes after it has published a message, and before it has deleted that message's job."""
     numbers = list(range(200))
 
-    async def story(sim):
+    async def scenario(sim):
         await sim.open_database()
         member = await sim.add_member("one", offset_s=0)
         member.cluster.reminders.store.change = lambda *_: asyncio.Event().wait()  # never reaches the database
@@ -62,4 +62,4 @@ def test_backlog_publishes_in_order_after_outage():
 
         assert await member.process.run(published(member.cluster)) == numbers
 
-    Simulation(STAGE, seed=0).run(story)
+    Simulation(STAGE, seed=0).run(scenario)

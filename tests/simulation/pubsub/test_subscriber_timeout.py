@@ -20,7 +20,7 @@ TOPICS = pytest.mark.parametrize("topic", ["news", "kept"])
 SMALL = TopicsConfig(backlog_count_max=100, subscriber_queue_max=200)
 
 
-def play(
+def delivery_counts(
     seed: int,
     work: Callable[[Any], Coroutine[Any, Any, None]],
     *kinds: Any,
@@ -31,7 +31,7 @@ def play(
     """Run `work`, wait for half a minute, and return what all processes count as delivered, as failed, and as gaps."""
     counts: list[Any] = []
 
-    async def story(simulation: Simulation) -> None:
+    async def scenario(simulation: Simulation) -> None:
         await simulation.open_database()
         nodes = [await simulation.add_member("a")]
         if in_client:
@@ -40,7 +40,7 @@ def play(
         await simulation.sleep(30)
         counts.extend(node.cluster.pubsub.statistics() for node in nodes)
 
-    Simulation(topic_stage(*kinds, topics=config, config=cluster_config), seed=seed).run(story)
+    Simulation(topic_stage(*kinds, topics=config, config=cluster_config), seed=seed).run(scenario)
     assert not any(one.lag for one in counts)
     return sum(one.delivered for one in counts), sum(one.failed for one in counts), sum(one.gaps for one in counts)
 
@@ -69,7 +69,7 @@ def test_stuck_subscriber_is_reported_without_loss(seed: int, topic: str, *, in_
         await cluster.publisher().publish(topic, 300)
 
     with capture_logs() as logs:
-        counts = play(seed, work, in_client=in_client)
+        counts = delivery_counts(seed, work, in_client=in_client)
 
     assert slow.messages == list(range(301))
     assert counts == (301, 0, 0)
@@ -91,7 +91,7 @@ def test_long_call_loses_no_message(seed: int, topic: str):
         await cluster.subscribe(topic, agent := cluster.grain(Agent, "1"))
         await asyncio.gather(agent.think(), publish_hundreds(cluster, topic, 3), return_exceptions=True)
 
-    counts = play(seed, work, Agent)
+    counts = delivery_counts(seed, work, Agent)
 
     assert got == list(range(300))
     assert counts == (300, 0, 0)
@@ -112,7 +112,7 @@ def test_overflow_drops_only_newest(seed: int, topic: str, config: TopicsConfig)
             slow.go.set()
             await cluster.publisher().publish(topic, b"", wait_for="delivered")
 
-    counts = play(seed, work, config=config)
+    counts = delivery_counts(seed, work, config=config)
 
     assert [(gap.sequence, gap.missing) for gap in gaps] == [(501, 300), (1002, 300)]
     assert counts == (402, 600, 2)
@@ -127,7 +127,7 @@ def test_recovery_restores_backpressure(seed: int):
         for number in range(1000):
             await cluster.publisher().publish("news", number, timeout=30)
 
-    assert play(seed, work, config=SMALL) == (1000, 0, 0)
+    assert delivery_counts(seed, work, config=SMALL) == (1000, 0, 0)
 
 
 def test_cycle_through_full_topic_loses_nothing(seed: int):
@@ -148,7 +148,7 @@ def test_cycle_through_full_topic_loses_nothing(seed: int):
         await cluster.subscribe("news", handler)
         await cluster.grain(Source, "1").announce()
 
-    play(seed, work, Source, config=SMALL, cluster_config=ClusterConfig(request_timeout_s=30))
+    delivery_counts(seed, work, Source, config=SMALL, cluster_config=ClusterConfig(request_timeout_s=30))
 
     assert noted == list(range(150))
 
@@ -165,7 +165,7 @@ def test_missing_responses_cause_no_stall_or_gap(seed: int, topic: str):
         await publish_hundreds(cluster, topic, 3)
         senders[0].reply("late")
 
-    counts = play(seed, work)
+    counts = delivery_counts(seed, work)
 
     assert list(senders) == list(range(300))
     assert counts == (1, 0, 0)
@@ -182,7 +182,7 @@ def test_errors_around_long_turn_are_counted_once(seed: int, topic: str):
         await cluster.subscribe(topic, handler)
         await publish_hundreds(cluster, topic, 3)
 
-    assert play(seed, work) == (297, 3, 0)
+    assert delivery_counts(seed, work) == (297, 3, 0)
 
 
 @TOPICS
@@ -200,7 +200,7 @@ def test_deactivation_losses_are_counted(seed: int, topic: str):
         await cluster.subscribe(topic, cluster.grain(Agent, "1"))
         await publish_hundreds(cluster, topic, 4)
 
-    delivered, failed, _ = play(seed, work, Agent)
+    delivered, failed, _ = delivery_counts(seed, work, Agent)
 
     assert got == sorted({*got, *range(200, 400)})
     assert (delivered, failed) == (len(got), 400 - len(got))
@@ -219,7 +219,7 @@ def test_backlog_at_stop_is_counted_as_lost(seed: int, topic: str, end: str, *, 
         slow.go.set()
 
     with capture_logs() as logs:
-        _, failed, _ = play(seed, work, in_client=in_client)
+        _, failed, _ = delivery_counts(seed, work, in_client=in_client)
 
     assert (slow.began, failed) == (1, 300)
     assert "topic messages not delivered" in {log["event"] for log in logs}

@@ -49,7 +49,7 @@ def test_undecodable_message_fails_alone_with_gap(
         assert {failure.error_type for failure in result.failures} == {error_type}
         assert not (await publisher.publish(topic, 7, wait_for="delivered")).failed
 
-    async def story(simulation: Simulation) -> None:
+    async def scenario(simulation: Simulation) -> None:
         await simulation.open_database()
         member, client = await simulation.add_member("a"), await simulation.add_client("c")
         member.cluster.register_messages(*known)
@@ -59,7 +59,7 @@ def test_undecodable_message_fails_alone_with_gap(
         await simulation.sleep(5)
 
     stage = Stage(config=ClusterConfig(), extensions=lambda _: [Topics(keep={"kept": timedelta(days=1)})])
-    Simulation(stage, seed=seed).run(story)
+    Simulation(stage, seed=seed).run(scenario)
 
     assert got == [2, 5, 7]
     assert [number for gap in gaps for number in range(gap.sequence - gap.missing, gap.sequence)] == [1, 3, 4, 6]
@@ -75,7 +75,7 @@ def test_moved_grain_gets_rest_of_batch(seed: int, topic: str):
             got.append(number)
             await asyncio.sleep(0.01)
 
-    async def story(simulation: Simulation) -> None:
+    async def scenario(simulation: Simulation) -> None:
         client = await start_with_client(simulation, "ab", client="c")
         cluster, run = client.cluster, client.process.run
         cluster.register_messages(NewOrder)
@@ -93,6 +93,6 @@ def test_moved_grain_gets_rest_of_batch(seed: int, topic: str):
 
     topics = {"kept": timedelta(days=1)}
     stage = Stage(kinds=lambda _: [User], config=ClusterConfig(), extensions=lambda _: [Topics(keep=topics)])
-    Simulation(stage, seed=seed).run(story)
+    Simulation(stage, seed=seed).run(scenario)
 
     assert got == [number for number in range(600) if number % 10]

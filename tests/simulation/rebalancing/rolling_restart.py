@@ -72,7 +72,7 @@ def rolling_restart(
     """Replace all members, one after the other, while all grains are called."""
     seen = Seen()
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         sim.timeline.on_round = None  # it looks at each activation after each step, for checkers that don't run here
         await sim.open_database()
         for number in range(members):
@@ -118,7 +118,7 @@ def rolling_restart(
 
     config = config or replace(simulated_config(), request_timeout_s=10.0)
     with quiet():
-        Simulation(Stage(kinds=lambda sim: [Player], config=config), seed=seed).run(story)
+        Simulation(Stage(kinds=lambda sim: [Player], config=config), seed=seed).run(scenario)
     return seen
 
 

@@ -41,30 +41,32 @@ def readers(sim: Simulation) -> list[list[str]]:
     return [sorted(member.active("reader")) for member in sim.members]
 
 
-def run(story: Callable[[Simulation], Any], *lists: Iterable[str], cls: type[Grain] = Reader, **options: Any) -> None:
-    """Run the story; the first members get these lists in turn, and the others the last one."""
+def run(
+    scenario: Callable[[Simulation], Any], *lists: Iterable[str], cls: type[Grain] = Reader, **options: Any
+) -> None:
+    """Run the scenario; the first members get these lists in turn, and the others the last one."""
     left = list(lists)
 
     def kinds(sim: Simulation) -> list[Any]:
         return [cls.kind(always=left.pop(0) if len(left) > 1 else left[0], **options)]
 
     with quiet():
-        Simulation(Stage(kinds=kinds)).run(story)
+        Simulation(Stage(kinds=kinds)).run(scenario)
 
 
 def test_grains_start_unprompted_and_spread():
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         await sim.add_member("a")
         await sim.add_member("b")
         await sim.until(lambda: sum(map(len, readers(sim))) == 4)
         assert [len(read) for read in readers(sim)] == [2, 2]
 
-    run(story, PARTITIONS)
+    run(scenario, PARTITIONS)
 
 
 def test_grains_fail_over_and_rebalance():
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         first = await sim.add_member("a")
         await sim.add_member("b")
@@ -76,11 +78,11 @@ def test_grains_fail_over_and_rebalance():
         await sim.add_member("c")
         await sim.until(lambda: [len(read) for read in readers(sim)] == [2, 2], timeout_s=60.0)
 
-    run(story, PARTITIONS)
+    run(scenario, PARTITIONS)
 
 
 def test_idle_limits_do_not_apply():
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         member = await sim.add_member("a")
         await sim.until(lambda: readers(sim) == [PARTITIONS])
@@ -88,29 +90,29 @@ def test_idle_limits_do_not_apply():
         await sim.sleep(20.0)
         assert readers(sim) == [PARTITIONS]
 
-    run(story, PARTITIONS, idle_timeout_s=2.0, max_active=3)
+    run(scenario, PARTITIONS, idle_timeout_s=2.0, max_active=3)
 
 
 def test_newest_members_list_wins():
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         await sim.add_member("old")
         await sim.until(lambda: readers(sim) == [["0", "1"]])
         await sim.add_member("new")
         await sim.until(lambda: sorted(chain(*readers(sim))) == ["0", "1", "2"])
 
-    run(story, ["0", "1"], ["1", "2"])
+    run(scenario, ["0", "1"], ["1", "2"])
 
 
 def test_failed_start_backs_off():
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         await sim.add_member("a")
         Broken.starts = 0
         await sim.sleep(60.0)
         assert 4 <= Broken.starts <= 8
 
-    run(story, ["0"], cls=Broken)
+    run(scenario, ["0"], cls=Broken)
 
 
 class Poller(Grain, kind="reader"):
@@ -144,7 +146,7 @@ async def _resumes_after_one_restart(sim: Simulation) -> None:
 def test_polling_resumes_after_database_outage():
     Poller.starts = Poller.polls = 0
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         await sim.add_member("a")
         await sim.until(lambda: Poller.polls > 40, timeout_s=60.0)
@@ -155,13 +157,13 @@ def test_polling_resumes_after_database_outage():
         sim.primary.resume()
         await _resumes_after_one_restart(sim)
 
-    run(story, ["0"], cls=Poller)
+    run(scenario, ["0"], cls=Poller)
 
 
 def test_task_crash_logs_and_restarts_grain():
     Poller.starts = Poller.polls = 0
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         await sim.add_member("a")
         await sim.until(lambda: Poller.polls > 0)
@@ -170,7 +172,7 @@ def test_task_crash_logs_and_restarts_grain():
         await _resumes_after_one_restart(sim)
 
     with capture_logs() as logs:
-        Simulation(Stage(kinds=lambda _: [Poller.kind(always=["0"])])).run(story)
+        Simulation(Stage(kinds=lambda _: [Poller.kind(always=["0"])])).run(scenario)
 
     [entry] = [one for one in logs if "background task" in one["event"]]
     assert entry["identity"] == "0"

@@ -77,7 +77,7 @@ def after_a_second_member_came(
 
     kind = cls.kind(**options)
 
-    async def story(sim: Simulation) -> tuple[int, int]:
+    async def scenario(sim: Simulation) -> tuple[int, int]:
         await sim.open_database()
         first = await sim.add_member("first")
         client = await sim.add_client("web")
@@ -100,7 +100,7 @@ def after_a_second_member_came(
             extensions=lambda sim: [Reminders()],
             config=config,
         )
-        return Simulation(stage).run(story)
+        return Simulation(stage).run(scenario)
 
 
 @pytest.mark.parametrize("kind", thorough_after_first([Plain, Saving]))
@@ -130,7 +130,7 @@ class Working(Plain):
 
 @pytest.mark.parametrize("streams", thorough_after_first([False, True]), ids=["a turn", "a stream"])
 def test_busy_grains_stay_and_are_reported(streams: bool):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         first = await sim.add_member("first")
         client, events = await sim.add_client("web"), events_of(first)
@@ -153,12 +153,12 @@ def test_busy_grains_stay_and_are_reported(streams: bool):
         assert len(first.active("working")) == 10
 
     with logged() as lines:
-        Simulation(Stage(kinds=lambda sim: [Working], config=CONFIG)).run(story)
+        Simulation(Stage(kinds=lambda sim: [Working], config=CONFIG)).run(scenario)
     assert "load stays uneven" in lines
 
 
 def test_tiny_imbalance_is_not_reported():
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         first = await sim.add_member("first")
         client, events = await sim.add_client("web"), events_of(first)
@@ -172,14 +172,14 @@ def test_tiny_imbalance_is_not_reported():
         assert len(first.active("working")) == 3
         assert "load stays uneven" not in events
 
-    Simulation(Stage(kinds=lambda sim: [Working], config=CONFIG)).run(story)
+    Simulation(Stage(kinds=lambda sim: [Working], config=CONFIG)).run(scenario)
 
 
 @pytest.mark.thorough
 def test_concurrent_migrations_converge():
     """As after a rolling restart: the later a member has joined, the fewer it has."""
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         sim.timeline.on_round = None  # it looks at each activation after each step, for checkers that don't run here
         await sim.open_database()
         client = await sim.add_client("web")
@@ -206,7 +206,7 @@ def test_concurrent_migrations_converge():
         assert set(events) == {"load evened out"}
 
     with logged() as lines:
-        Simulation(Stage(kinds=lambda sim: [Plain], config=CONFIG)).run(story)
+        Simulation(Stage(kinds=lambda sim: [Plain], config=CONFIG)).run(scenario)
     assert "load evened out" in lines
 
 
@@ -273,7 +273,7 @@ def test_zero_rate_disables_moves():
 
 @pytest.mark.thorough
 def test_flapping_member_gets_no_grains():
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         steady = await sim.add_member("steady")
         events = events_of(steady)
@@ -296,7 +296,7 @@ def test_flapping_member_gets_no_grains():
         assert "a member flaps" in events
 
     with logged() as lines:
-        Simulation(Stage(kinds=lambda sim: [Plain], config=CONFIG)).run(story)
+        Simulation(Stage(kinds=lambda sim: [Plain], config=CONFIG)).run(scenario)
     assert "member is lost again and again" in lines
 
 
@@ -306,7 +306,7 @@ def test_busy_member_gets_fewer_grains(busy: float, expected: tuple[int, int]):
     """The first of two members uses so much of a processor, whatever it has to do; the other one a tenth."""
     much_busier = "this member is much busier than others"
 
-    async def story(sim: Simulation) -> int:
+    async def scenario(sim: Simulation) -> int:
         await sim.open_database()
         for name, part in ("first", busy), ("second", 0.1):
             member = sim.make_member(name)
@@ -325,7 +325,7 @@ def test_busy_member_gets_fewer_grains(busy: float, expected: tuple[int, int]):
 
     with logged() as lines:
         least, most = expected
-        assert least < Simulation(Stage(kinds=lambda sim: [Plain], config=CONFIG)).run(story) < most
+        assert least < Simulation(Stage(kinds=lambda sim: [Plain], config=CONFIG)).run(scenario) < most
     assert (much_busier in lines) == (busy > BUSY)
 
 

@@ -118,7 +118,7 @@ def alarm_simulation(seed: int, **options: Any) -> tuple[Simulation, Log]:
 def test_guarantees_hold_under_faults(seed: int):
     simulation, log = alarm_simulation(seed)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         draw = sim.random("reminders")
         client = await start_with_client(sim, ("one", "two", "three"))
         dues = {}
@@ -137,7 +137,7 @@ def test_guarantees_hold_under_faults(seed: int):
         await sim.until(is_over, timeout_s=120)
         log.check(dues)
 
-    simulation.run(story)
+    simulation.run(scenario)
 
 
 @pytest.mark.thorough
@@ -146,7 +146,7 @@ def test_atomic_reminder_applies_once(seed: int):
     """Also when the database loses its last seconds: it loses both, and the call is repeated."""
     simulation, _ = alarm_simulation(seed)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         draw = sim.random("reminders")
         client = await start_with_client(sim, ("one", "two", "three"))
         grains = [client.cluster.grain(Alarm, str(number)) for number in range(ALARMS)]
@@ -159,14 +159,14 @@ def test_atomic_reminder_applies_once(seed: int):
         for grain, first in zip(grains, dues, strict=True):
             assert await client.process.run(grain.all_seen()) == due_times(first)
 
-    simulation.run(story)
+    simulation.run(scenario)
 
 
 @pytest.mark.thorough
 def test_reminders_survive_rolling_restart():
     simulation, log = alarm_simulation(seed=2)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         client = await start_with_client(sim, ("one", "two", "three"))
         identities = {str(number) for number in range(4 * ALARMS)}
         for identity in identities:
@@ -183,13 +183,13 @@ def test_reminders_survive_rolling_restart():
 
         assert {identity for identity, calls in log.calls.items() if len(calls) >= 2} == identities
 
-    simulation.run(story)
+    simulation.run(scenario)
 
 
 def test_reminder_can_be_reset_after_flush():
     simulation, log = alarm_simulation(seed=4)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         client = await start_with_client(sim, ("one", "two"))
         grains = [client.cluster.grain(Alarm, str(number)) for number in range(ALARMS)]
         for _ in range(2):
@@ -200,14 +200,14 @@ def test_reminder_can_be_reset_after_flush():
             sim.primary.flush()
             await sim.sleep(sim.random("flush").uniform(0, 8))
 
-    simulation.run(story)
+    simulation.run(scenario)
 
 
 @pytest.mark.thorough
 def test_new_members_share_late_reminders():
     simulation, log = alarm_simulation(seed=3)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         night = await sim.add_member("night")
         identities = [str(number) for number in range(20 * ALARMS)]
@@ -226,13 +226,13 @@ def test_new_members_share_late_reminders():
         assert len(shares) == 3
         assert max(shares.values()) < 0.6 * len(identities)
 
-    simulation.run(story)
+    simulation.run(scenario)
 
 
 def test_clock_jumps_neither_drop_nor_flood():
     simulation, log = alarm_simulation(seed=1)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         client = await start_with_client(sim, ["one"])
         grain = client.cluster.grain(Alarm, "x")
         await client.process.run(grain.for_ever())
@@ -245,13 +245,13 @@ def test_clock_jumps_neither_drop_nor_flood():
 
         assert len(log.calls["x"]) <= 9
 
-    simulation.run(story)
+    simulation.run(scenario)
 
 
 def test_fenced_queue_neither_calls_nor_writes():
     simulation, log = alarm_simulation(seed=5)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         one = await sim.add_member("one")
         client = await sim.add_client("client")
@@ -267,7 +267,7 @@ def test_fenced_queue_neither_calls_nor_writes():
         one.link.heal()
         await sim.until(lambda: log.calls["x"])
 
-    simulation.run(story)
+    simulation.run(scenario)
 
 
 def test_waiting_call_is_dropped_on_lease_expiry():
@@ -286,7 +286,7 @@ def test_waiting_call_is_dropped_on_lease_expiry():
 
     simulation, log = alarm_simulation(seed=5, lookup=lambda sim, process, storage: SlowLookup(storage))
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         nonlocal is_armed, is_found
         client = await start_with_client(sim, ("one", "two"))
         queue_of = {str(number): str(shard_of(f"alarm/{number}", QUEUES_MIN)) for number in range(ALARMS)}
@@ -309,7 +309,7 @@ def test_waiting_call_is_dropped_on_lease_expiry():
         calling.link.heal()
         await sim.until(lambda: log.calls[identity])
 
-    simulation.run(story)
+    simulation.run(scenario)
 
 
 @pytest.mark.thorough
@@ -338,7 +338,7 @@ def test_running_reminders_finish_once_during_churn(change: str, takes_s: float)
         config=replace(simulated_config(), shutdown_timeout_s=15.0, activation_timeout_s=10.0),
     )
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         staying = await sim.add_member("staying")
         other = await sim.add_member("other") if change == "leave" else None
@@ -360,4 +360,4 @@ def test_running_reminders_finish_once_during_churn(change: str, takes_s: float)
         assert len(identities) > 10
         assert {began[identity] for identity in identities} == {1}
 
-    Simulation(news, seed=7).run(story)
+    Simulation(news, seed=7).run(scenario)

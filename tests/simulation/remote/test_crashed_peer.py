@@ -14,7 +14,7 @@ def test_unsent_requests_get_dead_letter_response():
     async def spawn(member, receive):
         return member.system.root.spawn(Props.from_function(receive, messages_only=True))
 
-    async def story(sim):
+    async def scenario(sim):
         here, there, _ = await start_members(sim, "abc")
         worker = await there.process.run(spawn(there, lambda _: "done"))
 
@@ -38,6 +38,6 @@ def test_unsent_requests_get_dead_letter_response():
         await sim.sleep(30)
         return worker
 
-    worker = Simulation(Stage(kinds=lambda _: []), seed=1).run(story)
+    worker = Simulation(Stage(kinds=lambda _: []), seed=1).run(scenario)
 
     assert heard == ["done"] + [DeadLetterResponse(worker)] * 40

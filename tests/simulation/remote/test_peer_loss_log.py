@@ -15,7 +15,7 @@ class Bell(Grain):
 
 @pytest.mark.parametrize("kills", [1, 2])
 def test_crash_and_unreachability_are_logged_once(kills: int):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         one = await sim.add_member("one")
         for kill in range(kills):
@@ -27,6 +27,6 @@ def test_crash_and_unreachability_are_logged_once(kills: int):
             await sim.sleep(30)
 
     with logged() as events:
-        Simulation(Stage(kinds=lambda sim: [Bell]), seed=1).run(story)
+        Simulation(Stage(kinds=lambda sim: [Bell]), seed=1).run(scenario)
 
     assert (events.count("connection lost"), events.count("peer cannot be reached")) == (kills, kills)

@@ -93,7 +93,7 @@ async def shipments(cluster, sales: list[tuple[int, str]]) -> list[str]:
     return shipped
 
 
-async def story(ways: Sequence[str], sim: Simulation) -> tuple[int, list[str]]:
+async def scenario(ways: Sequence[str], sim: Simulation) -> tuple[int, list[str]]:
     sim.timeline.on_round = lambda _: None  # saves the time to record activations, which no check here reads
     await sim.open_database()
     for name in "ab":
@@ -121,14 +121,14 @@ def simulate(seed: int, ways: Sequence[str] = tuple(tills.WAYS)) -> tuple[int, l
     config = replace(simulated_config(), idempotency_ttl_s=RETENTION_S, gossip=GossipConfig(interval_s=1.0))
     stage = Stage(kinds=lambda _: tills.KINDS, extensions=lambda _: [Reminders()], config=config)
     with quiet():
-        return Simulation(stage, seed=seed).run(partial(story, ways))
+        return Simulation(stage, seed=seed).run(partial(scenario, ways))
 
 
 def run_block(seeds: range) -> Block:
     def run(seed: int, block: Block) -> None:
         answered, violations = simulate(seed)
         block.answered += answered
-        block.stories += [f"--- seed {seed}\n{violation}" for violation in violations[:1]]
+        block.failures += [f"--- seed {seed}\n{violation}" for violation in violations[:1]]
 
     return measured(seeds, run)
 

@@ -57,7 +57,7 @@ class Ledger(Grain):
         store.write = failing
 
 
-def play(work: Callable[[Cluster], Coroutine[Any, Any, Any]], kind: type[Ledger]) -> tuple[str, int]:
+def stored_after(work: Callable[[Cluster], Coroutine[Any, Any, Any]], kind: type[Ledger]) -> tuple[str, int]:
     """Returns what the grain "x" has stored a minute after `work`."""
 
     async def work_and_read(cluster: Cluster) -> tuple[str, int]:
@@ -80,7 +80,7 @@ def publish_in_outage(kind: type[Ledger], text: str, count: int, arrives: bool) 
         await cluster.grain(kind, "x").fail_writes(count, arrives)
         await cluster.publisher().publish("kept", text)
 
-    return play(work, kind)
+    return stored_after(work, kind)
 
 
 def store_is_back(grain):

@@ -17,7 +17,7 @@ from dbgrains import (
 )
 from dbgrains.errors import StateConflictError
 from dbgrains.state.session import session_of
-from tests.simulation.state.ledger import Ledger, lose_a_write, play, publish_in_outage, refuse, store_is_back
+from tests.simulation.state.ledger import Ledger, lose_a_write, publish_in_outage, refuse, store_is_back, stored_after
 from tests.support.parameters import thorough_after_first
 
 
@@ -127,7 +127,7 @@ def test_slow_block_preserves_later_commits(are_parts):
         await grain.close()
         assert len([one async for one in cluster.find(Hits, Hits.hits == 3)]) == 1
 
-    assert play(work, Hits) == ("", 3)
+    assert stored_after(work, Hits) == ("", 3)
 
 
 def test_unsaved_mutation_is_not_retryable():
@@ -141,7 +141,7 @@ def test_unsaved_mutation_is_not_retryable():
             await cluster.request("x", "keeps", "a")
         assert not raised.value.retryable
 
-    assert play(work, Keeps) == ("a", 0)
+    assert stored_after(work, Keeps) == ("a", 0)
 
 
 def test_reentrant_block_preserves_discovered_write():
@@ -159,7 +159,7 @@ def test_reentrant_block_preserves_discovered_write():
         with pytest.raises(GrainError, match="Retry the call"):
             await cluster.grain(Slow, "x").add_slowly()
 
-    assert play(work, Slow) == ("a", 1)
+    assert stored_after(work, Slow) == ("a", 1)
 
 
 class Busy(AtomicLedger):
@@ -187,7 +187,7 @@ def test_failure_preserves_concurrent_mutation(last_takes_s):
         )
         await grain.close()
 
-    assert play(work, Busy) == ("ac", 2)
+    assert stored_after(work, Busy) == ("ac", 2)
 
 
 def test_concurrent_failures_leave_nothing():
@@ -195,7 +195,7 @@ def test_concurrent_failures_leave_nothing():
         add = cluster.grain(Busy, "x").add_slowly
         await asyncio.gather(add("a", takes_s=1, fails=True), add("b", after_s=0.2, fails=True), return_exceptions=True)
 
-    assert play(work, Busy) == ("", 0)
+    assert stored_after(work, Busy) == ("", 0)
 
 
 def test_failure_saved_by_other_block_is_not_retryable():
@@ -212,7 +212,7 @@ def test_failure_saved_by_other_block_is_not_retryable():
             await slow
         assert not raised.value.retryable
 
-    assert play(work, Cut) == ("ab", 1)
+    assert stored_after(work, Cut) == ("ab", 1)
 
 
 def test_slow_block_with_unchanged_value_commits_fully():
@@ -233,7 +233,7 @@ def test_slow_block_with_unchanged_value_commits_fully():
         grain = cluster.grain(Pair, "x")
         await asyncio.gather(grain.set("a", 0, 1), grain.set("b", 1, 0.1))
 
-    assert play(work, Pair) == ("a", 0)
+    assert stored_after(work, Pair) == ("a", 0)
 
 
 @pytest.mark.parametrize("flushes_again", [False, True])
@@ -263,7 +263,7 @@ def test_unacknowledged_flush_keeps_later_items(flushes_again):
             await cluster.request("x", "collects", 2)
         await grain.close()
 
-    assert play(work, Collects) == ("ab", 2)
+    assert stored_after(work, Collects) == ("ab", 2)
 
 
 def test_slow_explicit_save_preserves_later_count():
@@ -285,7 +285,7 @@ def test_slow_explicit_save_preserves_later_count():
         await asyncio.gather(grain.count(1), grain.count(0.1), grain.count(0.2))
         await grain.close()
 
-    assert play(work, Counts) == ("", 3)
+    assert stored_after(work, Counts) == ("", 3)
 
 
 def test_failure_preserves_order_of_open_blocks():
@@ -307,7 +307,7 @@ def test_failure_preserves_order_of_open_blocks():
         )
         await grain.close()
 
-    assert play(work, Copies) == ("ab", 1)
+    assert stored_after(work, Copies) == ("ab", 1)
 
 
 class FailsFirst(AtomicLedger):
@@ -342,7 +342,10 @@ class FailsFirst(AtomicLedger):
 @pytest.mark.parametrize("way", thorough_after_first(["topic", "reminder", "outbox"]))
 @pytest.mark.parametrize(("text", "count"), thorough_after_first([("saved", 1), ("unsaved", 2)]))
 def test_retry_warns_after_error_before_save(way, text, count, caplog):
-    assert play(lambda cluster: cluster.grain(FailsFirst, "x").add_by(way, text), FailsFirst) == (text * count, 0)
+    assert stored_after(lambda cluster: cluster.grain(FailsFirst, "x").add_by(way, text), FailsFirst) == (
+        text * count,
+        0,
+    )
     assert ("may be applied twice" in caplog.text) == (count == 2)
 
 
@@ -356,7 +359,7 @@ def test_error_before_save_restores_buffer():
             buffer.clear()
             await super().add(text)
 
-    assert play(lambda cluster: cluster.grain(Flushes, "x").add_by("reminder", ""), Flushes) == ("ab", 0)
+    assert stored_after(lambda cluster: cluster.grain(Flushes, "x").add_by("reminder", ""), Flushes) == ("ab", 0)
 
 
 class Waits(Busy):
@@ -377,7 +380,7 @@ def test_saving_rolled_back_mutation_raises():
             await waiting
         await grain.add_and_wait("c")
 
-    assert play(work, Waits) == ("c", 0)
+    assert stored_after(work, Waits) == ("c", 0)
 
 
 def test_mutation_saved_before_rollback_is_accepted():
@@ -389,7 +392,7 @@ def test_mutation_saved_before_rollback_is_accepted():
             await grain.add_slowly("c", fails=True)
         await waiting
 
-    assert play(work, Waits) == ("ab", 1)
+    assert stored_after(work, Waits) == ("ab", 1)
 
 
 def test_override_may_call_atomic_method_repeatedly():
@@ -400,7 +403,7 @@ def test_override_may_call_atomic_method_repeatedly():
             for part in text:
                 await super().add(part)
 
-    assert play(lambda cluster: cluster.grain(Splits, "x").add_by("outbox", "abc"), Splits) == ("abc", 0)
+    assert stored_after(lambda cluster: cluster.grain(Splits, "x").add_by("outbox", "abc"), Splits) == ("abc", 0)
 
 
 @pytest.mark.parametrize(("busy_s", "count"), [(0, 1), (9, 2)])
@@ -416,7 +419,7 @@ def test_possible_retry_before_rollback_warns(busy_s, count, caplog):
             await self.add_by("outbox", "saved")
             await asyncio.sleep(busy_s)
 
-    assert play(lambda cluster: cluster.grain(Beside, "x").work(), Beside) == ("saved" * count, 0)
+    assert stored_after(lambda cluster: cluster.grain(Beside, "x").work(), Beside) == ("saved" * count, 0)
     assert ("may be applied twice" in caplog.text) == (count == 2)
 
 
@@ -429,7 +432,7 @@ def test_override_may_use_several_blocks():
                 async with atomic(self):
                     await super().add(part)
 
-    assert play(lambda cluster: cluster.grain(Splits, "x").add_by("outbox", "abc"), Splits) == ("abc", 0)
+    assert stored_after(lambda cluster: cluster.grain(Splits, "x").add_by("outbox", "abc"), Splits) == ("abc", 0)
 
 
 def test_concurrent_acknowledgement_warns(caplog):
@@ -437,7 +440,7 @@ def test_concurrent_acknowledgement_warns(caplog):
         async def add(self, text: str) -> None:
             await asyncio.gather(*(AtomicLedger.add(self, part) for part in text))
 
-    play(lambda cluster: cluster.grain(Gathers, "x").add_by("outbox", "abc"), Gathers)
+    stored_after(lambda cluster: cluster.grain(Gathers, "x").add_by("outbox", "abc"), Gathers)
     assert "another one has acknowledged its call" in caplog.text
 
 
@@ -458,5 +461,5 @@ def test_failed_inner_block_warns_if_already_saved(caplog):
             await asyncio.sleep(1)
             await self.seen.save()
 
-    assert play(lambda cluster: cluster.grain(Inner, "x").work(), Inner) == ("aa", 0)
+    assert stored_after(lambda cluster: cluster.grain(Inner, "x").work(), Inner) == ("aa", 0)
     assert "may be applied twice" in caplog.text

@@ -79,7 +79,7 @@ def counts_around(
     """
     counts: list[int | str] = []
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         before = sim.primary.snapshot()
         await sim.add_member("a")
@@ -94,7 +94,7 @@ def counts_around(
             await asyncio.sleep(0.02)
 
     with quiet():
-        Simulation(Stage(kinds=lambda sim: [kind], messages=(Increment,)), seed=seed).run(story)
+        Simulation(Stage(kinds=lambda sim: [kind], messages=(Increment,)), seed=seed).run(scenario)
     return counts
 
 

@@ -17,7 +17,7 @@ from dbgrains import (
 )
 from dbgrains.errors import StateConflictError
 from dbgrains.state.session import session_of
-from tests.simulation.state.ledger import Ledger, lose_a_write, play, store_is_back
+from tests.simulation.state.ledger import Ledger, lose_a_write, store_is_back, stored_after
 
 
 def test_earlier_method_preserves_discovered_write():
@@ -38,7 +38,7 @@ def test_earlier_method_preserves_discovered_write():
                 await call
         await grain.add_after_note("b")
 
-    assert play(work, TwoSaves) == ("ab", 1)
+    assert stored_after(work, TwoSaves) == ("ab", 1)
 
 
 @pytest.mark.parametrize("at_once", [False, True])
@@ -60,7 +60,7 @@ def test_stale_resave_preserves_uncertain_write(at_once):
         await grain.save_twice()
         await grain.add("c")
 
-    assert play(work, Stubborn) == ("ac", 2)
+    assert stored_after(work, Stubborn) == ("ac", 2)
     assert list(map(type, errors)) == [
         StorageUnavailableError,
         StorageUnavailableError if at_once else StateConflictError,
@@ -85,7 +85,7 @@ def test_deactivation_saves_only_other_fields(order):
         await lose_a_write(cluster.grain(Stops, "x"))
         await cluster.grain(Stops, "x").close()
 
-    assert play(work, Stops) == ("a", 7)
+    assert stored_after(work, Stops) == ("a", 7)
 
 
 def test_missed_item_is_not_appended_twice():
@@ -106,7 +106,7 @@ def test_missed_item_is_not_appended_twice():
         with pytest.raises(GrainError, match="Retry the call"):
             await cluster.grain(Journal, "x").add("a", ends_outage=True)
 
-    assert play(work, Journal) == ("", 1)
+    assert stored_after(work, Journal) == ("", 1)
 
 
 def test_unacknowledged_put_spares_next_message():
@@ -122,7 +122,7 @@ def test_unacknowledged_put_spares_next_message():
             await cluster.publisher().publish("news", text)
             await asyncio.sleep(30)
 
-    assert play(work, Puts) == ("", 1)
+    assert stored_after(work, Puts) == ("", 1)
 
 
 def test_save_works_after_two_lost_replies():
@@ -144,7 +144,7 @@ def test_save_works_after_two_lost_replies():
             store_is_back(self)
             await self.seen.save([text])
 
-    assert play(lambda cluster: cluster.grain(Persistent, "x").add("c"), Persistent) == ("c", 0)
+    assert stored_after(lambda cluster: cluster.grain(Persistent, "x").add("c"), Persistent) == ("c", 0)
 
 
 def test_stale_save_preserves_transaction():
@@ -169,4 +169,4 @@ def test_stale_save_preserves_transaction():
             await grain.add_ten()
         await grain.add_ten()
 
-    assert play(work, Counts) == ("", 11)
+    assert stored_after(work, Counts) == ("", 11)

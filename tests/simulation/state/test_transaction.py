@@ -20,7 +20,7 @@ from dbgrains import (
 from dbgrains.errors import StateError
 from dbgrains.reminders.calls import CallId
 from dbgrains.state.session import session_of
-from tests.simulation.state.ledger import Ledger, lose_a_write, play, publish_in_outage, refuse, store_is_back
+from tests.simulation.state.ledger import Ledger, lose_a_write, publish_in_outage, refuse, store_is_back, stored_after
 
 
 @pytest.mark.parametrize("count", [1, 30])
@@ -121,7 +121,7 @@ def test_dedup_record_matches_uncertain_write(arrives: bool):
                 await session.journal.record_done(call)
             found.append(await session.journal.is_done(call))
 
-    play(lambda cluster: cluster.grain(Called, "x").note(), Called)
+    stored_after(lambda cluster: cluster.grain(Called, "x").note(), Called)
 
     assert found == [arrives]
 
@@ -138,7 +138,7 @@ def test_twice_forwarded_message_is_not_silently_skipped(topic: str, count: int,
             await cluster.subscribe(topic, forward)
         await cluster.publisher().publish(topic, "a")
 
-    assert play(work, Ledger) == ("a" * count, count)
+    assert stored_after(work, Ledger) == ("a" * count, count)
     assert caplog.text.count("topic messages skipped") == 2 - count
 
 
@@ -205,7 +205,7 @@ def test_aliased_on_receive_applies_once():
             await asyncio.sleep(1)
             await cluster.unsubscribe("kept", cluster.grain(Named, "x"))
 
-    assert play(work, Named) == ("a", 1)
+    assert stored_after(work, Named) == ("a", 1)
 
 
 def test_background_on_receive_takes_no_dedup_record():
@@ -255,7 +255,7 @@ def test_slow_transaction_preserves_later_commits(are_parts):
         await grain.close()
         assert len([one async for one in cluster.find(Hits, Hits.hits == 3)]) == 1
 
-    assert play(work, Hits) == ("", 3)
+    assert stored_after(work, Hits) == ("", 3)
 
 
 class Sender(Ledger):
@@ -286,7 +286,7 @@ def test_error_after_changes_applies_once(way):
             if errors:
                 raise errors.pop()
 
-    assert play(lambda cluster: cluster.grain(FailsFirst, "x").add_by(way, "a"), FailsFirst) == ("a", 1)
+    assert stored_after(lambda cluster: cluster.grain(FailsFirst, "x").add_by(way, "a"), FailsFirst) == ("a", 1)
 
 
 @pytest.mark.parametrize("at_once", [False, True])
@@ -296,7 +296,7 @@ def test_override_may_run_several_transactions(at_once):
             for parts in [text] if at_once else text:
                 await asyncio.gather(*map(super().add, parts))
 
-    assert play(lambda cluster: cluster.grain(Splits, "x").add_by("outbox", "abc"), Splits) == ("abc", 3)
+    assert stored_after(lambda cluster: cluster.grain(Splits, "x").add_by("outbox", "abc"), Splits) == ("abc", 3)
 
 
 def test_failure_preserves_concurrent_mutations():
@@ -312,7 +312,7 @@ def test_failure_preserves_concurrent_mutations():
     async def work(cluster):
         await asyncio.gather(*map(cluster.grain(Busy, "x").add, "abc"), return_exceptions=True)
 
-    assert play(work, Busy) == ("ac", 2)
+    assert stored_after(work, Busy) == ("ac", 2)
 
 
 def test_unsent_commit_is_retryable():
@@ -326,7 +326,7 @@ def test_unsent_commit_is_retryable():
             await cluster.request("x", "disconnected", "a")
         assert raised.value.retryable
 
-    assert play(work, Disconnected) == ("", 0)
+    assert stored_after(work, Disconnected) == ("", 0)
 
 
 def test_timed_out_waiter_does_not_run():
@@ -342,7 +342,7 @@ def test_timed_out_waiter_does_not_run():
         add = cluster.grain(Impatient, "x").add_within
         await asyncio.gather(add("a", timeout_s=3, takes_s=2), add("b", timeout_s=1, takes_s=0))
 
-    assert play(work, Impatient) == ("a", 1)
+    assert stored_after(work, Impatient) == ("a", 1)
 
 
 def test_stale_check_does_not_duplicate_commit():
@@ -357,7 +357,7 @@ def test_stale_check_does_not_duplicate_commit():
         with pytest.raises(GrainError, match="Retry the call"):
             await cluster.grain(Checks, "x").add_if_new("a")
 
-    assert play(work, Checks) == ("a", 1)
+    assert stored_after(work, Checks) == ("a", 1)
 
 
 def test_rolled_back_mutation_is_not_silently_lost():
@@ -380,7 +380,7 @@ def test_rolled_back_mutation_is_not_silently_lost():
         error, _ = await asyncio.gather(grain.add_later(), grain.decline(), return_exceptions=True)
         assert "was rolled back" in str(error)
 
-    assert play(work, Holds) == ("", 0)
+    assert stored_after(work, Holds) == ("", 0)
 
 
 def test_replaced_assignment_is_not_silently_lost():
@@ -401,7 +401,7 @@ def test_replaced_assignment_is_not_silently_lost():
         with pytest.raises(GrainError, match="replaced by a transaction"):
             await asyncio.gather(grain.set_slowly(), grain.reset())
 
-    assert play(work, Assigns) == ("b", 0)
+    assert stored_after(work, Assigns) == ("b", 0)
 
 
 def test_rejected_save_reports_possible_commit():
@@ -420,4 +420,4 @@ def test_rejected_save_reports_possible_commit():
         with pytest.raises(GrainError, match="may have stored its mutations"):
             await waiting
 
-    assert play(work, Mutates) == ("ab", 1)
+    assert stored_after(work, Mutates) == ("ab", 1)

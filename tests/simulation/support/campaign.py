@@ -1,4 +1,4 @@
-"""A campaign of seeded runs in parallel processes: their command line, their progress, and the stories of failures."""
+"""A campaign of seeded runs in parallel processes: its command line, progress and failure reports."""
 
 from __future__ import annotations
 
@@ -6,25 +6,25 @@ import argparse
 import gc
 import multiprocessing
 import os
-import sys
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from dbgrains.testing.simulation.storm import Storm, explain, run_storm
+from tests.support.progress import say
 
 BLOCK = 100
-WHOLE_STORIES_MAX = 3
+FULL_REPORTS_MAX = 3
 
 
 @dataclass(kw_only=True)
 class Block:
-    """What some seeds, run in one process, gave; `stories` tells each that failed."""
+    """The results of a range of seeds that ran in one process, with a report for each failure."""
 
     seeds: int = 0
     answered: int = 0
     cpu_s: float = 0.0
-    stories: list[str] = field(default_factory=list)
+    failures: list[str] = field(default_factory=list)
 
 
 def measured(seeds: range, run: Callable[[int, Block], None]) -> Block:
@@ -41,22 +41,22 @@ def measured(seeds: range, run: Callable[[int, Block], None]) -> Block:
 
 
 def storms(storm_of: Callable[[int], Storm], seeds: range) -> Block:
-    """Run the storm of each seed; a block tells the whole story of its first failures."""
+    """Run the storm of each seed; the first failures of a block get a full report."""
 
     def run(seed: int, block: Block) -> None:
         storm = storm_of(seed)
         report = run_storm(storm, seed)
         block.answered += report.answered
         if report.violations:
-            whole = len(block.stories) < WHOLE_STORIES_MAX
-            told = explain(storm, report) if whole else str(report.violations[0])
-            block.stories.append(f"--- seed {seed}\n{told}")
+            whole = len(block.failures) < FULL_REPORTS_MAX
+            text = explain(storm, report) if whole else str(report.violations[0])
+            block.failures.append(f"--- seed {seed}\n{text}")
 
     return measured(seeds, run)
 
 
 def answered_in(storm_of: Callable[[int], Storm], seeds: range) -> int:
-    """How many calls were answered in these storms; an AssertionError tells the first that broke a promise."""
+    """How many calls were answered in these storms; raises AssertionError at the first violation."""
     answered = 0
     for seed in seeds:
         storm = storm_of(seed)
@@ -67,7 +67,7 @@ def answered_in(storm_of: Callable[[int], Storm], seeds: range) -> int:
 
 
 def campaign(run_block: Callable[[range], Block], *, program: str, description: str | None, seeds: int) -> int:
-    """Run what the command line asks for, `seeds` by default, and tell how it goes; the exit code."""
+    """Run the seeds given on the command line, `seeds` by default. Prints progress, and returns the exit code."""
     parser = argparse.ArgumentParser(prog=f"python -m {program}", description=description)
     parser.add_argument("--seeds", type=int, default=seeds, help="how many")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
@@ -79,24 +79,19 @@ def campaign(run_block: Callable[[range], Block], *, program: str, description: 
             total.seeds += block.seeds
             total.answered += block.answered
             total.cpu_s += block.cpu_s
-            total.stories += block.stories
-            _tell(
+            total.failures += block.failures
+            say(
                 f"{total.seeds:6d} of {options.seeds} seeds, {total.answered} calls answered, "
                 f"{total.cpu_s / total.seeds * 1e3:.0f} ms of CPU per seed, {time.monotonic() - began:.0f} s, "
-                f"{len(total.stories)} failed"
+                f"{len(total.failures)} failed"
             )
-            for story in block.stories:
-                _tell(story)
-    verdict = f"FAILED: {len(total.stories)} broke a promise" if total.stories else "PASSED"
-    _tell(f"{verdict}, {program}, {total.seeds} seeds from {options.first} in {time.monotonic() - began:.0f} s")
-    return 1 if total.stories else 0
+            for failure in block.failures:
+                say(failure)
+    verdict = f"FAILED: {len(total.failures)} broke a promise" if total.failures else "PASSED"
+    say(f"{verdict}, {program}, {total.seeds} seeds from {options.first} in {time.monotonic() - began:.0f} s")
+    return 1 if total.failures else 0
 
 
 def _blocks(first: int, count: int) -> Iterator[range]:
     for start in range(first, first + count, BLOCK):
         yield range(start, min(start + BLOCK, first + count))
-
-
-def _tell(text: str) -> None:
-    sys.stdout.write(f"{text}\n")
-    sys.stdout.flush()

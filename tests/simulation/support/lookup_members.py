@@ -95,8 +95,8 @@ class Question:
 class Registry:
     """The list of members: leases, and a number that grows with every change."""
 
-    def __init__(self, world: World) -> None:
-        self._world = world
+    def __init__(self, cluster: LookupCluster) -> None:
+        self._cluster = cluster
         self._rows: dict[str, tuple[Member, float]] = {}
         self._view = View(0, Topology(()))
         self._revoked: set[str] = set()
@@ -106,7 +106,7 @@ class Registry:
         self._revoked.add(member_id)
 
     def beat(self, member: Member) -> View:
-        self._rows[member.id] = (member, self._world.now + LEASE.ttl_s)
+        self._rows[member.id] = (member, self._cluster.now + LEASE.ttl_s)
         return self.view()
 
     def leave(self, member_id: str) -> None:
@@ -118,11 +118,11 @@ class Registry:
         return member_id in self._rows and member_id not in self._revoked
 
     def view(self) -> View:
-        now = self._world.now
+        now = self._cluster.now
         self._rows = {id: row for id, row in self._rows.items() if row[1] > now}
         listed = tuple([self._rows[id][0] for id in sorted(self._rows)])
         if listed != self._view.topology.members:
-            self._view = View(self._view.number + 1 if self._world.ordered else 0, Topology(listed))
+            self._view = View(self._view.number + 1 if self._cluster.ordered else 0, Topology(listed))
         return self._view
 
 
@@ -133,14 +133,14 @@ class SimulatedMember:
     is_client = False
     uses_views = True
 
-    def __init__(self, world: World, name: str) -> None:
-        self.world = world
+    def __init__(self, cluster: LookupCluster, name: str) -> None:
+        self.cluster = cluster
         self.name = name
         self.incarnation = 0
         self.config = ClusterConfig(lease=LEASE)
-        self.random = random.Random(world.random.random())
+        self.random = random.Random(cluster.random.random())
         self.clock = VirtualClock(rate=self.random.uniform(0.97, 1.03), offset_s=self.random.uniform(0, 1000))
-        self.orders_views = world.ordered
+        self.orders_views = cluster.ordered
         self.crashed = False
         self.leaving = False
         self.cut_off = False
@@ -155,15 +155,15 @@ class SimulatedMember:
         self.incarnation += 1
         self.member = Member(f"{self.name}.{self.incarnation}", f"{self.name}:1", frozenset({KIND}))
         self.view = NO_VIEW
-        self.registration: Fence | None = Fence(self.clock.boottime) if self.world.leases else None
-        self.lookup: IdentityLookup = self.world.make_lookup()
+        self.registration: Fence | None = Fence(self.clock.boottime) if self.cluster.leases else None
+        self.lookup: IdentityLookup = self.cluster.make_lookup()
         self._installed: list[Callable[[View], None]] = []
         self._handlers: dict[str, Answer] = {}
         self._registered = False
         self._ring = Rendezvous(())
         self._is_lost = False
         self._locks: dict[str, asyncio.Lock] = {}
-        self._member_requests = MemberRequests(self.member.id, self._ask, lambda: self.world.now, self.random)
+        self._member_requests = MemberRequests(self.member.id, self._ask, lambda: self.cluster.now, self.random)
 
     # --- ClusterServices ---
 
@@ -195,7 +195,7 @@ class SimulatedMember:
         return await self._member_requests.ask(member, name, message, timeout_s, self.view.topology.members)
 
     async def _ask(self, member: Member, relay: Member | None, name: str, message: Any, timeout_s: float) -> Any:
-        return await self.world.carry(self, relay, member, name, message, timeout_s)
+        return await self.cluster.carry(self, relay, member, name, message, timeout_s)
 
     def say(self, key: str, value: object) -> None:
         raise NotImplementedError
@@ -213,7 +213,7 @@ class SimulatedMember:
         hosts = [m for m in self.view.topology.hosting(kind) if m.id not in avoid]
         if not hosts:
             return None
-        if self.random.random() < self.world.wandering:
+        if self.random.random() < self.cluster.wandering:
             return self.random.choice(hosts)
         if list(self._ring.members) != hosts:
             self._ring = Rendezvous(hosts, slots=SLOTS)
@@ -263,17 +263,17 @@ class SimulatedMember:
             self.crash()
             return
         self.member = replace(self.member, kinds=frozenset())
-        if self.world.ordered:
+        if self.cluster.ordered:
             await self._beat()
         else:
-            self.world.registry.leave(self.id)
+            self.cluster.registry.leave(self.id)
         for _ in range(200):
             for grain in self.activations():
                 self.passivate(grain)
             if not self.active or not self.runs:
                 break
             await asyncio.sleep(0.05)
-        self.world.registry.leave(self.id)
+        self.cluster.registry.leave(self.id)
         self.crash()
         await self.lookup.stop()
 
@@ -299,7 +299,7 @@ class SimulatedMember:
 
     async def _beat(self) -> None:
         """Renew, and hear the list: each takes its time, and may get lost."""
-        incarnation, began, registry = self.incarnation, self.clock.boottime(), self.world.registry
+        incarnation, began, registry = self.incarnation, self.clock.boottime(), self.cluster.registry
         await asyncio.sleep(self.random.expovariate(1 / 0.005))
         if self.cut_off or not self.runs or self.incarnation != incarnation:
             return
@@ -314,7 +314,7 @@ class SimulatedMember:
             return
         if self.registration is not None:
             self.registration.extend(max(self.registration.valid_until, began + LEASE.ttl_s - LEASE.margin_s))
-        if view.number > self.view.number or (not self.world.ordered and view.tag != self.view.tag):
+        if view.number > self.view.number or (not self.cluster.ordered and view.tag != self.view.tag):
             self.view = view
             self.install(view)
 
@@ -346,7 +346,7 @@ class SimulatedMember:
                 return await question.answer
         except TimeoutError:
             if self.runs:
-                self.world.violations.append(f"I3 at {self.world.now:.3f}: {self.id} got no answer for {name}")
+                self.cluster.violations.append(f"I3 at {self.cluster.now:.3f}: {self.id} got no answer for {name}")
             return "later"
 
     def admitted(self, name: str, admission: Admission) -> str:
@@ -360,7 +360,7 @@ class SimulatedMember:
                 return "later"
             case granted:
                 self.active[name] = grain = Grain(self, name, granted)
-                self.world.started(grain)
+                self.cluster.started(grain)
                 return "ok"
 
     async def _end(self, grain: Grain) -> None:
@@ -391,7 +391,7 @@ class SimulatedMember:
         return f"SimulatedMember({self.id}, {sorted(self.active)})"
 
 
-class World:
+class LookupCluster:
     """The registry, the network, the members and the judge."""
 
     def __init__(self, seed: int, make_lookup: Callable[[], IdentityLookup], *, ordered: bool = True) -> None:

@@ -1,4 +1,4 @@
-"""One random fault at a time, for stories that go on meanwhile. `Nemesis` has schedules of them."""
+"""One random fault at a time, injected while a scenario runs. `Nemesis` has schedules of them."""
 
 from __future__ import annotations
 

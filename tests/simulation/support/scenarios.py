@@ -1,6 +1,6 @@
 """Directed scenarios: for each defence the one situation in which the wrong thing happens without it.
 
-Random faults find most of them too rarely. Each scene here puts the faults together on purpose; the seed moves
+Random faults find most of them too rarely. Each scenario puts the faults together on purpose; the seed moves
 the times a little, so that none depends on a lucky millisecond. All of them are played by whole clusters, and
 judged by the same checkers as storms are.
 """
@@ -85,7 +85,7 @@ class Actor(Grain):
 
 
 class SavingActor(Actor, kind=KIND):
-    """The actor of the scenes. `STAGE` has a stateless one, since it also runs without a database."""
+    """The actor of the scenarios. `STAGE` has a stateless one, since it also runs without a database."""
 
     token = State(int, default=0)
 
@@ -124,11 +124,11 @@ STAGE = _stage_of(Actor)
 LEASE = STAGE.config.lease
 
 
-class Scene:
+class ThreeMembers:
     """Three members, of which `a` runs x.
 
     Calls are made as by peers that believe in no other place: whom the members believe in is another matter, and
-    would only delay what a scene is about.
+    would only delay what a scenario is about.
     """
 
     def __init__(self, sim: Simulation, a: SimulatedMember, b: SimulatedMember, c: SimulatedMember) -> None:
@@ -167,21 +167,21 @@ class Scene:
             await asyncio.sleep(0.01)
 
 
-Play = Callable[[Scene], Awaitable[None]]
+Scenario = Callable[[ThreeMembers], Awaitable[None]]
 
 
-def play(story: Play, seed: int, *, rate: float = 1.0) -> list[Violation]:
+def violations_of(scenario: Scenario, seed: int, *, rate: float = 1.0) -> list[Violation]:
     """What went wrong. `rate` is that of the clock of `a`."""
 
     async def stage(sim: Simulation) -> None:
         await sim.open_database()
         a = await sim.add_member("a", rate=rate)
         await a.request("x", KIND, Act())
-        scene = Scene(sim, a, await sim.add_member("b"), await sim.add_member("c"))
-        await scene.c.process.run(_activate_here(scene.c, "ledger", "ledger", Entry("nobody", 0)))
+        trio = ThreeMembers(sim, a, await sim.add_member("b"), await sim.add_member("c"))
+        await trio.c.process.run(_activate_here(trio.c, "ledger", "ledger", Entry("nobody", 0)))
         await a.request("ledger", "ledger", Entry("nobody", 0))  # from now on it knows where that is
-        await asyncio.sleep(0.3 + scene.draw.uniform(0, LEASE.renew_interval_s))
-        await story(scene)
+        await asyncio.sleep(0.3 + trio.draw.uniform(0, LEASE.renew_interval_s))
+        await scenario(trio)
 
     sim = Simulation(_stage_of(SavingActor), seed=seed)
     with quiet():
@@ -189,25 +189,25 @@ def play(story: Play, seed: int, *, rate: float = 1.0) -> list[Violation]:
     return [*sim.history.violations, *(v for check in PROTOCOL for v in check(sim.history))]
 
 
-async def member_cut_off(scene: Scene) -> None:
+async def member_cut_off(trio: ThreeMembers) -> None:
     """`a` reaches nobody. When its lease has run out, somebody else gets x."""
-    scene.call(scene.a, scene.b)
-    scene.cut_off(scene.a)
-    await scene.taken_over()
+    trio.call(trio.a, trio.b)
+    trio.cut_off(trio.a)
+    await trio.taken_over()
     await asyncio.sleep(0.5)
 
 
-async def turn_that_outlives_the_lease(scene: Scene) -> None:
+async def turn_that_outlives_the_lease(trio: ThreeMembers) -> None:
     """`a` loses its lease in the middle of a turn that then tells the ledger. Others still hear it."""
-    a = scene.a
+    a = trio.a
     telling = a.spawn(a.cluster.request("x", KIND, Tell(1.5), 5.0))
     await asyncio.sleep(0.05)
     a.link.is_cut = True
-    scene.forget(a)
-    scene.call(scene.b)
-    await scene.taken_over()
-    owner = scene.sim.owner("x", KIND)
-    for member in (scene.b, scene.c):
+    trio.forget(a)
+    trio.call(trio.b)
+    await trio.taken_over()
+    owner = trio.sim.owner("x", KIND)
+    for member in (trio.b, trio.c):
         if "x" in member.active(KIND):
             owner = member
     assert owner is not None
@@ -216,64 +216,64 @@ async def turn_that_outlives_the_lease(scene: Scene) -> None:
         await a.process.run(_result(telling))
 
 
-async def call_that_waits_for_longer_than_the_lease(scene: Scene) -> None:
+async def call_that_waits_for_longer_than_the_lease(trio: ThreeMembers) -> None:
     """x on `a` calls the ledger, whose member has just died: the call waits. Meanwhile `a` loses its lease, and x."""
-    a, b = scene.a, scene.b
+    a, b = trio.a, trio.b
     a.link.is_cut = True
-    scene.forget(a)
-    scene.c.crash()
+    trio.forget(a)
+    trio.c.crash()
     await asyncio.sleep(0.1)
     telling = a.spawn(a.cluster.request("x", KIND, Tell(0.0, timeout_s=6.0), 7.0))
-    scene.call(b)
-    await scene.taken_over(b)
+    trio.call(b)
+    await trio.taken_over(b)
     await asyncio.sleep(4)
     with suppress(DbgrainsError):
         await a.process.run(_result(telling))
 
 
-async def promotion_that_lost_the_grant(scene: Scene) -> None:
+async def promotion_that_lost_the_grant(trio: ThreeMembers) -> None:
     """`a` is granted y by a primary that is then replaced by a replica without that grant; it still reaches the old."""
-    sim, a = scene.sim, scene.a
+    sim, a = trio.sim, trio.a
     snapshot = sim.primary.snapshot()
     while "y" not in a.active(KIND):
         with suppress(DbgrainsError):
             await a.process.run(_activate_here(a, "y"))
     new = sim.primary.promote(lose_after=snapshot, seed=99)
     old, sim.primary = sim.primary, new
-    sim.connect_to(new, [scene.b, scene.c])
-    scene.forget(a)
-    scene.call(scene.b, identity="y")
-    scene.call(a, identity="y")
+    sim.connect_to(new, [trio.b, trio.c])
+    trio.forget(a)
+    trio.call(trio.b, identity="y")
+    trio.call(a, identity="y")
     await asyncio.sleep(LEASE.quarantine_s - LEASE.ttl_s)
     assert a.storage.database is old
     sim.connect_to(new, [a])
     await asyncio.sleep(2.0)
 
 
-async def clock_step_near_the_end_of_a_lease(scene: Scene) -> None:
+async def clock_step_near_the_end_of_a_lease(trio: ThreeMembers) -> None:
     """`a` is cut off, and the database's clock is set forward when its lease has nearly run out."""
-    scene.call(scene.a, scene.b, scene.c)
-    scene.cut_off(scene.a)
-    await asyncio.sleep(scene.draw.uniform(0.45, 0.6))
-    scene.sim.primary.step_clock(scene.draw.uniform(0.42, 0.5))
+    trio.call(trio.a, trio.b, trio.c)
+    trio.cut_off(trio.a)
+    await asyncio.sleep(trio.draw.uniform(0.45, 0.6))
+    trio.sim.primary.step_clock(trio.draw.uniform(0.42, 0.5))
     await asyncio.sleep(1.5)
 
 
-async def flush_and_cut(scene: Scene) -> None:
+async def flush_and_cut(trio: ThreeMembers) -> None:
     """The database forgets everything at the moment at which `a` is cut off."""
-    scene.call(scene.a, scene.b)
-    scene.cut_off(scene.a)
-    scene.sim.primary.flush()
-    await scene.taken_over()
+    trio.call(trio.a, trio.b)
+    trio.cut_off(trio.a)
+    trio.sim.primary.flush()
+    await trio.taken_over()
     await asyncio.sleep(0.5)
 
 
-async def lapse_takeover_and_closed_again(scene: Scene) -> None:
+async def lapse_takeover_and_closed_again(trio: ThreeMembers) -> None:
     """x lapses at `a`; `b` owns it for a while and gives it back; the shard is closed again when `a` returns."""
-    sim, a, b, c = scene.sim, scene.a, scene.b, scene.c
+    sim, a, b, c = trio.sim, trio.a, trio.b, trio.c
     c.crash()
-    scene.cut_off(a)
-    scene.call(a)
+    trio.cut_off(a)
+    trio.call(a)
     while "x" not in b.active(KIND):
         with suppress(DbgrainsError):
             await b.process.run(_activate_here(b, "x"))
@@ -286,33 +286,33 @@ async def lapse_takeover_and_closed_again(scene: Scene) -> None:
     await asyncio.sleep(1.0)
 
 
-async def lapse_and_rolled_back_takeover(scene: Scene) -> None:
+async def lapse_and_rolled_back_takeover(trio: ThreeMembers) -> None:
     """x lapses at `a`, others take it over; then the database loses just that, and `a` is first to come back."""
-    sim, a = scene.sim, scene.a
+    sim, a = trio.sim, trio.a
     snapshot = sim.primary.snapshot()
-    scene.cut_off(a)
-    scene.call(a, scene.b, scene.c)
-    await scene.taken_over()
-    await asyncio.sleep(scene.draw.uniform(0, 0.05))
-    scene.b.link.is_cut = scene.c.link.is_cut = True
+    trio.cut_off(a)
+    trio.call(a, trio.b, trio.c)
+    await trio.taken_over()
+    await asyncio.sleep(trio.draw.uniform(0, 0.05))
+    trio.b.link.is_cut = trio.c.link.is_cut = True
     sim.primary.restart(lose_after=snapshot)
     a.link.is_cut = False
-    await asyncio.sleep(scene.draw.uniform(0.2, 0.5))
-    scene.b.link.is_cut = scene.c.link.is_cut = False
+    await asyncio.sleep(trio.draw.uniform(0.2, 0.5))
+    trio.b.link.is_cut = trio.c.link.is_cut = False
     await asyncio.sleep(1.0)
 
 
-async def rolled_back_takeover_while_verifying(scene: Scene) -> None:
+async def rolled_back_takeover_while_verifying(trio: ThreeMembers) -> None:
     """x and y lapse at `a`, and `b` takes them over. `a` is back and verifies one after the other; while its question
     about the second is on the way, the database loses the takeover, and `a` renews there."""
-    sim, a, b = scene.sim, scene.a, scene.b
+    sim, a, b = trio.sim, trio.a, trio.b
     await a.process.run(_activate_here(a, "y"))
     snapshot = sim.primary.snapshot()
-    scene.cut_off(a)
-    scene.call(b)
-    scene.call(b, identity="y")
-    await scene.taken_over(b)
-    await scene.taken_over(b, "y")
+    trio.cut_off(a)
+    trio.call(b)
+    trio.call(b, identity="y")
+    await trio.taken_over(b)
+    await trio.taken_over(b, "y")
     reassert, asked = a.storage.reassert, []
 
     async def slowly(*args: Any, **named: Any) -> Any:
@@ -331,52 +331,52 @@ async def rolled_back_takeover_while_verifying(scene: Scene) -> None:
     await asyncio.sleep(1.0)
 
 
-async def claims_at_the_old_primary(scene: Scene) -> None:
+async def claims_at_the_old_primary(trio: ThreeMembers) -> None:
     """A replica takes over. `a` renews there, but its connections for claims lead to the old primary for a while, and
     so do all of `c`."""
-    sim, a, b, c = scene.sim, scene.a, scene.b, scene.c
+    sim, a, b, c = trio.sim, trio.a, trio.b, trio.c
     sim.primary = sim.primary.promote(seed=99)
     at_old = copy(a.storage)
     sim.connect_to(sim.primary, [a, b])
     a.storage.claim = at_old.claim  # type: ignore[method-assign]
     await asyncio.sleep(LEASE.renew_interval_s + 0.02)
-    scene.call(a, identity="y")
+    trio.call(a, identity="y")
     await asyncio.sleep(LEASE.quarantine_s - LEASE.ttl_s - LEASE.renew_interval_s)
     sim.connect_to(sim.primary, [c])
     del a.storage.claim
-    scene.forget(a)
-    scene.call(b, identity="y")
+    trio.forget(a)
+    trio.call(b, identity="y")
     await asyncio.sleep(LEASE.quarantine_s + 0.5)
 
 
-async def renewals_pass_and_reassertions_do_not(scene: Scene) -> None:
+async def renewals_pass_and_reassertions_do_not(trio: ThreeMembers) -> None:
     """The database forgets; `a` renews, but nothing that it re-asserts ever arrives."""
-    a = scene.a
+    a = trio.a
     a.link.losing.add("reassert")
-    scene.forget(a)
-    scene.sim.primary.flush()
-    scene.call(a, scene.b)
-    await scene.taken_over()
+    trio.forget(a)
+    trio.sim.primary.flush()
+    trio.call(a, trio.b)
+    await trio.taken_over()
     await asyncio.sleep(0.5)
 
 
-async def everybody_killed_and_clock_back(scene: Scene) -> None:
+async def everybody_killed_and_clock_back(trio: ThreeMembers) -> None:
     """All members begin anew, nobody runs anything, and the database forgets everything, the time included."""
-    sim = scene.sim
-    members = [scene.a, scene.b, scene.c]
+    sim = trio.sim
+    members = [trio.a, trio.b, trio.c]
     before = [member.id for member in members]
     sim.shard().kill(sim.primary.moment, before, None)
     await sim.until(lambda: all(m.id != old and m.is_running for m, old in zip(members, before, strict=True)))
     sim.primary.flush()
     sim.primary.step_clock(-3600)
     turns = len(sim.history.turns)
-    scene.call(*members)
+    trio.call(*members)
     await sim.until(lambda: len(sim.history.turns) > turns, 10)
 
 
-async def granted_while_the_others_were_away(scene: Scene) -> None:
+async def granted_while_the_others_were_away(trio: ThreeMembers) -> None:
     """`a` is granted y with a token that only it has seen, and dies; then the database forgets it, and the time."""
-    sim, a, b, c = scene.sim, scene.a, scene.b, scene.c
+    sim, a, b, c = trio.sim, trio.a, trio.b, trio.c
     b.link.is_cut = c.link.is_cut = True
     sim.primary.step_clock(3600)
     while "y" not in a.active(KIND):
@@ -389,13 +389,13 @@ async def granted_while_the_others_were_away(scene: Scene) -> None:
     sim.primary.step_clock(-3600)
     b.link.is_cut = c.link.is_cut = False
     turns = len(sim.history.turns)
-    scene.call(b, c, identity="y")
+    trio.call(b, c, identity="y")
     await sim.until(lambda: len(sim.history.turns) > turns, 10)
 
 
-async def rolled_back_record_of_another(scene: Scene) -> None:
+async def rolled_back_record_of_another(trio: ThreeMembers) -> None:
     """The record that says that `b` has y comes back, long after `a` got it: `b` has to let go."""
-    sim, a, b = scene.sim, scene.a, scene.b
+    sim, a, b = trio.sim, trio.a, trio.b
     await b.process.run(_activate_here(b, "y"))
     snapshot = sim.primary.snapshot()
     await b.request("y", KIND, Leave())
@@ -413,16 +413,16 @@ async def rolled_back_record_of_another(scene: Scene) -> None:
         sim.history.violation("y was interrupted", f"for {sim.now - began:.3f} s")
 
 
-async def write_that_arrives_after_the_takeover(scene: Scene) -> None:
+async def write_that_arrives_after_the_takeover(trio: ThreeMembers) -> None:
     """`a` writes its state, and is cut off while that is on its way; it arrives when somebody else has x."""
-    a = scene.a
+    a = trio.a
     a.link.late = 1.0
     saving = a.spawn(a.cluster.request("x", KIND, Save(), 0.5))
     await asyncio.sleep(0.02)
     a.link.late = 0.0
-    scene.cut_off(a)
-    scene.call(scene.b)
-    await scene.taken_over()
+    trio.cut_off(a)
+    trio.call(trio.b)
+    await trio.taken_over()
     await asyncio.sleep(a.link.late_s_max)
     with suppress(DbgrainsError):
         await a.process.run(_result(saving))

@@ -1,9 +1,9 @@
 """SimulatedMembers: hundreds of members in one thread, over a simulated network and in simulated time.
 
-    world = SimulatedMembers(100, seed=7)
-    world.run(5.0)
-    world.freeze(world.members[3])
-    world.run_until(lambda: all(len(m.view) == 99 for m in world.up() if m is not world.members[3]), 6.0)
+    cluster = SimulatedMembers(100, seed=7)
+    cluster.run(5.0)
+    cluster.freeze(cluster.members[3])
+    cluster.run_until(lambda: all(len(m.view) == 99 for m in cluster.up() if m is not cluster.members[3]), 6.0)
 
 All decisions are made by the product's own `Membership`. Simulated are the network (delay, loss, cuts in one direction
 or both), the processes (killed, frozen, blocked, joining again) and the provider (whole, partial, empty, stale or
@@ -89,7 +89,7 @@ class SimulatedMembers:
                 self.registered[process.id] = process.member
         self._report()
 
-    # --- the world ----------------------------------------------------------------------------------------
+    # --- the cluster ----------------------------------------------------------------------------------------
 
     def add(self, *, joined: bool = True, address: str | None = None) -> GossipingMember:
         """Start another process."""

@@ -24,7 +24,7 @@ def test_transport_suite_passes(name: str):
     process = timeline.process("both ends")
     network = SimulatedNetwork(timeline, "suite")
 
-    async def story() -> None:
+    async def scenario() -> None:
         wire = Wire(lambda: network.transport(process))
         try:
             await getattr(TransportConformance(), name)(wire)
@@ -32,7 +32,7 @@ def test_transport_suite_passes(name: str):
             await wire.close()
 
     try:
-        timeline.run(process, story())
+        timeline.run(process, scenario())
     finally:
         timeline.close()
 
@@ -70,12 +70,12 @@ class Pair:
             self.received.append(None)
 
 
-def play(story: Callable[[Pair], Coroutine[Any, Any, None]]) -> Pair:
+def run_on_pair(scenario: Callable[[Pair], Coroutine[Any, Any, None]]) -> Pair:
     pair = Pair()
 
     async def whole() -> None:
         await pair.open()
-        await story(pair)
+        await scenario(pair)
 
     try:
         pair.timeline.run(pair.director, whole())
@@ -85,7 +85,7 @@ def play(story: Callable[[Pair], Coroutine[Any, Any, None]]) -> Pair:
 
 
 def test_in_flight_frames_arrive_after_heal():
-    async def story(pair: Pair) -> None:
+    async def scenario(pair: Pair) -> None:
         pair.network.cut("near", "far")
         await pair.send(b"one")
         await asyncio.sleep(0.5)
@@ -93,22 +93,22 @@ def test_in_flight_frames_arrive_after_heal():
         pair.network.heal("near", "far")
         await asyncio.sleep(0.1)
 
-    assert play(story).received == [b"one"]
+    assert run_on_pair(scenario).received == [b"one"]
 
 
 def test_keepalive_detects_long_partition():
-    async def story(pair: Pair) -> None:
+    async def scenario(pair: Pair) -> None:
         pair.network.cut("near", "far")
         await asyncio.sleep(1.1)
         pair.network.heal("near", "far")
         with pytest.raises(ConnectionLostError, match="keepalive"):
             await pair.send(b"one")
 
-    assert play(story).received == ["keepalive had no answer"]
+    assert run_on_pair(scenario).received == ["keepalive had no answer"]
 
 
 def test_one_direction_can_be_blocked():
-    async def story(pair: Pair) -> None:
+    async def scenario(pair: Pair) -> None:
         pair.network.block("far", "near")
         await pair.send(b"one")
         await asyncio.sleep(0.1)
@@ -116,11 +116,11 @@ def test_one_direction_can_be_blocked():
         await asyncio.sleep(1.1)
         assert pair.received[1:] == ["keepalive had no answer"]
 
-    play(story)
+    run_on_pair(scenario)
 
 
 def test_crash_resets_and_refuses_connections():
-    async def story(pair: Pair) -> None:
+    async def scenario(pair: Pair) -> None:
         pair.far.crash()
         await asyncio.sleep(0.01)
         with pytest.raises(ConnectionLostError, match="far reset the stream"):
@@ -128,11 +128,11 @@ def test_crash_resets_and_refuses_connections():
         with pytest.raises(UnreachableError, match="refused"):
             await pair.near.run(pair.here.connect("10.0.0.1:10000"))
 
-    play(story)
+    run_on_pair(scenario)
 
 
 def test_keepalive_detects_power_loss():
-    async def story(pair: Pair) -> None:
+    async def scenario(pair: Pair) -> None:
         pair.network.powerless.add("far")
         pair.far.crash()
         await asyncio.sleep(0.5)
@@ -141,39 +141,39 @@ def test_keepalive_detects_power_loss():
         with pytest.raises(ConnectionLostError, match="keepalive"):
             await pair.send(b"two")
 
-    play(story)
+    run_on_pair(scenario)
 
 
 def test_paused_process_receives_on_resume():
-    async def story(pair: Pair) -> None:
+    async def scenario(pair: Pair) -> None:
         pair.far.pause(0.5)
         await pair.send(b"one")
         await asyncio.sleep(0.4)
         assert pair.received == []
         await asyncio.sleep(0.2)
 
-    assert play(story).received == [b"one"]
+    assert run_on_pair(scenario).received == [b"one"]
 
 
 def test_partition_prevents_responses():
-    async def story(pair: Pair) -> None:
+    async def scenario(pair: Pair) -> None:
         pair.network.cut("far")
         began = pair.timeline.now
         with pytest.raises(UnreachableError, match="no answer"):
             await pair.near.run(pair.here.connect("10.0.0.1:10000"))
         assert pair.timeline.now - began >= pair.network.connect_timeout_s
 
-    play(story)
+    run_on_pair(scenario)
 
 
 def test_lost_frames_are_resent_in_order():
-    async def story(pair: Pair) -> None:
+    async def scenario(pair: Pair) -> None:
         pair.network.loss = 0.3
         for number in range(50):
             await pair.send(bytes([number]))
         await asyncio.sleep(2)
 
-    assert play(story).received == [bytes([number]) for number in range(50)]
+    assert run_on_pair(scenario).received == [bytes([number]) for number in range(50)]
 
 
 def test_restarted_process_regains_port():
@@ -185,7 +185,7 @@ def test_restarted_process_regains_port():
     async def port(process: SimulatedProcess) -> int:
         return (await network.transport(process).serve("10.0.0.1", 0, nothing)).port
 
-    async def story() -> None:
+    async def scenario() -> None:
         first = timeline.process("one")
         before = await first.run(port(first))
         other = timeline.process("two")
@@ -195,6 +195,6 @@ def test_restarted_process_regains_port():
         assert await again.run(port(again)) == before
 
     try:
-        timeline.run(timeline.process("director"), story())
+        timeline.run(timeline.process("director"), scenario())
     finally:
         timeline.close()

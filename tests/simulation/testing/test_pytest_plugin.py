@@ -116,7 +116,7 @@ def test_custom_scenario_is_checked(suite: pytest.Pytester):
         + """
 @pytest.mark.simulation(seeds=1)
 def test_a_crash(simulation):
-    async def story(sim):
+    async def scenario(sim):
         await sim.open_database()
         one, two = await sim.add_member("one"), await sim.add_member("two")
         assert await one.request("x", "counter", Add(2)) == 2
@@ -127,7 +127,7 @@ def test_a_crash(simulation):
             with suppress(DbgrainsError):
                 return await other.request("x", "counter", Add(3))
 
-    assert simulation.run(STAGE, story) == 5
+    assert simulation.run(STAGE, scenario) == 5
 """
     )
 

@@ -51,14 +51,14 @@ def test_slow_clock_makes_timers_late(timeline: Timeline):
 def test_rate_change_does_not_jump_clock(timeline: Timeline):
     one = timeline.process("one", rate=0.5, offset_s=7)
 
-    async def story() -> None:
+    async def scenario() -> None:
         await asyncio.sleep(1)
         before = one.local_now
         one.change_rate(2.0)
         assert one.local_now == pytest.approx(before)
         await asyncio.sleep(2)
 
-    timeline.run(one, story())
+    timeline.run(one, scenario())
 
     assert timeline.now == pytest.approx(3)
 
@@ -68,14 +68,14 @@ def test_paused_process_runs_nothing(timeline: Timeline):
     times: list[float] = []
     two.spawn(ticks(times))
 
-    async def story() -> None:
+    async def scenario() -> None:
         await asyncio.sleep(1.5)
         two.pause(3)
         await asyncio.sleep(2.9)
         assert times == [1]
         await asyncio.sleep(2)
 
-    timeline.run(one, story())
+    timeline.run(one, scenario())
 
     assert times == [1, 4.5, 5.5]
 
@@ -83,7 +83,7 @@ def test_paused_process_runs_nothing(timeline: Timeline):
 def test_overlapping_pauses_end_with_last(timeline: Timeline):
     one, two = timeline.process("one"), timeline.process("two")
 
-    async def story() -> None:
+    async def scenario() -> None:
         two.pause(5)
         two.pause(1)
         await asyncio.sleep(2)
@@ -91,7 +91,7 @@ def test_overlapping_pauses_end_with_last(timeline: Timeline):
         await asyncio.sleep(3.1)
         assert not two.is_paused
 
-    timeline.run(one, story())
+    timeline.run(one, scenario())
 
 
 def test_crash_skips_finally_blocks(timeline: Timeline):
@@ -104,27 +104,27 @@ def test_crash_skips_finally_blocks(timeline: Timeline):
         finally:
             seen.append("cleaned up")
 
-    async def story() -> None:
+    async def scenario() -> None:
         two.spawn(work())
         await asyncio.sleep(1)
         two.crash()
         await asyncio.sleep(100)
         assert seen == []
 
-    timeline.run(one, story())
+    timeline.run(one, scenario())
 
 
 def test_crash_fails_waiters(timeline: Timeline):
     one, two = timeline.process("one"), timeline.process("two")
 
-    async def story() -> None:
+    async def scenario() -> None:
         timeline.after(1, two.crash)
         with pytest.raises(ProcessCrashedError):
             await two.run(asyncio.sleep(10))
         with pytest.raises(ProcessCrashedError):
             await two.run(asyncio.sleep(10))
 
-    timeline.run(one, story())
+    timeline.run(one, scenario())
 
 
 def test_work_runs_in_target_process(timeline: Timeline):
@@ -137,22 +137,22 @@ def test_work_runs_in_target_process(timeline: Timeline):
     async def fails() -> None:
         raise ValueError("no")
 
-    async def story() -> str:
+    async def scenario() -> str:
         with pytest.raises(ValueError, match="no"):
             await two.run(fails())
         return await two.run(name())
 
-    assert timeline.run(one, story()) == "two"
+    assert timeline.run(one, scenario()) == "two"
 
 
 def test_unretrieved_exception_is_recorded(timeline: Timeline):
     one = timeline.process("one")
 
-    async def story() -> None:
+    async def scenario() -> None:
         asyncio.get_running_loop().call_soon(lambda: 1 / 0)
         await asyncio.sleep(0)
 
-    timeline.run(one, story())
+    timeline.run(one, scenario())
 
     assert len(one.errors) == 1
     assert "ZeroDivisionError" in one.errors[0]
@@ -161,22 +161,22 @@ def test_unretrieved_exception_is_recorded(timeline: Timeline):
 def test_deadlock_is_detected(timeline: Timeline):
     one = timeline.process("one")
 
-    async def story() -> None:
+    async def scenario() -> None:
         await asyncio.get_running_loop().create_future()
 
-    with pytest.raises(DeadlockError, match=r"one: .*story"):
-        timeline.run(one, story())
+    with pytest.raises(DeadlockError, match=r"one: .*scenario"):
+        timeline.run(one, scenario())
 
 
 def test_livelock_is_detected(timeline: Timeline):
     one = timeline.process("one")
 
-    async def story() -> None:
+    async def scenario() -> None:
         while True:
             await asyncio.sleep(0)
 
     with pytest.raises(DeadlockError, match="time stands still"):
-        timeline.run(one, story())
+        timeline.run(one, scenario())
 
 
 def test_task_set_order_is_deterministic():
@@ -184,12 +184,12 @@ def test_task_set_order_is_deterministic():
         timeline = Timeline()
         process = timeline.process("one")
 
-        async def story() -> list[str]:
+        async def scenario() -> list[str]:
             tasks = {asyncio.create_task(asyncio.sleep(1), name=f"{n}") for n in range(50)}
             return [task.get_name() for task in tasks]
 
         try:
-            return timeline.run(process, story())
+            return timeline.run(process, scenario())
         finally:
             timeline.close()
 

@@ -31,7 +31,7 @@ class Newer(Assistant, kind="assistant"):
 
 @pytest.mark.parametrize("seed", thorough_after_first([1, 2]))
 def test_busy_grain_moves_after_long_turn(seed: int):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         client = await start_with_client(sim, ["older"], client="web")
         answers: list[str] = []
 
@@ -50,7 +50,7 @@ def test_busy_grain_moves_after_long_turn(seed: int):
         assert [answer == newer.id for answer in answers] == [False, True, True, True, True]
 
     with quiet():
-        Simulation(Stage(kinds=lambda sim: [Newer if sim.clients else Assistant]), seed=seed).run(story)
+        Simulation(Stage(kinds=lambda sim: [Newer if sim.clients else Assistant]), seed=seed).run(scenario)
 
 
 def is_outdated(member: SimulatedMember) -> bool:
@@ -59,7 +59,7 @@ def is_outdated(member: SimulatedMember) -> bool:
 
 
 def test_operators_see_rollback_progress():
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         events = events_of(await sim.add_member("first"))
         await sim.sleep(1.0)
@@ -75,14 +75,14 @@ def test_operators_see_rollback_progress():
         assert events == ["versions side by side", "back to an earlier version", "one version again"]
 
     with logged() as lines:
-        Simulation(Stage(kinds=lambda sim: [Newer if len(sim.members) == 1 else Assistant])).run(story)
+        Simulation(Stage(kinds=lambda sim: [Newer if len(sim.members) == 1 else Assistant])).run(scenario)
     assert lines.count("back to an earlier version") == 1
 
 
 def test_mixed_version_warning_backs_off(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(contract_check, "FIRST_WARNING_S", 2.0)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         await sim.add_member("older")
         await sim.sleep(1.0)
@@ -91,7 +91,7 @@ def test_mixed_version_warning_backs_off(monkeypatch: pytest.MonkeyPatch):
         await sim.sleep(20.0)
 
     with logged() as lines:
-        Simulation(Stage(kinds=lambda sim: [Newer if sim.members else Assistant])).run(story)
+        Simulation(Stage(kinds=lambda sim: [Newer if sim.members else Assistant])).run(scenario)
     assert lines.count("this member still runs an older version") == 3  # after 2, 6 and 14 s
 
 
@@ -100,7 +100,7 @@ def test_failing_new_version_is_reported():
         async def on_started(self) -> None:
             raise RuntimeError("a column is missing")
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         older = await sim.add_member("older")
         await older.process.run(older.cluster.get("ada", "assistant"))
@@ -115,7 +115,7 @@ def test_failing_new_version_is_reported():
         assert events.count("grains do not start") == 1
 
     with logged() as lines:
-        Simulation(Stage(kinds=lambda sim: [Broken if sim.members else Assistant])).run(story)
+        Simulation(Stage(kinds=lambda sim: [Broken if sim.members else Assistant])).run(scenario)
     assert lines.count("grains do not start in this version, older members run them") == 1
 
 
@@ -136,7 +136,7 @@ def move_during_a_poll(*, poll_s: float, save_s: float) -> tuple[float, BaseExce
         async def name(self) -> None:
             pass
 
-    async def story(sim: Simulation) -> tuple[float, BaseException | None, bool]:
+    async def scenario(sim: Simulation) -> tuple[float, BaseException | None, bool]:
         client = await start_with_client(sim, ["older"], client="web")
         poll = client.spawn(client.cluster.grain(Room, "a", timeout=90).poll())
         await sim.sleep(1)
@@ -147,7 +147,7 @@ def move_during_a_poll(*, poll_s: float, save_s: float) -> tuple[float, BaseExce
         return sim.now - began, poll.exception(), saved.is_set()
 
     stage = Stage(config=ClusterConfig(), kinds=lambda sim: [NewRoom if sim.clients else Room])
-    return Simulation(stage, seed=1).run(story)
+    return Simulation(stage, seed=1).run(scenario)
 
 
 def test_long_poll_delays_move_only_until_timeout():

@@ -157,7 +157,7 @@ def run_block(seeds: range) -> Block:
     def run(seed: int, block: Block) -> None:
         block.answered += 1
         if violation := violation_of(seed):
-            block.stories.append(violation)
+            block.failures.append(violation)
 
     with quiet():
         return measured(seeds, run)

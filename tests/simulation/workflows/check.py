@@ -148,13 +148,13 @@ async def edit_and_roll_back(cluster, seed):
 def agreed_outcomes(seed):
     """Raises AssertionError if the check and the driver disagree."""
 
-    async def story(sim):
+    async def scenario(sim):
         await sim.open_database()
         member = await sim.add_member("a")
         return await member.process.run(edit_and_roll_back(member.cluster, seed))
 
     with quiet():
-        return Simulation(Stage(kinds=lambda _: [Edited], extensions=lambda _: [Reminders()]), seed=seed).run(story)
+        return Simulation(Stage(kinds=lambda _: [Edited], extensions=lambda _: [Reminders()]), seed=seed).run(scenario)
 
 
 def run_block(seeds: range) -> Block:
@@ -162,7 +162,7 @@ def run_block(seeds: range) -> Block:
         try:
             block.answered += len(agreed_outcomes(seed))
         except AssertionError as error:
-            block.stories.append(str(error))
+            block.failures.append(str(error))
 
     return measured(seeds, run)
 

@@ -83,7 +83,7 @@ def run_block(seeds: range) -> Block:
         edits = SAFE + BLOCKING
         block.answered += 1
         if violation := violation_of(edits[seed % len(edits)], seed):
-            block.stories.append(violation)
+            block.failures.append(violation)
 
     with quiet():
         return measured(seeds, run)

@@ -205,7 +205,7 @@ async def insist(call):
             await asyncio.sleep(0.5)
 
 
-async def story(sim: Simulation) -> list[str]:
+async def scenario(sim: Simulation) -> list[str]:
     programs.update({name: Program(sim, name) for name in map(str, range(PROGRAMS))})
     await sim.open_database()
     for name in "ab":
@@ -223,13 +223,13 @@ async def story(sim: Simulation) -> list[str]:
 def violations_of(seed: int) -> list[str]:
     stage = Stage(kinds=lambda _: [Ledger, Runner], extensions=lambda _: [Reminders()])
     with quiet():
-        return Simulation(stage, seed=seed).run(story)
+        return Simulation(stage, seed=seed).run(scenario)
 
 
 def run_block(seeds: range) -> Block:
     def run(seed: int, block: Block) -> None:
         block.answered += PROGRAMS
-        block.stories += [f"--- seed {seed}\n{violation}" for violation in violations_of(seed)[:1]]
+        block.failures += [f"--- seed {seed}\n{violation}" for violation in violations_of(seed)[:1]]
 
     return measured(seeds, run)
 

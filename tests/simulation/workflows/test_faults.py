@@ -14,14 +14,14 @@ from dbgrains.testing.simulation.simulation import Simulation, Stage
 RUNS = 30
 
 
-class World:
+class Carriers:
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
         self.branches = defaultdict[str, set[str]](set)
         """What any execution or replay has acted on."""
 
 
-world = World(0)
+carriers = Carriers(0)
 
 
 class Ledger(Grain):
@@ -29,7 +29,7 @@ class Ledger(Grain):
 
     @transaction
     async def book(self, entry: str) -> None:
-        await asyncio.sleep(world.random.uniform(0, 0.3))
+        await asyncio.sleep(carriers.random.uniform(0, 0.3))
         await self.entries.put(await self.entries.count(), entry)
 
     @readonly
@@ -38,14 +38,14 @@ class Ledger(Grain):
 
 
 async def quote(carrier: str) -> str:
-    await asyncio.sleep(world.random.uniform(0, 1))
+    await asyncio.sleep(carriers.random.uniform(0, 1))
     return carrier
 
 
 async def ship(order: str, carrier: str) -> None:
-    world.branches[order].add(carrier)
-    await asyncio.sleep(world.random.uniform(0, 0.5))
-    if world.random.random() < 0.5:
+    carriers.branches[order].add(carrier)
+    await asyncio.sleep(carriers.random.uniform(0, 0.5))
+    if carriers.random.random() < 0.5:
         raise ConnectionError(carrier)
 
 
@@ -59,7 +59,7 @@ class Order(Grain):
             done, _ = await asyncio.wait(quotes, return_when=asyncio.FIRST_COMPLETED)
             carrier = done.pop().result()
             await ledger.book(f"carrier {carrier}")
-            world.branches[order].add(carrier)
+            carriers.branches[order].add(carrier)
             try:
                 async with asyncio.timeout(4):
                     await workflow.wait("approval")
@@ -67,7 +67,7 @@ class Order(Grain):
             except TimeoutError:
                 how = "silent"
             await ledger.book(how)
-            world.branches[f"{order} approval"].add(how)
+            carriers.branches[f"{order} approval"].add(how)
             await asyncio.gather(*(self.pack(ledger, number) for number in range(3)))
             await workflow.options(attempts=2).step("ship", ship, order, carrier)
             await ledger.book("settle")
@@ -110,13 +110,13 @@ async def customer(client: Any, name: str, draw: random.Random) -> None:
     assert max(Counter(entries).values()) == 1, entries
     assert (entries[0], entries[-1]) == ("debit", "settle" if carrier else "refund"), entries
     assert not {"settle", "refund"} <= set(entries)
-    assert len(world.branches[name]) <= 1
-    assert len(world.branches[f"{name} approval"]) <= 1
+    assert len(carriers.branches[name]) <= 1
+    assert len(carriers.branches[f"{name} approval"]) <= 1
     if carrier:
-        assert (len(entries), entries[1], world.branches[name]) == (7, f"carrier {carrier}", {carrier})
+        assert (len(entries), entries[1], carriers.branches[name]) == (7, f"carrier {carrier}", {carrier})
 
 
-async def story(sim: Simulation) -> None:
+async def scenario(sim: Simulation) -> None:
     draw = sim.random("faults")
     await sim.open_database()
     for name in "abc":
@@ -147,7 +147,7 @@ async def story(sim: Simulation) -> None:
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(4))
 def test_commits_apply_once_and_replays_agree(seed: int) -> None:
-    global world
-    world = World(seed)
+    global carriers
+    carriers = Carriers(seed)
 
-    Simulation(Stage(kinds=lambda sim: [Ledger, Order], extensions=lambda sim: [Reminders()]), seed=seed).run(story)
+    Simulation(Stage(kinds=lambda sim: [Ledger, Order], extensions=lambda sim: [Reminders()]), seed=seed).run(scenario)

@@ -15,7 +15,7 @@ from tests.architecture.source import ROOT
 URLS = ["/" * length for length in range(1, 26)]
 
 
-class World:
+class RecipeHarness:
     """A simulated cluster with one member, and a website whose downloads take five seconds."""
 
     def __init__(self, sim, client):
@@ -54,9 +54,9 @@ def simulate(recipes, monkeypatch, seed):
         async def start(sim):
             await sim.open_database()
             await sim.add_member("one")
-            world = World(sim, await sim.add_client("client"))
-            monkeypatch.setattr(recipes, "download", world.download)
-            await scenario(world, world.cluster.grain(kind, "a", timeout=60))
+            harness = RecipeHarness(sim, await sim.add_client("client"))
+            monkeypatch.setattr(recipes, "download", harness.download)
+            await scenario(harness, harness.cluster.grain(kind, "a", timeout=60))
 
         recipes.refunds.clear()
         Simulation(Stage(kinds=lambda sim: [kind]), seed=seed).run(start)
@@ -65,35 +65,35 @@ def simulate(recipes, monkeypatch, seed):
 
 
 def test_fan_out_results_survive_crash(recipes, simulate):
-    async def scenario(world, site):
-        run = await world.call(site.sizes.start(["missing", *URLS]))
-        await world.sim.sleep(7)
-        await world.crash()
+    async def scenario(harness, site):
+        run = await harness.call(site.sizes.start(["missing", *URLS]))
+        await harness.sim.sleep(7)
+        await harness.crash()
 
-        assert await world.call(run.result()) == [None, *map(len, URLS)]
-        assert sorted(world.finished) == URLS
+        assert await harness.call(run.result()) == [None, *map(len, URLS)]
+        assert sorted(harness.finished) == URLS
 
     simulate(recipes.Site, scenario)
 
 
 def test_cancelled_fan_out_starts_no_more_downloads(recipes, simulate):
-    async def scenario(world, site):
-        run = await world.call(site.sizes.start(URLS))
-        await world.sim.sleep(2)
-        await world.cancel(run)
+    async def scenario(harness, site):
+        run = await harness.call(site.sizes.start(URLS))
+        await harness.sim.sleep(2)
+        await harness.cancel(run)
 
-        assert len(world.start_times) == 10
+        assert len(harness.start_times) == 10
 
     simulate(recipes.Site, scenario)
 
 
 def test_progress_never_goes_backwards(recipes, simulate):
-    async def scenario(world, backup):
-        await world.call(backup.copy.start(URLS[:4]))
+    async def scenario(harness, backup):
+        await harness.call(backup.copy.start(URLS[:4]))
         seen = []
         for second in range(120):
-            seen.append(await world.call(backup.progress()))
-            await (world.crash() if second == 12 else world.sim.sleep(1))
+            seen.append(await harness.call(backup.progress()))
+            await (harness.crash() if second == 12 else harness.sim.sleep(1))
 
         assert seen == sorted(seen)
         assert set(seen) == {0, 25, 50, 75, 100}
@@ -102,26 +102,26 @@ def test_progress_never_goes_backwards(recipes, simulate):
 
 
 def test_progress_stops_after_cancellation(recipes, simulate):
-    async def scenario(world, backup):
-        run = await world.call(backup.copy.start(URLS[:4]))
-        await world.sim.sleep(7)
-        await world.cancel(run)
+    async def scenario(harness, backup):
+        run = await harness.call(backup.copy.start(URLS[:4]))
+        await harness.sim.sleep(7)
+        await harness.cancel(run)
 
-        assert world.finished == URLS[:2]
-        assert await world.call(backup.progress()) == 25
+        assert harness.finished == URLS[:2]
+        assert await harness.call(backup.progress()) == 25
 
     simulate(recipes.Backup, scenario)
 
 
 def test_queue_limits_apply_across_members(recipes, simulate):
-    async def scenario(world, crawler):
-        await world.sim.add_member("two")
+    async def scenario(harness, crawler):
+        await harness.sim.add_member("two")
         for url in ["missing"] * 3 + URLS[:6]:
-            await world.call(crawler.add(url))
-        await world.sim.until(lambda: world.finished == URLS[:6], timeout_s=60)
+            await harness.call(crawler.add(url))
+        await harness.sim.until(lambda: harness.finished == URLS[:6], timeout_s=60)
 
-        assert world.most_concurrent() == 3
-        assert min(later - earlier for earlier, later in pairwise(world.start_times)) > 0.3  # latencies vary
+        assert harness.most_concurrent() == 3
+        assert min(later - earlier for earlier, later in pairwise(harness.start_times)) > 0.3  # latencies vary
 
     simulate(recipes.Crawler, scenario)
 
@@ -131,18 +131,18 @@ def test_queue_neither_loses_nor_gains_slot(recipes, simulate, fault):
     async def cancel_all(cluster):
         return [await run.cancel() async for run in cluster.runs(recipes.Crawler.crawl)]
 
-    async def scenario(world, crawler):
+    async def scenario(harness, crawler):
         for url in URLS[:9]:
-            await world.call(crawler.add(url))
-        await world.sim.sleep(3)
+            await harness.call(crawler.add(url))
+        await harness.sim.sleep(3)
         if fault == "crash":
-            await world.crash()
+            await harness.crash()
         else:
-            assert await world.call(cancel_all(world.cluster)) == [True] * 3
-        world.start_times.clear()
-        await world.sim.until(lambda: sorted(world.finished) == URLS[:9], timeout_s=300)
+            assert await harness.call(cancel_all(harness.cluster)) == [True] * 3
+        harness.start_times.clear()
+        await harness.sim.until(lambda: sorted(harness.finished) == URLS[:9], timeout_s=300)
 
-        assert world.most_concurrent() == 3
+        assert harness.most_concurrent() == 3
 
     simulate(recipes.Crawler, scenario)
 
@@ -162,15 +162,15 @@ async def test_computation_replaces_broken_pool(recipes):
 
 @pytest.mark.parametrize(("is_approved", "answer"), [(True, "refunded"), (False, "denied")])
 def test_approval_wait_survives_crash(recipes, simulate, capsys, is_approved, answer):
-    async def scenario(world, support):
-        run = await world.call(support.answer.start("It leaks"))
-        await world.sim.sleep(5)
-        await world.crash()
+    async def scenario(harness, support):
+        run = await harness.call(support.answer.start("It leaks"))
+        await harness.sim.sleep(5)
+        await harness.crash()
         assert not recipes.refunds
 
-        await world.call(run.signal("approval 0.0", is_approved))
+        await harness.call(run.signal("approval 0.0", is_approved))
 
-        assert answer in await world.call(run.result())
+        assert answer in await harness.call(run.result())
         assert len(recipes.refunds) == is_approved
         assert capsys.readouterr().out.count("approval 0.0: refund") == 1
 
@@ -183,14 +183,14 @@ def test_crash_after_tool_refunds_once(recipes, simulate):
             await asyncio.sleep(5)
             return await super().request(*args, **kwargs)
 
-    async def scenario(world, support):
-        run = await world.call(support.answer.start("It leaks"))
-        await world.call(run.signal("approval 0.0", True))
-        await world.sim.until(lambda: recipes.refunds)
-        assert (await world.call(run.status())).state == "running"
-        await world.crash()
+    async def scenario(harness, support):
+        run = await harness.call(support.answer.start("It leaks"))
+        await harness.call(run.signal("approval 0.0", True))
+        await harness.sim.until(lambda: recipes.refunds)
+        assert (await harness.call(run.status())).state == "running"
+        await harness.crash()
 
-        assert "refunded" in await world.call(run.result())
+        assert "refunded" in await harness.call(run.result())
         assert len(recipes.refunds) == 1
 
     with pytest.MonkeyPatch.context() as patch:
@@ -199,10 +199,10 @@ def test_crash_after_tool_refunds_once(recipes, simulate):
 
 
 def test_cancelled_agent_does_not_run_its_tool(recipes, simulate):
-    async def scenario(world, support):
-        run = await world.call(support.answer.start("It leaks"))
-        await world.sim.sleep(5)
-        await world.cancel(run)
+    async def scenario(harness, support):
+        run = await harness.call(support.answer.start("It leaks"))
+        await harness.sim.sleep(5)
+        await harness.cancel(run)
 
         assert not recipes.refunds
 

@@ -23,10 +23,10 @@ class Chain(Grain):
             await workflow.step("work", self._work)
 
 
-def simulate(story):
+def simulate(scenario):
     async def with_members(sim):
         client = await start_with_client(sim, "abc")
-        await story(sim, client.process, client.cluster.grain(Chain, "one"))
+        await scenario(sim, client.process, client.cluster.grain(Chain, "one"))
 
     steps.clear()
     Simulation(Stage(kinds=lambda sim: [Chain], extensions=lambda sim: [Reminders()]), seed=1).run(with_members)
@@ -37,17 +37,17 @@ def test_queues_call_only_long_runs(monkeypatch, count, calls):
     started, start = [], QueueCalls.start
     monkeypatch.setattr(QueueCalls, "start", lambda self, call: (started.append(call), start(self, call)))
 
-    async def story(sim, process, chain):
+    async def scenario(sim, process, chain):
         await process.run(chain.run(count))
         await asyncio.sleep(10)
 
-    simulate(story)
+    simulate(scenario)
 
     assert (len(steps), len(started)) == (count, calls)
 
 
 def test_leaving_member_hands_its_runs_over():
-    async def story(sim, process, chain):
+    async def scenario(sim, process, chain):
         await asyncio.sleep(10)
         await process.run(chain.run.start(50))
         await asyncio.sleep(0.05)
@@ -58,4 +58,4 @@ def test_leaving_member_hands_its_runs_over():
         assert steps[-1] != steps[0]
         await leaving
 
-    simulate(story)
+    simulate(scenario)

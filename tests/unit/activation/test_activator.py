@@ -30,29 +30,29 @@ class BulkLookup(GrantingLookup):
 
 
 @pytest.fixture
-async def scene():
-    scene = GrainHost(ActorSystem("test"), BulkLookup(), ClusterConfig())
-    yield scene
-    await scene.stop()
+async def host():
+    host = GrainHost(ActorSystem("test"), BulkLookup(), ClusterConfig())
+    yield host
+    await host.stop()
 
 
-async def test_one_claim_admits_waiters_in_order(scene):
-    calls = [scene.call("1", number) for number in range(3)]
-    ((identity, asker),) = scene.lookup.asked
-    assert not scene.activator.is_empty
+async def test_one_claim_admits_waiters_in_order(host):
+    calls = [host.call("1", number) for number in range(3)]
+    ((identity, asker),) = host.lookup.asked
+    assert not host.activator.is_empty
 
     assert asker.admitted(Granted(5, None))
 
     assert identity == "1"
     assert [await call for call in calls] == [0, 1, 2]
-    assert scene.log == [(0, 5), (1, 5), (2, 5)]
-    assert scene.activator.count == 1
-    assert scene.lookup.admitted == 0
+    assert host.log == [(0, 5), (1, 5), (2, 5)]
+    assert host.activator.count == 1
+    assert host.lookup.admitted == 0
 
 
-async def test_rejection_and_redirect_reach_all_waiters(scene):
-    refused, moved = [scene.call("1", 0), scene.call("1", 1)], scene.call("2", 2)
-    (_, first), (_, second) = scene.lookup.asked
+async def test_rejection_and_redirect_reach_all_waiters(host):
+    refused, moved = [host.call("1", 0), host.call("1", 1)], host.call("2", 2)
+    (_, first), (_, second) = host.lookup.asked
 
     first.refused(StorageUnavailableError("away"))
     assert second.admitted(Elsewhere("b.0", "b:1"))
@@ -63,38 +63,38 @@ async def test_rejection_and_redirect_reach_all_waiters(scene):
     with pytest.raises(MovedError) as error:
         await moved
     assert error.value.member_id == "b.0"
-    assert scene.activator.is_empty
+    assert host.activator.is_empty
 
 
-async def test_deferred_admission_is_retried(scene):
-    call = scene.call("1", 0)
-    ((_, asker),) = scene.lookup.asked
+async def test_deferred_admission_is_retried(host):
+    call = host.call("1", 0)
+    ((_, asker),) = host.lookup.asked
 
     assert asker.admitted(Later(0.01, "closed"))
 
     assert await call == 0
-    assert scene.log == [(0, 7)]
+    assert host.log == [(0, 7)]
 
 
-async def test_lookup_error_fails_waiters_without_leak(scene):
-    scene.lookup.broken = True
+async def test_lookup_error_fails_waiters_without_leak(host):
+    host.lookup.broken = True
 
     with pytest.raises(ActivationFailedError, match="a bug"):
-        await scene.call("1", 0)
-    assert scene.activator.is_empty
+        await host.call("1", 0)
+    assert host.activator.is_empty
 
 
-async def test_closed_activator_declines_late_grant(scene):
-    call = scene.call("1", 0)
-    ((_, asker),) = scene.lookup.asked
-    scene.activator.close("it leaves")
-    assert not scene.activator.is_empty
+async def test_closed_activator_declines_late_grant(host):
+    call = host.call("1", 0)
+    ((_, asker),) = host.lookup.asked
+    host.activator.close("it leaves")
+    assert not host.activator.is_empty
 
-    await scene.activator.cancel_tasks()
+    await host.activator.cancel_tasks()
 
     with pytest.raises(NotHereError, match="it leaves"):
         await call
     assert not asker.admitted(Granted(5, None))
     asker.refused(StorageUnavailableError("late"))
-    assert scene.activator.is_empty
-    assert scene.activator.count == 0
+    assert host.activator.is_empty
+    assert host.activator.count == 0

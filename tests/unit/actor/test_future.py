@@ -55,7 +55,7 @@ async def test_unawaited_error_is_silent(system: ActorSystem) -> None:
 
 @pytest.mark.parametrize("timeout", [0.01, 0.06, 0.12])
 def test_timeout_is_prompt_but_never_early(timeout: float) -> None:
-    async def story(system: ActorSystem) -> None:
+    async def scenario(system: ActorSystem) -> None:
         loop = asyncio.get_running_loop()
         began = loop.time()
         future = Future(system, PID("local", "a"), str, timeout)
@@ -68,7 +68,7 @@ def test_timeout_is_prompt_but_never_early(timeout: float) -> None:
         assert took >= timeout - 0.005
         assert took < timeout + 0.1
 
-    in_virtual_time(story)
+    in_virtual_time(scenario)
 
 
 async def test_deadlines_need_no_timer_or_idle_sweep(system: ActorSystem) -> None:

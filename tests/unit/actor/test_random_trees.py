@@ -54,11 +54,11 @@ class Note:
 class Spy(ReplyTo):
     """The waiting side of a request that counts what it is told."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, forest: ActorForest) -> None:
         self.answers: list[object] = []
         self.is_promised = False
         """A later turn will answer."""
-        world.spies.append(self)
+        forest.spies.append(self)
 
     def reply(self, message: object, headers: Headers | None = None) -> None:
         self.answers.append(message)
@@ -71,7 +71,7 @@ class Spy(ReplyTo):
         raise AssertionError("nobody should need it")
 
 
-class World:
+class ActorForest:
     """State that the actors of one run share."""
 
     def __init__(self, system: ActorSystem, seed: int) -> None:
@@ -150,8 +150,8 @@ class World:
 class Node:
     """Actor of the tree."""
 
-    def __init__(self, world: World, cell: ActorCell) -> None:
-        self.world = world
+    def __init__(self, forest: ActorForest, cell: ActorCell) -> None:
+        self.forest = forest
         self.id = cell.self.id
         self.cell = cell
         """Cell of the actor, with a fence of its own, with the fence of its parent, or without one."""
@@ -159,59 +159,59 @@ class Node:
         self.watched: set[PID] = set()
         self.former_children: set[PID] = set()
         """A restart stops them without a `Terminated`."""
-        predecessor = world.nodes.get(self.id)
+        predecessor = forest.nodes.get(self.id)
         if predecessor is not None:  # what a restarted actor watches, it goes on watching
             self.watched = predecessor.watched
-            self.former_children = {pid for pid in self.watched if world.parents.get(pid.id) == self.id}
-        world.nodes[self.id] = self
+            self.former_children = {pid for pid in self.watched if forest.parents.get(pid.id) == self.id}
+        forest.nodes[self.id] = self
 
     def enter(self, context: Context) -> None:
-        world, message = self.world, context.message
-        world.check(not self.busy, f"{self.id}: a turn began while another one ran")
+        forest, message = self.forest, context.message
+        forest.check(not self.busy, f"{self.id}: a turn began while another one ran")
         self.busy = True
-        world.check(world.nodes[self.id] is self, f"{self.id}: a replaced instance got {message!r}")
-        world.lives[self.id].append(LETTERS.get(type(message), "T" if isinstance(message, Terminated) else "m"))
+        forest.check(forest.nodes[self.id] is self, f"{self.id}: a replaced instance got {message!r}")
+        forest.lives[self.id].append(LETTERS.get(type(message), "T" if isinstance(message, Terminated) else "m"))
         fence = self.cell.fence
         if fence is not None and not isinstance(message, Stopped):
-            world.check(fence.is_open, f"{self.id}: {message!r} began although the gate was shut")
+            forest.check(fence.is_open, f"{self.id}: {message!r} began although the gate was shut")
         match message:
-            case Note(sender, _, number) if message not in world.forwarded:
+            case Note(sender, _, number) if message not in forest.forwarded:
                 key = (sender, self.id)
-                world.check(number > world.seen[key], f"{self.id}: {number} of {sender} after {world.seen[key]}")
-                world.seen[key] = number
+                forest.check(number > forest.seen[key], f"{self.id}: {number} of {sender} after {forest.seen[key]}")
+                forest.seen[key] = number
             case Terminated(who=who):
-                world.check(who in self.watched, f"{self.id}: heard twice, or unasked, of {who}")
-                world.check(not _lives(world.system, who), f"{self.id}: heard of the end of {who}, which lives")
+                forest.check(who in self.watched, f"{self.id}: heard twice, or unasked, of {who}")
+                forest.check(not _lives(forest.system, who), f"{self.id}: heard of the end of {who}, which lives")
                 self.watched.discard(who)
             case Stopped():
-                for child, parent in world.parents.items():
+                for child, parent in forest.parents.items():
                     if parent == self.id:
-                        alive = _lives(world.system, PID("local", child))
-                        world.check(not alive, f"{self.id} stopped before its child {child}")
+                        alive = _lives(forest.system, PID("local", child))
+                        forest.check(not alive, f"{self.id} stopped before its child {child}")
 
     def leave(self) -> None:
         self.busy = False
 
     def act(self, context: Context) -> Any:
         """Do something at random; what waits is returned as a coroutine."""
-        world, random = self.world, self.world.random
-        if world.is_calm or not isinstance(context.message, Note | Started):
+        forest, random = self.forest, self.forest.random
+        if forest.is_calm or not isinstance(context.message, Note | Started):
             context.cancel_receive_timeout()
             return None
         for _ in range(random.randrange(3)):
             match random.randrange(14):
                 case 0 | 1 | 2:
-                    world.post(self.id, world.some_pid(), asked=random.random() < 0.5)
-                case 3 if len(world.pids) < ACTORS_MAX:
-                    world.spawned(context.spawn(world.props()), self.id)
+                    forest.post(self.id, forest.some_pid(), asked=random.random() < 0.5)
+                case 3 if len(forest.pids) < ACTORS_MAX:
+                    forest.spawned(context.spawn(forest.props()), self.id)
                 case 4:
-                    context.stop(context.self if random.random() < 0.3 else world.some_pid())
+                    context.stop(context.self if random.random() < 0.3 else forest.some_pid())
                 case 5 if random.random() < 0.3:
-                    context.poison(world.some_pid())
+                    context.poison(forest.some_pid())
                 case 6 if isinstance(context.message, Note) or random.random() < 0.2:
                     raise random.choice([ValueError, RuntimeError, asyncio.CancelledError])("as drawn")
                 case 7:
-                    pid = world.some_pid()
+                    pid = forest.some_pid()
                     if pid.id != self.id and pid not in self.watched:
                         self.watched.add(pid)
                         context.watch(pid)
@@ -221,8 +221,8 @@ class Node:
                     context.unwatch(pid)
                 case 9:
                     if isinstance(context.message, Note) and random.random() < 0.3:
-                        world.forwarded.add(context.message)
-                        context.forward(world.some_pid())
+                        forest.forwarded.add(context.message)
+                        context.forward(forest.some_pid())
                     else:
                         context.respond("early")
                 case 10:
@@ -232,20 +232,20 @@ class Node:
                 case 12:
                     context.timers.send_once(random.choice([0.0, 0.001]), context.self, "tick")
                 case 13:
-                    context.send(world.some_pid(), "hello")
+                    context.send(forest.some_pid(), "hello")
         return None
 
     def later(self, context: Context) -> Any:
         """Answer in a turn to come, if there is one."""
 
         def callback(done: asyncio.Future[Any]) -> object:
-            self.world.check(not self.busy, f"{self.id}: a later turn began while another one ran")
+            self.forest.check(not self.busy, f"{self.id}: a later turn began while another one ran")
             return "late"
 
-        context.reenter_after(_pause(self.world.random.randrange(4)), callback)
+        context.reenter_after(_pause(self.forest.random.randrange(4)), callback)
         sender = context.sender
         spy = sender.sender if isinstance(sender, FencedReply) else sender
-        if isinstance(spy, Spy) and not spy.answers and context.message not in self.world.forwarded:
+        if isinstance(spy, Spy) and not spy.answers and context.message not in self.forest.forwarded:
             spy.is_promised = True
         return _KEPT
 
@@ -280,7 +280,7 @@ class WaitingNode(Node):
     async def receive(self, context: Context) -> object:
         self.enter(context)
         try:
-            random = self.world.random
+            random = self.forest.random
             await _pause(random.choice([0, 0, 1, 3]))
             kept = self.act(context) is _KEPT
             if not kept and isinstance(context.message, Note) and random.random() < 0.1:
@@ -293,7 +293,7 @@ class WaitingNode(Node):
     async def ask(self, context: Context) -> None:
         try:
             async with asyncio.timeout(0.02):
-                await context.request_async(self.world.some_pid(), "question", 0.01)
+                await context.request_async(self.forest.some_pid(), "question", 0.01)
         except (RequestError, TimeoutError) as error:
             if isinstance(error, FencedError):
                 raise
@@ -304,17 +304,17 @@ def _lives(system: ActorSystem, pid: PID) -> bool:
     return isinstance(cell, ActorCell) and not cell.is_stopped
 
 
-async def _outsider(world: World, name: str, steps: int) -> None:
+async def _outsider(forest: ActorForest, name: str, steps: int) -> None:
     """A task outside: sends, asks, stops, restarts; moves the fences."""
-    system, random = world.system, world.random
+    system, random = forest.system, forest.random
     for _ in range(steps):
-        target = world.some_pid()
+        target = forest.some_pid()
         match random.randrange(12):
             case 0 | 1 | 2 | 3 | 4:
-                world.post(name, target, asked=random.random() < 0.5)
+                forest.post(name, target, asked=random.random() < 0.5)
             case 5 | 6:
                 request = asyncio.ensure_future(system.root.request_async(target, "question", 60.0))
-                world.requests.append(request)
+                forest.requests.append(request)
                 if random.random() < 0.2:
                     await asyncio.sleep(0)
                     request.cancel()
@@ -325,18 +325,18 @@ async def _outsider(world: World, name: str, steps: int) -> None:
                 if isinstance(cell, ActorCell) and random.random() < 0.3:
                     cell.cancel_turn(RequestError("drawn"))
             case 9:
-                fence = random.choice(world.fences)
+                fence = random.choice(forest.fences)
                 if fence.is_open:
                     fence.shut()
                 else:
                     fence.extend(float("inf"))
-            case 10 if len(world.pids) < ACTORS_MAX:
-                world.spawned(system.root.spawn(world.props()), None)
+            case 10 if len(forest.pids) < ACTORS_MAX:
+                forest.spawned(system.root.spawn(forest.props()), None)
         await _pause(random.choice([0, 1, 1, 2]))
 
 
-def _at_rest(world: World) -> bool:
-    cells = [cell for cell in world.system.registry.local_processes() if isinstance(cell, ActorCell)]
+def _at_rest(forest: ActorForest) -> bool:
+    cells = [cell for cell in forest.system.registry.local_processes() if isinstance(cell, ActorCell)]
     return all(cell.is_idle for cell in cells) and all(not cell._rare or not cell._rare.reentering for cell in cells)
 
 
@@ -346,34 +346,34 @@ async def test_invariants_hold_under_random_operations(seed: int, offset: int) -
     broken_loop: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, problem: broken_loop.append(problem))
     system = ActorSystem("random", ActorSystemConfig(seed=seed, stop_timeout_s=5.0, throughput=5))
-    world = World(system, seed)
+    forest = ActorForest(system, seed)
     for _ in range(5):
-        world.spawned(system.root.spawn(world.props()), None)
+        forest.spawned(system.root.spawn(forest.props()), None)
 
-    await asyncio.gather(*(_outsider(world, f"outsider-{n}", 150) for n in range(4)))
-    for fence in world.fences:
+    await asyncio.gather(*(_outsider(forest, f"outsider-{n}", 150) for n in range(4)))
+    for fence in forest.fences:
         fence.extend(float("inf"))
-    world.is_calm = True
-    await until(lambda: _at_rest(world), 10.0)
+    forest.is_calm = True
+    await until(lambda: _at_rest(forest), 10.0)
     await _pause(5)  # an answer that is there still has to wake the task that asked
 
     context = f"seed {seed}"
-    unanswered: list[object] = [request for request in world.requests if not request.done()]
-    unanswered += [spy for spy in world.spies if not spy.answers]
+    unanswered: list[object] = [request for request in forest.requests if not request.done()]
+    unanswered += [spy for spy in forest.spies if not spy.answers]
     assert not unanswered, f"{len(unanswered)} requests have no answer ({context})"
-    for spy in world.spies:
+    for spy in forest.spies:
         kept = not spy.is_promised or (spy.answers[0] != "ok" and not isinstance(spy.answers[0], NoReplyError))
         assert kept, f"promised a later answer, got {spy.answers[0]!r} ({context})"
-    for id, node in world.nodes.items():
+    for id, node in forest.nodes.items():
         if _lives(system, PID("local", id)):
             unheard = [pid for pid in node.watched - node.former_children if not _lives(system, pid)]
             assert not unheard, f"{id} did not hear of {unheard} ({context})"
     await system.shutdown()
-    assert world.broken == [], context
+    assert forest.broken == [], context
     assert broken_loop == [], context
-    for id, life in world.lives.items():
+    for id, life in forest.lives.items():
         assert LIFE.fullmatch("".join(life)), f"{id} lived {''.join(life)} ({context})"
     assert len(system.registry) == 0
-    outcomes = await asyncio.gather(*world.requests, return_exceptions=True)
+    outcomes = await asyncio.gather(*forest.requests, return_exceptions=True)
     odd = [o for o in outcomes if not isinstance(o, str | RequestError | asyncio.CancelledError)]
     assert odd == [], context

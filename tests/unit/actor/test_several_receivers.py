@@ -53,7 +53,7 @@ def forwarder(system: ActorSystem, receiver: PID, then: str) -> PID:
 @pytest.mark.parametrize("room", [1, 10])
 @pytest.mark.parametrize("then", ["answers", "raises", "forwards again"])
 def test_completed_forward_is_handled_or_dead_lettered(then: str, room: int) -> None:
-    async def story(system: ActorSystem) -> None:
+    async def scenario(system: ActorSystem) -> None:
         handled: list[str] = []
         dead: list[object] = []
         system.event_stream.subscribe(DeadLetter, lambda letter: dead.append(letter.message))
@@ -65,11 +65,11 @@ def test_completed_forward_is_handled_or_dead_lettered(then: str, room: int) -> 
 
         assert (handled, dead) == ((["news"], []) if room > 1 else ([], ["news"]))
 
-    in_virtual_time(story)
+    in_virtual_time(scenario)
 
 
 def test_abandoned_forward_is_skipped() -> None:
-    async def story(system: ActorSystem) -> None:
+    async def scenario(system: ActorSystem) -> None:
         handled: list[str] = []
         first = forwarder(system, await busy_actor(system, handled), "returns")
 
@@ -79,13 +79,13 @@ def test_abandoned_forward_is_skipped() -> None:
 
         assert handled == []
 
-    in_virtual_time(story)
+    in_virtual_time(scenario)
 
 
 @pytest.mark.parametrize("overflow", ["wait", "error"])
 @pytest.mark.parametrize("is_first", [False, True])
 def test_broadcast_to_full_routee_is_dead_lettered(overflow: str, is_first: bool) -> None:
-    async def story(system: ActorSystem) -> None:
+    async def scenario(system: ActorSystem) -> None:
         handled: list[str] = []
         dead: list[object] = []
         system.event_stream.subscribe(DeadLetter, lambda letter: dead.append(letter.message))
@@ -97,12 +97,12 @@ def test_broadcast_to_full_routee_is_dead_lettered(overflow: str, is_first: bool
 
         assert (handled, dead) == ([], ["news"])
 
-    in_virtual_time(story)
+    in_virtual_time(scenario)
 
 
 @pytest.mark.parametrize("overflow", ["wait", "error"])
 def test_partly_rejected_request_is_not_unstarted(overflow: str) -> None:
-    async def story(system: ActorSystem) -> None:
+    async def scenario(system: ActorSystem) -> None:
         handled: list[str] = []
         receivers = [await busy_actor(system, handled, 1, overflow), await busy_actor(system, handled)]
 
@@ -116,11 +116,11 @@ def test_partly_rejected_request_is_not_unstarted(overflow: str) -> None:
 
         assert (failed.value.outcome, handled) == (Outcome.RAN, ["news"])
 
-    in_virtual_time(story)
+    in_virtual_time(scenario)
 
 
 def test_response_survives_thousands_of_forwards() -> None:
-    async def story(system: ActorSystem) -> None:
+    async def scenario(system: ActorSystem) -> None:
         hops = iter(range(5_000, -1, -1))
 
         def receive(context: Context) -> None:
@@ -131,4 +131,4 @@ def test_response_survives_thousands_of_forwards() -> None:
 
         assert await system.root.request_async(system.root.spawn(Props.from_function(receive)), "go") == "done"
 
-    in_virtual_time(story)
+    in_virtual_time(scenario)

@@ -288,7 +288,7 @@ def test_failed_start_retries_forever_with_backoff(who: str) -> None:
     directive = {"parent of one": Directive.ESCALATE, "resumed": Directive.RESUME}.get(who, Directive.RESTART)
     strategy = OneForOne(lambda reason: directive, retries_max=None)
 
-    async def story(system: ActorSystem) -> None:
+    async def scenario(system: ActorSystem) -> None:
         if who == "root":
             system.root.spawn(Props.from_producer(Unable).with_guardian_supervisor(AlwaysRestart()))
         else:
@@ -296,7 +296,7 @@ def test_failed_start_retries_forever_with_backoff(who: str) -> None:
             system.root.spawn(props.with_guardian_supervisor(AlwaysRestart()))
         await asyncio.sleep(60.0)
 
-    in_virtual_time(story)
+    in_virtual_time(scenario)
 
     pauses = [later - earlier for earlier, later in pairwise(starts)]
     assert len(starts) < 200
@@ -475,7 +475,7 @@ def test_stopping_parent_is_not_blocked_by_failed_child(last_turn: str, fails: s
         def handle_failure(self, supervisor: Supervisor, _: PID, __: ChildStats, reason: Any, message: object) -> None:
             supervisor.escalate_failure(reason, message)
 
-    async def story(system: ActorSystem) -> None:
+    async def scenario(system: ActorSystem) -> None:
         props = Props.from_producer(Deciding if decides_itself else Asking)
         parent = system.root.spawn(props.with_supervisor(OneForOne(lambda _: Directive.ESCALATE)))
         system.root.send(parent, "end")
@@ -483,7 +483,7 @@ def test_stopping_parent_is_not_blocked_by_failed_child(last_turn: str, fails: s
 
         assert errors == [ActorFailedError, NotHereError]
 
-    in_virtual_time(story)
+    in_virtual_time(scenario)
 
 
 def test_constructor_child_can_escalate_after_restart() -> None:
@@ -502,14 +502,14 @@ def test_constructor_child_can_escalate_after_restart() -> None:
             if context.message == "ask":
                 context.forward(self.child)
 
-    async def story(system: ActorSystem) -> None:
+    async def scenario(system: ActorSystem) -> None:
         props = Props.from_producer(lambda context: Parent(context))
         parent = system.root.spawn(props.with_supervisor(OneForOne(lambda _: Directive.ESCALATE)))
         await asyncio.sleep(5)
 
         assert await system.root.request_async(parent, "ask") == "here"
 
-    in_virtual_time(story)
+    in_virtual_time(scenario)
 
 
 async def test_resume_skips_child_awaiting_restart(system: ActorSystem):

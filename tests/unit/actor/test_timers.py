@@ -47,17 +47,17 @@ def spawn(system: ActorSystem, on_start: Any = None) -> tuple[Ticking, PID]:
 
 
 def test_one_shot_timer_fires_once() -> None:
-    async def story(system: ActorSystem) -> None:
+    async def scenario(system: ActorSystem) -> None:
         actor, _ = spawn(system, lambda context: context.timers.send_once(0.02, context.self, "later"))
         await asyncio.sleep(0)
         assert actor.seen == []
         await until(lambda: actor.seen == ["later"])
 
-    in_virtual_time(story)
+    in_virtual_time(scenario)
 
 
 def test_recurring_timer_fires_until_cancelled() -> None:
-    async def story(system: ActorSystem) -> None:
+    async def scenario(system: ActorSystem) -> None:
         timers: list[Any] = []
         actor, pid = spawn(
             system, lambda context: timers.append(context.timers.send_repeatedly(0.005, context.self, "tick"))
@@ -71,12 +71,12 @@ def test_recurring_timer_fires_until_cancelled() -> None:
         assert len(actor.seen) == count
         assert not timers[0].is_active
 
-    in_virtual_time(story)
+    in_virtual_time(scenario)
 
 
 @pytest.mark.parametrize("end", ["stop", "restart"])
 def test_timers_stop_with_actor(end: str) -> None:
-    async def story(system: ActorSystem) -> None:
+    async def scenario(system: ActorSystem) -> None:
         target, target_pid = spawn(system)
         started: list[Any] = []
 
@@ -100,11 +100,11 @@ def test_timers_stop_with_actor(end: str) -> None:
         with pytest.raises(StoppedError):
             started[0].send_once(0.0, target_pid, "from the grave")
 
-    in_virtual_time(story)
+    in_virtual_time(scenario)
 
 
 def test_late_timer_skips_ticks_without_drift() -> None:
-    async def story(system: ActorSystem) -> None:
+    async def scenario(system: ActorSystem) -> None:
         loop: Any = asyncio.get_running_loop()
         began_at = loop.time()
         sent_at: list[float] = []
@@ -119,7 +119,7 @@ def test_late_timer_skips_ticks_without_drift() -> None:
 
         assert sent_at == [1.4, 2.0, 5.5, 6.0]
 
-    in_virtual_time(story)
+    in_virtual_time(scenario)
 
 
 async def test_timer_request_responds_to_owner(system: ActorSystem) -> None:
@@ -132,7 +132,7 @@ async def test_timer_request_responds_to_owner(system: ActorSystem) -> None:
 
 
 def test_timer_skips_ticks_while_fenced() -> None:
-    async def story(system: ActorSystem) -> None:
+    async def scenario(system: ActorSystem) -> None:
         target, target_pid = spawn(system)
         _, pid = spawn(system, lambda context: context.timers.send_repeatedly(0.005, target_pid, "tick"))
         await until(lambda: target.seen)
@@ -145,7 +145,7 @@ def test_timer_skips_ticks_while_fenced() -> None:
 
         await until(lambda: target.seen)
 
-    in_virtual_time(story)
+    in_virtual_time(scenario)
 
 
 async def test_root_timers_stop_with_system() -> None:
@@ -179,7 +179,7 @@ def timeouts(actor: Ticking) -> int:
 
 
 def test_receive_timeout_recurs_until_cancelled() -> None:
-    async def story(system: ActorSystem) -> None:
+    async def scenario(system: ActorSystem) -> None:
         actor, pid = spawn(system, lambda context: context.set_receive_timeout(0.02))
         await until(lambda: timeouts(actor) >= 2)
         cell_of(system, pid).cancel_receive_timeout()
@@ -188,11 +188,11 @@ def test_receive_timeout_recurs_until_cancelled() -> None:
 
         assert timeouts(actor) == count
 
-    in_virtual_time(story)
+    in_virtual_time(scenario)
 
 
 def test_message_resets_receive_timeout() -> None:
-    async def story(system: ActorSystem) -> None:
+    async def scenario(system: ActorSystem) -> None:
         actor, pid = spawn(system, lambda context: context.set_receive_timeout(8.0))
         for _ in range(20):
             assert await system.root.request_async(pid, "busy") == "busy"
@@ -202,7 +202,7 @@ def test_message_resets_receive_timeout() -> None:
         await asyncio.sleep(5.0)
         assert timeouts(actor) == 1
 
-    in_virtual_time(story)
+    in_virtual_time(scenario)
 
 
 async def test_exempt_message_keeps_receive_timeout(system: ActorSystem) -> None:
@@ -216,7 +216,7 @@ async def test_exempt_message_keeps_receive_timeout(system: ActorSystem) -> None
 
 
 def test_waiting_turn_is_not_idle() -> None:
-    async def story(system: ActorSystem) -> None:
+    async def scenario(system: ActorSystem) -> None:
         seen: list[str] = []
         go = asyncio.Event()
 
@@ -235,11 +235,11 @@ def test_waiting_turn_is_not_idle() -> None:
         await request
         await until(lambda: "ReceiveTimeout" in seen)
 
-    in_virtual_time(story)
+    in_virtual_time(scenario)
 
 
 def test_receive_timeout_starts_after_turn() -> None:
-    async def story(system: ActorSystem) -> None:
+    async def scenario(system: ActorSystem) -> None:
         timeouts: list[float] = []
 
         async def receive(context: Context) -> object:
@@ -256,7 +256,7 @@ def test_receive_timeout_starts_after_turn() -> None:
 
         assert timeouts == [pytest.approx(ended + 10.0, abs=0.1)]
 
-    in_virtual_time(story)
+    in_virtual_time(scenario)
 
 
 async def test_actor_can_stop_when_idle(system: ActorSystem) -> None:

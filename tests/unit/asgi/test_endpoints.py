@@ -340,8 +340,8 @@ class TestLameDuck:
             signal.signal(signal.SIGTERM, before)
 
     async def test_signals_are_untouched_off_main_thread(self, heard: list[int]):
-        async def story() -> None:
+        async def scenario() -> None:
             async with running(application(new_cluster(), lame_duck_s=1.0)) as client:
                 assert (await client.post("/baskets/ada")).json() == 1
 
-        await asyncio.to_thread(asyncio.run, story())
+        await asyncio.to_thread(asyncio.run, scenario())

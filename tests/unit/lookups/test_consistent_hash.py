@@ -10,7 +10,7 @@ from dbgrains.lookups import consistent_hash
 from dbgrains.lookups.consistent_hash import DRAIN_TIMEOUT_S, ConsistentHashIdentityLookup
 from dbgrains.testing import virtual_clock
 from dbgrains.testing.waiting import until
-from tests.simulation.support.lookup_members import KIND, SLOTS, Grain, SimulatedMember, World
+from tests.simulation.support.lookup_members import KIND, SLOTS, Grain, LookupCluster, SimulatedMember
 
 NAMES = [f"n{number}" for number in range(40)]
 
@@ -32,26 +32,26 @@ def test_each_move_has_own_timeout(goodbye_s: float, cut_off: bool, monkeypatch:
         dropped.append(grain)
         drop(member, grain, reason)
 
-    async def story() -> None:
-        world = World(7, lambda: ConsistentHashIdentityLookup(slots=SLOTS))
-        world.wandering = 0.0
-        member = await world.join()
+    async def scenario() -> None:
+        cluster = LookupCluster(7, lambda: ConsistentHashIdentityLookup(slots=SLOTS))
+        cluster.wandering = 0.0
+        member = await cluster.join()
         for name in NAMES:
-            assert await world.request(name, within_s=5.0) == "ok"
-        newcomer = await world.join()
+            assert await cluster.request(name, within_s=5.0) == "ok"
+        newcomer = await cluster.join()
         await until(lambda: newcomer.member in member.topology.members)
         moving = {name for name in NAMES if member.choose_member(KIND, name) == newcomer.member}
-        began = world.now
+        began = cluster.now
 
         await until(lambda: not moving & member.active.keys(), 60.0)
 
-        assert world.now - began > DRAIN_TIMEOUT_S
+        assert cluster.now - began > DRAIN_TIMEOUT_S
         assert len(dropped) == (len(moving) if cut_off else 0)
-        for one in world.members:
+        for one in cluster.members:
             one.crash()
             await one.lookup.stop()
 
     monkeypatch.setattr(consistent_hash, "DEACTIVATING_MAX", 2)
     monkeypatch.setattr(SimulatedMember, "_end", end_slowly)
     monkeypatch.setattr(SimulatedMember, "drop", drop_and_tell)
-    virtual_clock.run(story())
+    virtual_clock.run(scenario())

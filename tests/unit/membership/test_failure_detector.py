@@ -118,7 +118,7 @@ def test_local_pause_is_not_blamed_on_peers(after_s, gap_s):
 
     shifted = after_local_pause(suspect(), gap_s, 2.0 + gap_s)
 
-    # The same story, later: a verdict depends on differences of local times only.
+    # The same scenario, later: a verdict depends on differences of local times only.
     late = liveness(shifted, 2.0 + after_s + gap_s + 1e-6, votes, WELL, SPREAD_S, HEARTBEAT_S, CONFIG)
     assert late is awake or after_s == pytest.approx(suspicion_s(votes, SPREAD_S, CONFIG), abs=1e-4)
 

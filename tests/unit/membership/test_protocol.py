@@ -36,7 +36,7 @@ def said(member: Member, sequence: int, key: str, value: object) -> Delta:
     return Delta(member.id, sequence - 1, ((key, StateEntry(sequence, value)),))
 
 
-class Scene:
+class ProtocolDriver:
     """The machine of `ME`, and what the others tell it."""
 
     def __init__(self, *others: Member) -> None:
@@ -88,113 +88,113 @@ def blocked_in(steps: list[Step]) -> list[str]:
 
 class TestRefutation:
     def test_suspect_refutes_with_higher_incarnation(self):
-        scene = Scene(B, C)
+        driver = ProtocolDriver(B, C)
 
-        scene.hear(B, said(B, 1, GossipKeys.SUSPECTS, {ME.id: 0}))
+        driver.hear(B, said(B, 1, GossipKeys.SUSPECTS, {ME.id: 0}))
 
-        assert scene.own_incarnation == 1
-        assert scene.machine.health.score == 1, "who is suspected may be slow itself"
+        assert driver.own_incarnation == 1
+        assert driver.machine.health.score == 1, "who is suspected may be slow itself"
 
     def test_stale_suspicion_needs_no_refutation(self):
-        scene = Scene(B, C)
-        scene.hear(B, said(B, 1, GossipKeys.SUSPECTS, {ME.id: 4}))
+        driver = ProtocolDriver(B, C)
+        driver.hear(B, said(B, 1, GossipKeys.SUSPECTS, {ME.id: 4}))
 
-        scene.hear(C, said(C, 1, GossipKeys.SUSPECTS, {ME.id: 3}))
+        driver.hear(C, said(C, 1, GossipKeys.SUSPECTS, {ME.id: 3}))
 
-        assert scene.own_incarnation == 5
+        assert driver.own_incarnation == 5
 
     def test_implausible_incarnation_is_ignored(self):
-        scene = Scene(B, C)
+        driver = ProtocolDriver(B, C)
 
-        scene.hear(B, said(B, 1, GossipKeys.SUSPECTS, {ME.id: 2**64 - 1}))
+        driver.hear(B, said(B, 1, GossipKeys.SUSPECTS, {ME.id: 2**64 - 1}))
 
-        assert scene.own_incarnation == 0
+        assert driver.own_incarnation == 0
 
     def test_later_heartbeats_keep_incarnation(self):
-        scene = Scene(B, C)
-        scene.hear(B, said(B, 1, GossipKeys.SUSPECTS, {ME.id: 0}))
+        driver = ProtocolDriver(B, C)
+        driver.hear(B, said(B, 1, GossipKeys.SUSPECTS, {ME.id: 0}))
 
-        scene.machine.publish_heartbeat(MemberHeartbeat(ME, MemberState.ACTIVE), scene.now)
+        driver.machine.publish_heartbeat(MemberHeartbeat(ME, MemberState.ACTIVE), driver.now)
 
-        assert scene.own_incarnation == 1
+        assert driver.own_incarnation == 1
 
     def test_indirect_heartbeat_clears_suspicion(self):
-        scene = Scene(B, C)
-        scene.suspect(B)
-        assert scene.suspects == {B.id: 0}
+        driver = ProtocolDriver(B, C)
+        driver.suspect(B)
+        assert driver.suspects == {B.id: 0}
 
         beat = MemberHeartbeat(B, MemberState.ACTIVE, incarnation=1)
-        steps = scene.hear(C, said(B, 1, GossipKeys.HEARTBEAT, beat))
+        steps = driver.hear(C, said(B, 1, GossipKeys.HEARTBEAT, beat))
 
         assert SuspicionChanged(B.id, False) in steps
-        assert scene.suspects == {}
+        assert driver.suspects == {}
 
     def test_refutation_discards_earlier_votes(self):
-        scene = Scene(B, C, D)
-        scene.hear(C, said(C, 1, GossipKeys.SUSPECTS, {B.id: 0}))
-        scene.hear(D, said(B, 1, GossipKeys.HEARTBEAT, MemberHeartbeat(B, MemberState.ACTIVE, incarnation=1)))
+        driver = ProtocolDriver(B, C, D)
+        driver.hear(C, said(C, 1, GossipKeys.SUSPECTS, {B.id: 0}))
+        driver.hear(D, said(B, 1, GossipKeys.HEARTBEAT, MemberHeartbeat(B, MemberState.ACTIVE, incarnation=1)))
 
-        scene.suspect(B)
-        assert blocked_in(scene.wait(30, C, D)) == []
-        steps = scene.hear(C, said(C, 2, GossipKeys.SUSPECTS, {B.id: 1})) + scene.tick()
+        driver.suspect(B)
+        assert blocked_in(driver.wait(30, C, D)) == []
+        steps = driver.hear(C, said(C, 2, GossipKeys.SUSPECTS, {B.id: 1})) + driver.tick()
 
         assert blocked_in(steps) == [B.id]
 
 
 class TestVotes:
     def test_single_vote_is_not_enough(self):
-        scene = Scene(B, C, D)
+        driver = ProtocolDriver(B, C, D)
 
-        scene.suspect(B)
+        driver.suspect(B)
 
-        assert blocked_in(scene.wait(60, C, D)) == []
+        assert blocked_in(driver.wait(60, C, D)) == []
 
     def test_unreachable_voter_is_ignored(self):
-        scene = Scene(B, C, D, E)
-        scene.hear(C, said(C, 1, GossipKeys.SUSPECTS, {B.id: 0}))
-        scene.suspect(B)
-        scene.miss(C)
+        driver = ProtocolDriver(B, C, D, E)
+        driver.hear(C, said(C, 1, GossipKeys.SUSPECTS, {B.id: 0}))
+        driver.suspect(B)
+        driver.miss(C)
 
-        assert blocked_in(scene.wait(30, D, E)) == []
+        assert blocked_in(driver.wait(30, D, E)) == []
 
     @pytest.mark.parametrize("contact", [Contact.SILENT, Contact.REFUSED])
     def test_minority_blocks_no_member(self, contact):
-        scene = Scene(B, C, D, E)
-        scene.hear(B, said(B, 1, GossipKeys.SUSPECTS, {C.id: 0, D.id: 0, E.id: 0}))
+        driver = ProtocolDriver(B, C, D, E)
+        driver.hear(B, said(B, 1, GossipKeys.SUSPECTS, {C.id: 0, D.id: 0, E.id: 0}))
         for member in (C, D, E):
-            scene.suspect(member, contact)
+            driver.suspect(member, contact)
 
-        assert blocked_in(scene.wait(60, B)) == []
+        assert blocked_in(driver.wait(60, B)) == []
 
     def test_majority_needs_recent_contact(self):
         """A cluster splits, and this member has missed one of the larger part so far."""
-        scene = Scene(B, C, D, E)
-        scene.hear(B, said(B, 1, GossipKeys.SUSPECTS, {C.id: 0}))
+        driver = ProtocolDriver(B, C, D, E)
+        driver.hear(B, said(B, 1, GossipKeys.SUSPECTS, {C.id: 0}))
         for member in (D, E):
-            scene.hear(member)
-        scene.tick()
-        scene.suspect(C, Contact.REFUSED)
+            driver.hear(member)
+        driver.tick()
+        driver.suspect(C, Contact.REFUSED)
 
-        assert blocked_in(scene.wait(30, B)) == []
-        assert blocked_in(scene.wait(1, B, D)) == [C.id]
+        assert blocked_in(driver.wait(30, B)) == []
+        assert blocked_in(driver.wait(1, B, D)) == [C.id]
 
     @pytest.mark.parametrize("contact", [Contact.SILENT, Contact.REFUSED])
     def test_evicted_member_does_not_judge_silent_peers(self, contact):
         """What it decides would be believed by the others, and taken over by its next incarnation."""
-        scene = Scene(B)  # one vote is enough
+        driver = ProtocolDriver(B)  # one vote is enough
 
-        scene.machine.retire()
-        scene.miss(B, contact)
+        driver.machine.retire()
+        driver.miss(B, contact)
 
-        assert blocked_in(scene.wait(60)) == []
+        assert blocked_in(driver.wait(60)) == []
 
     def test_timely_message_prevents_block(self):
-        scene = Scene(B, C)
-        scene.hear(C, said(C, 1, GossipKeys.SUSPECTS, {B.id: 0}))
-        scene.suspect(B)
-        steps = scene.wait(CONFIG.failure_detection.suspicion_s - INTERVAL_S, C)
+        driver = ProtocolDriver(B, C)
+        driver.hear(C, said(C, 1, GossipKeys.SUSPECTS, {B.id: 0}))
+        driver.suspect(B)
+        steps = driver.wait(CONFIG.failure_detection.suspicion_s - INTERVAL_S, C)
 
-        steps += scene.hear(B) + scene.wait(30, B, C)
+        steps += driver.hear(B) + driver.wait(30, B, C)
 
         assert blocked_in(steps) == []
 
@@ -202,75 +202,77 @@ class TestVotes:
 class TestReachability:
     """`B` asks `ME` in each round, and no member can connect to it."""
 
-    def rounds(self, scene: Scene, seconds: float, *alive: Member, contact: Contact = Contact.REFUSED) -> list[Step]:
+    def rounds(
+        self, driver: ProtocolDriver, seconds: float, *alive: Member, contact: Contact = Contact.REFUSED
+    ) -> list[Step]:
         steps: list[Step] = []
         for _ in range(round(seconds / INTERVAL_S)):
-            scene.miss(B, contact)
-            scene.machine.on_indirect_probes(B, [Contact.SILENT], scene.now)
-            steps += scene.wait(INTERVAL_S, B, *alive)
+            driver.miss(B, contact)
+            driver.machine.on_indirect_probes(B, [Contact.SILENT], driver.now)
+            steps += driver.wait(INTERVAL_S, B, *alive)
         return steps
 
     def test_member_unreachable_by_all_is_blocked(self):
-        scene = Scene(B, C)
-        scene.hear(C, said(C, 1, GossipKeys.UNREACHED, {B.id: 0}))
-        scene.hear(C, said(B, 1, GossipKeys.HEARTBEAT, MemberHeartbeat(B, MemberState.ACTIVE, incarnation=7)))
+        driver = ProtocolDriver(B, C)
+        driver.hear(C, said(C, 1, GossipKeys.UNREACHED, {B.id: 0}))
+        driver.hear(C, said(B, 1, GossipKeys.HEARTBEAT, MemberHeartbeat(B, MemberState.ACTIVE, incarnation=7)))
 
-        steps = self.rounds(scene, 2 * CONFIG.failure_detection.unreachable_s, C)
+        steps = self.rounds(driver, 2 * CONFIG.failure_detection.unreachable_s, C)
 
         [(blocked, entry)] = [(step.member_id, step.entry) for step in steps if isinstance(step, BlockChanged)]
         assert blocked == B.id
         assert "no member can connect to its address b:1" in entry.reason
 
     def test_member_unreachable_by_one_stays(self):
-        scene = Scene(B, C)
+        driver = ProtocolDriver(B, C)
 
-        assert blocked_in(self.rounds(scene, 60, C)) == []
-        assert scene.machine.published(ME.id, GossipKeys.UNREACHED) == {B.id: 0}
+        assert blocked_in(self.rounds(driver, 60, C)) == []
+        assert driver.machine.published(ME.id, GossipKeys.UNREACHED) == {B.id: 0}
 
     def test_slow_member_with_open_connection_stays(self):
-        scene = Scene(B, C)
-        scene.hear(C, said(C, 1, GossipKeys.UNREACHED, {B.id: 0}))
+        driver = ProtocolDriver(B, C)
+        driver.hear(C, said(C, 1, GossipKeys.UNREACHED, {B.id: 0}))
 
-        assert blocked_in(self.rounds(scene, 60, C, contact=Contact.LATE)) == []
+        assert blocked_in(self.rounds(driver, 60, C, contact=Contact.LATE)) == []
 
     def test_brief_connect_failure_casts_no_vote(self):
-        scene = Scene(B, C)
+        driver = ProtocolDriver(B, C)
 
-        self.rounds(scene, CONFIG.failure_detection.unreachable_s / 2, C)
+        self.rounds(driver, CONFIG.failure_detection.unreachable_s / 2, C)
 
-        assert not scene.machine.published(ME.id, GossipKeys.UNREACHED)
+        assert not driver.machine.published(ME.id, GossipKeys.UNREACHED)
 
     def test_reply_retracts_vote(self):
-        scene = Scene(B, C)
-        self.rounds(scene, 2 * CONFIG.failure_detection.unreachable_s, C)
+        driver = ProtocolDriver(B, C)
+        self.rounds(driver, 2 * CONFIG.failure_detection.unreachable_s, C)
 
-        scene.machine.on_reply(Exchange(B, GossipRequest("shop", ME.id), PROBE_S), GossipReply(), scene.now)
+        driver.machine.on_reply(Exchange(B, GossipRequest("shop", ME.id), PROBE_S), GossipReply(), driver.now)
 
-        assert scene.machine.published(ME.id, GossipKeys.UNREACHED) == {}
+        assert driver.machine.published(ME.id, GossipKeys.UNREACHED) == {}
 
     def test_isolated_member_blocks_none(self):
         """They all ask it, so it hears of them, and each of them may be well."""
-        scene = Scene(B, C, D)
-        scene.hear(C, said(C, 1, GossipKeys.UNREACHED, {B.id: 0, D.id: 0}))
+        driver = ProtocolDriver(B, C, D)
+        driver.hear(C, said(C, 1, GossipKeys.UNREACHED, {B.id: 0, D.id: 0}))
         steps: list[Step] = []
 
         for _ in range(100):
             for member in (B, C, D):
-                scene.miss(member, Contact.REFUSED)
-                scene.machine.on_indirect_probes(member, [Contact.SILENT], scene.now)
-            steps += scene.wait(INTERVAL_S, B, C, D)
+                driver.miss(member, Contact.REFUSED)
+                driver.machine.on_indirect_probes(member, [Contact.SILENT], driver.now)
+            steps += driver.wait(INTERVAL_S, B, C, D)
 
         assert blocked_in(steps) == []
 
 
 class TestSlowness:
     def test_late_round_extends_timeouts_temporarily(self):
-        scene = Scene(B, C)
+        driver = ProtocolDriver(B, C)
 
         def timeout_s(after_s: float) -> float:
-            steps = [step for step in scene.tick(after_s) if isinstance(step, Exchange)]
+            steps = [step for step in driver.tick(after_s) if isinstance(step, Exchange)]
             for ask in steps:
-                scene.machine.on_reply(ask, GossipReply(), scene.now)
+                driver.machine.on_reply(ask, GossipReply(), driver.now)
             (same,) = {ask.timeout_s for ask in steps}
             return same
 
@@ -280,168 +282,168 @@ class TestSlowness:
         assert (late, usual) == (2 * PROBE_S, PROBE_S)
 
     def test_timeout_extension_is_limited(self):
-        scene = Scene(B, C)
-        scene.tick()
+        driver = ProtocolDriver(B, C)
+        driver.tick()
 
         for _ in range(3 * SCORE_MAX):
-            scene.tick(3.0)
+            driver.tick(3.0)
 
-        assert scene.machine.health.score == SCORE_MAX
+        assert driver.machine.health.score == SCORE_MAX
 
     def test_local_pause_is_not_blamed_on_peers(self):
-        scene = Scene(B, C)
-        scene.tick()
-        scene.hear(C, said(C, 1, GossipKeys.SUSPECTS, {B.id: 0}))
-        scene.suspect(B)
+        driver = ProtocolDriver(B, C)
+        driver.tick()
+        driver.hear(C, said(C, 1, GossipKeys.SUSPECTS, {B.id: 0}))
+        driver.suspect(B)
 
-        assert blocked_in(scene.tick(600.0)) == []
+        assert blocked_in(driver.tick(600.0)) == []
 
     @pytest.mark.parametrize("contacts", [[Contact.RESPONDED, Contact.SILENT], [None, Contact.SILENT]])
     def test_unconfirmed_miss_lowers_own_health(self, contacts):
-        scene = Scene(B, C, D, E)
-        scene.miss(B)
+        driver = ProtocolDriver(B, C, D, E)
+        driver.miss(B)
 
-        scene.machine.on_indirect_probes(B, contacts, scene.now)
+        driver.machine.on_indirect_probes(B, contacts, driver.now)
 
-        assert scene.machine.health.score == 1
+        assert driver.machine.health.score == 1
 
     def test_indirect_probes_precede_suspicion(self):
-        scene = Scene(B, C, D, E)
+        driver = ProtocolDriver(B, C, D, E)
 
-        (asked,) = [step for step in scene.miss(B) if isinstance(step, ProbeIndirectly)]
+        (asked,) = [step for step in driver.miss(B) if isinstance(step, ProbeIndirectly)]
 
         assert {helper.id for helper in asked.helpers} == {C.id, D.id, E.id}
-        assert scene.suspects is None
-        assert SuspicionChanged(B.id, True) not in scene.machine.on_indirect_probes(B, [Contact.RESPONDED], scene.now)
+        assert driver.suspects is None
+        assert SuspicionChanged(B.id, True) not in driver.machine.on_indirect_probes(B, [Contact.RESPONDED], driver.now)
 
 
 class TestReplies:
     def test_blocked_member_is_notified_by_peer(self):
-        scene = Scene(B, C)
-        scene.machine.block(B.id, "by hand", scene.now, 0.0)
+        driver = ProtocolDriver(B, C)
+        driver.machine.block(B.id, "by hand", driver.now, 0.0)
 
-        reply, steps = scene.machine.on_request(GossipRequest("shop", B.id), scene.now)
+        reply, steps = driver.machine.on_request(GossipRequest("shop", B.id), driver.now)
 
         assert reply == GossipReply(refused=f"{B.id} was blocked by {ME.id}: by hand", blocked=True)
         assert steps == []
         ask = Exchange(C, GossipRequest("shop", ME.id), PROBE_S)
-        assert scene.machine.on_reply(ask, reply, scene.now) == [BlockedByOthers(reply.refused)]
+        assert driver.machine.on_reply(ask, reply, driver.now) == [BlockedByOthers(reply.refused)]
 
     def test_late_gossip_does_not_revive_blocked_member(self):
-        scene = Scene(B, C)
-        scene.machine.block(B.id, "by hand", scene.now, 0.0)
+        driver = ProtocolDriver(B, C)
+        driver.machine.block(B.id, "by hand", driver.now, 0.0)
 
         beat = MemberHeartbeat(B, MemberState.ACTIVE, incarnation=9)
-        scene.hear(C, said(B, 1, GossipKeys.HEARTBEAT, beat))
+        driver.hear(C, said(B, 1, GossipKeys.HEARTBEAT, beat))
 
-        assert B.id not in scene.machine.view
-        assert scene.machine.heartbeat_of(B.id) is None
+        assert B.id not in driver.machine.view
+        assert driver.machine.heartbeat_of(B.id) is None
 
     def test_unlisted_members_are_limited(self):
-        scene = Scene(B, C)
+        driver = ProtocolDriver(B, C)
 
         for number in range(2 * UNLISTED_MAX):
-            scene.hear(B, Delta(f"stranger.{number}", 0, (("key", StateEntry(1, "value")),)))
-        scene.hear(B, said(C, 1, "key", "value"))
+            driver.hear(B, Delta(f"stranger.{number}", 0, (("key", StateEntry(1, "value")),)))
+        driver.hear(B, said(C, 1, "key", "value"))
 
-        assert len(scene.machine.state) <= UNLISTED_MAX + len(scene.machine.view) + 1
-        assert scene.machine.published(C.id, "key") == "value", "who is listed is no stranger"
+        assert len(driver.machine.state) <= UNLISTED_MAX + len(driver.machine.view) + 1
+        assert driver.machine.published(C.id, "key") == "value", "who is listed is no stranger"
 
     def test_reply_has_only_missing_entries_own_first(self):
-        scene = Scene(B, C)
+        driver = ProtocolDriver(B, C)
         for member in (C, D, E):
-            scene.hear(C, said(member, 1, GossipKeys.HEARTBEAT, MemberHeartbeat(member, MemberState.ACTIVE)))
+            driver.hear(C, said(member, 1, GossipKeys.HEARTBEAT, MemberHeartbeat(member, MemberState.ACTIVE)))
         other = Membership("shop", B.id, CONFIG, draw=lambda below: 0, size_of=lambda value: 100)
         other.listed([ME], 0.0)
         (ask,) = [step for step in other.tick(0.0, 0.0) if isinstance(step, Exchange)]
 
-        reply, _ = scene.machine.on_request(ask.request, scene.now)
+        reply, _ = driver.machine.on_request(ask.request, driver.now)
         other.on_reply(ask, reply, 0.0)
         (again,) = [step for step in other.tick(INTERVAL_S, 0.0) if isinstance(step, Exchange) and step.member == ME]
-        second, _ = scene.machine.on_request(again.request, scene.now)
+        second, _ = driver.machine.on_request(again.request, driver.now)
 
         assert reply.deltas[0].owner == ME.id
         assert {item.owner for item in reply.deltas} == {ME.id, C.id, D.id, E.id}
         assert second.deltas == ()
 
     def test_client_gets_deltas_but_no_requests(self):
-        scene = Scene(B, C)
+        driver = ProtocolDriver(B, C)
 
         unknown_here = Digest(0, HASHES_END, (hash_of(D.id),), (7,))
-        reply = scene.machine.on_client_request(GossipRequest("shop", "client.1", digest=unknown_here))
+        reply = driver.machine.on_client_request(GossipRequest("shop", "client.1", digest=unknown_here))
 
         assert [item.owner for item in reply.deltas] == [ME.id]
         assert reply.wanted == ()
 
     def test_unsent_request_is_retried_next_round(self):
-        scene = Scene(B)
-        question = scene.machine._gossip._size_of
-        scene.machine._gossip._size_of = lambda value: 1 // 0
+        driver = ProtocolDriver(B)
+        question = driver.machine._gossip._size_of
+        driver.machine._gossip._size_of = lambda value: 1 // 0
         with pytest.raises(ZeroDivisionError):
-            scene.tick()
-        scene.machine._gossip._size_of = question
+            driver.tick()
+        driver.machine._gossip._size_of = question
 
-        asked = [step.member for step in scene.tick() if isinstance(step, Exchange)]
+        asked = [step.member for step in driver.tick() if isinstance(step, Exchange)]
 
         assert asked == [B]
 
     def test_acked_delta_is_resent_only_after_failure(self):
-        scene = Scene(B)
+        driver = ProtocolDriver(B)
 
         def request() -> GossipRequest:
-            (ask,) = [step for step in scene.tick() if isinstance(step, Exchange)]
+            (ask,) = [step for step in driver.tick() if isinstance(step, Exchange)]
             self.ask = ask
             return ask.request
 
         assert request().deltas
-        scene.machine.on_reply(self.ask, GossipReply(), scene.now)
+        driver.machine.on_reply(self.ask, GossipReply(), driver.now)
         assert [item.entries for item in request().deltas if item.entries] == []
-        scene.machine.on_no_reply(B, Contact.SILENT, scene.now)
+        driver.machine.on_no_reply(B, Contact.SILENT, driver.now)
         assert [item.since for item in request().deltas if item.entries] == [0]
 
     def test_leave_is_broadcast_immediately(self):
-        scene = Scene(B, C, D)
+        driver = ProtocolDriver(B, C, D)
         leaving = replace(MemberHeartbeat(ME), state=MemberState.LEAVING)
-        scene.machine.publish_heartbeat(leaving, scene.now)
+        driver.machine.publish_heartbeat(leaving, driver.now)
 
-        told = scene.machine.announcements()
+        told = driver.machine.announcements()
 
         assert {tell.member.id for tell in told} == {B.id, C.id, D.id}
 
 
 class TestUnreachable:
     def test_two_misses_mark_unreachable_until_reply(self):
-        scene = Scene(B, C, D)
+        driver = ProtocolDriver(B, C, D)
         seen = []
 
         for _ in range(2):
-            scene.miss(B)
-            scene.machine.on_indirect_probes(B, [Contact.RESPONDED], scene.now)
-            seen.append(scene.machine.unreachable)
-        scene.machine.on_reply(Exchange(B, GossipRequest("shop", ME.id), PROBE_S), GossipReply(), scene.now)
+            driver.miss(B)
+            driver.machine.on_indirect_probes(B, [Contact.RESPONDED], driver.now)
+            seen.append(driver.machine.unreachable)
+        driver.machine.on_reply(Exchange(B, GossipRequest("shop", ME.id), PROBE_S), GossipReply(), driver.now)
 
         assert seen == [frozenset(), {B.id}], "others reach it, so it is not suspected"
-        assert scene.machine.unreachable == frozenset()
+        assert driver.machine.unreachable == frozenset()
 
     def test_incoming_gossip_does_not_prove_reachability(self):
-        scene = Scene(B, C, D)
-        scene.miss(B)
-        scene.miss(B)
+        driver = ProtocolDriver(B, C, D)
+        driver.miss(B)
+        driver.miss(B)
 
-        scene.hear(B)
-        scene.hear(C, said(B, 1, GossipKeys.HEARTBEAT, MemberHeartbeat(B, MemberState.ACTIVE)))
+        driver.hear(B)
+        driver.hear(C, said(B, 1, GossipKeys.HEARTBEAT, MemberHeartbeat(B, MemberState.ACTIVE)))
 
-        assert scene.machine.unreachable == {B.id}
+        assert driver.machine.unreachable == {B.id}
 
     def test_globally_unreachable_is_marked_until_removal(self):
-        scene = Scene(B, C, D)
+        driver = ProtocolDriver(B, C, D)
 
-        scene.suspect(B)
-        suspected = scene.machine.unreachable
-        scene.machine.block(B.id, "by hand", scene.now, 0.0)
+        driver.suspect(B)
+        suspected = driver.machine.unreachable
+        driver.machine.block(B.id, "by hand", driver.now, 0.0)
 
         assert suspected == {B.id}
-        assert scene.machine.unreachable == frozenset()
+        assert driver.machine.unreachable == frozenset()
 
 
 @pytest.mark.parametrize(
@@ -461,17 +463,17 @@ class TestUnreachable:
     ],
 )  # fmt: skip
 def test_smaller_side_yields_on_mutual_block(own, other, gives_way: bool):
-    assert Scene(*own).machine.loses_split_to({member.id for member in other}) is gives_way
+    assert ProtocolDriver(*own).machine.loses_split_to({member.id for member in other}) is gives_way
 
 
 def test_own_side_needs_two_way_contact():
-    scene = Scene(B, C, D)
-    scene.hear(B)
-    scene.hear(C)
+    driver = ProtocolDriver(B, C, D)
+    driver.hear(B)
+    driver.hear(C)
 
-    scene.miss(C)
+    driver.miss(C)
 
-    assert scene.machine.partition_side == {ME.id, B.id}
+    assert driver.machine.partition_side == {ME.id, B.id}
 
 
 def test_published_blocks_fit_small_message():
@@ -488,12 +490,12 @@ def test_published_blocks_fit_small_message():
 
 @pytest.mark.parametrize("has_heard_it", [False, True])
 def test_departed_entries_spread_only_after_direct_contact(has_heard_it):
-    scene = Scene(B)
+    driver = ProtocolDriver(B)
     if has_heard_it:
-        scene.hear(C, said(C, 1, GossipKeys.HEARTBEAT, MemberHeartbeat(C, MemberState.LEFT)))
-    scene.hear(B, said(C, 1, GossipKeys.HEARTBEAT, MemberHeartbeat(C, MemberState.LEFT)))
-    scene.wait(10, B)
+        driver.hear(C, said(C, 1, GossipKeys.HEARTBEAT, MemberHeartbeat(C, MemberState.LEFT)))
+    driver.hear(B, said(C, 1, GossipKeys.HEARTBEAT, MemberHeartbeat(C, MemberState.LEFT)))
+    driver.wait(10, B)
 
-    reply, _ = scene.machine.on_request(GossipRequest("shop", D.id, (), Digest(0, HASHES_END, (), ())), scene.now)
+    reply, _ = driver.machine.on_request(GossipRequest("shop", D.id, (), Digest(0, HASHES_END, (), ())), driver.now)
 
     assert (C.id in [deltas.owner for deltas in reply.deltas]) is has_heard_it

@@ -16,140 +16,142 @@ from tests.unit.support.activator import GrainHost, GrantingLookup
 BUDGET = ActivationBudgetConfig(rate_per_s=100.0, burst=10, window_s=5.0)
 
 
-def play(story: Callable[[GrainHost], Awaitable[None]], budget: ActivationBudgetConfig | None = BUDGET) -> None:
+def run_on_host(
+    scenario: Callable[[GrainHost], Awaitable[None]], budget: ActivationBudgetConfig | None = BUDGET
+) -> None:
     async def run() -> None:
-        scene = GrainHost(
+        host = GrainHost(
             ActorSystem("test", clock=VirtualClock()), GrantingLookup(), ClusterConfig(activation_budget=budget)
         )
         try:
-            await story(scene)
+            await scenario(host)
         finally:
-            await scene.stop()
+            await host.stop()
 
     virtual_clock.run(run())
 
 
 def test_no_pacing_without_member_failure() -> None:
-    async def story(scene: GrainHost) -> None:
-        calls = [scene.call(str(number)) for number in range(1000)]
+    async def scenario(host: GrainHost) -> None:
+        calls = [host.call(str(number)) for number in range(1000)]
 
-        assert scene.answered() == 1000
+        assert host.answered() == 1000
         await asyncio.gather(*calls)
 
-    play(story)
+    run_on_host(scenario)
 
 
 def test_failure_allows_burst_then_fixed_rate() -> None:
-    async def story(scene: GrainHost) -> None:
-        scene.activator.member_lost()
-        calls = [scene.call(str(number)) for number in range(210)]
-        assert scene.answered() == 10
+    async def scenario(host: GrainHost) -> None:
+        host.activator.member_lost()
+        calls = [host.call(str(number)) for number in range(210)]
+        assert host.answered() == 10
 
         await asyncio.sleep(1.0)
-        assert scene.answered() == pytest.approx(110, abs=3)
+        assert host.answered() == pytest.approx(110, abs=3)
         await asyncio.gather(*calls)
 
-        assert max(scene.answered_at.values()) == pytest.approx(2.0, abs=0.05)
-        assert list(scene.answered_at) == [str(number) for number in range(210)], "equally wanted: in order"
+        assert max(host.answered_at.values()) == pytest.approx(2.0, abs=0.05)
+        assert list(host.answered_at) == [str(number) for number in range(210)], "equally wanted: in order"
 
-    play(story)
+    run_on_host(scenario)
 
 
 def test_most_requested_start_first() -> None:
-    async def story(scene: GrainHost) -> None:
-        scene.activator.member_lost()
-        calls = [scene.call(str(number)) for number in range(100)]
-        calls += [scene.call("90") for _ in range(3)]
+    async def scenario(host: GrainHost) -> None:
+        host.activator.member_lost()
+        calls = [host.call(str(number)) for number in range(100)]
+        calls += [host.call("90") for _ in range(3)]
 
         await asyncio.gather(*calls)
 
-        assert scene.answered_at["90"] <= 0.021
+        assert host.answered_at["90"] <= 0.021
 
-    play(story)
+    run_on_host(scenario)
 
 
 def test_other_kinds_and_active_grains_are_not_delayed() -> None:
-    async def story(scene: GrainHost) -> None:
-        await scene.call("here before")
-        scene.activator.member_lost()
-        calls = [scene.call(str(number)) for number in range(200)]
+    async def scenario(host: GrainHost) -> None:
+        await host.call("here before")
+        host.activator.member_lost()
+        calls = [host.call(str(number)) for number in range(200)]
 
-        await asyncio.gather(scene.call("here before"), scene.call("a", kind="order"))
+        await asyncio.gather(host.call("here before"), host.call("a", kind="order"))
 
-        assert scene.answered_at["a"] == 0.0
+        assert host.answered_at["a"] == 0.0
         await asyncio.gather(*calls)
 
-    play(story)
+    run_on_host(scenario)
 
 
 def test_abandoned_calls_activate_nothing() -> None:
-    async def story(scene: GrainHost) -> None:
-        scene.activator.member_lost()
-        late = [scene.call(str(number), timeout=0.1) for number in range(100)]
-        patient = scene.call("patient")
+    async def scenario(host: GrainHost) -> None:
+        host.activator.member_lost()
+        late = [host.call(str(number), timeout=0.1) for number in range(100)]
+        patient = host.call("patient")
 
         await asyncio.gather(*late, return_exceptions=True)
         await patient
 
-        assert scene.answered() <= 10 + 10 + 2 + 1
-        assert scene.loop.time() <= 0.2, "those who gave up take nobody's turn"
+        assert host.answered() <= 10 + 10 + 2 + 1
+        assert host.loop.time() <= 0.2, "those who gave up take nobody's turn"
         await asyncio.sleep(10)
-        assert not scene.activator.kinds["user"].pending
+        assert not host.activator.kinds["user"].pending
 
-    play(story)
+    run_on_host(scenario)
 
 
 def test_only_backlog_is_paced_after_window() -> None:
-    async def story(scene: GrainHost) -> None:
-        scene.activator.member_lost()
-        calls = [scene.call(str(number)) for number in range(710)]
+    async def scenario(host: GrainHost) -> None:
+        host.activator.member_lost()
+        calls = [host.call(str(number)) for number in range(710)]
         await asyncio.sleep(BUDGET.window_s + 0.01)
 
-        newcomer = scene.call("newcomer")
+        newcomer = host.call("newcomer")
         assert newcomer.done
 
         await asyncio.gather(*calls)
-        assert max(scene.answered_at.values()) == pytest.approx(7.0, abs=0.05)
-        assert all(call.done for call in [scene.call(f"later {number}") for number in range(100)])
+        assert max(host.answered_at.values()) == pytest.approx(7.0, abs=0.05)
+        assert all(call.done for call in [host.call(f"later {number}") for number in range(100)])
 
-    play(story)
+    run_on_host(scenario)
 
 
 def test_leave_fails_waiters_immediately() -> None:
-    async def story(scene: GrainHost) -> None:
-        scene.activator.member_lost()
-        calls = [scene.call(str(number)) for number in range(20)]
+    async def scenario(host: GrainHost) -> None:
+        host.activator.member_lost()
+        calls = [host.call(str(number)) for number in range(20)]
 
-        scene.activator.close("it leaves")
+        host.activator.close("it leaves")
 
         answers = await asyncio.gather(*calls, return_exceptions=True)
         assert [type(answer) for answer in answers] == [str] * 10 + [NotHereError] * 10
-        assert scene.loop.time() == 0.0
-        assert not scene.activator.kinds["user"].pending
+        assert host.loop.time() == 0.0
+        assert not host.activator.kinds["user"].pending
 
-    play(story)
+    run_on_host(scenario)
 
 
 def test_no_budget_means_no_pacing() -> None:
-    async def story(scene: GrainHost) -> None:
-        scene.activator.member_lost()
-        calls = [scene.call(str(number)) for number in range(1000)]
+    async def scenario(host: GrainHost) -> None:
+        host.activator.member_lost()
+        calls = [host.call(str(number)) for number in range(1000)]
 
-        assert scene.answered() == 1000
+        assert host.answered() == 1000
         await asyncio.gather(*calls)
 
-    play(story, budget=None)
+    run_on_host(scenario, budget=None)
 
 
 def test_default_recovers_thousands_per_second() -> None:
-    async def story(scene: GrainHost) -> None:
-        scene.activator.member_lost()
+    async def scenario(host: GrainHost) -> None:
+        host.activator.member_lost()
 
-        await asyncio.gather(*[scene.call(str(number)) for number in range(5_000)])
+        await asyncio.gather(*[host.call(str(number)) for number in range(5_000)])
 
-        assert max(scene.answered_at.values()) < 1.0
+        assert max(host.answered_at.values()) < 1.0
 
-    play(story, budget=ActivationBudgetConfig())
+    run_on_host(scenario, budget=ActivationBudgetConfig())
 
 
 @pytest.mark.parametrize("setting", [{"rate_per_s": 0}, {"burst": 0}, {"window_s": -1}])
@@ -159,13 +161,13 @@ def test_invalid_budget_is_rejected(setting: dict[str, Any]) -> None:
 
 
 def test_backlog_drains_if_waiter_calls_after_window() -> None:
-    async def story(scene: GrainHost) -> None:
-        scene.on_call = lambda identity: scene.call("newcomer", kind="order") if identity == "600" else None
-        scene.activator.member_lost()
+    async def scenario(host: GrainHost) -> None:
+        host.on_call = lambda identity: host.call("newcomer", kind="order") if identity == "600" else None
+        host.activator.member_lost()
 
-        await asyncio.gather(*[scene.call(str(number)) for number in range(710)])
+        await asyncio.gather(*[host.call(str(number)) for number in range(710)])
 
-        assert scene.answered_at["newcomer"] > BUDGET.window_s
-        assert not scene.activator.kinds["user"].pending
+        assert host.answered_at["newcomer"] > BUDGET.window_s
+        assert not host.activator.kinds["user"].pending
 
-    play(story)
+    run_on_host(scenario)

@@ -71,7 +71,7 @@ async def run(seconds: float) -> None:
     runs[-1] = "runs"
 
 
-class Scene:
+class PlannedCall:
     """One member, a caller that is the member or a client, and the call that is to be made."""
 
     def __init__(self, sim: Simulation, caller: Any) -> None:
@@ -97,8 +97,8 @@ class Scene:
         self.later(lambda: setattr(network, "latency_s", usual))
 
 
-async def lookup(scene: Scene) -> None:
-    dispatcher = scene.caller.cluster._dispatcher
+async def lookup(plan: PlannedCall) -> None:
+    dispatcher = plan.caller.cluster._dispatcher
     locate, dispatcher.locates_inline = dispatcher.lookup.locate, False
 
     async def slowly(*arguments: Any) -> Any:
@@ -106,82 +106,82 @@ async def lookup(scene: Scene) -> None:
         return await locate(*arguments)
 
     dispatcher.lookup.locate = slowly
-    scene.identity = "new"
+    plan.identity = "new"
 
 
-async def no_member(scene: Scene) -> None:
-    scene.cls = Unhosted
+async def no_member(plan: PlannedCall) -> None:
+    plan.cls = Unhosted
 
 
-async def next_attempt(scene: Scene) -> None:
-    scene.sim.network.reject("client", "member")
-    scene.later(lambda: scene.sim.network.accept("client", "member"))
-    await scene.sim.sleep(0.02)
+async def next_attempt(plan: PlannedCall) -> None:
+    plan.sim.network.reject("client", "member")
+    plan.later(lambda: plan.sim.network.accept("client", "member"))
+    await plan.sim.sleep(0.02)
 
 
-async def outbox(scene: Scene) -> None:
-    scene.sim.network.cut("client", "member")
-    scene.sim.network.break_streams("client")
-    scene.later(lambda: scene.sim.network.heal("client", "member"))
-    await scene.sim.sleep(0.02)
+async def outbox(plan: PlannedCall) -> None:
+    plan.sim.network.cut("client", "member")
+    plan.sim.network.break_streams("client")
+    plan.later(lambda: plan.sim.network.heal("client", "member"))
+    await plan.sim.sleep(0.02)
 
 
-async def line_of_outbox(scene: Scene) -> None:
-    await outbox(scene)
+async def line_of_outbox(plan: PlannedCall) -> None:
+    await outbox(plan)
     for _ in range(STAGE.links.outbox_count_max):
-        await scene.begin("hold", 0)
+        await plan.begin("hold", 0)
 
 
-async def request_travels(scene: Scene) -> None:
-    scene.slow_network(HELD_S)
+async def request_travels(plan: PlannedCall) -> None:
+    plan.slow_network(HELD_S)
 
 
-async def start(scene: Scene) -> None:
+async def start(plan: PlannedCall) -> None:
     hooks_s["start"] = HELD_S
-    scene.identity = "new"
+    plan.identity = "new"
 
 
-async def stop(scene: Scene) -> None:
+async def stop(plan: PlannedCall) -> None:
     hooks_s["stop"] = HELD_S
-    await scene.begin("close")
+    await plan.begin("close")
 
 
-async def mailbox(scene: Scene) -> None:
-    await scene.begin("hold", HELD_S)
+async def mailbox(plan: PlannedCall) -> None:
+    await plan.begin("hold", HELD_S)
 
 
-async def line_of_mailbox(scene: Scene) -> None:
-    await mailbox(scene)
-    await scene.begin("hold", 0)
+async def line_of_mailbox(plan: PlannedCall) -> None:
+    await mailbox(plan)
+    await plan.begin("hold", 0)
 
 
-async def readers(scene: Scene) -> None:
-    await scene.begin("read", HELD_S)
+async def readers(plan: PlannedCall) -> None:
+    await plan.begin("read", HELD_S)
 
 
-async def turn(scene: Scene) -> None:
-    scene.work_s = HELD_S
+async def turn(plan: PlannedCall) -> None:
+    plan.work_s = HELD_S
 
 
-async def turn_after_readers(scene: Scene) -> None:
-    await scene.begin("read", HELD_S / 4)
-    await turn(scene)
+async def turn_after_readers(plan: PlannedCall) -> None:
+    await plan.begin("read", HELD_S / 4)
+    await turn(plan)
 
 
-async def repeatable_turn(scene: Scene) -> None:
-    scene.work_s, scene.method = HELD_S, "repeatable_work"
+async def repeatable_turn(plan: PlannedCall) -> None:
+    plan.work_s, plan.method = HELD_S, "repeatable_work"
 
 
-async def cancellable_turn(scene: Scene) -> None:
-    scene.work_s, scene.method = HELD_S, "cancellable_work"
+async def cancellable_turn(plan: PlannedCall) -> None:
+    plan.work_s, plan.method = HELD_S, "cancellable_work"
 
 
-async def answer_travels(scene: Scene) -> None:
-    scene.work_s = 0.1
-    scene.sim.timeline.after(0.05, lambda: scene.slow_network(HELD_S))
+async def answer_travels(plan: PlannedCall) -> None:
+    plan.work_s = 0.1
+    plan.sim.timeline.after(0.05, lambda: plan.slow_network(HELD_S))
 
 
-Moment = Callable[[Scene], Awaitable[None]]
+Moment = Callable[[PlannedCall], Awaitable[None]]
 
 NOT_STARTED = RequestTimeoutError, Outcome.NOT_STARTED
 MAY_HAVE_RUN = RequestTimeoutError, Outcome.MAY_HAVE_RUN
@@ -251,25 +251,25 @@ async def heard_from(call: Awaitable[object]) -> object:
     return ANSWER
 
 
-def play(moment: Moment, where: str, has_key: bool, event: str, seed: int) -> tuple[object, list[str]]:
+def outcome_of(moment: Moment, where: str, has_key: bool, event: str, seed: int) -> tuple[object, list[str]]:
     """Return what the caller hears, and the runs of the method."""
 
-    async def story(sim: Simulation) -> object:
+    async def scenario(sim: Simulation) -> object:
         await sim.open_database()
         member = await sim.add_member("member")
-        scene = Scene(sim, member if where == "member" else await sim.add_client("client"))
-        await scene.caller.process.run(scene.caller.cluster.grain(Desk, "x").hold(0))
-        await moment(scene)
+        plan = PlannedCall(sim, member if where == "member" else await sim.add_client("client"))
+        await plan.caller.process.run(plan.caller.cluster.grain(Desk, "x").hold(0))
+        await moment(plan)
 
         async def call() -> None:
             timeout_s, key = HELD_S / 2 if event == "deadline" else 10, "key" if has_key else None
-            grain = scene.caller.cluster.grain(scene.cls, scene.identity, timeout=timeout_s, idempotency_key=key)
-            await getattr(grain, scene.method)(scene.work_s)
+            grain = plan.caller.cluster.grain(plan.cls, plan.identity, timeout=timeout_s, idempotency_key=key)
+            await getattr(grain, plan.method)(plan.work_s)
 
-        calling = scene.caller.spawn(heard_from(call()))
+        calling = plan.caller.spawn(heard_from(call()))
         await sim.sleep(HELD_S / 2)
         if event == "cancellation":
-            scene.caller.process.loop.call_soon(calling.cancel)
+            plan.caller.process.loop.call_soon(calling.cancel)
         elif event == "lost connection":
             sim.network.break_streams("client")
         await sim.sleep(4 * HELD_S)
@@ -277,7 +277,7 @@ def play(moment: Moment, where: str, has_key: bool, event: str, seed: int) -> tu
 
     runs.clear()
     hooks_s.clear()
-    return Simulation(STAGE, seed=seed).run(story), runs
+    return Simulation(STAGE, seed=seed).run(scenario), runs
 
 
 def rows(chosen: Callable[[Any], object] = bool) -> Any:
@@ -290,25 +290,25 @@ def rows(chosen: Callable[[Any], object] = bool) -> Any:
 def test_timeout_reports_call_progress(row: Any, seed: int) -> None:
     moment, where, has_key, heard, ran, _ = row
 
-    assert play(moment, where, has_key, "deadline", seed) == (heard, ran)
+    assert outcome_of(moment, where, has_key, "deadline", seed) == (heard, ran)
 
 
 @rows()
 def test_cancellation_acts_like_timeout(row: Any, seed: int) -> None:
     moment, where, has_key, _, ran, _ = row
 
-    assert play(moment, where, has_key, "cancellation", seed) == ("cancelled", ran)
+    assert outcome_of(moment, where, has_key, "cancellation", seed) == ("cancelled", ran)
 
 
 @rows(lambda row: row[-1])
 def test_disconnect_fails_only_sent_non_idempotent_calls(row: Any, seed: int) -> None:
     moment, where, has_key, _, _, expected = row
 
-    assert play(moment, where, has_key, "lost connection", seed) == expected
+    assert outcome_of(moment, where, has_key, "lost connection", seed) == expected
 
 
 def test_request_finished_without_turn_leaks_nothing(seed: int) -> None:
-    async def story(sim: Simulation) -> list[object]:
+    async def scenario(sim: Simulation) -> list[object]:
         await sim.open_database()
         member, client = await sim.add_member("member"), await sim.add_client("client")
         await client.process.run(client.cluster.get("x", "desk", 60))
@@ -318,4 +318,4 @@ def test_request_finished_without_turn_leaks_nothing(seed: int) -> None:
 
     hooks_s.update(start=HELD_S)
 
-    assert Simulation(STAGE, seed=seed).run(story) == []
+    assert Simulation(STAGE, seed=seed).run(scenario) == []

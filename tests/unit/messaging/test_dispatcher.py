@@ -30,7 +30,7 @@ from tests.support.waiting import until
 from tests.unit.messaging.dispatcher_fakes import CONFIG, ME, A, B, FakeLookup, FakeRemote, NobodyHere, Sent, SlowLookup
 
 
-class Scene:
+class DispatcherHarness:
     def __init__(self, lookup: FakeLookup, config: ClusterConfig = CONFIG) -> None:
         self.system = ActorSystem("test")
         self.remote = FakeRemote()
@@ -56,102 +56,102 @@ class Scene:
 
 
 @pytest.fixture(params=[FakeLookup, SlowLookup], ids=["at once", "slowly"])
-async def scene(request):
-    scene = Scene(request.param())
-    yield scene
-    await scene.dispatcher.close(ClusterNotRunningError("the end"))
-    await scene.system.shutdown()
+async def harness(request):
+    harness = DispatcherHarness(request.param())
+    yield harness
+    await harness.dispatcher.close(ClusterNotRunningError("the end"))
+    await harness.system.shutdown()
 
 
 def moved(member: Member) -> MovedError:
     return MovedError("elsewhere", member_id=member.id, address=member.address)
 
 
-async def test_first_calls_are_pipelined_in_order(scene):
-    calls = [scene.call(n) for n in range(5)]
+async def test_first_calls_are_pipelined_in_order(harness):
+    calls = [harness.call(n) for n in range(5)]
 
-    sent = await scene.sent(5)
+    sent = await harness.sent(5)
 
     assert [s.message for s in sent] == [0, 1, 2, 3, 4]
     assert {(s.member_id, s.target) for s in sent} == {("a.0", "@place/user/1")}
     sent[0].call.reply("done")
     assert await calls[0] == "done"
-    assert scene.cache.get("user", "1").member_id == "a.0"
-    assert not scene.dispatcher.routes
+    assert harness.cache.get("user", "1").member_id == "a.0"
+    assert not harness.dispatcher.routes
 
 
-async def test_confirmed_location_targets_activation(scene):
-    scene.call(0)
-    (await scene.sent(1))[0].call.reply("done")
+async def test_confirmed_location_targets_activation(harness):
+    harness.call(0)
+    (await harness.sent(1))[0].call.reply("done")
 
-    scene.call(1)
+    harness.call(1)
 
-    assert [(s.member_id, s.target) for s in await scene.sent(1)] == [("a.0", "@place/user/1")]
+    assert [(s.member_id, s.target) for s in await harness.sent(1)] == [("a.0", "@place/user/1")]
 
 
-async def test_redirected_calls_are_resent_in_order(scene):
+async def test_redirected_calls_are_resent_in_order(harness):
     for n in range(4):
-        scene.call(n)
-    sent = await scene.sent(4)
+        harness.call(n)
+    sent = await harness.sent(4)
 
     for attempt in (sent[1], sent[0], sent[3]):
         attempt.call.fail(moved(B))
-        scene.call(10 + attempt.message)
+        harness.call(10 + attempt.message)
     await asyncio.sleep(0.01)
-    assert scene.remote.sent == []
+    assert harness.remote.sent == []
     sent[2].call.fail(moved(B))
 
-    again = await scene.sent(7)
+    again = await harness.sent(7)
     assert {s.member_id for s in again} == {"b.0"}
     assert [s.message for s in again] == [0, 1, 2, 3, 11, 10, 13]
 
 
-async def test_executed_call_settles_route_for_bounced_calls(scene):
-    first, second = scene.call(0), scene.call(1)
-    sent = await scene.sent(2)
+async def test_executed_call_settles_route_for_bounced_calls(harness):
+    first, second = harness.call(0), harness.call(1)
+    sent = await harness.sent(2)
 
     sent[1].call.fail(NotHereError("just stopped"))
     sent[0].call.fail(ActorFailedError("raised", type_name="E", text=""))
 
     with pytest.raises(ActorFailedError):
         await first
-    assert [(s.member_id, s.message) for s in await scene.sent(1)] == [("a.0", 1)]
+    assert [(s.member_id, s.message) for s in await harness.sent(1)] == [("a.0", 1)]
     assert not second.done
 
 
-async def test_stale_location_is_replaced(scene):
-    scene.cache.put("user", "1", "b:1", "b.0")
-    call = scene.call(0)
-    sent = await scene.sent(1)
+async def test_stale_location_is_replaced(harness):
+    harness.cache.put("user", "1", "b:1", "b.0")
+    call = harness.call(0)
+    sent = await harness.sent(1)
     assert (sent[0].member_id, sent[0].target) == ("b.0", "@place/user/1")
 
     sent[0].call.fail(NotHereError("gone"))
 
-    again = await scene.sent(1)
+    again = await harness.sent(1)
     assert (again[0].member_id, again[0].target) == ("a.0", "@place/user/1")
-    assert scene.cache.get("user", "1") is None
+    assert harness.cache.get("user", "1") is None
     again[0].call.reply("done")
     assert await call == "done"
 
 
-async def test_unreachable_member_is_avoided(scene):
-    scene.remote.dead = {"a.0"}
-    scene.call(0)
-    scene.call(1)
+async def test_unreachable_member_is_avoided(harness):
+    harness.remote.dead = {"a.0"}
+    harness.call(0)
+    harness.call(1)
 
-    assert [(s.member_id, s.message) for s in await scene.sent(2)] == [("b.0", 0), ("b.0", 1)]
-
-
-async def test_recovered_member_is_found(scene):
-    scene.remote.dead = {"a.0", "b.0"}
-    scene.call(0)
-    await until(lambda: scene.lookup.asked > 4)
-    scene.remote.dead = set()
-
-    assert [s.message for s in await scene.sent(1)] == [0]
+    assert [(s.member_id, s.message) for s in await harness.sent(2)] == [("b.0", 0), ("b.0", 1)]
 
 
-async def test_redirect_loop_stops_at_deadline(scene):
+async def test_recovered_member_is_found(harness):
+    harness.remote.dead = {"a.0", "b.0"}
+    harness.call(0)
+    await until(lambda: harness.lookup.asked > 4)
+    harness.remote.dead = set()
+
+    assert [s.message for s in await harness.sent(1)] == [0]
+
+
+async def test_redirect_loop_stops_at_deadline(harness):
     hops = 0
 
     def redirect(address, member_id, target, message, call, deadline, headers):
@@ -161,122 +161,122 @@ async def test_redirect_loop_stops_at_deadline(scene):
         call.fail(moved(B if member_id == "a.0" else A))
         return 0
 
-    scene.remote.post_request = redirect
-    call = scene.call(0, timeout_s=0.5)
+    harness.remote.post_request = redirect
+    call = harness.call(0, timeout_s=0.5)
 
     with pytest.raises(RequestTimeoutError, match="was not delivered within") as info:
         await call
     assert info.value.outcome is Outcome.NOT_STARTED
     assert isinstance(info.value.__cause__, MovedError)
     assert 0 < hops < 500
-    assert not scene.dispatcher.routes
+    assert not harness.dispatcher.routes
 
 
-async def test_unknown_outcome_is_not_resent_by_default(scene):
-    plain, keyed = scene.call(0), scene.call(1, repeatable=True)
-    for attempt in await scene.sent(2):
+async def test_unknown_outcome_is_not_resent_by_default(harness):
+    plain, keyed = harness.call(0), harness.call(1, repeatable=True)
+    for attempt in await harness.sent(2):
         attempt.call.fail(ConnectionLostError("broke"))
 
     with pytest.raises(ConnectionLostError):
         await plain
-    assert [s.message for s in await scene.sent(1)] == [1]
+    assert [s.message for s in await harness.sent(1)] == [1]
     assert not keyed.done
 
 
-async def test_full_queue_error_reaches_caller(scene):
-    call = scene.call(0)
-    (await scene.sent(1))[0].call.fail(OverloadedError("full", is_final=True))
+async def test_full_queue_error_reaches_caller(harness):
+    call = harness.call(0)
+    (await harness.sent(1))[0].call.fail(OverloadedError("full", is_final=True))
 
     with pytest.raises(OverloadedError):
         await call
-    assert not scene.dispatcher.routes
+    assert not harness.dispatcher.routes
 
 
-async def test_overload_without_wait_queue_is_retried(scene):
-    calls = [scene.call(n) for n in range(5)]
-    sent = await scene.sent(5)
+async def test_overload_without_wait_queue_is_retried(harness):
+    calls = [harness.call(n) for n in range(5)]
+    sent = await harness.sent(5)
     for one in sent[2:]:
         one.call.fail(OverloadedError("full"))
     await asyncio.sleep(0.05)
-    assert scene.remote.sent == []  # the two in its mailbox come first
+    assert harness.remote.sent == []  # the two in its mailbox come first
 
     for one in sent[:2]:
         one.call.reply("done")
-    again = await scene.sent(3)
+    again = await harness.sent(3)
 
     assert [one.message for one in again] == [2, 3, 4]
     for one in again:
         one.call.reply("done")
     assert await asyncio.gather(*calls) == ["done"] * 5
-    assert not scene.dispatcher.routes
+    assert not harness.dispatcher.routes
 
 
-async def test_overload_timeout_names_full_queue(scene):
-    scene.remote.is_full = True
-    call = scene.call(0, timeout_s=0.2)
+async def test_overload_timeout_names_full_queue(harness):
+    harness.remote.is_full = True
+    call = harness.call(0, timeout_s=0.2)
 
     with pytest.raises(QueueTimeoutError, match=r"did not start within 0.2 s.*the mailbox is full"):
         await call
 
 
-async def test_call_waits_for_host(scene):
-    scene.lookup.members = []
-    call = scene.call(0)
-    await until(lambda: scene.lookup.asked > 2)
-    assert scene.remote.sent == []
+async def test_call_waits_for_host(harness):
+    harness.lookup.members = []
+    call = harness.call(0)
+    await until(lambda: harness.lookup.asked > 2)
+    assert harness.remote.sent == []
 
-    scene.lookup.members = [B]
-    scene.members.update([B])
+    harness.lookup.members = [B]
+    harness.members.update([B])
 
-    (await scene.sent(1))[0].call.reply("done")
+    (await harness.sent(1))[0].call.reply("done")
     assert await call == "done"
 
 
-async def test_timeout_reports_missing_host(scene):
-    scene.lookup.members = []
+async def test_timeout_reports_missing_host(harness):
+    harness.lookup.members = []
 
     with pytest.raises(NoMemberForKindError, match="No member can host kind 'user'"):
-        await scene.call(0, timeout_s=0.5)
-    assert not scene.dispatcher.routes
-    assert scene.dispatcher.parked.count == 0
+        await harness.call(0, timeout_s=0.5)
+    assert not harness.dispatcher.routes
+    assert harness.dispatcher.parked.count == 0
 
 
-async def test_shorter_deadline_gets_same_reason(scene):
-    scene.lookup.members = []
-    patient = scene.call(0, timeout_s=60.0)
+async def test_shorter_deadline_gets_same_reason(harness):
+    harness.lookup.members = []
+    patient = harness.call(0, timeout_s=60.0)
 
     with pytest.raises(NoMemberForKindError, match="No member can host kind 'user'"):
-        await scene.call(1, timeout_s=0.1)
+        await harness.call(1, timeout_s=0.1)
     patient.withdraw()
 
 
-async def test_cancelled_queued_call_is_never_sent(scene):
-    scene.lookup.members = []
-    gone, stays = scene.call(0), scene.call(1)
+async def test_cancelled_queued_call_is_never_sent(harness):
+    harness.lookup.members = []
+    gone, stays = harness.call(0), harness.call(1)
     await asyncio.sleep(0)
 
     gone.withdraw()
-    scene.lookup.members = [A]
-    scene.members.update([A])
+    harness.lookup.members = [A]
+    harness.members.update([A])
 
-    assert [s.message for s in await scene.sent(1)] == [1]
-    assert scene.remote.cancelled == []
+    assert [s.message for s in await harness.sent(1)] == [1]
+    assert harness.remote.cancelled == []
     assert not stays.done
 
 
-async def test_sent_call_is_cancelled_remotely(scene):
-    call = scene.call(0)
-    await scene.sent(1)
+async def test_sent_call_is_cancelled_remotely(harness):
+    call = harness.call(0)
+    await harness.sent(1)
 
     call.withdraw()
 
-    assert scene.remote.cancelled == [call.request_id]
-    assert not scene.dispatcher.routes
+    assert harness.remote.cancelled == [call.request_id]
+    assert not harness.dispatcher.routes
 
 
-async def test_late_response_times_out(scene):
-    call = scene.call(0, timeout_s=0.5)
-    await scene.sent(1)
+async def test_late_response_times_out(harness):
+    call = harness.call(0, timeout_s=0.5)
+    await harness.sent(1)
 
     with pytest.raises(RequestTimeoutError, match=r"got no response from a.0 within 0.5 s; it may have run") as info:
         await call
@@ -284,20 +284,20 @@ async def test_late_response_times_out(scene):
 
 
 async def test_waiting_calls_are_limited():
-    scene = Scene(
+    harness = DispatcherHarness(
         FakeLookup(), ClusterConfig(waiting_line=None, parked_requests_max=3, retry_min_s=10.0, retry_max_s=10.0)
     )
-    scene.lookup.members = []
-    calls = [scene.call(n) for n in range(5)]
+    harness.lookup.members = []
+    calls = [harness.call(n) for n in range(5)]
 
     for call in calls[3:]:
         with pytest.raises(OverloadedError, match="parked_requests_max"):
             await call
-    await scene.dispatcher.close(ClusterNotRunningError("the end"))
+    await harness.dispatcher.close(ClusterNotRunningError("the end"))
     for call in calls[:3]:
         with pytest.raises(Exception, match=r"stopped before the grain was located|the end"):
             await call
     with pytest.raises(ClusterNotRunningError):
-        await scene.call(9)
-    assert scene.dispatcher.parked.count == 0
-    await scene.system.shutdown()
+        await harness.call(9)
+    assert harness.dispatcher.parked.count == 0
+    await harness.system.shutdown()

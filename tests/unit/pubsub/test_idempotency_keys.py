@@ -114,7 +114,7 @@ def test_publish_during_suspension_is_stored_once(monkeypatch):
     store = MemorySubscriberStore()
     append = store.log.append
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         member = await sim.add_member("a")
         publish = member.cluster.publisher().publish
@@ -135,7 +135,7 @@ def test_publish_during_suspension_is_stored_once(monkeypatch):
         assert await member.process.run(publish_until_accepted()) == 2
 
     stage = Stage(kinds=lambda _: [], messages=(Number,), extensions=lambda _: [Topics(store, keep=KEEP)])
-    Simulation(stage).run(story)
+    Simulation(stage).run(scenario)
 
 
 async def test_key_conflict_survives_reactivation():

@@ -236,7 +236,7 @@ def test_changed_guarantee_survives_crash(before: Any, after: Any, again: list[i
             if len(begun) == 2:
                 await asyncio.Event().wait()
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         killed, client = await sim.add_member("one"), await sim.add_client("client")
         run, publisher = client.process.run, client.cluster.publisher()
@@ -249,7 +249,7 @@ def test_changed_guarantee_survives_crash(before: Any, after: Any, again: list[i
         await sim.add_member("two")
         await run(publisher.publish("kept", 3, wait_for="delivered", idempotency_key="last"))
 
-    Simulation(Stage(kinds=lambda _: [User], extensions=lambda _: [Topics(keep=KEEP)]), seed=1).run(story)
+    Simulation(Stage(kinds=lambda _: [User], extensions=lambda _: [Topics(keep=KEEP)]), seed=1).run(scenario)
 
     assert begun == [0, 1, *again, 3]
 
@@ -263,7 +263,7 @@ def test_failed_dead_letter_does_not_block():
 
     thrower = ThrowingCollector(lambda message: message == 0)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         member = await sim.add_member("one")
         run, cluster = member.process.run, member.cluster
@@ -271,7 +271,7 @@ def test_failed_dead_letter_does_not_block():
         await run(cluster.publisher().publish_batch("kept", [0, 1], wait_for="delivered", timeout=60))
 
     with logged() as events:
-        Simulation(Stage(extensions=lambda _: [Topics(Store(), QUICK, keep=KEEP)]), seed=1).run(story)
+        Simulation(Stage(extensions=lambda _: [Topics(Store(), QUICK, keep=KEEP)]), seed=1).run(scenario)
 
     assert thrower.messages == [1]
     assert "dead letters lost" in events
@@ -307,7 +307,7 @@ def test_poison_crashes_do_not_grow_with_batch(topic: str, batch_size: int):
             if number == 20:
                 await asyncio.Event().wait()
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         host = await sim.add_member("host")
         run, cluster = host.process.run, host.cluster
@@ -322,7 +322,7 @@ def test_poison_crashes_do_not_grow_with_batch(topic: str, batch_size: int):
             member.crash(power=False)
         assert cluster.pubsub.statistics().dead_lettered == 1
 
-    Simulation(Stage(kinds=lambda _: list(kinds), extensions=lambda _: [Topics(keep=KEEP)])).run(story)
+    Simulation(Stage(kinds=lambda _: list(kinds), extensions=lambda _: [Topics(keep=KEEP)])).run(scenario)
 
     assert got.count(20) <= LOSSES_MAX + 2
 
@@ -341,7 +341,7 @@ def test_crash_during_activation_redelivers(topic: str, guarantee: Any):
         async def on_receive(self, number: int) -> None:
             got.append(number)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         host = await sim.add_member("host")
         run, cluster = host.process.run, host.cluster
@@ -355,7 +355,9 @@ def test_crash_during_activation_redelivers(topic: str, guarantee: Any):
         await sim.sleep(30)
 
     config = TopicsConfig(deliveries_max=1)
-    Simulation(Stage(kinds=lambda _: list(kinds), extensions=lambda _: [Topics(config=config, keep=KEEP)])).run(story)
+    Simulation(Stage(kinds=lambda _: list(kinds), extensions=lambda _: [Topics(config=config, keep=KEEP)])).run(
+        scenario
+    )
 
     assert got == ["start", "start", 1, 2]
 
@@ -372,7 +374,7 @@ def test_repeated_activation_crash_abandons_batch(guarantee: Any, crashes: int):
 
         async def on_receive(self, number: int) -> None: ...
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         host = await sim.add_member("host")
         run, cluster = host.process.run, host.cluster
@@ -387,4 +389,4 @@ def test_repeated_activation_crash_abandons_batch(guarantee: Any, crashes: int):
         await sim.sleep(30)
         assert (cluster.pubsub.statistics().failed, spare.id in hosts) == (10, False)
 
-    Simulation(Stage(kinds=lambda _: list(kinds), extensions=lambda _: [Topics()])).run(story)
+    Simulation(Stage(kinds=lambda _: list(kinds), extensions=lambda _: [Topics()])).run(scenario)

@@ -169,13 +169,13 @@ def test_reader_reports_expired_messages(monkeypatch: pytest.MonkeyPatch):
         assert not gaps
         assert await numbers(cluster, "room/7", 1, after=first.position) == left
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         member = await sim.add_member("a")
         await member.process.run(read_late(member.cluster))
 
     with logged() as events:
-        Simulation(Stage(kinds=lambda _: [], extensions=lambda _: [Topics(keep=KEEP)])).run(story)
+        Simulation(Stage(kinds=lambda _: [], extensions=lambda _: [Topics(keep=KEEP)])).run(scenario)
 
     assert [(gap.subscriber, gap.sequence, gap.missing) for gap in gaps] == [("cluster.messages", 4, 2)]
     assert "topic messages missing" in events

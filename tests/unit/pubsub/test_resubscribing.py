@@ -73,7 +73,7 @@ def test_replay_survives_full_send_queue(seed: int):
         await asyncio.gather(*(cluster.subscribe("kept", user, start="first") for user in users))
         await cluster.publisher().publish("kept", Number(1), wait_for="delivered")
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         members = await start_members(sim, "ab")
         await sim.sleep(1)
         await members[0].process.run(members[0].cluster.get("kept", TOPIC_KIND))
@@ -87,7 +87,7 @@ def test_replay_survives_full_send_queue(seed: int):
         extensions=lambda _: [Topics(store, keep=KEEP)],
         links=replace(simulated_links(), outbox_count_max=20),  # a link ends when more than twice as many are refused
     )
-    Simulation(stage, seed=seed).run(story)
+    Simulation(stage, seed=seed).run(scenario)
 
     assert [[message.value for message, _ in inbox[user.identity]] for user in users] == [[0, 0, 1]] * len(users)
 

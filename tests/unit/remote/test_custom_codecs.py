@@ -43,7 +43,7 @@ class Prices:
         return Price(int(payload))
 
 
-class Scene(NamedTuple):
+class MemberPair(NamedTuple):
     here: Cluster
     pid: PID
     """An actor of the other member."""
@@ -53,7 +53,7 @@ class Scene(NamedTuple):
 
 
 @pytest.fixture(params=["registered", "serializer"])
-async def scene(request: pytest.FixtureRequest) -> AsyncIterator[Scene]:
+async def pair(request: pytest.FixtureRequest) -> AsyncIterator[MemberPair]:
     got: list[int] = []
 
     async def receive(context: Any) -> str:
@@ -70,48 +70,48 @@ async def scene(request: pytest.FixtureRequest) -> AsyncIterator[Scene]:
                 serializers.register(Price, encode=prices.encode, decode=lambda payload: Price(int(payload)))
         here, there = cluster.members
         await there.subscribe("prices", receive)
-        yield Scene(here, there.system.root.spawn(props), got, there, request.param == "registered")
+        yield MemberPair(here, there.system.root.spawn(props), got, there, request.param == "registered")
 
 
-WAYS: dict[str, Callable[[Scene, Price], Any]] = {
-    "publish": lambda scene, price: scene.here.publisher().publish("prices", price),
-    "publish_batch": lambda scene, price: scene.here.publisher().publish_batch("prices", [price]),
-    "produce": lambda scene, price: scene.here.batching_producer("prices").produce(price),
-    "produce_wait": lambda scene, price: scene.here.batching_producer("prices").produce_wait(price),
-    "request": lambda scene, price: scene.here.request("one", "till", price),
-    "request_or_none": lambda scene, price: scene.here.request_or_none("one", "till", price),
-    "request_async": lambda scene, price: scene.here.system.root.request_async(scene.pid, price),
-    "request_future": lambda scene, price: scene.here.system.root.request_future(scene.pid, price),
-    "send": lambda scene, price: scene.here.system.root.send(scene.pid, price),
-    "send_wait": lambda scene, price: scene.here.system.root.send_wait(scene.pid, price),
-    "timer": lambda scene, price: scene.here.system.root.timers.send_once(0.001, scene.pid, price),
+WAYS: dict[str, Callable[[MemberPair, Price], Any]] = {
+    "publish": lambda pair, price: pair.here.publisher().publish("prices", price),
+    "publish_batch": lambda pair, price: pair.here.publisher().publish_batch("prices", [price]),
+    "produce": lambda pair, price: pair.here.batching_producer("prices").produce(price),
+    "produce_wait": lambda pair, price: pair.here.batching_producer("prices").produce_wait(price),
+    "request": lambda pair, price: pair.here.request("one", "till", price),
+    "request_or_none": lambda pair, price: pair.here.request_or_none("one", "till", price),
+    "request_async": lambda pair, price: pair.here.system.root.request_async(pair.pid, price),
+    "request_future": lambda pair, price: pair.here.system.root.request_future(pair.pid, price),
+    "send": lambda pair, price: pair.here.system.root.send(pair.pid, price),
+    "send_wait": lambda pair, price: pair.here.system.root.send_wait(pair.pid, price),
+    "timer": lambda pair, price: pair.here.system.root.timers.send_once(0.001, pair.pid, price),
 }
 
 
 @pytest.mark.parametrize("way", WAYS)
-async def test_call_snapshots_argument(scene: Scene, way: str):
+async def test_call_snapshots_argument(pair: MemberPair, way: str):
     price, calls = Price(0), []
 
     for price.cents in range(5):
-        calls.append(WAYS[way](scene, price))
+        calls.append(WAYS[way](pair, price))
     await asyncio.gather(*filter(asyncio.iscoroutine, calls))
-    await until(lambda: len(scene.got) == 5)
+    await until(lambda: len(pair.got) == 5)
 
-    assert sorted(scene.got) == [0, 1, 2, 3, 4]
+    assert sorted(pair.got) == [0, 1, 2, 3, 4]
 
 
-async def test_generator_may_reuse_object(scene: Scene):
+async def test_generator_may_reuse_object(pair: MemberPair):
     price = Price(0)
     prices = (price for price.cents in (1, "no number", 3))
 
-    result = await scene.here.publisher().publish_batch("prices", prices, wait_for="delivered")
+    result = await pair.here.publisher().publish_batch("prices", prices, wait_for="delivered")
 
-    assert scene.got == [1, 3]
+    assert pair.got == [1, 3]
     assert [(place, type(error)) for place, error in result.refused] == [(1, SerializationError)]
 
 
-async def test_encode_error_raises_on_await(scene: Scene):
-    publishing = scene.here.publisher().publish("prices", Price("no number"))
+async def test_encode_error_raises_on_await(pair: MemberPair):
+    publishing = pair.here.publisher().publish("prices", Price("no number"))
 
     with pytest.raises(SerializationError, match="Price"):
         await publishing
@@ -135,34 +135,34 @@ async def test_cached_response_is_unchanged():
     assert again.cents == 1
 
 
-async def test_codec_may_reuse_buffer(scene: Scene):
+async def test_codec_may_reuse_buffer(pair: MemberPair):
     buffer = bytearray()
 
     def encode(price: Price) -> Any:
         buffer[:] = b"%d" % price.cents
         return buffer
 
-    offer = offers_written_by(encode, scene)
+    offer = offers_written_by(encode, pair)
 
     for cents in range(3):
-        scene.here.system.root.send(scene.pid, offer(cents))
-    await scene.here.system.root.request_async(scene.pid, Price(3))
+        pair.here.system.root.send(pair.pid, offer(cents))
+    await pair.here.system.root.request_async(pair.pid, Price(3))
 
-    assert scene.got == [0, 1, 2, 3]
+    assert pair.got == [0, 1, 2, 3]
 
 
-async def test_string_output_fails_one_message(scene: Scene):
-    offer, root = offers_written_by(lambda price: str(price.cents), scene), scene.here.system.root
+async def test_string_output_fails_one_message(pair: MemberPair):
+    offer, root = offers_written_by(lambda price: str(price.cents), pair), pair.here.system.root
 
-    root.send(scene.pid, Price(1))
+    root.send(pair.pid, Price(1))
     with pytest.raises(SerializationError, match=r"Offer could not be encoded.*bytes"):
-        root.send(scene.pid, offer(2))
-    await root.request_async(scene.pid, Price(3))
+        root.send(pair.pid, offer(2))
+    await root.request_async(pair.pid, Price(3))
 
-    assert scene.got == [1, 3]
+    assert pair.got == [1, 3]
 
 
-async def test_error_handler_gets_original_messages(scene: Scene):
+async def test_error_handler_gets_original_messages(pair: MemberPair):
     failed, price = [], Price(0)
 
     async def refuse(_: Any) -> None:
@@ -172,9 +172,9 @@ async def test_error_handler_gets_original_messages(scene: Scene):
         failed.extend(one.cents for one in batch.messages)
         return PublishingErrorDecision.FAIL_BATCH_AND_CONTINUE
 
-    await scene.there.subscribe("offers", refuse)
+    await pair.there.subscribe("offers", refuse)
     config = BatchingProducerConfig(wait_for="delivered", on_error=note)
-    async with scene.here.batching_producer("offers", config) as producer:
+    async with pair.here.batching_producer("offers", config) as producer:
         for price.cents in range(3):
             producer.produce(price)
 
@@ -182,11 +182,11 @@ async def test_error_handler_gets_original_messages(scene: Scene):
 
 
 @pytest.mark.parametrize("in_batch", [False, True])
-async def test_publish_key_covers_snapshot(scene: Scene, in_batch: bool):
+async def test_publish_key_covers_snapshot(pair: MemberPair, in_batch: bool):
     def publish(price: Price, key: str) -> Any:
         if in_batch:
-            return scene.here.publisher().publish_batch("prices", [price], idempotency_key=key)
-        return scene.here.publisher().publish("prices", price, idempotency_key=key)
+            return pair.here.publisher().publish_batch("prices", [price], idempotency_key=key)
+        return pair.here.publisher().publish("prices", price, idempotency_key=key)
 
     price = Price(0)
     first, _ = await asyncio.gather(*[publish(price, str(price.cents)) for price.cents in range(2)])
@@ -196,8 +196,8 @@ async def test_publish_key_covers_snapshot(scene: Scene, in_batch: bool):
         await publish(Price(1), "0")
 
 
-async def test_batch_key_covers_accepted_messages(scene: Scene):
-    publish_batch = scene.here.publisher().publish_batch
+async def test_batch_key_covers_accepted_messages(pair: MemberPair):
+    publish_batch = pair.here.publisher().publish_batch
     first = await publish_batch("prices", [Price(1), object()], idempotency_key="first")
 
     again = await publish_batch("prices", [Price(1)], idempotency_key="first")
@@ -300,30 +300,30 @@ async def test_key_conflict_without_decoder():
     assert raised.value.code == "idempotency_key_reused"
 
 
-def offers_written_by(encode: Callable[[Price], Any], scene: Scene) -> type[Price]:
+def offers_written_by(encode: Callable[[Price], Any], pair: MemberPair) -> type[Price]:
     """A new class that both members know, in the way in which they know `Price`."""
     offer = type("Offer", (Price,), {})
     offers: Any = SimpleNamespace(
         type_name=lambda cls: "Offer" if cls is offer else None, encode=encode, decode=Prices().decode
     )
-    for member in (scene.here, scene.there):
-        if scene.is_registered:
+    for member in (pair.here, pair.there):
+        if pair.is_registered:
             member.remote.serializers.register(offer, encode=encode, decode=lambda payload: Price(int(payload)))
         else:
             member.remote.serializers.add(17, offers)
     return offer
 
 
-async def test_publish_snapshots_custom_model_field(scene: Scene):
+async def test_publish_snapshots_custom_model_field(pair: MemberPair):
     written = pydantic.PlainValidator(lambda one: one), pydantic.PlainSerializer(lambda one: one.cents, return_type=int)
     offer = pydantic.create_model("Offer", cents=(Annotated[Price, *written], ...))
-    for member in (scene.here, scene.there):
+    for member in (pair.here, pair.there):
         member.remote.serializers.register(offer)
-    publish, price, publishes = scene.here.publisher().publish, Price(0), []
+    publish, price, publishes = pair.here.publisher().publish, Price(0), []
     for price.cents in range(3):
         publishes.append(publish("prices", offer(cents=price), wait_for="delivered"))
 
     for one in publishes:
         await one
 
-    assert scene.got == [0, 1, 2]
+    assert pair.got == [0, 1, 2]

@@ -30,15 +30,15 @@ class Diary:
         return [line.removeprefix(f"{name} ") for line in self.lines if line.startswith(f"{name} ")]
 
 
-def in_virtual_time(story: Callable[[ActorSystem], Awaitable[None]]) -> None:
-    """Tell the story of a system of its own, for which waiting costs nothing."""
+def in_virtual_time(scenario: Callable[[ActorSystem], Awaitable[None]]) -> None:
+    """Run the scenario on a new actor system, in virtual time."""
 
-    async def told() -> None:
+    async def run() -> None:
         system = ActorSystem("test", clock=VirtualClock())
-        await story(system)
+        await scenario(system)
         await system.shutdown()
 
-    virtual_clock.run(told())
+    virtual_clock.run(run())
 
 
 def name_of(message: Any) -> str:

@@ -109,13 +109,13 @@ async def test_memory_members_start_without_warning(caplog: pytest.LogCaptureFix
 
 
 def test_simulated_members_start_without_warning(caplog: pytest.LogCaptureFixture):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         await sim.add_member("one")
         assert caplog.messages == []
 
     with caplog.at_level(logging.WARNING):
-        Simulation(Stage()).run(story)
+        Simulation(Stage()).run(scenario)
 
 
 @pytest.mark.short_lease
@@ -139,7 +139,7 @@ async def test_kill_logs_isolation(caplog: pytest.LogCaptureFixture):
 
 
 def test_simulated_reminders_use_virtual_time():
-    async def story(sim: Simulation) -> tuple[date, int]:
+    async def scenario(sim: Simulation) -> tuple[date, int]:
         await sim.open_database()
         began = datetime.fromtimestamp(sim.primary.now_us / 1e6, UTC).date()
         member = await sim.add_member("one")
@@ -148,4 +148,4 @@ def test_simulated_reminders_use_virtual_time():
         await sim.sleep(6)
         return began, await member.process.run(score.win())
 
-    assert Simulation(Stage(kinds=lambda sim: [Score])).run(story) == (date(2023, 11, 14), 2)
+    assert Simulation(Stage(kinds=lambda sim: [Score])).run(scenario) == (date(2023, 11, 14), 2)

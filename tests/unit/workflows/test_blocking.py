@@ -189,7 +189,7 @@ async def test_same_deployment_replays_only_on_retry(cluster, caplog):
 
 
 def test_newer_deployment_resumes_runs():
-    async def story(sim):
+    async def scenario(sim):
         await sim.open_database()
         old = await sim.add_member("old")
         for _ in range(5):
@@ -201,7 +201,7 @@ def test_newer_deployment_resumes_runs():
         await old.leave()
         await until(lambda: effects == ["post"] * 5)
 
-    Simulation(Stage(kinds=lambda _: [Order], extensions=lambda _: [Reminders()]), seed=1).run(story)
+    Simulation(Stage(kinds=lambda _: [Order], extensions=lambda _: [Reminders()]), seed=1).run(scenario)
 
 
 @pytest.mark.parametrize("is_wrapped", [False, True])
@@ -286,7 +286,7 @@ def test_swapped_parameters_block_run():
 
     versions = [Old]
 
-    async def story(sim):
+    async def scenario(sim):
         await sim.open_database()
         old = await sim.add_member("old")
         started = await old.process.run(old.cluster.grain(Old, "1").transfer.start("ada", "bob"))
@@ -301,5 +301,5 @@ def test_swapped_parameters_block_run():
         with pytest.raises(WorkflowBlockedError, match="Restore their order"):
             await new.process.run(run.result())
 
-    Simulation(Stage(kinds=lambda _: versions[-1:], extensions=lambda _: [Reminders()])).run(story)
+    Simulation(Stage(kinds=lambda _: versions[-1:], extensions=lambda _: [Reminders()])).run(scenario)
     assert effects == []

@@ -22,7 +22,7 @@ HISTORY, LEASES = "{dg:shop:0}:M", "{dg:shop:0}:L"
 HOUR_US = 3_600_000_000
 
 
-class Scene:
+class JoinedShard:
     """A server, a storage on it, and the member that joined there."""
 
     def __init__(self, server: RedisServer, storage: RedisIdentityStorage) -> None:
@@ -46,67 +46,67 @@ class Scene:
 
 
 @pytest.fixture(params=ALL_SERVERS)
-async def scene(request: pytest.FixtureRequest) -> AsyncIterator[Scene]:
+async def shard(request: pytest.FixtureRequest) -> AsyncIterator[JoinedShard]:
     async with request.param() as server, storage_on(server) as storage:
-        yield Scene(server, storage)
+        yield JoinedShard(server, storage)
 
 
-async def test_first_replica_preserves_continuity(scene: Scene):
-    generation, alone = (await scene.renew()).generation, scene.replication_id
-    scene.server.reply_to("CONFIG", "SET", "repl-backlog-ttl", "1")
+async def test_first_replica_preserves_continuity(shard: JoinedShard):
+    generation, alone = (await shard.renew()).generation, shard.replication_id
+    shard.server.reply_to("CONFIG", "SET", "repl-backlog-ttl", "1")
 
-    async with type(scene.server)(options={"replicaof": f"127.0.0.1 {scene.server.port}"}):  # type: ignore[call-arg]
-        await until(lambda: scene.replication_id != alone)
-        watched = scene.replication_id
-        assert await scene.goes_on(generation)
-    await until(lambda: scene.replication_id not in (alone, watched))
+    async with type(shard.server)(options={"replicaof": f"127.0.0.1 {shard.server.port}"}):  # type: ignore[call-arg]
+        await until(lambda: shard.replication_id != alone)
+        watched = shard.replication_id
+        assert await shard.goes_on(generation)
+    await until(lambda: shard.replication_id not in (alone, watched))
 
-    assert await scene.goes_on(generation)
+    assert await shard.goes_on(generation)
 
 
-async def test_backup_preserves_continuity(scene: Scene, tmp_path: Path):
+async def test_backup_preserves_continuity(shard: JoinedShard, tmp_path: Path):
     if (redis_cli := shutil.which("redis-cli")) is None:
         pytest.skip("redis-cli is not on PATH")
-    generation, alone = (await scene.renew()).generation, scene.replication_id
-    scene.server.reply_to("CONFIG", "SET", "repl-diskless-sync-delay", "0")
+    generation, alone = (await shard.renew()).generation, shard.replication_id
+    shard.server.reply_to("CONFIG", "SET", "repl-diskless-sync-delay", "0")
 
-    command = (redis_cli, "-p", str(scene.server.port), "--rdb", str(tmp_path / "dump.rdb"))
+    command = (redis_cli, "-p", str(shard.server.port), "--rdb", str(tmp_path / "dump.rdb"))
     await asyncio.to_thread(subprocess.run, command, check=True, capture_output=True, timeout=30)
 
-    assert scene.replication_id != alone
-    assert await scene.goes_on(generation)
+    assert shard.replication_id != alone
+    assert await shard.goes_on(generation)
 
 
-async def test_promotion_breaks_continuity(scene: Scene):
-    generation = (await scene.renew()).generation
-    promote(scene.server)
+async def test_promotion_breaks_continuity(shard: JoinedShard):
+    generation = (await shard.renew()).generation
+    promote(shard.server)
 
-    assert not await scene.goes_on(generation)
+    assert not await shard.goes_on(generation)
 
 
-async def test_lossless_restart_breaks_continuity(scene: Scene):
+async def test_lossless_restart_breaks_continuity(shard: JoinedShard):
     """From 7.0 on the server even remembers its id of before, as it does after a promotion."""
-    generation = (await scene.renew()).generation
-    scene.server.reply_to("CONFIG", "SET", "save", "3600 1")
-    await asyncio.to_thread(scene.server.restart)
+    generation = (await shard.renew()).generation
+    shard.server.reply_to("CONFIG", "SET", "save", "3600 1")
+    await asyncio.to_thread(shard.server.restart)
 
-    assert scene.server.reply_to("EXISTS", HISTORY) == 1
-    assert (await once_available(scene.renew)).generation > generation
-
-
-async def test_old_format_preserves_continuity(scene: Scene):
-    generation, alone = (await scene.renew()).generation, scene.replication_id
-    scene.server.reply_to("HDEL", HISTORY, "run")
-    assert await scene.goes_on(generation)
-
-    async with type(scene.server)(options={"replicaof": f"127.0.0.1 {scene.server.port}"}):  # type: ignore[call-arg]
-        await until(lambda: scene.replication_id != alone)
-
-        assert await scene.goes_on(generation)
+    assert shard.server.reply_to("EXISTS", HISTORY) == 1
+    assert (await once_available(shard.renew)).generation > generation
 
 
-async def test_other_old_format_id_breaks_continuity(scene: Scene):
-    generation = (await scene.renew()).generation
-    scene.server.reply_to("HSET", HISTORY, "rid", "f" * 40)
+async def test_old_format_preserves_continuity(shard: JoinedShard):
+    generation, alone = (await shard.renew()).generation, shard.replication_id
+    shard.server.reply_to("HDEL", HISTORY, "run")
+    assert await shard.goes_on(generation)
 
-    assert not await scene.goes_on(generation)
+    async with type(shard.server)(options={"replicaof": f"127.0.0.1 {shard.server.port}"}):  # type: ignore[call-arg]
+        await until(lambda: shard.replication_id != alone)
+
+        assert await shard.goes_on(generation)
+
+
+async def test_other_old_format_id_breaks_continuity(shard: JoinedShard):
+    generation = (await shard.renew()).generation
+    shard.server.reply_to("HSET", HISTORY, "rid", "f" * 40)
+
+    assert not await shard.goes_on(generation)

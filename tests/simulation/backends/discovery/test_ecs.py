@@ -30,12 +30,12 @@ def test_concurrent_start_duplicates_no_grain(monkeypatch, lookup, delays_s, apa
                 await member.request(f"g{number}", KIND, ACT, 15)
             await sim.sleep(1)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await asyncio.gather(*(start_and_call(sim, place) for place in range(len(delays_s))))
 
     sim = simulation(monkeypatch, delays_s, lookup)
     with quiet():
-        sim.run(story)
+        sim.run(scenario)
 
     assert not list(one_at_a_time(sim.history))
 
@@ -49,7 +49,7 @@ def test_dead_peer_duplicates_no_grain(monkeypatch, lookup, delay_s, crashes):
         await asyncio.gather(*(member.request(f"g{number}", KIND, ACT, 25) for number in range(24)))
         await asyncio.gather(*(member.request(f"g{number}", KIND, ACT, 25) for number in range(24)))
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         former = await sim.add_member("former")
         if crashes:
             former.crash(power=False)
@@ -59,7 +59,7 @@ def test_dead_peer_duplicates_no_grain(monkeypatch, lookup, delay_s, crashes):
 
     sim = simulation(monkeypatch, [delay_s] * 3, lookup)
     with quiet():
-        sim.run(story)
+        sim.run(scenario)
 
     assert not list(one_at_a_time(sim.history))
 
@@ -73,7 +73,7 @@ def test_exiting_peer_duplicates_no_grain(monkeypatch, after_s, crashes):
         for _ in range(2):
             await asyncio.gather(*(member.request(f"g{number}", KIND, ACT, 25) for number in range(12)))
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         former = await sim.add_member("former")
         tasks = asyncio.gather(start_and_call(sim, "a"), start_and_call(sim, "b"))
         await sim.sleep(after_s)
@@ -85,13 +85,13 @@ def test_exiting_peer_duplicates_no_grain(monkeypatch, after_s, crashes):
 
     sim = simulation(monkeypatch, [0, 7, 7], PartitionIdentityLookup)
     with quiet():
-        sim.run(story)
+        sim.run(scenario)
 
     assert not list(one_at_a_time(sim.history))
 
 
 def test_member_with_stale_list_keeps_grains(monkeypatch):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         first = await sim.add_member("a")
         await asyncio.gather(*(first.request(f"g{number}", KIND, ACT) for number in range(24)))
         together = asyncio.gather(*(sim.add_member(name) for name in "bcd"))  # some of them wait for their tags
@@ -104,7 +104,7 @@ def test_member_with_stale_list_keeps_grains(monkeypatch):
     monkeypatch.setattr(LateEcs, "provider", lambda *_: EcsProvider(poll_interval_s=15))
     sim = simulation(monkeypatch, [2] * 5, PartitionIdentityLookup)
     with quiet():
-        sim.run(story)
+        sim.run(scenario)
 
     assert not list(one_at_a_time(sim.history))
 
@@ -117,7 +117,7 @@ def test_grains_recover_from_partly_listed_crash(monkeypatch, lookup, one_leaves
     async def call_all(member: SimulatedMember, prefix: str) -> None:
         await asyncio.gather(*(member.request(f"{prefix}{number}", KIND, ACT, 3) for number in range(60)))
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await call_all(await sim.add_member("a"), "g")
         for name in "bc":
             await sim.sleep(1.5)
@@ -140,7 +140,7 @@ def test_grains_recover_from_partly_listed_crash(monkeypatch, lookup, one_leaves
 
     sim = simulation(monkeypatch, [2] * 4, lookup)
     with quiet():
-        sim.run(story)
+        sim.run(scenario)
 
     assert not list(one_at_a_time(sim.history))
 
@@ -148,7 +148,7 @@ def test_grains_recover_from_partly_listed_crash(monkeypatch, lookup, one_leaves
 @pytest.mark.thorough
 @pytest.mark.parametrize("lookup", [None, PartitionIdentityLookup, ConsistentHashIdentityLookup])
 def test_draining_task_keeps_grains(monkeypatch, lookup):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         a, b, c = await start_members(sim, "abc")
         await sim.sleep(30)
         await call_some(b)
@@ -162,13 +162,13 @@ def test_draining_task_keeps_grains(monkeypatch, lookup):
         assert set(a.active(KIND)) == grains != set()
 
     with quiet():
-        simulation(monkeypatch, [1] * 9, lookup).run(story)
+        simulation(monkeypatch, [1] * 9, lookup).run(scenario)
 
 
 @pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
 @pytest.mark.parametrize("deletes_tags", [False, True], ids=["and does not look", "and has lost its tags"])
 def test_only_peer_keeps_grains_while_stopping(monkeypatch, lookup, deletes_tags):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         former = await sim.add_member("former")
         await call_some(former)
         sim.registry.stop("task-0", deletes_tags=deletes_tags)
@@ -184,13 +184,13 @@ def test_only_peer_keeps_grains_while_stopping(monkeypatch, lookup, deletes_tags
     monkeypatch.setattr(LateEcs, "provider", lambda *_: EcsProvider(poll_interval_s=next(intervals_s)))
     sim = simulation(monkeypatch, [1] * 9, lookup)
     with quiet():
-        sim.run(story)
+        sim.run(scenario)
 
     assert not list(one_at_a_time(sim.history))
 
 
 def test_task_waits_for_untagged_late_poller(monkeypatch):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await call_some(await sim.add_member("former"))
         sim.registry.stop("task-0", deletes_tags=True)
         looks = sim.registry.looks
@@ -203,13 +203,13 @@ def test_task_waits_for_untagged_late_poller(monkeypatch):
     monkeypatch.setattr(LateEcs, "provider", lambda *_: EcsProvider(poll_interval_s=next(intervals_s)))
     sim = simulation(monkeypatch, [0, 0], PartitionIdentityLookup)
     with quiet():
-        sim.run(story)
+        sim.run(scenario)
 
     assert not list(one_at_a_time(sim.history))
 
 
 def test_silent_task_does_not_delay_replacement(monkeypatch):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         former = await sim.add_member("former")
         former.crash(power=False)
         sim.registry.stop("task-0")
@@ -220,24 +220,24 @@ def test_silent_task_does_not_delay_replacement(monkeypatch):
         assert len(member.cluster.members) == 1
 
     with quiet():
-        simulation(monkeypatch, [1] * 2, PartitionIdentityLookup).run(story)
+        simulation(monkeypatch, [1] * 2, PartitionIdentityLookup).run(scenario)
 
 
 def test_starts_despite_unreadable_stopped_tasks(monkeypatch):
     def refused(task: Task) -> None:
         raise StorageUnavailableError("ecs: too many calls")
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await call_some(await sim.add_member("a"))
 
     monkeypatch.setattr(Task, "stopping_tasks", refused)
     with quiet():
-        simulation(monkeypatch, [1], PartitionIdentityLookup).run(story)
+        simulation(monkeypatch, [1], PartitionIdentityLookup).run(scenario)
 
 
 @pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
 def test_task_waits_for_turn_on_last_member(monkeypatch, lookup):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         last = await sim.add_member("last")
         last.spawn(last.cluster.request("g", KIND, Tell(13, timeout_s=2), 30))
         await sim.sleep(0.1)
@@ -250,7 +250,7 @@ def test_task_waits_for_turn_on_last_member(monkeypatch, lookup):
 
     sim = simulation(monkeypatch, [1] * 2, lookup)
     with quiet():
-        sim.run(story)
+        sim.run(scenario)
 
     assert not list(one_at_a_time(sim.history))
 
@@ -263,7 +263,7 @@ def test_stale_list_revives_no_member(monkeypatch):
             raise StorageUnavailableError("ecs: too many calls")
         return tasks(task)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         a, b, c = [await sim.add_member(name) for name in "abc"]
         await sim.sleep(8)
         monkeypatch.setattr(Task, "tasks", refused_to_b)
@@ -276,11 +276,11 @@ def test_stale_list_revives_no_member(monkeypatch):
         assert {member.id for member in b.cluster.members} == {a.id, b.id, d.id}
 
     with quiet():
-        simulation(monkeypatch, [2] * 4, PartitionIdentityLookup).run(story)
+        simulation(monkeypatch, [2] * 4, PartitionIdentityLookup).run(scenario)
 
 
 def test_fast_poller_survives_tag_delay(monkeypatch):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         await sim.add_member("a")
         member = await sim.add_member("b")
@@ -291,18 +291,18 @@ def test_fast_poller_survives_tag_delay(monkeypatch):
 
     monkeypatch.setattr(LateEcs, "provider", lambda *_: EcsProvider(poll_interval_s=1))
     with quiet():
-        simulation(monkeypatch, [0, *[4] * 6]).run(story)
+        simulation(monkeypatch, [0, *[4] * 6]).run(scenario)
 
 
 def test_finding_member_skips_tag_wait(monkeypatch):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.add_member("a")
         began = sim.now
         await sim.add_member("b")
         assert sim.now - began < 1
 
     with quiet():
-        simulation(monkeypatch, [0, 7], PartitionIdentityLookup).run(story)
+        simulation(monkeypatch, [0, 7], PartitionIdentityLookup).run(scenario)
 
 
 @pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
@@ -314,7 +314,7 @@ def test_concurrent_starters_skip_tag_wait_on_contact(monkeypatch, lookup):
         assert sim.now - began < 1.5
         await call_some(member)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         a, _ = [await sim.add_member(name) for name in "ab"]
         await sim.sleep(9)
         await call_some(a)
@@ -323,13 +323,13 @@ def test_concurrent_starters_skip_tag_wait_on_contact(monkeypatch, lookup):
 
     sim = simulation(monkeypatch, [2] * 5, lookup)
     with quiet():
-        sim.run(story)
+        sim.run(scenario)
 
     assert not list(one_at_a_time(sim.history))
 
 
 def test_contact_ends_startup_wait(monkeypatch):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.add_member("a")
         sim.network.cut("a", "b")
         starting = asyncio.ensure_future(sim.add_member("b"))
@@ -341,23 +341,23 @@ def test_contact_ends_startup_wait(monkeypatch):
         await starting
 
     with quiet():
-        simulation(monkeypatch, [0, 0], PartitionIdentityLookup).run(story)
+        simulation(monkeypatch, [0, 0], PartitionIdentityLookup).run(scenario)
 
 
 def test_database_skips_startup_wait(monkeypatch):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         await sim.add_member("a")
         assert sim.now < 1
 
     with quiet():
-        simulation(monkeypatch, [7]).run(story)
+        simulation(monkeypatch, [7]).run(scenario)
 
 
 def test_empty_listing_prevents_lone_start(monkeypatch):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         with pytest.raises(StorageUnavailableError, match="not even this one"):
             await sim.add_member("a")
 
     with quiet():
-        simulation(monkeypatch, [60], PartitionIdentityLookup).run(story)
+        simulation(monkeypatch, [60], PartitionIdentityLookup).run(scenario)

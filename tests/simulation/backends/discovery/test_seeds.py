@@ -38,7 +38,7 @@ FORGOTTEN_S = 15.0
 def test_partition_heals(cut_off: str, for_s: float, gone: str, replaced: str):
     names = "abc" if len(cut_off + gone) == 1 else "abcde"
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         def agree(*names: str) -> bool:
             return all(len(sim.member(name).cluster.member_list.members) == len(names) for name in names)
 
@@ -67,7 +67,7 @@ def test_partition_heals(cut_off: str, for_s: float, gone: str, replaced: str):
         await sim.until(lambda: agree(*rest), 10)
 
     with quiet():
-        Simulation(SEEDED).run(story)
+        Simulation(SEEDED).run(scenario)
 
 
 @pytest.mark.parametrize("lookup", thorough_after_first([PartitionIdentityLookup, ConsistentHashIdentityLookup]))
@@ -82,7 +82,7 @@ def test_restarted_seed_duplicates_no_grain(lookup, members, starting, power):
         for number in range(12):
             await member.request(f"g{number}", KIND, ACT, 15)
 
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         seed, *_ = [await sim.add_member(name) for name in members]
         await sim.sleep(3)
         for number in range(12):
@@ -94,14 +94,14 @@ def test_restarted_seed_duplicates_no_grain(lookup, members, starting, power):
 
     sim = Simulation(replace(SEEDED, config=simulated_config(LeaseConfig()), lookup=lambda *_: lookup()))
     with quiet():
-        sim.run(story)
+        sim.run(scenario)
 
     assert not list(one_at_a_time(sim.history))
 
 
 @pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
 def test_restarted_seed_waits_for_last_members_turn(lookup):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         seed, last = [await sim.add_member(name) for name in "ab"]
         await sim.sleep(3)
         await asyncio.gather(*(last.request(f"g{number}", KIND, ACT, 5) for number in range(30)))
@@ -119,7 +119,7 @@ def test_restarted_seed_waits_for_last_members_turn(lookup):
     config = replace(simulated_config(LeaseConfig()), shutdown_timeout_s=15)
     sim = Simulation(replace(SEEDED, config=config, lookup=lambda *_: lookup()))
     with quiet():
-        sim.run(story)
+        sim.run(scenario)
 
     assert not list(one_at_a_time(sim.history))
 
@@ -131,7 +131,7 @@ def test_restarted_seed_waits_for_last_members_turn(lookup):
     ids=["for long", "and another one joins"],
 )
 def test_activation_waits_for_leavers_turn(lookup, turn_s, called_after_s, caller):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         a, _, c = [await sim.add_member(name) for name in "abc"]
         await sim.sleep(3)
         await asyncio.gather(*(a.request(f"g{number}", KIND, ACT, 5) for number in range(30)))
@@ -150,13 +150,13 @@ def test_activation_waits_for_leavers_turn(lookup, turn_s, called_after_s, calle
     config = replace(simulated_config(LeaseConfig()), shutdown_timeout_s=15)
     sim = Simulation(replace(SEEDED, config=config, lookup=lambda *_: lookup()))
     with quiet():
-        sim.run(story)
+        sim.run(scenario)
 
     assert not list(one_at_a_time(sim.history))
 
 
 def test_new_owner_waits_for_turn_beyond_lease():
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         first = await sim.add_member("a")
         await asyncio.gather(*(first.request(f"g{number}", KIND, ACT, 5) for number in range(12)))
         turns = [asyncio.ensure_future(first.request(f"g{number}", KIND, Tell(4.5), 20)) for number in range(12)]
@@ -168,13 +168,13 @@ def test_new_owner_waits_for_turn_beyond_lease():
     config = simulated_config(LeaseConfig.fast())
     sim = Simulation(replace(SEEDED, config=config, lookup=lambda *_: ConsistentHashIdentityLookup()))
     with quiet():
-        sim.run(story)
+        sim.run(scenario)
 
     assert not list(one_at_a_time(sim.history))
 
 
 def test_incompatible_seed_cannot_restart():
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         seed, *others = [await sim.add_member(name) for name in "abc"]
         await sim.sleep(3)
         ids = [one.id for one in others]
@@ -187,7 +187,7 @@ def test_incompatible_seed_cannot_restart():
         assert [one.id for one in others if one.is_running] == ids
 
     with quiet():
-        Simulation(SEEDED).run(story)
+        Simulation(SEEDED).run(scenario)
 
 
 WITH_DATABASE = replace(STAGE, config=CONFIG, registry=Seeds)
@@ -207,7 +207,7 @@ async def add_misfit(sim: Simulation, name: str) -> SimulatedMember:
     ids=["of two", "of three", "after a loss of power", "and another one like it finds it first"],
 )
 def test_incompatible_seed_with_database_starts_then_stops(members: str, starting: str, crashes: bool):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         seed, *others = [await sim.add_member(name) for name in members]
         await sim.sleep(10)
@@ -226,11 +226,11 @@ def test_incompatible_seed_with_database_starts_then_stops(members: str, startin
         assert [one.id for one in others if one.is_running] == ids
 
     with quiet():
-        Simulation(WITH_DATABASE).run(story)
+        Simulation(WITH_DATABASE).run(scenario)
 
 
 def test_incompatible_loner_spares_returning_seed():
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         seed, other = await start_members(sim, "ab")
         await sim.sleep(10)
         await seed.leave()
@@ -246,11 +246,11 @@ def test_incompatible_loner_spares_returning_seed():
         assert {member.id for member in other.cluster.members} == {seed.id, other.id}
 
     with quiet():
-        Simulation(WITH_DATABASE).run(story)
+        Simulation(WITH_DATABASE).run(scenario)
 
 
 def test_lone_seed_survives_incompatible_newcomers():
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         seed = await sim.add_member("a")
         with pytest.raises(HandshakeError, match="settings"):
@@ -265,13 +265,13 @@ def test_lone_seed_survives_incompatible_newcomers():
         assert seed.is_running
 
     with quiet():
-        Simulation(WITH_DATABASE).run(story)
+        Simulation(WITH_DATABASE).run(scenario)
 
 
 @pytest.mark.parametrize("apart_s", [0.3, 2.0, 3.5])
 @pytest.mark.parametrize("names", ["xa", "ax"], ids=["the seed comes second", "the seed comes first"])
 def test_older_of_two_incompatible_loners_stays(names: str, apart_s: float):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         sim.network.cut("a", "x")
         earlier = await sim.add_member(names[0])
@@ -283,12 +283,12 @@ def test_older_of_two_incompatible_loners_stays(names: str, apart_s: float):
         assert earlier.is_running
 
     with quiet():
-        Simulation(WITH_DATABASE).run(story)
+        Simulation(WITH_DATABASE).run(scenario)
 
 
 @pytest.mark.parametrize("poll_interval_s", thorough_after_first([0.1, 0.2, 0.5]))
 def test_incompatible_seed_stops_despite_fast_polling(monkeypatch, poll_interval_s: float):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         seed, other = await start_members(sim, "ab")
         await sim.sleep(10)
         seed.crash(power=False)
@@ -300,12 +300,12 @@ def test_incompatible_seed_stops_despite_fast_polling(monkeypatch, poll_interval
 
     monkeypatch.setattr(Seeds, "provider", lambda *_: SeedProvider("127.0.0.1:10000", poll_interval_s=poll_interval_s))
     with quiet():
-        Simulation(WITH_DATABASE).run(story)
+        Simulation(WITH_DATABASE).run(scenario)
 
 
 @pytest.mark.parametrize("later_s", [0, 0.001, 0.003, 0.01])
 def test_join_succeeds_despite_incompatible_seed(monkeypatch, later_s: float):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await start_members(sim, "ab")
         await sim.sleep(1)
 
@@ -320,12 +320,12 @@ def test_join_succeeds_despite_incompatible_seed(monkeypatch, later_s: float):
     seeds = [f"127.0.0.1:{port}" for port in (10000, 10001, 10002)]
     monkeypatch.setattr(Seeds, "provider", lambda *_: SeedProvider(*seeds))
     with quiet():
-        Simulation(WITH_DATABASE).run(story)
+        Simulation(WITH_DATABASE).run(scenario)
 
 
 @pytest.mark.parametrize("crashes", [False, True], ids=["has left", "was killed"])
 def test_client_with_stale_list_finds_restarted_seed(crashes: bool):
-    async def story(sim: Simulation) -> None:
+    async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         former = await sim.add_member("a")
         client = await sim.add_client("web")
@@ -339,4 +339,4 @@ def test_client_with_stale_list_finds_restarted_seed(crashes: bool):
         await sim.until(lambda: [member.id for member in client.cluster.members] == [seed.id], 3)
 
     with quiet():
-        Simulation(replace(WITH_DATABASE, config=simulated_config(LeaseConfig()))).run(story)
+        Simulation(replace(WITH_DATABASE, config=simulated_config(LeaseConfig()))).run(scenario)

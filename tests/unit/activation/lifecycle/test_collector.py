@@ -35,7 +35,7 @@ def test_idle_time_starts_after_turn() -> None:
         await asyncio.sleep(30.0)
         return "slept"
 
-    async def story(system: ActorSystem) -> None:
+    async def scenario(system: ActorSystem) -> None:
         pid = system.root.spawn(Props.from_function(receive, messages_only=True))
         async with swept(system, pid) as gone:
             await system.root.request_async(pid, "sleep", 60.0)
@@ -44,7 +44,7 @@ def test_idle_time_starts_after_turn() -> None:
             await asyncio.sleep(5.0)
             assert gone
 
-    in_virtual_time(story)
+    in_virtual_time(scenario)
 
 
 async def quick(context: Context) -> object:
@@ -73,7 +73,7 @@ async def by_a_copy_of_its_pid(context):
 
 @pytest.mark.parametrize("receive", [quick, waiting, asking, by_a_copy_of_its_pid])
 def test_self_messages_and_timeouts_are_not_activity(receive: Any) -> None:
-    async def story(system: ActorSystem) -> None:
+    async def scenario(system: ActorSystem) -> None:
         pid = system.root.spawn(Props.from_function(receive, messages_only=True))
         async with swept(system, pid) as gone:
             await system.root.request_async(pid, "begin")
@@ -84,4 +84,4 @@ def test_self_messages_and_timeouts_are_not_activity(receive: Any) -> None:
             await asyncio.sleep(30.0 if receive is waiting else 6.0)  # each sweep may meet that one in a turn
             assert gone
 
-    in_virtual_time(story)
+    in_virtual_time(scenario)

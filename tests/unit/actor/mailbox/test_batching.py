@@ -61,7 +61,7 @@ def test_batch_resets_receive_timeout_like_its_messages() -> None:
     class Quiet(NotInfluenceReceiveTimeout):
         pass
 
-    async def story(system: ActorSystem) -> None:
+    async def scenario(system: ActorSystem) -> None:
         timeouts = 0
 
         def receive(context: Context) -> None:
@@ -78,7 +78,7 @@ def test_batch_resets_receive_timeout_like_its_messages() -> None:
                 await asyncio.sleep(5.0)
             assert bool(timeouts) is is_idle
 
-    in_virtual_time(story)
+    in_virtual_time(scenario)
 
 
 async def test_backlog_arrives_as_one_ordered_batch(system: ActorSystem) -> None:

@@ -272,7 +272,7 @@ def process(server: MemoryRegistry, number: int, lease: LeaseConfig) -> tuple[Re
 
 
 def test_shorter_lease_removes_no_member():
-    async def story() -> None:
+    async def scenario() -> None:
         server = MemoryRegistry(Judge())
         slow = LeaseConfig(ttl_s=15, renew_interval_s=2.5, margin_s=3.5, gap_s=3, quarantine_s=20, storage_timeout_s=2)
         processes = [process(server, 1, slow), process(server, 2, LeaseConfig.for_tests())]
@@ -285,11 +285,11 @@ def test_shorter_lease_removes_no_member():
         assert processes[0][1].losses == []
 
     with capture_logs():
-        virtual_clock.run(story())
+        virtual_clock.run(scenario())
 
 
 def test_member_survives_predecessor_in_restored_backup():
-    async def story() -> None:
+    async def scenario() -> None:
         server = MemoryRegistry(Judge())
         earlier = [process(server, number, LEASE) for number in (1, 2)]
         for provider, services in earlier:
@@ -310,11 +310,11 @@ def test_member_survives_predecessor_in_restored_backup():
         assert member.seen == ["m3"]
 
     with capture_logs():
-        virtual_clock.run(story())
+        virtual_clock.run(scenario())
 
 
 def test_joiner_removes_no_member_after_write_outage():
-    async def story(for_s: float) -> None:
+    async def scenario(for_s: float) -> None:
         server = MemoryRegistry(Judge())
         (provider, member), (waiting, unreached) = process(server, 1, LEASE), process(server, 2, LEASE)
         await provider.start(member)
@@ -338,7 +338,7 @@ def test_joiner_removes_no_member_after_write_outage():
 
     for hundredths in range(100, 160):
         with capture_logs():
-            virtual_clock.run(story(LEASE.ttl_s * hundredths / 100))
+            virtual_clock.run(scenario(LEASE.ttl_s * hundredths / 100))
 
 
 @pytest.mark.parametrize(
@@ -350,7 +350,7 @@ def test_read_outage_removes_member_unless_global(monkeypatch, failing, ttls, li
     async def refuse() -> None:
         raise StorageUnavailableError("too many requests")
 
-    async def story() -> None:
+    async def scenario() -> None:
         server = MemoryRegistry(Judge())
         processes = [process(server, number, LEASE) for number in (1, 2)]
         for provider, services in processes:
@@ -368,4 +368,4 @@ def test_read_outage_removes_member_unless_global(monkeypatch, failing, ttls, li
         assert processes[0][1].seen == listed
 
     with capture_logs():
-        virtual_clock.run(story())
+        virtual_clock.run(scenario())

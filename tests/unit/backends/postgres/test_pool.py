@@ -49,7 +49,7 @@ async def use(pool: PostgresPool, for_s: float) -> Any:
 
 
 def test_busy_caller_does_not_overtake_waiter():
-    async def story() -> None:
+    async def scenario() -> None:
         pool, order = pool_of(1), []
 
         async def keep_using(name: str) -> None:
@@ -61,22 +61,22 @@ def test_busy_caller_does_not_overtake_waiter():
 
         assert order == ["backlog", "call"] * 3
 
-    virtual_clock.run(story())
+    virtual_clock.run(scenario())
 
 
 def test_grain_waits_while_pool_makes_progress():
-    async def story() -> None:
+    async def scenario() -> None:
         pool = pool_of(2)
 
         await asyncio.gather(*(use(pool, QUEUE_S / 2) for _ in range(20)))
 
         assert asyncio.get_running_loop().time() == pytest.approx(5 * QUEUE_S, rel=0.01)
 
-    virtual_clock.run(story())
+    virtual_clock.run(scenario())
 
 
 def test_grain_times_out_when_pool_stalls():
-    async def story() -> None:
+    async def scenario() -> None:
         pool = pool_of(1)
         holder = asyncio.create_task(use(pool, 3 * QUEUE_S))
         await asyncio.sleep(1)
@@ -88,12 +88,12 @@ def test_grain_times_out_when_pool_stalls():
         await holder
         await use(pool, 0)
 
-    virtual_clock.run(story())
+    virtual_clock.run(scenario())
 
 
 @pytest.mark.parametrize(("size", "share"), [(3, 2), (6, 4), (10, 8)])
 def test_application_cannot_take_whole_pool(size, share):
-    async def story() -> None:
+    async def scenario() -> None:
         pool = pool_of(size)
         lent = [await pool.lend() for _ in range(share)]
 
@@ -104,11 +104,11 @@ def test_application_cannot_take_whole_pool(size, share):
         await pool.give_back(lent[0])
         await pool.lend()
 
-    virtual_clock.run(story())
+    virtual_clock.run(scenario())
 
 
 def test_cancelled_wait_keeps_application_quota():
-    async def story() -> None:
+    async def scenario() -> None:
         pool = pool_of(1)
         async with pool.connection() as only:
             with pytest.raises(TimeoutError):
@@ -117,4 +117,4 @@ def test_cancelled_wait_keeps_application_quota():
 
         assert await pool.lend() is only
 
-    virtual_clock.run(story())
+    virtual_clock.run(scenario())

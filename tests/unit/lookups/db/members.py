@@ -46,9 +46,9 @@ class Wire:
 
     batch_max = 8
 
-    def __init__(self, world: World, name: str, shards: int | None) -> None:
-        self._world = world
-        self.inner: Any = MemoryIdentityStorage(world.database, shards=shards)
+    def __init__(self, cluster: DbLookupCluster, name: str, shards: int | None) -> None:
+        self._cluster = cluster
+        self.inner: Any = MemoryIdentityStorage(cluster.database, shards=shards)
         self.name = name
         self.cut = False
         self.losing: set[str] = set()
@@ -93,7 +93,7 @@ class Wire:
             await asyncio.sleep(left_s)
 
     async def _call(self, verb: str, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        draw = self._world.random
+        draw = self._cluster.random
         self.calls.append((verb, args))
         await self.awake()
         if self.cut or verb in self.losing or draw.random() < self.loss:
@@ -160,16 +160,16 @@ class TestMember:
 
     __test__ = False
 
-    def __init__(self, world: World, name: str, *, rate: float = 1.0, shards: int | None = 1) -> None:
-        self.world = world
+    def __init__(self, cluster: DbLookupCluster, name: str, *, rate: float = 1.0, shards: int | None = 1) -> None:
+        self.cluster = cluster
         self.name = name
         self.incarnation = 0
         self.member = Member(f"{name}.0", f"{name}:1")
-        self.wire = Wire(world, name, shards)
+        self.wire = Wire(cluster, name, shards)
         self.lookup = DbIdentityLookup(self.wire)
-        self.clock = VirtualClock(rate=rate, offset_s=world.random.uniform(0, 1000))
-        self.config = world.config
-        self.random = random.Random(world.random.random())
+        self.clock = VirtualClock(rate=rate, offset_s=cluster.random.uniform(0, 1000))
+        self.config = cluster.config
+        self.random = random.Random(cluster.random.random())
         self.active: dict[str, Grain] = {}
         self.starting: set[str] = set()
         self.hidden: set[Grain] = set()
@@ -199,10 +199,10 @@ class TestMember:
         return self.member
 
     def say(self, key: str, value: object) -> None:
-        self.world.said[key, self.name] = value
+        self.cluster.said[key, self.name] = value
 
     def said(self, key: str) -> list[object]:
-        return [value for (told, _), value in self.world.said.items() if told == key]
+        return [value for (told, _), value in self.cluster.said.items() if told == key]
 
     def activations(self) -> list[Grain]:
         return list(self.active.values())
@@ -278,7 +278,7 @@ class TestMember:
         await self.wire.awake()
         if not grain.may_act:
             return "fenced"
-        self.world.effect(grain)
+        self.cluster.effect(grain)
         return "ok"
 
     async def deactivate(self, name: str) -> None:
@@ -321,7 +321,7 @@ class TestMember:
                     return "later"
                 case Granted():
                     grain = Grain(self, name, admission)
-            self.world.granted(grain)
+            self.cluster.granted(grain)
             self.hidden.add(grain)
             await asyncio.sleep(starting_s)
             await self.wire.awake()
@@ -352,7 +352,7 @@ class TestMember:
         return f"TestMember({self.id}, {sorted(self.active)})"
 
 
-class World:
+class DbLookupCluster:
     """The database, the members, and the judge."""
 
     def __init__(self, *, seed: int = 0, lease: LeaseConfig = LEASE) -> None:

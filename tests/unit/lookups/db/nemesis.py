@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 
 from dbgrains.backends.memory.database import MemorySnapshot
 from dbgrains.errors import DbgrainsError
-from tests.unit.lookups.db.members import CLUSTER, TestMember, World
+from tests.unit.lookups.db.members import CLUSTER, DbLookupCluster, TestMember
 
 NAMES = ("g0", "g1", "g2", "g3", "g4")
 MEMBERS = 4
@@ -23,8 +23,8 @@ largest."""
 class Storm:
     """One run."""
 
-    def __init__(self, world: World, faults: Sequence[str], *, until_s: float) -> None:
-        self.world = world
+    def __init__(self, cluster: DbLookupCluster, faults: Sequence[str], *, until_s: float) -> None:
+        self.cluster = cluster
         self.faults = faults
         self.until_s = until_s
         self.schedule: list[str] = []
@@ -36,17 +36,17 @@ class Storm:
         self._joining: set[TestMember] = set()
 
     async def run(self) -> None:
-        world = self.world
+        cluster = self.cluster
         for _ in range(MEMBERS):
             await self._new_member()
-        self._spawn(world.watch())
+        self._spawn(cluster.watch())
         self._spawn(self._snapshot_every_second())
         for _ in range(4):
             self._spawn(self._client())
-        await world.opened()
-        while world.now < self.until_s:
-            await asyncio.sleep(world.random.uniform(2, 15))
-            await self._strike(world.random.choice(self.faults))
+        await cluster.opened()
+        while cluster.now < self.until_s:
+            await asyncio.sleep(cluster.random.uniform(2, 15))
+            await self._strike(cluster.random.choice(self.faults))
         await self._heal()
         await self._everything_answers()
         for task in self._tasks:
@@ -55,7 +55,7 @@ class Storm:
     # --- load
 
     async def _client(self) -> None:
-        draw = self.world.random
+        draw = self.cluster.random
         known: dict[str, TestMember] = {}
         while True:
             await asyncio.sleep(draw.expovariate(8))
@@ -75,7 +75,7 @@ class Storm:
                     known[name] = owner
 
     async def _ask(self, member: TestMember, name: str) -> str:
-        draw = self.world.random
+        draw = self.cluster.random
         try:
             async with asyncio.timeout(draw.choice((0.3, 2.0, 5.0))):
                 answer = await member.call(name, starting_s=draw.uniform(0, 0.5), turn_s=draw.uniform(0, 0.05))
@@ -91,8 +91,8 @@ class Storm:
     # --- faults
 
     async def _strike(self, fault: str) -> None:
-        world, draw = self.world, self.world.random
-        self.schedule.append(f"{world.now:.2f} {fault}")
+        cluster, draw = self.cluster, self.cluster.random
+        self.schedule.append(f"{cluster.now:.2f} {fault}")
         alive = self._alive()
         victim = draw.choice(alive)
         match fault:
@@ -105,28 +105,28 @@ class Storm:
                 victim.wire.cut = True
                 self._after(draw.choice((1, 3, 6, 20)), lambda: setattr(victim.wire, "cut", False))
             case "down":
-                database = world.database
+                database = cluster.database
                 database.stall()
                 self._after(draw.choice((1, 3, 8, 30)), database.resume)
             case "flush":
-                world.database.flush()
+                cluster.database.flush()
             case "restart":
-                world.database.restart(lose_after=draw.choice(self._snapshots[-3:]))
+                cluster.database.restart(lose_after=draw.choice(self._snapshots[-3:]))
             case "promotion":
                 self._promote([])
             case "split":
                 self._promote([one for one in alive if draw.random() < 0.5])
             case "clock forward":
-                world.database.step_clock(draw.choice((draw.uniform(0, 3), draw.uniform(0, 3), 10, 3600)))
+                cluster.database.step_clock(draw.choice((draw.uniform(0, 3), draw.uniform(0, 3), 10, 3600)))
             case "clock back":
-                world.database.step_clock(-draw.choice((0.5, 5, 30, 3600)))
+                cluster.database.step_clock(-draw.choice((0.5, 5, 30, 3600)))
             case "lossy":
                 loss, late, lag_s = draw.choice((0.05, 0.25)), 0.05, draw.choice((0, 0.05, 0.3))
                 for member in alive:
                     member.wire.loss, member.wire.late, member.wire.lag_s = loss, late, lag_s
                 self._after(draw.uniform(3, 20), self._calm)
             case "kill" if len(alive) > 1:
-                world.database.shard(CLUSTER, 0).kill(world.database.moment, [victim.id], None)
+                cluster.database.shard(CLUSTER, 0).kill(cluster.database.moment, [victim.id], None)
             case "leave" if len(alive) > 2 and victim.lookup._services is not None:
                 self._leaving.add(victim)
                 self._spawn(self._leave(victim))
@@ -136,21 +136,21 @@ class Storm:
 
     async def _leave(self, member: TestMember) -> None:
         await member.stop()
-        self.world.members.remove(member)
+        self.cluster.members.remove(member)
         self._leaving.discard(member)
         await self._new_member()
 
     def _promote(self, behind: list[TestMember]) -> None:
         """A replica without the newest data takes over; `behind` stay with the old primary for a while."""
-        world, draw = self.world, self.world.random
-        old = world.database
+        cluster, draw = self.cluster, self.cluster.random
+        old = cluster.database
         old.resume()
         new = old.promote(lose_after=draw.choice(self._snapshots[-3:]), seed=draw.randrange(2**30))
         new.step_clock(draw.uniform(-0.3, 0.3))
-        world.database = new
+        cluster.database = new
         self._snapshots.clear()
         self._snapshots.append(new.snapshot())
-        for member in (*world.members, *self._joining):
+        for member in (*cluster.members, *self._joining):
             if member not in behind:
                 member.wire.inner.database = new
 
@@ -159,29 +159,29 @@ class Storm:
                 if member.wire.inner.database is old:
                     member.wire.inner.database = new
 
-        allowance_s = world.config.lease.quarantine_s - world.config.lease.ttl_s
+        allowance_s = cluster.config.lease.quarantine_s - cluster.config.lease.ttl_s
         self._after(draw.uniform(0.2, allowance_s - 0.5), follow)
 
     # --- healing
 
     async def _heal(self) -> None:
-        world = self.world
+        cluster = self.cluster
         self._calm()
-        world.database.resume()
-        for member in (*world.members, *self._joining):
+        cluster.database.resume()
+        for member in (*cluster.members, *self._joining):
             wire = member.wire
             wire.cut = False
             wire.losing.clear()
-            wire.paused_until = min(wire.paused_until, world.now)
-            wire.inner.database = world.database
-        lease = world.config.lease
+            wire.paused_until = min(wire.paused_until, cluster.now)
+            wire.inner.database = cluster.database
+        lease = cluster.config.lease
         await asyncio.sleep(lease.ttl_s + 3 * lease.quarantine_s)
 
     async def _everything_answers(self) -> None:
         """I12: whoever is asked, and follows, gets an answer."""
         for name in NAMES:
             for _ in range(60):
-                member = self.world.random.choice(self._alive())
+                member = self.cluster.random.choice(self._alive())
                 answer = await self._ask(member, name)
                 if answer.startswith("moved:"):
                     owner = next((one for one in self._alive() if one.id == answer[6:]), None)
@@ -190,23 +190,23 @@ class Storm:
                     break
                 await asyncio.sleep(0.5)
             else:
-                self.world.violations.append(f"I12: nobody answers for {name}: {answer}")
+                self.cluster.violations.append(f"I12: nobody answers for {name}: {answer}")
 
     # --- helpers
 
     def _alive(self) -> list[TestMember]:
         """Whom a client may ask."""
-        return [one for one in self.world.members if one not in self._leaving and not one.wire.crashed]
+        return [one for one in self.cluster.members if one not in self._leaving and not one.wire.crashed]
 
     def _calm(self) -> None:
-        for member in self.world.members:
+        for member in self.cluster.members:
             member.wire.loss = member.wire.late = member.wire.lag_s = 0.0
 
     async def _new_member(self) -> None:
         self._names += 1
-        rate = 1 + self.world.random.uniform(-2e-3, 2e-3)
-        member = TestMember(self.world, f"m{self._names}", rate=rate)
-        member.wire.inner.database = self.world.database
+        rate = 1 + self.cluster.random.uniform(-2e-3, 2e-3)
+        member = TestMember(self.cluster, f"m{self._names}", rate=rate)
+        member.wire.inner.database = self.cluster.database
         self._joining.add(member)
         while True:
             try:
@@ -215,12 +215,12 @@ class Storm:
                 await asyncio.sleep(1)
             else:
                 self._joining.discard(member)
-                self.world.members.append(member)
+                self.cluster.members.append(member)
                 return
 
     async def _snapshot_every_second(self) -> None:
         while True:
-            self._snapshots.append(self.world.database.snapshot())
+            self._snapshots.append(self.cluster.database.snapshot())
             del self._snapshots[:-3]
             await asyncio.sleep(1)
 

@@ -16,18 +16,20 @@ from dbgrains.lookups.db import claims as claims_module
 from dbgrains.lookups.db.storage import Corrupt, NoLease, StaleRequest
 from dbgrains.model.identity import shard_of
 from dbgrains.testing import virtual_clock
-from tests.unit.lookups.db.members import LEASE, TestMember, World, identity
+from tests.unit.lookups.db.members import LEASE, DbLookupCluster, TestMember, identity
 
 
-def play(story: Callable[[World, TestMember], Awaitable[None]], *, shards: int = 1, calls_wait: bool = True) -> None:
+def run_with_member(
+    scenario: Callable[[DbLookupCluster, TestMember], Awaitable[None]], *, shards: int = 1, calls_wait: bool = True
+) -> None:
     async def stage() -> None:
-        world = World()
+        cluster = DbLookupCluster()
         if not calls_wait:
-            world.config = replace(world.config, waiting_line=None)
-        member = await world.member("one", shards=shards)
-        await world.opened()
+            cluster.config = replace(cluster.config, waiting_line=None)
+        member = await cluster.member("one", shards=shards)
+        await cluster.opened()
         member.wire.calls.clear()
-        await story(world, member)
+        await scenario(cluster, member)
 
     virtual_clock.run(stage())
 
@@ -37,18 +39,18 @@ def calls(member: TestMember, verb: str) -> list[tuple[Any, ...]]:
 
 
 def test_claims_are_batched_per_iteration():
-    async def story(world: World, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
         admissions = await asyncio.gather(*(member.lookup.admit(identity(f"x{n}")) for n in range(8)))
 
         assert all(isinstance(admission, Granted) for admission in admissions)
         assert len({admission.token for admission in admissions}) == 8
         assert [len(args[3]) for args in calls(member, "claim")] == [8]
 
-    play(story)
+    run_with_member(scenario)
 
 
 def test_batch_size_and_concurrency_are_limited():
-    async def story(world: World, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
         running, most = 0, 0
         inner = member.wire.inner.claim
 
@@ -68,11 +70,11 @@ def test_batch_size_and_concurrency_are_limited():
         assert sum(sizes) == 100
         assert most == CALLS_MAX
 
-    play(story)
+    run_with_member(scenario)
 
 
 def test_shards_are_claimed_concurrently():
-    async def story(world: World, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
         names = [f"x{n}" for n in range(8)]
         admissions = await asyncio.gather(*(member.lookup.admit(identity(name)) for name in names))
 
@@ -84,23 +86,23 @@ def test_shards_are_claimed_concurrently():
         assert len(asked) > 1
         assert len({id(admission.gate) for admission in admissions}) == len(asked)
 
-    play(story, shards=4)
+    run_with_member(scenario, shards=4)
 
 
 def test_callers_of_one_identity_share_claim():
-    async def story(world: World, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
         first, second = await asyncio.gather(member.lookup.admit(identity("x")), member.lookup.admit(identity("x")))
 
         assert first == second
         assert [len(args[3]) for args in calls(member, "claim")] == [1]
 
-    play(story)
+    run_with_member(scenario)
 
 
 def test_excess_claims_fail_fast_without_wait_queue(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(claims_module, "QUEUED_REQUESTS_MAX", 20)
 
-    async def story(world: World, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
         results = await asyncio.gather(
             *(member.lookup.admit(identity(f"x{n}")) for n in range(25)), return_exceptions=True
         )
@@ -108,11 +110,11 @@ def test_excess_claims_fail_fast_without_wait_queue(monkeypatch: pytest.MonkeyPa
         assert sum(isinstance(result, Granted) for result in results) == 20
         assert all(isinstance(result, OverloadedError) for result in results[20:])
 
-    play(story, calls_wait=False)
+    run_with_member(scenario, calls_wait=False)
 
 
 def test_abandoned_claim_is_not_sent():
-    async def story(world: World, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
         under_way = []
         for number in range(CALLS_MAX):
             under_way.append(asyncio.create_task(member.lookup.admit(identity(f"x{number}"))))
@@ -127,26 +129,26 @@ def test_abandoned_claim_is_not_sent():
         assert len(claimed) == CALLS_MAX + 1
         assert not any("late" in key for key in claimed)
 
-    play(story)
+    run_with_member(scenario)
 
 
 @pytest.mark.parametrize("after_s", [0.0, 0.001, 0.004, 0.02])
 def test_abandoned_grant_is_released(after_s: float):
-    async def story(world: World, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
         asking = asyncio.create_task(member.lookup.admit(identity("x")))
         await asyncio.sleep(after_s)
         asking.cancel()
         await asyncio.wait({asking})
 
-        await world.until(lambda: not calls(member, "claim") or calls(member, "release") or not asking.cancelled(), 1)
+        await cluster.until(lambda: not calls(member, "claim") or calls(member, "release") or not asking.cancelled(), 1)
         await asyncio.sleep(0.1)
-        assert (world.record("x") is None) == asking.cancelled()
+        assert (cluster.record("x") is None) == asking.cancelled()
 
-    play(story)
+    run_with_member(scenario)
 
 
 def test_cancellation_racing_reply_leaks_nothing(monkeypatch: pytest.MonkeyPatch):
-    async def story(world: World, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
         asking = asyncio.create_task(member.lookup.admit(identity("x")))
         claims = member.lookup._incarnation._sessions[0].claims
         settle = claims._deliver
@@ -159,13 +161,13 @@ def test_cancellation_racing_reply_leaks_nothing(monkeypatch: pytest.MonkeyPatch
         await asyncio.wait({asking})
 
         assert asking.cancelled()
-        await world.until(lambda: world.record("x") is None, 1)
+        await cluster.until(lambda: cluster.record("x") is None, 1)
 
-    play(story)
+    run_with_member(scenario)
 
 
 def test_shared_claim_outlives_first_caller():
-    async def story(world: World, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
         first = asyncio.create_task(member.lookup.admit(identity("x")))
         await asyncio.sleep(0.001)
         first.cancel()
@@ -174,24 +176,24 @@ def test_shared_claim_outlives_first_caller():
 
         assert isinstance(admission, Granted)
         assert len(calls(member, "claim")) == 1
-        assert world.record("x").token == admission.token
+        assert cluster.record("x").token == admission.token
 
-    play(story)
+    run_with_member(scenario)
 
 
 def test_owned_identity_returns_owner():
-    async def story(world: World, member: TestMember) -> None:
-        other = await world.member("two")
+    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+        other = await cluster.member("two")
         assert await other.call("x") == "ok"
 
         assert await member.lookup.admit(identity("x")) == Elsewhere(other.id, "two:1")
 
-    play(story)
+    run_with_member(scenario)
 
 
 def test_closed_shard_returns_delay():
-    async def story(world: World, member: TestMember) -> None:
-        world.database.flush()
+    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+        cluster.database.flush()
         await asyncio.sleep(1)
 
         later = await member.lookup.admit(identity("x"))
@@ -200,11 +202,11 @@ def test_closed_shard_returns_delay():
         assert 0 < later.retry_after_s <= LEASE.renew_interval_s
         assert "no new activations" in later.reason
 
-    play(story)
+    run_with_member(scenario)
 
 
 def test_unknown_member_renews_before_claiming():
-    async def story(world: World, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
         answers: list[Any] = [[NoLease()]]
         inner = member.wire.inner.claim
 
@@ -212,17 +214,17 @@ def test_unknown_member_renews_before_claiming():
             return answers.pop() if answers else await inner(*args, **named)
 
         member.wire.inner.claim = claim  # type: ignore[method-assign]
-        await world.until(lambda: calls(member, "renew"), 1)
+        await cluster.until(lambda: calls(member, "renew"), 1)
         member.wire.calls.clear()
 
         assert isinstance(await member.lookup.admit(identity("x")), Granted)
         assert [verb for verb, _ in member.wire.calls][:3] == ["claim", "renew", "claim"]
 
-    play(story)
+    run_with_member(scenario)
 
 
 def test_superseded_claim_retries_with_higher_number():
-    async def story(world: World, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
         answers: list[Any] = [[StaleRequest(5)]]
         inner = member.wire.inner.claim
 
@@ -235,28 +237,28 @@ def test_superseded_claim_retries_with_higher_number():
         first, second = (args[3][0][1] for args in calls(member, "claim"))
         assert second > first
 
-    play(story)
+    run_with_member(scenario)
 
 
 def test_claim_after_data_loss_is_not_duplicate():
     """Its record may be there, with the old number, in a picture of before somebody else owned the identity."""
 
-    async def story(world: World, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
         member.wire.deaf_to.add("claim")
         asking = asyncio.create_task(member.lookup.admit(identity("x")))
-        await world.until(lambda: world.record("x") is not None)
-        world.database.restart()
+        await cluster.until(lambda: cluster.record("x") is not None)
+        cluster.database.restart()
         member.wire.deaf_to.clear()
 
         assert isinstance(await asking, Later)
         first, *_, last = (args[3][0][1] for args in calls(member, "claim"))
         assert last > first
 
-    play(story)
+    run_with_member(scenario)
 
 
 def test_corrupt_record_fails_only_its_claim():
-    async def story(world: World, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
         inner = member.wire.inner.claim
 
         async def claim(*args: Any, **named: Any) -> Any:
@@ -272,11 +274,11 @@ def test_corrupt_record_fails_only_its_claim():
         assert isinstance(fine, Granted)
         assert isinstance(corrupt, StorageCorruptError)
 
-    play(story)
+    run_with_member(scenario)
 
 
 def test_invalid_reply_fails_all_callers():
-    async def story(world: World, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
         async def claim(*args: Any, **named: Any) -> Any:
             return []
 
@@ -285,25 +287,25 @@ def test_invalid_reply_fails_all_callers():
         with pytest.raises(StorageUnavailableError, match="0 answers to 1"):
             await member.lookup.admit(identity("x"))
 
-    play(story)
+    run_with_member(scenario)
 
 
 def test_claims_time_out_within_deadline():
-    async def story(world: World, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
         member.wire.losing.add("claim")
-        began = world.now
+        began = cluster.now
 
         with pytest.raises(StorageUnavailableError):
             await member.lookup.admit(identity("x"))
 
-        assert world.now - began <= LEASE.ttl_s - LEASE.margin_s
+        assert cluster.now - began <= LEASE.ttl_s - LEASE.margin_s
         assert len(calls(member, "claim")) == 3
 
-    play(story)
+    run_with_member(scenario)
 
 
 def test_releases_are_batched():
-    async def story(world: World, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
         names = [f"x{n}" for n in range(8)]
         granted = await asyncio.gather(*(member.lookup.admit(identity(name)) for name in names))
 
@@ -311,43 +313,43 @@ def test_releases_are_batched():
             *(member.lookup.release(identity(name), one.token) for name, one in zip(names, granted, strict=True))
         )
 
-        assert all(world.record(name) is None for name in names)
+        assert all(cluster.record(name) is None for name in names)
         assert [len(args[2]) for args in calls(member, "release")] == [8]
 
-    play(story)
+    run_with_member(scenario)
 
 
 def test_release_waits_one_attempt_and_never_raises():
-    async def story(world: World, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
         granted = await member.lookup.admit(identity("x"))
         member.wire.losing.add("release")
-        began = world.now
+        began = cluster.now
 
         await member.lookup.release(identity("x"), granted.token)
 
-        assert world.now - began <= LEASE.storage_timeout_s + 0.01
+        assert cluster.now - began <= LEASE.storage_timeout_s + 0.01
 
-    play(story)
+    run_with_member(scenario)
 
 
 def test_stale_release_keeps_newer_record():
-    async def story(world: World, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
         old = await member.lookup.admit(identity("x"))
         new = await member.lookup.admit(identity("x"))
 
         await asyncio.gather(member.lookup.release(identity("x"), old.token), member.lookup.release(identity("y"), 1))
-        assert world.record("x").token == new.token
+        assert cluster.record("x").token == new.token
 
         await asyncio.gather(
             member.lookup.release(identity("x"), new.token), member.lookup.release(identity("x"), old.token)
         )
-        assert world.record("x") is None
+        assert cluster.record("x") is None
 
-    play(story)
+    run_with_member(scenario)
 
 
 def test_finds_are_batched():
-    async def story(world: World, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
         assert await member.call("x") == "ok"
         found, again, nothing = await asyncio.gather(
             member.lookup.find(identity("x")), member.lookup.find(identity("x")), member.lookup.find(identity("y"))
@@ -359,4 +361,4 @@ def test_finds_are_batched():
         assert nothing is None
         assert len(calls(member, "lookup")) == 1
 
-    play(story)
+    run_with_member(scenario)

@@ -10,7 +10,7 @@ import structlog
 
 from dbgrains.testing import virtual_clock
 from tests.support.parameters import thorough_after_first
-from tests.unit.lookups.db.members import World
+from tests.unit.lookups.db.members import DbLookupCluster
 from tests.unit.lookups.db.nemesis import FAULTS, Storm
 
 SEEDS = range(int(os.environ.get("DBGRAINS_STORMS_FROM", "0")), int(os.environ.get("DBGRAINS_STORMS", "10")))
@@ -42,12 +42,12 @@ def test_single_activation_and_recovery_under_faults(seed: int):
     clock steps, lost and late messages, kill, leave); then healing, then everybody must answer.
     """
 
-    async def story() -> Storm:
-        storm = Storm(World(seed=seed), weather(seed), until_s=STORM_S)
+    async def scenario() -> Storm:
+        storm = Storm(DbLookupCluster(seed=seed), weather(seed), until_s=STORM_S)
         await storm.run()
         return storm
 
-    storm = virtual_clock.run(story())
+    storm = virtual_clock.run(scenario())
 
-    assert storm.world.violations[:3] == [], f"seed {seed}, schedule: {storm.schedule}"
-    assert storm.world.effects > 200
+    assert storm.cluster.violations[:3] == [], f"seed {seed}, schedule: {storm.schedule}"
+    assert storm.cluster.effects > 200

@@ -22,25 +22,25 @@ from dbgrains.model.topology import Member, Topology, View, ViewTag
 from dbgrains.testing import virtual_clock
 from dbgrains.testing.waiting import until
 from dbgrains.wire.lookup_pb2 import LATER, Chunk, Claims, Find, Identities, Pull, Releases, Supersede
-from tests.simulation.support.lookup_members import KIND, LEASE, SLOTS, SimulatedMember, World
+from tests.simulation.support.lookup_members import KIND, LEASE, SLOTS, LookupCluster, SimulatedMember
 
 
 def in_a_cluster(
-    story: Callable[[World, list[SimulatedMember]], Coroutine[Any, Any, None]],
+    scenario: Callable[[LookupCluster, list[SimulatedMember]], Coroutine[Any, Any, None]],
     make: Any = None,
     *,
     ordered: bool = True,
 ) -> None:
-    """Run `story` with three members of a cluster that agree."""
+    """Run `scenario` with three members of a cluster that agree."""
 
     async def run() -> None:
-        world = World(7, make or (lambda: PartitionIdentityLookup(slots=SLOTS)), ordered=ordered)
-        world.wandering = 0.0
-        members = [await world.join() for _ in range(3)]
+        cluster = LookupCluster(7, make or (lambda: PartitionIdentityLookup(slots=SLOTS)), ordered=ordered)
+        cluster.wandering = 0.0
+        members = [await cluster.join() for _ in range(3)]
         await asyncio.sleep(2.0)
-        assert await world.request("up", within_s=5.0) == "ok"
-        await story(world, members)
-        assert world.violations == []
+        assert await cluster.request("up", within_s=5.0) == "ok"
+        await scenario(cluster, members)
+        assert cluster.violations == []
         for member in members:
             member.crash()
             await member.lookup.stop()
@@ -69,7 +69,7 @@ def chunk(
 
 
 def test_claim_from_wrong_view_or_non_member_fails():
-    async def story(world: World, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
         owner, other = members[:2]
         tag = owner.view.tag
         name = own_names(owner)[0]
@@ -85,11 +85,11 @@ def test_claim_from_wrong_view_or_non_member_fails():
 
         assert await owner.lookup.find(ClusterIdentity(KIND, name)) is None
 
-    in_a_cluster(story)
+    in_a_cluster(scenario)
 
 
 def test_possibly_evicted_owner_serves_nothing():
-    async def story(world: World, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
         owner, one = members[:2]
         tag, (name, free, *_) = owner.view.tag, own_names(owner)
         claim(owner, name, by=one.id, tag=tag)
@@ -106,11 +106,11 @@ def test_possibly_evicted_owner_serves_nothing():
         assert owner.answer(SERVICE, Find(kind=KIND, identity=name)).member_id == ""
         owner.cut_off = False
 
-    in_a_cluster(story)
+    in_a_cluster(scenario)
 
 
 def test_first_claim_wins_and_others_get_location():
-    async def story(world: World, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
         owner, one, other = members
         name = own_names(owner)[0]
 
@@ -123,11 +123,11 @@ def test_first_claim_wins_and_others_get_location():
         assert list(again.outcomes) == [0]
         assert again.tokens[0] > first.tokens[0]
 
-    in_a_cluster(story)
+    in_a_cluster(scenario)
 
 
 def test_mismatched_release_is_ignored():
-    async def story(world: World, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
         owner, one = members[:2]
         mine, foreign = own_names(owner)[0], own_names(one)[0]
         token = claim(owner, mine, by=one.id, tag=owner.view.tag).tokens[0]
@@ -143,14 +143,14 @@ def test_mismatched_release_is_ignored():
         owner.answer(SERVICE, Releases(member_id=one.id, ended=identities_to_wire([HeldIdentity(KIND, mine, token)])))
         assert await owner.lookup.find(ClusterIdentity(KIND, mine)) is None
 
-    in_a_cluster(story)
+    in_a_cluster(scenario)
 
 
 def test_unreachable_owner_lets_another_member_activate():
-    async def story(world: World, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
         owner, one, other = members
         name = own_names(owner)[0]
-        world.cuts |= {frozenset((one.name, peer.name)) for peer in (owner, other)}  # so nobody relays
+        cluster.cuts |= {frozenset((one.name, peer.name)) for peer in (owner, other)}  # so nobody relays
 
         first = await one.lookup.admit(ClusterIdentity(KIND, name))
 
@@ -160,33 +160,33 @@ def test_unreachable_owner_lets_another_member_activate():
             await one.lookup.admit(ClusterIdentity(KIND, name))
         assert await other.call(name) == "ok"
 
-    in_a_cluster(story)
+    in_a_cluster(scenario)
 
 
 def test_pending_releases_are_limited(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(claims, "UNRELEASED_MAX", 5)
 
-    async def story(world: World, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
         owner, one, other = members
         names = own_names(owner, 20)
         tokens = [claim(owner, name, by=one.id, tag=owner.view.tag).tokens[0] for name in names]
-        world.cuts |= {frozenset((one.name, peer.name)) for peer in (owner, other)}
+        cluster.cuts |= {frozenset((one.name, peer.name)) for peer in (owner, other)}
 
         for name, token in zip(names, tokens, strict=True):
             await one.lookup.release(ClusterIdentity(KIND, name), token)
 
-        world.cuts.clear()
+        cluster.cuts.clear()
         assert isinstance(owner.lookup, PartitionIdentityLookup)
         known = owner.lookup
         await until(lambda: len([name for _, name, _ in known.entries() if name in names]) == 15)
         for name in names:
-            assert await world.request(name, within_s=5.0) == "ok"
+            assert await cluster.request(name, within_s=5.0) == "ok"
 
-    in_a_cluster(story)
+    in_a_cluster(scenario)
 
 
 def test_missing_duplicate_and_invalid_chunks():
-    async def story(world: World, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
         owner, one = members[:2]
         tag = owner.view.tag
         names = own_names(owner)
@@ -211,11 +211,11 @@ def test_missing_duplicate_and_invalid_chunks():
             assert placement is not None
             assert placement.member_id == one.id
 
-    in_a_cluster(story)
+    in_a_cluster(scenario)
 
 
 def test_younger_duplicate_is_notified_and_reported():
-    async def story(world: World, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
         owner, one, other = members
         tag, (name, second, *_) = owner.view.tag, own_names(owner)
         for number, (who, held) in enumerate(
@@ -234,11 +234,11 @@ def test_younger_duplicate_is_notified_and_reported():
         found = [(log["member"], log["identity"], log["stays_on"]) for log in logs if log["log_level"] == "error"]
         assert found == [(other.id, name, one.id), (one.id, second, other.id)]
 
-    in_a_cluster(story, ordered=False)
+    in_a_cluster(scenario, ordered=False)
 
 
 def test_ordered_owner_keeps_grant_against_late_row():
-    async def story(world: World, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
         owner, one, other = members
         name = own_names(owner)[0]
         assert await one.call(name) == "ok"
@@ -250,16 +250,16 @@ def test_ordered_owner_keeps_grant_against_late_row():
         assert await other.call(name) != "ok"
         assert owner.lookup.duplicates == 0
 
-    in_a_cluster(story)
+    in_a_cluster(scenario)
 
 
 def test_member_deactivates_younger_duplicate():
-    async def story(world: World, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
         owner, one, other = members
         name = own_names(owner)[0]
-        one.world.wandering = 1.0
+        one.cluster.wandering = 1.0
         while await one.call(name) != "ok":
-            await world.request("up", within_s=1.0)
+            await cluster.request("up", within_s=1.0)
         grain = one.active[name]
         held = HeldIdentity(KIND, name, grain.token - 1)
 
@@ -267,17 +267,17 @@ def test_member_deactivates_younger_duplicate():
         for _ in range(200):
             if name not in one.active:
                 break
-            await world.request("up", within_s=1.0)
+            await cluster.request("up", within_s=1.0)
             await asyncio.sleep(0.05)
 
         assert name not in one.active
 
-    in_a_cluster(story, ordered=False)
+    in_a_cluster(scenario, ordered=False)
 
 
 @pytest.mark.parametrize("make", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
 def test_mismatched_columns_are_rejected(make: type):
-    async def story(world: World, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
         owner, one = members[:2]
         broken = Identities(kinds=["a"], kind_rows=[0, 7], names=["x", "y"], tokens=[1, 2])
         message = Chunk(view=tag_to_wire(owner.view.tag), member_id=one.id, session=1, held=broken)
@@ -287,24 +287,24 @@ def test_mismatched_columns_are_rejected(make: type):
         with pytest.raises(SerializationError, match="does not support ViewTag"):
             owner.answer(SERVICE, tag_to_wire(owner.view.tag))
 
-    in_a_cluster(story, lambda: make(slots=SLOTS))
+    in_a_cluster(scenario, lambda: make(slots=SLOTS))
 
 
 @pytest.mark.parametrize("column", ["kinds", "kind_rows", "names", "tokens"])
 def test_oversized_batch_is_rejected_unread(column: str):
-    async def story(world: World, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
         owner, one = members[:2]
         columns: dict[str, Any] = {column: ["x" if column in ("kinds", "names") else 0] * 251}
 
         with pytest.raises(SerializationError, match="names 251 identities; the limit is 250"):
             owner.answer(SERVICE, Releases(member_id=one.id, ended=Identities(**columns)))
 
-    in_a_cluster(story)
+    in_a_cluster(scenario)
 
 
 @pytest.mark.parametrize("make", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
 def test_stale_or_non_member_reminder_is_ignored(make: type):
-    async def story(world: World, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
         owner, one = members[:2]
         tag = owner.view.tag
 
@@ -314,27 +314,27 @@ def test_stale_or_non_member_reminder_is_ignored(make: type):
         assert Verdict(stranger.verdict) is Verdict.NOT_MEMBER
         assert Verdict(older.verdict) is Verdict.OLDER
 
-    in_a_cluster(story, lambda: make(slots=SLOTS))
+    in_a_cluster(scenario, lambda: make(slots=SLOTS))
 
 
 @pytest.mark.parametrize("make", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
 def test_owner_reports_locations(make: type):
-    async def story(world: World, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
         owner = members[0]
         name = own_names(owner)[0]
         assert owner.answer(SERVICE, Find(kind=KIND, identity=name)).member_id == ""
-        assert await world.request(name, within_s=5.0) == "ok"
+        assert await cluster.request(name, within_s=5.0) == "ok"
 
         found = owner.answer(SERVICE, Find(kind=KIND, identity=name))
 
         [host] = [member for member in members if name in member.active]
         assert (found.member_id, found.token) == (host.id, host.active[name].token)
 
-    in_a_cluster(story, lambda: make(slots=SLOTS))
+    in_a_cluster(scenario, lambda: make(slots=SLOTS))
 
 
 def test_view_change_invalidates_unused_grant():
-    async def story(world: World, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
         owner, one = members[:2]
         ask = one.ask
         later = View(one.view.number + 1, Topology([owner.member, one.member]))
@@ -354,13 +354,13 @@ def test_view_change_invalidates_unused_grant():
         assert placement.member_id == one.id, "it was granted"
         assert isinstance(admission, Later)
 
-    in_a_cluster(story)
+    in_a_cluster(scenario)
 
 
 def test_view_change_invalidates_undelivered_grants():
     """What starts after a change is told to nobody: what runs here was counted at the change."""
 
-    async def story(world: World, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
         owner, one = members[:2]
         later = View(one.view.number + 1, Topology([owner.member, one.member]))
         admissions: list[Admission] = []
@@ -390,7 +390,7 @@ def test_view_change_invalidates_undelivered_grants():
         assert 0 < granted_before[0] < len(names)
         assert [type(one) for one in admissions].count(Granted) == granted_before[0]
 
-    in_a_cluster(story)
+    in_a_cluster(scenario)
 
 
 @pytest.mark.parametrize("transfer", ["push", "pull"])
@@ -402,10 +402,10 @@ def test_crash_during_handover_loses_no_identity(transfer: Literal["push", "pull
     monkeypatch.setattr(sender, "CHUNK_COUNT_MAX", 1)
     names = [f"n{number}" for number in range(60)]
 
-    async def story(world: World, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
         for name in names:
-            assert await world.request(name, within_s=5.0) == "ok"
-        newcomer = await world.join()
+            assert await cluster.request(name, within_s=5.0) == "ok"
+        newcomer = await cluster.join()
         assert isinstance(newcomer.lookup, PartitionIdentityLookup)
         while not (known := list(newcomer.lookup.entries())):
             await asyncio.sleep(0.0005)
@@ -416,18 +416,18 @@ def test_crash_during_handover_loses_no_identity(transfer: Literal["push", "pull
         assert 0 < len(known) < len(owned)
         await newcomer.lookup.stop()
         await asyncio.sleep(LEASE.ttl_s + 1.0)
-        started = world.activations
+        started = cluster.activations
         for name in names:
-            assert await world.request(name, within_s=5.0) == "ok"
-        world.judge()
-        world.judge_in_peace()
-        assert world.activations == started
+            assert await cluster.request(name, within_s=5.0) == "ok"
+        cluster.judge()
+        cluster.judge_in_peace()
+        assert cluster.activations == started
 
-    in_a_cluster(story, lambda: PartitionIdentityLookup(slots=SLOTS, transfer=transfer))
+    in_a_cluster(scenario, lambda: PartitionIdentityLookup(slots=SLOTS, transfer=transfer))
 
 
 def test_duplicate_notice_is_retried():
-    async def story(world: World, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
         owner, one, other = members
         name, ask = own_names(owner)[0], owner.ask
         errors = [UnreachableError("no connection")] * 2
@@ -445,11 +445,11 @@ def test_duplicate_notice_is_retried():
 
         await until(lambda: name not in one.active)
 
-    in_a_cluster(story, ordered=False)
+    in_a_cluster(scenario, ordered=False)
 
 
 def test_resent_chunk_returns_same_duplicates():
-    async def story(world: World, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
         owner, one, other = members
         tag, name = owner.view.tag, own_names(owner)[0]
         owner.answer(SERVICE, chunk(0, [HeldIdentity(KIND, name, 10)], by=one.id, tag=tag))
@@ -459,11 +459,11 @@ def test_resent_chunk_returns_same_duplicates():
 
         assert [list(reply.superseded) for reply in replies] == [[0], [0]]
 
-    in_a_cluster(story)
+    in_a_cluster(scenario)
 
 
 def test_grant_predating_directory_rebuild_is_unused():
-    async def story(world: World, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
         owner, one, other = members
         ask, view = one.ask, owner.view
         between = View(0, Topology([*view.topology.members, Member("failed.1", "failed:1", frozenset({KIND}))]))
@@ -484,4 +484,4 @@ def test_grant_predating_directory_rebuild_is_unused():
 
         assert answers == ["later", "ok"]
 
-    in_a_cluster(story, ordered=False)
+    in_a_cluster(scenario, ordered=False)

@@ -199,7 +199,7 @@ def test_resubscribe_at_position_has_no_duplicates(guarantee: Any, is_grain: boo
         async def on_receive(self, number: int) -> None:
             await handle(self.context, self.context.cluster, self)
 
-    async def story(sim: Simulation) -> int:
+    async def scenario(sim: Simulation) -> int:
         members = await start_members(sim, "abc")
         run, cluster = members[0].process.run, members[0].cluster
 
@@ -215,7 +215,7 @@ def test_resubscribe_at_position_has_no_duplicates(guarantee: Any, is_grain: boo
 
     config = TopicsConfig(deliveries_max=1)
     failed = Simulation(Stage(kinds=lambda _: [Resuming], extensions=lambda _: [Topics(None, config, keep=KEEP)])).run(
-        story
+        scenario
     )
 
     assert (got, failed) == (list(range(1, 201)), 0)

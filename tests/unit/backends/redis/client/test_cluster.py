@@ -52,7 +52,7 @@ class Nodes(ClusterClient):
 def owner_after(*rounds: Mapping[str, Sequence[Primary]]) -> Address | None:
     """Who serves slot 0 after the nodes have been asked once a second."""
 
-    async def story() -> Address | None:
+    async def scenario() -> Address | None:
         nodes = Nodes("a", "b", "c")
         for answers in rounds:
             nodes.answers = answers
@@ -60,11 +60,11 @@ def owner_after(*rounds: Mapping[str, Sequence[Primary]]) -> Address | None:
             await asyncio.sleep(1)
         return nodes.owner()
 
-    return virtual_clock.run(story())
+    return virtual_clock.run(scenario())
 
 
 def test_one_up_to_date_node_is_enough():
-    async def story() -> list[str]:
+    async def scenario() -> list[str]:
         nodes = Nodes("a", "b", "c")
         nodes.answers = {"a": NEW, "b": NEW}
         await nodes._read_map()
@@ -72,7 +72,7 @@ def test_one_up_to_date_node_is_enough():
         await nodes._read_map()
         return nodes.asked
 
-    assert virtual_clock.run(story()) == ["a", "a", "b", "c"]
+    assert virtual_clock.run(scenario()) == ["a", "a", "b", "c"]
 
 
 @pytest.mark.parametrize(

@@ -61,7 +61,7 @@ class Pipeline:
         return [await self.client._reply(words) for words in self.queued]
 
 
-class World:
+class FakeRedis:
     """A queue, the clients it made and the outcomes it told."""
 
     def __init__(self, answer: Callable[[tuple[Any, ...]], Any]) -> None:
@@ -95,7 +95,7 @@ async def test_cancelled_tasks_are_replaced(sends_at_once):
     def tasks():
         return [task for task in asyncio.all_tasks() if task.get_name().startswith("redis test")]
 
-    async with World(lambda words: words[0] * 2).queue(connections=2) as queue:
+    async with FakeRedis(lambda words: words[0] * 2).queue(connections=2) as queue:
         await queue.send(Command((1,)))
         for task in tasks():
             task.cancel()
@@ -109,21 +109,21 @@ async def test_cancelled_tasks_are_replaced(sends_at_once):
 
 
 async def test_commands_are_pipelined_and_replies_match():
-    world = World(lambda words: words[0] * 2)
-    async with world.queue() as queue:
+    server = FakeRedis(lambda words: words[0] * 2)
+    async with server.queue() as queue:
         answers = await asyncio.gather(*(queue.send(Command((n,))) for n in range(5)))
 
     assert answers == [0, 2, 4, 6, 8]
-    assert world.clients[0].sent == [[(0,), (1,), (2,), (3,), (4,)]]
-    assert world.clients[0].closed
+    assert server.clients[0].sent == [[(0,), (1,), (2,), (3,), (4,)]]
+    assert server.clients[0].closed
 
 
 async def test_pipeline_weight_is_limited():
-    world = World(lambda words: None)
-    async with world.queue() as queue:
+    server = FakeRedis(lambda words: None)
+    async with server.queue() as queue:
         await asyncio.gather(*(queue.send(Command((n,), weight=200)) for n in range(5)))
 
-    assert [len(sent) for sent in world.clients[0].sent] == [2, 2, 1]
+    assert [len(sent) for sent in server.clients[0].sent] == [2, 2, 1]
 
 
 async def test_connections_run_concurrently():
@@ -133,92 +133,92 @@ async def test_connections_run_concurrently():
         await barrier.wait()
         return "met"
 
-    world = World(lambda words: meet())
-    async with world.queue(connections=3) as queue:
+    server = FakeRedis(lambda words: meet())
+    async with server.queue(connections=3) as queue:
         first = [queue.send(Command((n,), weight=512)) for n in range(3)]
 
         assert await asyncio.gather(*first) == ["met"] * 3
 
-    assert len(world.clients) == 3
+    assert len(server.clients) == 3
 
 
 async def test_unknown_script_is_sent_in_full_once():
     def answer(words: tuple[Any, ...]) -> Any:
         return redis_errors.NoScriptError("no such script") if words[0] == "EVALSHA" else "done"
 
-    world = World(answer)
-    async with world.queue() as queue:
+    server = FakeRedis(answer)
+    async with server.queue() as queue:
         one = await queue.send(Command(("EVALSHA", "x"), ("EVAL", "text")))
         many = await asyncio.gather(*(queue.send(Command(("EVALSHA", n), ("EVAL", n))) for n in range(3)))
 
     assert one == "done"
     assert many == ["done"] * 3
-    assert world.outcomes == [None, None]
+    assert server.outcomes == [None, None]
 
 
 async def test_error_reply_keeps_connection():
-    world = World(lambda words: redis_errors.ResponseError("WRONGTYPE"))
-    async with world.queue() as queue:
+    server = FakeRedis(lambda words: redis_errors.ResponseError("WRONGTYPE"))
+    async with server.queue() as queue:
         replies = [await queue.send(Command(("x",))) for _ in range(2)]
 
     assert all(isinstance(reply, redis_errors.ResponseError) for reply in replies)
-    assert len(world.clients) == 1
-    assert world.outcomes == [None, None]
+    assert len(server.clients) == 1
+    assert server.outcomes == [None, None]
 
 
 async def test_lost_connection_is_replaced():
     async def lose() -> None:
         raise redis_errors.ConnectionError("lost")
 
-    world = World(lambda words: lose() if words == ("bad",) else "fine")
-    async with world.queue() as queue:
+    server = FakeRedis(lambda words: lose() if words == ("bad",) else "fine")
+    async with server.queue() as queue:
         with pytest.raises(redis_errors.ConnectionError):
             await queue.send(Command(("bad",)))
 
         assert await queue.send(Command(("good",))) == "fine"
 
-    assert [client.closed for client in world.clients] == [True, True]
-    assert [type(outcome) for outcome in world.outcomes] == [redis_errors.ConnectionError, type(None)]
+    assert [client.closed for client in server.clients] == [True, True]
+    assert [type(outcome) for outcome in server.outcomes] == [redis_errors.ConnectionError, type(None)]
 
 
 async def test_exchange_times_out():
-    world = World(lambda words: asyncio.sleep(60) if words == ("slow",) else "fine")
-    async with world.queue() as queue:
+    server = FakeRedis(lambda words: asyncio.sleep(60) if words == ("slow",) else "fine")
+    async with server.queue() as queue:
         with pytest.raises(redis_errors.TimeoutError, match=r"within 0\.2 s"):
             await queue.send(Command(("slow",)))
 
         assert await queue.send(Command(("good",))) == "fine"
 
-    assert [type(outcome) for outcome in world.outcomes] == [redis_errors.TimeoutError, type(None)]
+    assert [type(outcome) for outcome in server.outcomes] == [redis_errors.TimeoutError, type(None)]
 
 
 def test_commands_wait_while_queue_makes_progress():
-    async def story() -> None:
-        async with World(lambda words: asyncio.sleep(TIMEOUT_S * 0.9, "done")).queue() as queue:
+    async def scenario() -> None:
+        async with FakeRedis(lambda words: asyncio.sleep(TIMEOUT_S * 0.9, "done")).queue() as queue:
             answers = [queue.send(Command((n,), weight=512)) for n in range(10)]
 
             assert await asyncio.gather(*answers) == ["done"] * 10
 
-    virtual_clock.run(story())
+    virtual_clock.run(scenario())
 
 
 def test_stalled_queue_leaves_command_unsent():
-    async def story() -> None:
-        world = World(lambda words: asyncio.sleep(60))
-        async with world.queue() as queue:
+    async def scenario() -> None:
+        server = FakeRedis(lambda words: asyncio.sleep(60))
+        async with server.queue() as queue:
             answers = [queue.send(Command((n,), weight=512)) for n in range(3)]
             results = await asyncio.gather(*answers, return_exceptions=True)
 
             assert {type(result) for result in results} == {redis_errors.TimeoutError}
             assert asyncio.get_running_loop().time() == pytest.approx(TIMEOUT_S, rel=0.1)
 
-        assert [client.sent for client in world.clients] == [[[(0,)]]]
+        assert [client.sent for client in server.clients] == [[[(0,)]]]
 
-    virtual_clock.run(story())
+    virtual_clock.run(scenario())
 
 
 async def test_blocked_event_loop_fails_no_unsent_command():
-    async with World(lambda words: "done").queue() as queue:
+    async with FakeRedis(lambda words: "done").queue() as queue:
         await queue.send(Command(("first",)))
         asyncio.get_running_loop().call_soon(time.sleep, 1.5 * TIMEOUT_S)
 
@@ -226,9 +226,9 @@ async def test_blocked_event_loop_fails_no_unsent_command():
 
 
 def test_later_commands_do_not_extend_timeout():
-    async def story() -> None:
+    async def scenario() -> None:
         loop = asyncio.get_running_loop()
-        async with World(lambda words: asyncio.sleep(60)).queue() as queue:
+        async with FakeRedis(lambda words: asyncio.sleep(60)).queue() as queue:
             queue.send(Command(("first",))).add_done_callback(lambda answer: answer.exception())
             await asyncio.sleep(TIMEOUT_S / 4)
             second = queue.send(Command(("second",)))
@@ -239,7 +239,7 @@ def test_later_commands_do_not_extend_timeout():
                 await second
             assert loop.time() == pytest.approx(TIMEOUT_S * 1.25, rel=0.1)
 
-    virtual_clock.run(story())
+    virtual_clock.run(scenario())
 
 
 def test_large_commands_are_sent_sequentially():
@@ -247,14 +247,14 @@ def test_large_commands_are_sent_sequentially():
         await asyncio.sleep(2 * TIMEOUT_S)
         return "stored"
 
-    async def story() -> None:
-        async with (world := World(answer)).queue() as queue:
+    async def scenario() -> None:
+        async with (server := FakeRedis(answer)).queue() as queue:
             answers = [queue.send(Command(("SET", n, bytes(10_000_000)))) for n in range(3)]
 
             assert await asyncio.gather(*answers) == ["stored"] * 3
-            assert [len(sent) for sent in world.clients[0].sent] == [1, 1, 1]
+            assert [len(sent) for sent in server.clients[0].sent] == [1, 1, 1]
 
-    virtual_clock.run(story())
+    virtual_clock.run(scenario())
 
 
 def test_large_command_gets_time_to_send():
@@ -262,13 +262,13 @@ def test_large_command_gets_time_to_send():
         await asyncio.sleep(2 * TIMEOUT_S)
         return "stored"
 
-    async def story() -> None:
-        async with World(answer).queue() as queue:
+    async def scenario() -> None:
+        async with FakeRedis(answer).queue() as queue:
             assert await queue.send(Command(("SET", "picture", bytes(10_000_000)))) == "stored"
             with pytest.raises(redis_errors.TimeoutError):
                 await queue.send(Command(("SET", "name", b"ada")))
 
-    virtual_clock.run(story())
+    virtual_clock.run(scenario())
 
 
 async def test_cancellation_keeps_replies_aligned():
@@ -278,8 +278,8 @@ async def test_cancellation_keeps_replies_aligned():
         await gate.wait()
         return words[0]
 
-    world = World(answer)
-    async with world.queue() as queue:
+    server = FakeRedis(answer)
+    async with server.queue() as queue:
         first, second = queue.send(Command(("a",))), queue.send(Command(("b",)))
         await asyncio.sleep(0)
         first.cancel()
@@ -287,31 +287,31 @@ async def test_cancellation_keeps_replies_aligned():
 
         assert await second == "b"
 
-    assert len(world.clients) == 1
-    assert world.outcomes == [None]
+    assert len(server.clients) == 1
+    assert server.outcomes == [None]
 
 
 async def test_abandoned_unsent_command_is_dropped():
-    world = World(lambda words: words[0])
-    async with world.queue() as queue:
+    server = FakeRedis(lambda words: words[0])
+    async with server.queue() as queue:
         first, second = queue.send(Command(("a",))), queue.send(Command(("b",)))
         first.cancel()
 
         assert await second == "b"
 
-    assert world.clients[0].sent == [[("b",)]]
+    assert server.clients[0].sent == [[("b",)]]
 
 
 async def test_factory_error_propagates_and_is_retried():
-    world = World(lambda words: "fine")
+    server = FakeRedis(lambda words: "fine")
     failures = [LookupError("no credentials yet")]
 
     def connect() -> Any:
         if failures:
             raise failures.pop()
-        return world.connect()
+        return server.connect()
 
-    async with world.queue(connect=connect) as queue:
+    async with server.queue(connect=connect) as queue:
         with pytest.raises(LookupError, match="no credentials"):
             await queue.send(Command(("x",)))
 
@@ -319,8 +319,8 @@ async def test_factory_error_propagates_and_is_retried():
 
 
 async def test_full_queue_rejects_newest():
-    world = World(lambda words: asyncio.sleep(60))
-    async with world.queue(waiting_max=3) as queue:
+    server = FakeRedis(lambda words: asyncio.sleep(60))
+    async with server.queue(waiting_max=3) as queue:
         waiting = [queue.send(Command((n,), weight=512)) for n in range(3)]
 
         with pytest.raises(StorageUnavailableError, match="3 operations are already queued"):
@@ -343,15 +343,15 @@ async def test_stop_survives_swallowed_cancellation():
         except asyncio.CancelledError:
             raise redis_errors.ConnectionError("interrupted") from None
 
-    world = World(lambda words: swallow())
+    server = FakeRedis(lambda words: swallow())
     async with asyncio.timeout(5.0):
-        async with world.queue() as queue:
+        async with server.queue() as queue:
             answer = queue.send(Command(("PING",)))
             await entered.wait()
 
     with pytest.raises(redis_errors.ConnectionError):
         await answer
-    assert world.clients[0].closed
+    assert server.clients[0].closed
 
 
 @pytest.mark.parametrize(
@@ -366,9 +366,9 @@ async def test_stop_survives_swallowed_cancellation():
     ids=lambda value: str(value)[:20],
 )
 async def test_possible_failover_forces_reconnect(reply: object, connections: int):
-    world = World(lambda words: reply)
-    async with world.queue() as queue:
+    server = FakeRedis(lambda words: reply)
+    async with server.queue() as queue:
         for _ in range(2):
             await queue.send(Command(("GET", "k")))
 
-    assert len(world.clients) == connections
+    assert len(server.clients) == connections

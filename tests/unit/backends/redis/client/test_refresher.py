@@ -11,7 +11,7 @@ from dbgrains.testing import virtual_clock
 
 
 def test_refresh_is_periodic_on_demand_and_throttled():
-    async def story() -> list[float]:
+    async def scenario() -> list[float]:
         looked_at: list[float] = []
 
         async def look() -> str:
@@ -30,11 +30,11 @@ def test_refresh_is_periodic_on_demand_and_throttled():
         return looked_at
 
     # Asked for 0.2 s, it looks at once, again after its pause of 0.1 s, and so once more.
-    assert virtual_clock.run(story()) == [5.0, 6.0, 6.1, 6.2, 11.3]
+    assert virtual_clock.run(scenario()) == [5.0, 6.0, 6.1, 6.2, 11.3]
 
 
 def test_failed_refresh_is_reported_and_retried():
-    async def story() -> int:
+    async def scenario() -> int:
         looks = 0
 
         async def look() -> str:
@@ -49,12 +49,12 @@ def test_failed_refresh_is_reported_and_retried():
         return looks
 
     with capture_logs() as logs:
-        assert virtual_clock.run(story()) == 3
+        assert virtual_clock.run(scenario()) == 3
     assert [(line["where"], line["error"]) for line in logs] == [("h:1", "ZeroDivisionError: in a look")] * 3
 
 
 def test_tasks_end_with_their_refresh():
-    async def story() -> list[str]:
+    async def scenario() -> list[str]:
         ended: list[str] = []
 
         async def work() -> None:
@@ -73,11 +73,11 @@ def test_tasks_end_with_their_refresh():
         await refresher.stop()
         return ended
 
-    assert virtual_clock.run(story()) == ["work"]
+    assert virtual_clock.run(scenario()) == ["work"]
 
 
 def test_outage_and_recovery_are_reported_once():
-    async def story() -> None:
+    async def scenario() -> None:
         answers = iter(["", "away", "away", "", "away", "away", "away", "away", ""])
 
         async def look() -> str:
@@ -89,6 +89,6 @@ def test_outage_and_recovery_are_reported_once():
         await refresher.stop()
 
     with capture_logs() as logs:
-        virtual_clock.run(story())
+        virtual_clock.run(scenario())
     lost, back = [line for line in logs if "who is primary" in line["event"]]
     assert (lost["reason"], lost["where"], "again" in back["event"]) == ("away", "h:1", True)

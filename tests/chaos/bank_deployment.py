@@ -17,15 +17,15 @@ from dbgrains import Cluster, ClusterConfig, RemoteConfig
 from dbgrains.testing.member_process import MemberProcess
 from tests.chaos import bank
 from tests.chaos.bank_databases import BankPostgres, BankRedis
+from tests.chaos.deployment import NODES, STARTING_S, Deployment, lease_named
 from tests.chaos.judge import Call
 from tests.chaos.member import POSTGRES_ALONE, WITH_THE_LOOKUP, parser, serve
-from tests.chaos.world import NODES, STARTING_S, World, lease_named
 
 PAUSE_S = 1.0
 """The mean time between the requests of one customer."""
 
 
-class BankWorld(World):
+class BankDeployment(Deployment):
     """The customers are in this process."""
 
     member_module = __spec__.name
@@ -59,16 +59,16 @@ class BankWorld(World):
 
 
 @asynccontextmanager
-async def a_bank(store: str, *, lease: str, seed: int) -> AsyncIterator[BankWorld]:
+async def a_bank(store: str, *, lease: str, seed: int) -> AsyncIterator[BankDeployment]:
     async with AsyncExitStack() as stack:
         database, accounts = (BankRedis, WITH_THE_LOOKUP) if store == "Redis" else (BankPostgres, POSTGRES_ALONE)
         servers = stack.enter_context(database())
-        world = BankWorld(
+        deployment = BankDeployment(
             servers.url, redis_ports=servers.ports, lease=lease, accounts=accounts, seed=seed, nodes=NODES[:3]
         )
-        world.servers = servers
-        stack.callback(shutil.rmtree, world.folder, ignore_errors=True)
-        yield await stack.enter_async_context(world)
+        deployment.servers = servers
+        stack.callback(shutil.rmtree, deployment.folder, ignore_errors=True)
+        yield await stack.enter_async_context(deployment)
 
 
 def cluster_of(options: argparse.Namespace, *, client: bool = False) -> Cluster:

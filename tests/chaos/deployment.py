@@ -58,11 +58,11 @@ def lease_named(name: str) -> LeaseConfig:
     return made
 
 
-class World:
+class Deployment:
     """The processes. `redis_url` is where members reach Redis when no proxy of theirs leads there.
 
     With a `network`, each member lives in its own. With `redis_ports`, each member reaches those servers by a proxy
-    of its own (`world.redis["a"]`). The proxies live in this process, so nothing here may keep the event loop for long.
+    of its own (`deployment.redis["a"]`). The proxies live in this process, so nothing here may block the event loop.
     With `accounts=POSTGRES_ALONE`, the URL, the ports and the proxies are those of PostgreSQL.
     """
 
