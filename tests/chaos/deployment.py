@@ -92,14 +92,14 @@ class Deployment:
         self.lease_name = lease
         self.lease = lease_named(lease)
         self.unnoticed_s = self.lease.ttl_s - self.lease.margin_s - 1
-        """How long Redis may be away and no running grain must notice."""
+        """The longest Redis outage that active grains must not notice."""
         self.name = f"chaos-{uuid.uuid4().hex[:8]}"
         self.members: dict[str, MemberProcess] = {}
         self.redis: dict[str, Proxy] = {}
         self.folder = Path(tempfile.mkdtemp(prefix="dbgrains-chaos-"))
         self.nodes = nodes
         self._anywhere = anywhere
-        """Whether grains start on members that are drawn, and the first client forgets where they are."""
+        """Whether grains are placed at random, and the first client discards their cached locations."""
         self._unfenced = unfenced
         """The node whose member acts without a lease."""
         self._accounts = accounts
@@ -109,7 +109,7 @@ class Deployment:
         self.identities = [f"{letters[number % 2]}{number}" for number in range(identities)]
         self.pause_s = PAUSE_S
         self.minutes = 1.0
-        """How long an experiment goes on that may go on for as long as one likes."""
+        """The duration of open-ended experiments."""
         self.authority = trustme.CA() if tls else None
         """Of the members' certificates, where they speak TLS."""
         self.doors: dict[str, Proxy] = {}
@@ -200,7 +200,7 @@ class Deployment:
         )  # fmt: skip
 
     async def stop_calling(self) -> None:
-        """End the clients; they write down what became of their last calls."""
+        """Stop the clients, which record the outcomes of their last calls."""
         await asyncio.gather(*(process.terminate() for process in self._drivers))
 
     def arguments(self, node: str) -> list[str]:
@@ -346,12 +346,12 @@ class Deployment:
             await asyncio.sleep(0.25)
 
     async def quiet(self, seconds: float) -> None:
-        """Let the load go on for so long: what an experiment observes is time."""
+        """Let the load run for this long without injecting a fault."""
         end = now() + seconds
         await until(lambda: now() >= end, timeout=seconds + 10)
 
     async def usage(self, node: str) -> Used:
-        """What a member's process holds."""
+        """The resource usage of a member's process."""
         for _ in range(STARTS - 1):
             with contextlib.suppress(RequestError):
                 return await self._usage(node)

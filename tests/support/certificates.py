@@ -1,4 +1,4 @@
-"""Certificates in files, for members that speak TLS, and peers that break off while they connect to one."""
+"""Certificate files for members that use TLS, and peers that abort their handshakes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from dbgrains.config import TlsConfig
 from dbgrains.remote.transport.certificates import client_context
 
 PATIENCE_S = 0.02
-"""The longest that a peer waits which breaks off. A handshake takes some milliseconds, so some get through."""
+"""The longest wait before a peer aborts. A handshake takes a few milliseconds, so some complete."""
 
 
 def tls(directory: Path, authority: trustme.CA, name: str = "member", **options: object) -> TlsConfig:
@@ -48,7 +48,7 @@ def write(config: TlsConfig, authority: trustme.CA, *names: str, **options: obje
 
 
 def write_without_key_identifiers(config: TlsConfig) -> None:
-    """Write a certificate and its authority as Kubernetes makes them on Amazon EKS."""
+    """Write a certificate and its CA as Kubernetes creates them on Amazon EKS."""
     now, day = datetime.now(UTC), timedelta(days=1)
     authority_key, key = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
     authority, member = (
@@ -73,7 +73,7 @@ def write_without_key_identifiers(config: TlsConfig) -> None:
 
 
 async def break_off(host: str, port: int, config: TlsConfig, draw: random.Random, *, pause_s: float = 0.0) -> None:
-    """Connect and break off, again and again until cancelled, as members that die do and probes whose time is up."""
+    """Connect and abort until cancelled, like members that crash and probes that time out."""
     context = client_context(config)
     while True:
         try:

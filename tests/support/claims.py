@@ -1,4 +1,4 @@
-"""How tests of a storage claim records: as a member does, who knows the shard's history from its renewals."""
+"""Claims records in an identity storage as a member does: with the generation from its last renewal."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dbgrains.lookups.db.storage import ClaimReply, IdentityStorage
 
 
 async def generation_of(storage: IdentityStorage, member: str = "a", *, shard: int = 0) -> int:
-    """What `member`, which has joined, is told when it renews."""
+    """Renew the lease of `member`, which must have joined, and return the shard's generation."""
     return (await storage.renew(shard, member, "n", token_seen=0, generation=0, more=False)).generation
 
 

@@ -22,7 +22,7 @@ from dbgrains.remote.remote import Remote
 
 
 class Call(ReplyTo):
-    """Waits for one answer, and counts how often it was told its end."""
+    """Waits for one reply, and counts how often it was completed."""
 
     def __init__(self) -> None:
         self.future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
@@ -42,7 +42,7 @@ class Call(ReplyTo):
             self.future.exception()
 
     async def answer(self) -> Any:
-        """Wait for the answer and return it; raises the error that came instead. AssertionError if none comes."""
+        """Return the reply, or raise the request's error. Raises AssertionError on timeout."""
         done, _ = await asyncio.wait({self.future}, timeout=10.0)
         assert done, "no answer came"
         return self.future.result()
@@ -89,11 +89,11 @@ class Peer:
         return self.system.root.spawn_named(Props.from_function(handler), name)
 
     def echo(self, name: str = "echo") -> PID:
-        """An actor that answers everything with itself."""
+        """An actor that echoes every message."""
         return self.spawn(name, _echo)
 
     def recorder(self, name: str = "recorder") -> tuple[PID, list[object]]:
-        """An actor that keeps what it gets, except for what its own life brings."""
+        """An actor that records every message except lifecycle messages."""
         messages: list[object] = []
 
         def keep(context: ActorCell) -> None:

@@ -1,9 +1,9 @@
-"""How long programs of the tests tell what they are doing."""
+"""Progress output of long-running test programs."""
 
 import sys
 
 
 def say(line: str) -> None:
-    """Tell whoever watches, at once."""
+    """Print a line and flush it."""
     sys.stdout.write(f"{line}\n")
     sys.stdout.flush()

@@ -1,4 +1,4 @@
-"""What the tests of topics share: clusters with topics, messages, and subscribers of every sort."""
+"""Clusters, messages and subscribers for the tests of topics."""
 
 from __future__ import annotations
 
@@ -18,38 +18,38 @@ from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
 QUICK = TopicsConfig(
     subscriber_timeout_s=2.0, retry_min_s=0.01, retry_max_s=0.1, member_gone_after_s=0.2, client_gone_after_s=0.2
 )
-"""So that what must end in time ends soon."""
+"""Short timeouts and backoffs."""
 
 
 @dataclass(frozen=True)
 class Chat:
-    """A message that travels."""
+    """A serializable message with a string."""
 
     text: str
 
 
 @dataclass(frozen=True)
 class Number:
-    """Another one."""
+    """A serializable message with a number."""
 
     value: int
 
 
 class Unknown:
-    """A message that nobody can serialize."""
+    """A message that is not serializable."""
 
 
 MESSAGES = (Chat, Number)
 
 
 class User:
-    """A grain that keeps what it receives where the test can see it."""
+    """A grain that records its messages in `inbox`, by identity."""
 
     def __init__(self, inbox: dict[str, list[Any]]) -> None:
         self._inbox = inbox
 
     def receive(self, context: Any) -> object:
-        """Topic messages are noted, and nothing is answered."""
+        """Record topic messages, and reply only to "ping"."""
         message = context.message
         if isinstance(message, Chat | Number):
             self._inbox.setdefault(context.identity, []).append((message, TopicMessage.of(context)))
@@ -67,7 +67,7 @@ def user_kind(inbox: dict[str, list[Any]]) -> ClusterKind:
 async def alone(
     config: TopicsConfig = QUICK, kinds: tuple[ClusterKind, ...] = (), *, waits: bool = True
 ) -> AsyncIterator[Cluster]:
-    """A cluster of one member that opens no port. With `waits` calls that find a queue full wait for room."""
+    """A cluster of one member that opens no port. With `waits`, calls to a full queue wait instead of failing."""
     topics = Topics(MemorySubscriberStore(), config)
     lookup = SingleNodeIdentityLookup()
     cluster_config = ClusterConfig() if waits else ClusterConfig(waiting_line=None)
@@ -85,7 +85,7 @@ async def several(
     store: MemorySubscriberStore | None = None,
     messages: tuple[type, ...] = MESSAGES,
 ) -> AsyncIterator[ClusterFixture]:
-    """Members that talk in memory and share a store of subscribers."""
+    """Members on an in-memory network that share a subscriber store."""
     shared = store or MemorySubscriberStore()
     async with cluster_of(
         count, kinds=kinds, client=client, messages=messages, extensions=lambda: [Topics(shared, config)]
@@ -94,7 +94,7 @@ async def several(
 
 
 class Collector:
-    """A handler that keeps what it gets."""
+    """A handler that records its messages."""
 
     def __init__(self) -> None:
         self.messages: list[Any] = []
@@ -112,7 +112,7 @@ class Collector:
 
 
 class SlowCollector(Collector):
-    """One that waits before it keeps anything, until it is let go."""
+    """A collector that blocks until `go` is set."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -126,7 +126,7 @@ class SlowCollector(Collector):
 
 
 class ThrowingCollector(Collector):
-    """One that fails on the messages that `is_bad` names, `times` times each."""
+    """A collector that raises for messages that match `is_bad`, at most `times` times in total."""
 
     def __init__(self, is_bad: Callable[[Any], bool], times: int = 1_000_000) -> None:
         super().__init__()
@@ -143,18 +143,18 @@ class ThrowingCollector(Collector):
 
 
 class Inbox:
-    """An actor that keeps what it gets."""
+    """An actor that records its messages."""
 
     def __init__(self, messages: list[Any]) -> None:
         self._messages = messages
 
     def receive(self, context: Any) -> None:
-        """Keep everything that is no message about its life."""
+        """Record the message, unless it is a lifecycle message."""
         if isinstance(context.message, Chat | Number | str):
             self._messages.append(context.message)
 
 
 def spawn_inbox(cluster: Cluster) -> tuple[PID, list[Any]]:
-    """An actor of `cluster`, and what it got."""
+    """Spawn an `Inbox`. Returns its PID and the list of its messages."""
     messages: list[Any] = []
     return cluster.system.root.spawn(Props.from_producer(lambda: Inbox(messages))), messages

@@ -1,4 +1,4 @@
-"""How tests wait: for a condition, never for a time. Users' tests have the same."""
+"""Tests wait for a condition, never for a fixed time. `dbgrains.testing` offers the same to users."""
 
 from dbgrains.testing.waiting import until
 

@@ -1,4 +1,4 @@
-"""Grains for the tests of clusters: each answers a few messages and tells a `Diary` what happens to it."""
+"""Grains for cluster tests. Each handles a few messages, and records its events in a `Diary`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dbgrains import ClusterKind, GrainCell, Props, Started, Stopped, Stopping
 
 @dataclass
 class Say:
-    """Remember a word, and answer with all words so far."""
+    """Store a word, and return all words so far."""
 
     word: str
 
@@ -33,7 +33,7 @@ class Raise:
 
 @dataclass
 class Silent:
-    """Get no answer."""
+    """Send no reply."""
 
 
 @dataclass
@@ -43,7 +43,7 @@ class Leave:
 
 @dataclass
 class Ask:
-    """Ask another grain, and answer with its answer."""
+    """Call another grain, and return its reply."""
 
     kind: str
     identity: str
@@ -75,7 +75,7 @@ class Diary:
         return [event for who, event in self.events if who == identity]
 
     def queued(self, identity: str) -> int:
-        """Messages that wait behind the turn of a grain."""
+        """The messages queued after a grain's current turn."""
         return len(self.cells[identity].box or ())
 
 
@@ -135,7 +135,7 @@ class Grain:
 
 
 class QuickGrain:
-    """Cannot wait, so its turns run in their callers' steps."""
+    """Never suspends, so its turns run inline in the caller."""
 
     def __init__(self, diary: Diary) -> None:
         self.diary = diary

@@ -1,4 +1,4 @@
-"""Where the cluster tests run: one node alone, and a member with a client over memory."""
+"""The in-memory cluster layouts in which tests call grains."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from dbgrains.testing.cluster_fixture import ClusterFixture, Parts, cluster_of
 from tests.integration.support.actor_grains import MESSAGES, Diary, kinds
 
 LEASE = LeaseConfig(ttl_s=5.0, renew_interval_s=0.7, margin_s=1.2, gap_s=1.1, quarantine_s=5.0, storage_timeout_s=0.6)
-"""Leases that a busy machine keeps; these tests lose no member."""
+"""Long enough not to expire on a busy machine. These tests crash no member."""
 
 LAYOUTS = ["alone", "member", "client"]
 """The caller is the only member; is one of two; or is a client of two."""
@@ -38,7 +38,7 @@ class AloneSite:
 
 @asynccontextmanager
 async def caller_in(layout: str, diary: Diary, *, config: Any = None, **options: Any) -> AsyncIterator[Cluster]:
-    """Who calls the grains in this layout."""
+    """Start the layout, and yield the member or client that calls the grains."""
     async with fixture_in(layout, diary, config=config, **options) as fixture:
         yield fixture.client if layout == "client" else fixture.members[0]
 

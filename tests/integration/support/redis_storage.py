@@ -1,4 +1,4 @@
-"""What the tests of Redis trouble have in common."""
+"""Helpers for tests of the identity storage under Redis faults."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.waiting import until
 
 T = TypeVar("T")
 OPEN = LeaseTerms(ttl_s=3600, gap_s=3600, quarantine_s=0)
-"""Shards that are open at once and see no gap."""
+"""No quarantine, and no expiry or gap during a test."""
 
 
 @asynccontextmanager
@@ -33,7 +33,7 @@ async def storage_on(
 
 
 async def once_available(operation: Callable[[], Awaitable[T]], timeout_s: float = 10.0) -> T:
-    """Repeat while the server is away."""
+    """Retry while the server is unavailable."""
 
     async def tried() -> tuple[T] | None:
         try:

@@ -1,4 +1,4 @@
-"""Typed grains for the tests, and the places from which they are called."""
+"""Typed grains for the tests, and the cluster layouts in which they are called."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ class Form(pydantic.BaseModel):
 
 
 class Everything(Grain):
-    """Answers with what it was given."""
+    """Returns its arguments."""
 
     async def plain(self, a: int, b: str, c: float = 0.5, *, d: bool = False, e: bytes = b"") -> list[Any]:
         return [a, b, c, d, e]
@@ -218,7 +218,7 @@ class Cart(Grain):
 
 @dataclass
 class Watcher:
-    """What went on in the grains of a test, and doors to hold them up."""
+    """The events in the grains of a test, and the doors that block them."""
 
     doors: dict[str, asyncio.Event] = field(default_factory=dict)
     events: list[str] = field(default_factory=list)
@@ -231,7 +231,7 @@ class Watcher:
         return self.doors.setdefault(name, asyncio.Event())
 
     async def at(self, name: str) -> None:
-        """Wait at a door; both sides of it are noted."""
+        """Block until a door opens, and record an event before and after."""
         self.events.append(f"{name} waits")
         await self.door(name).wait()
         self.events.append(f"{name} goes on")
@@ -386,6 +386,6 @@ async def fixture_in(
 async def caller_in(
     layout: str, hosted: Iterable[HasClusterKind], config: dict[str, Any] | None = None
 ) -> AsyncIterator[Cluster]:
-    """Who calls the grains in this layout."""
+    """Start the layout, and yield the member or client that calls the grains."""
     async with fixture_in(layout, hosted, config) as fixture:
         yield fixture.client if layout == "client" else fixture.members[-1]

@@ -25,7 +25,7 @@ async def run(*arguments: str, **variables: str) -> tuple[int, str, str]:
 
 
 async def run_well(*arguments: str, **variables: str) -> str:
-    """The output of a command that must end with 0. Tried again: a machine that stands still breaks links."""
+    """The output of a command that must exit with 0. Retries, because a stalled machine breaks connections."""
     ends = []
     for _ in range(TRIES):
         code, output, errors = await run(*arguments, **variables)

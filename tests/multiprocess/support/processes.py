@@ -16,10 +16,10 @@ from tests.multiprocess.support.member import PROBE, Here, WhereAreYou, cluster_
 from tests.support.waiting import until
 
 REQUEST_TIMEOUT_S = 15.0
-"""Above every fail-over of these tests, so that a caller waits instead of failing."""
+"""Longer than any failover in these tests, so that a caller waits instead of failing."""
 
 READY_TIMEOUT_S = 90.0
-"""A member starts within that, on a machine that has much else to do."""
+"""The startup timeout of a member, on a busy machine."""
 
 
 class Site:
@@ -93,7 +93,7 @@ class Site:
         return tasks
 
     async def _ask(self, identity: str, question: WhereAreYou) -> Here:
-        """Ask until somebody answers: asking twice does no harm, so also when the first question may have arrived."""
+        """Retry until a member replies. The request is idempotent, so an unknown outcome is retried too."""
         async with asyncio.timeout(REQUEST_TIMEOUT_S):
             while True:
                 try:

@@ -1,4 +1,4 @@
-"""What operators are told of simulated members."""
+"""Captures the dashboard events and the log of simulated members."""
 
 from __future__ import annotations
 

@@ -139,24 +139,24 @@ class ThreeMembers:
         self.draw = sim.random("scene")
 
     def call(self, *members: SimulatedMember, identity: str = "x") -> None:
-        """Have these members asked to run it from now on."""
+        """Keep calling the grain on these members from now on."""
         for member in members:
             member.spawn(self._calls(member, identity))
 
     def forget(self, member: SimulatedMember) -> None:
-        """The others believe that a member is gone."""
+        """Evict a member from the registry."""
         registry = self.sim.registry
         assert isinstance(registry, SimulatedRegistry)
         registry.evict(member.name)
 
     def cut_off(self, member: SimulatedMember) -> None:
-        """A member reaches nobody, nobody reaches it, and the others believe that it is gone."""
+        """Partition a member from its peers and the database, and evict it."""
         self.sim.network.cut(member.name)
         member.link.is_cut = True
         self.forget(member)
 
     async def taken_over(self, by: SimulatedMember | None = None, identity: str = "x") -> None:
-        """Wait until somebody else runs it."""
+        """Wait until the grain is active on `by`, or on any member but `a`."""
         others = [by] if by is not None else [self.b, self.c]
         await self.sim.until(lambda: any(identity in member.active(KIND) for member in others), 10)
 
@@ -171,7 +171,7 @@ Scenario = Callable[[ThreeMembers], Awaitable[None]]
 
 
 def violations_of(scenario: Scenario, seed: int, *, rate: float = 1.0) -> list[Violation]:
-    """What went wrong. `rate` is that of the clock of `a`."""
+    """Run the scenario, and return the violated invariants. `rate` is the clock rate of `a`."""
 
     async def stage(sim: Simulation) -> None:
         await sim.open_database()
@@ -190,7 +190,7 @@ def violations_of(scenario: Scenario, seed: int, *, rate: float = 1.0) -> list[V
 
 
 async def member_cut_off(trio: ThreeMembers) -> None:
-    """`a` reaches nobody. When its lease has run out, somebody else gets x."""
+    """`a` is partitioned. When its lease has expired, another member activates x."""
     trio.call(trio.a, trio.b)
     trio.cut_off(trio.a)
     await trio.taken_over()
@@ -260,7 +260,7 @@ async def clock_step_near_the_end_of_a_lease(trio: ThreeMembers) -> None:
 
 
 async def flush_and_cut(trio: ThreeMembers) -> None:
-    """The database forgets everything at the moment at which `a` is cut off."""
+    """The database loses all data just as `a` is partitioned."""
     trio.call(trio.a, trio.b)
     trio.cut_off(trio.a)
     trio.sim.primary.flush()
@@ -350,7 +350,7 @@ async def claims_at_the_old_primary(trio: ThreeMembers) -> None:
 
 
 async def renewals_pass_and_reassertions_do_not(trio: ThreeMembers) -> None:
-    """The database forgets; `a` renews, but nothing that it re-asserts ever arrives."""
+    """The database loses its data; `a` renews, but nothing that it re-asserts ever arrives."""
     a = trio.a
     a.link.losing.add("reassert")
     trio.forget(a)
@@ -361,7 +361,7 @@ async def renewals_pass_and_reassertions_do_not(trio: ThreeMembers) -> None:
 
 
 async def everybody_killed_and_clock_back(trio: ThreeMembers) -> None:
-    """All members begin anew, nobody runs anything, and the database forgets everything, the time included."""
+    """All members restart, no grain is active, and the database loses all data, including its last timestamp."""
     sim = trio.sim
     members = [trio.a, trio.b, trio.c]
     before = [member.id for member in members]
@@ -414,7 +414,7 @@ async def rolled_back_record_of_another(trio: ThreeMembers) -> None:
 
 
 async def write_that_arrives_after_the_takeover(trio: ThreeMembers) -> None:
-    """`a` writes its state, and is cut off while that is on its way; it arrives when somebody else has x."""
+    """`a` is partitioned with a write in flight, which arrives when another member owns x."""
     a = trio.a
     a.link.late = 1.0
     saving = a.spawn(a.cluster.request("x", KIND, Save(), 0.5))
