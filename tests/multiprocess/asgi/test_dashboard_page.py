@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import time
 from datetime import timedelta
 from typing import Any
 
 import msgspec
 import pytest
+from playwright.async_api import expect
 
 from dbgrains import Cluster, Topics
 from dbgrains.management.client.history import Point
@@ -17,16 +19,14 @@ from dbgrains.management.member.messages import ActivityReport, AwaitedRow, Even
 from dbgrains.model.topology import Member
 from dbgrains.reminders.messages import JobProblems, ReminderRow
 from tests.multiprocess.asgi.dashboard_server import Order, served
-from tests.support.browser import CHROMIUM, Page, a_page
+from tests.support.browser import browser_page, needs_chromium
 from tests.support.waiting import until
 
 pytestmark = [
     pytest.mark.multiprocess,
     pytest.mark.timeout(120),
-    pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed: apt-get install chromium"),
+    needs_chromium,
 ]
-
-PHONE = (390, 800)
 
 
 def report_of(member_id: str, **more: Any) -> ActivityReport:
@@ -50,11 +50,6 @@ def view_of(*reports: ActivityReport, **more: Any) -> dict[str, Any]:
     return {**msgspec.structs.asdict(view), "has_actions": False, "failed_reminders": 0, "history": [], **more}
 
 
-async def news(page: Page) -> list[str]:
-    """The lines of what needs attention."""
-    return list(await page.evaluate("[...document.querySelectorAll('.news li')].map((line) => line.innerText)"))
-
-
 async def test_crashes_and_stalls_alarm_but_rejections_do_not():
     now = time.time()
     lost = "vm.01JG5ZZZZZZZZZZZZZZZZZBAZ9"
@@ -67,18 +62,17 @@ async def test_crashes_and_stalls_alarm_but_rejections_do_not():
     )  # fmt: skip
     b = report_of("vm-b.01JG5ZZZZZZZZZZZZZZZZZBBBB", running=[TurnRow("bank", "nordea", "charge", 0.5, 14)])
 
-    async with served({"cluster": view_of(a, b, failed_reminders=12)}) as url, a_page() as page:
-        await page.open(url)
-        await page.shows("members, 1 failed")
-        lines = await news(page)
-        first_row = await page.evaluate("document.querySelector('tbody tr').innerText")
+    async with served({"cluster": view_of(a, b, failed_reminders=12)}) as url, browser_page() as page:
+        await page.goto(url)
 
-    assert lines[0] == "vm BAZ9 failed 2\u00a0min ago: it does not answer"
-    jam = "bank/nordea has been running charge for 500\u00a0ms; 14 are waiting for it, order/8 the longest: 8\u00a0min"
-    assert jam in lines
-    assert "12 reminders have failed permanently" in lines
-    assert not any("take" in line for line in lines)
-    assert first_row.startswith("bank/nordea")
+        await expect(page.get_by_text("members, 1 failed")).to_be_visible()
+        problems = page.locator(".news li")
+        await expect(problems.first).to_have_text("vm BAZ9 failed 2 min ago: it does not answer")
+        jam = "bank/nordea has been running charge for 500 ms; 14 are waiting for it, order/8 the longest: 8 min"
+        await expect(problems).to_contain_text([jam])
+        await expect(problems).to_contain_text(["12 reminders have failed permanently"])
+        await expect(problems.filter(has_text="take")).to_have_count(0)
+        await expect(page.locator("tbody tr").first).to_have_text(re.compile(r"^bank/nordea"))
 
 
 async def test_plots_show_gaps_and_have_text_alternatives():
@@ -86,63 +80,58 @@ async def test_plots_show_gaps_and_have_text_alternatives():
     calls = {200: 100, 198: 400, 2: 200, 0: 300}
     view["history"] = [Point(view["at"] - ago_s, rate, 0, None) for ago_s, rate in calls.items()]
 
-    async with served({"cluster": view}) as url, a_page() as page:
-        await page.open(url)
-        await page.shows("recorded only while this page is open")
-        line = await page.evaluate("document.querySelector('.plot .line').getAttribute('d')")
-        latest = await page.evaluate("[...document.querySelectorAll('.plot b')].map((one) => one.innerText)")
-        labels = await page.evaluate("[...document.querySelectorAll('.plot svg')].map((one) => one.ariaLabel)")
+    async with served({"cluster": view}) as url, browser_page() as page:
+        await page.goto(url)
 
-    assert line == "M100.0,75.0L102.0,0.0h0M298.0,50.0L300.0,25.0h0"
-    assert latest == ["300", "0", "…"]
-    assert labels[0].startswith("Calls per second in the last 5 minutes: peak of 400 at ")
-    assert [label.split(": ")[1] for label in labels[1:]] == ["zero", "no data"]
+        await expect(page.get_by_text("recorded only while this page is open")).to_be_visible()
+        await expect(page.locator(".plot b")).to_have_text(["300", "0", "…"])
+        rate, errors, backlog = await page.locator(".plot svg").all()
+        await expect(rate.locator(".line")).to_have_attribute("d", "M100.0,75.0L102.0,0.0h0M298.0,50.0L300.0,25.0h0")
+        await expect(rate).to_have_accessible_name(
+            re.compile(r"^Calls per second in the last 5 minutes: peak of 400 at ")
+        )
+        await expect(errors).to_have_accessible_name(re.compile(r": zero$"))
+        await expect(backlog).to_have_accessible_name(re.compile(r": no data$"))
 
 
 async def test_real_backlog_is_plotted():
-    async with served({}) as url, a_page() as page:
-        await page.open(url)
-        await page.shows("Age of the backlog\nnone")
+    async with served({}) as url, browser_page() as page:
+        await page.goto(url)
+
+        await expect(page.locator(".plot", has_text="Age of the backlog").locator("b")).to_have_text("none")
 
 
 async def test_only_unreachable_member_is_named():
     hung = "vm.01JG5ZZZZZZZZZZZZZZZZZBAZ9"
     others = [report_of(f"vm-{one}.01JG5ZZZZZZZZZZZZZZZZZ{one * 4}", unreachable=[hung]) for one in "ABC"]
 
-    async with served({"cluster": view_of(*others, report_of(hung))}) as url, a_page() as page:
-        await page.open(url)
-        await page.shows("is unreachable from")
-        lines = await news(page)
+    async with served({"cluster": view_of(*others, report_of(hung))}) as url, browser_page() as page:
+        await page.goto(url)
 
-    assert len(lines) == 1
-    assert lines[0].startswith("vm BAZ9 is unreachable from vm-A.")
+        await expect(page.locator(".news li")).to_have_text([re.compile(r"^vm BAZ9 is unreachable from vm-A\.")])
 
 
 @pytest.mark.smoke
 async def test_pages_are_distinct_and_keyboard_accessible():
     cluster = view_of(report_of("vm-a.01JG5ZZZZZZZZZZZZZZZZZAAAA"))
-    async with served({"cluster": cluster}) as url, a_page() as page:
-        await page.open(url)
-        await page.shows("All members are healthy")
-        found = []
-        for place in ("#/kinds", "#/grain/order%2F7", "#/grain/7"):
-            await page.evaluate(f"location.hash = '{place}'")
-            await until(lambda: page.evaluate("document.activeElement.id === 'heading'"))
-            found.append(await page.evaluate("[document.title, document.activeElement.innerText]"))
-        links = await page.evaluate("[...document.querySelectorAll('main a')].map((link) => link.innerText)")
-        await page.evaluate("location.hash = '#/'")
-        await page.shows("All members are healthy")
-        searched = await page.evaluate("document.getElementById('name').value")
+    async with served({"cluster": cluster}) as url, browser_page() as page:
+        await page.goto(url)
+        await expect(page.get_by_text("All members are healthy")).to_be_visible()
 
-        assert page.errors == []
+        await page.get_by_role("link", name="Kinds").press("Enter")
+        await expect(page.get_by_role("heading", name="Kinds", exact=True)).to_be_focused()
+        await expect(page).to_have_title("Kinds · shop · dbgrains")
 
-    assert found == [
-        ["Kinds · shop · dbgrains", "Kinds"],
-        ["order/7 · shop · dbgrains", "order/7"],
-        ["7 · shop · dbgrains", "Which 7?"],
-    ]
-    assert links == ["order/7"]
-    assert searched == "", "the search field is empty on other pages"
+        search = page.get_by_role("searchbox")
+        for name, heading in (("order/7", "order/7"), ("7", "Which 7?")):
+            await search.fill(name)
+            await search.press("Enter")
+            await expect(page.get_by_role("heading", name=heading, exact=True)).to_be_focused()
+            await expect(page).to_have_title(f"{name} · shop · dbgrains")
+        await expect(page.get_by_role("main").get_by_role("link")).to_have_text(["order/7"])
+
+        await page.get_by_role("link", name="Cluster").press("Enter")
+        await expect(search).to_be_empty()
 
 
 async def test_focus_follows_row_and_actions_show_result():
@@ -152,26 +141,23 @@ async def test_focus_follows_row_and_actions_show_result():
         return {**view, "cluster": "shop", "has_actions": True, "retry_command": "dbgrains reminders"}
 
     answers = {"reminders": failed("1", "2", "3"), "retry": {"found": True}}
-    async with served(answers) as url, a_page() as page:
+    async with served(answers) as url, browser_page() as page:
+        await page.goto(f"{url}#/reminders")
+        await page.get_by_label("Retry renew of order/2").focus()
 
-        async def focused_after(*identities: str) -> str:
-            answers["reminders"] = failed(*identities)
-            await page.evaluate("pause.click(); pause.click()")  # asks at once
-            rows = len(identities)
-            await until(lambda: page.evaluate(f"document.querySelectorAll('main button').length === {rows}"))
-            return str(await page.evaluate("document.activeElement.ariaLabel ?? document.activeElement.id"))
+        answers["reminders"] = failed("2", "3")
+        await expect(page.get_by_label("Retry renew of order/1")).to_be_hidden()
+        await expect(page.get_by_label("Retry renew of order/2")).to_be_focused()
 
-        await page.open(f"{url}#/reminders")
-        await page.shows("order/3")
-        await page.evaluate("window.confirm = () => true; document.querySelectorAll('main button')[1].focus()")
-        moved = await focused_after("2", "3")
-        await page.evaluate("document.activeElement.click()")
-        await page.shows("Retrying renew of order/2")
-        found = [moved, await focused_after("3"), await focused_after()]
+        page.once("dialog", lambda dialog: dialog.accept())
+        await page.keyboard.press("Enter")
+        await expect(page.get_by_role("status")).to_contain_text("Retrying renew of order/2")
 
-        assert await page.evaluate("document.getElementById('done').role") == "status"
+        answers["reminders"] = failed("3")
+        await expect(page.get_by_label("Retry renew of order/3")).to_be_focused()
 
-    assert found == ["Retry renew of order/2", "Retry renew of order/3", "heading"]
+        answers["reminders"] = failed()
+        await expect(page.locator("#heading")).to_be_focused()
 
 
 async def test_jobs_show_method_and_problem():
@@ -185,16 +171,14 @@ async def test_jobs_show_method_and_problem():
         "cluster": view_of(report_of("a.1"), job_problems=problems.counts),
         "reminders": {**view, "cluster": "shop", "has_actions": False, "retry_command": ""},
     }
-    async with served(answers) as url, a_page() as page:
-        await page.open(url)
-        await page.shows("Overdue jobs: 30")
-        await page.evaluate("document.querySelector('.news a').click()")
-        await page.shows("waiting for approval")
-        text = await page.text()
+    async with served(answers) as url, browser_page() as page:
+        await page.goto(url)
 
-    for expected in ("Jobs whose method no member has: 1", "order/7.ship", "mail/<b>ada</b>.send", "order/7.fulfil"):
-        assert expected in text
-    assert not page.errors
+        await page.get_by_role("listitem").filter(has_text="Overdue jobs: 30").get_by_role("link").click()
+
+        await expect(page.get_by_text("waiting for approval")).to_be_visible()
+        for text in ("Jobs whose method no member has: 1", "order/7.ship", "mail/<b>ada</b>.send", "order/7.fulfil"):
+            await expect(page.get_by_role("main")).to_contain_text(text)
 
 
 async def test_stale_page_is_announced_once():
@@ -206,27 +190,26 @@ async def test_stale_page_is_announced_once():
         return is_silent
 
     answers = {"cluster": view_of(report_of("vm-a.01JG5ZZZZZZZZZZZZZZZZZAAAA"))}
-    async with served(answers, asked_in_vain) as url, a_page() as page:
-        await page.open(url)
-        await page.shows("as of")
+    async with served(answers, asked_in_vain) as url, browser_page(requests_may_fail=True) as page:
+        await page.goto(url)
+        await expect(page.get_by_text("as of")).to_be_visible()
         is_silent = True
         before = time.strftime("%H:%M:%S")
-        await page.shows("No response since")
-        text = await page.evaluate("document.getElementById('status').innerText")
-        await page.evaluate(
-            "window.told = 0; new MutationObserver(() => window.told++).observe(document.getElementById('status'), "
-            "{childList: true, characterData: true, subtree: true, attributes: true})"
-        )
+        alert = page.get_by_role("alert")
+        await expect(alert).to_contain_text("No response since")
+        mutations = await alert.evaluate_handle("""(alert) => {
+            const types = [];
+            new MutationObserver(([record]) => types.push(record.type))
+                .observe(alert, { childList: true, characterData: true, subtree: true, attributes: true });
+            return types;
+        }""")
         enough = questions + 2
         await until(lambda: questions > enough)
-        told = await page.evaluate("window.told")
-        colours = await page.evaluate(
-            "['status', 'pause'].map((id) => getComputedStyle(document.getElementById(id)).color)"
-        )
 
-    assert text.split()[3].rstrip(".") <= before
-    assert told == 0, "a screen reader would read it aloud again"
-    assert colours[0] != colours[1]
+        assert (await alert.inner_text()).split()[3].rstrip(".") <= before
+        assert await mutations.json_value() == [], "a screen reader would read it aloud again"
+        normal_color = await page.locator("#pause").evaluate("(button) => getComputedStyle(button).color")
+        await expect(alert).not_to_have_css("color", normal_color)
 
 
 async def test_pages_fit_phone_width():
@@ -237,32 +220,26 @@ async def test_pages_fit_phone_width():
         "reminders": {**msgspec.structs.asdict(RemindersView(rows, [])), "cluster": "shop", "has_actions": True,
                       "retry_command": "dbgrains reminders --retry-failed --cluster shop"},
     }  # fmt: skip
-    async with served(answers) as url, a_page() as page:
-        await page.looks_like(*PHONE, phone=True)
-        await page.open(url)
-        for place, text in (("", "All members"), ("kinds", "Busiest"), ("reminders", "Retry")):
-            await page.evaluate(f"location.hash = '#/{place}'")
-            await page.shows(text)
+    async with served(answers) as url, browser_page(viewport={"width": 390, "height": 800}, is_mobile=True) as page:
+        await page.goto(url)
+        for link, text in (("Cluster", "All members"), ("Kinds", "Busiest"), ("Reminders", "Retry")):
+            await page.get_by_role("navigation").get_by_role("link", name=link).click()
 
-            width = await page.evaluate("document.documentElement.scrollWidth")
-
-            assert width <= PHONE[0], place
+            await expect(page.get_by_role("main")).to_contain_text(text)
+            await expect(page.locator("html")).to_have_js_property("scrollWidth", 390)
 
 
 async def test_topics_and_kinds_link_to_details():
     cluster = Cluster("shop", kinds=[Order], extensions=[Topics(keep={"room/*": timedelta(hours=1)})])
-    async with served({}, cluster=cluster) as url, a_page() as page:
+    async with served({}, cluster=cluster) as url, browser_page() as page:
         await cluster.grain(Order, "7").pay()
         await cluster.subscribe("room/<i>", cluster.grain(Order, "7"), guarantee="at_least_once")
         await cluster.publisher().publish_batch("room/<i>", ["a", "b", "c"], wait_for="delivered")
 
-        await page.open(f"{url}#/extensions")
-        await page.shows("room/<i>")
-        await page.evaluate("document.querySelector('main a.name').click()")
-        await page.shows("Subscribers: 1. Retained messages: 3")
-        await page.shows("order/7")
-        await page.evaluate("location.hash = '#/grains/order'")
-        await page.shows("Grains of order")
-        await page.shows("order/7")
-
-        assert page.errors == []
+        await page.goto(f"{url}#/extensions")
+        await page.get_by_role("link", name="room/<i>").click()
+        await expect(page.get_by_text("Subscribers: 1. Retained messages: 3")).to_be_visible()
+        await expect(page.get_by_text("order/7")).to_be_visible()
+        await page.goto(f"{url}#/grains/order")
+        await expect(page.get_by_text("Grains of order")).to_be_visible()
+        await expect(page.get_by_text("order/7")).to_be_visible()

@@ -1,86 +1,73 @@
 """The dashboard's workflow pages in a real browser."""
 
-import json
-
 import pytest
+from playwright.async_api import expect
 
 from dbgrains import Cluster
 from tests.multiprocess.asgi.dashboard_server import served
-from tests.support.browser import CHROMIUM, a_page
+from tests.support.browser import PHONE, PHONE_WIDTH, browser_page, needs_chromium
 from tests.support.invoices_workflow import Invoice, invoice, rates
 from tests.support.orders_workflow import MARKUP, Order, run_in
 
 pytestmark = [
     pytest.mark.multiprocess,
     pytest.mark.timeout(120),
-    pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed: apt-get install chromium"),
+    needs_chromium,
 ]
-
-
-async def click(page, text):
-    await page.shows(text)
-    await page.evaluate(
-        f"[...document.querySelectorAll('a, button')].find((e) => e.innerText.startsWith({json.dumps(text)})).click()"
-    )
 
 
 async def test_overview_leads_to_step_repair(tmp_path):
     cluster = Cluster("shop", kinds=[Invoice])
-    async with served({}, cluster=cluster, actions=True) as url, a_page() as page:
+    async with served({}, cluster=cluster, actions=True) as url, browser_page() as page:
         await invoice(cluster, "declined")
         run = await invoice(cluster, "failing")
-        await page.looks_like(1200, 900)
-        await page.open(url)
-        await page.shows("1 failing run of invoice.send")
-        assert "failed run" not in await page.text()
-        await page.picture(tmp_path / "front.png")
+        await page.goto(url)
+        await expect(page.get_by_text("1 failing run of invoice.send")).to_be_visible()
+        await expect(page.get_by_text("failed run")).to_be_hidden()
+        await page.screenshot(path=tmp_path / "front.png")
 
-        await click(page, "1 failing run")
-        await click(page, run.id)
-        await page.shows("return rates[country]")
-        await page.picture(tmp_path / "run.png")
+        await page.get_by_role("link", name="1 failing run").click()
+        await page.get_by_role("link", name=run.id).click()
+        await expect(page.get_by_text("return rates[country]")).to_be_visible()
+        await page.screenshot(path=tmp_path / "run.png")
 
         rates["fr"] = 20
-        await page.evaluate("window.confirm = () => true")
-        await click(page, "Retry")
+        page.once("dialog", lambda dialog: dialog.accept())
+        await page.get_by_role("button", name="Retry").click()
         assert await run.result() == 20
-        await page.evaluate("location.hash = '#/'")
-        await page.shows("All members are healthy")
-        assert not page.errors
+        await page.get_by_role("link", name="Cluster").click()
+        await expect(page.get_by_text("All members are healthy")).to_be_visible()
 
 
 async def test_declined_run_is_shown_and_deletable():
     cluster = Cluster("shop", kinds=[Order])
-    async with served({}, cluster=cluster, actions=True) as url, a_page() as page:
+    async with served({}, cluster=cluster, actions=True) as url, browser_page(requests_may_fail=True, **PHONE) as page:
         run = await run_in(cluster, "failed", f"{MARKUP}/%2F#?")
-        await page.looks_like(320, 700, phone=True)
-        await page.open(f"{url}#/workflows")
-        await click(page, "1 declined")
-        await click(page, run.id)
-        await page.shows("Timeline")
+        await page.goto(f"{url}#/workflows")
+        await page.get_by_role("link", name="1 declined").click()
+        await page.get_by_role("link", name=run.id).click()
 
-        assert MARKUP in await page.evaluate("document.querySelector('.details').innerText")
-        assert await page.evaluate("document.querySelector('rect.is-failed').getBBox().width") > 0
-        assert await page.evaluate("[document.images.length, document.documentElement.scrollWidth]") == [0, 320]
-        assert not page.errors
+        await expect(page.locator(".details")).to_contain_text([MARKUP])
+        await expect(page.locator("rect.is-failed").first).to_be_visible()
+        await expect(page.locator("img")).to_have_count(0)
+        await expect(page.locator("html")).to_have_js_property("scrollWidth", PHONE_WIDTH)
 
-        await page.evaluate("window.confirm = () => true")
-        await click(page, "Delete")
-        await page.shows("None.")
+        page.once("dialog", lambda dialog: dialog.accept())
+        await page.get_by_role("button", name="Delete").click()
+        await expect(page.get_by_text("None.")).to_be_visible()
         assert await cluster.runs(Order.fulfil).count() == 0
 
 
 async def test_timeline_updates_and_links_to_child():
     cluster = Cluster("shop", kinds=[Order])
-    async with served({}, cluster=cluster, states=True) as url, a_page() as page:
+    async with served({}, cluster=cluster, states=True) as url, browser_page() as page:
         run = await run_in(cluster, "waiting")
-        await page.open(f"{url}#/run/{run.id}")
-        await page.shows("approval")
-        assert "Terminate" not in await page.text()
+        await page.goto(f"{url}#/run/{run.id}")
+        await expect(page.locator(".timeline")).to_contain_text("approval")
+        await expect(page.get_by_text("Terminate")).to_be_hidden()
 
         await run.signal("approval", "ada")
 
-        await page.shows("label for secret by ada")
-        await click(page, "order.pack/17/")
-        await page.shows("started by")
-        assert not page.errors
+        await expect(page.get_by_role("main")).to_contain_text("label for secret by ada")
+        await page.get_by_role("link", name="order.pack/17/").click()
+        await expect(page.get_by_text("started by")).to_be_visible()

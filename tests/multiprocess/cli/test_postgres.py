@@ -9,6 +9,7 @@ from datetime import timedelta
 
 import asyncpg
 import pytest
+from playwright.async_api import expect
 from typer.testing import CliRunner
 
 from dbgrains import Cluster, ClusterConfig, Grain, State, transaction
@@ -16,7 +17,7 @@ from dbgrains.cli.application import application_for
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess.support import commands
-from tests.support.browser import CHROMIUM, a_page
+from tests.support.browser import browser_page, needs_chromium
 from tests.support.orders_workflow import Order, run_in
 from tests.support.waiting import until
 
@@ -133,22 +134,24 @@ async def test_operator_inspects_and_changes_cluster(client):
     assert "rent" not in str(await cli("reminders"))
 
 
-@pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")
+@needs_chromium
 async def test_dashboard_deactivates_with_exact_token(databases):
     command = [sys.executable, "-m", "dbgrains", "dashboard", "--port", "0", "--actions", *databases]
-    async with a_page() as page, shop() as cluster:
+    async with browser_page(requests_may_fail=True) as page, shop() as cluster:
         process = await asyncio.to_thread(subprocess.Popen, command, stdout=subprocess.PIPE, text=True)
         try:
-            await page.open((await asyncio.to_thread(process.stdout.readline)).strip())
-            await page.shows("shop", 60)
+            await page.goto((await asyncio.to_thread(process.stdout.readline)).strip())
+            await expect(page.get_by_text("Cluster shop, as of")).to_be_visible()
             till = cluster.grain(Till, "front")
             token = await till.token()
 
-            await page.evaluate("location.hash = '#/grain/till%2Ffront'")
-            await page.shows(f"token {token}")
-            await page.evaluate("confirm = () => true; document.querySelector('[aria-label^=Deactivate]').click()")
+            await page.get_by_role("searchbox").fill("till/front")
+            await page.get_by_role("button", name="Find").click()
+            await expect(page.get_by_text(f"token {token}")).to_be_visible()
+            page.once("dialog", lambda dialog: dialog.accept())
+            await page.get_by_role("button", name="Deactivate").click()
 
-            await page.shows("is not active")
+            await expect(page.get_by_text("is not active")).to_be_visible()
             assert await till.token() > token
         finally:
             process.terminate()

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import pytest
+from playwright.async_api import Page, expect
 
 from dbgrains.testing.redis_server import EmbeddedRedis, free_port
 from tests.multiprocess.support.web_server import WebServer
-from tests.support.browser import CHROMIUM, Page, a_page
-from tests.support.waiting import until
+from tests.support.browser import PHONE, PHONE_WIDTH, browser_page, needs_chromium
 
 pytestmark = [
     pytest.mark.multiprocess,
     pytest.mark.timeout(240),
-    pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed: apt-get install chromium"),
+    needs_chromium,
 ]
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "agent"
@@ -32,57 +31,48 @@ BOOKED = [
 
 
 async def ask(page: Page, url: str) -> None:
-    await page.open(url)
-    await page.shows("100 credits", 60)
-    await page.evaluate(f"document.querySelector('input').value = {json.dumps(QUESTION)}")
-    await page.evaluate("document.querySelector('form button').click()")
-    await page.shows("There is a direct")
+    await page.goto(url)
+    await expect(page.get_by_text("100 credits")).to_be_visible()
+    await page.get_by_label("Message").fill(QUESTION)
+    await page.get_by_role("button", name="Send").click()
+    await expect(page.get_by_text("There is a direct")).to_be_visible()
 
 
 async def approve(page: Page) -> None:
-    await page.shows("Allow book_flight(Lisbon)?", 90)
-    await page.evaluate("document.querySelector('.approval button').click()")
-    await page.shows("95 credits")
-    await until(lambda: page.evaluate("!!document.querySelector('.bill')"))
-
-
-async def blocks(page: Page) -> list[str]:
-    return await page.evaluate("[...document.querySelector('main').children].map((one) => one.textContent)")
+    approval = page.locator(".approval", has_text="Allow book_flight(Lisbon)?")
+    await approval.get_by_role("button", name="Approve").click(timeout=90_000)
+    await expect(page.get_by_text("95 credits")).to_be_visible()
 
 
 async def test_page_resumes_on_reload_and_fits_phone():
     server = WebServer(EXAMPLE, "agent_web:app")
     try:
         await server.listens()
-        async with a_page() as page:
-            await page.looks_like(320, 700, phone=True)
+        async with browser_page(**PHONE) as page:
             await ask(page, server.url)
-            await page.call("Page.reload")
+            await page.reload()
             await approve(page)
 
-            assert await blocks(page) == BOOKED
-            assert (
-                await page.evaluate("[...document.querySelectorAll('html, main')].map((one) => one.scrollWidth)")
-                == [320] * 2
-            )
-            assert not page.errors
+            await expect(page.locator("main > div")).to_have_text(BOOKED)
+            await expect(page.locator("html")).to_have_js_property("scrollWidth", PHONE_WIDTH)
+            await expect(page.get_by_role("log")).to_have_js_property("scrollWidth", PHONE_WIDTH)
     finally:
         server.end()
 
 
 async def test_page_resumes_after_server_crash():
-    async with EmbeddedRedis() as redis, a_page() as page:
+    async with EmbeddedRedis() as redis, browser_page(requests_may_fail=True) as page:
         port = free_port()
         server = WebServer(EXAMPLE, "agent_web:app", port, AGENT_REDIS=redis.url)
         try:
             await server.listens()
             await ask(page, server.url)
             server.end()
-            await page.shows("Reconnecting")
+            await expect(page.get_by_text("Reconnecting")).to_be_visible()
             server = WebServer(EXAMPLE, "agent_web:app", port, AGENT_REDIS=redis.url)
             await approve(page)
 
-            assert await blocks(page) == BOOKED
-            assert "Reconnecting" not in await page.text()
+            await expect(page.locator("main > div")).to_have_text(BOOKED)
+            await expect(page.get_by_text("Reconnecting")).to_be_hidden()
         finally:
             server.end()

@@ -8,16 +8,16 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
+from playwright.async_api import Locator, Page, expect
 
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess.support.web_server import WebServer
-from tests.support.browser import CHROMIUM, Page, a_page
-from tests.support.waiting import until
+from tests.support.browser import browser_page, needs_chromium
 
 pytestmark = [
     pytest.mark.multiprocess,
     pytest.mark.timeout(240),
-    pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed: apt-get install chromium"),
+    needs_chromium,
 ]
 
 BOOKING = Path(__file__).parents[3] / "examples" / "booking"
@@ -37,29 +37,24 @@ async def urls() -> AsyncIterator[list[str]]:
                 server.end()
 
 
-async def seat_is(page: Page, seat: str, status: str) -> None:
-    """Wait until the page shows a seat as free, held or sold."""
-
-    async def is_shown() -> bool:
-        return await page.evaluate(f"document.getElementById('{seat}')?.dataset.status") == status
-
-    await until(is_shown, 60.0)
+def seat(page: Page, status: str) -> Locator:
+    return page.get_by_role("button", name=f"A1, {status}")
 
 
 async def test_taken_seat_shows_on_other_server(urls: list[str]):
-    async with a_page() as ada, a_page() as bob:
+    async with browser_page(requests_may_fail=True) as ada, browser_page(requests_may_fail=True) as bob:
         for page, url in ((ada, urls[0]), (bob, urls[1])):
-            await page.open(f"{url}/concerts/jazz")
-            await seat_is(page, "A1", "free")
+            await page.goto(f"{url}/concerts/jazz")
+            await expect(seat(page, "free")).to_be_visible()
 
-        await ada.evaluate("document.getElementById('A1').click()")
-        await seat_is(bob, "A1", "held")
-        await ada.shows("A1 is held for you.")
-        await ada.evaluate("document.getElementById('A1').click()")
-        await seat_is(bob, "A1", "sold")
+        await seat(ada, "free").click()
+        await expect(seat(bob, "held")).to_be_visible()
+        await expect(ada.get_by_role("status")).to_contain_text("A1 is held for you.")
+        await seat(ada, "held").click()
+        await expect(seat(bob, "sold")).to_be_visible()
 
-        await bob.evaluate("document.getElementById('A1').click()")
-        await bob.shows("taken")
+        await seat(bob, "sold").click()
+        await expect(bob.get_by_role("status")).to_contain_text("taken")
 
 
 async def test_page_tolerates_proxy_errors():
@@ -75,11 +70,10 @@ async def test_page_tolerates_proxy_errors():
 
     application = web.Application()
     application.add_routes([web.get("/concerts/jazz", page_of_concert), web.get("/concerts/jazz/events", events)])
-    async with TestServer(application) as proxy, a_page() as page:
-        await page.open(str(proxy.make_url("/concerts/jazz")))
+    async with TestServer(application) as proxy, browser_page(requests_may_fail=True) as page:
+        await page.goto(str(proxy.make_url("/concerts/jazz")))
 
-        await seat_is(page, "A1", "free")
-        await page.evaluate("document.getElementById('A1').click()")
-        await page.shows("try again")
+        await seat(page, "free").click()
+        await expect(page.get_by_role("status")).to_contain_text("try again")
 
     assert not answers

@@ -12,13 +12,13 @@ from dataclasses import dataclass
 
 import pytest
 import pytest_asyncio
+from playwright.async_api import expect
 
 from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess.management.stuck_member import Order, stuck_shop
 from tests.multiprocess.support.commands import run
-from tests.support.browser import CHROMIUM, a_page
-from tests.support.waiting import until
+from tests.support.browser import browser_page, needs_chromium
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(300)]
 
@@ -78,36 +78,30 @@ async def test_why_prints_state_on_request(shop: Shop):
     assert "state" not in json.loads(without)
 
 
-@pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed: apt-get install chromium")
+@needs_chromium
 async def test_dashboard_shows_escaped_state_if_enabled(shop: Shop):
-    async with dashboard_url("--states", *shop.options) as url, a_page() as page:
-        await page.open(url)
-        await page.shows("order/7", timeout=60)
+    async with dashboard_url("--states", *shop.options) as url, browser_page() as page:
+        await page.goto(url)
 
-        await page.evaluate("location.hash = '#/grain/order%2F7'")
-        await page.shows('"<img src=x onerror=alert(1)> two teas"', timeout=60)
+        await page.get_by_role("link", name="order/7").first.click()
 
-        assert await page.evaluate("document.images.length") == 0
-        assert page.errors == []
+        await expect(page.get_by_text('"<img src=x onerror=alert(1)> two teas"')).to_be_visible()
+        await expect(page.locator("img")).to_have_count(0)
 
 
-@pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed: apt-get install chromium")
+@needs_chromium
 async def test_dashboard_links_to_cause(shop: Shop):
-    async with dashboard_url(*shop.options) as url, a_page() as page:
-        await page.open(url)
-        await page.shows("order/7", timeout=60)
-        await until(lambda: page.evaluate("[...document.links].some((link) => link.innerText === 'order/7')"))
+    async with dashboard_url(*shop.options) as url, browser_page() as page:
+        await page.goto(url)
 
-        await page.evaluate("[...document.links].find((link) => link.innerText === 'order/7').click()")
-        await page.shows("Waiting for", timeout=60)
-        text = await page.text()
+        await page.get_by_role("link", name="order/7").first.click()
 
-        assert re.search(r"order/7 has been running pay for [\d.]+ (s|min)", text)
-        assert "It is waiting for store/north.take." in text
-        assert re.search(r"store/north has been running take for [\d.]+ (s|min)", text)
-        assert "await asyncio.Event().wait()" in text
-        assert "two teas" not in text
-        assert page.errors == []
+        main = page.get_by_role("main")
+        await expect(main).to_contain_text("It is waiting for store/north.take.")
+        await expect(main).to_contain_text(re.compile(r"order/7 has been running pay for [\d.]+\s(s|min)"))
+        await expect(main).to_contain_text(re.compile(r"store/north has been running take for [\d.]+\s(s|min)"))
+        await expect(main).to_contain_text("await asyncio.Event().wait()")
+        await expect(main).not_to_contain_text("two teas")
 
 
 @asynccontextmanager

@@ -17,6 +17,7 @@ import httpx
 import pydantic
 import pytest
 from fastapi import Body, FastAPI, HTTPException, Request
+from playwright.async_api import expect
 from structlog.testing import capture_logs
 
 from dbgrains import (
@@ -41,7 +42,7 @@ from dbgrains import (
 from dbgrains.asgi import cluster_lifespan, dashboard, event_stream, gateway, health_app, http_body, while_connected
 from dbgrains.asgi.callers import caller_of
 from dbgrains.telemetry.request_context import RequestContext, current_request
-from tests.support.browser import CHROMIUM, a_page
+from tests.support.browser import browser_page, needs_chromium
 from tests.support.waiting import until
 from tests.unit.asgi.server import a_server
 from tests.unit.asgi.tally import Tally, TallyClient
@@ -782,25 +783,23 @@ def test_openapi_has_key_header_except_for_streams():
         assert headers == ({} if is_stream else {"Idempotency-Key": False}), path
 
 
-@pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed: apt-get install chromium")
+@needs_chromium
+@pytest.mark.thorough
 @pytest.mark.timeout(120)
 async def test_page_calls_method_and_is_self_contained():
     async with (
         Cluster("shop", kinds=[Shop]) as cluster,
         a_server(gateway(cluster, kinds=[Shop])) as url,
-        a_page() as page,
+        browser_page() as page,
     ):
-        await page.open(f"{url}/")
-        await page.shows("POST /shop/{identity}/name", timeout=60)
-        await page.evaluate("""{
-            const method = document.querySelector("[data-name$='/name']");
-            method.open = true;
-            method.querySelector("input").value = "<b>7</b>/8";
-            method.querySelector("button").click();
-        }""")
-        await page.shows('"<b>7</b>/8"')
+        await page.goto(f"{url}/")
+        method = page.get_by_role("group").filter(has=page.get_by_text("POST /shop/{identity}/name", exact=True))
 
-        assert page.errors == []  # its security policy refuses other servers
+        await method.locator("summary").click()
+        await method.get_by_label("Identity of the grain").fill("<b>7</b>/8")
+        await method.get_by_role("button", name="Call").click()
+
+        await expect(method).to_contain_text('"<b>7</b>/8"')
 
 
 async def test_application_cluster_is_used():
