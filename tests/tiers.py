@@ -2,12 +2,27 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
+from pathlib import Path
 
 import pytest
 
 THOROUGH_FOLDERS = ("tests/chaos/", "tests/multiprocess/")
 """Tests in these folders are thorough unless they are marked `smoke`."""
+
+THOROUGH_MODULE = re.compile(r"^pytestmark = [^#\n]*pytest\.mark\.thorough", re.MULTILINE)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """In `make test`, skip the import of files that have only thorough tests. Every worker would pay for it."""
+    if config.getoption("markexpr") != "not thorough" or not collection_path.match("test_*.py"):
+        return None
+    source = collection_path.read_text(encoding="utf-8")
+    in_thorough_folder = any(collection_path.is_relative_to(config.rootpath / folder) for folder in THOROUGH_FOLDERS)
+    if THOROUGH_MODULE.search(source) or (in_thorough_folder and "mark.smoke" not in source):
+        return True
+    return None  # False would override `--ignore`
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects

@@ -79,3 +79,16 @@ def test_smoke(number):
 
     assert code == 0
     assert "   2  no server" in output.splitlines()
+
+
+def test_only_the_thorough_tier_imports_thorough_files(tmp_path: Path):
+    test = "open('imported', 'w').close()\ndef test_it(): pass"
+    files = {
+        "test_quick.py": "def test_it(): pass",
+        "test_marked.py": f"import pytest\npytestmark = pytest.mark.thorough\n{test}",
+        "tests/chaos/test_unmarked.py": test,
+    }
+
+    assert "1 passed" in run(tmp_path, files)[1]
+    assert not (tmp_path / "imported").exists()
+    assert "2 passed" in run(tmp_path, files, "--thorough")[1]
