@@ -15,7 +15,13 @@ ALSO_TESTED_BY = {
         "*/jobs",
         "*/pubsub/test_stored_publish.py",
     ),
-    "jobs": ("*/jobs", "unit/reminders", "*/pubsub/test_stored_publish.py", "simulation/state/test_transaction.py"),
+    "jobs": (
+        "*/jobs",
+        "unit/reminders",
+        "*/pubsub/test_stored_publish.py",
+        "simulation/state/test_redelivery.py",
+        "simulation/state/test_transaction.py",
+    ),
     "reminders": ("*/jobs", "*/pubsub/test_stored_publish.py"),
     "workflows": ("simulation/workflows", "unit/*/test_*workflows.py"),
 }

@@ -7,7 +7,6 @@ import os
 import signal
 import time
 import uuid
-from collections.abc import Iterator
 from contextlib import nullcontext
 from datetime import timedelta
 
@@ -29,14 +28,8 @@ pytestmark = pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not in
 
 
 @pytest.fixture(scope="module")
-def server() -> Iterator[PostgresServer]:
-    with PostgresServer() as server:
-        yield server
-
-
-@pytest.fixture(scope="module")
-def make_store(server: PostgresServer) -> MakeStore:
-    return lambda: PostgresSubscriberStore(server.dsn, timeout_s=20.0)
+def make_store(postgres: PostgresServer) -> MakeStore:
+    return lambda: PostgresSubscriberStore(postgres.dsn, timeout_s=20.0)
 
 
 class TestSubscribers(SubscriberStoreSuite): ...
@@ -45,8 +38,8 @@ class TestSubscribers(SubscriberStoreSuite): ...
 class TestMessages(MessageLogSuite): ...
 
 
-async def test_unacknowledged_write_may_be_applied(server: PostgresServer):
-    store = PostgresSubscriberStore(server.dsn, timeout_s=0.5)
+async def test_unacknowledged_write_may_be_applied(postgres: PostgresServer):
+    store = PostgresSubscriberStore(postgres.dsn, timeout_s=0.5)
     await store.start("unsure")
     try:
         opened = await store.open("orders")
@@ -61,8 +54,8 @@ async def test_unacknowledged_write_may_be_applied(server: PostgresServer):
 
 
 @pytest.mark.parametrize("in_transaction", [False, True])
-async def test_silent_connection_is_replaced(server: PostgresServer, in_transaction: bool):
-    store = PostgresSubscriberStore(server.dsn, timeout_s=0.5, connections=1)
+async def test_silent_connection_is_replaced(postgres: PostgresServer, in_transaction: bool):
+    store = PostgresSubscriberStore(postgres.dsn, timeout_s=0.5, connections=1)
     await store.start("silent")
     async with store.pool.connection() as connection:
         backend = connection.get_server_pid()
@@ -82,8 +75,8 @@ async def test_silent_connection_is_replaced(server: PostgresServer, in_transact
         await store.stop()
 
 
-async def test_log_is_trimmed_after_external_changes(server: PostgresServer):
-    store = PostgresSubscriberStore(server.dsn, timeout_s=20.0)
+async def test_log_is_trimmed_after_external_changes(postgres: PostgresServer):
+    store = PostgresSubscriberStore(postgres.dsn, timeout_s=20.0)
     await store.start("long")
     count = 2 * MEASURE_BATCH + 500
 
@@ -139,8 +132,8 @@ async def leave_unused(store, topic, *, ages_h):
     return epoch
 
 
-def chat_on(server, store):
-    topics = Topics(PostgresSubscriberStore(server.dsn, timeout_s=20), keep={"room/*": timedelta(hours=1)})
+def chat_on(postgres, store):
+    topics = Topics(PostgresSubscriberStore(postgres.dsn, timeout_s=20), keep={"room/*": timedelta(hours=1)})
     name, _ = store.row_key("any")
     return Cluster(name, kinds=[user_kind({})], remote=RemoteConfig.bind_to_localhost(), extensions=[topics])
 
@@ -156,7 +149,7 @@ async def until_empty(store, topic):
     await until(is_empty, 20)
 
 
-async def test_messages_of_unused_topics_expire(server, store):
+async def test_messages_of_unused_topics_expire(postgres, store):
     async with store.pool.connection() as connection:
         first_page = "INSERT INTO dbgrains_topics SELECT $1, $2::text || n, 1 FROM generate_series(1, $3) AS n"
         await connection.execute(first_page, *store.row_key("empty"), READ_BATCH)
@@ -164,7 +157,7 @@ async def test_messages_of_unused_topics_expire(server, store):
     await leave_unused(store, "room/mixed", ages_h=[3, 2, 0.5, 0])
     await leave_unused(store, "room/old", ages_h=[2] * (TRIM_BATCH + 5))
 
-    async with chat_on(server, store) as cluster:
+    async with chat_on(postgres, store) as cluster:
         await until_empty(store, "room/old")
 
         assert await store.log.look("room/old") is None
@@ -174,14 +167,14 @@ async def test_messages_of_unused_topics_expire(server, store):
 
 
 @pytest.mark.parametrize("handled", [1, 3])
-async def test_subscriber_continues_after_topic_expires(server, store, handled):
+async def test_subscriber_continues_after_topic_expires(postgres, store, handled):
     ada = TopicSubscription(ClusterIdentity("user", "ada"), AT_LEAST_ONCE)
     epoch = await leave_unused(store, "room/1", ages_h=[4, 3, 2])
     await store.change("room/1", epoch, [ada], [])
     await store.log.move("room/1", epoch, {ada.key: Position(epoch, handled)}, 3600)
     await store.open("room/1")  # an activation that crashed, so only the log knows the last sequence number
 
-    async with chat_on(server, store) as cluster:
+    async with chat_on(postgres, store) as cluster:
         await until_empty(store, "room/1")
         assert (await store.log.look("room/1")).size_bytes == 0
         result = await cluster.publisher().publish("room/1", "back", wait_for="delivered")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from random import Random
@@ -42,12 +41,6 @@ QUICK = {"reconnect_min_s": 0.01, "reconnect_max_s": 0.1}
 def each_transport(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     monkeypatch.setenv("DBGRAINS_TRANSPORT", request.param)
     return request.param
-
-
-@pytest.fixture
-async def peers() -> AsyncIterator[Peers]:
-    async with AsyncExitStack() as stack:
-        yield Peers(stack, None)
 
 
 async def test_concurrent_responses_match_requests(peers: Peers):

@@ -15,6 +15,7 @@ from dbgrains import (
     State,
     StateMap,
     StorageUnavailableError,
+    atomic,
     transaction,
 )
 from dbgrains.state.session import session_of
@@ -55,6 +56,18 @@ class Ledger(Grain):
             raise StorageUnavailableError("no answer")
 
         store.write = failing
+
+
+class AtomicLedger(Ledger):
+    @atomic
+    async def on_receive(self, text: str) -> None:
+        await self.add(text)
+
+    @atomic
+    async def add(self, text: str) -> None:
+        await self.counts.put("all", await self.counts.get("all", 0) + 1)
+        self.seen.value.append(text)
+        await self.seen.save()
 
 
 def stored_after(work: Callable[[Cluster], Coroutine[Any, Any, Any]], kind: type[Ledger]) -> tuple[str, int]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
@@ -21,72 +21,6 @@ from dbgrains.errors import StateError
 from dbgrains.reminders.calls import CallId
 from dbgrains.state.session import session_of
 from tests.simulation.state.ledger import Ledger, lose_a_write, publish_in_outage, refuse, store_is_back, stored_after
-
-
-@pytest.mark.parametrize("count", [1, 30])
-@pytest.mark.parametrize("arrives", [False, True])
-def test_unacknowledged_writes_apply_once(count: int, arrives: bool):
-    assert publish_in_outage(Ledger, "a", count, arrives) == ("a", 1)
-
-
-@pytest.mark.parametrize("arrives", [False, True])
-def test_unacknowledged_nested_blocks_apply_once(arrives: bool):
-    class Together(Ledger):
-        async def on_receive(self, text: str) -> None:
-            async with transaction(self):
-                for part in text:
-                    await super().on_receive(part)
-
-    assert publish_in_outage(Together, "abc", 12, arrives) == ("abc", 3)
-
-
-@pytest.mark.parametrize("is_one_transaction", [False, True])
-def test_reordered_blocks_apply_once(is_one_transaction: bool):
-    errors = {"a": ValueError("this part is attempted again"), "abc": ValueError("the message comes again")}
-
-    class Late(Ledger):
-        async def add(self, text: str) -> None:
-            await asyncio.sleep(0)
-            if text in errors:
-                raise errors.pop(text)
-            await super().add(text)
-
-        async def _attempt(self, part: str) -> None:
-            with suppress(ValueError):
-                return await super().on_receive(part)
-            return await super().on_receive(part)
-
-        async def on_receive(self, text: str) -> None:
-            async with transaction(self) if is_one_transaction else nullcontext():
-                await asyncio.gather(*map(self._attempt, text))
-            self.context.deactivate()  # the note is read again
-            if text in errors:
-                raise errors.pop(text)
-
-    assert sorted(publish_in_outage(Late, "abc", 0, arrives=False)[0]) == ["a", "b", "c"]
-
-
-@pytest.mark.parametrize("late_s", [0.001, 2])
-@pytest.mark.parametrize("has_own_transaction", [False, True])
-def test_task_of_failed_transaction_saves_nothing(late_s, has_own_transaction, caplog):
-    errors = [ValueError("the message comes again")]
-
-    class Gathers(Ledger):
-        async def _check(self):
-            if errors:
-                raise errors.pop()
-
-        async def _count(self, text):
-            async with transaction(self) if has_own_transaction else nullcontext():
-                await asyncio.sleep(late_s)
-                await self.counts.put("all", await self.counts.get("all", 0) + 1)
-                await self.seen.save([*self.seen.value, text])
-
-        async def add(self, text: str) -> None:
-            await asyncio.gather(self._count(text), self._check())
-
-    assert publish_in_outage(Gathers, "a", 0, arrives=False) == ("a", 1)
-    assert "save of a failed transaction refused" in caplog.text
 
 
 @pytest.mark.parametrize("arrives", [False, True])

@@ -14,7 +14,7 @@ import ssl
 import struct
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, suppress
 from itertools import count
 from pathlib import Path
@@ -65,12 +65,6 @@ REQUEST = hpack.Encoder().encode(
 )  # fmt: skip
 OPEN = PREFACE + frame(SETTINGS, 0, 0) + frame(HEADERS, END_HEADERS, 1, REQUEST)
 QUICK = {"keepalive_interval_s": 0.2, "keepalive_timeout_s": 0.2}
-
-
-@pytest.fixture
-async def peers() -> AsyncIterator[Peers]:
-    async with AsyncExitStack() as stack:
-        yield Peers(stack, None)
 
 
 def streams(*after: bytes) -> Iterator[bytes]:

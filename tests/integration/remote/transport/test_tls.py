@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import datetime
 import socket
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
@@ -32,12 +30,6 @@ QUICK = {"reconnect_min_s": 0.01, "reconnect_max_s": 0.05, "unreachable_after_s"
 def transport(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     monkeypatch.setenv("DBGRAINS_TRANSPORT", request.param)
     return request.param
-
-
-@pytest.fixture
-async def peers() -> AsyncIterator[Peers]:
-    async with AsyncExitStack() as stack:
-        yield Peers(stack, None)
 
 
 def transport_with(config: TlsConfig) -> Transport:

@@ -1,0 +1,88 @@
+"""A redelivered topic message is applied once, whether its handler uses `transaction` or `atomic`."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import nullcontext, suppress
+
+import pytest
+
+from dbgrains import atomic, transaction
+from tests.simulation.state.ledger import AtomicLedger, Ledger, publish_in_outage
+
+
+@pytest.fixture(params=[transaction, atomic])
+def block(request):
+    return request.param
+
+
+@pytest.fixture
+def ledger(block):
+    return AtomicLedger if block is atomic else Ledger
+
+
+@pytest.mark.parametrize("count", [1, 30])
+@pytest.mark.parametrize("arrives", [False, True])
+def test_unacknowledged_writes_apply_once(ledger, count: int, arrives: bool):
+    assert publish_in_outage(ledger, "a", count, arrives) == ("a", 1)
+
+
+@pytest.mark.parametrize("arrives", [False, True])
+def test_unacknowledged_nested_blocks_apply_once(block, ledger, arrives: bool):
+    class Together(ledger):
+        async def on_receive(self, text: str) -> None:
+            async with block(self):
+                for part in text:
+                    await super().on_receive(part)
+
+    assert publish_in_outage(Together, "abc", 12, arrives) == ("abc", 3)
+
+
+@pytest.mark.parametrize("is_one_block", [False, True])
+def test_reordered_blocks_apply_once(block, ledger, is_one_block: bool):
+    errors = {"a": ValueError("this part is attempted again"), "abc": ValueError("the message comes again")}
+
+    class Late(ledger):
+        async def add(self, text: str) -> None:
+            await asyncio.sleep(0)
+            if text in errors:
+                raise errors.pop(text)
+            await super().add(text)
+
+        async def _attempt(self, part: str) -> None:
+            with suppress(ValueError):
+                return await super().on_receive(part)
+            return await super().on_receive(part)
+
+        async def on_receive(self, text: str) -> None:
+            async with block(self) if is_one_block else nullcontext():
+                await asyncio.gather(*map(self._attempt, text))
+            self.context.deactivate()  # the deduplication record is read again
+            if text in errors:
+                raise errors.pop(text)
+
+    assert sorted(publish_in_outage(Late, "abc", 0, arrives=False)[0]) == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize("late_s", [0.001, 2])
+@pytest.mark.parametrize("has_own_block", [False, True])
+def test_task_of_failed_block_saves_nothing(block, ledger, late_s, has_own_block, caplog):
+    errors = [ValueError("the message comes again")]
+
+    class Gathers(ledger):
+        async def _check(self):
+            if errors:
+                raise errors.pop()
+
+        async def _count(self, text):
+            async with block(self) if has_own_block else nullcontext():
+                await asyncio.sleep(late_s)
+                await self.counts.put("all", await self.counts.get("all", 0) + 1)
+                await self.seen.save([*self.seen.value, text])
+
+        async def add(self, text: str) -> None:
+            await asyncio.gather(self._count(text), self._check())
+
+    assert publish_in_outage(Gathers, "a", 0, arrives=False) == ("a", 1)
+    name = "atomic step" if block is atomic else "transaction"
+    assert f"save of a failed {name} refused" in caplog.text
