@@ -6,6 +6,7 @@ import asyncio
 import gc
 import time
 import weakref
+from collections import Counter
 from typing import Any
 
 import pytest
@@ -16,10 +17,12 @@ from dbgrains.actor.future import Future
 from dbgrains.actor.messages import Started, Stopped, Stopping
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props
+from dbgrains.actor.scheduler.workers import STEP_TURNS_MAX
 from dbgrains.actor.system import ActorSystem
 from dbgrains.config import ActorSystemConfig
 from dbgrains.errors import NotHereError, RequestCancelledError, RequestError, StoppedError
 from tests.support.waiting import until
+from tests.unit.support.actors import cell_of, in_virtual_time
 
 
 def short_system(**kwargs: Any) -> ActorSystem:
@@ -208,16 +211,29 @@ async def test_uncancellable_event_handler_does_not_block() -> None:
     release.set()
 
 
-async def test_many_actors_stop_quickly() -> None:
-    system = ActorSystem("many")
-    for _ in range(5_000):
-        system.root.spawn(Props.from_function(lambda context: None))
-    began = time.monotonic()
+def test_many_actors_stop_concurrently() -> None:
+    async def story(system: ActorSystem) -> None:
+        for _ in range(5_000):
+            system.root.spawn(Props.from_function(lambda context: None))
 
-    await system.shutdown()
+        async with asyncio.timeout(1):
+            await system.shutdown()
 
-    assert time.monotonic() - began < 3.0
-    assert len(system.registry) == 0
+        assert len(system.registry) == 0
+
+    in_virtual_time(story)
+
+
+async def test_cut_off_actors_get_stopped() -> None:
+    count, seen = 3 * STEP_TURNS_MAX, Counter()
+    async with ActorSystem("many") as system:
+        props = Props.from_function(lambda context: seen.update([type(context.message)]))
+        pids = [system.root.spawn(props) for _ in range(count)]
+        await until(lambda: seen[Started] == count)
+        for pid in pids:
+            cell_of(system, pid).cut_off()
+
+    assert seen[Stopped] == count
 
 
 # --- what stays behind ------------------------------------------------------------------------------------
