@@ -147,12 +147,12 @@ class RedisProvider:
         self._refreshing.start(services, lambda: self._renew(services, client))
 
     async def stop(self, *, graceful: bool) -> None:
-        await self._refreshing.stop()
         services, self._services = self._services, None
         client = self._redis.client
         if client is None or services is None:
             return
         try:
+            await self._refreshing.stop()
             if graceful and not services.is_client:
                 await client.run(_SCRIPTS["leave"], self._keys, (services.member.id,), lease=True)
         except StorageError as error:

@@ -69,6 +69,17 @@ def never_lost(*everybody: RecordingServices) -> bool:
     return all(sorted(one) == one for one in sizes) and not any(one.losses for one in everybody)
 
 
+async def test_cancelled_stop_disconnects(scene: ProviderScene):
+    provider = await scene.start(scene.services("a"))
+
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0):
+            await provider.stop(graceful=True)
+
+    with pytest.raises(StorageUnavailableError, match="the connection is closed"):
+        await provider.registry.read()
+
+
 @pytest.mark.parametrize("trouble", ["silent", "failing", "read-only", "proxy"])
 async def test_outage_preserves_member_list(scene: ProviderScene, consul: FakeConsul, trouble: Trouble):
     a, b, client = await three(scene)
