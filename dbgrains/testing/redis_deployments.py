@@ -138,8 +138,10 @@ class SentinelServers(_Servers):
         return all(one["flags"] == "slave" and one["master-link-status"] == "ok" for one in seen)
 
     def _epoch_and_primary_port(self, sentinel: RedisServer) -> tuple[int, int]:
-        masters = _fields(sentinel, "SENTINEL", "MASTER", self.name)
-        return int(masters["config-epoch"]), int(masters["port"])
+        # Until a failover ends, its leader's SENTINEL MASTER pairs the new epoch with the old primary's port.
+        epoch = _fields(sentinel, "SENTINEL", "MASTER", self.name)["config-epoch"]
+        _, port = sentinel.reply_to("SENTINEL", "GET-MASTER-ADDR-BY-NAME", self.name)
+        return int(epoch), int(port)
 
     def _start(self) -> None:
         replicas, sentinels = self._counts
