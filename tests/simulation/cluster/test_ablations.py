@@ -76,12 +76,10 @@ def test_scenario_fails_without_defence(defence: Defence):
 @pytest.mark.thorough
 @pytest.mark.parametrize("ablation", [ablations.no_versions, ablations.writes_that_are_not_kept])
 def test_storms_detect_lost_state(ablation: Ablation):
-    found = set()
     with without(ablation):
-        for seed in range(1, 13):
-            found |= {violation.rule for violation in run_storm(storm_of(seed), seed).violations}
+        storms = (run_storm(storm_of(seed), seed) for seed in range(1, 13))
 
-    assert any(rule.startswith("I11") for rule in found), found
+        assert any(violation.rule.startswith("I11") for storm in storms for violation in storm.violations)
 
 
 @pytest.mark.thorough

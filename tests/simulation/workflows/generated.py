@@ -63,6 +63,9 @@ class Runner(Grain):
         return workflow.restart(function, next_ledger, restarts - 1)
 
 
+STAGE = Stage(kinds=lambda _: [Ledger, Runner], extensions=lambda _: [Reminders()])
+
+
 class Trace:
     """The operations of a program, and what one execution has seen of them."""
 
@@ -126,10 +129,10 @@ class Trace:
 class Program:
     """A generated workflow, with the client that starts, signals, cancels, retries and checks it."""
 
-    def __init__(self, sim: Simulation, name: str) -> None:
+    def __init__(self, sim: Simulation, name: str, source: str = "") -> None:
         self._name, self._draw = name, sim.random(f"program {name}")
         self._is_cancelled = self._draw.random() < 0.4
-        self._source = generate(self._draw, is_cancelled=self._is_cancelled)
+        self._source = source or generate(self._draw, is_cancelled=self._is_cancelled)
         self.functions = {**IMPORTS, "workflow": workflow}
         exec(self._source, self.functions)
         self.traces = defaultdict[str, list[Trace]](list)
@@ -157,12 +160,12 @@ class Program:
             await asyncio.sleep(self._draw.uniform(0, 2))
             await insist(request)
         await retry_failures(run, signals)
-        found = await self._check(cluster, self._name)
+        found = await self.check(cluster, self._name)
         for child in list(self.traces)[1:]:
-            found += await self._check(cluster, child)
+            found += await self.check(cluster, child)
         return [f"{one}\nin program {self._name}, cancelled: {self._is_cancelled}\n{self._source}" for one in found]
 
-    async def _check(self, cluster, ledger: str) -> list[str]:
+    async def check(self, cluster, ledger: str) -> list[str]:
         run = cluster.workflow(self.traces[ledger][-1].run_id)
         for _ in range(PATIENCE_S // 5):
             status = await insist(run.status)
@@ -221,9 +224,8 @@ async def scenario(sim: Simulation) -> list[str]:
 
 
 def violations_of(seed: int) -> list[str]:
-    stage = Stage(kinds=lambda _: [Ledger, Runner], extensions=lambda _: [Reminders()])
     with quiet():
-        return Simulation(stage, seed=seed).run(scenario)
+        return Simulation(STAGE, seed=seed).run(scenario)
 
 
 def run_block(seeds: range) -> Block:

@@ -12,6 +12,7 @@ from dbgrains.workflows.records import ChildEnded
 from dbgrains.workflows.shields import Shield
 from dbgrains.workflows.step import _Step
 from tests.simulation.workflows.generated import violations_of
+from tests.simulation.workflows.scripted import violations_in
 from tests.support.parameters import thorough_after_first
 
 
@@ -66,25 +67,68 @@ ABLATIONS = {
     "never ends": ("workflows.execution.Execution._accept", ignore_the_ends_of_children),
 }
 
+REPLAYED = """
+    run.receive(await run.book())
+    run.receive(await run.book())
+    faults.crash()
+"""
+
+PROGRAMS = {
+    "applied twice": REPLAYED,
+    "acknowledged but not applied": "run.receive(await run.book())",
+    "another branch": """
+        run.receive(await run.book())
+        await asyncio.sleep(1)
+        faults.crash()
+        await asyncio.sleep(1)
+        run.receive(await run.book())
+    """,
+    "blocked": REPLAYED,
+    "result discarded": """
+        with suppress(TimeoutError):
+            run.receive(await asyncio.wait_for(run.book(), 0.01))
+        await asyncio.sleep(2)
+    """,
+    "cleanup skipped": """
+        async with asyncio.timeout(0.01):
+            try:
+                raise GrainError("declined")
+            finally:
+                for entry in [run.owe(), run.owe()]:
+                    await run.repay(entry)
+    """,
+    "never ends": "await run.child('part')",
+}
+
+COMPENSATED = """
+    try:
+        await workflow.options(attempts=1).step("fail", faults.fail)
+    except BaseException:
+        await run.repay(run.owe())
+        raise
+    run.receive(await run.book())
+"""
+
 
 @pytest.mark.thorough
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("violation", ABLATIONS)
 def test_check_fails_without_its_mechanism(violation, monkeypatch):
-    monkeypatch.setattr("dbgrains.workflows.probe.failed_probes", list)  # or members would notice, and not start
-    if violation != "never ends":
-        monkeypatch.setattr("tests.simulation.workflows.generated.PATIENCE_S", 50)
+    monkeypatch.setattr("tests.simulation.workflows.generated.PATIENCE_S", 30)
+    assert violations_in(PROGRAMS[violation]) == []
+
     mechanism, replacement = ABLATIONS[violation]
     monkeypatch.setattr(f"dbgrains.{mechanism}", replacement)
+    monkeypatch.setattr("dbgrains.workflows.probe.failed_probes", list)  # or members would notice, and not start
     monkeypatch.setattr(StepMatcher, "_count", count_despite_other_arguments)  # or it would block most faulty runs
 
-    assert any(found.startswith(violation) for seed in range(10) for found in violations_of(seed))
+    assert violation in [found.partition(":")[0] for found in violations_in(PROGRAMS[violation])]
 
 
 @pytest.mark.thorough
-@pytest.mark.timeout(600)
 def test_retry_after_compensation_is_noticed(monkeypatch):
+    assert violations_in(COMPENSATED) == []
+
     monkeypatch.setattr("dbgrains.workflows.rewind._irreversible_event", lambda _: "")
     monkeypatch.setattr(Execution, "awaits_attempt", lambda *_: True)
 
-    assert any(violations_of(seed) for seed in range(10))
+    assert violations_in(COMPENSATED)
