@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -24,6 +25,10 @@ class Removal:
     swept: int
     left: list[str]
     """Keys that are still there."""
+    largest_batch: int
+    """The most records that one command deleted, or was asked to scan."""
+    commands: set[str]
+    """The names of the commands that the server ran during the sweep, including those of scripts."""
 
 
 async def remove(server: RedisServer, records: int, *, shrunk_from: int = 0) -> Removal:
@@ -44,12 +49,17 @@ async def remove(server: RedisServer, records: int, *, shrunk_from: int = 0) -> 
         await storage.retire(0, DEAD, "n")
         assert await storage.expired_members(0, 0.0) == [DEAD]
         server.reply_to("CONFIG", "SET", "slowlog-log-slower-than", "0")
-        swept, used_ms = 0, list[float]()
+        server.reply_to("CONFIG", "RESETSTAT")
+        swept, largest_batch, used_ms = 0, 0, list[float]()
         while True:
             server.reply_to("SLOWLOG", "RESET")
             before_ms = _processor_ms(server)
             reply = await storage.sweep(0, DEAD, 0.0)
-            used_ms.append(min(_processor_ms(server) - before_ms, _logged_ms(server)))
+            cpu_ms = _processor_ms(server) - before_ms
+            log = server.reply_to("SLOWLOG", "GET", "128")  # its durations include the time spent waiting for a CPU
+            used_ms.append(min(cpu_ms, max(duration_us for _, _, duration_us, *_ in log) / 1000))
+            scanned = [int(words[-1]) for _, _, _, words, *_ in log if words[0] == "SSCAN"]
+            largest_batch = max(largest_batch, reply.deleted, *scanned)
             assert reply.code is SweepCode.DONE
             swept += reply.deleted
             if reply.left == 0:
@@ -57,14 +67,11 @@ async def remove(server: RedisServer, records: int, *, shrunk_from: int = 0) -> 
     finally:
         await storage.stop()
     kept = {"dg:removal:cfg", "{dg:removal:0}:M"}
-    return Removal(sorted(used_ms)[-1 - len(used_ms) // 1000], swept, sorted(set(server.reply_to("KEYS", "*")) - kept))
+    commands = set(re.findall(r"cmdstat_(\w+)", server.reply_to("INFO", "commandstats")))
+    left = sorted(set(server.reply_to("KEYS", "*")) - kept)
+    return Removal(sorted(used_ms)[-1 - len(used_ms) // 1000], swept, left, largest_batch, commands)
 
 
 def _processor_ms(server: RedisServer) -> float:
     """Time that the thread that runs the commands has had a processor, also for work between them."""
     return int(Path(f"/proc/{server.pid}/schedstat").read_text(encoding="ascii").split()[0]) / 1e6
-
-
-def _logged_ms(server: RedisServer) -> float:
-    """Duration of the longest command in the slow log, with its waiting for a processor."""
-    return max(int(str(entry[2])) / 1000 for entry in server.reply_to("SLOWLOG", "GET", "128"))

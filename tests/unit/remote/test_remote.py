@@ -77,16 +77,17 @@ async def test_headers_and_deadline_propagate(peers: Peers):
     held = Held()
     b.system.registry.add("held", held)
 
-    call = a.ask(b.pid("held"), "q", timeout=3.0, headers={"trace": "é1"})
+    sent_at = b.system.clock.now()
+    call = a.ask(b.pid("held"), "q", timeout=30.0, headers={"trace": "é1"})
     await until(lambda: held.requests)
     message, sender, headers, deadline = held.requests[0]
     assert deadline is not None
-    left_s = deadline - b.system.clock.now()
+    received_at = b.system.clock.now()
     sender.reply("a", {"span": "2"})
 
     assert await call.answer() == "a"
     assert (message, headers) == ("q", {"trace": "é1"})
-    assert 2.0 < left_s <= 3.01
+    assert sent_at + 29 < deadline <= received_at + 30.01
     assert call.headers == {"span": "2"}
 
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import time
 import traceback
-from collections.abc import Callable, Sequence
+from unittest import mock
 
 import pytest
 import structlog
@@ -18,9 +17,6 @@ from dbgrains.util.failure_text import (
     repr_of,
     traceback_of,
 )
-
-CHEAP_S = 0.25
-"""Far more than the milliseconds it takes, far less than the seconds that rendering the local variables takes."""
 
 
 class Endless:
@@ -39,13 +35,6 @@ def error_of(function: object, *arguments: object) -> Exception:
     raise AssertionError("it did not fail")
 
 
-def processor_time_of(function: Callable[[Exception], object], errors: Sequence[Exception]) -> float:
-    began = time.process_time()
-    for error in errors:
-        function(error)
-    return time.process_time() - began
-
-
 def deep(levels: int, state: object) -> None:
     if levels == 0:
         raise ValueError("the cart is empty")
@@ -60,15 +49,13 @@ def test_has_type_message_and_location():
     assert fields["stack"].endswith("ValueError: the cart is empty")
 
 
-def test_huge_locals_are_cheap():
-    huge = {number: [Endless()] * 100 for number in range(100_000)}
-    error = error_of(deep, 500, huge)
+def test_locals_are_not_rendered():
+    error = error_of(deep, 500, Endless())
 
-    began = time.thread_time()
-    fields = failure_fields(error)
-    took_s = time.thread_time() - began
+    with mock.patch.object(Endless, "__repr__", return_value="") as rendered:
+        fields = failure_fields(error)
 
-    assert took_s < CHEAP_S
+    rendered.assert_not_called()
     assert len(fields["stack"]) <= TRACEBACK_CHARACTERS_MAX
 
 
@@ -104,15 +91,15 @@ def test_causes_come_first():
     )
 
 
-def test_recurring_failure_is_cheaper():
+def test_recurring_failure_is_formatted_once():
     """A member must renew its leases while thousands of its calls fail, because the database is away."""
     errors = [error_of(deep, 8, None) for _ in range(500)]
 
-    rendered_s = processor_time_of(lambda error: "".join(traceback.format_tb(error.__traceback__)), errors)
-    took_s = processor_time_of(traceback_of, errors)
+    with mock.patch.object(traceback, "format_tb", wraps=traceback.format_tb) as formatted:
+        texts = {traceback_of(error) for error in errors}
 
-    assert took_s < rendered_s / 4
-    assert len({traceback_of(error) for error in errors}) == 1
+    assert formatted.call_count <= FRAMES_MAX
+    assert len(texts) == 1
 
 
 def test_failures_on_one_line_differ():
