@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import tomllib
+from collections import Counter
 from pathlib import Path
 
 from tests.architecture.source import ROOT
@@ -30,10 +31,11 @@ def test_each_delivery_guarantee_has_tests():
     assert set(DELIVERY) <= set(rows)
 
 
-def test_each_named_test_exists():
+def test_each_named_test_exists_once():
+    """A namesake would hide that the test of a guarantee was deleted."""
     sources = [*(ROOT / "tests").rglob("*.py"), *(ROOT / "dbgrains" / "testing").rglob("*.py")]
-    defined = {name for path in sources for name in re.findall(r"def (test_\w+)\(", path.read_text(encoding="utf-8"))}
+    defined = Counter(name for path in sources for name in re.findall(r"def (test_\w+)\(", path.read_text("utf-8")))
     named = {test for promises in (*PROMISES.values(), DELIVERY) for tests in promises.values() for test in tests}
 
     assert named
-    assert sorted(named - defined) == []
+    assert {name: defined[name] for name in named if defined[name] != 1} == {}, "each needs exactly one definition"
