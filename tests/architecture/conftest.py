@@ -31,10 +31,10 @@ def no_logs() -> Iterator[None]:
             logging.getLogger(name).setLevel(logging.NOTSET)
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture
 def redis_url() -> Iterator[str]:
-    """An embedded server, started when a page needs one."""
-    with EmbeddedRedis() as server:
+    """A new server, as with `dbgrains run --dev`. A quarantine would use up most of the first call's timeout."""
+    with EmbeddedRedis(skip_quarantine=True) as server:
         yield server.url
 
 

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from dbgrains.testing.postgres_server import PostgresServer, binaries
-from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.architecture.pages import run_examples
 from tests.released.packages import VERSIONS, pages_with_python, unpack
 
@@ -23,22 +22,9 @@ def released(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     return {version: unpack(version, tmp_path_factory.mktemp("released")) for version in VERSIONS}
 
 
-@pytest.fixture(scope="module")
-def redis_server() -> Iterator[EmbeddedRedis]:
-    with EmbeddedRedis() as server:
-        yield server
-
-
-@pytest.fixture
-def redis_url(redis_server: EmbeddedRedis) -> str:
-    """An empty server: pages of other versions use the same names, and have saved something under them."""
-    redis_server.reply_to("FLUSHALL")
-    return redis_server.url
-
-
 @pytest.fixture
 def postgres_url() -> Iterator[str]:
-    """Likewise."""
+    """A new server: the pages of other versions store data under the same names."""
     if binaries() is None:
         pytest.skip("PostgreSQL is not installed")
     with PostgresServer() as server:

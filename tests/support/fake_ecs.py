@@ -112,6 +112,10 @@ class FakeEcs:
         os.environ[METADATA_VARIABLE] = f"{self._metadata.url}/{task['taskArn']}"
         return str(task["taskArn"])
 
+    def stop_tasks(self) -> None:
+        for arn in self.tags():
+            self.client.stop_task(cluster=CLUSTER, task=arn)
+
     def tags(self) -> dict[str, dict[str, str]]:
         """The tags of each task."""
         arns = self.client.list_tasks(cluster=CLUSTER, desiredStatus="RUNNING")["taskArns"]

@@ -51,7 +51,11 @@ def ecs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeEcs]:
 
 
 @pytest.fixture
-def provider_factory(ecs: FakeEcs) -> Tasks:
+def provider_factory(ecs: FakeEcs, monkeypatch: pytest.MonkeyPatch) -> Tasks:
+    """moto shares one interpreter with all members, and twenty of them would overload it without a quota."""
+    monkeypatch.setattr("dbgrains.backends.discovery.ecs.CALLS_PER_S", 20)
+    monkeypatch.setattr("dbgrains.backends.discovery.ecs.READ_TIMEOUT_S", 60)
+    ecs.stop_tasks()  # those of earlier tests would count toward the quota
     return Tasks(ecs)
 
 

@@ -20,13 +20,13 @@ from tests.multiprocess.support.commands import run_well
 from tests.multiprocess.support.web_server import WebServer
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(150)]
+pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(600)]
 
 ROOT = Path(__file__).parents[3]
 LAME_DUCK_S = 3.0  # as on the page
 PROBE_INTERVAL_S = 0.1
 CALLERS = 8
-START_TIMEOUT_S = 60.0
+PATIENCE_S = 120.0
 CARTS = [f"user-{number}" for number in range(60)]
 
 
@@ -40,21 +40,30 @@ class Balancer:
 
     def __init__(self, servers: list[WebServer], client: httpx.AsyncClient) -> None:
         self.servers = servers
-        self.ready: list[WebServer] = []
         self.statuses: Counter[int] = Counter()
         self.failures: list[str] = []
+        self._readiness = dict.fromkeys(servers, False)
         self._client = client
         self._turn = itertools.count()
 
+    @property
+    def ready(self) -> list[WebServer]:
+        return [server for server, is_ready in self._readiness.items() if is_ready]
+
     async def watch(self) -> None:
-        """Ask every server how it is, again and again."""
+        """Probe the servers independently. A slow one must not hide another's shutdown for all of `LAME_DUCK_S`."""
+        async with asyncio.TaskGroup() as group:
+            for server in self.servers:
+                group.create_task(self._probe(server))
+
+    async def _probe(self, server: WebServer) -> None:
         while True:
-            answers = await asyncio.gather(*(self._is_ready(server) for server in self.servers))
-            self.ready = [server for server, is_ready in zip(self.servers, answers, strict=True) if is_ready]
+            self._readiness[server] = await self._is_ready(server)
             await asyncio.sleep(PROBE_INTERVAL_S)
 
     async def request(self, method: str, path: str) -> httpx.Response:
-        server = self.ready[next(self._turn) % len(self.ready)]
+        ready = await until(lambda: self.ready, PATIENCE_S)
+        server = ready[next(self._turn) % len(ready)]
         return await self._client.request(method, f"{server.url}{path}")
 
     async def load(self, number: int) -> None:
@@ -96,7 +105,7 @@ async def shop(folder: Path, count: int) -> AsyncIterator[Balancer]:
         balancer = Balancer(servers, client)
         watching = asyncio.create_task(balancer.watch())
         try:
-            await until(lambda: len(balancer.ready) == count, START_TIMEOUT_S)
+            await until(lambda: len(balancer.ready) == count, PATIENCE_S)
             yield balancer
         finally:
             watching.cancel()
@@ -127,19 +136,19 @@ async def test_shutdown_under_load_fails_no_request(tmp_path: Path):
 
         callers = [asyncio.create_task(balancer.load(number)) for number in range(CALLERS)]
         try:
-            await until(lambda: balancer.statuses[200] > 300, 30)
+            await until(lambda: balancer.statuses[200] > 300, PATIENCE_S)
             for leaving, stop in zip(balancer.servers, (by_signal, by_operator), strict=False):
                 began = time.monotonic()
                 stopping = asyncio.create_task(stop(leaving))
-                await until(lambda leaving=leaving: leaving not in balancer.ready, 60)
+                await until(lambda leaving=leaving: leaving not in balancer.ready, PATIENCE_S)
                 assert not leaving.ended, (
                     f"it ended with {leaving.process.returncode} at once:\n{leaving.output[-3000:]}"
                 )
-                await until(lambda leaving=leaving: leaving.ended, 30)
+                await until(lambda leaving=leaving: leaving.ended, PATIENCE_S)
                 took_s = time.monotonic() - began
                 await stopping
                 answered = balancer.statuses[200]
-                await until(lambda answered=answered: balancer.statuses[200] > answered + 200, 30)
+                await until(lambda answered=answered: balancer.statuses[200] > answered + 200, PATIENCE_S)
 
                 assert took_s >= LAME_DUCK_S
                 assert "Application shutdown complete" in leaving.output

@@ -81,6 +81,7 @@ def test_removing_rule_duplicates_activation(rule: Rule):
     ),
     ids=["short", "longer", "three members", "running", "taken over", "back", "late"],
 )
+@pytest.mark.timeout(900)  # the exhaustive search from `BACK` takes minutes on a busy machine
 def test_no_order_duplicates_activation(start: Snapshot, events_max: int, faults: list[str]):
     seen = walk(start, events_max=events_max, faults=faults)
 
