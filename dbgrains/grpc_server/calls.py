@@ -108,7 +108,11 @@ class Calls:
             failure = RequestError("the call failed", outcome=Outcome.MAY_HAVE_RUN)
             what = f"{method.grains.full_name}: {summary_of(error)}"
             self._failures.add("call of a grpc client failed", str(context.peer()), what, stack=traceback_of(error))
-        await context.abort(*status_of(failure, method.service))
+        try:
+            await context.abort(*status_of(failure, method.service))
+        except aio.AbortError as aborted:
+            _drop_tracebacks_when_done(failure, aborted)
+            raise
         raise AssertionError("gRPC's abort always raises")
 
     async def _run_stream(self, method: ServedMethod, payload: bytes, context: Context) -> AsyncIterator[bytes]:
@@ -168,6 +172,21 @@ class Calls:
             yield
         finally:
             self._running.discard(task)
+
+
+def _drop_tracebacks_when_done(*errors: BaseException) -> None:
+    """Free a failed RPC when its task finishes, instead of at the next garbage collection.
+
+    The tracebacks form reference cycles with the RPC. Older gRPC versions count an RPC against the connection's stream
+    limit until it is freed, and would reject new calls after a series of failed ones.
+    """
+
+    def drop(_: object) -> None:
+        for error in errors:
+            error.__traceback__ = error.__context__ = None
+
+    if task := asyncio.current_task():
+        task.add_done_callback(drop)
 
 
 def _metadata_of(context: Context) -> Metadata:
