@@ -84,6 +84,16 @@ _KINDS: Final[dict[str, type[redis_errors.ResponseError]]] = {
 }
 """Error classes of redis-py by the first word of the reply, which is then not part of the text."""
 
+_CLUSTER_KINDS: Final[dict[str, type[redis_errors.ResponseError]]] = {
+    "ASK": redis_errors.AskError,
+    "CLUSTERDOWN": redis_errors.ClusterDownError,
+    "CROSSSLOT": redis_errors.ClusterCrossSlotError,
+    "MASTERDOWN": redis_errors.MasterDownError,
+    "MOVED": redis_errors.MovedError,
+    "TRYAGAIN": redis_errors.TryAgainError,
+}
+"""The error classes that redis-py 5 uses only in its own cluster client. Other connections get a `ResponseError`."""
+
 
 def translated(
     error: BaseException, target: RedisTarget, *, needed: str = "", retry_after_s: float = 0.25
@@ -123,14 +133,14 @@ def translated(
 
 
 def as_outside_of_scripts(error: redis_errors.ResponseError) -> redis_errors.ResponseError:
-    """The error that the command would have got outside of a script."""
+    """The error that the command would have got outside of a script, with the same class in every redis-py."""
     wrapped = _IN_SCRIPT.match(str(error))
     text = wrapped[1].strip() if wrapped is not None else str(error)
     if text.startswith(_FORBIDDEN_IN_SCRIPT):
         return redis_errors.NoPermissionError(text)
-    if wrapped is None:
-        return error
     word, _, rest = text.partition(" ")
+    if wrapped is None:
+        return _CLUSTER_KINDS[word](rest) if word in _CLUSTER_KINDS else error
     kind = _KINDS.get(word)
     return kind(rest) if kind is not None else redis_errors.ResponseError(text)
 
