@@ -37,7 +37,9 @@ def _logs_as_before() -> Iterator[None]:
 
 def run(*arguments: str, **variables: str) -> Result:
     environment = {"DBGRAINS_REDIS": None, "DBGRAINS_CLUSTER": None, "COLUMNS": "200", **variables}
-    return CliRunner().invoke(application_for(arguments), list(arguments), env=environment)
+    runner = CliRunner()
+    runner.mix_stderr = False  # click before 8.2 mixes it into stdout
+    return runner.invoke(application_for(arguments), list(arguments), env=environment)
 
 
 @pytest.mark.parametrize(
@@ -65,7 +67,7 @@ def test_invalid_argument_is_named(arguments: list[str], text: str):
     result = run(*arguments)
 
     assert result.exit_code == EXIT_COULD_NOT_RUN
-    assert text in result.output
+    assert text in result.stderr
     as_json = run(*arguments, "--json")
     assert as_json.exit_code == EXIT_COULD_NOT_RUN
     assert text in json.loads(as_json.stdout)["error"]["text"]
@@ -102,7 +104,7 @@ def test_empty_cluster_has_no_members():
 
     assert (members.exit_code, json.loads(members.stdout)) == (EXIT_PROBLEM_FOUND, [])
     assert where.exit_code == EXIT_COULD_NOT_RUN
-    assert "'shop' has no members" in where.output
+    assert "'shop' has no members" in where.stderr
 
 
 @pytest.mark.parametrize(

@@ -403,6 +403,8 @@ def test_protoc_runs_plugin(syntax: str, cart: Path, tmp_path: Path, capsys: pyt
     ]  # fmt: skip
 
     done = subprocess.run(command, capture_output=True, text=True, check=False, cwd=Path(__file__).parents[3])
+    if "--experimental_editions" in done.stderr:
+        pytest.skip("this protoc predates editions")
     assert done.returncode == 0, done.stderr
     assert "from . import cart_pb2" in (out / "cart_grain.py").read_text(encoding="utf-8")
 

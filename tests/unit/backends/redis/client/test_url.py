@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import ssl
+from inspect import signature
 
 import pytest
+from redis.asyncio import Redis
 
 from dbgrains.backends.redis.client.url import RedisTarget, RedisTls, parse_deployment
 from dbgrains.config.passwords import without_passwords
@@ -26,7 +28,13 @@ from dbgrains.errors import ConfigError, StorageAuthError
         ("redis+socket:///run/redis.sock?virtual_host=1", "unix:///run/redis.sock"),
         ("redis://s3cret@h", "redis://***@h:6379/0"),
         ("redis://h?username=user&password=s3cret", "redis://user:***@h:6379/0"),
-        ("rediss://h?ssl_password=s3cret", "rediss://h:6379/0"),
+        pytest.param(
+            "rediss://h?ssl_password=s3cret",
+            "rediss://h:6379/0",
+            marks=pytest.mark.skipif(
+                "ssl_password" not in signature(Redis.__init__).parameters, reason="this redis-py has no ssl_password"
+            ),
+        ),
         ("redis://:s3cret@h", "redis://:***@h:6379/0"),
         ("redis://user:s3cret@h", "redis://user:***@h:6379/0"),
         ("unix://user:s3cret@/run/redis.sock", "unix://user:***@/run/redis.sock"),
