@@ -60,8 +60,7 @@ docs: $(VENV)/.dev  ## regenerate the generated pages, run the examples in READM
 api: $(VENV)/.dev  ## record additions to the public API; fails if a recorded entry is gone or incompatible
 	$(BIN)/python -m tests.architecture.api_list
 
-lock: | $(BIN)/pip-is-new  ## update constraints.txt from pyproject.toml; ARGS=--upgrade, or ARGS="--upgrade-package ruff"
-	@test -x $(BIN)/uv || $(PIP) install --quiet --constraint $(LOCK) uv
+lock: | $(BIN)/uv  ## update constraints.txt from pyproject.toml; ARGS=--upgrade, or ARGS="--upgrade-package ruff"
 	echo . | $(BIN)/uv pip compile - --quiet --python $(BIN)/python --universal --python-version 3.11 \
 	    --group dev --group install --no-emit-package dbgrains --no-annotate \
 	    --custom-compile-command "make lock" --output-file $(LOCK) $(ARGS)
@@ -112,6 +111,9 @@ $(BIN)/pip-is-new:
 	    $(PYTHON) -m pip --python $(BIN)/python install --quiet pip; }
 	@$(PIP) install --quiet --constraint $(LOCK) pip
 	@touch $@
+
+$(BIN)/uv: | $(BIN)/pip-is-new
+	@$(PIP) install --quiet $(LOCKED) uv
 
 $(VENV)/.runtime: pyproject.toml $(LOCK) | $(BIN)/pip-is-new
 	@echo "installing dbgrains and what the demo needs into $(VENV)"

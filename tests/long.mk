@@ -31,7 +31,7 @@ fuzz: $(VENV)/.dev  ## fuzz each parser and the gateway for 10 minutes; ARGS="--
 	@$(PIP) install --quiet "atheris>=3.0" "schemathesis>=4.32"
 	nice -n 10 $(BIN)/python -m tests.fuzz $(ARGS)
 
-matrix:  ## test on every CPython found, and with the lowest dependency versions; ARGS=floor, 3.14 or smoke for one row
+matrix:  ## test on every CPython found, and with the lowest dependency versions; ARGS=3.14, floor, smoke, floor-smoke or asyncio
 	$(PYTHON) -m tests.matrix $(ARGS)
 
 mutants: $(VENV)/.dev  ## mutation testing: list the mutants that no test kills; ARGS="dbgrains/state --count 100"
