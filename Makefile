@@ -18,7 +18,7 @@ WORKERS ?=
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-all lint format docs api lock protos bench long release clean quick check site ci
+.PHONY: help demo test test-all coverage lint format docs api lock protos bench long release clean quick check site ci
 
 # Prints the targets of a makefile that have a ## comment, each after a prefix.
 list = grep -E '^[a-z-]+:.*\#\#' $(1) | sed -E 's/^([a-z-]+):.*\#\#[[:space:]]*/  $(2)\1\t/' | expand -t 18
@@ -29,11 +29,15 @@ help:
 demo: $(VENV)/.runtime  ## start a cluster of three processes, and kill one; ARGS="--members 5"
 	$(BIN)/python -m dbgrains demo $(ARGS)
 
-test: $(VENV)/.dev  ## test every part, in five to six minutes; ARGS="tests/unit/actor -x" selects tests, WORKERS=0 runs them serially
+test: $(VENV)/.dev  ## test every part, in about four minutes; ARGS="tests/unit/actor -x" selects tests, WORKERS=0 runs them serially
 	@$(BIN)/python -m tests $(WORKERS:%=--workers %) $(ARGS)
 
-test-all: test  ## also run real-time fault tests, other servers, upgrades and more seeds
+test-all: test  ## also run slow tests, real-time fault tests, other servers, upgrades and more seeds
 	@$(BIN)/python -m tests $(WORKERS:%=--workers %) --thorough
+
+coverage: $(VENV)/.dev  ## measure the branch coverage of `make test`; ARGS="--thorough --cov-append" then adds the other tests
+	@$(BIN)/python -m tests $(WORKERS:%=--workers %) --cov=dbgrains --cov-report=term --cov-report=html \
+	    $(or $(ARGS),-m "not thorough" --hypothesis-profile quick)
 
 lint: $(VENV)/.dev $(VENV)/.node-tools  ## check style, format, types and import contracts
 	$(BIN)/ruff check .
