@@ -29,7 +29,8 @@ def main(arguments: list[str]) -> int:
     seed = os.environ["DBGRAINS_TEST_SEED"] = os.environ.get("DBGRAINS_TEST_SEED") or str(random.randrange(2**32))
     print(f"seed: DBGRAINS_TEST_SEED={seed}", flush=True)
     # More workers than CPUs, because tests also wait for timers and processes. Thorough ones mostly wait.
-    workers = options.workers or str(min((4 if options.thorough else 3) * (os.cpu_count() or 2), 16))
+    # Still more would be slower, because each worker collects every test.
+    workers = options.workers or str(min((4 if options.thorough else 2) * (os.cpu_count() or 2), 16))
     parallel = ["-n", workers, "--dist", "worksteal"]
     # After this many crashed workers xdist skips the remaining tests. Then too many have failed for a rerun.
     parallel.append(f"--max-worker-restart={RERUNS_MAX}")

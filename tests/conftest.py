@@ -107,7 +107,7 @@ class LongLease(ClusterConfig):
 @pytest.fixture(autouse=True)
 def _long_lease(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the clusters of `cluster_of` survive a pause of the test process. Their default lease lasts one second."""
-    if any(request.node.get_closest_marker(name) for name in ("thorough", "short_lease")):
+    if request.node.get_closest_marker("short_lease"):
         return
     kill = cluster_fixture.ClusterFixture.kill
 

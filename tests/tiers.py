@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-THOROUGH_FOLDERS = ("tests/chaos/", "tests/multiprocess/")
+THOROUGH_FOLDERS = ("examples/", "tests/chaos/", "tests/multiprocess/")
 """Tests in these folders are thorough unless they are marked `smoke`."""
 
-THOROUGH_MODULE = re.compile(r"^pytestmark = [^#\n]*pytest\.mark\.thorough", re.MULTILINE)
+THOROUGH_MODULE = re.compile(r"^pytestmark = [^#\n]*pytest\.mark\.(thorough|slow)\b", re.MULTILINE)
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -29,7 +29,10 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         marks = {mark.name for mark in item.iter_markers()}
-        if "redis_server" in marks or (item.nodeid.startswith(THOROUGH_FOLDERS) and "smoke" not in marks):
+        if marks & {"thorough", "redis_server"} or (item.nodeid.startswith(THOROUGH_FOLDERS) and "smoke" not in marks):
+            item.add_marker(pytest.mark.thorough)
+            item.add_marker(pytest.mark.short_lease)
+        elif "slow" in marks:
             item.add_marker(pytest.mark.thorough)
 
 

@@ -10,14 +10,6 @@ import structlog
 
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
-from tests.architecture.source import syntax_nodes
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _shared_syntax_trees() -> Iterator[None]:
-    """Free the trees after each module, because they slow down the garbage collector in later tests."""
-    yield
-    syntax_nodes.cache_clear()
 
 
 @pytest.fixture

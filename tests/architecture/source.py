@@ -59,7 +59,7 @@ class Source:
 
 @cache
 def syntax_nodes(path: Path) -> list[ast.AST]:
-    """Parse a file, and return all its nodes, the module first. `conftest.py` clears the cache."""
+    """Parse a file, and return all its nodes, the module first."""
     return list(ast.walk(ast.parse(path.read_text(encoding="utf-8"), str(path))))
 
 

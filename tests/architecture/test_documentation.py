@@ -13,6 +13,7 @@ from tests.architecture import metrics_page, settings_page
 from tests.architecture.pages import examples, run_examples
 from tests.architecture.source import PACKAGE, ROOT, listed, sources
 
+README = ROOT / "README.md"
 PAGES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
 TIMEOUT_S = 60
 COLUMNS_MAX = 88
@@ -24,7 +25,11 @@ def name_of(page: Path) -> str:
 
 
 @pytest.mark.timeout(TIMEOUT_S)
-@pytest.mark.parametrize("page", [page for page in PAGES if examples(page)], ids=name_of)
+@pytest.mark.parametrize(
+    "page",
+    [README, *(pytest.param(page, marks=pytest.mark.slow) for page in PAGES if page != README and examples(page))],
+    ids=name_of,
+)
 @pytest.mark.short_lease
 def test_page_examples_run(page: Path, request: pytest.FixtureRequest):
     run_examples(page, request)

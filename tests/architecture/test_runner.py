@@ -84,11 +84,12 @@ def test_smoke(number):
 def test_only_the_thorough_tier_imports_thorough_files(tmp_path: Path):
     test = "open('imported', 'w').close()\ndef test_it(): pass"
     files = {
-        "test_quick.py": "def test_it(): pass",
+        "test_quick.py": "import pytest\ndef test_it(): pass\n@pytest.mark.slow\ndef test_slow(): pass",
+        "test_slow.py": f"import pytest\npytestmark = pytest.mark.slow\n{test}",
         "test_marked.py": f"import pytest\npytestmark = pytest.mark.thorough\n{test}",
         "tests/chaos/test_unmarked.py": test,
     }
 
     assert "1 passed" in run(tmp_path, files)[1]
     assert not (tmp_path / "imported").exists()
-    assert "2 passed" in run(tmp_path, files, "--thorough")[1]
+    assert "4 passed" in run(tmp_path, files, "--thorough")[1]

@@ -20,7 +20,8 @@ MEMORY_MAX_BYTES: Final = 8 << 30
 """Address space of a worker: a loop that never ends may fill the memory before its time is over."""
 
 OPTIONS: Final = (
-    *("-q", "--tb=no", "--assert=plain", "-m", "not thorough", "--hypothesis-profile", "quick"),
+    *("-q", "--tb=no", "--assert=plain", "--hypothesis-profile", "quick"),
+    *("-m", "not thorough or (slow and not short_lease)"),  # a real-time test could fail without the mutant
     *("-p", "no:cacheprovider", "-p", "no:xdist"),
 )
 
