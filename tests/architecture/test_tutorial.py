@@ -12,6 +12,8 @@ from dbgrains.testing.waiting import until
 from tests.architecture.pages import empty_module, examples
 from tests.architecture.source import TUTORIAL
 
+pytestmark = pytest.mark.slow
+
 
 def test_service_passes_its_tests(tmp_path):
     *service, tests = (block.text for block in examples(TUTORIAL))

@@ -71,6 +71,7 @@ async def test_unhosted_kind_is_explained(server: RedisServer):
             await cluster.grain(Cart, "ada", timeout=0.3).add()
 
 
+@pytest.mark.slow
 async def test_redis_url_shares_grains_and_topics(server: RedisServer):
     config = ClusterConfig.for_tests()
     first = Cluster("shop", kinds=[Counter], redis=server.url, config=config)
@@ -94,6 +95,7 @@ async def test_redis_url_shares_grains_and_topics(server: RedisServer):
         assert await later.grain(Counter, "clicks-0").increment() == 2
 
 
+@pytest.mark.slow
 async def test_topics_default_to_cluster_redis(server: RedisServer):
     topics, config = Topics(config=TopicsConfig(deliveries_max=3)), ClusterConfig.for_tests()
 

@@ -210,6 +210,7 @@ def forked(work: Any) -> Any:
     return ours.recv()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("extensions", [[], [Topics()]], ids=["its own topics", "topics of the program"])
 def test_first_message_arrives_after_fork_or_close(extensions: list[Topics]):
     cluster = SyncCluster("shop", kinds=[Counter], extensions=extensions)

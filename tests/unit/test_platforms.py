@@ -5,6 +5,10 @@ import subprocess
 import sys
 from textwrap import dedent
 
+import pytest
+
+pytestmark = pytest.mark.slow
+
 COUNTER = """
 import asyncio
 from dbgrains import Cluster, Grain

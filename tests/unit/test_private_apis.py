@@ -57,6 +57,7 @@ def test_uvicorn_captures_signals():
     assert "self.capture_signals()" in inspect.getsource(uvicorn.Server.serve)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("module", "function"), sorted(_HANDLERS))
 def test_framework_has_request_handler(module, function):
     pytest.importorskip(module.partition(".")[0])

@@ -239,6 +239,7 @@ class Unwilling(SingleNodeIdentityLookup):
         await asyncio.Event().wait()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "code"),
     [(StorageUnavailableError("away"), EXIT_UNAVAILABLE), (ConfigError("port 1 is in use"), EXIT_MISCONFIGURED)],
@@ -250,6 +251,7 @@ def test_exit_code_explains_failed_join(error: DbgrainsError, code: int):
     assert [str(error) in log["error"] for log in logs if log["event"] == "member could not join"] == [True]
 
 
+@pytest.mark.slow
 def test_error_after_join_is_raised():
     async def fail(_: Cluster) -> None:
         raise StorageUnavailableError("gone")
@@ -268,6 +270,7 @@ async def test_signal_aborts_join():
     assert await serving == EXIT_LEFT
 
 
+@pytest.mark.slow
 def test_startup_objects_are_frozen_for_gc(cluster: Cluster):
     before, seen = gc.get_threshold(), []
 
@@ -309,6 +312,7 @@ raise SystemExit(run(cluster, until=leave))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("end", "code", "said"),
     [
@@ -346,6 +350,7 @@ raise SystemExit(code)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("end", "code"),
     [("signal.raise_signal(signal.SIGTERM)", EXIT_LEFT), ("raise ValueError('nonsense')", EXIT_STOPPED)],
@@ -361,6 +366,7 @@ def test_exits_despite_blocked_thread(end: str, code: int):
     assert "returned" not in ended.stdout
 
 
+@pytest.mark.slow
 def test_threads_get_shutdown_budget():
     script = BLOCKING.format(work_s=1.5, end="signal.raise_signal(signal.SIGTERM)", budget_s=50)
 

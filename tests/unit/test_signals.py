@@ -139,6 +139,7 @@ def wait_to_be_ended(ready: Connection) -> None:
         time.sleep(0.01)
 
 
+@pytest.mark.slow
 def test_signal_to_fork_spares_parent(on_loop: Runner) -> None:
     async def scenario() -> None:
         context = multiprocessing.get_context("fork")

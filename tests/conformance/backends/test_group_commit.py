@@ -41,6 +41,8 @@ from tests.support.redis_replica import paused, replicated
 from tests.support.redis_servers import ALL_SERVERS
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 SAVED = SaveReply(SaveCode.OK, 2)
 
 

@@ -208,6 +208,7 @@ async def test_includes_reminders_of_concurrent_commit(tmp_path: Path, valkey: R
     assert (grain.values[""], len(grain.reminders)) == (b"\x02", 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_saved_first", [False, True])
 async def test_includes_grain_swapping_reminder_and_state(
     tmp_path: Path, valkey: RedisServer, name: str, has_saved_first: bool
@@ -294,6 +295,7 @@ async def test_includes_stateless_grain_with_busy_reminders(tmp_path: Path, valk
         assert await exported(place, path, name) == Exported(grains=1)
 
 
+@pytest.mark.slow
 async def test_postgres_batches_small_grains(tmp_path, postgres):
     name = f"pages-{uuid.uuid4().hex[:8]}"
     async with in_postgres(name, postgres.dsn) as cluster:
@@ -317,6 +319,7 @@ async def test_postgres_batches_small_grains(tmp_path, postgres):
     assert looked_at == {"200"}
 
 
+@pytest.mark.slow
 async def test_postgres_export_is_one_snapshot(tmp_path, postgres):
     name = f"snapshot-{uuid.uuid4().hex[:8]}"
     async with in_postgres(name, postgres.dsn) as cluster:
@@ -532,6 +535,7 @@ async def test_postgres_restores_just_deleted_grain(tmp_path, postgres):
         assert await seen_in(cluster, [3]) == before
 
 
+@pytest.mark.slow
 async def test_stateless_grain_keeps_newer_reminders(tmp_path: Path, valkey: RedisServer, name: str):
     path = tmp_path / "carts.jsonl"
 
@@ -550,6 +554,7 @@ async def test_stateless_grain_keeps_newer_reminders(tmp_path: Path, valkey: Red
         assert (await cluster.reminders.store.get("cart/ada", "remind")).due_us == newer_us
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", ["redis", "postgres"])
 async def test_no_search_misses_imported_grains(
     tmp_path: Path,
@@ -576,6 +581,7 @@ async def test_no_search_misses_imported_grains(
         assert await cluster.find(Shelf).count() == 2
 
 
+@pytest.mark.slow
 async def test_interrupted_export_and_import_resume(tmp_path: Path, valkey: RedisServer, name: str):
     path = tmp_path / "carts.jsonl"
     async with in_redis(name, valkey.url) as cluster:
@@ -636,6 +642,7 @@ async def test_reimport_revives_no_finished_calls(tmp_path, valkey):
     assert (found, sorted(one.name for one in stored)) == (Imported(1), ["pay 1", "pay 2"])
 
 
+@pytest.mark.slow
 async def test_postgres_import_survives_call_between_chunks(tmp_path, postgres):
     name, path = f"called-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
     async with in_postgres(name, postgres.dsn) as cluster:
@@ -663,6 +670,7 @@ def test_grain_is_partial_despite_stale_version_read(version, expected):
     assert is_partial(StoredValues(version, {IMPORTED: b"3"})) is expected
 
 
+@pytest.mark.slow
 async def test_import_into_new_redis_waits_once(tmp_path: Path, valkey: RedisServer):
     name, path, waits = f"new-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl", list[float]()
     with ExportWriter(path, Head(FORMAT, name, "")) as writer:
@@ -720,6 +728,7 @@ async def test_imported_job_waits_for_its_deadline(tmp_path: Path, valkey: Redis
     assert (page.due, page.next_us) == ([], until_us)
 
 
+@pytest.mark.slow
 async def test_calls_are_exported_in_due_order(tmp_path, valkey):
     name, path = f"order-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
     async with in_redis(name, valkey.url) as cluster:

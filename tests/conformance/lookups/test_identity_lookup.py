@@ -16,6 +16,8 @@ from dbgrains.testing.redis_server import RedisServer
 from tests.conformance.support.consul_site import ConsulSite
 from tests.conformance.support.redis_site import RedisSite
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.thorough
 class TestDbLookupInMemory(IdentityLookupConformance):

@@ -22,6 +22,8 @@ from tests.conformance.lookups.storage_model import CLUSTER, TERMS, TwinDatabase
 from tests.conformance.support.storage_factories import OPERATION_TIMEOUT_S, FakeRedisFactory
 from tests.support.redis_servers import ALL_SERVERS, promote
 
+pytestmark = pytest.mark.slow
+
 OPERATIONS = int(os.environ.get("DBGRAINS_TWIN_OPERATIONS", "300"))
 """Per server, from the run's seed."""
 

@@ -14,6 +14,8 @@ from dbgrains.testing.fake_consul import FakeConsul
 from dbgrains.testing.fake_kubernetes import FakeKubernetes
 from tests.conformance.support.provider_factories import FakeServerFactory, RealServerFactory
 
+pytestmark = pytest.mark.slow
+
 
 class OnConsul:
     @pytest.fixture

@@ -26,6 +26,7 @@ class TestValkey(MessageLogSuite):
         return lambda: RedisSubscriberStore(valkey.url, timeout_s=TIMEOUT_S)
 
 
+@pytest.mark.slow
 class TestRedisCluster(MessageLogSuite):
     @pytest.fixture
     def make_store(self, cluster_servers: ClusterServers) -> MakeStore:

@@ -53,6 +53,7 @@ async def test_unacknowledged_write_may_be_applied(postgres: PostgresServer):
     assert caught.value.was_sent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_transaction", [False, True])
 async def test_silent_connection_is_replaced(postgres: PostgresServer, in_transaction: bool):
     store = PostgresSubscriberStore(postgres.dsn, timeout_s=0.5, connections=1)
@@ -75,6 +76,7 @@ async def test_silent_connection_is_replaced(postgres: PostgresServer, in_transa
         await store.stop()
 
 
+@pytest.mark.slow
 async def test_log_is_trimmed_after_external_changes(postgres: PostgresServer):
     store = PostgresSubscriberStore(postgres.dsn, timeout_s=20.0)
     await store.start("long")
@@ -149,6 +151,7 @@ async def until_empty(store, topic):
     await until(is_empty, 20)
 
 
+@pytest.mark.slow
 async def test_messages_of_unused_topics_expire(postgres, store):
     async with store.pool.connection() as connection:
         first_page = "INSERT INTO dbgrains_topics SELECT $1, $2::text || n, 1 FROM generate_series(1, $3) AS n"
@@ -183,6 +186,7 @@ async def test_subscriber_continues_after_topic_expires(postgres, store, handled
         assert (await anext(cluster.messages("room/1", start="first"))).value == "back"
 
 
+@pytest.mark.slow
 async def test_sweep_skips_reactivated_topic(store):
     epoch = await leave_unused(store, "room/1", ages_h=[3, 2])
     await store.open("room/1")

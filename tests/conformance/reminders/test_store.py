@@ -48,6 +48,7 @@ def sentinel_servers() -> Iterator[SentinelServers]:
         yield servers
 
 
+@pytest.mark.slow
 class TestRedisCluster(ReminderStoreSuite):
     @pytest.fixture
     def make_store(self, cluster_servers: ClusterServers) -> MakeStore:

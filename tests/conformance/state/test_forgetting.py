@@ -30,6 +30,8 @@ from dbgrains.testing.redis_server import RedisServer
 from tests.conformance.support.accounts import on_redis
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 LATER = timedelta(days=30)
 
 Known = tuple[str, int, int, list[str], int]

@@ -30,6 +30,8 @@ from tests.conformance.state.random_states import FaultyStates, Notebook, note_t
 from tests.conformance.state.random_transactions import HISTORIES, Ledger, all_calls_delivered, run_rounds
 from tests.support.progress import say
 
+pytestmark = pytest.mark.slow
+
 PROGRAMS = 60
 """Per store, from the run's seed."""
 

@@ -94,6 +94,7 @@ FORMS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("new_cluster", ["memory", "redis", "postgres"], indirect=True)
 async def test_renamed_attribute_is_reported_and_restorable(new_cluster):
     for form, declare in FORMS.items():
@@ -150,6 +151,7 @@ def model_with(**defaults):
     return pydantic.create_model("Message", **{name: (type(one), one) for name, one in defaults.items()})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("class_with", [dataclass_with, struct_with, model_with])
 @pytest.mark.parametrize(
     "declare",
@@ -206,6 +208,7 @@ async def test_renamed_union_member_is_explained(new_cluster):
         await deploy(new_cluster, grain(way=State(card | coins)), "way")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("new_cluster", ["redis", "postgres"], indirect=True)
 async def test_renamed_kind_is_reported_but_not_new_kind(new_cluster):
     wallet = grain("wallet", {"balance": 500}, balance=State(int))

@@ -17,6 +17,8 @@ from tests.support.backup import exported, imported, postgres_place, redis_place
 from tests.support.keyed_account import Account, ada, reactivate
 from tests.support.redis_replica import paused, replicated
 
+pytestmark = pytest.mark.slow
+
 
 @asynccontextmanager
 async def bank_on(*, redis=None, name=None, keep_keys=timedelta(hours=1), **options):

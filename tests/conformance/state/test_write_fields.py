@@ -25,6 +25,8 @@ from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.integration.support.redis_storage import OPEN
 from tests.support.claims import claim
 
+pytestmark = pytest.mark.slow
+
 FUTURE_US = 4_102_444_800 * 10**6  # stores replace a past time with their own clock
 
 OTHER_VALUES = {

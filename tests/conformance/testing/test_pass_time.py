@@ -52,6 +52,7 @@ def in_postgres(dsn: str, redis: str | None = None) -> Cluster:
     return Cluster(f"time-{uuid.uuid4().hex[:12]}", kinds=[Meter, Bill], redis=redis, extensions=extensions)
 
 
+@pytest.mark.slow
 async def test_due_work_runs_once_to_completion(postgres: PostgresServer):
     async with in_postgres(postgres.dsn) as cluster:
         await cluster.grain(Meter, "cellar").begin()
@@ -76,6 +77,7 @@ async def test_delay_starts_from_advanced_time(postgres: PostgresServer):
         assert (early, await bill.billed()) == ([], [day, day])
 
 
+@pytest.mark.slow
 async def test_other_clusters_are_unaffected(postgres: PostgresServer):
     async with in_postgres(postgres.dsn) as one, in_postgres(postgres.dsn) as other:
         await other.grain(Meter, "cellar").begin()

@@ -78,6 +78,7 @@ class Desk(Grain):
         return None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_left_by_method", [False, True])
 @pytest.mark.parametrize("waits_in_method", [False, True])
 @pytest.mark.parametrize(

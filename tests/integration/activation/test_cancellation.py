@@ -120,6 +120,7 @@ async def called_off(call: Any, name: str) -> None:
         await asked
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["ask", "look", "talk"])
 async def test_cancelling_caller_cancels_method(fixture: ClusterFixture, method: str):
     agent = fixture.client.grain(Agent, "a")
@@ -131,6 +132,7 @@ async def test_cancelling_caller_cancels_method(fixture: ClusterFixture, method:
     assert await agent.ask("next") == "next"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [None, "k"])
 async def test_deadline_cancels_method(fixture: ClusterFixture, key: str | None):
     with pytest.raises(RequestTimeoutError):
@@ -174,6 +176,7 @@ async def test_transaction_finishes_before_cancellation(fixture: ClusterFixture)
     assert "write cancelled" not in seen
 
 
+@pytest.mark.slow
 async def test_last_keyed_caller_decides(fixture: ClusterFixture):
     first, second = (fixture.client.grain(Agent, "a", idempotency_key="k") for _ in range(2))
     waits = asyncio.ensure_future(second.ask())
@@ -201,6 +204,7 @@ async def test_keyed_method_is_not_rerun_after_save(fixture: ClusterFixture):
     assert await fixture.client.grain(Agent, "a").count() == 1
 
 
+@pytest.mark.slow
 async def test_caller_crash_cancels_method():
     global go_on
     go_on = asyncio.Event()

@@ -12,6 +12,8 @@ from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
 from tests.integration.support.clusters import LEASE
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 go_on = asyncio.Event()
 done: list[Any] = []
 errors: list[RequestTimeoutError] = []

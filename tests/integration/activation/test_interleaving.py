@@ -189,6 +189,7 @@ async def test_finished_turn_blocks_nothing(caller: Cluster, watcher: Watcher):
     assert await caller.grain(Node, "b").look() == 3
 
 
+@pytest.mark.slow
 async def test_abandoned_call_behind_readers_is_skipped(caller: Cluster, watcher: Watcher):
     node = caller.grain(Node, "n")
     read = asyncio.create_task(node.read("a"))
@@ -259,6 +260,7 @@ async def test_idle_time_starts_after_last_reader(watcher: Watcher):
         assert context.last_used >= now
 
 
+@pytest.mark.slow
 async def test_abandoned_reader_continues(caller: Cluster, watcher: Watcher):
     with pytest.raises(RequestTimeoutError):
         await caller.grain(Node, "n", timeout=0.1).read("a")

@@ -294,6 +294,7 @@ async def test_shutdown_limits_wait_for_uncertain_leases(lookup: Leased):
         assert took_s < 0.7 * CONFIG.shutdown_timeout_s
 
 
+@pytest.mark.slow
 async def test_mass_expiry_does_not_block_loop(lookup: Leased, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(stopping, "CUT_OFF_AFTER_S", 0.05)
     go, loop, iteration = asyncio.Event(), asyncio.get_running_loop(), 0

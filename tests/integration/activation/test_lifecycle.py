@@ -86,6 +86,7 @@ class TestInEveryWorld:
         assert error.value.retryable
         assert error.value.retry_after_s == 0.25
 
+    @pytest.mark.slow
     async def test_activation_is_retried_after_backoff(self, layout, diary):
         async def fail_once(context) -> None:
             if diary.of("1").count("started") == 1:
@@ -137,6 +138,7 @@ class TestInEveryWorld:
             assert events[:5] == ["started", "w", "w done", "stopping", "stopped"]
             assert events[5:] == ["started", *map(str, range(10))]
 
+    @pytest.mark.slow
     async def test_only_idle_grain_is_deactivated(self, layout, diary):
         async with caller_in(layout, diary, idle_timeout_s=0.3) as caller:
             await caller.request("idle", "slow", Say("a"))
@@ -193,6 +195,7 @@ class TestInEveryWorld:
             await caller.request("1", "slow", Wait("w"), idempotency_key="other")
             assert diary.of("1").count("w") == 2
 
+    @pytest.mark.slow
     async def test_key_of_unstarted_request_is_reusable(self, layout, diary):
         async with caller_in(layout, diary) as caller:
             before = asyncio.create_task(caller.request("1", "slow", Wait("before")))
@@ -256,6 +259,7 @@ class AnswersLater:
                 context.respond("answer")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["reenter", "keep"])
 async def test_pending_response_prevents_idling(way: str):
     kind = ClusterKind("later", Props.from_producer(AnswersLater), idle_timeout_s=0.05)
@@ -368,6 +372,7 @@ async def test_dropped_activation_fails_its_call(diary):
         assert "w done" not in diary.of("1")
 
 
+@pytest.mark.slow
 async def test_uncancellable_activation_frees_its_identity(diary):
     let_go = asyncio.Event()
     ended = asyncio.Event()

@@ -83,6 +83,7 @@ def desk_type(desks: ModuleType) -> type[Any]:
     return Desk
 
 
+@pytest.mark.slow
 async def test_deferred_method_waits_for_readers(desks: ModuleType, desk_type: type[Any]):
     made: list[Any] = []
     kind = desks.DeskActor.kind(lambda context, _: made.append(desk_type(context)) or made[-1])

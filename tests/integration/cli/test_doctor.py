@@ -32,6 +32,7 @@ def member_on(server: RedisServer, **remote: Any) -> Cluster:
     )
 
 
+@pytest.mark.slow
 async def test_dead_member_is_reported_as_dead(server: RedisServer):
     member = member_on(server)
     await member.start_member()

@@ -173,6 +173,7 @@ async def test_unauthorized_member_gets_no_calls(shop: Shop):
     assert not member.remote.is_connected(stranger.member.address, stranger.member_id)  # type: ignore[union-attr]
 
 
+@pytest.mark.slow
 async def test_topics_require_permission(shop: Shop):
     await shop.start("a.members.shop")
     news, web = await shop.client("news.shop"), await shop.client("web.shop")

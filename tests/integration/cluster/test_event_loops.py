@@ -119,6 +119,7 @@ async def use(cluster: Cluster) -> int:
         return await cluster.grain(Counter, "c").increment()
 
 
+@pytest.mark.slow
 def test_objects_work_in_successive_loops():
     made_before = [Cluster(name="one", lookup=SingleNodeIdentityLookup(), kinds=[Counter]) for _ in range(2)]
     lookups = [SingleNodeIdentityLookup(), DbIdentityLookup(MemoryIdentityStorage())]

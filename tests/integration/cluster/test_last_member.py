@@ -58,6 +58,7 @@ async def test_stopping_grains_can_call_others(site: Any):
     assert sum(int(line.split()[0]) for line in written if line.endswith("archived")) == 600
 
 
+@pytest.mark.slow
 async def test_mutual_calls_do_not_block_shutdown():
     ended: list[str] = []
 

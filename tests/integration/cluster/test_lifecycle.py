@@ -347,6 +347,7 @@ class TestMembers:
                 assert words == (["b"] if str(number) in lost else ["a", "b"])
             assert all(diary.of(identity).count("stopped") == 1 for identity in lost)
 
+    @pytest.mark.slow
     async def test_blocked_member_fences_then_deactivates_grains(self, diary):
         site = MemorySite()
         async with cluster_of(2, kinds=kinds(diary), messages=MESSAGES, site=site) as fixture:

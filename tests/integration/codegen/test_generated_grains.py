@@ -172,6 +172,7 @@ async def test_one_way_rpc_returns_on_acceptance(caller: Cluster, protos: Simple
     assert (await stall.closes_at()).seconds == 1
 
 
+@pytest.mark.slow
 async def test_call_timeout_overrides_method_timeout(caller: Cluster, protos: SimpleNamespace):
     stall = protos.market.get_stall(caller, "s")
     slow = protos.goods.Good.Origin(country="slow")

@@ -25,6 +25,8 @@ from dbgrains import (
 from tests.integration.support.typed_grains import LAYOUTS, caller_in
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 TOO_LARGE = 5_000_000
 
 

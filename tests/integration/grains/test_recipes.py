@@ -5,8 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 
+import pytest
+
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.support.recipes import recipes
+
+pytestmark = pytest.mark.slow
 
 RateLimit, Lock = recipes.RateLimit, recipes.Lock
 

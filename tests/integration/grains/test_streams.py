@@ -285,6 +285,7 @@ async def test_silent_reader_expires(caller: Cluster, watcher: Watcher, monkeypa
             pass
 
 
+@pytest.mark.slow
 async def test_cancelled_first_read_does_not_expire_reader(caller: Cluster, monkeypatch: pytest.MonkeyPatch):
     signs = []
     send_keepalives = grain_streams._send_keepalives

@@ -318,6 +318,7 @@ async def test_keyed_call_runs_once(caller: Cluster):
     assert await caller.grain(Cart, "c").add("tea") == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["", "a\nb", "x" * 257])
 async def test_invalid_idempotency_key_is_rejected(caller: Cluster, key: str):
     with pytest.raises(ConfigError, match=r"idempotency_key: got .* expected 1 to 256 printable characters"):
@@ -396,6 +397,7 @@ async def test_concurrent_callers_get_responses(caller: Cluster):
     assert sorted(answers) == list(range(1, 101))
 
 
+@pytest.mark.slow
 @pytest.mark.short_lease
 async def test_unserializable_call_blocks_no_lookup():
     async with cluster_of(2, kinds=[Cart], client=True, config=ClusterConfig(lease=LEASE)) as fixture:
@@ -409,6 +411,7 @@ async def test_unserializable_call_blocks_no_lookup():
         assert await cart.add("tea") == 1
 
 
+@pytest.mark.slow
 async def test_call_awaiting_rejoin_keeps_arguments():
     site = MemorySite()
     async with cluster_of(1, kinds=[Cart], site=site, config=ClusterConfig(lease=LEASE)) as fixture:

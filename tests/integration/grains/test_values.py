@@ -136,6 +136,7 @@ async def test_big_numbers_and_offsets_round_trip(caller: Cluster):
     assert (at, at.hour) == (morning, 8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exponent", [62, 63, 64, 65, 101])
 async def test_big_number_result_round_trips(caller: Cluster, exponent: int):
     assert await caller.grain(Book, "a").power(-2, exponent) == (-2) ** exponent

@@ -193,6 +193,7 @@ def details_of(error: aio.AioRpcError) -> tuple[ErrorInfo, RetryInfo | None]:
     return info, retry if status.details[1:] and status.details[1].Unpack(retry) else None
 
 
+@pytest.mark.slow
 async def test_metadata_selects_grain(served, kitchen):
     caller, Cake = served.caller, kitchen.Cake  # noqa: N806
 
@@ -270,6 +271,7 @@ async def test_errors_map_to_status_with_details(served, kitchen):
     assert found["no power"][3].retry_delay.ToMilliseconds() == 250
 
 
+@pytest.mark.slow
 async def test_deadline_and_cancellation_propagate(served, kitchen):
     slow = kitchen.Cake(name="slow", count=30)
 
@@ -305,6 +307,7 @@ async def test_stream_follows_its_reader(served, kitchen):
     assert caught.value.code() is grpc.StatusCode.DATA_LOSS
 
 
+@pytest.mark.slow
 async def test_excess_calls_are_shed(served, kitchen, monkeypatch):
     slow = kitchen.Cake(name="slow", count=30)
     calls = [served.caller.call("Bake", slow, f"oven {number}") for number in range(3)]
@@ -401,6 +404,7 @@ async def test_trace_context_propagates(served, kitchen):
     assert traced.name.split("-")[2] != span  # a span of the tracer, which is a child of the caller's
 
 
+@pytest.mark.slow
 async def test_shutdown_ends_running_calls(served, kitchen):
     watch = served.caller.channel.unary_stream(
         "/grpc.health.v1.Health/Watch", response_deserializer=HealthAnswer.FromString

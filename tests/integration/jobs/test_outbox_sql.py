@@ -125,6 +125,7 @@ async def with_async_sqlalchemy(url, rolled_back, committed):
         await session.commit()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", [with_asyncpg, with_psycopg, with_sqlalchemy, with_async_sqlalchemy])
 async def test_only_committed_job_runs(url, driver):
     schema = '"' + AWKWARD.replace('"', '""') + '"'
@@ -137,6 +138,7 @@ async def test_only_committed_job_runs(url, driver):
         assert await lines_after_jobs(cluster, AWKWARD) == [AWKWARD + "\0"]
 
 
+@pytest.mark.slow
 async def test_open_transaction_blocks_nothing(url):
     async with member(url) as cluster:
         outbox, add = cluster.outbox.options(key="same"), ada(cluster).add
@@ -151,6 +153,7 @@ async def test_open_transaction_blocks_nothing(url):
         assert await lines_after_jobs(cluster) == ["fast", "direct", "slow"]
 
 
+@pytest.mark.slow
 async def test_each_execution_stores_job_in_order(url):
     lines = [str(number) for number in range(MOVED_MAX)]
     async with member(url) as cluster:
@@ -172,6 +175,7 @@ async def test_key_deduplicates(url):
         assert await cluster.outbox.status(job) == "pending"
 
 
+@pytest.mark.slow
 async def test_failure_options_apply(url):
     async with member(url) as cluster:
         handler = partial(ada(cluster).add, "failed")
@@ -241,6 +245,7 @@ async def test_requires_postgres():
             cluster.outbox.sql(ada(cluster).add, "hello")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("query", "settings", "schema"),
     [

@@ -59,6 +59,7 @@ async def state_of(fixture: ClusterFixture, name: str = "hall/main") -> StateVie
     return await inspect_state(inspector, (await explain(inspector, *name.split("/"))).grains[0])
 
 
+@pytest.mark.slow
 async def test_stuck_grain_is_read_from_memory(fixture: ClusterFixture):
     hall = fixture.client.grain(Hall, "main", timeout=60)
     await hall.book(list(range(70)))

@@ -119,6 +119,7 @@ async def test_calls_are_measured_only_on_demand(fixture: ClusterFixture):
     assert all(handler.invoke is handler.own_invoke for handler in handlers)
 
 
+@pytest.mark.slow
 async def test_slow_member_blocks_no_others(fixture: ClusterFixture):
     late = fixture.members[0].member_id
     may_answer = asyncio.Event()
@@ -184,6 +185,7 @@ async def test_operator_deactivates_stuck_grain(fixture: ClusterFixture):
     assert await fixture.client.grain(Store, "north", timeout=20).take() == "taken"
 
 
+@pytest.mark.slow
 async def test_members_report_peer_events(fixture: ClusterFixture):
     survey = Survey(Inspector(fixture.client, timeout_s=10.0))
     leaving = fixture.members.pop()

@@ -9,6 +9,8 @@ from dbgrains.management.client.survey import ClusterView, Survey
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.short_lease
 async def test_only_crashed_member_is_reported_lost():

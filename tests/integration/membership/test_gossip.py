@@ -67,6 +67,7 @@ async def heard_by_all(cluster, key: str, count: int) -> list[dict]:
             await asyncio.sleep(0.005)
 
 
+@pytest.mark.slow
 class TestState:
     async def test_values_reach_members_and_clients(self, cluster):
         first = cluster.members[0]
@@ -183,6 +184,7 @@ class TestConsensus:
 
         assert await check.wait_for_consensus(10) == {"cart": 1, "search": 2}
 
+    @pytest.mark.slow
     async def test_new_member_must_agree(self, cluster):
         check = cluster.client.gossip.register_consensus_check("a", "b")
         for member in cluster.members:
@@ -228,6 +230,7 @@ class TestConsensus:
         assert set(hashes) == {cluster.members[0].member_list.topology.hash}
 
 
+@pytest.mark.slow
 class TestHeartbeat:
     async def test_reports_member_status(self, cluster):
         for number in range(6):
@@ -280,6 +283,7 @@ class TestHeartbeat:
             assert told[0].value.stalled.endswith("s in bad/1")
 
 
+@pytest.mark.slow
 class TestLane:
     async def test_gossip_bypasses_full_data_lane(self, cluster):
         one, other = cluster.members[:2]
@@ -299,6 +303,7 @@ class TestLane:
 
 
 class TestWire:
+    @pytest.mark.slow
     async def test_other_cluster_is_rejected(self, cluster):
         one, other = cluster.members[:2]
         call = Call()

@@ -70,6 +70,7 @@ async def test_calls_to_one_grain_run_in_order(caller: Cluster):
     assert await ledger.all() == [*range(COUNT)] * 2
 
 
+@pytest.mark.slow
 async def test_first_calls_to_many_grains_succeed(caller: Cluster):
     Ledger.door.set()
     calls = [caller.grain(Ledger, str(number), timeout=30).add(number) for number in range(COUNT)]
@@ -77,6 +78,7 @@ async def test_first_calls_to_many_grains_succeed(caller: Cluster):
     assert await asyncio.gather(*calls) == [1] * COUNT
 
 
+@pytest.mark.slow
 async def test_timeout_names_full_queue(caller: Cluster):
     await caller.grain(Ledger, "a").all()
     ledger = caller.grain(Ledger, "a", timeout=1)
@@ -93,6 +95,7 @@ async def test_timeout_names_full_queue(caller: Cluster):
     assert await caller.grain(Ledger, "a").all() in ([0], [])
 
 
+@pytest.mark.slow
 async def test_one_way_calls_get_backpressure(caller: Cluster):
     ledger = caller.grain(Ledger, "a", timeout=30)
     await ledger.all()

@@ -40,6 +40,7 @@ async def caller(layout: str, diary: Diary) -> AsyncIterator[Cluster]:
         yield caller
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["slow", "quick"])
 async def test_grain_retains_state_between_requests(caller, kind):
     assert await caller.request("1", kind, Say("a")) == ["a"]
@@ -47,6 +48,7 @@ async def test_grain_retains_state_between_requests(caller, kind):
     assert await caller.request("2", kind, Say("c")) == ["c"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("identity", ["", "a%0Ab", "x" * 1025])
 async def test_invalid_name_from_peer_activates_nothing(caller, identity):
     member = caller.member_list.members[0]
@@ -168,6 +170,7 @@ async def test_response_is_handled_in_later_turn(caller, diary):
     assert await caller.request("1", "slow", Ask("slow", "2", "hello", reenter=True)) == ["hello"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("timeout", [0, -1, 0.0, math.nan, math.inf, True, "1", 3_601])
 async def test_invalid_timeout_is_rejected(caller, diary, timeout):
     for call in (caller.request, caller.request_or_none):
@@ -179,6 +182,7 @@ async def test_invalid_timeout_is_rejected(caller, diary, timeout):
     assert diary.events == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "identity", "error", "text"),
     [
@@ -202,6 +206,7 @@ async def test_invalid_names_are_rejected(caller, kind, identity, error, text):
         await caller.get(identity, kind)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("identity", ["}{", "a/b", " ", "ünï", "%2F", "x" * 1024])
 async def test_any_other_string_is_valid_identity(caller, identity):
     assert await caller.request(identity, "slow", Say("a")) == ["a"]

@@ -44,6 +44,7 @@ def member(agent):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unsubscribes", [False, True])
 async def test_function_follows_moving_topics(unsubscribes):
     agent, got = InMemoryAgent(), set()

@@ -278,6 +278,7 @@ async def test_crashed_actor_is_unsubscribed_on_delivery():
         assert owner.pubsub.statistics().removed == 1
 
 
+@pytest.mark.slow
 async def test_handler_resumes_after_rejoin():
     async with members(MemorySubscriberStore()) as cluster:
         await accepted(cluster.client, 0)
@@ -297,6 +298,7 @@ async def test_handler_resumes_after_rejoin():
         assert collector.messages == [Number(number) for number in range(1, 7)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("subscribes_again", [False, True])
 async def test_new_handler_misses_nothing_after_rejoin(subscribes_again: bool):
     async with members(MemorySubscriberStore()) as cluster:
@@ -382,6 +384,7 @@ async def test_at_most_once_survives_topic_shutdown(
         assert not gaps
 
 
+@pytest.mark.slow
 @pytest.mark.short_lease
 async def test_absent_subscriber_keeps_position_after_crash(
     monkeypatch: pytest.MonkeyPatch,

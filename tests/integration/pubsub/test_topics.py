@@ -57,6 +57,7 @@ def other_than(cluster: ClusterFixture, member: Cluster) -> Cluster:
     return next(one for one in cluster.members if one is not member)
 
 
+@pytest.mark.slow
 async def test_all_members_receive_in_order():
     inbox: dict[str, list[Any]] = {}
     async with several(3, kinds=(user_kind(inbox),), client=True) as cluster:
@@ -195,6 +196,7 @@ class NarrowSite(MemorySite):
         return replace(super().parts(), remote=RemoteConfig(message_bytes_max=64 * 1024))
 
 
+@pytest.mark.slow
 async def test_long_subscriber_list_is_split():
     store, config = MemorySubscriberStore(), ClusterConfig.for_tests()
     config = replace(config, gossip=replace(config.gossip, message_bytes_max=16 * 1024))
@@ -393,6 +395,7 @@ async def test_lifecycle_hooks_can_manage_subscription():
         await until(lambda: collector.messages == [Chat("from a grain")])
 
 
+@pytest.mark.slow
 @pytest.mark.short_lease
 async def test_leaving_member_unsubscribes_actors():
     async with several(3) as cluster:
@@ -510,6 +513,7 @@ async def test_idle_deactivation_keeps_subscribers():
         assert gaps == []
 
 
+@pytest.mark.slow
 async def test_subscription_checks_do_not_prevent_idling():
     class Asked(MemorySubscriberStore):
         questions = 0
@@ -539,6 +543,7 @@ async def test_subscription_checks_do_not_prevent_idling():
             assert collector.messages == [Number(1), Number(2)]
 
 
+@pytest.mark.slow
 async def test_briefly_unreachable_client_stays_subscribed():
     config = TopicsConfig(client_gone_after_s=0.2, subscriber_timeout_s=1.0)
     async with several(1, config=config, client=True) as cluster:
@@ -555,6 +560,7 @@ async def test_briefly_unreachable_client_stays_subscribed():
         assert collector.messages == [Number(1)]
 
 
+@pytest.mark.slow
 async def test_resubscribe_during_probe_is_preserved(monkeypatch: pytest.MonkeyPatch):
     config = TopicsConfig(client_gone_after_s=0.2)
     async with several(1, config=config, client=True) as cluster:
@@ -658,6 +664,7 @@ async def test_unsubscribe_works_right_after_rejoin():
         assert not store._lists["news"].subscriptions
 
 
+@pytest.mark.slow
 async def test_rejoin_resubscribes_despite_outage():
     class Away(MemorySubscriberStore):
         failures = 0
@@ -733,6 +740,7 @@ class Slow:
             await self._may_end.wait()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
 async def test_message_during_shutdown_is_handled_once(guarantee: Guarantee):
     got: list[Any] = []

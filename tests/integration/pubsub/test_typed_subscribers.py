@@ -75,6 +75,7 @@ async def test_reference_subscribes_and_unsubscribes():
         assert await client.unsubscribe("news", ClusterIdentity("reader", "1")) is False
 
 
+@pytest.mark.slow
 async def test_awaiting_handlers_receive_in_order():
     inbox: Inbox = {}
     async with several(3, kinds=(kind_of(SlowReader, inbox),), client=True) as cluster:
@@ -112,6 +113,7 @@ async def test_handler_error_follows_guarantee():
         assert (letter.message, letter.sequence, letter.attempts) == (Chat("bad"), 2, QUICK.deliveries_max)
 
 
+@pytest.mark.slow
 @pytest.mark.short_lease
 async def test_self_subscribed_grain_moves():
     inbox: Inbox = {}

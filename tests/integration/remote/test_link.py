@@ -63,6 +63,7 @@ async def test_frames_respect_peer_limit(peers: Peers):
     await until(lambda: len(got) == 25)
 
 
+@pytest.mark.slow
 async def test_batching_works_across_peers(peers: Peers):
     """
     Goal: calls do not get dearer with the number of members.
@@ -95,6 +96,7 @@ async def test_batching_works_across_peers(peers: Peers):
         assert peer.remote.statistics.messages_sent / peer.remote.statistics.frames_sent > 10
 
 
+@pytest.mark.slow
 async def test_10000_messages_arrive_in_order(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     recorder, messages = b.recorder()
@@ -246,6 +248,7 @@ async def test_garbage_closes_only_its_stream(peers: Peers):
     await raw.close()
 
 
+@pytest.mark.slow
 async def test_oversized_message_affects_only_sender(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     options = [("grpc.max_send_message_length", -1)]
@@ -270,6 +273,7 @@ async def test_compressed_request_is_not_inflated(peers: Peers, compression: grp
     assert await a.ask(b.echo(), "still").answer() == "still"
 
 
+@pytest.mark.slow
 async def test_compressed_response_is_not_inflated():
     async def answer(_: object, context: grpc.aio.ServicerContext) -> None:  # type: ignore[type-arg]
         await context.read()
@@ -383,6 +387,7 @@ async def test_localhost_aliases_work(peers: Peers, host: str):
     assert await a.ask(b.echo(), "q").answer() == "q"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_secure", [False, True], ids=["plain", "tls"])
 def test_works_on_asyncio_loop(tmp_path: Path, is_secure: bool):
     async def talk() -> None:
@@ -401,6 +406,7 @@ def test_works_on_asyncio_loop(tmp_path: Path, is_secure: bool):
     asyncio.run(talk())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["member to member", "client to member", "member to client"])
 async def test_shutdown_flushes_to_lagging_receiver(peers: Peers, way: str):
     member = await peers.start("a", drain_timeout_s=60)

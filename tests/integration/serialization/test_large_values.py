@@ -71,6 +71,7 @@ STEADY = replace(ClusterConfig.for_tests(), lease=LeaseConfig())
 """Comparing so many lines holds the event loop for as long as a short lease allows."""
 
 
+@pytest.mark.slow
 async def test_collections_round_trip():
     async with cluster_of(1, kinds=[Warehouse], client=True, config=STEADY) as fixture:
         warehouse = fixture.client.grain(Warehouse, "north")
@@ -104,6 +105,7 @@ async def test_nested_collections_round_trip():
         assert await fixture.client.grain(Warehouse, "north").sort(shelves) == list(shelves.values())
 
 
+@pytest.mark.slow
 async def test_large_calls_queue_at_busy_grain():
     async with cluster_of(1, kinds=[Warehouse], client=True, config=STEADY) as fixture:
         warehouse = fixture.client.grain(Warehouse, "north")

@@ -15,6 +15,8 @@ from dbgrains import Cluster, DbgrainsError, Grain, GrainError, NonRetryableErro
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def rate(country="fr") -> int:
     rates = {"de": 19, "card": "4111" * 4}

@@ -91,6 +91,7 @@ def test_unknown_setting_fails_with_log():
         pass
 
 
+@pytest.mark.slow
 def test_server_dies_with_parent():
     program = textwrap.dedent(
         """

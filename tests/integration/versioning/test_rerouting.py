@@ -100,6 +100,7 @@ async def test_move_under_load_fails_no_call():
         assert answers.index("new") <= count + 10
 
 
+@pytest.mark.slow
 async def test_new_argument_moves_grain():
     async with cluster_of(3, kinds=[Old], client=True) as cluster:
         assert await carts(cluster, New, "add", "tea") == {"old"}
@@ -161,6 +162,7 @@ async def test_timeout_names_outdated_members():
             await cluster.client.grain(New, "ada", timeout=0.3).clear()
 
 
+@pytest.mark.slow
 async def test_grains_never_move_to_older_member():
     """After a roll-back the old version is the newest member."""
     async with cluster_of(1, kinds=[New], client=True) as cluster:
@@ -173,6 +175,7 @@ async def test_grains_never_move_to_older_member():
         assert await cluster.client.grain(New, number).add("tea") == "old"
 
 
+@pytest.mark.slow
 def test_any_deadline_names_outdated_member():
     """It goes back and forth between that member and one that says where the grain is."""
 
@@ -199,6 +202,7 @@ def test_any_deadline_names_outdated_member():
     Simulation(Stage(kinds=lambda _: list(kinds)), seed=1).run(scenario)
 
 
+@pytest.mark.slow
 async def test_rollback_loses_no_call():
     async with cluster_of(2, kinds=[Old], client=True) as cluster:
         first, _ = cluster.members
@@ -349,6 +353,7 @@ class RaisedHall(Hall, OldHall, kind="hall"):
     best = State(Seat, version=2)
 
 
+@pytest.mark.slow
 async def test_newer_state_activates_on_compatible_member():
     """Also when most members are older."""
     async with cluster_of(5, kinds=[OldHall], client=True) as cluster:
@@ -402,6 +407,7 @@ async def test_new_message_type_moves_reliable_subscriber():
         assert ada in newer.activations()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("calls_back", [None, "on the old member", "on any member"])
 def test_moving_call_follows_accepted_one_way_calls(calls_back: str | None):
     ran: list[object] = []

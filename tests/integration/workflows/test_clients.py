@@ -67,6 +67,7 @@ def test_sync_client_controls_run_after_rejoin(redis_url):
         assert list(client.runs(Order.fulfil, state="done")) == client.runs(Order.fulfil).page(5).items == [run]
 
 
+@pytest.mark.slow
 def test_sync_code_retries_failed_run():
     with SyncCluster("shop", kinds=[orders_workflow.Order]) as cluster:
         run = cluster.grain(orders_workflow.Order, "17").fulfil.start("failed")

@@ -111,7 +111,6 @@ async def test_only_unreachable_member_is_named():
         await expect(page.locator(".news li")).to_have_text([re.compile(r"^vm BAZ9 is unreachable from vm-A\.")])
 
 
-@pytest.mark.smoke
 async def test_pages_are_distinct_and_keyboard_accessible():
     cluster = view_of(report_of("vm-a.01JG5ZZZZZZZZZZZZZZZZZAAAA"))
     async with served({"cluster": cluster}) as url, browser_page() as page:

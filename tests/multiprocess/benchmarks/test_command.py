@@ -41,10 +41,7 @@ async def benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
     return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, check=False)
 
 
-@pytest.mark.parametrize(
-    "name",
-    [pytest.param(name, marks=[pytest.mark.smoke] if name == "local_request" else []) for name in sorted(ROWS)],
-)
+@pytest.mark.parametrize("name", sorted(ROWS))
 async def test_one_row_per_budget(name: str, tmp_path: Path):
     done = await benchmarks(name, "--quick", "--json", str(tmp_path / "out.json"))
 

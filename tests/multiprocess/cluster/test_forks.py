@@ -99,7 +99,6 @@ def forks() -> Any:
     return json.loads(answers.removeprefix("answers:"))
 
 
-@pytest.mark.smoke
 def test_inherited_cluster_is_inert(forks: Any) -> None:
     _, before, after, first, _ = forks
 

@@ -39,7 +39,6 @@ def pid(process: MemberProcess, name: str) -> PID:
     return PID(process.announcement["address"], name, process.announcement["member_id"])
 
 
-@pytest.mark.smoke
 async def test_peer_crash_fails_requests_fast(peers: Peers, process: MemberProcess):
     here = await peers.start("here", unreachable_after_s=0.5)
     assert await here.ask(pid(process, "echo"), "hello").answer() == "hello"

@@ -179,7 +179,6 @@ async def test_one_way_order_holds_under_backpressure(ours, theirs, tmp_path):
     assert carried == list(range(100))
 
 
-@pytest.mark.smoke
 @pytest.mark.timeout(120)
 async def test_opens_0_2_0_indexes_outbox_and_topics(tmp_path):
     old = os.environ | environment_of(unpack("0.2.0", tmp_path))

@@ -243,6 +243,7 @@ def test_repeated_constant_survives_deactivations(has_batches):
     assert len(got) == 120
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("messages", [list(range(40)), ["job"] * 40], ids=["numbers", "one constant"])
 def test_inherited_messages_precede_pid_sends(messages):
     got = []

@@ -12,6 +12,8 @@ from dbgrains.errors import Outcome
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.simulation import start_with_client
 
+pytestmark = pytest.mark.slow
+
 COUNT = 300
 
 

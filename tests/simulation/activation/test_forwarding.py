@@ -12,6 +12,8 @@ from dbgrains.actor.dead_letter import DeadLetter
 from dbgrains.actor.mailbox import bounded
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 
+pytestmark = pytest.mark.slow
+
 NUMBERS = list(range(20))
 
 

@@ -142,6 +142,7 @@ def test_restart_ends_streams():
     assert run_on_member(work, plain_stage(feed)) == ["started", "stopped", "started"]
 
 
+@pytest.mark.slow
 def test_request_during_self_call_prevents_idling():
     class Job(Grain):
         stage = "new"
@@ -481,6 +482,7 @@ def test_failed_start_dead_letters_forwarded_request():
     assert dead == ["order"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["write", "tell"])
 def test_queued_call_keeps_order_in_lapsed_lease(seed, method):
     writes = []

@@ -46,6 +46,7 @@ def sent_while_members_leave(seed, *, count, each_s, all_leave):
     return sent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("each_s", thorough_after_first([0.4, 5.0, 8.0]))
 def test_leaver_starts_no_call_it_would_cancel(seed, each_s):
     assert sent_while_members_leave(seed, count=4, each_s=each_s, all_leave=False) == [0, 1, 2, 3]
@@ -55,6 +56,7 @@ def test_cluster_shutdown_drains_briefly(seed):
     assert sent_while_members_leave(seed, count=10, each_s=0.5, all_leave=True) == list(range(10))
 
 
+@pytest.mark.slow
 def test_call_outlasting_shutdown_is_logged(seed):
     with capture_logs() as logs:
         sent = sent_while_members_leave(seed, count=2, each_s=12.0, all_leave=False)
@@ -63,6 +65,7 @@ def test_call_outlasting_shutdown_is_logged(seed):
     assert (sent, cancelled) == ([1], [("mailer", "send")])
 
 
+@pytest.mark.slow
 def test_handed_over_calls_survive_full_mailbox(seed):
     accepted, sent = [], []
 
@@ -247,6 +250,7 @@ def test_last_member_skips_unrunnable_calls(seed):
     assert Simulation(Stage(kinds=lambda _: [Player], config=ClusterConfig()), seed=seed).run(scenario) < 3
 
 
+@pytest.mark.slow
 def test_large_calls_to_dead_member_block_no_turn(seed):
     kept = []
 
@@ -282,6 +286,7 @@ def test_large_calls_to_dead_member_block_no_turn(seed):
     assert kept == list(range(200))
 
 
+@pytest.mark.slow
 def test_order_survives_lease_expiry():
     test_large_calls_to_dead_member_block_no_turn(seed=71)
 
@@ -358,6 +363,7 @@ def test_only_callerless_calls_survive_failed_starts(seed, members, failure):
     assert sent == list(range(100))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("asks", ["before the start", "during the start"])
 def test_start_cycle_is_detected_behind_buffered_calls(asks):
     kept = []
@@ -400,6 +406,7 @@ def test_start_cycle_is_detected_behind_buffered_calls(asks):
     assert kept == list(range(20))
 
 
+@pytest.mark.slow
 def test_start_uses_deadline_of_call_behind_buffer():
     loads = []
 
@@ -438,6 +445,7 @@ def test_start_uses_deadline_of_call_behind_buffer():
     assert len(loads) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run", thorough_after_first(range(6)))
 def test_remote_start_cycle_is_detected_behind_buffer(run):
     kept = []

@@ -55,6 +55,7 @@ DEFENCES = [
 NAMES = [defence.name for defence in DEFENCES]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("defence", thorough_after_first(DEFENCES, 4), ids=NAMES)
 def test_scenario_passes_with_defence(defence: Defence):
     for seed in SEEDS:

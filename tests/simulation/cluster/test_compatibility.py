@@ -14,6 +14,8 @@ from dbgrains.testing.simulation.simulation import Simulation
 from dbgrains.testing.simulation.storm import quiet
 from tests.simulation.support.scenarios import LEASE, STAGE
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(("members", "misfits"), [("a", "xy"), ("ab", "xyz")])
 def test_concurrent_mismatches_harm_no_member(members: str, misfits: str):

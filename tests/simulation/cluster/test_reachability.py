@@ -16,6 +16,8 @@ from tests.simulation.support.redis_members import RedisRegistry, open_list
 from tests.simulation.support.scenarios import STAGE
 from tests.simulation.support.seed_provider import SEEDED
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=["seeds", "ecs"])
 def unordered(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Simulation:

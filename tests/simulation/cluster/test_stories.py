@@ -6,6 +6,8 @@ import pytest
 
 from tests.simulation.cluster.stories import PAGE, SCENARIOS, section
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=[scenario.__name__ for scenario in SCENARIOS])
 def test_page_matches_scenario(scenario):

@@ -65,6 +65,7 @@ async def outlast_lease(sim):
     sim.owner("ada", "worker").pause(6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fault", "members"), thorough_after_first([(crash, 1), (crash, 3), (outlast_lease, 3)]))
 @pytest.mark.parametrize(("attempts", "runs"), [(1, 3), (4, 4)])
 def test_lost_attempts_fail_only_their_job(fault, members, attempts, runs):
@@ -107,6 +108,7 @@ class StoredPicture(Picture):
     size = State(int, default=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Picture, StoredPicture])
 def test_crashes_count_without_await(kind):
     async def scenario(sim, client):
@@ -143,6 +145,7 @@ def test_finished_steps_reset_crash_count():
     assert "".join(SEEN) == "abbccddee"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["credit", "credit_in_step"])
 @pytest.mark.parametrize("timeout", [None, timedelta(seconds=0.2)])
 @pytest.mark.parametrize("outage_s", thorough_after_first([0.1, 10]))

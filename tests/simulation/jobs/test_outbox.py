@@ -44,6 +44,7 @@ class Account(Grain):
         return self.balance.value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", thorough_after_first(range(6)))
 @pytest.mark.parametrize("shards", [1, 3])
 def test_money_is_conserved_under_faults(seed: int, shards: int):

@@ -16,6 +16,7 @@ from tests.simulation.support.random_faults import strike
 from tests.support.parameters import thorough_after_first
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", thorough_after_first(range(4)))
 def test_signals_and_steps_survive_faults(seed):
     async def scenario(sim, client):
@@ -53,6 +54,7 @@ def test_waiting_job_is_visible_and_cancellable():
     simulate(scenario, [Order, Shop])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("jobs_max", [None, 1])
 def test_job_may_outlast_call_timeout(jobs_max):
     events = Counter()
@@ -79,6 +81,7 @@ def test_job_may_outlast_call_timeout(jobs_max):
     assert events == {"start": 4, "report": 28}
 
 
+@pytest.mark.slow
 def test_jobs_max_is_per_member_and_kind():
     running, peak, done = Counter(), Counter(), []
 

@@ -14,6 +14,7 @@ SEEDS = range(int(os.environ.get("DBGRAINS_STORM_SEEDS", "200")) // 20)
 BLOCK = 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", SEEDS[::BLOCK], ids=lambda first: f"seeds {first} to {first + BLOCK - 1}")
 def test_recordless_lookups_survive_storm(first: int):
     answered = answered_in(storm_of, SEEDS[first : first + BLOCK])

@@ -24,6 +24,8 @@ from tests.simulation.support.ablations import Ablation, without
 from tests.support.parameters import thorough_after_first
 from tests.support.progress import say
 
+pytestmark = pytest.mark.slow
+
 
 def with_terms(**terms_s: float) -> Ablation:
     """The database has other times than the members believe."""

@@ -84,6 +84,7 @@ def without_its_data(database: SimulatedDatabase) -> None:
     database.flush()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("comes_back", thorough_after_first([with_its_data, without_its_data]))
 @pytest.mark.parametrize("seed", thorough_after_first(range(5)))
 def test_long_outage_costs_one_quarantine(comes_back: Callable[[SimulatedDatabase], None], seed: int):

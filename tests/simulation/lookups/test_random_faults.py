@@ -45,6 +45,7 @@ def _quiet() -> Iterator[None]:
     structlog.configure(**before)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "first", thorough_after_first(SEEDS[::BLOCK]), ids=lambda first: f"seeds {first} to {first + BLOCK - 1}"
@@ -82,6 +83,7 @@ def test_checker_detects_impatient_owner(law: str, instead: object, monkeypatch)
 Scenario = Callable[[int, Callable[[], IdentityLookup]], Coroutine[Any, Any, LookupCluster]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "scenario",
     thorough_after_first(
@@ -101,6 +103,7 @@ def _accept_gaps(
     return receive_chunk(tenure, progress, replace(header, since=None), reported_in=reported_in)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("where", "name", "instead", "scenario"),
     thorough_after_first(

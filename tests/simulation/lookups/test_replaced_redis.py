@@ -23,6 +23,7 @@ def stage_with(lookup: type) -> Stage:
     return replace(STAGE, config=simulated_config(LEASE), registry=RedisRegistry, lookup=lambda *_: lookup())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
 @pytest.mark.parametrize(("left_s", "is_left_out"), [(0.1, True), (2.9, False)], ids=["late", "in time"])
 def test_stale_primary_registration_expiry_is_safe(lookup, left_s, is_left_out):

@@ -13,6 +13,8 @@ from dbgrains.testing.simulation.simulation import Simulation
 from dbgrains.testing.simulation.storm import quiet
 from tests.simulation.lookups.unordered import KIND, NAMES, PresentSeeds, stage_of
 
+pytestmark = pytest.mark.slow
+
 
 async def receive(context):
     if context.message == "end":

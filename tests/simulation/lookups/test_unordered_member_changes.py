@@ -111,6 +111,7 @@ def simulation_of(seed: int, monkeypatch: pytest.MonkeyPatch) -> Simulation:
     return sim
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "hiccups"), thorough_after_first(STORMS))
 def test_graceful_churn_duplicates_no_grain(monkeypatch, seed: int, hiccups: bool):
     """With `hiccups`, leaving members also pause or lose their connections."""
@@ -175,6 +176,7 @@ def test_partition_with_joins_heals(monkeypatch, seed: int):
         simulation_of(seed, monkeypatch).run(scenario)
 
 
+@pytest.mark.slow
 def test_lone_blocker_evicts_no_member(monkeypatch):
     async def scenario(sim: Simulation) -> None:
         a, b, c = [await sim.add_member(name) for name in "abc"]
@@ -224,6 +226,7 @@ async def leave_during_turns(sim: Simulation, member: SimulatedMember, turn_s: f
     return leaving
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", thorough_after_first(["reject", "cut"]))
 def test_indirectly_reachable_leaver_is_awaited(monkeypatch, fault: str):
     async def scenario(sim: Simulation) -> None:

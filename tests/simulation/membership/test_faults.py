@@ -45,6 +45,7 @@ def blocked(cluster: SimulatedMembers) -> set[str]:
     return {record.member_id for record in cluster.block_records}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 10, 50])
 def test_concurrent_starters_agree_on_topology(size):
     cluster = SimulatedMembers(size, seed=size)
@@ -110,6 +111,7 @@ def test_300_members_agree_in_ten_rounds():
     assert took / cluster.config.gossip.interval_s <= 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_healthy_members_are_never_suspected(seed):
     cluster = settled(10, seed)
@@ -151,6 +153,7 @@ def test_provider_removes_older_of_two_members(seed):
     assert newer.is_up
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("rejects", [False, True], ids=["silent", "refused"])
 @pytest.mark.parametrize("size", [3, 10])
@@ -181,6 +184,7 @@ def test_mostly_reachable_member_stays(size, seed):
     assert not cluster.block_records
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("size", [3, 10])
 def test_frozen_member_is_blocked_and_rejoins(size, seed):
@@ -256,6 +260,7 @@ def test_one_broken_link_evicts_no_member(seed, both: bool):
     assert cluster.agree()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("rejects", thorough_after_first([False, True]), ids=["silent", "refused"])
 @pytest.mark.parametrize("sizes", [(1, 2), (2, 3), (1, 9)])
@@ -357,6 +362,7 @@ def test_tolerates_one_third_message_loss(seed):
     assert blocked(cluster) == {victim.id}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("fault", ["empty", "partial", "hangs"])
 def test_incomplete_list_removes_no_member(fault, seed):
@@ -509,6 +515,7 @@ def test_fast_restart_is_new_member(seed):
     assert blocked(cluster) <= {old_id}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_leaver_is_removed_without_block(seed):
     cluster = settled(10, seed)
@@ -599,6 +606,7 @@ def test_other_cluster_is_rejected(seed):
     assert steps == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [16 * 1024])
 def test_oversized_values_propagate(limit):
     config = ClusterConfig.for_lan()

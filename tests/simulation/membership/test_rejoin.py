@@ -42,6 +42,7 @@ def unreachable_from(member: SimulatedMember) -> set[str]:
     return {member_id.partition(".")[0] for member_id in member.cluster.member_list.unreachable}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_member_tracks_unreachable_peers(seed: int):
     async def scenario(sim: Simulation) -> None:
@@ -73,6 +74,7 @@ def test_isolated_member_reaches_no_peer(seed: int):
         Simulation(STAGE, seed=seed).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("expiry_s", [1.0, 60.0])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_rejoined_member_calls_and_is_called(seed: int, expiry_s: float):
@@ -123,6 +125,7 @@ def test_relisted_member_is_called(seed: int):
         Simulation(stage, seed=seed).run(scenario)
 
 
+@pytest.mark.slow
 def test_member_with_stale_list_keeps_grains():
     async def scenario(sim: Simulation) -> None:
         open_list(sim)
@@ -170,6 +173,7 @@ def test_old_suspicion_blocks_no_healthy_member(seed: int):
         Simulation(STAGE, seed=seed).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_mutually_blocked_halves_merge(seed: int):
     """
@@ -203,6 +207,7 @@ def test_mutually_blocked_halves_merge(seed: int):
         Simulation(STAGE, seed=seed).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_paused_client_resumes_calls(seed: int):
     async def scenario(sim: Simulation) -> None:
@@ -242,6 +247,7 @@ def test_fast_restart_is_counted_once(seed: int):
         Simulation(STAGE, seed=seed).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_network_recovery_blocks_no_member(seed: int):
     async def scenario(sim: Simulation) -> None:

@@ -162,6 +162,7 @@ def as_client(seed, program, *, members="a", desk=Desk):
     Simulation(Stage(kinds=lambda _: [Account, PAYER, desk], extensions=lambda _: [Topics()]), seed=seed).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "call",
     [
@@ -220,6 +221,7 @@ def test_request_passed_to_dead_actor_runs_once(seed, key):
     as_client(seed, program)
 
 
+@pytest.mark.slow
 def test_no_retry_after_key_expiry(seed):
     async def program(shop, simulation):
         await shop.grain(Desk, "d").begun()
@@ -250,6 +252,7 @@ def test_reentrant_call_wakes_simultaneous_turn(seed, is_active):
     as_client(seed, program)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first_takes_s", [0.0, 0.3])
 def test_reentrant_calls_start_in_order(seed, first_takes_s):
     async def program(shop, _):

@@ -63,11 +63,13 @@ def told_while_a_member_leaves(seed, *, asks):
     return got
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("asks", [False, True])
 def test_in_flight_call_is_not_overtaken(seed, asks):
     assert told_while_a_member_leaves(seed, asks=asks) == [0, 1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("next_call", [None, "is cancelled before", "is cancelled meanwhile", "times out meanwhile"])
 def test_awaited_call_is_not_overtaken(seed, next_call):
     """A queue makes the calls of the outbox in this way: without waiting for the one before."""
@@ -241,6 +243,7 @@ def test_forwarded_request_blocks_no_calls(seed):
     )
 
 
+@pytest.mark.slow
 def test_hash_lookup_move_does_not_delay_stop(seed, caplog):
     got, identities = [], [str(number) for number in range(20)]
 

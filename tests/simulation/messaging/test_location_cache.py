@@ -10,6 +10,8 @@ import pytest
 from dbgrains import ClusterConfig, Grain, RemoteConfig
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 
+pytestmark = pytest.mark.slow
+
 COUNT = 50
 
 

@@ -10,6 +10,8 @@ import pytest
 from dbgrains import ClusterConfig, Grain, OverloadedError, Topics, oneway
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 
+pytestmark = pytest.mark.slow
+
 
 def simulate(scenario, turn_s=0.01, **settings):
     """Run `scenario(sim, Stock, Shop)`. Returns the numbers that each stock has got."""

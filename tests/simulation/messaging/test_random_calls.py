@@ -22,6 +22,8 @@ from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.parameters import thorough_after_first
 from tests.support.simulation import start_with_client
 
+pytestmark = pytest.mark.slow
+
 GRAINS = 4
 CALLS = 120
 ITEMS = 150

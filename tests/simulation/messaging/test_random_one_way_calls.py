@@ -17,10 +17,14 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
+import pytest
+
 from dbgrains import ClusterConfig, Grain, RemoteConfig, oneway
 from dbgrains.errors import DbgrainsError, Outcome
 from dbgrains.telemetry.request_context import RequestContext, request_values
 from dbgrains.testing.simulation.simulation import Simulation, Stage
+
+pytestmark = pytest.mark.slow
 
 ROOM = 5
 

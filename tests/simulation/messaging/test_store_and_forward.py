@@ -88,6 +88,7 @@ def run_with_remote_clerk(seed: int, kind: str, scenario: Callable[[Simulation, 
     Simulation(stage, seed=seed).run(whole)
 
 
+@pytest.mark.slow
 def test_grain_waits_for_full_remote_topic(seed: int):
     async def slow(context: Any) -> None:
         await asyncio.sleep(1)
@@ -103,6 +104,7 @@ def test_grain_waits_for_full_remote_topic(seed: int):
     run_with_remote_clerk(seed, TOPIC_KIND, scenario)
 
 
+@pytest.mark.slow
 def test_permanently_full_receiver_fails_sender(seed: int):
     async def scenario(sim: Simulation, client: Any, name: str) -> None:
         clerk = client.cluster.grain(Clerk, name, timeout=60)
@@ -114,6 +116,7 @@ def test_permanently_full_receiver_fails_sender(seed: int):
     run_with_remote_clerk(seed, "clerk", scenario)
 
 
+@pytest.mark.slow
 def test_frozen_receiver_releases_sender_with_warning(seed: int):
     async def scenario(sim: Simulation, client: Any, name: str) -> None:
         clerk = client.cluster.grain(Clerk, name)
@@ -163,6 +166,7 @@ def test_slow_receiver_loses_no_call(seed: int):
     run_with_remote_clerk(seed, "printer", scenario)
 
 
+@pytest.mark.slow
 def test_slow_starting_receiver_runs_all_calls(seed: int):
     got: list[str] = []
 
@@ -192,6 +196,7 @@ def test_slow_starting_receiver_runs_all_calls(seed: int):
     assert sorted(got) == names
 
 
+@pytest.mark.slow
 def test_heavy_mutual_senders_resume_after_stall(seed: int):
     got: dict[str, list[int]] = {"east": [], "west": []}
 
@@ -315,6 +320,7 @@ def test_waiting_call_reaches_next_activation(seed: int):
     assert got == list(range(ROOM + 2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_keys", [False, True])
 async def test_order_survives_reactivation(has_keys: bool):
     got: list[int] = []
@@ -349,6 +355,7 @@ async def test_order_survives_reactivation(has_keys: bool):
     assert got == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.slow
 async def test_admitted_call_has_full_nested_timeout():
     ends: list[str] = []
     may_go_on = asyncio.Event()
@@ -380,6 +387,7 @@ async def test_admitted_call_has_full_nested_timeout():
     assert ends == ["printed"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [None, "order-7"])
 def test_cancelled_waiting_call_does_not_run(seed: int, key: str | None):
     async def scenario(sim: Simulation, client: Any, name: str) -> None:

@@ -59,11 +59,13 @@ def bytes_sent(monkeypatch: pytest.MonkeyPatch, seed: int, topic: str, client_co
     return sum(sizes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic", ["volatile", "persistent"])
 def test_uneven_subscribers_share_one_copy(monkeypatch, seed: int, topic: str):
     assert 1 < bytes_sent(monkeypatch, seed, topic, TopicsConfig()) / (MESSAGES * SIZE) < 1.1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic", ["volatile", "persistent"])
 def test_cache_miss_costs_copy_and_loses_nothing(monkeypatch, seed: int, topic: str):
     small_cache = TopicsConfig(subscriber_queue_bytes_max=int(2.5 * SIZE))

@@ -58,6 +58,7 @@ def dead_letters_of_a_leave(seed, topics, *, start_s=0.0):
     return sorted(dead)
 
 
+@pytest.mark.slow
 def test_topics_drain_concurrently(seed, monkeypatch, caplog):
     monkeypatch.setattr("dbgrains.activation.lifecycle.drain.STOPPING_MAX", 2)
     topics = [f"t{number:02}" for number in range(20)]
@@ -77,6 +78,7 @@ def test_interrupted_topics_leave_dead_letters(seed, monkeypatch, caplog):
     assert "grains did not stop" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start_s", [0, 2.5])
 def test_shutdown_waits_for_dead_letters(seed, start_s):
     assert dead_letters_of_a_leave(seed, ["news"], start_s=start_s) == ["news"]

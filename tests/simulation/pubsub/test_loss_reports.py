@@ -10,6 +10,8 @@ from dbgrains import ClusterConfig, Grain, MemorySubscriberStore, StorageUnavail
 from dbgrains.testing.simulation.simulation import Simulation, Stage, simulated_config
 from tests.support.parameters import thorough_after_first
 
+pytestmark = pytest.mark.slow
+
 COUNT = 200
 
 

@@ -34,6 +34,8 @@ from dbgrains.testing.virtual_clock import EPOCH_S
 from tests.support.parameters import thorough_after_first
 from tests.support.simulation import start_members
 
+pytestmark = pytest.mark.slow
+
 GUARANTEES: tuple[Guarantee, ...] = ("at_least_once", "at_most_once")
 FAULTS = ("leave", "join", "idle", "kill", "freeze", "cut", "break")
 ORDERLY = {"leave", "join", "idle"}

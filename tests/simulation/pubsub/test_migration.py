@@ -158,6 +158,7 @@ def test_backlog_handled_after_move_is_not_loss(seed: int, is_kept: bool):
     assert (moving.got, moving.failed) == (list(range(COUNT)), 0)
 
 
+@pytest.mark.slow
 @both_kinds
 @pytest.mark.parametrize("is_together", thorough_after_first([False, True]))
 def test_rolling_restart_reports_lost_backlog(
@@ -176,6 +177,7 @@ def test_rolling_restart_reports_lost_backlog(
     assert all(part in line for part in ("topic='news'", f"user/{moving.user.identity}", f"count={moving.failed}"))
 
 
+@pytest.mark.slow
 @both_kinds
 @pytest.mark.parametrize("mishap", thorough_after_first(["raises", "deactivates"]))
 def test_loss_after_move_is_counted(seed: int, mishap: str, is_kept: bool):
@@ -230,6 +232,7 @@ def test_lagging_subscriber_sees_no_gap(seed: int):
     assert moving.user_home.cluster.pubsub.statistics().gaps == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", thorough_after_first(range(2)))
 @pytest.mark.parametrize("guarantee", thorough_after_first(["at_most_once", "at_least_once"]))
 @pytest.mark.parametrize("unsubscribes", thorough_after_first([False, True]))

@@ -20,6 +20,8 @@ from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.parameters import thorough_after_first
 from tests.support.simulation import start_members
 
+pytestmark = pytest.mark.slow
+
 CONFIG = TopicsConfig(subscriber_timeout_s=1.0, deliveries_max=50, retry_min_s=0.01, retry_max_s=0.2)
 GUARANTEES: tuple[Guarantee, ...] = ("at_least_once", "at_most_once")
 MESSAGES = 150

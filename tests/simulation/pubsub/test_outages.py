@@ -51,6 +51,7 @@ class User:
         return None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("away_s", thorough_after_first([0.5 * LEASE.ttl_s, 1.1 * LEASE.ttl_s, 3 * LEASE.ttl_s]))
 @pytest.mark.parametrize("seed", thorough_after_first(range(3)))
 def test_busy_member_recovers_quickly(away_s: float, seed: int):
@@ -194,6 +195,7 @@ def test_persistent_topic_resumes_after_long_outage():
         Simulation(Stage(kinds=lambda _: [Slow], extensions=lambda _: [Topics(store, keep=keep)])).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic", thorough_after_first(["news", "kept"]))
 def test_dead_letter_waits_for_database(topic: str):
     store, letters = AwayStore(), list[str]()

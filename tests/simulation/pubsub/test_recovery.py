@@ -90,6 +90,7 @@ async def dead_letters(process: Any) -> list[TopicDeadLetter]:
     return letters
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic", thorough_after_first(["kept", "news"]))
 def test_relayed_dead_letter_keeps_message(topic: str):
     async def scenario(sim: Simulation, client: Any) -> None:
@@ -231,6 +232,7 @@ def test_publisher_waits_through_subscriber_rejoin():
     run_with_client(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic", ["news", "kept"])
 def test_rejoin_does_not_duplicate_subscriber(topic: str):
     handled: list[int] = []
@@ -252,6 +254,7 @@ def test_rejoin_does_not_duplicate_subscriber(topic: str):
     run_with_client(scenario)
 
 
+@pytest.mark.slow
 def test_close_waits_for_full_topic_after_retry():
     async def slow(context: Any) -> None:
         await asyncio.sleep(2)
@@ -444,6 +447,7 @@ def test_unsubscribe_with_member_warns(caplog: pytest.LogCaptureFixture):
     assert [one.levelname for one in caplog.records if "subscriber removed" in one.getMessage()] == ["WARNING"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "lease", thorough_after_first([LeaseConfig(), LeaseConfig.failover()]), ids=["default", "failover"]
 )

@@ -29,6 +29,7 @@ def position_in(context: Any) -> str:
     return origin.position
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", thorough_after_first(range(4)))
 @pytest.mark.parametrize("forwards", thorough_after_first([False, True]))
 def test_resubscribed_function_handles_messages_once(seed: int, forwards: bool):
@@ -61,6 +62,7 @@ def test_resubscribed_function_handles_messages_once(seed: int, forwards: bool):
     assert got == list(range(200))
 
 
+@pytest.mark.slow
 def test_resuming_grain_needs_no_notice(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(TopicRuntime, "notify_unsubscribed", lambda *_: None)
     got = list[int]()
@@ -101,6 +103,7 @@ def test_activation_waits_for_silent_store_once():
     assert run_on_member(work, topic_stage(Listener, store=Silent()), members="abc", settle_s=20) < 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic", ["news", "kept"])
 def test_publisher_gets_overdue_count(seed: int, topic: str):
     async def handler(context: Any) -> None:

@@ -13,6 +13,8 @@ from dbgrains.testing.simulation import network
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.parameters import thorough_after_first
 
+pytestmark = pytest.mark.slow
+
 BYTES_PER_S = 125_000
 
 

@@ -63,6 +63,7 @@ def produced(seed: int, pause_s: float, config: BatchingProducerConfig | None = 
     return got, times[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pause_s", [0.03, 0.2], ids=["longer than a close", "longer than an attempt"])
 def test_producer_waits_for_slow_subscriber(seed: int, pause_s: float):
     got, _ = produced(seed, pause_s)
@@ -325,6 +326,7 @@ def test_publishers_resume_after_subscriber_recovers(seed: int):
     assert got == list(range(300))
 
 
+@pytest.mark.slow
 def test_timeout_excludes_activation_time(seed: int):
     got: list[int] = []
 
@@ -504,6 +506,7 @@ def test_grain_draining_old_backlog_is_not_stuck(seed: int, topic: str, guarante
     assert sorted(got) == list(range(100))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic", ["news", "kept"])
 def test_short_process_pause_is_not_failure(seed: int, topic: str):
     async def handler(_: Any) -> None:

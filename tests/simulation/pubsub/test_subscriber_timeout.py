@@ -15,6 +15,8 @@ from tests.support.parameters import thorough_after_first
 from tests.support.simulation import topic_stage
 from tests.support.topics import SlowCollector
 
+pytestmark = pytest.mark.slow
+
 TOPICS = pytest.mark.parametrize("topic", ["news", "kept"])
 
 SMALL = TopicsConfig(backlog_count_max=100, subscriber_queue_max=200)

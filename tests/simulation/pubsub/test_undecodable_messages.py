@@ -15,6 +15,8 @@ from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.parameters import thorough_after_first
 from tests.support.simulation import start_with_client
 
+pytestmark = pytest.mark.slow
+
 OldOrder: Any = make_dataclass("Order", [("price", int)])
 NewOrder: Any = make_dataclass("Order", [("price", str)])
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from itertools import chain
 from typing import Any
 
+import pytest
 from structlog.testing import capture_logs
 
 from dbgrains import Grain
@@ -65,6 +66,7 @@ def test_grains_start_unprompted_and_spread():
     run(scenario, PARTITIONS)
 
 
+@pytest.mark.slow
 def test_grains_fail_over_and_rebalance():
     async def scenario(sim: Simulation) -> None:
         await sim.open_database()

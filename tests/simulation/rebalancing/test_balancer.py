@@ -111,6 +111,7 @@ def test_new_member_gets_active_grains(kind: type[Plain]):
     assert moved > GRAINS / 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", thorough_after_first([Cart, Ticking, Parent]))
 def test_grains_unsafe_to_move_stay(kind: type[Plain]):
     assert after_a_second_member_came(kind) == (GRAINS, 0)
@@ -157,6 +158,7 @@ def test_busy_grains_stay_and_are_reported(streams: bool):
     assert "load stays uneven" in lines
 
 
+@pytest.mark.slow
 def test_tiny_imbalance_is_not_reported():
     async def scenario(sim: Simulation) -> None:
         await sim.open_database()
@@ -210,10 +212,12 @@ def test_concurrent_migrations_converge():
     assert "load evened out" in lines
 
 
+@pytest.mark.slow
 def test_kind_can_opt_out():
     assert after_a_second_member_came(Plain, stays=True) == (GRAINS, 0)
 
 
+@pytest.mark.slow
 def test_mixed_versions_prevent_moves():
     class Newer(Plain, kind="plain"):
         async def more(self) -> None: ...
@@ -261,12 +265,14 @@ def test_in_memory_kind_can_opt_in():
     assert after_a_second_member_came(Cart, stays=False)[1] > GRAINS / 4
 
 
+@pytest.mark.slow
 def test_zero_weight_gets_no_grains():
     idle = replace(CONFIG, labels={"weight": "0"})
 
     assert after_a_second_member_came(Plain, other=idle) == (GRAINS, 0)
 
 
+@pytest.mark.slow
 def test_zero_rate_disables_moves():
     assert after_a_second_member_came(Plain, replace(CONFIG, balance_per_s=0)) == (GRAINS, 0)
 

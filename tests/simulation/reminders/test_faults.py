@@ -114,6 +114,7 @@ def alarm_simulation(seed: int, **options: Any) -> tuple[Simulation, Log]:
     return sim, log
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", thorough_after_first(range(2)))
 def test_guarantees_hold_under_faults(seed: int):
     simulation, log = alarm_simulation(seed)
@@ -186,6 +187,7 @@ def test_reminders_survive_rolling_restart():
     simulation.run(scenario)
 
 
+@pytest.mark.slow
 def test_reminder_can_be_reset_after_flush():
     simulation, log = alarm_simulation(seed=4)
 
@@ -270,6 +272,7 @@ def test_fenced_queue_neither_calls_nor_writes():
     simulation.run(scenario)
 
 
+@pytest.mark.slow
 def test_waiting_call_is_dropped_on_lease_expiry():
     is_armed = False
     searching: set[str] = set()

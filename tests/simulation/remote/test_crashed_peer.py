@@ -12,6 +12,8 @@ from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.simulation.support.operator_events import logged
 from tests.support.simulation import start_members
 
+pytestmark = pytest.mark.slow
+
 
 def test_unsent_requests_get_dead_letter_response():
     heard = []

@@ -26,6 +26,8 @@ from tests.simulation.state.ledger import (
 )
 from tests.support.parameters import thorough_after_first
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("are_parts", [False, True])
 def test_slow_block_preserves_later_commits(are_parts):

@@ -11,6 +11,8 @@ from tests.released.packages import environment_of, unpack
 from tests.simulation.state.keyed_calls import simulate
 from tests.support.parameters import thorough_after_first
 
+pytestmark = pytest.mark.slow
+
 SEARCH = """
 import sys
 from tests.simulation.state.keyed_calls import simulate

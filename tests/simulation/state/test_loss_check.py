@@ -18,6 +18,8 @@ from dbgrains.testing.simulation.storm import quiet
 from tests.simulation.support.scenarios import LEASE
 from tests.support.parameters import thorough_after_first
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Increment:

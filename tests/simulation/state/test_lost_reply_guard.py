@@ -19,6 +19,8 @@ from dbgrains.errors import StateConflictError
 from dbgrains.state.session import session_of
 from tests.simulation.state.ledger import Ledger, lose_a_write, store_is_back, stored_after
 
+pytestmark = pytest.mark.slow
+
 
 def test_earlier_method_preserves_discovered_write():
     class TwoSaves(Ledger):

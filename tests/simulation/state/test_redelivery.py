@@ -10,6 +10,8 @@ import pytest
 from dbgrains import atomic, transaction
 from tests.simulation.state.ledger import AtomicLedger, Ledger, publish_in_outage
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=[transaction, atomic])
 def block(request):

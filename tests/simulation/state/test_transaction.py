@@ -23,6 +23,7 @@ from dbgrains.state.session import session_of
 from tests.simulation.state.ledger import Ledger, lose_a_write, publish_in_outage, refuse, store_is_back, stored_after
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arrives", [False, True])
 @pytest.mark.parametrize("retries", [False, True])
 def test_block_that_failed_first_applies_once(arrives: bool, retries: bool):
@@ -42,6 +43,7 @@ def test_block_that_failed_first_applies_once(arrives: bool, retries: bool):
     assert publish_in_outage(Parts, "abc", 1, arrives) == ("abc" if arrives or retries else "bca", 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arrives", [False, True])
 def test_dedup_record_matches_uncertain_write(arrives: bool):
     found = list[bool]()
@@ -128,6 +130,7 @@ def test_task_of_cancelled_transaction_saves_nothing():
     assert publish_in_outage(Impatient, "a", 0, arrives=False) == ("a", 1)
 
 
+@pytest.mark.slow
 def test_aliased_on_receive_applies_once():
     class Named(Ledger):
         on_receive = Ledger.add
@@ -162,6 +165,7 @@ def test_background_on_receive_takes_no_dedup_record():
     assert publish_in_outage(Both, "a", 0, False) == ("pa", 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("are_parts", [False, True])
 def test_slow_transaction_preserves_later_commits(are_parts):
     class Hits(Ledger):
@@ -209,6 +213,7 @@ class Sender(Ledger):
             await self.context.cluster.publisher().publish("kept", text, wait_for="accepted")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["topic", "reminder", "outbox"])
 def test_error_after_changes_applies_once(way):
     errors = [GrainError("not now")]
@@ -223,6 +228,7 @@ def test_error_after_changes_applies_once(way):
     assert stored_after(lambda cluster: cluster.grain(FailsFirst, "x").add_by(way, "a"), FailsFirst) == ("a", 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at_once", [False, True])
 def test_override_may_run_several_transactions(at_once):
     class Splits(Sender):

@@ -18,6 +18,7 @@ from tests.conformance.support.transport_suite import TransportConformance, Wire
 SUITE = sorted(name for name in dir(TransportConformance) if name.startswith("test_"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SUITE)
 def test_transport_suite_passes(name: str):
     timeline = Timeline()

@@ -15,6 +15,8 @@ from dbgrains.testing.simulation.storm import explain, run_storm, smallest_sched
 from tests.simulation.support import ablations
 from tests.simulation.support.workload import STORM, storm_of
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 SEEDS = range(2)
 

@@ -29,6 +29,7 @@ class Newer(Assistant, kind="assistant"):
         return self.context.self.member_id
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", thorough_after_first([1, 2]))
 def test_busy_grain_moves_after_long_turn(seed: int):
     async def scenario(sim: Simulation) -> None:
@@ -157,6 +158,7 @@ def test_long_poll_delays_move_only_until_timeout():
     assert took_s < ClusterConfig().activation_timeout_s + 2
 
 
+@pytest.mark.slow
 def test_poll_timeout_spares_on_stopping():
     _, error, has_saved = move_during_a_poll(poll_s=11, save_s=3)
 

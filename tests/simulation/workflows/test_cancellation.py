@@ -12,6 +12,8 @@ from tests.simulation.workflows.cancellation import CancelledRun, violation_of
 from tests.simulation.workflows.offline_run import Result
 from tests.support.parameters import thorough_after_first
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("first", thorough_after_first(range(0, 100, 25)))
 def test_cleanup_finishes(first):

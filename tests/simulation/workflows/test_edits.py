@@ -16,6 +16,7 @@ from tests.simulation.workflows.edits import BLOCKING, SAFE, violation_of
 from tests.simulation.workflows.offline_run import Result, execute
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("edit", SAFE + BLOCKING)
 def test_edits_preserve_recorded_history(edit):
     for seed in range(8):

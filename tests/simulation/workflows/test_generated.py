@@ -15,6 +15,8 @@ from tests.simulation.workflows.generated import violations_of
 from tests.simulation.workflows.scripted import violations_in
 from tests.support.parameters import thorough_after_first
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _unwind_crashed_runs():

@@ -12,6 +12,8 @@ from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.architecture.pages import definitions
 from tests.architecture.source import ROOT
 
+pytestmark = pytest.mark.slow
+
 URLS = ["/" * length for length in range(1, 26)]
 
 

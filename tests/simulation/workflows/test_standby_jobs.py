@@ -9,6 +9,8 @@ from dbgrains.reminders.queue_calls import QueueCalls
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.simulation import start_with_client
 
+pytestmark = pytest.mark.slow
+
 steps: list[str] = []
 
 

@@ -137,6 +137,7 @@ async def burst(call, count=20):
     return Counter(await asyncio.gather(*(outcome_of(call(f"burst-{number}")) for number in range(count))))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_local", [True, False])
 @in_virtual_time
 async def test_overloaded_member_serves_its_capacity(is_local):
@@ -269,6 +270,7 @@ async def test_shed_resend_may_have_run():
         assert raised.value.outcome is Outcome.MAY_HAVE_RUN
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_gateway_responds_with_503():
     async with an_overloaded_shop() as shop:

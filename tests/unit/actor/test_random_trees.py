@@ -32,6 +32,8 @@ from dbgrains.errors import DbgrainsError, FencedError, NoReplyError, RequestErr
 from dbgrains.util.clock import SystemClock
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 ACTORS_MAX = 60
 LETTERS = {Started: "S", Stopping: "g", Stopped: "p", Restarting: "R"}
 LIFE = re.compile(r"(S[mT]*(RS[mT]*)*(g?p|R))?")

@@ -191,6 +191,7 @@ async def test_shutdown_from_turn_completes() -> None:
     assert len(system.registry) == 0
 
 
+@pytest.mark.slow
 async def test_uncancellable_event_handler_does_not_block() -> None:
     release = asyncio.Event()
 
@@ -269,6 +270,7 @@ def no_log_records(caplog):
     caplog.set_level("CRITICAL", "dbgrains")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_log_records")
 @pytest.mark.parametrize("ending", ["stop", "poison", "fail", "wait"])
 async def test_stopped_actor_is_freed(system: ActorSystem, ending: str) -> None:
@@ -360,6 +362,7 @@ async def test_idle_actor_has_no_mailbox_extras_or_task(system: ActorSystem) -> 
     assert len(system.workers._workers) <= 64 + 1
 
 
+@pytest.mark.slow
 async def test_abandoned_requests_leak_nothing(system: ActorSystem) -> None:
     release = asyncio.Event()
 

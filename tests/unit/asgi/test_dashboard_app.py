@@ -55,6 +55,7 @@ async def test_token_grants_access(cluster: Cluster):
     assert (wrong.status_code, "they host: order" in wrong.text) == (409, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_port", [False, True])
 async def test_topic_page_shows_progress_without_activating(has_port: bool):
     async def refuse(context: Any) -> None:

@@ -73,6 +73,7 @@ class Printer(Grain):
             await workflow.step("print", label, "tea")
 
 
+@pytest.mark.slow
 async def test_long_timeline_shows_latest_rows():
     async with Cluster("shop", kinds=[Printer]) as cluster, browser(cluster) as api:
         run = await cluster.grain(Printer, "1").print_all.start()

@@ -317,6 +317,7 @@ async def test_unserializable_result_is_reported_as_ran():
     assert count.json() == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("headers", "status"),
     [
@@ -363,6 +364,7 @@ async def test_rejection_by_caller_function_reaches_client():
     assert answer.json() == {"error": "log in first", "outcome": "NOT_STARTED"}
 
 
+@pytest.mark.slow
 async def test_disconnect_ends_call():
     Shop.is_slow = asyncio.Event()
     async with (
@@ -783,6 +785,7 @@ def test_openapi_has_key_header_except_for_streams():
         assert headers == ({} if is_stream else {"Idempotency-Key": False}), path
 
 
+@pytest.mark.slow
 @needs_chromium
 @pytest.mark.thorough
 @pytest.mark.timeout(120)

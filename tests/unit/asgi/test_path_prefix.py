@@ -12,6 +12,8 @@ from dbgrains import Cluster, Grain, Topics
 from dbgrains.asgi import dashboard, gateway, health_app
 from tests.unit.asgi.server import a_server
 
+pytestmark = pytest.mark.slow
+
 
 class ApiKey(Grain, kind="apikey"):
     async def name(self) -> str:

@@ -131,6 +131,7 @@ def test_editor_resave_keeps_grains(path, resave):
     assert list(read_export(path)) == grains
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("lines_before", "error"), [(0, "was not written by"), (2, "line 3 is longer than 128 MB")])
 def test_oversized_line_is_rejected_unloaded(path, lines_before, error):
     path.write_bytes(b"".join(path.read_bytes().splitlines(keepends=True)[:lines_before]))

@@ -11,6 +11,8 @@ from benchmarks.harness import page
 from benchmarks.harness.catalog import NAMES, describe
 from benchmarks.harness.report import Row, Target
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("name", NAMES)
 def test_benchmarks_have_title_summary_and_method(name):

@@ -81,6 +81,7 @@ def test_invalid_cluster_or_redis_gives_json_error(cluster: str, redis: str):
     assert json.loads(result.stdout)["error"]["text"]
 
 
+@pytest.mark.slow
 def test_unreachable_redis_gives_short_error():
     result = run("members", "--json", DBGRAINS_CLUSTER="shop", DBGRAINS_REDIS=NOBODY)
 
@@ -133,6 +134,7 @@ def test_doctor_reports_unreachable_redis():
     assert NOBODY.removeprefix("redis://") in result.output
 
 
+@pytest.mark.slow
 def test_global_options_override_environment():
     found = run("--redis", NOBODY, "--cluster", "c", "members", "--json", DBGRAINS_REDIS="redis://example.invalid")
 

@@ -96,6 +96,7 @@ async def test_lazy_objects_on_stack_are_not_evaluated(caplog):
     assert evaluated == []
 
 
+@pytest.mark.slow
 async def test_each_long_block_is_reported_without_leak():
     reports: list[LoopStalled] = []
     kept: list[weakref.ref[threading.Event]] = []

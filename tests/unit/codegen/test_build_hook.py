@@ -14,6 +14,8 @@ import pytest
 
 from tests.support.parameters import thorough_after_first
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 TIMEOUT_S = 120
 

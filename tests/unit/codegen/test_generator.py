@@ -48,6 +48,7 @@ def generated(
     return file.content
 
 
+@pytest.mark.slow
 def test_committed_modules_are_current():
     written = {path: text for path, text in kept.generated().items() if path.name.endswith("_grain.py")}
 
@@ -215,6 +216,7 @@ def test_output_compiles_for_any_name(tmp_path: Path):
     assert 'getattr(cart__pb2.Outer, "class")' in text
 
 
+@pytest.mark.slow
 def test_output_is_importable(tmp_path: Path):
     rpcs = "".join(
         f"rpc {name} (M) returns (M); " for name in ("Abstractmethod", "Float", "Final", "Self", "OnStarted")
@@ -274,6 +276,7 @@ def cart(tmp_path: Path) -> Path:
     return path
 
 
+@pytest.mark.slow
 def test_command_writes_messages_and_grains(cart: Path, tmp_path: Path):
     out = tmp_path / "out"
 
@@ -300,6 +303,7 @@ def test_directory_outside_import_path_is_reported(cart: Path, tmp_path: Path, c
     assert "`import calendar` finds " in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_check_finds_stale_files_without_writing(cart: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     out = tmp_path / "out"
     call = [str(cart), "--proto_path", str(cart.parent), "--out", str(out), "--imports", "relative"]
@@ -315,6 +319,7 @@ def test_check_finds_stale_files_without_writing(cart: Path, tmp_path: Path, cap
     assert (out / "cart_grain.py").read_text(encoding="utf-8") == "# edited\n"
 
 
+@pytest.mark.slow
 def test_grains_of_deleted_service_are_removed(cart: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     order, out = cart.with_name("order.proto"), tmp_path / "out"
     order.write_text(HEAD.replace("M ", "Order "), encoding="utf-8")
@@ -330,6 +335,7 @@ def test_grains_of_deleted_service_are_removed(cart: Path, tmp_path: Path, capsy
     assert (gone.exists(), own.exists()) == (False, True)
 
 
+@pytest.mark.slow
 def test_symlinked_proto_uses_link_name(cart: Path, tmp_path: Path):
     link = tmp_path / "shop" / "basket.proto"
     link.parent.mkdir()
@@ -384,6 +390,7 @@ def test_missing_protoc_names_extra(monkeypatch: pytest.MonkeyPatch):
     assert find_protoc() == ["/usr/bin/protoc"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("syntax", ['syntax = "proto3";', 'edition = "2023";'])
 def test_protoc_runs_plugin(syntax: str, cart: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     cart.write_text(cart.read_text(encoding="utf-8").replace('syntax = "proto3";', syntax), encoding="utf-8")

@@ -37,6 +37,7 @@ async def cluster():
         yield cluster
 
 
+@pytest.mark.slow
 async def test_calls_time_out_after_timedelta(cluster):
     with pytest.raises(RequestTimeoutError):
         await cluster.grain(Desk, "a", timeout=SHORT).slow()

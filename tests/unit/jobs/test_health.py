@@ -90,6 +90,7 @@ def test_problems_are_counted_and_named():
     virtual_clock.run(scenario())
 
 
+@pytest.mark.slow
 def test_only_queued_jobs_are_overdue():
     async def scenario():
         async with Cluster("shop", kinds=[Order]) as cluster:
@@ -180,6 +181,7 @@ def test_scrape_reads_bounded_pages():
     virtual_clock.run(scenario())
 
 
+@pytest.mark.slow
 def test_member_reports_add_up():
     async def scenario(sim):
         members = await start_members(sim, "abc")

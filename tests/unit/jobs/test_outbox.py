@@ -182,6 +182,7 @@ async def test_calls_start_in_order(cluster: Cluster):
     assert [what for _, what, _ in SEEN] == [str(number) for number in range(300)]
 
 
+@pytest.mark.slow
 async def test_operator_stops_self_scheduling_job(cluster: Cluster):
     cluster.system.registry.add("asked", ReminderService(cluster.reminders._runtime))
     await cluster.grain(Journal, "ada").go_on()

@@ -13,6 +13,8 @@ from dbgrains.errors import GrainError
 from tests.support.recipes import recipes
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 async def test_paid_order_cannot_be_cancelled(
     monkeypatch: pytest.MonkeyPatch,

@@ -194,6 +194,7 @@ async def test_transaction_step_commits_with_result(driver, monkeypatch):
 # --- waits ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["run", "run_interleaved"])
 @pytest.mark.parametrize("sender", [None, "x", "other"])
 async def test_wait_uses_no_attempts(driver, sender, method):

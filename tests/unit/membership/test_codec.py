@@ -80,6 +80,7 @@ def deltas(*said: tuple[str, object], owner: str = "a.01") -> tuple[Delta, ...]:
     )
 
 
+@pytest.mark.slow
 @given(st.lists(entries, min_size=1, max_size=5), st.integers(0, 1 << 63))
 def test_round_trip(said, low):
     request = GossipRequest("shop", "a.01", deltas(*said), Digest(low, 1 << 64, (low, low + 1), (7, 8)))

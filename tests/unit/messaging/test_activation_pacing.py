@@ -143,6 +143,7 @@ def test_no_budget_means_no_pacing() -> None:
     run_on_host(scenario, budget=None)
 
 
+@pytest.mark.slow
 def test_default_recovers_thousands_per_second() -> None:
     async def scenario(host: GrainHost) -> None:
         host.activator.member_lost()

@@ -25,6 +25,8 @@ from dbgrains.remote.deadline_timer import DeadlineTimer
 from dbgrains.remote.link import LinkReply
 from dbgrains.testing.simulation.simulation import Simulation, Stage, simulated_config, simulated_links
 
+pytestmark = pytest.mark.slow
+
 HELD_S = 1.0
 
 runs: list[str] = []

@@ -23,6 +23,8 @@ from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 from tests.integration.support.actor_grains import Say
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 MANY = 5_000
 
 

@@ -232,6 +232,7 @@ async def test_call_waits_for_host(harness):
     assert await call == "done"
 
 
+@pytest.mark.slow
 async def test_timeout_reports_missing_host(harness):
     harness.lookup.members = []
 
@@ -274,6 +275,7 @@ async def test_sent_call_is_cancelled_remotely(harness):
     assert not harness.dispatcher.routes
 
 
+@pytest.mark.slow
 async def test_late_response_times_out(harness):
     call = harness.call(0, timeout_s=0.5)
     await harness.sent(1)

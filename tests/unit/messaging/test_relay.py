@@ -118,6 +118,7 @@ class Page(TypedGrain):
     async def show(self) -> None: ...
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lookup", LOOKUPS)
 async def test_relay_forwards_unknown_types(
     lookup: type[IdentityLookup] | None,
@@ -142,6 +143,7 @@ async def test_relay_forwards_unknown_types(
         assert await again.add(Fruit("fig")) == [Fruit("fig"), Fruit("fig")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lookup", LOOKUPS[1:])
 async def test_grains_of_isolated_member_move(lookup: type[IdentityLookup]):
     site = Site(lookup=lookup)
@@ -192,6 +194,7 @@ async def test_relay_preserves_sender_identity():
                 await ask(cluster.client, receiver, target, Releases(member_id=one.member_id), **forged)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 300_000], ids=["small", "large"])
 @pytest.mark.parametrize("old_fields", [[], [("name", str)], [("name", int)]], ids=["none", "fewer", "other"])
 async def test_older_relay_preserves_payloads(old_fields: list[tuple[str, type]], count: int):
@@ -217,6 +220,7 @@ async def test_older_relay_preserves_payloads(old_fields: list[tuple[str, type]]
         assert await caller.request("1", "echo", order, 10.0, idempotency_key="first") == order
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("known_at_home", [[], [Fruit]], ids=["can't be sent", "can't be read"])
 async def test_call_with_unknown_response_type_runs_once(known_at_home: list[type]):
     site = Site()

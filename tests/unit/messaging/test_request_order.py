@@ -19,6 +19,8 @@ from dbgrains.testing.cluster_fixture import cluster_of
 from tests.integration.support.actor_grains import Say
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("is_warm", [False, True])
 @pytest.mark.parametrize("waits", [False, True])

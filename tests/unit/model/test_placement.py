@@ -34,6 +34,7 @@ def request(identity: str = "1", hosts: tuple[Member, ...] = HOSTS, requester: M
     return PlacementRequest("user", identity, hosts, requester, counter)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy",
     [
@@ -189,6 +190,7 @@ def test_no_members_means_no_owner():
     assert Rendezvous([]).owner_of("user/1") is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 3, 16])
 def test_keys_spread_evenly(count):
     ring = Rendezvous(members([f"m{i}" for i in range(count)]))
@@ -199,6 +201,7 @@ def test_keys_spread_evenly(count):
     assert all(abs(share - 3_000) < 450 for share in shares.values())
 
 
+@pytest.mark.slow
 def test_weights_give_proportional_shares():
     ring = Rendezvous(members(["a", "b", "c"]), {"a": 1.0, "b": 3.0, "c": 0.0})
 
@@ -208,6 +211,7 @@ def test_weights_give_proportional_shares():
     assert 2.6 < shares["b"] / shares["a"] < 3.4
 
 
+@pytest.mark.slow
 def test_keys_cover_slot_range():
     slots = {slot_of(f"user/{i}") for i in range(10 * SLOTS)}
 

@@ -205,6 +205,7 @@ async def test_overflow_is_counted_and_logged_once():
         assert (warning["event"], warning["sequence"]) == ("topic messages not delivered", 11)
 
 
+@pytest.mark.slow
 async def test_activation_limit_is_reported():
     topics = Topics(MemorySubscriberStore(), replace(QUICK, subscriber_timeout_s=0.1))
     config = ClusterConfig(activations_max=1)  # which the topic itself is

@@ -327,6 +327,7 @@ def test_poison_crashes_do_not_grow_with_batch(topic: str, batch_size: int):
     assert got.count(20) <= LOSSES_MAX + 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic", ["kept", "plain"])
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
 @pytest.mark.short_lease

@@ -331,6 +331,7 @@ async def test_failed_batch_can_be_skipped(publishing: Publishing):
     assert publishing.messages == [2, 3]
 
 
+@pytest.mark.slow
 async def test_close_stops_endless_retries(publishing: Publishing):
     publishing.fails_always = ValueError("for ever")
     producer = producer_to(publishing, batch_size=1, on_error=deciding(D.RETRY_BATCH_IMMEDIATELY))
@@ -595,6 +596,7 @@ async def test_usable_until_last_turn_of_shutdown():
         assert producer.is_stopped
 
 
+@pytest.mark.slow
 async def test_shutdown_stops_endless_retries(monkeypatch: pytest.MonkeyPatch):
     async def broken(*_: object, **__: object) -> PublishResult:
         raise UnreachableError("nobody there")
@@ -706,6 +708,7 @@ async def test_wait_queue_is_bounded(publishing: Publishing, monkeypatch: pytest
     assert publishing.messages == ["in flight", "queued", 0, 1]
 
 
+@pytest.mark.slow
 async def test_cost_is_independent_of_waiters(request: pytest.FixtureRequest):
     async def cost_of_one(count: int) -> float:
         """Processor time for each of `count` messages that wait together."""
@@ -912,6 +915,7 @@ async def test_batches_respect_topic_limits():
                 await asyncio.gather(*(producer.produce(Chat(text)) for _ in range(250)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("waits", [False, True], ids=["refused", "held back"])
 async def test_waits_for_lagging_topic(waits: bool):
     async with alone(TopicsConfig(backlog_count_max=500), waits=waits) as cluster:
@@ -987,6 +991,7 @@ async def test_unhandled_batch_fails_delivery_wait():
         assert [failure.sequence for failure in failed.value.result.failures] == [2]
 
 
+@pytest.mark.slow
 async def test_delivery_wait_covers_all_attempts(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(publisher, "DELIVERY_GRACE_S", 0.1)
     config = TopicsConfig(subscriber_timeout_s=0.2, retry_min_s=0.1, retry_max_s=0.2)

@@ -14,6 +14,8 @@ from dbgrains.errors import TopicOverloadedError
 from tests.support.topics import Collector, Number, alone
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 CONFIG = TopicsConfig(
     subscriber_timeout_s=0.25, retry_min_s=0.005, retry_max_s=0.05, deliveries_max=10_000, subscriber_queue_max=40
 )

@@ -153,6 +153,7 @@ async def test_later_epoch_position_replays_all():
             assert (await anext(messages)).value == Number(1)
 
 
+@pytest.mark.slow
 def test_reader_reports_expired_messages(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("dbgrains.pubsub.engine.persistent_log.RECENT_COUNT_MAX", 1)
     gaps: list[TopicGap] = []

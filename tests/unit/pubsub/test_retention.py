@@ -91,6 +91,7 @@ async def test_volatile_at_least_once_warns_once(prefix, subscriber, options, re
     assert [remedy in text for text in remedies] == ([True] if remedy else [])
 
 
+@pytest.mark.slow
 async def test_byte_limit_applies_without_encoding(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("dbgrains.pubsub.engine.persistent_log.TRIM_S", 0.0)
     store = MemorySubscriberStore()

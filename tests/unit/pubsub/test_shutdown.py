@@ -110,6 +110,7 @@ async def test_drain_is_not_logged_as_slow_on_stopping():
     assert "on_stopping cancelled" not in str(logs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answer", ["refused", "not reached"])
 async def test_untaken_delivery_is_lost_at_stop(monkeypatch, answer):
     async with keeping() as cluster:
@@ -186,6 +187,7 @@ def test_full_shutdown_drains_messages(guarantee: Guarantee):
     virtual_clock.run(scenario())  # a leaving member delivers for a limited time
 
 
+@pytest.mark.slow
 async def test_deactivation_fails_unsent_messages():
     async with alone() as cluster:
         await cluster.subscribe("news", Collector())

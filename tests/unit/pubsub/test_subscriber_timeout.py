@@ -50,6 +50,7 @@ async def test_slow_subscriber_delays_no_others():
         assert slow.messages == [1, 2, 3, 4]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
 async def test_slow_burst_is_handled_once(guarantee: Guarantee):
     received: list[int] = []

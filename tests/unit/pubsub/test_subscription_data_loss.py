@@ -63,6 +63,7 @@ async def test_stopping_topic_rewrites_changes(is_kept):
     assert {name: [message.value for message, _ in got] for name, got in inbox.items()} == {"stays": [2], "joins": [2]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_kept", [False, True])
 async def test_active_topic_rewrites_and_warns(is_kept):
     store = StoreWithReplica()

@@ -17,6 +17,8 @@ from dbgrains import ClusterIdentity, ClusterKind, Props
 from dbgrains.actor.messages import Started
 from tests.support.topics import QUICK, Number, alone, user_kind
 
+pytestmark = pytest.mark.slow
+
 PAUSE_MAX_S = 0.05
 
 

@@ -47,6 +47,7 @@ def peak_of_jobs(count, work):
     return max(peaks)
 
 
+@pytest.mark.slow
 def test_slow_store_limits_intake():
     async def write(store):
         async with store.connection:

@@ -80,6 +80,7 @@ CHANGES = {
 DAYS = [(zone, datetime.fromisoformat(f"{day}T00:00+00:00")) for zone, days in CHANGES.items() for day in days]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("zone", "day"), thorough_after_first(DAYS, 6), ids=lambda value: str(value)[:20])
 def test_hourly_follows_dst(zone: str, day: datetime):
     begin, end = day - timedelta(days=1), day + timedelta(days=2)
@@ -95,6 +96,7 @@ def test_hourly_follows_dst(zone: str, day: datetime):
         assert due_times(cron, zone, begin, end) == moments_by_clock(zone, matches, begin, end), cron
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("zone", "day"), DAYS, ids=lambda value: str(value)[:20])
 def test_daily_fires_once_across_dst(zone: str, day: datetime):
     begin, end = day - timedelta(days=1), day + timedelta(days=2)
@@ -111,6 +113,7 @@ def test_daily_fires_once_across_dst(zone: str, day: datetime):
         assert due_times(cron, zone, begin, end) == moments_by_time_of_day(zone, matches, begin, end), cron
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("zone", "day"), DAYS, ids=lambda value: str(value)[:20])
 def test_next_due_time_is_stable(zone: str, day: datetime):
     begin, end = day - timedelta(hours=12), day + timedelta(hours=30)

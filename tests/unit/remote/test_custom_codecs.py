@@ -88,6 +88,7 @@ WAYS: dict[str, Callable[[MemberPair, Price], Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 async def test_call_snapshots_argument(pair: MemberPair, way: str):
     price, calls = Price(0), []
@@ -181,6 +182,7 @@ async def test_error_handler_gets_original_messages(pair: MemberPair):
     assert failed == [0, 1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_batch", [False, True])
 async def test_publish_key_covers_snapshot(pair: MemberPair, in_batch: bool):
     def publish(price: Price, key: str) -> Any:
@@ -227,6 +229,7 @@ ANSWERS: dict[str, Callable[[Any, Price], Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ANSWERS)
 @pytest.mark.parametrize("kind", ["quick", "slow", "plain"])
 async def test_local_caller_gets_copy(kind: str, way: str):

@@ -58,6 +58,7 @@ def plain(count: int, target: str = "t", payload: bytes = b"x") -> list[Delivery
     return [(n + 1, target, "2:bytes", payload, None, None, None) for n in range(count)]
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(deliveries(), replies(), st.lists(st.integers(1, 2**64 - 1), max_size=5)), max_size=6))
 def test_frames_round_trip(batches: Any):
     encoder, decoder = FrameEncoder(names_max=60), FrameDecoder(tagging, names_max=60)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from itertools import pairwise
 
+import pytest
+
 from dbgrains.actor.context import Context
 from dbgrains.actor.mailbox import bounded
 from dbgrains.actor.props import Props
@@ -17,6 +19,8 @@ from dbgrains.remote.inbound import FRAME_S
 from dbgrains.util.time_slice import SLICE_S
 from tests.integration.support.actor_grains import Say
 from tests.support.waiting import until
+
+pytestmark = pytest.mark.slow
 
 
 async def test_burst_yields_to_event_loop():

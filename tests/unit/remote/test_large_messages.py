@@ -74,6 +74,7 @@ async def arrived(type_name: str, payload: bytes) -> tuple[object, int]:
     return decode(payload), rounds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "message",
     [

@@ -689,6 +689,7 @@ async def test_full_queue_dead_letters_send(peers: Peers):
     await until(lambda: len(messages) == 5)
 
 
+@pytest.mark.slow
 async def test_excess_inbound_requests_are_rejected(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b", outbox_count_max=600)
     held = Held()
@@ -779,6 +780,7 @@ async def test_unknown_client_is_unreachable(peers: Peers):
         await b.ask(PID("client:nobody", "x"), "q").answer()
 
 
+@pytest.mark.slow
 async def test_new_member_queues_for_unseen_client(peers: Peers):
     client, b = await peers.start_client("c1"), await peers.start("b")
     b.remote.joined()

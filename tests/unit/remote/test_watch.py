@@ -423,6 +423,7 @@ async def test_first_watch_lets_leaving_peer_drain(peers: Peers):
     await until(lambda: learned)
 
 
+@pytest.mark.slow
 async def test_rejected_watch_stream_keeps_active_peer(peers, monkeypatch):
     a = await peers.start("a", unreachable_after_s=0.5, reconnect_min_s=0.02, reconnect_max_s=0.05)
     b = await peers.start("b")

@@ -196,6 +196,7 @@ def client_of(app):
     return httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WAYS)
 async def test_gateway_shows_no_more_than_fastapi(name):
     cases, app, methods = positions(*WAYS[name]), FastAPI(), {}

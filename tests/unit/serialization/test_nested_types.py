@@ -26,6 +26,7 @@ def outcome(way, *names):
     return "warned" if logs else "changed"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", [as_result, as_message])
 def test_random_types_never_change_silently(seed, way):
     draw, count = random.Random(seed), 300

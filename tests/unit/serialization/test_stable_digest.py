@@ -81,6 +81,7 @@ def record_class(library, **fields):
     return make("Item", [(name, Any, field(**how)) for name, how in fields.items()])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("library", ["pydantic", "attrs", "msgspec", "dataclasses"])
 @given(value=VALUES, default=SCALARS)
 def test_new_fields_matter_only_if_used(library, value, default):

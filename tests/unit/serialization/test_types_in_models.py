@@ -97,6 +97,7 @@ def assert_arrives(model):
     assert model_from_json(type(model), model_as_json(model)) == model
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("neighbour", NEIGHBOURS)
 @pytest.mark.parametrize("encoded", ENCODED)
 def test_encoded_field_and_sibling_round_trip(encoded, neighbour):

@@ -608,6 +608,7 @@ async def test_lost_commit_reply_is_resolved_later(bank, is_applied):
     assert await bank.stored() == (111 if is_applied else 101, 100)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_applied", [False, True])
 @pytest.mark.parametrize("delivery", ["outbox", "topic"])
 @in_virtual_time
@@ -632,6 +633,7 @@ async def test_redelivery_is_applied_once(bank, delivery, is_applied):
     assert await bank.stored() == (0, 130)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("block", [atomic, transaction])
 @pytest.mark.parametrize("receiver", ["exclusive", "concurrent", "another grain"])
 @pytest.mark.parametrize("is_lost", [False, True])

@@ -53,6 +53,7 @@ def samples(text: bytes, cluster: str = "shop") -> dict[str, float]:
     return found
 
 
+@pytest.mark.slow
 async def test_prometheus_reports_activity(cluster: Cluster):
     for number in range(3):
         await cluster.grain(Cart, str(number)).add()
@@ -84,6 +85,7 @@ async def test_failed_activation_is_not_release():
     assert found["dbgrains_activations_ended_total/till/released"] == 0
 
 
+@pytest.mark.slow
 async def test_stuck_turn_and_backlog_are_visible():
     class Till(Grain):
         async def pay(self) -> None:
@@ -114,6 +116,7 @@ async def test_registration_is_reported_as_lease():
         await until(lambda: 0 < samples(page(cluster), "shop")["dbgrains_lease_left_seconds"] <= config.lease.ttl_s)
 
 
+@pytest.mark.slow
 async def test_redis_is_measured_by_operation():
     async with (
         EmbeddedRedis() as redis,

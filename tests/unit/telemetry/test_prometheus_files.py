@@ -16,6 +16,8 @@ from dbgrains.telemetry.call_metrics import CallMetrics
 from dbgrains.telemetry.metrics import METRICS
 from dbgrains.telemetry.prometheus import page
 
+pytestmark = pytest.mark.slow
+
 DEPLOY = Path(__file__).parents[3] / "deploy" / "prometheus"
 VARIABLES = {"$cluster": "shop", "$__rate_interval": "1m", "$__range": "1h"}
 """Values that Grafana puts into queries."""

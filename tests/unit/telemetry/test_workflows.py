@@ -72,6 +72,7 @@ class Report(Grain):
         return [await workflow.step("tenant", tenant), await self.tenant()]
 
 
+@pytest.mark.slow
 async def test_steps_inherit_request_context():
     async with Cluster("shop", kinds=[Report], extensions=[RequestContext()]) as cluster:
         with request_values(tenant="acme"):

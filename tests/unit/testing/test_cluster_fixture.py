@@ -72,6 +72,7 @@ async def test_client_pass_time_fires_reminders():
         assert await score.win() == 2
 
 
+@pytest.mark.slow
 @pytest.mark.short_lease
 async def test_cached_key_is_lost_with_member():
     """The pages say so wherever they offer a key, and name what counts once all the same."""
@@ -84,6 +85,7 @@ async def test_cached_key_is_lost_with_member():
         assert await score.win() == 2
 
 
+@pytest.mark.slow
 @pytest.mark.short_lease
 async def test_state_survives_killed_member():
     async with cluster_of(2, kinds=[Score], client=True) as cluster:

@@ -3,7 +3,11 @@
 import subprocess
 import sys
 
+import pytest
+
 from dbgrains import testing
+
+pytestmark = pytest.mark.slow
 
 WITHOUT_EXTRAS = """
 import sys

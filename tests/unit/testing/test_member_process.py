@@ -42,6 +42,7 @@ def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     return write
 
 
+@pytest.mark.slow
 async def test_child_announces_and_leaves(module):
     async with await MemberProcess.start(module(CHILD), "--name", "a") as child:
         assert child.announcement == {"pid": child.pid, "arguments": ["--name", "a"]}
@@ -51,6 +52,7 @@ async def test_child_announces_and_leaves(module):
     assert set(child.output.splitlines()) == {"starting", '{"event": "a line of its log"}'}
 
 
+@pytest.mark.slow
 async def test_kill_is_immediate(module):
     async with await MemberProcess.start(module(CHILD)) as child:
         child.kill()
@@ -58,6 +60,7 @@ async def test_kill_is_immediate(module):
         assert await child.wait(5) == -signal.SIGKILL
 
 
+@pytest.mark.slow
 async def test_error_includes_dead_child_output(module):
     async def miss_the_child():
         async with await MemberProcess.start(module(CHILD)) as child:
@@ -69,6 +72,7 @@ async def test_error_includes_dead_child_output(module):
         await miss_the_child()
 
 
+@pytest.mark.slow
 async def test_pause_freezes_until_resume(module):
     async with await MemberProcess.start(module(CHILD)) as child:
         process = psutil.Process(child.pid)
@@ -80,6 +84,7 @@ async def test_pause_freezes_until_resume(module):
         await until(lambda: process.status() != psutil.STATUS_STOPPED)
 
 
+@pytest.mark.slow
 async def test_exit_stops_paused_child(module):
     async with await MemberProcess.start(module(CHILD)) as child:
         child.pause()
@@ -110,6 +115,7 @@ async def test_child_ignoring_leave_is_killed(module):
     assert child.exit_code == -signal.SIGKILL
 
 
+@pytest.mark.slow
 async def test_child_exits_with_killed_parent(module):
     child_module = module(CHILD)
     parent = textwrap.dedent(f"""

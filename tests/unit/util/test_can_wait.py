@@ -15,6 +15,8 @@ import pytest
 
 from dbgrains.util.can_wait import Handling, cannot_wait, handling_of
 
+pytestmark = pytest.mark.slow
+
 
 async def numbers() -> AsyncIterator[int]:
     yield 1

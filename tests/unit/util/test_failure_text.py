@@ -18,6 +18,8 @@ from dbgrains.util.failure_text import (
     traceback_of,
 )
 
+pytestmark = pytest.mark.slow
+
 
 class Endless:
     """State that must not be shown: its repr never ends well."""

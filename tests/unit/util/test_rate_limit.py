@@ -74,6 +74,7 @@ def test_take_cannot_exceed_burst() -> None:
     assert not bucket.take(1e9, 3)
 
 
+@pytest.mark.slow
 @given(
     st.floats(0.1, 1e6),
     st.integers(1, 1000),
@@ -130,6 +131,7 @@ def test_ordered_by_demand_then_arrival(
     assert all((-demand[a], places[a]) < (-demand[b], places[b]) for a, b in itertools.pairwise(order))
 
 
+@pytest.mark.slow
 @given(st.integers(0, 10_000))
 def test_rate_bounds_waiting_time(seed: int) -> None:
     """However the demand changes while they wait."""

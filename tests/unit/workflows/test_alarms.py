@@ -61,6 +61,7 @@ async def test_long_retry_interval_still_alarms(cluster):
     assert "in tax" in row.problem
 
 
+@pytest.mark.slow
 async def test_retry_skips_only_backoff_timers(cluster):
     run = await cluster.grain(Quote, "1").compare.start()
     await cluster.reminders.pass_time(timedelta(minutes=20))
@@ -75,6 +76,7 @@ async def test_retry_skips_only_backoff_timers(cluster):
     assert not await run.retry()
 
 
+@pytest.mark.slow
 async def test_abandoned_step_does_not_alarm(cluster):
     run = await cluster.grain(Quote, "1").compare.start()
     await cluster.reminders.pass_time(timedelta(hours=3))

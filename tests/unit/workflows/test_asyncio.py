@@ -26,6 +26,7 @@ from tests.unit.workflows.shop import (
 )
 
 
+@pytest.mark.slow
 async def test_steps_run_once_under_semaphore(cluster: Cluster) -> None:
     async def script(_: Order) -> Any:
         slots = asyncio.Semaphore(10)

@@ -106,6 +106,7 @@ async def approver(_):
     await workflow.step("work", work)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", [sleeper, caller, approver])
 @in_cluster
 async def test_woken_runs_respect_limit(script):
@@ -117,6 +118,7 @@ async def test_woken_runs_respect_limit(script):
     assert (len(effects), max(effects)) == (20, LIMIT)
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_children_respect_limit():
     async def parent(self):
@@ -128,6 +130,7 @@ async def test_children_respect_limit():
     assert (len(effects), max(effects)) == (5 * LIMIT, LIMIT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "peak"), [("run", 20), ("narrow", 1)])
 @in_cluster
 async def test_only_steps_max_limits_fan_out(method, peak):
@@ -145,6 +148,7 @@ def test_steps_max_is_count(value):
         workflow(steps_max=value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", [sleeper, approver])
 @in_cluster
 async def test_stays_stored_and_rejects_no_start(script, monkeypatch):
@@ -160,6 +164,7 @@ async def test_stays_stored_and_rejects_no_start(script, monkeypatch):
     assert (len(effects), max(effects)) == (30 + 2 * LIMIT, LIMIT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "peak"), [("run", LIMIT), ("narrow", 1)])
 @in_cluster
 async def test_steps_can_await_sibling_runs(method, peak):
@@ -189,6 +194,7 @@ async def test_called_grains_can_await_sibling_runs():
     assert len(effects) == 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", [worker, sleeper])
 @in_cluster
 async def test_lock_waiters_let_holder_finish(script):
@@ -241,6 +247,7 @@ async def test_ending_run_cancels_queued_step(how):
     assert effects == ["hold", 1]
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_backlog_does_not_delay_expiry():
     (ended,) = await start_many(1, worker, "narrow")
@@ -335,6 +342,7 @@ async def test_crashes_lower_limit_temporarily(monkeypatch):
     assert max(effects) == LIMIT
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_long_replays_are_throttled():
     async def long(_):

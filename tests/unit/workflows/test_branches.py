@@ -81,6 +81,7 @@ def test_absorbed_timeout_hits_next_wait(concurrently):
     assert (outcome_of(script), effects) == ("TimeoutError", ["charge", "refund"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limited", [within, asyncio.wait_for])
 @pytest.mark.parametrize("concurrently", [asyncio.gather, in_group])
 def test_timeout_joins_before_compensation(limited, concurrently):

@@ -84,6 +84,7 @@ async def test_timeout_does_not_abandon_grain_call(cluster: Cluster) -> None:
     assert await run.result() == "next"
 
 
+@pytest.mark.slow
 async def test_children_are_cancelled_and_awaited(cluster: Cluster) -> None:
     async def script(self: Order) -> Any:
         try:

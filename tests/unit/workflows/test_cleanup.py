@@ -13,6 +13,8 @@ import dbgrains
 from dbgrains.workflows.cleanup import depths_in
 from tests.simulation.workflows.cancellation import generate
 
+pytestmark = pytest.mark.slow
+
 BODIES = {
     "empty": "pass",
     "constant": "return 1",

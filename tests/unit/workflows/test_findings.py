@@ -10,6 +10,8 @@ from structlog.testing import capture_logs
 from dbgrains import workflow
 from tests.unit.workflows.shop import DAY, broken, evict, note, reaches, start
 
+pytestmark = pytest.mark.slow
+
 
 async def warnings_of(cluster, before_replay):
     async def script(order):

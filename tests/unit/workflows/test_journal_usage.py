@@ -9,6 +9,8 @@ from dbgrains.workflows import journal_usage, records
 from dbgrains.workflows.operations.client import RunInspector
 from tests.unit.workflows.shop import DAY, effects, evict, gates, note, reaches, start
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _small_journals(monkeypatch):

@@ -97,6 +97,7 @@ def test_start_awaits_capacity_until_deadline(monkeypatch):
     virtual_clock.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("steps", "executions"), [(1, 4), (250, 1)])
 def test_only_short_journal_replays_per_wait(steps, executions):
     async def script(_):

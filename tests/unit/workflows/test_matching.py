@@ -4,6 +4,7 @@ import asyncio
 from uuid import UUID, uuid4
 
 import msgspec
+import pytest
 from pydantic import Field, create_model
 
 from dbgrains import Grain, workflow
@@ -12,6 +13,8 @@ from dbgrains.testing.cluster_fixture import cluster_of
 from dbgrains.testing.waiting import until
 from dbgrains.workflows.records import Record
 from tests.unit.workflows.shop import code_of, effects, reaches
+
+pytestmark = pytest.mark.slow
 
 
 def release(**fields):

@@ -42,6 +42,7 @@ async def cluster():
         yield cluster
 
 
+@pytest.mark.slow
 async def test_failed_runs_expire_only_with_keep_failed(cluster):
     await cluster.grain(Import, "a").expiring.start()
     await cluster.grain(Import, "a").lasting.start()

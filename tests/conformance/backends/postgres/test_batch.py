@@ -103,6 +103,7 @@ async def until_blocked(admin):
     await until(lambda: admin.fetchval("SELECT count(*) FROM pg_locks WHERE NOT granted"))
 
 
+@pytest.mark.slow
 @removals
 async def test_only_current_writers_remove_rows(store, admin, transactions, removal):
     await write_all(store, range(4), 0, PUT)
@@ -133,6 +134,7 @@ async def test_large_deletion_gets_transaction(store, admin, transactions):
     assert transactions == {"k/1", "k/2"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("token", "code"), [(4, CONFLICT), (6, FENCED)])
 async def test_rival_first_save_blocks_only_its_grain(store, admin, token, code):
     async with admin.transaction():
@@ -175,6 +177,7 @@ async def test_concurrent_first_save_is_not_overwritten(store, admin, pause):
     assert await resume() == [CONFLICT, OK]
 
 
+@pytest.mark.slow
 @removals
 async def test_concurrent_index_build_leaves_no_entry(store, admin, pause, removal):
     await write_all(store, range(2), 0, replace(PUT, index=None))
@@ -193,6 +196,7 @@ async def test_open_sees_write_after_its_snapshot(store, admin, pause):
     assert await resume() == [StoredValues(2, {"v": b"2"}, PUT.id, "~1")]
 
 
+@pytest.mark.slow
 @removals
 async def test_rewritten_reminder_is_removed(store, admin, transactions, removal):
     await write_all(store, range(2), 0, PUT)
@@ -209,6 +213,7 @@ async def test_rewritten_reminder_is_removed(store, admin, transactions, removal
     assert not transactions
 
 
+@pytest.mark.slow
 async def test_opens_fence_older_activations(store, admin):
     await write_all(store, range(2), 0, PUT)
     await store.write(grain(2), 0, Write({"v": bytes(BATCHED_BYTES_MAX + 1)}))
@@ -286,6 +291,7 @@ async def test_batches_scan_no_table(store, admin, before, grains, after):
     assert max(read.values()) < 120, read  # each table has more pages
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("store", [1], indirect=True, ids=["one connection"])
 @pytest.mark.parametrize("numbers", [[0], [0, 1]], ids=["alone", "batch"])
 async def test_removals_reuse_their_plan(store, admin, numbers):
@@ -299,6 +305,7 @@ async def test_removals_reuse_their_plan(store, admin, numbers):
     assert sum(reuses for sql, reuses in statements if "saved AS" in sql) >= 4
 
 
+@pytest.mark.slow
 async def test_transaction_writes_once_after_table_growth(store, admin):
     await store.write(grain(0), 0, PUT)
     await admin.execute("INSERT INTO dbgrains_grains SELECT 'shop', n, 1, 1 FROM generate_series(1, 2000) AS n")

@@ -11,7 +11,7 @@ from dbgrains.testing.postgres_server import PostgresServer, binaries
 from tests.conformance.support.activation import Activation
 from tests.support.parameters import thorough_after_first
 
-pytestmark = pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")]
 
 ENTRIES = 5_000
 GRAIN = Activation(1)

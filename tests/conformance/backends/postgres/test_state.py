@@ -283,6 +283,7 @@ async def test_unacknowledged_save_may_have_run(server: PostgresServer, monkeypa
         assert await till.pay_in(0) == 15
 
 
+@pytest.mark.slow
 async def test_grain_survives_server_restart(server: PostgresServer, outbox: Any):
     async with cluster_on(server.dsn) as cluster:
         hall = cluster.grain(Hall, uuid.uuid4().hex)
@@ -304,6 +305,7 @@ async def test_unusable_server_is_named(server: PostgresServer):
             await cluster_on(dsn).start_member()
 
 
+@pytest.mark.slow
 def test_non_string_url_is_rejected():
     with pytest.raises(ConfigError, match=r"dsn: got a value of type int; expected a string"):
         PostgresStateStore(5)
@@ -341,6 +343,7 @@ class Account(Grain):
         return self.paid.value, len(await self.reminders.list())
 
 
+@pytest.mark.slow
 async def test_reminders_commit_with_state(server: PostgresServer, outbox: Any):
     states = PostgresStateStore(server.dsn)
     cluster = Cluster(
@@ -407,6 +410,7 @@ async def test_unsaved_grains_have_no_rows(server: PostgresServer, outbox: Any):
         assert await halls[4].book("A1", "Ada") == 1
 
 
+@pytest.mark.slow
 async def test_pool_wait_lasts_while_pool_progresses(server: PostgresServer, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(postgres_pool, "QUEUE_S", 1.0)
     states = PostgresStateStore(server.dsn, connections=1)

@@ -98,6 +98,7 @@ async def test_member_finds_late_seeds(machines: Machines):
     await until(lambda: agree(one, two, members=2))
 
 
+@pytest.mark.slow
 async def test_departed_members_can_reuse_address(machines: Machines):
     one, two, three = [await machines.start(number, 0, 1, 2) for number in range(3)]
     await until(lambda: agree(one, two, three, members=3))
@@ -202,6 +203,7 @@ def seed_of_another(
     )
 
 
+@pytest.mark.slow
 async def test_seed_starts_despite_other_cluster(machines: Machines, host: str):
     await machines.start(0, 0)
     other = seed_of_another(machines, host, name="other")

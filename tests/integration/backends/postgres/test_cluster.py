@@ -130,6 +130,7 @@ def test_bad_arguments_are_rejected(options, message):
         member(**{"postgres": "postgresql:///bank", **options})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("store", "data"), [(deposit, "state"), (schedule, "reminders"), (subscribe, "subscriptions")])
 async def test_adding_postgres_hides_no_data(redis, postgres, store, data):
     async with member(redis=redis) as cluster:
@@ -151,6 +152,7 @@ async def test_error_explains_merging_databases(redis, postgres):
     assert "empty database" in error
 
 
+@pytest.mark.slow
 async def test_postgres_cannot_be_added_while_members_run(redis, postgres):
     async with member(redis=redis):
         assert "running members" in await rejection(redis=redis, postgres=postgres)
@@ -169,6 +171,7 @@ async def test_mismatched_members_are_rejected(redis, postgres, server):
         assert await deposit(cluster) == 2
 
 
+@pytest.mark.slow
 async def test_error_explains_return_to_redis(redis, redis_server, postgres):
     async with member(redis=redis, postgres=postgres):
         error = await rejection(redis=redis)
@@ -304,6 +307,7 @@ def test_sync_cluster_restarts(server):
         assert cluster.run(cluster.cluster.outbox.status(job)) is not None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("store", [schedule, subscribe])
 async def test_mixed_memory_and_persistent_stores_warn(postgres, store, caplog):
     for options in ({}, {"postgres": postgres, "lookup": SingleNodeIdentityLookup()}):
@@ -340,6 +344,7 @@ async def test_only_provably_dead_member_is_removed_early(postgres, tmp_path):
         alive.release()
 
 
+@pytest.mark.slow
 def test_unused_lock_directory_warns(tmp_path, caplog):
     config = ClusterConfig(process_lock_folder=str(tmp_path))
     member(postgres="postgresql:///bank", config=config)

@@ -157,6 +157,7 @@ async def timeout_setting(connection):
     await connection.execute(SLOW)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault", [disconnect, disconnect_in_savepoint, disconnect_in_task_group, idle_too_long, slow_statement, slow_cursor]
 )
@@ -172,6 +173,7 @@ async def test_keyed_retry_succeeds_after_outage(cluster, fault):
     assert [await ledger.add(), await ledger.add()] == [1, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "type_name"),
     [
@@ -207,6 +209,7 @@ async def test_driver_error_escapes_transaction(cluster):
     assert await cluster.grain(Ledger, "a").catch() == "caught"
 
 
+@pytest.mark.slow
 async def test_run_waits_and_shows_why(cluster):
     faults.append(slow_statement)
     run = await cluster.grain(Ledger, "a").post.start()

@@ -18,6 +18,8 @@ from tests.integration.support.redis_storage import once_available, storage_on
 from tests.support.redis_servers import ALL_SERVERS, promote
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 HISTORY, LEASES = "{dg:shop:0}:M", "{dg:shop:0}:L"
 HOUR_US = 3_600_000_000
 

@@ -3,6 +3,8 @@
 import asyncio
 from datetime import timedelta
 
+import pytest
+
 from dbgrains import Cluster, Grain, Reminders, State
 from dbgrains.backends.redis.reminders import RedisReminderStore
 from dbgrains.errors import StorageUnavailableError
@@ -10,6 +12,8 @@ from dbgrains.reminders.queue_poller import QueuePoller
 from dbgrains.reminders.store_clock import StoreClock
 from dbgrains.testing.redis_server import EmbeddedRedis
 from dbgrains.testing.waiting import until
+
+pytestmark = pytest.mark.slow
 
 
 class Counter(Grain):

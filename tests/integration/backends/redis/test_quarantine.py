@@ -13,6 +13,8 @@ from dbgrains.lookups.db.storage import Claimed, LeaseCode, LeaseTerms, Quaranti
 from dbgrains.testing.redis_server import EmbeddedRedis
 from dbgrains.testing.waiting import until
 
+pytestmark = pytest.mark.slow
+
 TERMS = LeaseTerms(ttl_s=60, gap_s=30, quarantine_s=100)
 
 NO_EVICTION = "CONFIG SET maxmemory-policy noeviction"

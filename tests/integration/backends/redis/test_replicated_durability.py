@@ -91,6 +91,7 @@ def waits_on(server: RedisServer) -> int:
     return int(server.reply_to("INFO", "commandstats").partition("cmdstat_wait:calls=")[2].partition(",")[0])
 
 
+@pytest.mark.slow
 async def test_every_write_needs_replica():
     async with replicated() as (primary, replica), bank(primary.url) as cluster:
         ada, bob, eve = (cluster.grain(Account, name) for name in ("ada", "bob", "eve"))
@@ -114,6 +115,7 @@ async def test_every_write_needs_replica():
         await until(lambda: equals(ada.read(), 2), timeout=30)
 
 
+@pytest.mark.slow
 async def test_unconfirmed_outbox_call_is_applied_once():
     async with replicated() as (primary, replica), bank(primary.url) as cluster:
         ada = cluster.grain(Account, "ada")
@@ -134,6 +136,7 @@ async def equals(call: Any, expected: Any) -> bool:
     return await call == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", ALL_SERVERS)
 async def test_noop_retry_is_unconfirmed_after_reconnect(server):
     async with (
@@ -216,6 +219,7 @@ async def test_acknowledged_writes_survive_failover(deployment):
                 assert (await anext(messages)).value == "paid"
 
 
+@pytest.mark.slow
 def test_missing_replica_is_reported_at_startup():
     with (
         EmbeddedRedis() as redis,

@@ -128,6 +128,7 @@ async def test_unexpected_password_is_error(server: RedisServer):
         await start_on(f"redis://:any@127.0.0.1:{server.port}")
 
 
+@pytest.mark.slow
 async def test_replica_is_rejected_and_names_primary(server: RedisServer):
     options = {"replicaof": f"127.0.0.1 {server.port}"}
     async with EmbeddedRedis(options=options) as replica:
@@ -188,6 +189,7 @@ async def test_cluster_mode_is_rejected():
             await start_on(server.url)
 
 
+@pytest.mark.slow
 async def test_every_script_uses_one_slot(monkeypatch: pytest.MonkeyPatch):
     """On a node in cluster mode that has all slots: whatever crosses slots is refused by the server."""
     monkeypatch.setattr("dbgrains.backends.redis.client.opening._check_role", lambda info, where: None)

@@ -19,6 +19,8 @@ from dbgrains.remote.transport.grpcio.transport import GrpcTransport
 from tests.support.certificates import tls, write
 from tests.support.peers import Peers
 
+pytestmark = pytest.mark.slow
+
 EMPTY_HTTP2_SETTINGS = bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
 
 

@@ -160,6 +160,7 @@ async def certificate_at(port: int, config: TlsConfig) -> bytes:
     return shown
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ["half-written", "another key", "expired", "gone"])
 async def test_bad_renewal_keeps_old_certificates(tmp_path: Path, authority: trustme.CA, case: str):
     config = tls(tmp_path, authority, "server")
@@ -189,6 +190,7 @@ async def test_bad_renewal_keeps_old_certificates(tmp_path: Path, authority: tru
     await listener.stop()
 
 
+@pytest.mark.slow
 async def test_race_for_port_has_one_winner(tmp_path: Path, authority: trustme.CA):
     config = tls(tmp_path, authority)
     for _ in range(20):

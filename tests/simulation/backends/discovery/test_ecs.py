@@ -64,6 +64,7 @@ def test_dead_peer_duplicates_no_grain(monkeypatch, lookup, delay_s, crashes):
     assert not list(one_at_a_time(sim.history))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after_s", [0.4, 0.5])
 @pytest.mark.parametrize("crashes", [False, True], ids=["leaves", "is killed"])
 def test_exiting_peer_duplicates_no_grain(monkeypatch, after_s, crashes):
@@ -90,6 +91,7 @@ def test_exiting_peer_duplicates_no_grain(monkeypatch, after_s, crashes):
     assert not list(one_at_a_time(sim.history))
 
 
+@pytest.mark.slow
 def test_member_with_stale_list_keeps_grains(monkeypatch):
     async def scenario(sim: Simulation) -> None:
         first = await sim.add_member("a")
@@ -109,6 +111,7 @@ def test_member_with_stale_list_keeps_grains(monkeypatch):
     assert not list(one_at_a_time(sim.history))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lookup", thorough_after_first([PartitionIdentityLookup, ConsistentHashIdentityLookup]))
 @pytest.mark.parametrize(
     "one_leaves", thorough_after_first([False, True]), ids=["and nothing else", "and at once another one leaves"]
@@ -165,6 +168,7 @@ def test_draining_task_keeps_grains(monkeypatch, lookup):
         simulation(monkeypatch, [1] * 9, lookup).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
 @pytest.mark.parametrize("deletes_tags", [False, True], ids=["and does not look", "and has lost its tags"])
 def test_only_peer_keeps_grains_while_stopping(monkeypatch, lookup, deletes_tags):
@@ -235,6 +239,7 @@ def test_starts_despite_unreadable_stopped_tasks(monkeypatch):
         simulation(monkeypatch, [1], PartitionIdentityLookup).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
 def test_task_waits_for_turn_on_last_member(monkeypatch, lookup):
     async def scenario(sim: Simulation) -> None:
@@ -255,6 +260,7 @@ def test_task_waits_for_turn_on_last_member(monkeypatch, lookup):
     assert not list(one_at_a_time(sim.history))
 
 
+@pytest.mark.slow
 def test_stale_list_revives_no_member(monkeypatch):
     tasks = Task.tasks
 
@@ -305,6 +311,7 @@ def test_finding_member_skips_tag_wait(monkeypatch):
         simulation(monkeypatch, [0, 7], PartitionIdentityLookup).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
 def test_concurrent_starters_skip_tag_wait_on_contact(monkeypatch, lookup):
     async def start_and_call(sim: Simulation, name: str, after_s: float) -> None:

@@ -17,6 +17,8 @@ from tests.simulation.support.seed_provider import CONFIG, SEEDED, Seeds
 from tests.support.parameters import thorough_after_first
 from tests.support.simulation import start_members
 
+pytestmark = pytest.mark.slow
+
 FORGOTTEN_S = 15.0
 """Cut off for so long, the members have forgotten each other."""
 

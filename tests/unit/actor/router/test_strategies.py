@@ -78,6 +78,7 @@ def test_hash_is_stable_across_processes() -> None:
     assert owners == [PID("local", f"worker-{n}") for n in [2, 1, 3, 2, 0, 2]]
 
 
+@pytest.mark.slow
 def test_keys_spread_over_routees() -> None:
     routees = Routees(pids(8))
 
@@ -87,6 +88,7 @@ def test_keys_spread_over_routees() -> None:
     assert all(600 < share < 1_450 for share in shares.values())
 
 
+@pytest.mark.slow
 @given(st.integers(1, 12), st.data())
 def test_routee_change_moves_only_its_keys(count: int, data: st.DataObject) -> None:
     larger = Routees(data.draw(st.permutations(pids(count + 1))))

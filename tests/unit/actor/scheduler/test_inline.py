@@ -190,6 +190,7 @@ async def test_call_awaited_in_first_step_runs_inline(system: ActorSystem) -> No
     assert system.in_turn is False
 
 
+@pytest.mark.slow
 async def test_inline_depth_is_limited(system: ActorSystem) -> None:
     deepest = 0
 

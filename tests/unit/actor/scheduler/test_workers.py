@@ -118,6 +118,7 @@ async def test_turn_flood_yields_to_event_loop(system: ActorSystem) -> None:
     await system.root.stop_and_wait(pid)
 
 
+@pytest.mark.slow
 async def test_start_flood_yields_to_event_loop(system: ActorSystem) -> None:
     starts = 0
 

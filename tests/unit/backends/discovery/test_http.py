@@ -15,6 +15,8 @@ from dbgrains.backends.discovery.http import HttpApi
 from dbgrains.errors import StorageUnavailableError
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_S = 2.0
 
 

@@ -11,6 +11,8 @@ from dbgrains.backends.discovery.kv_rules import Entry, Registration, describe
 from dbgrains.model.topology import Member
 from dbgrains.testing.conformance.cluster_provider import RecordingServices
 
+pytestmark = pytest.mark.slow
+
 NEWER = Member("newer", "127.0.0.1:7000")
 
 

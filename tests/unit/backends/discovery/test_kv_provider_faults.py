@@ -211,6 +211,7 @@ async def storm(seed: int, *, loses: str) -> Judge:
     return judge
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loses", thorough_after_first(["what is newer than a backup", "everything", ""]))
 def test_omitted_member_stays_fenced(loses: str):
     left_out = 0

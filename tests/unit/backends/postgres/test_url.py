@@ -33,6 +33,7 @@ def test_messages_omit_password(text: str, place: str):
     assert "s3cret" not in repr(url) + repr(PostgresStateStore(text).pool)
 
 
+@pytest.mark.slow
 def test_any_password_is_parsed_or_address_is_hidden():
     draw = random.Random(0)
     for _ in range(5000):

@@ -20,6 +20,8 @@ from dbgrains.config import LeaseConfig
 from tests.released.packages import unpack
 from tests.support.lua import require_lua
 
+pytestmark = pytest.mark.slow
+
 SCRIPTS = Path(__file__).parents[4] / "dbgrains/backends/redis/lua/membership"
 LEASE = LeaseConfig()
 KEYS = ["{dg:shop:members}:M", "{dg:shop:members}:R"]

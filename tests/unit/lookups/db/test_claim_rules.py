@@ -96,6 +96,7 @@ def test_every_profile_allows_all_attempts(lease: LeaseConfig):
 outcomes = st.sampled_from([NoLease(), StaleRequest(9), AWAY, Quarantined(3.0), Held(1, "b.1", "b:1"), Claimed(4, "")])
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(outcomes, st.floats(0.0, 0.6)), min_size=10, max_size=10))
 def test_claim_finishes_within_deadline(attempts: list[tuple[ClaimReply | DbgrainsError, float]]):
     elapsed_s = 0.0

@@ -13,6 +13,8 @@ from tests.support.parameters import thorough_after_first
 from tests.unit.lookups.db.members import DbLookupCluster
 from tests.unit.lookups.db.nemesis import FAULTS, Storm
 
+pytestmark = pytest.mark.slow
+
 SEEDS = range(int(os.environ.get("DBGRAINS_STORMS_FROM", "0")), int(os.environ.get("DBGRAINS_STORMS", "10")))
 """More of them: DBGRAINS_STORMS_FROM=100 DBGRAINS_STORMS=1000 pytest tests/unit/lookups/db/test_random_faults.py"""
 

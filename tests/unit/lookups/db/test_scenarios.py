@@ -442,6 +442,7 @@ def test_r2_lapse_with_data_loss_drops_grains():
     run_with_two_members(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_r2_matching_rolled_back_record_proves_nothing(seed: int):
     """
@@ -490,6 +491,7 @@ def test_r4_unconfirmed_grain_stops_before_shard_opens():
     run_with_two_members(scenario)
 
 
+@pytest.mark.slow
 def test_r8_extension_is_limited_to_three_quarantines():
     async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
         one.wire.losing.add("reassert")
@@ -562,6 +564,7 @@ def test_busy_record_is_restored_after_release():
 # --- clocks
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_r7_forward_clock_jump_near_expiry_is_safe(seed: int):
     async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
@@ -704,6 +707,7 @@ def test_orphans_are_released_within_minute():
     run_with_two_members(scenario)
 
 
+@pytest.mark.slow
 def test_audit_during_rollback_drops_no_grain():
     async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
         await asyncio.gather(*(one.call(f"y{n}") for n in range(30)))
@@ -742,6 +746,7 @@ def test_audit_runs_in_slices(monkeypatch):
     assert max(looked) < 300  # a page of records has 256
 
 
+@pytest.mark.slow
 def test_lost_grains_are_dropped_in_slices(monkeypatch):
     monkeypatch.setattr(Wire, "batch_max", 256)
     dropped = [0]

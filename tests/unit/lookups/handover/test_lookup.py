@@ -145,6 +145,7 @@ class WatchfulProvider(InMemoryProvider):
         await super().stop(graceful=graceful)
 
 
+@pytest.mark.slow
 async def test_grains_outlasting_leave_are_fenced():
     site = MemorySite()
     provider = WatchfulProvider(site.agent)
@@ -179,6 +180,7 @@ async def filled(cluster: ClusterFixture, count: int) -> dict[str, str]:
     return homes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", LOOKUPS)
 async def test_join_moves_at_most_joiners_partition(make: type):
     witness = Witness()
@@ -221,6 +223,7 @@ async def test_moved_grain_finishes_turn_and_forwards_queue():
     assert witness.doubles == []
 
 
+@pytest.mark.slow
 async def test_partition_transfers_only_delta():
     async with cluster_of(
         3, kinds=[grain_kind("user", Witness())], messages=MESSAGES, client=True,

@@ -46,6 +46,7 @@ def owned(t: Tenure) -> set[str]:
 # --- balance ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", thorough_after_first([3, 4, 8, 16, 32, 64], 5))
 def test_imbalance_is_at_most_15_percent(count: int):
     """10,000 identities, and more where a member would have so few that chance alone (1 / sqrt) exceeds the bound."""
@@ -58,6 +59,7 @@ def test_imbalance_is_at_most_15_percent(count: int):
     assert max(shares.values()) / (total / count) <= 1.15
 
 
+@pytest.mark.slow
 def test_partition_size_follows_weight():
     topology = Topology([member("a"), member("b", weight="2"), member("c", weight="0.5"), member("d", weight="0")])
     ownership = Ownership(View(1, topology))
@@ -70,6 +72,7 @@ def test_partition_size_follows_weight():
     assert shares["c"] == pytest.approx(5_000, rel=0.08)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [3, 8, 20])
 def test_join_moves_only_joiners_partition(count: int):
     names = [f"node-{number}" for number in range(count)]

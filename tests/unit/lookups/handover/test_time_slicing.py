@@ -20,6 +20,8 @@ from dbgrains.testing.conformance.lookup_grains import MESSAGES, Add, Nap, Witne
 from dbgrains.testing.waiting import until
 from dbgrains.util.time_slice import ITEMS_PER_STEP, TURNS_PER_STEP, paced
 
+pytestmark = pytest.mark.slow
+
 MANY = 1_500
 LOOKUPS = [PartitionIdentityLookup, ConsistentHashIdentityLookup]
 

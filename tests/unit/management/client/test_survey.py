@@ -61,6 +61,7 @@ def test_rankings_span_all_seconds(seed: int):
     assert [(row.identity, row.longest_s) for row in figures.slowest] == slowest
 
 
+@pytest.mark.slow
 async def test_rejected_call_is_not_an_error():
     async with Cluster("shop", kinds=[Stock]) as cluster:
         inspector = Inspector(cluster, 5.0)

@@ -181,6 +181,7 @@ async def test_subscriber_stored_during_stop_gets_replay(monkeypatch):
         assert collector.messages == [Number(0)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
 @pytest.mark.parametrize("is_grain", [False, True])
 def test_resubscribe_at_position_has_no_duplicates(guarantee: Any, is_grain: bool):

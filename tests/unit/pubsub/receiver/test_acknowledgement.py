@@ -150,6 +150,7 @@ async def test_reading_sender_still_acks(guarantee: Guarantee, waits: bool):
         assert [result.failed for result in results] == [0, 0, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["grain", "forward", "broadcast", "batches", "reenter_after"])
 @pytest.mark.parametrize("waits", [True, False])
 async def test_reading_sender_never_redelivers(way, waits):
@@ -202,6 +203,7 @@ class KeepsFirstSender:
             raise ConnectionError
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("then", "expected"), [("restart", [1, 1, 2]), ("drop", [1, 2])])
 async def test_lost_held_sender_redelivers(then, expected):
     got = []
@@ -296,6 +298,7 @@ async def test_later_failure_redelivers_forward(failing):
         assert (booked, audited, result.failed) == (["a", "b"], ["a", "a", "b"], 0)
 
 
+@pytest.mark.slow
 async def test_routee_failure_after_forward_redelivers():
     async def book(context):
         if isinstance(context.message, str):
@@ -320,6 +323,7 @@ async def test_routee_failure_after_forward_redelivers():
             assert audited == ["a", "a"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("waits", [True, False])
 @pytest.mark.parametrize("is_request", [True, False])
 @pytest.mark.parametrize(("raises", "expected"), [(False, [1, 2]), (True, [1, 1, 2])])
@@ -434,6 +438,7 @@ async def test_failed_capture_spares_forwarded_ones():
         assert (first, second, third.type_name) == ("done", "done", "ConnectionError")
 
 
+@pytest.mark.slow
 async def test_late_forwarder_does_not_hide_restart():
     got = []
 
@@ -549,6 +554,7 @@ async def test_missing_reply_costs_one_message(guarantee: Guarantee):
         assert [letter.message for letter in letters.messages] == [1] * (guarantee == "at_least_once")
 
 
+@pytest.mark.slow
 async def test_silent_remote_actor_blocks_nothing():
     kept: list[ReplyTo] = []
     got: list[int] = []

@@ -168,6 +168,7 @@ KEYS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cls", list(KEYS))
 def test_keys_round_trip_in_order(cls: type[Any]):
     keys = KeyCodec("map", cls)

@@ -45,6 +45,7 @@ async def all_pages(search: Any, size: int) -> list[list[str]]:
         assert re.fullmatch(r"[\w-]+", cursor, re.ASCII)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 16])
 async def test_pages_and_counts_match_model(shards, seed):
     chance, database = random.Random(seed), MemorySite().database

@@ -189,6 +189,7 @@ async def test_unindexable_value_is_not_saved():
             await order.fill("x" * 2000, 1.0)
 
 
+@pytest.mark.slow
 async def test_finds_grain_after_lost_first_save():
     site, lost = MemorySite(), ["the request"]
 

@@ -18,6 +18,8 @@ from dbgrains.backends.redis.client.client import Command, CommandQueue
 from dbgrains.backends.redis.client.connection import connection_to, silence_s
 from dbgrains.backends.redis.client.url import RedisTarget
 
+pytestmark = pytest.mark.slow
+
 
 def connection() -> Connection:
     made = connection_to(RedisTarget.parse("redis://localhost"), 1.0).connection_pool.make_connection()

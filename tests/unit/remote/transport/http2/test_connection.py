@@ -91,6 +91,7 @@ def server_with_a_stream() -> Side:
 # --- what must work -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(
     sizes=st.lists(st.sampled_from([0, 1, 100, 16_379, 16_380, 70_000, 300_000]), min_size=1, max_size=12),
