@@ -38,6 +38,9 @@ _STEPS: Final = re.compile(r"\*(?=/(?!0*1(?:,|$)))")
 _EXPRESSION_MAX: Final = 1000
 """Length limit of a cron expression. Listing every minute, hour, day and month takes under 400 characters."""
 
+_ZONE_NAME_MAX: Final = 100
+"""`ZoneInfo` imports a package for each part of an unknown name, which can take minutes on Python 3.15."""
+
 
 def to_us(moment: datetime) -> int:
     """Microseconds since 1970 of an aware datetime."""
@@ -140,6 +143,8 @@ def zone_of(name: str) -> tzinfo:
     """The time zone with this name. Raises ConfigError if it is unknown."""
     if name == "UTC":  # also on a system without time zones
         return UTC
+    if len(str(name)) > _ZONE_NAME_MAX:
+        raise ConfigError(f"zone: got {name!r:.80}, which is too long; expected a name such as 'Europe/Berlin'")
     from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
     try:

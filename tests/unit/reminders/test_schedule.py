@@ -194,6 +194,7 @@ def test_interval_is_anchored_at_due_time():
         ("0 8 * * *", "Europe/Berln", "did you mean 'Europe/Berlin'"),
         ("0 8 * * *", "", "unknown time zone"),
         ("0 8 * * *", "../etc/passwd", "unknown time zone"),
+        pytest.param("0 8 * * *", "Europe/" * 5000 + "Berlin", "too long", id="long zone"),
     ],
 )
 def test_invalid_cron_or_zone_is_named(cron: str, zone: str, named: str):
