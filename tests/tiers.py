@@ -34,6 +34,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.short_lease)
         elif "slow" in marks:
             item.add_marker(pytest.mark.thorough)
+            item.add_marker(pytest.mark.only_slow)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -16,7 +16,7 @@ from tests.matrix import suites
 from tests.matrix.environments import ROOT, install
 from tests.matrix.interpreters import VERSIONS, answer, interpreters
 
-QUICK = ["-m", "not thorough", "--hypothesis-profile", "quick"]
+QUICK = ["-m", "not thorough or only_slow", "--hypothesis-profile", "quick"]
 DEPLOYMENTS = [*suites.DEPLOYMENTS, "-m", "not redis_server"]
 PRINT_VERSIONS = """
 import importlib.metadata, sys

@@ -21,7 +21,7 @@ MEMORY_MAX_BYTES: Final = 8 << 30
 
 OPTIONS: Final = (
     *("-q", "--tb=no", "--assert=plain", "--hypothesis-profile", "quick"),
-    *("-m", "not thorough or (slow and not short_lease)"),  # a real-time test could fail without the mutant
+    *("-m", "not thorough or only_slow"),  # a real-time test could fail without the mutant
     *("-p", "no:cacheprovider", "-p", "no:xdist"),
 )
 
