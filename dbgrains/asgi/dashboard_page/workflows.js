@@ -1,6 +1,8 @@
 // The pages of workflows: their runs by state, and the timeline of one run.
 
+import { runAction } from "./actions.js";
 import { h } from "./elements.js";
+import { table } from "./tables.js";
 import { block, duration, grain, heading, nameOf, number, when } from "./texts.js";
 import { axisOf, seconds, track } from "./timeline.js";
 
@@ -71,7 +73,7 @@ export function runProblems(counts) {
   );
 }
 
-export function workflowsPage(view, { table }) {
+export function workflowsPage(view) {
   const names = Object.keys(view.counts);
   const count = (name, state) =>
     h(
@@ -102,11 +104,11 @@ export function workflowsPage(view, { table }) {
           names,
         )
       : h("p", { class: "quiet" }, "No member hosts a workflow."),
-    view.page ? runList(view, table) : null,
+    view.page ? runList(view) : null,
   ];
 }
 
-function runList({ workflow, state, page }, table) {
+function runList({ workflow, state, page }) {
   return [
     h("h2", {}, `Runs of ${workflow}${state ? `: ${state}` : ""}`),
     page.runs.length
@@ -128,7 +130,7 @@ function runList({ workflow, state, page }, table) {
   ];
 }
 
-export function runPage(view, { table, act }) {
+export function runPage(view) {
   const { run } = view;
   const [problem, ...traceback] = run.problem.split("\n");
   const button = ({ title, effect, reply }) =>
@@ -137,7 +139,7 @@ export function runPage(view, { table, act }) {
       {
         "aria-label": `${title} ${run.id}`,
         onclick: () =>
-          act(
+          runAction(
             "change-run",
             { id: run.id, command: title.toLowerCase() },
             `${title} ${run.id}? ${effect}`,
@@ -188,7 +190,7 @@ export function runPage(view, { table, act }) {
     ),
     h("h2", {}, "Timeline"),
     view.omitted ? h("p", { class: "quiet" }, `Earlier rows that are not shown: ${number(view.omitted)}.`) : null,
-    view.rows.length ? timeline(view, table) : h("p", { class: "quiet" }, "No steps, waits or children."),
+    view.rows.length ? timeline(view) : h("p", { class: "quiet" }, "No steps, waits or children."),
     view.has_values
       ? [value("Arguments", view.arguments), value("Result", view.result)]
       : h(
@@ -199,7 +201,7 @@ export function runPage(view, { table, act }) {
   ];
 }
 
-function timeline(view, table) {
+function timeline(view) {
   const axis = axisOf(view);
   const start = (row) => row.periods[0].started_at;
   const last = (row) => row.periods.at(-1);

@@ -242,3 +242,33 @@ async def test_topics_and_kinds_link_to_details():
         await page.goto(f"{url}#/grains/order")
         await expect(page.get_by_text("Grains of order")).to_be_visible()
         await expect(page.get_by_text("order/7")).to_be_visible()
+
+
+async def test_members_expand_sort_and_drain_while_paused():
+    reports = [report_of(f"vm-{n:02}", activations=n) for n in range(13)]
+    answers = {"cluster": view_of(*reports, has_actions=True), "drain": {}}
+    async with served(answers) as url, browser_page() as page:
+        await page.goto(url)
+        drain = page.get_by_role("button", name="Drain")
+        await expect(drain).to_have_count(12)
+        await page.get_by_role("button", name="Pause").click()
+
+        await page.get_by_role("button", name="Show all 13").click()
+        await expect(drain).to_have_count(13)
+        await page.get_by_role("button", name="grains").click()
+        await expect(page.locator("[aria-sort]")).to_have_text("grains ↓")
+
+        answers["cluster"] = view_of(*reports[:2], has_actions=True)
+        page.once("dialog", lambda dialog: dialog.accept())
+        await drain.first.click()
+        await expect(page.get_by_role("status")).to_contain_text("vm-12 is leaving")
+        await expect(drain).to_have_count(2)
+
+
+async def test_token_moves_from_url_to_requests():
+    async with served({}) as url, browser_page() as page:
+        async with page.expect_request("**/api/cluster") as sent:
+            await page.goto(f"{url}#token=secret")
+
+        assert (await sent.value).headers["authorization"] == "Bearer secret"
+        await expect(page).to_have_url(f"{url}#/")

@@ -1,0 +1,114 @@
+// The Cluster page: problems, totals, plots, turns in progress, members and events.
+
+import { runAction } from "./actions.js";
+import { h } from "./elements.js";
+import { plots } from "./plots.js";
+import { healthRank, isHealthy, problemList } from "./problems.js";
+import { expandableList, sortRows, table } from "./tables.js";
+import { duration, grain, heading, member as memberLabel, number, rate, time } from "./texts.js";
+
+export function clusterPage(view) {
+  return [
+    heading(`Cluster ${view.cluster}`, { class: "unseen" }),
+    problemList(view),
+    totals(view),
+    plots(view),
+    h("h2", {}, "Turns in progress"),
+    runningTable(view.running),
+    h("h2", {}, "Members"),
+    membersTable(view),
+    h("h2", {}, "Recent events"),
+    eventsTable(view.events),
+  ];
+}
+
+function totals(view) {
+  const sum = (field) => view.members.reduce((total, member) => total + (member[field] ?? 0), 0);
+  const failed = view.lost.filter((member) => !member.is_replaced).length;
+  const rows = [
+    [
+      number(view.members.length),
+      `${view.members.length === 1 ? "member" : "members"}${failed ? `, ${failed} failed` : ""}`,
+      failed,
+    ],
+    [number(sum("activations")), "active grains"],
+    [number(view.running_count), "turns in progress"],
+  ];
+  return h(
+    "ul",
+    { class: "figures" },
+    rows.map(([value, name, isBad]) =>
+      h("li", {}, h("b", {}, value), h("span", { class: isBad ? "bad" : undefined }, name)),
+    ),
+  );
+}
+
+function runningTable(rows) {
+  if (!rows.length) return h("p", { class: "quiet" }, "No turn is in progress.");
+  return table(
+    [
+      ["grain", ({ row }) => grain(row.kind, row.identity)],
+      ["method", ({ row }) => row.method],
+      ["running", ({ row }) => duration(row.runs_for_s), { number: true }],
+      ["queued", ({ row }) => number(row.waiting), { number: true }],
+      ["member", (entry) => memberLabel(entry.member_id), { extra: true }],
+    ],
+    rows,
+  );
+}
+
+function drainButton({ id }) {
+  const drain = () =>
+    runAction("drain", { member_id: id }, `Shut down ${id} gracefully?`, `${id} is leaving the cluster.`);
+  return h("button", { "aria-label": `Drain ${id}`, onclick: drain }, "Drain");
+}
+
+function membersTable(view) {
+  const ranks = new Map(view.members.map((member) => [member, healthRank(member, view.members)]));
+  const rows = sortRows(view.members, (a, b) => ranks.get(a) - ranks.get(b));
+  const columns = [
+    ["member", (member) => [memberLabel(member.id), h("div", { class: "quiet extra" }, member.address)]],
+    ["state", (member) => h("span", { class: isHealthy(member, view.members) ? "state" : "state bad" }, member.state)],
+    ["uptime", (member) => duration(member.up_s), { number: true, extra: true, by: "up_s" }],
+    [
+      "grains",
+      (member) => (member.state === "no answer" ? "" : number(member.activations)),
+      { number: true, by: "activations" },
+    ],
+    ["calls/s", (member) => rate(member.calls_per_s), { number: true, by: "calls_per_s" }],
+    ["errors/s", (member) => rate(member.errors_per_s), { number: true, extra: true, by: "errors_per_s" }],
+    ["loop lag", (member) => duration(member.loop_lag_s), { number: true, extra: true, by: "loop_lag_s" }],
+    [
+      "renewal latency",
+      (member) => duration(member.storage_latency_s),
+      { number: true, extra: true, by: "storage_latency_s" },
+    ],
+    [
+      "memory",
+      (member) => (member.memory_bytes ? `${number(member.memory_bytes / 2 ** 20)} MB` : ""),
+      { number: true, extra: true, by: "memory_bytes" },
+    ],
+    ["version", (member) => member.version, { extra: true }],
+  ];
+  if (view.has_actions) columns.push(["action", drainButton]);
+  return expandableList("members", rows, (visible) => table(columns, visible));
+}
+
+function eventsTable(events) {
+  if (!events.length) return h("p", { class: "quiet" }, "No events.");
+  return expandableList("events", events, (visible) =>
+    table(
+      [
+        [
+          "time",
+          (event) => h("time", { title: new Date(event.at * 1000).toISOString() }, time(event.at)),
+          { number: true },
+        ],
+        ["event", (event) => [event.what, event.times > 1 ? ` ${event.times} times` : ""]],
+        ["member", (event) => memberLabel(event.about)],
+        ["details", (event) => event.text, { extra: true }],
+      ],
+      visible,
+    ),
+  );
+}

@@ -1,0 +1,144 @@
+// The page of one grain: its diagnosis, turns, mailbox and state, and the grains that it waits for.
+
+import { runAction } from "./actions.js";
+import { h } from "./elements.js";
+import { table } from "./tables.js";
+import { block, duration, grain, heading, member as memberLabel, nameOf, number } from "./texts.js";
+
+export function grainPage(diagnosis) {
+  const [first, ...others] = diagnosis.grains;
+  return [
+    heading(`${first.kind}/${first.identity}`, {
+      class: "name",
+      title: `${first.kind}/${first.identity}`.slice(0, 1000),
+    }),
+    h(
+      "ul",
+      { class: diagnosis.is_stuck ? "news" : "news good", "aria-label": "Diagnosis" },
+      diagnosis.findings.map((text) => h("li", {}, text)),
+    ),
+    grainCard(first, diagnosis.has_actions),
+    diagnosis.state ? stateSection(diagnosis.state) : null,
+    others.length ? h("h2", {}, "Waiting for") : null,
+    others.map((view) => grainCard(view, diagnosis.has_actions, h("h3", {}, grain(view.kind, view.identity)))),
+  ];
+}
+
+// The user typed an identity without a kind.
+export function chooseKindPage(identity, view) {
+  const kinds = view.kinds
+    .map((kind) => kind.name)
+    .filter((name) => !name.startsWith("dbgrains."))
+    .sort();
+  return [
+    heading(`Which ${identity.slice(0, 100)}?`),
+    kinds.length
+      ? h(
+          "ul",
+          {},
+          kinds.map((kind) => h("li", {}, grain(kind, identity))),
+        )
+      : h("p", {}, "No member hosts a kind."),
+  ];
+}
+
+function grainCard(view, hasActions, title = null) {
+  const { record, report } = view;
+  const facts = [];
+  if (record.member_id) {
+    facts.push(`token ${record.token}`);
+    if (record.lease_age_s !== null) facts.push(`lease renewed ${duration(record.lease_age_s)} ago`);
+  }
+  const isLate = record.lease_age_s !== null && report?.may_act_s > 0 && report.may_act_s < record.lease_age_s;
+  if (isLate) facts.push(`renewal is late: the lease is valid for another ${duration(report.may_act_s)}`);
+  if (report?.age_s) facts.push(`active for ${duration(report.age_s)}`);
+  const name = `${view.kind}/${view.identity.slice(0, 100)}`;
+  const deactivate = () =>
+    runAction(
+      "deactivate",
+      { member_id: view.member_id, name: nameOf(view.kind, view.identity), token: report.token },
+      `Deactivate ${name}? Its running turn is cancelled, and the next call reactivates it.`,
+      `Deactivating ${name}. The next call reactivates it.`,
+    );
+  return h(
+    "section",
+    { class: "card" },
+    title,
+    h(
+      "p",
+      {},
+      report?.state === "not here"
+        ? h("b", {}, "not active")
+        : [h("b", {}, report?.state ?? view.error), view.member_id ? [" on ", memberLabel(view.member_id)] : ""],
+    ),
+    facts.length ? h("p", { class: "quiet" }, facts.join(" · ")) : null,
+    report?.failure ? h("p", { class: "bad" }, report.failure) : null,
+    (report?.turns ?? []).map(turnDetails),
+    report?.waiting_count
+      ? [
+          h("p", {}, `Queued messages: ${number(report.waiting_count)}`),
+          table(
+            [
+              ["method", (row) => row.method],
+              ["called by", (row) => row.caller || h("span", { class: "quiet" }, "a client")],
+              ["times out in", (row) => duration(row.gives_up_in_s), { number: true }],
+            ],
+            report.waiting,
+          ),
+        ]
+      : null,
+    hasActions && report?.token
+      ? h("p", {}, h("button", { "aria-label": `Deactivate ${name}`, onclick: deactivate }, "Deactivate"))
+      : null,
+  );
+}
+
+function turnDetails(turn) {
+  return [
+    h(
+      "p",
+      {},
+      h("b", {}, turn.method),
+      ` has been running for ${duration(turn.runs_for_s)}`,
+      turn.callers.length ? `, called by ${turn.callers.join(" → ")}` : "",
+    ),
+    turn.awaits.length
+      ? h(
+          "p",
+          {},
+          "It is waiting for ",
+          turn.awaits.map((call, index) => [
+            index ? ", " : "",
+            call.kind ? grain(call.kind, call.identity) : call.identity,
+            call.method ? `.${call.method}` : "",
+          ]),
+        )
+      : null,
+    stackTrace(turn.stack),
+  ];
+}
+
+function stackTrace(frames) {
+  if (!frames.length) return null;
+  const lines = frames.map((frame) =>
+    h(
+      "span",
+      { class: frame.is_library ? "library" : "own" },
+      `${frame.file}:${frame.line} in ${frame.function}\n    ${frame.code}\n`,
+    ),
+  );
+  return block("Stack trace", lines);
+}
+
+// The grain's declared state. Values are JSON, rendered as text.
+function stateSection(state) {
+  return [
+    h("h2", {}, "State"),
+    h("p", { class: "quiet" }, state.source),
+    state.states.map((field) => [
+      h("h3", {}, field.name),
+      field.note ? h("p", { class: "quiet" }, field.note) : null,
+      block(`State ${field.name}`, JSON.stringify(field.value, null, 2)),
+    ]),
+  ];
+}

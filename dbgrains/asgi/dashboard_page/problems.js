@@ -1,0 +1,180 @@
+// The list of problems at the top of the Cluster page.
+
+import { h } from "./elements.js";
+import { JOB_PROBLEMS } from "./reminders.js";
+import { duration, grain, member as memberLabel, number } from "./texts.js";
+import { runProblems } from "./workflows.js";
+
+const LOOP_LAG_MAX_S = 0.25;
+
+const abbreviate = (names, count) =>
+  names.length > count ? `${names.slice(0, count).join(", ")} and ${names.length - count} more` : names.join(", ");
+
+// The members that cannot reach a given member, excluding those that are themselves cut off from most others.
+const isCutOff = (member, members) =>
+  member.unreachable.length > 0 && 2 * member.unreachable.length >= members.length - 1;
+const unreachableFrom = (member, members) =>
+  members
+    .filter((other) => other.unreachable.includes(member.id) && !isCutOff(other, members))
+    .map((other) => other.id);
+
+// Member problems, most severe first: a function that describes an affected member, and the text for several.
+const MEMBER_PROBLEMS = [
+  [(member) => member.state === "no answer" && `is not responding: ${member.error}`, "are not responding"],
+  [(member) => member.storage && `cannot activate grains: ${member.storage}`, "cannot activate grains"],
+  [
+    (member, members) => isCutOff(member, members) && `cannot reach ${abbreviate(member.unreachable, 3)}`,
+    "cannot reach most others",
+  ],
+  [
+    (member, members) =>
+      unreachableFrom(member, members).length > 0 &&
+      `is unreachable from ${abbreviate(unreachableFrom(member, members), 3)}`,
+    "are unreachable from some others",
+  ],
+  [
+    (member) => member.loop_lag_s > LOOP_LAG_MAX_S && `has an event loop lag of ${duration(member.loop_lag_s)}`,
+    "have high event loop lag",
+  ],
+  [
+    (member, members) =>
+      member.members !== null &&
+      member.members !== members.length &&
+      `sees ${member.members} ${member.members === 1 ? "member" : "members"}, not ${members.length}`,
+    "have a different membership view",
+  ],
+];
+
+// The index of a member's most severe problem, or the length of the list if it has none.
+export function healthRank(member, members) {
+  const index = MEMBER_PROBLEMS.findIndex(([describe]) => describe(member, members));
+  return index < 0 ? MEMBER_PROBLEMS.length : index;
+}
+
+export const isHealthy = (member, members) => healthRank(member, members) === MEMBER_PROBLEMS.length;
+
+// One line per problem, however many members have it, so that unresponsive members stand out.
+function memberProblems(members) {
+  return MEMBER_PROBLEMS.map(([describe, pluralText]) => {
+    const affected = members.filter((member) => describe(member, members));
+    if (!affected.length) return null;
+    const [first] = affected;
+    if (affected.length === 1) return h("li", {}, h("b", {}, memberLabel(first.id)), ` ${describe(first, members)}`);
+    const names = affected.slice(0, 5).map((member, index) => [index ? ", " : "", memberLabel(member.id)]);
+    return h(
+      "li",
+      {},
+      h("b", {}, `${affected.length} members ${pluralText}`),
+      ": ",
+      names,
+      affected.length > 5 ? ` and ${affected.length - 5} more` : "",
+      h("div", { class: "quiet" }, memberLabel(first.id), ` ${describe(first, members)}`),
+    );
+  }).filter(Boolean);
+}
+
+// The progress of a rolling upgrade: members whose grain classes are older than those of a newer member.
+function mixedVersions(view) {
+  const older = view.members.filter((member) => member.outdated_kinds.length);
+  if (!older.length) return [];
+  const kinds = [...new Set(older.flatMap((member) => member.outdated_kinds))].sort();
+  const names = older.slice(0, 5).map((member, index) => [index ? ", " : "", memberLabel(member.id)]);
+  return [
+    h(
+      "li",
+      {},
+      h("b", {}, "Mixed versions"),
+      `: ${older.length} of ${view.members.length} members have an older version of `,
+      `${kinds.slice(0, 3).join(", ")}${kinds.length > 3 ? " and others" : ""}: `,
+      names,
+      older.length > 5 ? ` and ${older.length - 5} more` : "",
+    ),
+  ];
+}
+
+function failedMembers(view) {
+  const lines = view.lost
+    .slice(0, 5)
+    .map((member) =>
+      h(
+        "li",
+        {},
+        h("b", {}, memberLabel(member.id)),
+        ` failed ${duration(Math.max(1, view.at - member.at))} ago: ${member.reason}`,
+        member.is_replaced ? ". Another member has joined since" : "",
+      ),
+    );
+  if (view.lost.length > 5) lines.push(h("li", {}, `${view.lost.length - 5} more members failed`));
+  return lines;
+}
+
+// A grain that others wait for, and the one that has waited longest.
+function bottleneck(blocker) {
+  const name = grain(blocker.kind, blocker.identity);
+  const victim = blocker.victim && grain(blocker.victim.kind, blocker.victim.identity);
+  const waiters =
+    victim && blocker.waiting === 1
+      ? [victim, " is waiting for it"]
+      : blocker.waiting
+        ? [
+            `${number(blocker.waiting)} are waiting for it`,
+            victim ? [", ", victim, ` the longest: ${duration(blocker.victim.runs_for_s)}`] : "",
+          ]
+        : null;
+  if (blocker.ring.length)
+    return h(
+      "li",
+      {},
+      `Deadlock: ${blocker.ring.join(" → ")} → ${blocker.ring[0]}. `,
+      name,
+      ` has been running ${blocker.method} for ${duration(blocker.runs_for_s)}`,
+    );
+  if (blocker.runs_for_s === null) return h("li", {}, name, ": no member reports its activity; ", waiters);
+  return h(
+    "li",
+    {},
+    name,
+    ` has been running ${blocker.method} for ${duration(blocker.runs_for_s)}`,
+    waiters ? ["; ", waiters] : "",
+  );
+}
+
+export function problemList(view) {
+  const problems = [
+    ...mixedVersions(view),
+    ...failedMembers(view),
+    ...memberProblems(view.members),
+    ...view.bottlenecks.map(bottleneck),
+  ];
+  for (const row of view.methods.filter((row) => row.errors_per_s > 0.05 * row.calls_per_s).slice(0, 5)) {
+    problems.push(
+      h(
+        "li",
+        {},
+        `${row.kind}.${row.method} fails in ${number((100 * row.errors_per_s) / row.calls_per_s)}\u00a0% of its calls`,
+      ),
+    );
+  }
+  if (view.failed_reminders)
+    problems.push(
+      h(
+        "li",
+        {},
+        h(
+          "a",
+          { href: "#/reminders" },
+          view.failed_reminders === 1 ? "1 reminder has" : `${number(view.failed_reminders)} reminders have`,
+          " failed permanently",
+        ),
+      ),
+    );
+  for (const [problem, title] of Object.entries(JOB_PROBLEMS)) {
+    if (view.job_problems?.[problem])
+      problems.push(h("li", {}, h("a", { href: "#/reminders" }, `${title}: ${number(view.job_problems[problem])}`)));
+  }
+  problems.push(...runProblems(view.run_problems));
+  if (!view.members.length) problems.push(h("li", {}, "The cluster has no members."));
+  return problems.length
+    ? h("ul", { class: "news", "aria-label": "Problems" }, problems)
+    : h("ul", { class: "news good" }, h("li", {}, "All members are healthy: no recent failures and no stuck grains."));
+}
