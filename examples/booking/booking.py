@@ -5,8 +5,8 @@
 
 docs/operations/deployment.md runs it in containers.
 
-A seat is held for 15 minutes. If it isn't paid by then, a reminder frees it, also when all processes have been stopped
-meanwhile. Open pages see each change at once. Changes are published through the outbox, so they commit with
+A seat is held for 15 minutes. If it isn't paid by then, a reminder frees it, even after all processes have been
+restarted. Browsers show each change immediately. Changes are published through the outbox, so they commit with
 the seat. Set BOOKING_POSTGRES to store the data in PostgreSQL, with or without Redis.
 """
 
@@ -82,7 +82,7 @@ class SeatChanged:
 class Concert(Grain):
     """One concert. Its calls run one after the other, so no seat is sold twice.
 
-    A call that was under way to a killed process is sent again, because `hold` and `pay` are idempotent.
+    A call in flight to a crashed process is retried, because `hold` and `pay` are idempotent.
     """
 
     sales = StateMap(str, Sale)
@@ -90,11 +90,11 @@ class Concert(Grain):
     @idempotent
     @transaction
     async def hold(self, seat: str, buyer: str, visitor: str = "") -> datetime:
-        """Hold a seat for somebody, and return until when. Buyers are easily invented, so a limit goes by visitor."""
+        """Hold a seat and return the expiry time. The limit is per visitor, because buyer names are easy to fake."""
         if seat not in SEATS:
             raise GrainError(f"there is no seat {seat!r:.20}", code="unknown_seat")
         if (sale := await self.sales.get(seat)) is not None:
-            if sale.buyer == buyer and not sale.paid:  # asks again, because the answer was lost
+            if sale.buyer == buyer and not sale.paid:  # a retry after a lost response
                 return sale.held_until
             raise GrainError(f"{seat} is taken", code="taken")
         if visitor and (most := held_max()) is not None:
@@ -110,7 +110,7 @@ class Concert(Grain):
     @idempotent
     @transaction
     async def pay(self, seat: str, buyer: str) -> None:
-        """Sell a seat. No money is asked for: in a real shop the notice of the payment service calls this."""
+        """Sell a seat. This takes no payment: in a real shop, the payment service's webhook calls it."""
         sale = await self.sales.get(seat)
         if sale is None or sale.buyer != buyer:
             raise GrainError(f"{seat} is not held for {buyer!r:.40}", code="not_held")
@@ -148,15 +148,15 @@ def topic_of(concert: str) -> str:
 
 
 def is_planned(concert: str) -> bool:
-    """True for the concerts in BOOKING_CONCERTS, and for all without it. Strangers could invent others."""
+    """True if BOOKING_CONCERTS lists the concert or is unset. Untrusted clients can request any name."""
     planned = os.environ.get("BOOKING_CONCERTS")
     return planned is None or concert in planned.split(",")
 
 
 def held_max() -> int | None:
-    """How many unpaid seats of a concert one visitor may hold: BOOKING_HELD_MAX, or any number without it.
+    """How many unpaid seats of a concert one visitor may hold: BOOKING_HELD_MAX, or unlimited if it is unset.
 
-    Visitors are told apart by their addresses. Set it only where the server gets to know these.
+    Visitors are identified by IP address, so set it only if the server receives the clients' real addresses.
     """
     most = os.environ.get("BOOKING_HELD_MAX")
     return None if most is None else int(most)
@@ -165,7 +165,7 @@ def held_max() -> int | None:
 def new_cluster() -> Cluster:
     return Cluster(
         "booking",
-        # Strangers choose the names, so what nobody uses must not stay in memory.
+        # Untrusted clients choose the identities, so idle grains must be deactivated.
         kinds=[Concert.kind(can_spawn=is_planned, idle_timeout_s=600, max_active=50_000)],
         messages=[SeatChanged],
         postgres=os.environ.get("BOOKING_POSTGRES"),
@@ -185,7 +185,7 @@ def remote_in_container() -> RemoteConfig:
         ca_path=f"{folder}/ca.crt",
         server_name="booking",  # one certificate for all members, whatever their addresses
     )
-    # Without certificates the network must keep everybody else from this port.
+    # Without certificates the network must restrict this port to members.
     return RemoteConfig(host=address, port=int(os.environ["BOOKING_MEMBER_PORT"]), tls=tls or None, insecure=not tls)
 
 
@@ -194,13 +194,13 @@ app.mount("/health", health_app(metrics=find_spec("prometheus_client") is not No
 
 
 async def no_foreign_page(request: Request) -> None:
-    """Refuse what pages of other sites send from a reader's browser. Other programs don't send this header."""
+    """Reject cross-origin requests (CSRF protection). Only browsers send this header."""
     if request.headers.get("Sec-Fetch-Site", "none") not in ("same-origin", "none"):
         raise GrainError("pages of other sites can't buy seats", code="foreign_page")
 
 
 def visitor_of(request: Request) -> str:
-    """The address of a client. Who has one IPv6 address has its whole network, so that counts as one visitor."""
+    """Identify a visitor by IP address. An IPv6 client controls a whole /64 network, so use that prefix."""
     host = request.client.host if request.client else ""
     return str(IPv6Network((host, 64), strict=False)) if ":" in host else host
 
@@ -213,7 +213,7 @@ Buyer = Annotated[str, Query(min_length=1, max_length=100)]
 async def hold(request: Request, seat: str, buyer: Buyer, concert: TheConcert) -> datetime:
     if held_max() is None:
         return await concert.hold(seat, buyer)
-    return await concert.hold(seat, buyer, visitor_of(request))  # addresses are stored for the limit alone
+    return await concert.hold(seat, buyer, visitor_of(request))  # addresses are stored only for the limit
 
 
 @app.post("/concerts/{concert}/seats/{seat}/payment", dependencies=[Depends(no_foreign_page)])
@@ -224,7 +224,7 @@ async def pay(seat: str, buyer: Buyer, concert: TheConcert) -> None:
 @app.get("/concerts/{concert}/events")
 async def events(request: Request, concert: TheConcert) -> StreamingResponse:
     """All seats, and then each change, as server-sent events."""
-    await concert.seats()  # what fails here has a status; a stream that has begun can only break off
+    await concert.seats()  # fail early: once the stream has started, an error cannot set the HTTP status
     return StreamingResponse(_events(request.state.cluster, concert), media_type="text/event-stream")
 
 
@@ -235,7 +235,7 @@ async def _events(cluster: Cluster, concert: Concert) -> AsyncIterator[str]:
         await waiting.put(context.message)
 
     async def end() -> None:
-        await cluster.closing  # the server waits for this answer before it ends; the page connects to another one
+        await cluster.closing  # shutdown waits for this response; the browser reconnects to another server
         await waiting.put(None)
 
     topic = topic_of(concert.cluster_identity.identity)
@@ -265,6 +265,6 @@ async def page(concert: str) -> HTMLResponse:
 async def failed(request: Request, error: DbgrainsError) -> JSONResponse:
     code = error.code if isinstance(error, GrainError) else ""
     status = STATUSES.get(code) or http_status(error)
-    if status >= HTTPStatus.INTERNAL_SERVER_ERROR:  # the client isn't told why, so the log must say it
+    if status >= HTTPStatus.INTERNAL_SERVER_ERROR:  # the response omits the cause, so log it
         log.warning("%r failed: %r", request.url.path, error)
     return JSONResponse({"error": http_body(error)["error"], "code": code}, status, http_headers(error))
