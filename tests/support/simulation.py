@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Coroutine, Iterable
 from datetime import timedelta
 from typing import Any, TypeVar
 
 from dbgrains import Cluster, ClusterConfig, Topics, TopicsConfig
+from dbgrains.backends.memory.database import MemoryDatabase
+from dbgrains.testing import virtual_clock
+from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 from dbgrains.testing.simulation.simulation import SimulatedClient, SimulatedMember, Simulation, Stage
 
 T = TypeVar("T")
@@ -61,3 +65,15 @@ def run_on_member(
         return result
 
     return Simulation(stage, seed=seed).run(scenario)
+
+
+def on_memory_database(scenario: Callable[[Cluster, MemoryDatabase], Coroutine[Any, Any, None]], *kinds: Any) -> None:
+    """Run `scenario` in virtual time with one member and its database, whose hooks can fail single operations."""
+
+    async def main() -> None:
+        database = MemoryDatabase(virtual_clock.VirtualClock().wall)
+        async with cluster_of(1, kinds=kinds, site=MemorySite(database), config=ClusterConfig()) as fixture:
+            async with asyncio.timeout(120):
+                await scenario(fixture.members[0], database)
+
+    virtual_clock.run(main())
