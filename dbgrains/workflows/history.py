@@ -172,5 +172,5 @@ class _Reader:
 def _plain(payload: bytes) -> object:
     try:
         return msgspec.msgpack.decode(payload) if payload else None
-    except msgspec.DecodeError:  # a result of type `bytes` is stored unencoded
+    except (msgspec.DecodeError, ValueError, TypeError, RecursionError):  # a `bytes` result is stored unencoded
         return payload

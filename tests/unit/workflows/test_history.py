@@ -1,0 +1,24 @@
+"""The values in a run's history."""
+
+import pytest
+
+from dbgrains import workflow
+from dbgrains.workflows.history import read_history
+from tests.unit.workflows.shop import start
+
+
+@pytest.mark.parametrize(
+    "content",
+    [b"%PDF-1.7", b"\xa1\xff", b"\x81\x80\x00", b"\x91" * 2000],
+    ids=["no msgpack", "invalid string", "unhashable key", "deep nesting"],
+)
+async def test_binary_result_is_shown_as_bytes(cluster, content):
+    async def render() -> bytes:
+        return content
+
+    run = await start(cluster, lambda _: workflow.step("render", render))
+    await run.result()
+
+    (step,) = (await read_history(cluster, run.id, with_values=True)).steps
+
+    assert step.result == content
