@@ -8,11 +8,11 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from dbgrains import ClusterConfig, Grain, State, StateList, StateMap
+from dbgrains import ClusterConfig, Grain, State, StateList, StateMap, StorageUnavailableError
 from dbgrains.management.client.explanation import explain
 from dbgrains.management.client.grain_state import StateView, inspect_state
 from dbgrains.management.client.inspector import Inspector
-from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
+from dbgrains.testing.cluster_fixture import ClusterFixture, MemorySite, cluster_of
 from tests.support.waiting import until
 
 
@@ -126,3 +126,19 @@ async def test_stateless_class_reports_no_state(fixture: ClusterFixture):
     await fixture.client.grain(Door, "front").knock()
 
     assert await state_of(fixture, "door/front") == StateView("Its class declares no state.")
+
+
+async def test_unreadable_field_hides_no_others():
+    async def fail_scans(verb):
+        if verb == "scan":
+            raise StorageUnavailableError("no connection")
+
+    site = MemorySite()
+    async with cluster_of(1, kinds=[Hall], client=True, site=site) as fixture:
+        await fixture.client.grain(Hall, "main").book([7])
+        site.database.on_request = fail_scans
+
+        sold, _, seats, _ = (await state_of(fixture)).states
+
+    assert seats.note == "It cannot be read: no connection"
+    assert sold.value == 1

@@ -9,14 +9,26 @@ from typing import Any
 
 import pytest
 
-from dbgrains import ClusterKind, Grain, GrainCell, Props, Started, State, StateLostError, transaction
+from dbgrains import (
+    ClusterKind,
+    Grain,
+    GrainCell,
+    Props,
+    Started,
+    State,
+    StateLostError,
+    StorageUnavailableError,
+    transaction,
+)
 from dbgrains.backends.memory.database import MemorySnapshot
 from dbgrains.compat.redis_grain_state import RedisGrainState
 from dbgrains.testing.simulation.database import SimulatedDatabase
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
+from tests.simulation.state.ledger import Ledger
 from tests.simulation.support.scenarios import LEASE
 from tests.support.parameters import thorough_after_first
+from tests.support.simulation import on_memory_database
 
 pytestmark = pytest.mark.slow
 
@@ -119,3 +131,26 @@ def test_saving_grain_survives_data_loss(lose, seed):
 
     assert counts == list(range(1, len(counts) + 1))
     assert losses == [(0, 3)]
+
+
+def test_failed_check_is_retried():
+    errors = [StorageUnavailableError("still loading")]
+
+    async def fail_first_read(verb):
+        if verb == "open" and errors:
+            raise errors.pop()
+
+    async def scenario(cluster, database):
+        ledger = cluster.grain(Ledger, "x")
+        await ledger.add("a")
+        before = database.snapshot()
+        await ledger.add("b")
+
+        database.on_request = fail_first_read
+        database.restart(lose_after=before)
+        await asyncio.sleep(3)
+
+        assert not errors
+        assert await ledger.read() == ("a", 1)
+
+    on_memory_database(scenario, Ledger)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import shutil
@@ -234,3 +235,22 @@ def test_uncreatable_directory_is_reported(tmp_path: Path):
 
     with pytest.raises(ConfigError, match="process_lock_folder: cannot make"):
         ProcessLock(tmp_path / "file" / "folder", "shop", OTHER)
+
+
+def test_full_disk_leaves_no_lock(tmp_path, monkeypatch):
+    def no_space(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(os, "pwrite", no_space)
+
+    with pytest.raises(ConfigError, match=r"process_lock_folder: cannot write in .*: No space left"):
+        ProcessLock(tmp_path, "shop", HOLDER)
+    assert not list(tmp_path.iterdir())
+
+
+def test_process_beyond_limit_is_rejected(tmp_path, lock, monkeypatch):
+    monkeypatch.setattr(process_lock, "PROCESSES_MAX", 2)
+
+    with pytest.raises(ConfigError, match=r"all 2 locks in .* are taken"):
+        found_by_newcomer(tmp_path)
+    assert lock.dead() == set()

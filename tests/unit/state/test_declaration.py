@@ -301,3 +301,10 @@ async def test_generic_state_uses_subclass_types(cls: type[Store[Any]], item: An
         await store.add(item)
 
         assert await store.all() == [item] * 3
+
+
+def test_annotation_must_match_declaration():
+    with pytest.raises(ConfigError, match=r"Cart.items: its annotation is <class 'int'>; expected State\[...\]"):
+
+        class Cart(Grain):
+            items: int = State()

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from typing import Any
 
 import pytest
 from structlog.testing import capture_logs
 
 from dbgrains import Cluster, ClusterConfig, Grain, GrainError, Outcome, State, idempotent, transaction
-from dbgrains.errors import StorageUnavailableError
+from dbgrains.errors import SerializationError, StorageUnavailableError
 from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER, KEEP_HEADER, UNSURE_HEADER
+from dbgrains.state.memory import MemoryStateStore
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 
 DAY = timedelta(days=1)
@@ -175,3 +177,40 @@ async def test_weakened_guarantee_warns_once(options, config, method, warning):
     events = [line["event"] for line in logs if "idempotency" in line["event"]]
     assert len(events) == (warning is not None)
     assert all(warning in event for event in events)
+
+
+async def test_unserializable_result_is_applied_once():
+    class Careless(Till, kind="till"):
+        @transaction
+        async def receipt(self) -> Any:
+            self.total.value += 1
+            return object()
+
+    async with Cluster("shop", kinds=[Careless]) as shop:
+        keyed = shop.grain(Careless, "main", idempotency_key="a")
+        with pytest.raises(SerializationError, match="its result cannot be encoded"):
+            await keyed.receipt()
+        await shop.grain(Careless, "main").leave()
+
+        with pytest.raises(GrainError, match=r"was applied earlier.*could not be encoded"):
+            await keyed.receipt()
+        assert await shop.grain(Careless, "main").leave() == 1
+
+
+async def test_changed_result_type_is_applied_once():
+    class Upgraded(Till, kind="till"):
+        @transaction
+        async def report(self, length: int) -> list[str]:
+            return [await super().report(length)]
+
+    old, new = Cluster("shop", kinds=[Till]), Cluster("shop", kinds=[Upgraded])
+    old.states = new.states = MemoryStateStore()
+    async with old:
+        await till(old, "a").report(3)
+
+    async with new:
+        with pytest.raises(GrainError, match="was applied earlier, and was not run again") as caught:
+            await new.grain(Upgraded, "main", idempotency_key="a").report(3)
+
+        assert caught.value.code == "idempotency_result_lost"
+        assert await new.grain(Upgraded, "main").leave() == 1

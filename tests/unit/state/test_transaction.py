@@ -18,6 +18,7 @@ from dbgrains import (
     Grain,
     GrainError,
     Outcome,
+    RedisGrainState,
     State,
     StateError,
     StateList,
@@ -775,3 +776,53 @@ async def test_lost_update_is_logged_once(bank, mistake, expected):
             await asyncio.sleep(5)
 
     assert warnings_in(logs) == expected
+
+
+@in_virtual_time
+async def test_too_many_changes_store_nothing(bank, monkeypatch):
+    async def hold_many(self):
+        self.count.value = 1
+        for number in range(4):
+            await self.holds.put(str(number), 1)
+
+    monkeypatch.setattr("dbgrains.state.block.CHANGES_MAX", 3)
+
+    with pytest.raises(GrainError, match="more than 3 changes in one transaction"):
+        await bank.wallet.decorated(body(hold_many))
+    assert await bank.stored() == (0, 100)
+    assert not await bank.has_record()
+
+
+@in_virtual_time
+async def test_ended_transaction_has_no_connection(bank):
+    async def connect_late(self):
+        async with transaction(self) as tx:
+            self.count.value = 1
+        await tx.connection()
+
+    with pytest.raises(GrainError, match="the transaction is not open"):
+        await bank.run(connect_late)
+    assert await bank.stored() == (1, 100)
+
+
+@in_virtual_time
+async def test_unserializable_mutation_stores_nothing(bank):
+    async def mutate(self):
+        self.count.value = 1
+        self.book.value.lines.append(object())
+
+    with pytest.raises(GrainError, match="book"):
+        await bank.wallet.decorated(body(mutate))
+    assert (await bank.wallet.details())[0] == Book()
+    assert await bank.stored() == (0, 100)
+
+
+@in_virtual_time
+async def test_reload_raises_instead_of_deadlocking(bank):
+    async def reload(self):
+        legacy = RedisGrainState(self.context, int, default=0)
+        async with transaction(self):
+            await legacy.load()
+
+    with pytest.raises(GrainError, match=r"inside a transaction. Call `load\(\)` before it"):
+        await bank.run(reload)

@@ -1,6 +1,8 @@
 """Grains and helpers for the tests of workflows. `Order.script` runs the function that a test deploys."""
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
 
@@ -16,6 +18,8 @@ from dbgrains import (
     transaction,
     workflow,
 )
+from dbgrains.errors import StorageCorruptError
+from dbgrains.state.store_selection import declared_state_store
 from dbgrains.testing.waiting import until
 
 DAY = timedelta(days=1)
@@ -162,3 +166,20 @@ async def code_of(call: Any) -> str:
     with pytest.raises(GrainError) as raised:
         await call
     return raised.value.code
+
+
+@contextmanager
+def unreadable(cluster: Cluster, run: WorkflowRun[Any]) -> Iterator[None]:
+    """Deactivate a run, and fail every attempt to load its state."""
+    store = declared_state_store(cluster)
+    load = store.open
+
+    async def failing(context: Any) -> Any:
+        if str(context.cluster_identity) == run.id:
+            raise StorageCorruptError("bad sector")
+        return await load(context)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(store, "open", failing)
+        crash(cluster, run.id.partition("/")[0])
+        yield

@@ -12,6 +12,7 @@ from dbgrains.workflows.operations.client import RunInspector
 from dbgrains.workflows.operations.messages import ListRuns
 from tests.support.invoices_workflow import Invoice, invoice, rates, tax
 from tests.support.waiting import until
+from tests.unit.workflows.shop import unreadable
 
 
 class Quote(Grain):
@@ -141,3 +142,14 @@ async def test_long_resent_call_is_failing(monkeypatch):
 
         await run.terminate()
         assert await counts(cluster, "ledger.book") == {"cancelled": 1}
+
+
+async def test_unreadable_run_hides_no_others(cluster):
+    damaged, healthy = [await cluster.grain(Quote, name).daily.start() for name in "12"]
+    await cluster.reminders.pass_time(timedelta(minutes=1))
+
+    with unreadable(cluster, damaged):
+        rows = (await RunInspector(cluster, 60).page(ListRuns("quote.daily"))).runs
+
+    assert [(row.id, row.state) for row in rows] == [(damaged.id, "unreadable"), (healthy.id, "waiting")]
+    assert "bad sector" in rows[0].problem

@@ -303,3 +303,53 @@ def test_swapped_parameters_block_run():
 
     Simulation(Stage(kinds=lambda _: versions[-1:], extensions=lambda _: [Reminders()])).run(scenario)
     assert effects == []
+
+
+MISTAKES = {
+    "cannot use `self.context.cluster`": lambda self: self.context.cluster,
+    "cannot use `self.context.token`": lambda self: self.context.token,
+    "cannot use `self.fee`": lambda self: setattr(self, "fee", 0),
+    "argument 'status': Expected `str`": lambda self: self.set_status(5),
+    "a thread cannot be interrupted": lambda _: workflow.options(timeout=5).step("a", lambda: effects.append("a")),
+    "a grain call is never abandoned": lambda self: workflow.options(timeout=5).step("a", self.send_mail),
+    "Call it without `workflow.step`": lambda self: workflow.step("a", self.part, 0),
+    "workflow.wait: name": lambda _: workflow.wait(""),
+    "call_id is only available inside": lambda _: workflow.call_id,
+    "create tasks with `asyncio.create_task`": lambda _: asyncio.Task(workflow.step("a", note, "a")),
+}
+
+
+@pytest.mark.parametrize("message", MISTAKES)
+async def test_blocked_run_names_mistake(cluster, message):
+    run = await start(cluster, MISTAKES[message])
+
+    with pytest.raises(WorkflowBlockedError, match=message):
+        await run.result()
+    assert effects == []
+
+
+async def test_changed_result_type_blocks_until_reverted(cluster):
+    async def as_string() -> str:
+        return await note("A1")
+
+    async def as_number() -> int:
+        return await note(1)
+
+    async def script(_):
+        seat = await workflow.step("book", deployed["book"])
+        await workflow.wait("go")
+        return seat
+
+    deployed["book"] = as_string
+    run = await start(cluster, script)
+    await reaches(run, "waiting")
+    await evict(cluster)
+
+    deployed["book"] = as_number
+    await run.signal("go")
+    with pytest.raises(WorkflowBlockedError, match="result of step 'book' no longer has its type"):
+        await run.result()
+    deployed["book"] = as_string
+    await run.retry()
+
+    assert (await run.result(), effects) == ("A1", ["A1"])

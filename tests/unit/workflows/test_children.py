@@ -4,8 +4,9 @@ import asyncio
 
 import pytest
 
-from dbgrains import workflow
-from tests.unit.workflows.shop import DAY, Order, code_of, deployed, effects, note, reaches
+from dbgrains import Cluster, workflow
+from dbgrains.testing import virtual_clock
+from tests.unit.workflows.shop import DAY, Order, code_of, deployed, effects, note, reaches, unreadable
 
 
 def child_of(cluster):
@@ -143,3 +144,38 @@ async def test_step_starting_own_run_gets_it(cluster):
     run = await start_parent(cluster, lambda _: workflow.step("start", start_again))
 
     assert await run.result() == run.id
+
+
+def test_result_is_retained_for_unreadable_parent():
+    async def scenario():
+        async with Cluster("shop", kinds=[Order]) as cluster:
+            parent = await start_parent(cluster)
+
+            with unreadable(cluster, parent):
+                await cluster.reminders.pass_time(8 * DAY)
+            await asyncio.sleep(60)  # the backoff after a failed activation
+
+            assert await code_of(child_of(cluster).run.status()) == "run_not_found"
+            assert await read_by(parent) == 1
+
+    virtual_clock.run(scenario())
+
+
+async def test_deleted_parent_retains_no_result(cluster):
+    parent = await start_parent(cluster)
+    await parent.terminate()
+    await parent.delete()
+
+    await cluster.reminders.pass_time(8 * DAY)
+
+    assert not await jobs_of_child(cluster)
+
+
+async def test_parent_beyond_watcher_limit_gets_result(cluster, monkeypatch):
+    monkeypatch.setattr("dbgrains.workflows.run_grain.WATCHERS_MAX", 1)
+    parents = [await start_parent(cluster, lambda self: child_of(self.context)(1), name) for name in "ab"]
+
+    await cluster.reminders.pass_time(DAY)
+
+    assert [await parent.result() for parent in parents] == [1, 1]
+    assert effects == [1]

@@ -6,6 +6,7 @@ import pytest
 
 from dbgrains import (
     Cluster,
+    ConfigError,
     GrainError,
     workflow,
 )
@@ -88,3 +89,13 @@ async def test_workflow_signals_another_run(cluster):
     await run.signal("go")
 
     assert await run.result() == "label 17"
+
+
+async def test_unserializable_value_leaves_key_unused(cluster):
+    run = await start(cluster, lambda _: workflow.wait("item"))
+
+    with pytest.raises(ConfigError, match="signal 'item': its value"):
+        await run.signal("item", object(), key="once")
+    await run.signal("item", "tea", key="once")
+
+    assert await run.result() == "tea"

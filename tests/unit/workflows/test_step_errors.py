@@ -1,5 +1,6 @@
 """The copy of a step's error that its workflow gets."""
 
+import asyncio
 import io
 import traceback
 from types import SimpleNamespace
@@ -54,3 +55,25 @@ def test_only_unprintable_copy_has_subclass():
 
     assert has_recorded_class(decode_failure(record), record)
     assert type(decode_failure(encode_failure(URLError("slow")))) is URLError
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        (SystemExit(2), "RuntimeError: step 'ship' raised SystemExit(2)"),
+        (asyncio.CancelledError(), "RuntimeError: step 'ship' raised CancelledError()"),
+        (TimeoutError("the carrier is slow"), "TimeoutError: the carrier is slow"),
+    ],
+    ids=["exit", "cancellation", "timeout"],
+)
+async def test_own_interruption_fails_only_the_step(cluster, error, expected):
+    async def ship():
+        raise error
+
+    async def script(_):
+        try:
+            await workflow.options(attempts=1).step("ship", ship)
+        except (RuntimeError, TimeoutError) as copy:
+            return f"{type(copy).__name__}: {copy}"
+
+    assert await (await start(cluster, script)).result() == expected

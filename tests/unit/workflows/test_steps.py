@@ -262,3 +262,17 @@ async def test_non_callable_step_gives_hint(cluster):
 
     with pytest.raises(WorkflowBlockedError, match="expected a function"):
         await run.result()
+
+
+async def test_step_times_out_while_awaiting_run(cluster):
+    child = await cluster.grain(Order, "child").part.start(1)
+
+    async def await_child():
+        return await child.result()
+
+    run = await start(cluster, lambda _: workflow.options(attempts=1, timeout=0.01).step("wait", await_child))
+
+    with pytest.raises(GrainError, match="step 'wait' was cancelled after its timeout"):
+        await run.result()
+    await cluster.reminders.pass_time(DAY)
+    assert await child.result() == 1

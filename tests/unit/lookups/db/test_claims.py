@@ -362,3 +362,88 @@ def test_finds_are_batched():
         assert len(calls(member, "lookup")) == 1
 
     run_with_member(scenario)
+
+
+class FaultyAsker:
+    is_waiting = True
+
+    def admitted(self, _):
+        raise RuntimeError("bug")
+
+    refused = admitted
+
+
+def test_faulty_result_handler_keeps_record(caplog):
+    """The handler may have activated the grain before it raised."""
+
+    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+        member.lookup.ask(identity("x"), FaultyAsker())
+
+        assert isinstance(await member.lookup.admit(identity("y")), Granted)
+        await asyncio.sleep(0.1)
+        assert cluster.record("x").owner == member.id
+        assert "claim result handler failed" in caplog.text
+
+    run_with_member(scenario)
+
+
+def test_faulty_error_handler_spares_other_callers(caplog):
+    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+        member.wire.losing.add("claim")
+        member.lookup.ask(identity("x"), FaultyAsker())
+
+        with pytest.raises(StorageUnavailableError, match="had no answer"):
+            await member.lookup.admit(identity("x"))
+        assert "claim error handler failed" in caplog.text
+
+    run_with_member(scenario)
+
+
+def test_faulty_release_callback_spares_batch(caplog):
+    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+        first, second = [await member.lookup.admit(identity(name)) for name in "xy"]
+
+        member.lookup.give_back(identity("x"), first.token, lambda: 1 / 0)
+        await member.lookup.release(identity("y"), second.token)
+
+        assert cluster.record("x") is cluster.record("y") is None
+        assert "release callback failed" in caplog.text
+
+    run_with_member(scenario)
+
+
+def test_skipped_release_allows_new_claim(monkeypatch):
+    monkeypatch.setattr(claims_module, "RELEASES_WAITING_MAX", 1)
+
+    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+        tokens = {name: (await member.lookup.admit(identity(name))).token for name in "xy"}
+
+        await asyncio.gather(*(member.lookup.release(identity(name), token) for name, token in tokens.items()))
+
+        assert (cluster.record("x"), cluster.record("y").token) == (None, tokens["y"])
+        assert (await member.lookup.admit(identity("y"))).token > tokens["y"]
+
+    run_with_member(scenario, calls_wait=False)
+
+
+def test_retry_fails_on_full_queue(monkeypatch):
+    monkeypatch.setattr(claims_module, "QUEUED_REQUESTS_MAX", 1)
+
+    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+        member.wire.losing.add("claim")
+        first = asyncio.create_task(member.lookup.admit(identity("x")))
+        await cluster.until(lambda: calls(member, "claim"))
+        member.wire.losing.clear()
+        member.wire.answers_after_s["claim"] = 2 * LEASE.storage_timeout_s
+
+        others = []
+        while not first.done():
+            others.append(asyncio.create_task(member.call(f"y{len(others)}")))
+            await asyncio.sleep(0.01)
+        await asyncio.gather(*others)
+
+        with pytest.raises(OverloadedError, match="the queue is full"):
+            await first
+        assert await member.call("x") == "ok"
+
+    run_with_member(scenario, calls_wait=False)

@@ -248,3 +248,8 @@ def test_start_does_not_change_settings():
         assert before == member.lookup.settings == "lookup=db"
 
     virtual_clock.run(scenario())
+
+
+async def test_unstarted_lookup_locates_nothing():
+    with pytest.raises(ClusterNotRunningError, match="is not started; start the cluster"):
+        await DbIdentityLookup(MemoryIdentityStorage()).locate(identity("x"), frozenset())

@@ -170,3 +170,24 @@ def test_validator_changes_are_not_reverted():
 
     assert after_a_visit(Strict, Loose, Loose(tags=["bad", "a"]), lambda _: Strict(tags=["b"])).tags == ["b"]
     assert after_a_visit(Strict, Loose, Loose(roles={"Admin": 1}), lambda _: Strict(roles={})).roles == {}
+
+
+def test_preserved_with_unhashable_annotation():
+    old = Annotated[OldLine, {"doc": "a line"}]
+
+    assert after_a_visit(old, Line, Line("tea", 1, True), lambda line: replace(line, count=2)) == Line("tea", 2, True)
+
+
+@pytest.mark.parametrize("stored", [{}, {OldLine("jam"): 1}], ids=["new key", "stored key"])
+def test_object_keys_keep_only_known_fields(stored):
+    """A known limitation: such a value cannot be decoded as plain data, which the merge needs."""
+    counts, added = dict[OldLine, int], {OldLine("nut"): 2}
+
+    line, seen = after_a_visit(
+        tuple[OldLine, counts],
+        tuple[Line, counts],
+        (Line("tea", 3, True), stored),
+        lambda old: (old[0], old[1] | added),
+    )
+
+    assert (line, seen) == (Line("tea", 3), stored | added)

@@ -14,6 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dbgrains import ConfigError, State
 from dbgrains.errors import StorageCorruptError, StorageUnavailableError
 from dbgrains.state.encoding import versioned as codecs
 from dbgrains.state.encoding.keys import KeyCodec
@@ -258,3 +259,30 @@ def test_key_may_have_1024_bytes():
     assert keys.decode(keys.encode(longest)) == longest
     with pytest.raises(ValueError, match=r"\.\.\. has 1,025 bytes; expected at most 1,024"):
         keys.encode(longest + "x")
+
+
+def test_async_upgrade_is_rejected():
+    async def upgrade(old: Name1) -> Name2:
+        return split(old)
+
+    with pytest.raises(ConfigError, match="for version 1; expected a plain function"):
+        State(Name2, upgrade=upgrade)
+
+
+def test_upgrade_needs_no_signature():
+    assert codec(int, upgrade=int).decode(codec(str).encode("17")) == 17
+
+
+def test_unknown_upgrade_type_gets_plain_data():
+    def upgrade(old: Nowhere) -> dict[str, str]:  # noqa: F821
+        return split_to_dict(old)
+
+    assert codec(Name2, upgrade=upgrade).decode(codec(Name1).encode(Name1("Ada Lovelace"))) == Name2("Ada", "Lovelace")
+
+
+def test_failed_later_upgrade_reports_first_error():
+    """The fallback to the unconverted value fails too, with a TypeError."""
+    upgrade = codec(Name3, upgrade={1: split, 2: lambda old: old["title"]})
+
+    with pytest.raises(StorageCorruptError, match="could not be upgraded to version 3: KeyError"):
+        upgrade.decode(codec(Name1).encode(Name1("Ada Lovelace")))

@@ -12,11 +12,12 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from dbgrains import Cluster, ClusterStateError, ConfigError, DbIdentityLookup, Grain, State, SyncCluster
+from dbgrains import Cluster, ClusterStateError, ConfigError, DbgrainsError, DbIdentityLookup, Grain, State, SyncCluster
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.interfaces.state_index import IndexedStore, PagedIndexStore
 from dbgrains.state.memory import MemoryStateStore
 from dbgrains.state.search import finder
+from dbgrains.state.search.find import FindTyped, find_typed
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of, open_storage
 
 
@@ -305,3 +306,17 @@ def test_exhausted_sync_search_warns_once():
         assert [len(list(search)) for _ in range(3)] == [1, 0, 0]
 
     assert sum("finished search" in line["event"] for line in logs) == 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "condition", "message"),
+    [
+        ("chat", "active", "is not a condition: expected STATE=VALUE"),
+        ("chat", "title=a", "'title' has no index. States of Chat with an index: active"),
+        ("room", "active=1", "does not host kind 'room'"),
+    ],
+)
+async def test_invalid_operator_search_is_explained(kind, condition, message):
+    async with Cluster("chats", kinds=[Chat]) as cluster:
+        with pytest.raises(DbgrainsError, match=message):
+            await find_typed(cluster, FindTyped(kind, [condition], count=10))

@@ -390,3 +390,35 @@ def test_bad_time_format_gives_example(cls: type):
 def test_number_encoding_is_stable(number, stored):
     """With another one, searches would miss the grains that an earlier release has indexed."""
     assert IndexCodec("Order.total", int).encode(number) == bytes.fromhex(stored)
+
+
+def test_naive_datetime_is_rejected():
+    class Invoice(Grain):
+        due: State[datetime.datetime | None] = State(index=True)
+
+    with pytest.raises(ValueError, match=r"Invoice.due: .* cannot be indexed: it has no time zone"):
+        _ = Invoice.due < day(0).replace(tzinfo=None)
+
+
+async def test_build_skips_unindexable_value():
+    old, new = Cluster("orders", kinds=[EarlierOrder]), Cluster("orders", kinds=[Order])
+    old.states = new.states = MemoryStateStore()
+    async with old:
+        await old.grain(EarlierOrder, "long").fill("x" * 2000, None)
+        await old.grain(EarlierOrder, "short").fill("x", None)
+
+    async with new:
+        assert [one async for one in new.find(Order, Order.status.startswith("x"))] == [new.grain(Order, "short")]
+        assert await new.find(Order).count() == 2
+
+
+async def test_build_needs_an_index():
+    async with Cluster("halls", kinds=[Hall]) as cluster:
+        with pytest.raises(ClusterStateError, match="has neither listed=True nor index=True"):
+            await add_to_indexes(cluster, AddToIndexes("hall"))
+
+
+async def test_newer_client_cannot_search_missing_index():
+    async with cluster_of(1, kinds=[EarlierOrder], client=True) as site:
+        with pytest.raises(ClusterStateError, match="has a version of their class without this index"):
+            await site.client.find(Order, Order.status == "paid").count()
