@@ -212,12 +212,12 @@ class Lines(StringIO):
 def test_exporter_gets_final_metrics(caplog: pytest.LogCaptureFixture):
     lines = Lines()
     exporter = ConsoleMetricExporter(lines, formatter=lambda data: data.to_json(indent=None) + "\n")
-    provider = MeterProvider([PeriodicExportingMetricReader(exporter, export_interval_millis=20)])
+    provider = MeterProvider([PeriodicExportingMetricReader(exporter)])
 
     async def main() -> None:
         async with Cluster("shop", kinds=[Cart]) as cluster:
             observe(cluster, provider)
-            await until(lambda: any("dbgrains.members" in found for found in lines.collections()))
+            await asyncio.to_thread(provider.force_flush)
             await cluster.grain(Cart, "1").add()
 
     with caplog.at_level(logging.WARNING):
@@ -227,8 +227,7 @@ def test_exporter_gets_final_metrics(caplog: pytest.LogCaptureFixture):
     first, *_, last = (found for found in lines.collections() if found)
     assert {"dbgrains.members", "dbgrains.turn_longest_seconds", "dbgrains.mailbox_messages"} <= first.keys()
     assert sum(point["value"] for point in last["dbgrains.activations_started"]) == 1  # type: ignore[misc]
-    # The reader's thread begins before its provider exists, and says so on a slow machine.
-    assert not [record for record in caplog.records if "until it is registered" not in record.getMessage()]
+    assert not caplog.records
 
 
 async def test_available_before_start_and_after_leave():
