@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import gc
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import cache
@@ -60,6 +61,7 @@ class Source:
 @cache
 def syntax_nodes(path: Path) -> list[ast.AST]:
     """Parse a file, and return all its nodes, the module first."""
+    gc.freeze()  # or the collector would traverse the cached trees repeatedly
     return list(ast.walk(ast.parse(path.read_text(encoding="utf-8"), str(path))))
 
 
