@@ -13,6 +13,7 @@ import random
 import subprocess
 import sys
 import tempfile
+from contextlib import suppress
 from pathlib import Path
 
 RERUNS_MAX = 10
@@ -63,7 +64,11 @@ def last_failed(cache: str) -> set[str]:
 
 
 def run(*arguments: str) -> int:
-    return subprocess.run([sys.executable, "-m", "pytest", "--quiet", *arguments], check=False).returncode
+    """Run pytest. It also receives Ctrl-C, and `subprocess.run` would kill it before it has stopped its servers."""
+    process = subprocess.Popen([sys.executable, "-m", "pytest", "--quiet", *arguments])
+    while True:
+        with suppress(KeyboardInterrupt):
+            return process.wait()
 
 
 if __name__ == "__main__":

@@ -32,7 +32,7 @@ def run(folder: Path, files: dict[str, str], *arguments: str) -> tuple[int, str]
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(text, encoding="utf-8")
     command = [sys.executable, "-P", ROOT / "tests" / "__main__.py", "--workers", "0", *arguments]
-    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=150, check=False)
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=150, process_group=0)
     return done.returncode, done.stdout
 
 
@@ -60,6 +60,32 @@ def test_unreached_rerun_stays_failed(tmp_path: Path):
     code, _ = run(tmp_path, {"test_a.py": f"import os\n{exits}", "test_b.py": broken}, "--thorough")
 
     assert code == 1
+
+
+def test_ctrl_c_waits_for_teardown_and_reports_failures(tmp_path: Path):
+    tests = """
+import os, signal, time
+import pytest
+
+@pytest.fixture
+def server():
+    yield
+    time.sleep(1)  # longer than `subprocess.run` waits before it kills
+    open("stopped", "w").close()
+
+def test_broken():
+    assert False
+
+def test_interrupted(server):
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
+    os.killpg(0, signal.SIGINT)
+"""
+
+    code, output = run(tmp_path, {"test_a.py": tests})
+
+    assert code == pytest.ExitCode.INTERRUPTED
+    assert (tmp_path / "stopped").exists()
+    assert "FAILED test_a.py::test_broken" in output
 
 
 def test_quick_tier_runs_smoke_and_groups_skips(tmp_path: Path):
