@@ -22,7 +22,7 @@ from dbgrains import (
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.backends.postgres.state import PostgresStateStore
 from dbgrains.testing.cluster_fixture import cluster_of
-from dbgrains.testing.postgres_server import PostgresServer
+from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import RedisServer
 
 
@@ -88,6 +88,8 @@ class Till(Grain):
 @pytest.mark.thorough
 @pytest.mark.parametrize("database", ["redis", "postgres"])
 async def test_cross_thread_database_use_is_rejected(database):
+    if database == "postgres" and binaries() is None:
+        pytest.skip("PostgreSQL is not installed")
     with RedisServer() if database == "redis" else PostgresServer() as server:
         is_redis = database == "redis"
         options = {"redis": server.url} if is_redis else {"extensions": [PostgresStateStore(server.dsn)]}
