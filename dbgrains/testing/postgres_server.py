@@ -16,6 +16,12 @@ from typing import Any, Final, Self
 
 _SETTINGS: Final = ("fsync=off", "listen_addresses=", "max_connections=50", "shared_buffers=16MB")
 
+_WATCHDOG: Final = 'read -r _; "$0/pg_ctl" -D data -m immediate -w stop; rm -rf "$1"'
+"""A `/bin/sh -c` script that stops and deletes the server after a line of input, or when this process dies.
+
+`pg_ctl` starts a daemon, which would otherwise outlive a test run that is interrupted or times out.
+"""
+
 
 def binaries() -> Path | None:
     """Return the directory of the PostgreSQL binaries, or None if they are not installed."""
@@ -27,7 +33,7 @@ def binaries() -> Path | None:
 
 
 class PostgresServer:
-    """A PostgreSQL server that runs for the duration of a `with` block."""
+    """A PostgreSQL server that runs for the duration of a `with` block, or until this process dies."""
 
     def __init__(self, *, settings: Sequence[str] = ()) -> None:
         """`settings` override the defaults, which favor speed over durability: `settings=["fsync=on"]`."""
@@ -65,10 +71,29 @@ class PostgresServer:
     def __enter__(self) -> Self:
         if self.as_user:
             shutil.chown(self._home, "postgres", "postgres")
-        self._run("initdb", "-D", "data", "-U", "postgres", "-A", "trust", "-N")
-        self.start()
+        self._watchdog: subprocess.Popen[Any] = subprocess.Popen(
+            ["/bin/sh", "-c", _WATCHDOG, str(binaries()), self._home],
+            cwd=self._home,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,  # Ctrl-C must not reach it
+            **self.as_user,
+        )
+        try:
+            self._run("initdb", "-D", "data", "-U", "postgres", "-A", "trust", "-N")
+            self.start()
+        except BaseException:
+            self._delete()
+            raise
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.stop(crashes=True)
-        shutil.rmtree(self._home, ignore_errors=True)
+        try:
+            self.stop(crashes=True)
+        finally:
+            self._delete()
+
+    def _delete(self) -> None:
+        self._watchdog.communicate(b"\n")
+        shutil.rmtree(self._home, ignore_errors=True)  # the user `postgres` may lack the permission
