@@ -37,8 +37,7 @@ test-all: test  ## also run slow tests, real-time fault tests, other servers, up
 	@$(BIN)/python -m tests $(WORKERS:%=--workers %) --thorough
 
 coverage: $(VENV)/.dev  ## measure the branch coverage of `make test`; ARGS="--thorough --cov-append" then adds the other tests
-	@$(BIN)/python -m tests $(WORKERS:%=--workers %) --cov=$(COVER) --cov-report=term --cov-report=html \
-	    $(or $(ARGS),-m "not thorough" --hypothesis-profile quick)
+	@$(BIN)/python -m tests $(WORKERS:%=--workers %) --cov=$(COVER) --cov-report=term --cov-report=html $(ARGS)
 
 lint: $(VENV)/.dev $(VENV)/.node-tools  ## check style, format, types and import contracts
 	$(BIN)/ruff check .

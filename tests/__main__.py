@@ -38,7 +38,8 @@ def main(arguments: list[str]) -> int:
 
     if options.thorough:
         return run_and_rerun(parallel, ["-m", "thorough or hypothesis", f"--hypothesis-seed={seed}", *selection])
-    selection = selection or ["-m", "not thorough", "--hypothesis-profile", "quick"]
+    if not any(Path(argument.partition("::")[0]).exists() for argument in selection):  # a path selects both tiers
+        selection = ["-m", "not thorough", "--hypothesis-profile", "quick", *selection]
     return run_and_rerun(parallel, selection) if options.rerun else run(*parallel, *selection)
 
 

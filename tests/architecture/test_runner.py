@@ -116,6 +116,6 @@ def test_only_the_thorough_tier_imports_thorough_files(tmp_path: Path):
         "tests/chaos/test_unmarked.py": test,
     }
 
-    assert "1 passed" in run(tmp_path, files)[1]
+    assert "1 passed" in run(tmp_path, files, "-x")[1]
     assert not (tmp_path / "imported").exists()
     assert "4 passed" in run(tmp_path, files, "--thorough")[1]
