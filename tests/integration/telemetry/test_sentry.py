@@ -11,7 +11,7 @@ import structlog
 from sentry_sdk.integrations.logging import LoggingIntegration
 from sentry_sdk.transport import Transport
 
-from dbgrains import Cluster, DbgrainsError, Grain, GrainError, NonRetryableError, SerializationError, workflow
+from dbgrains import Cluster, ClusterConfig, DbgrainsError, Grain, GrainError, NonRetryableError, SerializationError, workflow
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from tests.support.waiting import until
 
@@ -175,8 +175,10 @@ async def test_bug_is_one_event_with_its_stack(events, cluster, place):
 
 @pytest.mark.thorough
 async def test_bugs_are_reported_on_postgres(events, postgres):
+    config = ClusterConfig(request_timeout_s=40)  # the quarantine uses up most of the default
+
     async def run(place):
-        async with Cluster(place, kinds=[Shop], postgres=postgres, postgres_connections=3) as cluster:
+        async with Cluster(place, kinds=[Shop], postgres=postgres, postgres_connections=3, config=config) as cluster:
             await provoke(cluster, place)
             await until(lambda: len(events) >= len(PLACES), timeout=timedelta(seconds=40))
 
