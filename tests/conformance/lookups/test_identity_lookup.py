@@ -14,7 +14,7 @@ from dbgrains.testing.conformance.lookup_changes import LookupChanges
 from dbgrains.testing.fake_consul import FakeConsul
 from dbgrains.testing.redis_server import RedisServer
 from tests.conformance.support.consul_site import ConsulSite
-from tests.conformance.support.redis_site import RedisSite
+from tests.support.redis_site import RedisSite
 
 pytestmark = pytest.mark.slow
 

@@ -8,8 +8,6 @@ from dbgrains.testing.conformance.cluster_provider import ClusterProviderConform
 from dbgrains.testing.redis_server import RedisServer
 from tests.conformance.support.provider_factories import FakeProviderFactory, ServerProviderFactory
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.thorough
 class TestFakeRedis(ClusterProviderConformance):

@@ -11,7 +11,16 @@ import structlog
 from sentry_sdk.integrations.logging import LoggingIntegration
 from sentry_sdk.transport import Transport
 
-from dbgrains import Cluster, ClusterConfig, DbgrainsError, Grain, GrainError, NonRetryableError, SerializationError, workflow
+from dbgrains import (
+    Cluster,
+    ClusterConfig,
+    DbgrainsError,
+    Grain,
+    GrainError,
+    NonRetryableError,
+    SerializationError,
+    workflow,
+)
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from tests.support.waiting import until
 
