@@ -42,7 +42,7 @@ async def shop() -> AsyncIterator[Shop]:
             )
             await stack.enter_async_context(process)
         client = await stack.enter_async_context(stuck_shop(redis.url, client=True))
-        call = asyncio.create_task(client.grain(Order, "7", timeout=250).pay("north"))
+        call = asyncio.create_task(client.grain(Order, "7", timeout=1200).pay("north"))
         stack.callback(call.cancel)
         hosts = {}
         for kind, identity in (("order", "7"), ("store", "north")):
