@@ -47,6 +47,7 @@ async def _serve(address: Address, port: int, *, actions: bool, states: bool) ->
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             listener.bind((LOOPBACK, port))
+            listener.listen()  # before the URL is printed, so that it works at once
         except OSError as error:
             raise ConfigError(
                 f"port {port} of {LOOPBACK} cannot be used: {error.strerror}; choose another: --port 0"
