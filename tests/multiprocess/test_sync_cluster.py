@@ -104,6 +104,7 @@ def test_calls_survive_interrupts_anywhere():
             if other.is_alive():
                 print("hangs", flush=True)
                 import os; os._exit(0)
+        shop.close()  # an interrupted call may still print
         print("steps", step)
     """)
 

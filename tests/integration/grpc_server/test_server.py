@@ -422,6 +422,7 @@ async def test_shutdown_ends_running_calls(served, kitchen):
         await long
     assert caught.value.code() is grpc.StatusCode.ABORTED  # not UNAVAILABLE: it may have run
     await leaving
+    watch.cancel()
 
 
 async def test_reflection_lists_only_exposed_services(served):

@@ -240,7 +240,7 @@ async def has_ended(subscription: Subscription) -> bool:
 async def test_stuck_grain_is_found_and_deactivated():
     async with EmbeddedRedis() as redis, Cluster("shop", kinds=[Subscription], redis=redis.url) as cluster:
         await cluster.grain(Subscription, "ada", timeout=30).has_failed()
-        hanging = asyncio.create_task(cluster.grain(Subscription, "ada", timeout=60).hang())
+        hanging = asyncio.create_task(cluster.grain(Subscription, "ada", timeout=170).hang())
 
         code, _, errors = await run(
             "call", "subscription/ada", "has_failed", "--redis", redis.url, "--cluster", "shop", "--timeout", "1"
