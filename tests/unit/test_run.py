@@ -83,13 +83,13 @@ async def test_signal_handlers_are_restored(cluster: Cluster):
 
 
 async def noticed() -> None:
-    """The handler that is set now has been put behind ours."""
+    """Wait until our signal handler is reinstalled in front of the current one."""
     set_now = signal.getsignal(signal.SIGTERM)
     await until(lambda: signal.getsignal(signal.SIGTERM) is not set_now)
 
 
 async def test_server_drains_before_member_leaves(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
-    """As uvicorn does it: handlers of its own while it serves, and the signal once more at its end."""
+    """Like uvicorn, the server installs its own handlers while it serves, and raises the signal again on exit."""
     monkeypatch.setattr(signals, "CHECK_INTERVAL_S", 0.01)
     told, finished = asyncio.Event(), asyncio.Event()
     ready: list[bool] = []

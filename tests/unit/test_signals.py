@@ -29,7 +29,7 @@ SetHandler = Callable[[signal.Signals, Callable[[int], object]], None]
 
 @pytest.fixture(params=["asyncio", "uvloop"])
 def on_loop(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Runner]:
-    """Runs a coroutine on a loop of this kind; the process's handlers are as before afterwards."""
+    """Run a coroutine on this kind of event loop, and restore the process's signal handlers afterwards."""
     monkeypatch.setattr(signals, "CHECK_INTERVAL_S", 0.01)
     before = {number: signal.getsignal(number) for number in (OURS, OTHER)}
 
@@ -52,7 +52,7 @@ def by_loop(number: signal.Signals, handler: Callable[[int], object]) -> None:
 
 
 async def put_behind() -> None:
-    """The handler that is set now is behind ours again."""
+    """Wait until our signal handler is reinstalled in front of the current one."""
     set_now = signal.getsignal(OURS)
     await until(lambda: signal.getsignal(OURS) is not set_now)
 
@@ -119,7 +119,7 @@ def test_chained_handler_reaches_server(on_loop: Runner):
 
 
 def test_restored_handler_is_no_replacement(on_loop: Runner):
-    """A web server sets its handlers while it serves, and puts back what it found."""
+    """A web server installs its handlers while it serves, and then restores the previous ones."""
 
     async def scenario() -> None:
         with FirstHandler((OURS,), lambda _: None) as handler:

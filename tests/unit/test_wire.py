@@ -25,7 +25,7 @@ def test_generated_code_is_current(tmp_path: Path):
     fresh = FileDescriptorSet.FromString(out.read_bytes()).file[0]
     for message in fresh.message_type:
         for field in message.field:
-            field.ClearField("json_name")  # a generator leaves out what follows from the name
+            field.ClearField("json_name")  # generated code omits it if it can be derived from the name
     committed = FileDescriptorProto.FromString(remote_pb2.DESCRIPTOR.serialized_pb)
 
     assert committed == fresh, "run: make protos"

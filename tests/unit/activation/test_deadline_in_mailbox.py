@@ -62,7 +62,7 @@ async def test_call_expired_in_queue_did_not_start(cluster: Cluster, first: str)
 
 
 async def test_call_cancelled_behind_reader_never_starts(cluster: Cluster) -> None:
-    """One of so many calls lets the event loop go on, and is cancelled just then."""
+    """One of these calls exhausts the inline budget, and is cancelled while it yields to the event loop."""
     account = cluster.grain(Account, "x")
     for _ in range(INLINE_BUDGET + 1):
         begun.clear()
@@ -105,7 +105,7 @@ async def test_duplicate_key_reports_first_calls_outcome(cluster: Cluster, first
 
 
 async def lose_grant_while_a_call_waits(cluster: Cluster, method: str) -> asyncio.Task[None]:
-    """Return the call, which waits behind a reader when the activation is dropped."""
+    """Return a call that is queued behind a reader when the activation is dropped."""
     account = cluster.grain(Account, "x")
     reading = asyncio.create_task(account.read())
     await until(lambda: begun == ["read"])

@@ -15,7 +15,7 @@ from tests.unit.support.actors import Diary
 
 @pytest_asyncio.fixture
 async def system(seed: int) -> AsyncIterator[ActorSystem]:
-    """Stopped, and checked to have left nothing, at the end of the test."""
+    """An actor system that is shut down and checked for leaks after the test."""
     system = ActorSystem("test", ActorSystemConfig(seed=seed, stop_timeout_s=2.0))
     yield system
     await system.shutdown()
@@ -25,7 +25,7 @@ async def system(seed: int) -> AsyncIterator[ActorSystem]:
 
 @pytest.fixture
 def interruptible() -> Iterator[None]:
-    """SIGINT raises KeyboardInterrupt, also where tests run in the background of a shell, which ignores it."""
+    """Make SIGINT raise KeyboardInterrupt, even in a shell's background job, where the signal is ignored."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
     signal.signal(signal.SIGINT, before)

@@ -28,7 +28,7 @@ class Lease:
 
 
 def fenced(system: ActorSystem, receive: Callable[[Context], Any], fence: Fence) -> ActorCell:
-    """A started cell behind `fence`, hosted as another layer would."""
+    """Return a started cell guarded by `fence`, hosted as a higher layer would host it."""
     cell = ActorCell(system, Props.from_function(receive), system.registry.next_id(), fence=fence)
     system.registry.add(cell.id, cell)
     cell.start()

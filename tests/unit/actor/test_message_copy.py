@@ -204,7 +204,7 @@ class TestCopied:
     @pytest.mark.parametrize("leaf", [(), []], ids=["fixed", "changing"])
     def test_shared_part_is_visited_once(self, leaf: Any):
         tree: Any = (leaf,)
-        for _ in range(60):  # 2 ** 60 ways lead to the leaf
+        for _ in range(60):  # 2 ** 60 paths lead to the leaf
             tree = (tree, tree)
 
         copy = copied(tree)
@@ -279,7 +279,7 @@ class Keeper:
 
 
 def _from_an_actor(send: Callable[[Context, PID, object], Any]) -> Callable[[ActorSystem, PID, object], Any]:
-    """Send in the turn of an actor, which begins at once."""
+    """Wrap `send` so that it runs in an actor's turn, which starts inline."""
 
     def from_an_actor(system: ActorSystem, target: PID, message: object) -> Any:
         sent: list[Any] = []

@@ -51,7 +51,7 @@ async def passing_layer(context: Any, next: Callable[[Any], object]) -> object:
 
 
 async def run(receive: Any, handling: Handling) -> tuple[object, list[str]]:
-    """Run a handler like a turn does; returns the result and what the handler noted."""
+    """Run a handler as a turn does. Return its result and the events that it recorded."""
     noted: list[str] = []
     result = receive(noted)
     if handling is Handling.MAY_WAIT:

@@ -162,7 +162,7 @@ class Node:
         self.former_children: set[PID] = set()
         """A restart stops them without a `Terminated`."""
         predecessor = forest.nodes.get(self.id)
-        if predecessor is not None:  # what a restarted actor watches, it goes on watching
+        if predecessor is not None:  # a restarted actor keeps its watches
             self.watched = predecessor.watched
             self.former_children = {pid for pid in self.watched if forest.parents.get(pid.id) == self.id}
         forest.nodes[self.id] = self
@@ -307,7 +307,7 @@ def _lives(system: ActorSystem, pid: PID) -> bool:
 
 
 async def _outsider(forest: ActorForest, name: str, steps: int) -> None:
-    """A task outside: sends, asks, stops, restarts; moves the fences."""
+    """Send, request, stop, restart and change the fences, from a task outside any actor."""
     system, random = forest.system, forest.random
     for _ in range(steps):
         target = forest.some_pid()
@@ -357,7 +357,7 @@ async def test_invariants_hold_under_random_operations(seed: int, offset: int) -
         fence.extend(float("inf"))
     forest.is_calm = True
     await until(lambda: _at_rest(forest), 10.0)
-    await _pause(5)  # an answer that is there still has to wake the task that asked
+    await _pause(5)  # a response that has arrived must still wake the requesting task
 
     context = f"seed {seed}"
     unanswered: list[object] = [request for request in forest.requests if not request.done()]

@@ -47,7 +47,7 @@ async def test_callback_keeps_message_sender_and_headers(system: ActorSystem) ->
     pid = spawn(system, actor)
     first = system.root.request_future(pid, "one", headers={"key": "1"})
     second = system.root.request_future(pid, "two", headers={"key": "2"})
-    assert await system.root.request_async(pid, "between") == "between"  # other turns run meanwhile
+    assert await system.root.request_async(pid, "between") == "between"  # other turns run during the wait
     actor.future.set_result("done")
 
     assert await first == ("one", "1", "done")
@@ -317,7 +317,7 @@ async def test_coroutine_exit_reaches_callback_as_error(system: ActorSystem, err
 
 
 async def test_coroutine_bypasses_task_factory(system: ActorSystem) -> None:
-    """An eager one would begin it within the turn, and its calls would join the turn's chain."""
+    """An eager task factory would start the coroutine within the turn, and its calls would join the turn's chain."""
     made = []
 
     def factory(loop, work, **options):

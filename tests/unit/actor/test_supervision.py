@@ -375,7 +375,7 @@ def test_backoff_doubles_and_resets(seed: int) -> None:
         supervisor.time = time
         strategy.handle_failure(supervisor, PID("local", "a"), stats, ValueError(), None)
 
-    for time in (0.0, 1.0, 3.0, 7.0, 15.0, 25.0, 134.0, 244.0, 245.0):  # the last pause before 134 ends at 35
+    for time in (0.0, 1.0, 3.0, 7.0, 15.0, 25.0, 134.0, 244.0, 245.0):  # the last backoff before 134 ends at 35
         failure_at(time)
 
     assert supervisor.pauses == [1.0, 2.0, 4.0, 8.0, 10.0, 10.0, 10.0, 1.0, 2.0]
@@ -385,7 +385,7 @@ def test_backoff_delay_is_not_quiet_time(seed: int) -> None:
     strategy = ExponentialBackoff(first_s=1.0, max_s=300.0, jitter=0.0, reset_after_s=60.0)
     supervisor, stats = RecordingSupervisor(seed), ChildStats()
 
-    for _ in range(12):  # it fails as soon as it is back
+    for _ in range(12):  # it fails right after each restart
         strategy.handle_failure(supervisor, PID("local", "a"), stats, ValueError(), None)
         supervisor.time += supervisor.pauses[-1]
 

@@ -15,7 +15,7 @@ from tests.support.waiting import until
 
 @asynccontextmanager
 async def a_server(app: Any, root_path: str = "") -> AsyncIterator[str]:
-    """The URL of an application behind a real server."""
+    """Serve an application on a real server, and yield its URL."""
     server = uvicorn.Server(uvicorn.Config(app, port=free_port(), log_level="warning", root_path=root_path))
     serving = asyncio.create_task(server.serve())
     await until(lambda: server.started)

@@ -36,7 +36,7 @@ def browser_of(app: DashboardApp, host: str = HOST, **headers: str) -> httpx.Asy
 
 
 def token_of(app: DashboardApp) -> dict[str, str]:
-    """The header with which the page shows the token of its first URL."""
+    """Return the header in which the browser sends the token from the dashboard's initial URL."""
     return {"authorization": f"Bearer {app.first_fragment.removeprefix('#token=')}"}
 
 

@@ -79,7 +79,7 @@ def application(cluster: Cluster | Callable[[], Cluster] | None = None, **option
 
 @asynccontextmanager
 async def running(app: FastAPI) -> AsyncIterator[httpx.AsyncClient]:
-    """The application as a server runs it, without the server."""
+    """Run the application as a server would, without a server."""
     async with app.router.lifespan_context(app) as state:
         inner: Any = app
 
@@ -101,7 +101,7 @@ async def test_cluster_follows_application_lifespan():
 
 
 def test_cluster_factory_allows_repeated_startup():
-    """Each time in a loop of its own, as FastAPI's TestClient does it."""
+    """Each startup runs in a new event loop, as with FastAPI's TestClient."""
     app = application(new_cluster)
 
     async def use() -> tuple[str, int]:

@@ -160,7 +160,7 @@ class Hidden(Grain):
 async def served(
     prefix: str = "", *, access: AccessPolicy | None = None, **options: Any
 ) -> AsyncIterator[httpx.AsyncClient]:
-    """A client of a gateway, by itself or mounted at `prefix`."""
+    """A client of a gateway that is standalone or mounted at `prefix`."""
     async with Cluster(
         "shop", kinds=[Shop, Hidden, Tally], config=ClusterConfig(access=access, shutdown_timeout_s=0.5)
     ) as cluster:
@@ -330,7 +330,7 @@ async def test_unserializable_result_is_reported_as_ran():
         ({"sec-fetch-site": "same-site"}, 415),
         ({"origin": "http://elsewhere.example"}, 415),
         ({"origin": "null"}, 415),
-        ({"sec-fetch-site": "cross-site", "content-type": "application/json"}, 200),  # a browser asks for leave first
+        ({"sec-fetch-site": "cross-site", "content-type": "application/json"}, 200),  # needs a CORS preflight
     ],
 )
 async def test_cross_origin_call_needs_preflight(headers: dict[str, str], status: int):
@@ -547,13 +547,13 @@ async def test_large_arguments_queue_per_caller():
             for text in ("ada1", "ada2", "ada3", "bob")
         ]
         await until(lambda: Slip.read)
-        for _ in range(100):  # the others come as far as they can
+        for _ in range(100):  # let the other requests run until they block
             await asyncio.sleep(0)
         Slip.go.set()
         answers = await asyncio.gather(*calls)
 
     assert {answer.status_code for answer in answers} == {200}
-    first_reads = dict.fromkeys(Slip.read)  # the sender reads samples back, and the grain reads each again
+    first_reads = dict.fromkeys(Slip.read)  # the round-trip check and the grain decode the values again
     assert [text[:3] for text in first_reads][:2] == ["ada", "bob"]
 
 
@@ -620,7 +620,7 @@ async def test_stalled_client_loses_stream(monkeypatch: pytest.MonkeyPatch):
 
         async def send(message: Any) -> None:
             if message["type"] == "http.response.body":
-                await asyncio.Future()  # a full connection
+                await asyncio.Future()  # the send buffer is full
 
         async with asyncio.timeout(5):
             await app(scope, receive, send)
@@ -638,7 +638,7 @@ async def test_slow_client_is_notified_of_truncation(monkeypatch: pytest.MonkeyP
         if message["type"] == "http.response.body":
             parts.append(message["body"])
             if len(parts) == 1:
-                await asyncio.Future()  # a full connection
+                await asyncio.Future()  # the send buffer is full
 
     async with Cluster("shop", kinds=[Shop]) as cluster, asyncio.timeout(5):
         await gateway(cluster, kinds=[Shop])(scope, receive, send)

@@ -69,7 +69,7 @@ HEADERS = [
 def a_request(draw: random.Random) -> tuple[dict[str, Any], list[dict[str, Any]]]:
     """The scope of a request, and the messages in which its body comes."""
     path, body = draw.choice(PATHS), draw.choice(BODIES)
-    if draw.random() < 0.2 and body:  # damaged on the way
+    if draw.random() < 0.2 and body:  # corrupted in transit
         place = draw.randrange(len(body))
         body = body[:place] + bytes([draw.randrange(256)]) + body[place + 1 :]
     headers = [(b"content-type", b"application/json")] if draw.random() < 0.7 else []
@@ -85,7 +85,7 @@ def a_request(draw: random.Random) -> tuple[dict[str, Any], list[dict[str, Any]]
     parts = [body[start:end] for start, end in zip([0, *cuts], [*cuts, len(body)], strict=True)]
     messages = [{"type": "http.request", "body": part, "more_body": True} for part in parts]
     messages[-1]["more_body"] = False
-    if draw.random() < 0.1:  # the client hangs up before it has said all
+    if draw.random() < 0.1:  # the client disconnects before the body is complete
         messages = [*messages[:-1], {"type": "http.disconnect"}]
     return scope, messages
 

@@ -48,7 +48,7 @@ async def served(access: AccessPolicy | None = None) -> AsyncIterator[tuple[Clus
 
 
 async def events(url: str, count: int, last: str | None = None) -> list[tuple[str, str]]:
-    """The ids and the texts of the next events, as a browser with the id `last` gets them."""
+    """Return the IDs and data of the next events, as received by a browser that resumes after `last`."""
     found: list[tuple[str, str]] = []
     headers = {} if last is None else {"last-event-id": last}
     async with asyncio.timeout(20), httpx.AsyncClient() as client, client.stream("GET", url, headers=headers) as answer:

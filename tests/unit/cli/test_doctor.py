@@ -25,7 +25,7 @@ NO_PASSWORD = b"-NOAUTH Authentication required.\r\n"
 
 @pytest.fixture
 def refusing(request: pytest.FixtureRequest) -> Iterator[str]:
-    """The URL of a server that answers everything with one error."""
+    """The URL of a server that responds to every command with the same error."""
 
     class Refusing(StreamRequestHandler):
         def handle(self) -> None:
@@ -101,7 +101,7 @@ def test_no_container_findings_on_plain_host(tmp_path: Path, monkeypatch: pytest
     assert examine_container(tmp_path) == []
 
 
-# --- settings of the program ------------------------------------------------------------------------------------------
+# --- application settings ---------------------------------------------------------------------------------------------
 
 
 def certificates(folder: Path, *names: str, **options: Any) -> TlsConfig:

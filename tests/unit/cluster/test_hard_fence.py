@@ -46,7 +46,7 @@ LONG = "LeaseConfig(ttl_s=200, margin_s=100, quarantine_s=200)"
 
 
 def run(then: str, lease: str = LONG) -> tuple[int, str, float]:
-    """The exit code, the output, and how long the process lived with its timer."""
+    """Return the exit code, the output, and how long the process survived after arming its timer."""
     script = SCRIPT.replace("{then}", then).replace("{lease}", lease)
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=90, check=False)
     began, _, output = done.stdout.partition("\n")

@@ -65,7 +65,7 @@ async def test_timeout_makes_next_request_use_relay():
     with pytest.raises(RequestTimeoutError):
         await network.ask(THIRD)
 
-    assert network.now == 1.0  # not longer than it may take
+    assert network.now == 1.0  # no longer than the timeout
     assert await network.ask(THIRD) == "answer"
     assert network.ways == [THIRD]
 
@@ -89,7 +89,7 @@ async def test_direct_route_is_retried_periodically():
 
 
 async def test_unsupported_relay_is_replaced():
-    """Fail as members of older releases do: they know no relay by that name."""
+    """The relay fails as a member of an older release does, which has no relay service by that name."""
     network = Network()
     network.open = {FOURTH}
     network.error = lambda: UnreachableError("no connection") if network.ways[-1] is None else NotHereError("@relay")

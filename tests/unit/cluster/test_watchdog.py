@@ -111,7 +111,7 @@ async def test_each_long_block_is_reported_without_leak():
     try:
         for turn in range(8):
             before = len(reports)
-            await asyncio.sleep(0.1 + 0.013 * turn)  # at another time between two marks
+            await asyncio.sleep(0.1 + 0.013 * turn)  # block at a different point of the watchdog's interval
             block_the_loop()
             await until(lambda before=before: len(reports) > before, timeout=2.0)
         gc.collect()

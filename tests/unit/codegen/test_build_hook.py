@@ -94,7 +94,7 @@ def project(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def shadow(tmp_path: Path) -> Path:
-    """A folder for PYTHONPATH in which dbgrains is installed, as far as entry points tell: tests run in a checkout."""
+    """A directory for PYTHONPATH that declares the entry point of dbgrains, because tests run from a checkout."""
     folder = tmp_path / "path"
     told = folder / "dbgrains-0.dist-info"
     told.mkdir(parents=True)
@@ -104,7 +104,7 @@ def shadow(tmp_path: Path) -> Path:
 
 
 def without_grpcio_tools(shadow: Path, tmp_path: Path) -> dict[str, str]:
-    """Variables of a process that finds a protoc on PATH, and no grpcio-tools."""
+    """Return the environment of a process that has protoc on PATH, but no grpcio-tools."""
     (shadow / "sitecustomize.py").write_text('import sys\nsys.modules["grpc_tools"] = None\n', encoding="utf-8")
     bin_ = tmp_path / "bin"
     bin_.mkdir()

@@ -33,7 +33,7 @@ message M { int32 x = 1; }
 def generated(
     tmp_path: Path, text: str, *, name: str = "cart.proto", parameter: str = "", encoding: str = "utf-8"
 ) -> str:
-    """The grains of one .proto; CommandError for what is refused. protoc runs in this process: that is quick."""
+    """Generate the grains of one .proto, or raise CommandError. protoc runs in this process, for speed."""
     (tmp_path / name).write_bytes((HEAD + text).encode(encoding))
     described = tmp_path / "described"
     roots = [f"-I{root}" for root in (tmp_path, options_directory(), Path(grpc_tools.__path__[0]) / "_proto")]

@@ -75,7 +75,7 @@ def database() -> MemoryDatabase:
 async def activation(
     database: MemoryDatabase, member: str = "m1", *, storage: MemoryIdentityStorage | None = None
 ) -> Context:
-    """A context as a member has it after it claimed the identity."""
+    """Return the context that an activation has after its member has claimed the identity."""
     storage = storage or MemoryIdentityStorage(database)
     await storage.start("shop", LeaseTerms(3600, 3600, 0), operation_timeout_s=0.2)
     await storage.join(0, member, "n", "h:1", 0)

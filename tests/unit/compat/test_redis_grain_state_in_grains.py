@@ -86,7 +86,7 @@ async def stock(cluster: ClusterFixture) -> Stock:
 
 
 async def stored(stock: Stock) -> dict[str, int]:
-    """What a new activation loads."""
+    """Return the state that a new activation loads."""
     await stock.sleep()
     return await stock.counts()
 

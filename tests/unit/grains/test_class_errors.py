@@ -43,7 +43,7 @@ class Cat:
 
 
 def define(body: str, **names: Any) -> type[Grain]:
-    """A class `Cart` with this body, as a module of its own would define it."""
+    """Define a class `Cart` with this body, as if in a separate module."""
     module = ModuleType("shop_of_a_test")
     sys.modules[module.__name__] = module
     vars(module).update(

@@ -71,7 +71,7 @@ class Plain(Grain):
 
 
 async def ask(kind: Any, cls: Any, *, leave: bool = False) -> Any:
-    """What the grain "1" of `kind` answers."""
+    """Return the response of the grain "1" of `kind`."""
     async with Cluster(name="shop", lookup=SingleNodeIdentityLookup(), kinds=[kind]) as cluster:
         grain = cluster.grain(cls, "1")
         answer = await grain.ask()
@@ -375,7 +375,7 @@ async def test_resource_runs_in_lifecycle_turns():
         with pytest.raises(CallCycleError):
             await context.grain(Meter, "a").read()
         yield Meter()
-        await cluster.grain(Store, "a").put()  # only a turn may still call on the last member
+        await cluster.grain(Store, "a").put()  # only turns may make calls while the last member stops
 
     async with Cluster("shop", kinds=[Meter.kind(meter), Store]) as cluster:
         await cluster.grain(Store, "a").put()
@@ -427,7 +427,7 @@ async def test_no_calls_while_failed_resource_closes(caplog):
         await is_closing.wait()
 
         writing = asyncio.create_task(ledger.write("second"))
-        for _ in range(20):  # it comes as far as it can
+        for _ in range(20):  # let the call run until it blocks
             await asyncio.sleep(0)
         may_close.set()
         await writing

@@ -118,7 +118,7 @@ async def test_on_receive_gets_copy():
 
     sent = [1]
     async with Cluster("test", kinds=[Box], lookup=SingleNodeIdentityLookup()) as cluster:
-        for _ in range(2):  # the grain is active for the second
+        for _ in range(2):  # the second call finds the grain active
             assert await cluster.request("a", "box", sent) == 2
 
     assert sent == [1]

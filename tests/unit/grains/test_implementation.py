@@ -106,7 +106,7 @@ grains = types.SimpleNamespace()
 
 
 def factories(cls: type[Any]) -> list[Callable[..., Any]]:
-    """The ways in which users make grains of a class."""
+    """Return the ways in which users can construct grains of a class."""
 
     async def later(context: Any) -> Any:
         return cls(context)

@@ -10,7 +10,7 @@ EXCLUSIVE, SHARED, FREE = TurnMode.EXCLUSIVE, TurnMode.SHARED, TurnMode.FREE
 START, WAIT, CYCLE = TurnDecision.START, TurnDecision.WAIT, TurnDecision.CYCLE
 
 CASES = [
-    # mode, running, own turns in the chain, the kind lets chains in, others wait -> what becomes of it
+    # mode, running turns, own turns in the chain, the kind allows chain reentrancy, other calls wait -> decision
     (EXCLUSIVE, {}, (), False, False, START),
     (EXCLUSIVE, {}, (), False, True, WAIT),
     (EXCLUSIVE, {1: EXCLUSIVE}, (), False, False, WAIT),
@@ -20,7 +20,7 @@ CASES = [
     (SHARED, {1: SHARED}, (), False, True, WAIT),
     (SHARED, {1: EXCLUSIVE}, (), False, False, WAIT),
     (FREE, {1: EXCLUSIVE, 2: SHARED}, (), False, True, START),
-    # it comes from a turn of this grain
+    # the call comes from a turn of this grain
     (EXCLUSIVE, {1: EXCLUSIVE}, (1,), False, True, CYCLE),
     (EXCLUSIVE, {1: EXCLUSIVE}, (1,), True, True, START),
     (SHARED, {1: EXCLUSIVE}, (1,), False, True, CYCLE),

@@ -171,7 +171,7 @@ def test_scrape_reads_bounded_pages():
     async def scenario():
         store = CountingStore()
         async with Cluster("shop", kinds=[Order], extensions=[Reminders(store)]) as cluster:
-            for _ in range(2000):  # of one grain, so in one queue
+            for _ in range(2000):  # jobs of one grain share a queue
                 await cluster.outbox.call_later(timedelta(minutes=10), cluster.grain(Order, "1").work)
             assert store.pages == 0
             for _ in range(int(CACHE_S) - 1):

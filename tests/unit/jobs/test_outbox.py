@@ -242,7 +242,7 @@ async def test_calls_per_grain_are_limited(cluster: Cluster, monkeypatch: pytest
 
 
 async def test_atomic_duplicate_applies_once(cluster: Cluster):
-    """As from a queue whose member has not heard that the method has returned."""
+    """Such a duplicate is sent when the queue's member has not received the method's response."""
     system, bob = cluster.system, cluster.grain(Account, "bob")
     await cluster.grain(Account, "ada").send(bob, 30)
     await cluster.outbox.call(bob.receive_money, 5)

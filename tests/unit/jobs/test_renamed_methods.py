@@ -60,7 +60,7 @@ async def test_duplicate_applies_once_under_each_name(method: str):
         (call,) = await store.of_grain("account/ada")
         await cluster.reminders.pass_time(timedelta(seconds=6))
 
-        # As if the member of the queue was lost before it removed the call.
+        # As if the queue's member crashed before it removed the call.
         await store.set(call.grain, call.name, call.plan, call.progress, due_us=None, delay_us=0, keep=False)
         await cluster.reminders.pass_time(timedelta(seconds=1))
 

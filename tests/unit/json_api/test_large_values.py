@@ -40,7 +40,7 @@ async def test_large_arguments_decode_serially_in_thread():
     method: Any = Method()
 
     reading = [asyncio.ensure_future(read_call(method, LARGE, None)) for _ in range(3)]
-    small = await read_call(method, b"{}", None)  # the loop goes on meanwhile
+    small = await read_call(method, b"{}", None)  # the large value does not block the event loop
     method.free.set()
     large = await asyncio.gather(*reading)
 

@@ -18,8 +18,8 @@ NAMES = [f"n{number}" for number in range(40)]
 @pytest.mark.parametrize(("goodbye_s", "cut_off"), [(1.0, False), (DRAIN_TIMEOUT_S + 1.0, True)])
 def test_each_move_has_own_timeout(goodbye_s: float, cut_off: bool, monkeypatch: pytest.MonkeyPatch):
     """
-    Goal: whoever has many grains to end does not cut off healthy ones.
-    Method: two at a time, each with a second's work to do at its end: together they take longer than one may.
+    Goal: a member with many grains to deactivate must not cancel healthy ones.
+    Method: two grains stop at a time, and each takes a second. Together they exceed the timeout for one grain.
     """
     dropped: list[Grain] = []
     end, drop = SimulatedMember._end, SimulatedMember.drop

@@ -24,7 +24,7 @@ HOLDER, OTHER = LockOwner("a.1", "n1"), LockOwner("b.1", "n2")
 
 @pytest.fixture
 def holder(tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """A child that has inherited the first lock, and holds it alone."""
+    """A child process that has inherited the first lock and is its only holder."""
     descriptor = ProcessLock(tmp_path, "shop", HOLDER)._descriptor
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=[descriptor]) as process:
         os.close(descriptor)
@@ -156,7 +156,7 @@ async def test_unusable_env_directory_allows_start(tmp_path, monkeypatch, caplog
 
 @pytest.fixture
 def mounted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
-    """Makes the process believe in these mounts: of a number, a place below the test's folder, and a file system."""
+    """Return a function that fakes the mount table. A mount is (ID, path under `tmp_path`, file system type)."""
     proc = tmp_path / "proc"
     (proc / "self/fdinfo").mkdir(parents=True)
     monkeypatch.setattr(process_lock, "_PROC", proc)

@@ -6,7 +6,7 @@ from dbgrains.membership.heartbeat import STATE_CHANGES
 
 
 def diagram() -> str:
-    """Return the diagram as the page has it."""
+    """Return the diagram as it appears in the docs."""
     lines = ["```mermaid", "stateDiagram-v2", "    [*] --> joining"]
     for state, following in STATE_CHANGES.items():
         lines += [f"    {state.value} --> {after.value}" for after in following] or [f"    {state.value} --> [*]"]

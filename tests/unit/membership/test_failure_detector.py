@@ -38,7 +38,7 @@ def judged(history: ContactHistory, now: float, votes: Votes, health: LocalHealt
 
 
 def suspect(contact: Contact = Contact.SILENT) -> ContactHistory:
-    """Missed at 1, suspected at 2."""
+    """Return the history of a member that missed a probe at time 1 and became suspected at time 2."""
     return after_failed_indirect_probes(after_failed_probe(ContactHistory(0.0), 1.0, contact), 2.0)
 
 
@@ -75,7 +75,7 @@ def test_liveness_verdicts(history, votes, after_s, expected):
     st.booleans(),
 )
 def test_timely_heartbeats_prevent_block(events, voters, majority):
-    """Something happens every half second, and at the latest every two seconds it is heard of."""
+    """An event occurs every half second, and a heartbeat arrives at least every two seconds."""
     history, now, silent = ContactHistory(0.0), 0.0, 0
     for event in events:
         now += 0.5

@@ -7,7 +7,7 @@ from dbgrains.model.topology import Member
 
 
 def lose(flapping: FlappingMembers, times: int, *, every_s: float = 20.0) -> float:
-    """Lose a member so many times. Returns the time after that."""
+    """Record repeated failures of a member, and return the time after them."""
     for number in range(times):
         member = Member(f"m.{number}", "10.0.0.1:1")
         flapping.joined(member, number * every_s)

@@ -25,14 +25,14 @@ from dbgrains.membership.gossip_state import (
 OWNERS = ("a", "b", "c", "d")
 KEYS = ("heart", "topology", "version")
 
-# The one true history of each owner: its n-th write goes to a fixed key, and says n.
+# Each owner has one fixed history: its n-th write sets a fixed key to n.
 HISTORY = {owner: [KEYS[hash_of(f"{owner}{n}") % 3] for n in range(1, 13)] for owner in OWNERS}
 
 versions = st.fixed_dictionaries({owner: st.integers(0, 12) for owner in OWNERS})
 
 
 def state_at(known: dict[str, int], now: float = 0.0) -> State:
-    """What somebody holds who heard of so many writes of each owner."""
+    """Return the state of a member that has received the given number of writes from each owner."""
     state: State = {}
     for owner, version in known.items():
         for number, key in enumerate(HISTORY[owner][:version], start=1):
@@ -49,7 +49,7 @@ def merged(one: State, other: State) -> State:
 
 
 def twin(*states: State) -> dict[tuple[str, str], tuple[int, object]]:
-    """The dumb way: of each key the value with the largest number."""
+    """The reference model: for each key, take the value with the highest sequence number."""
     best: dict[tuple[str, str], tuple[int, object]] = {}
     for state in states:
         for owner, owned in state.items():

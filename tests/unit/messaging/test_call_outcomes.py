@@ -197,8 +197,8 @@ ONCE = ["runs"]
 TWICE = ["runs", "runs"]
 CUT = ["is cut"]
 
-# The moment, the caller, whether the call has an idempotency key; what is heard at the deadline; the runs of the method
-# after a deadline or a cancellation; what is heard and the runs after a lost connection.
+# Columns: the stage of the call, the caller, whether the call has an idempotency key; the caller's result at the
+# deadline; the method's runs after a deadline or a cancellation; the result and the runs after a lost connection.
 TABLE: list[tuple[Moment, str, bool, object, list[str], tuple[object, list[str]] | None]] = [
     (start, "member", False, NOT_STARTED, NEVER, None),
     (start, "member", True, NOT_STARTED, NEVER, None),
@@ -254,7 +254,7 @@ async def heard_from(call: Awaitable[object]) -> object:
 
 
 def outcome_of(moment: Moment, where: str, has_key: bool, event: str, seed: int) -> tuple[object, list[str]]:
-    """Return what the caller hears, and the runs of the method."""
+    """Return the caller's result and the runs of the method."""
 
     async def scenario(sim: Simulation) -> object:
         await sim.open_database()

@@ -80,7 +80,7 @@ async def test_sequential_activations_yield_to_event_loop(cluster, log):
 
     await asyncio.gather(*tasks)
     assert max(after - before for before, after in pairwise(begun)) < MANY / 2
-    assert len(set(log[: MANY // 2])) > 10  # none of them had the process for itself
+    assert len(set(log[: MANY // 2])) > 10  # no caller monopolized the event loop
 
 
 @pytest.mark.thorough
@@ -106,8 +106,9 @@ async def test_calls_queue_while_workers_are_busy():
 
 async def test_queued_call_defers_its_work(cluster):
     """
-    Goal: `gather` begins all calls in one iteration of the event loop, which nothing else can interrupt.
-    Method: functions of dbgrains that run in that iteration are counted, because their time depends on the machine.
+    Goal: queued calls do little work, as `gather` starts them all in one event-loop iteration, which nothing can
+    interrupt.
+    Method: count the dbgrains functions that run in that iteration, because their duration depends on the machine.
     """
     calls = call_many(cluster)
     functions = 0
@@ -219,7 +220,7 @@ async def test_call_does_not_overtake_queued_call(cluster, log):
     first = asyncio.create_task(cluster.request("x", "kind", Say("first")))
     await asyncio.sleep(0)
     assert not log.count("first")
-    # A request of another process activates the grain meanwhile.
+    # A request from another process activates the grain while the calls wait.
     cluster._node.activator.post_request("kind", "x", Say("another's"), None, None, None)
     second = asyncio.create_task(cluster.request("x", "kind", Say("second")))
 
@@ -264,7 +265,7 @@ async def test_keyed_call_is_paced(cluster, log):
 
 async def test_call_expired_in_queue_did_not_start(cluster, log, monkeypatch):
     monkeypatch.setattr(Slices, "has_capacity", lambda _: False)
-    monkeypatch.setattr(Slices, "let_in", lambda *_: None)  # the line never moves
+    monkeypatch.setattr(Slices, "let_in", lambda *_: None)  # the wait queue never advances
 
     with pytest.raises(RequestTimeoutError, match="so many calls that they are queued") as caught:
         await cluster.request("x", "kind", Say("late"), timeout=0.1)

@@ -155,7 +155,7 @@ async def test_redirect_loop_stops_at_deadline(harness):
     hops = 0
 
     def redirect(address, member_id, target, message, call, deadline, headers):
-        """Answer at once: a deadline that finds an attempt unanswered gives another error."""
+        """Respond immediately: a deadline that expires during an attempt raises a different error."""
         nonlocal hops
         hops += 1
         call.fail(moved(B if member_id == "a.0" else A))

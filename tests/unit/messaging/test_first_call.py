@@ -125,7 +125,7 @@ async def test_names_are_validated_before_sending(caller, identity: str, kind: s
 
 
 async def test_cancelled_move_stops_waiting(caller):
-    caller.dispatcher.on_rejected = lambda *_: asyncio.Event().wait()  # no newer member ever comes
+    caller.dispatcher.on_rejected = lambda *_: asyncio.Event().wait()  # no newer member ever joins
     moving = asyncio.create_task(caller._move_to_newer("1", "user", ("a.0",), 5.0))
     await until(lambda: caller.dispatcher.parked.count)
 

@@ -41,13 +41,13 @@ class Site(MemorySite):
 
 
 async def home_of(cluster: ClusterFixture, name: str) -> Cluster:
-    """The member that runs a grain."""
+    """Return the member that hosts a grain."""
     home = await cluster.members[0].request(name, "near", Where(), 10.0)
     return next(member for member in cluster.members if member.member_id == home)
 
 
 async def ask(sender: Cluster, receiver: Cluster, target: str, message: object, **headers: str) -> Any:
-    """Ask a service of a member, as any process can after the handshake."""
+    """Send a request to a member's service, as any process can after the handshake."""
     assert sender.remote is not None
     answer = Future(sender.system, timeout=5.0)
     sender.remote.post_request(receiver.member.address, receiver.member_id, target, message, answer, None, headers)
@@ -67,7 +67,7 @@ async def test_partitioned_grain_is_called_via_relay(lookup: type[IdentityLookup
         assert await caller.request("1", "near", Add(1), 5.0, idempotency_key="first") == 2
         hits = caller._pid_cache_statistics.hits
         assert await caller.request("1", "near", Add(1), 5.0) == 3
-        assert caller._pid_cache_statistics.hits == hits + 1  # the way is remembered
+        assert caller._pid_cache_statistics.hits == hits + 1  # the route is cached
 
         site.heal(caller, home)
         relay = next(member for member in cluster.members if member not in (caller, home))
@@ -87,7 +87,7 @@ async def test_partitioned_grain_is_called_via_relay(lookup: type[IdentityLookup
 
 
 async def test_grain_reactivates_across_partition():
-    """The owner of its directory entry learns of its end through the third member."""
+    """The owner of the directory entry is notified of the deactivation through the third member."""
     site = Site(lookup=PartitionIdentityLookup)
     async with cluster_of(
         3, kinds=[grain_kind("near", Witness(), local_affinity=True)], messages=MESSAGES, site=site
@@ -109,7 +109,7 @@ class Fruit:
 
 
 class Basket(TypedGrain):
-    @idempotent  # the call that finds the cut may have run
+    @idempotent  # the first call to hit the partition may have run
     async def add(self, fruit: Fruit) -> list[Fruit]:
         return [fruit, fruit]
 

@@ -71,7 +71,7 @@ async def test_in_flight_calls_keep_order_across_deactivation(is_client: bool) -
         calls = []
         for number in range(300):
             calls.append(asyncio.create_task(caller.request(identity, "kind", Say(str(number)))))
-            await asyncio.sleep(0)  # so that they travel in many frames
+            await asyncio.sleep(0)  # so that the requests are sent in many frames
 
         assert await asyncio.gather(*calls) == list(range(300))
 
@@ -102,7 +102,7 @@ async def test_order_survives_backpressure() -> None:
 
 
 async def _hosted_by(member: Cluster, caller: Cluster) -> str:
-    """An identity that `caller` knows to be active on `member`."""
+    """Return an identity that is active on `member`, and whose location `caller` has cached."""
     for number in range(100):
         await caller.request(f"grain-{number}", "kind", Say("-1"))
         if any(one.identity == f"grain-{number}" for one in member.activations()):

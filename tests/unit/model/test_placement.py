@@ -92,7 +92,7 @@ def test_fewest_activations_counts_own_placements():
 
     chosen = [strategy.choose(replace(request(str(n)), loads=loads)).id for n in range(5)]
 
-    # c has told nothing, so it is empty: it gets the first ones, until all are equal.
+    # c has reported no load, so it is treated as empty: it gets the first grains, until the loads are equal.
     assert chosen[0] == "c"
     assert sorted(chosen) == ["b", "b", "c", "c", "c"]
     assert strategy.choose(replace(request("x"), loads={"a": 0, "b": 9, "c": 9})).id == "a"
@@ -146,7 +146,7 @@ def members(names: list[str]) -> list[Member]:
 
 
 def dumb_owner(key: str, names: list[str]) -> str:
-    """The same rule, written as slowly and plainly as possible."""
+    """A naive reference implementation of the same rule."""
     slot = slot_of(key)
     scores = {n: int.from_bytes(hashlib.blake2b(f"{n}\n{slot}".encode(), digest_size=8).digest()) for n in names}
     return max(sorted(scores), key=lambda n: scores[n])

@@ -40,7 +40,7 @@ async def numbers(cluster: Cluster, topic: str, count: int, **where: Any) -> lis
 
 
 def lose(cluster: Cluster, store: MemorySubscriberStore, *numbers: int) -> None:
-    """Take the batches with these last numbers out of the log, and all out of the topic's memory."""
+    """Delete the batches that end at these sequence numbers from the log, and clear the topic's cache."""
     cluster.pubsub._runtime.dispatchers["kept"].log._ring.clear()
     batches = store.log._logs["kept"].batches
     for batch in [one for one in batches if one.last.sequence in numbers]:
@@ -48,7 +48,7 @@ def lose(cluster: Cluster, store: MemorySubscriberStore, *numbers: int) -> None:
 
 
 async def end_topic(cluster: Cluster) -> None:
-    """End the topic until it is used again, as if its member had left."""
+    """Deactivate the topic until its next use, as if its member had left."""
     cluster.pubsub._runtime.reactivate = lambda _: None
     cluster.pubsub._runtime.topics["kept"]._cell.deactivate()
     await until(lambda: not cluster.pubsub.statistics().topics)

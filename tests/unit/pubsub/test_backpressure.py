@@ -115,7 +115,7 @@ async def test_blocked_publish_reaches_next_activation():
         await until(lambda: dispatcher.log.line)
 
         dispatcher.flights.reported(DeliveryReport(dispatcher.flights._last_id, True, (), ()))
-        await topic._stop()  # in the step in which there is room again
+        await topic._stop()  # in the event-loop iteration that frees capacity
         topic._cell.deactivate()
         published = await waiting
         slow.go.set()
@@ -208,7 +208,7 @@ async def test_overflow_is_counted_and_logged_once():
 @pytest.mark.slow
 async def test_activation_limit_is_reported():
     topics = Topics(MemorySubscriberStore(), replace(QUICK, subscriber_timeout_s=0.1))
-    config = ClusterConfig(activations_max=1)  # which the topic itself is
+    config = ClusterConfig(activations_max=1)  # the topic itself takes the only slot
     lookup = SingleNodeIdentityLookup()
     async with Cluster("full", lookup=lookup, kinds=[user_kind({})], extensions=[topics], config=config) as cluster:
         await cluster.subscribe("news", ClusterIdentity("user", "1"))

@@ -136,7 +136,7 @@ class PublishingToTopic(Publishing):
 
 @pytest.fixture(params=["stub", "topic"])
 async def publishing(request: pytest.FixtureRequest) -> AsyncIterator[Publishing]:
-    """The way to the topic `news`: to something simple that behaves as one, and to a real one."""
+    """Publishing to the topic `news`, parametrized over a stub and a real topic."""
     if request.param == "stub":
         yield Publishing()
         return
@@ -147,13 +147,13 @@ async def publishing(request: pytest.FixtureRequest) -> AsyncIterator[Publishing
 
 
 def producer_to(publishing: Publishing, **settings: Any) -> BatchingProducer:
-    """A producer that publishes there."""
+    """Return a producer that publishes through `publishing`."""
     config = BatchingProducerConfig(**{"close_timeout_s": 5.0, **settings})
     return BatchingProducer(ActorSystem(), publishing, "news", config)  # type: ignore[arg-type]
 
 
 def deciding(*decisions: PublishingErrorDecision, seen: list[tuple[int, Exception, PubSubBatch]] | None = None) -> Any:
-    """An error handler that takes these decisions one after the other, the last one for ever."""
+    """Return an error handler that makes these decisions in order, and then repeats the last one forever."""
 
     async def decide(retries: int, error: Exception, batch: PubSubBatch) -> PublishingErrorDecision:
         if seen is not None:
@@ -644,7 +644,7 @@ async def test_backpressure_keeps_order(publishing: Publishing):
 
 
 async def test_messages_are_accepted_in_arrival_order(seed: int):
-    """Method: many producers come at random moments and find the queue full or not; some give up."""
+    """Many producers arrive at random times. Some find the queue full, and some are cancelled."""
     draw = random.Random(seed)
     for _ in range(50):
         publishing = Publishing()
@@ -711,7 +711,7 @@ async def test_wait_queue_is_bounded(publishing: Publishing, monkeypatch: pytest
 @pytest.mark.slow
 async def test_cost_is_independent_of_waiters(request: pytest.FixtureRequest):
     async def cost_of_one(count: int) -> float:
-        """Processor time for each of `count` messages that wait together."""
+        """Return the CPU time per message when `count` messages wait together."""
         publishing = Publishing()
         publishing.hold = asyncio.Event()
         async with producer_to(publishing, queue_count_max=1_000) as producer:
@@ -726,7 +726,7 @@ async def test_cost_is_independent_of_waiters(request: pytest.FixtureRequest):
         assert publishing.messages == [*range(count)]
         return took_s / count
 
-    gc.disable()  # it would go through the objects of all tests before, again and again
+    gc.disable()  # it would repeatedly scan the objects of all earlier tests
     request.addfinalizer(gc.enable)
 
     of_few = min([await cost_of_one(2_500) for _ in range(3)])

@@ -25,9 +25,9 @@ MESSAGES = 120
 @pytest.mark.parametrize("number", range(6))
 async def test_at_least_once_delivers_all_in_order(number: int, seed: int):
     """
-    Goal: completeness and order for at_least_once, no repetition for at_most_once, while everything fails.
-    Method: grains and functions that raise, wait, hang beyond their time, or deactivate, as the dice say; a
-    publisher sends batches of random sizes. First deliveries must be complete and in order.
+    Goal: despite failures, at_least_once delivers everything in order, and at_most_once delivers no duplicates.
+    Method: grains and functions randomly raise, wait, time out or deactivate, while a publisher sends batches of random
+    sizes. First deliveries must be complete and in order.
     """
     dice = random.Random(f"{seed}/{number}")
     received: dict[str, list[int]] = {}

@@ -129,7 +129,7 @@ async def test_reader_waits_after_all_expired(monkeypatch: pytest.MonkeyPatch):
         await cluster.publisher().publish("kept", Number(1))
 
         assert [message.value for message in await reading] == [Number(1)]
-        assert len(reads) <= 2  # one of the subscriber, one of the reader
+        assert len(reads) <= 2  # one for the subscriber, one for the reader
 
 
 async def test_corrupt_messages_are_reported():

@@ -85,7 +85,7 @@ def test_replay_survives_full_send_queue(seed: int):
         kinds=lambda _: [user_kind(inbox)],
         messages=(Number,),
         extensions=lambda _: [Topics(store, keep=KEEP)],
-        links=replace(simulated_links(), outbox_count_max=20),  # a link ends when more than twice as many are refused
+        links=replace(simulated_links(), outbox_count_max=20),  # a link closes after over twice as many rejections
     )
     Simulation(stage, seed=seed).run(scenario)
 
@@ -100,7 +100,7 @@ def new_subscription_waits(cluster: Cluster) -> bool:
 
 @pytest.fixture(params=[False, True])
 def delivery_goes_on(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
-    """True if an unsubscribe ends no delivery, as when the topic doesn't know the process of the subscriber."""
+    """True if unsubscribing does not stop a delivery, as when the topic has no address for the subscriber's process."""
     if request.param:
         monkeypatch.setattr("dbgrains.pubsub.receiver.delivery.Deliverer.forget", lambda *_: None)
     return bool(request.param)
@@ -121,7 +121,7 @@ async def test_grain_replay_survives_pending_delivery():
         await cluster.subscribe("kept", slow, guarantee="at_least_once")
         await cluster.publisher().publish("kept", 0, wait_for="delivered")
         await cluster.publisher().publish("kept", 1)
-        await until(lambda: delivery.lag == 2)  # its time was over, so it has come again
+        await until(lambda: delivery.lag == 2)  # the message timed out and was redelivered
         await cluster.unsubscribe("kept", slow)
         await cluster.subscribe("kept", slow, guarantee="at_least_once", start="first")
         await until(lambda: new_subscription_waits(cluster))
@@ -147,7 +147,7 @@ async def test_actor_replay_survives_pending_delivery():
         await cluster.subscribe("kept", pid, guarantee="at_least_once")
         await cluster.publisher().publish("kept", 0, wait_for="delivered")
         await cluster.publisher().publish("kept", 1)
-        await until(lambda: delivery.lag == 2)  # its time was over, so it has come again
+        await until(lambda: delivery.lag == 2)  # the message timed out and was redelivered
         await cluster.unsubscribe("kept", pid)
         await cluster.subscribe("kept", pid, guarantee="at_least_once", start="first")
         await until(lambda: new_subscription_waits(cluster))
@@ -174,7 +174,7 @@ async def test_replay_survives_full_mailbox():
         await cluster.subscribe("kept", slow, guarantee="at_least_once")
         await cluster.publisher().publish("kept", 0, wait_for="delivered")
         await cluster.publisher().publish("kept", 1)
-        await until(lambda: delivery.lag == 2)  # its time was over, so it has come again
+        await until(lambda: delivery.lag == 2)  # the message timed out and was redelivered
         await cluster.unsubscribe("kept", slow)
         await cluster.subscribe("kept", slow, guarantee="at_least_once", start="first")
         await until(lambda: new_subscription_waits(cluster))

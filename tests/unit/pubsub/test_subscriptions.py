@@ -65,7 +65,7 @@ class Reader:
 
 
 def plain(number: int, context: Any) -> None:
-    """No coroutine function."""
+    """Not a coroutine function."""
 
 
 async def test_subscribing_twice_is_idempotent():
@@ -465,7 +465,7 @@ async def test_unhosted_kind_is_rejected_when_alone():
 
 
 async def test_missing_extension_gives_hint():
-    extensions = iter([[], [Topics()]])  # of the member, and of the client
+    extensions = iter([[], [Topics()]])  # for the member, then for the client
     async with cluster_of(1, kinds=[user_kind({})], client=True, extensions=lambda: next(extensions)) as cluster:
         with pytest.raises(NoMemberForKindError, match="Give at least one member topics with a store") as raised:
             await cluster.client.publisher().publish("news", "hello", timeout=0.2)
@@ -626,7 +626,7 @@ async def test_actorless_unsubscribe_spares_resubscribe():
             await cluster.subscribe("news", self.show)
 
     async with alone() as cluster:
-        pages = [Page() for _ in range(3 * BEGUN_MAX)]  # so many that some must wait before they begin
+        pages = [Page() for _ in range(3 * BEGUN_MAX)]  # so many that some must wait to start
         await asyncio.gather(*(page.open() for page in pages))
 
         await cluster.pubsub._runtime._tasks.idle()
@@ -688,7 +688,7 @@ async def test_unsubscribe_stops_delivery_and_actor():
 
 
 async def test_unsubscribe_survives_cancellation():
-    """As web frameworks end the stream of a page that was closed."""
+    """Web frameworks cancel a stream in this way when the browser tab is closed."""
     async with alone() as cluster:
         collector = Collector()
         pid = await cluster.subscribe("news", collector)
@@ -733,7 +733,7 @@ async def test_renewal_does_not_undo_unsubscribe(monkeypatch: pytest.MonkeyPatch
             await member.subscribe("news", pid)
         monkeypatch.setattr(SubscriptionClient, "send", late)
         refreshing = asyncio.create_task(member.pubsub._refresh())
-        await asyncio.sleep(0)  # it has asked for the first one, and not yet for the second one
+        await asyncio.sleep(0)  # the first subscription is being refreshed, the second not yet
 
         for pid in pids:
             assert await member.unsubscribe("news", pid)

@@ -24,7 +24,7 @@ PAUSE_MAX_S = 0.05
 
 @asynccontextmanager
 async def longest_step() -> AsyncIterator[list[float]]:
-    """Processor time that the longest iteration of the event loop takes within the block; known at its end."""
+    """Measure the CPU time of the longest event-loop iteration in the block. The result is available on exit."""
     longest = [0.0]
 
     async def watch() -> None:
@@ -34,7 +34,7 @@ async def longest_step() -> AsyncIterator[list[float]]:
             longest[0] = max(longest[0], thread_time() - since)
 
     gc.collect()
-    gc.disable()  # its pauses are another matter
+    gc.disable()  # its pauses are not under test
     watcher = asyncio.create_task(watch())
     await asyncio.sleep(0)
     try:
@@ -57,7 +57,7 @@ async def test_topics_yield_to_event_loop(topics: int, subscribers: int):
             some = (cluster.subscribe(f"t{topic}", ClusterIdentity("user", str(n))) for n in range(subscribers))
             await asyncio.gather(*some)
 
-        for round_number in range(2):  # first to grains that sleep, and then to those that are known
+        for round_number in range(2):  # first to inactive grains, then to active ones
             inbox.clear()
             began = thread_time()
             async with longest_step() as longest:
@@ -89,7 +89,7 @@ async def test_delivery_does_not_await_all_lookups():
 @pytest.mark.thorough  # it depends on real time
 async def test_queued_subscriber_is_not_stuck():
     def compute() -> None:
-        sleep(0.001)  # all together need far longer than one may take
+        sleep(0.001)  # in total, far longer than `subscriber_timeout_s`
 
     async def handle(context: Any, number: int) -> None:
         compute()

@@ -26,7 +26,7 @@ def test_imbalance_threshold(one: int, other: int):
 
 def test_fair_share_scales_with_weight():
     assert share_of(200, 2.0) == share_of(100, 1.0)
-    assert has_clearly_more(share_of(3, 0.0), share_of(1_000, 1.0))  # a member without weight gives everything away
+    assert has_clearly_more(share_of(3, 0.0), share_of(1_000, 1.0))  # a member of weight 0 gives up all grains
 
 
 def test_scale_up_moves_sooner_than_replacement():
@@ -40,7 +40,7 @@ def test_scale_up_moves_sooner_than_replacement():
 
 
 def fill(transfers: MigrationWindow, now: float) -> int:
-    """Hand over as many grains as may be on their way, and return their number."""
+    """Start as many migrations as may be in flight, and return their number."""
     count = 0
     while transfers.has_capacity(now):
         transfers.begin()

@@ -32,7 +32,7 @@ from dbgrains.reminders.calls import MethodMissingError, counts_as_attempt
         (RequestTimeoutError("no answer"), True),
         (ActivationFailedError("on_started raised"), True),
         (MessageError("its answer can't travel"), True),
-        # Asking again changes nothing until somebody does something.
+        # Retrying cannot succeed until the cause is fixed.
         (IdentityRefusedError("no such shop"), True),
         (AccessDeniedError("members may not"), True),
         # The grain was not reached.
@@ -43,7 +43,7 @@ from dbgrains.reminders.calls import MethodMissingError, counts_as_attempt
         (NoMemberForKindError("nobody hosts it"), False),
         (ClusterNotRunningError("it is leaving"), False),
         (MethodMissingError("an older class"), False),
-        # Its member was lost.
+        # The grain's member crashed.
         (ConnectionLostError("broke"), False),
         (FencedError("lost its lease"), False),
     ],

@@ -44,7 +44,7 @@ def moment(seconds: float) -> int:
     [
         ("skip", 0, SKIPPED_AFTER_S, False),
         ("skip", 0, SKIPPED_AFTER_S + 1, True),
-        ("skip", 1, SKIPPED_AFTER_S + 1, False),  # it was tried in time, and its pause was longer than that
+        ("skip", 1, SKIPPED_AFTER_S + 1, False),  # first attempted on time; only the backoff made it late
         ("once", 0, 86_400, False),
         ("all", 0, 86_400, False),
     ],
@@ -66,27 +66,27 @@ def test_long_backoff_does_not_skip_retry():
 @pytest.mark.parametrize(
     ("order", "done", "late", "now_s", "expected"),
     [
-        # the next due time lies ahead
+        # the next due time is in the future
         (plan(), 0, 0, 1, (60, 1, 0)),
         (plan(missed="all"), 0, 0, 1, (60, 1, 0)),
         (plan(missed="skip"), 0, 0, 1, (60, 1, 0)),
-        # due times have passed meanwhile: 60, 120 and 180 s
+        # the due times at 60, 120 and 180 s have already passed
         (plan(), 4, 0, 200, (240, 5, 0)),
         (plan(missed="skip"), 4, 0, 200, (240, 5, 0)),
         (plan(missed="all"), 4, 0, 200, (60, 5, 1)),
         (plan(missed="all"), 4, LATE_MAX - 1, 200, (60, 5, LATE_MAX)),
         (plan(missed="all"), 4, LATE_MAX, 200, (240, 5, 0)),
-        # one that comes in this very moment has passed
+        # a due time of exactly now has passed
         (plan(), 0, 0, 60, (120, 1, 0)),
         (plan(missed="all"), 0, 0, 60, (60, 1, 1)),
-        # the last due time, by number and by time
+        # the last due time, by count and by end time
         (plan(times=3), 1, 0, 1, (60, 2, 0)),
         (plan(times=3), 2, 0, 1, None),
         (plan(until_us=moment(60)), 0, 0, 1, (60, 1, 0)),
         (plan(until_us=moment(60) - 1), 0, 0, 1, None),
         (plan(until_us=moment(100)), 0, 0, 200, None),
         (plan(until_us=moment(100), missed="all"), 0, 0, 200, (60, 1, 1)),
-        # a reminder that comes once
+        # a one-time reminder
         (Plan("ring"), 0, 0, 1, None),
         (Plan("ring", missed="all"), 0, 0, 200, None),
     ],
@@ -94,7 +94,7 @@ def test_long_backoff_does_not_skip_retry():
 def test_transition_after_success(
     order: Plan, done: int, late: int, now_s: float, expected: tuple[int, int, int] | None
 ):
-    """`expected`: the next due time, due times called for, and late ones in a row."""
+    """`expected` is the next due time, the number of due times handled, and the number of consecutive late calls."""
     progress = Progress(done=done, late=late, failures=3, pauses=4, error="away", headers=HEADERS)
 
     step = after_success(order, progress, moment(0), moment(now_s))
@@ -152,7 +152,7 @@ def test_long_error_is_truncated():
         (plan(), 1, 60, 60),
         (plan(), 1, 61, 1),
         (plan(), 1, 3_600, 60),
-        (plan(), 0, 3_600, 3_600),  # its first due time was named by the program
+        (plan(), 0, 3_600, 3_600),  # the application specified the first due time
         (Plan("ring"), 0, 3_600, 3_600),
         (Plan("ring", cron="* * * * *"), 1, 60, 60),
         (Plan("ring", cron="* * * * *"), 1, 86_400, 20),  # DUE_S is 40 s after a minute
@@ -168,7 +168,7 @@ ATLANTIS = Plan("ring", cron="0 8 * * *", zone="Europe/Atlantis")
 
 
 def test_schedule_error_retries_without_call():
-    """As on a member whose time zones are older than those of the member that has set the reminder."""
+    """This happens on a member whose time zone database is older than that of the member that set the reminder."""
     first = after_success(ATLANTIS, Progress(done=4, headers=HEADERS), moment(0), moment(1))
     assert isinstance(first, Next)
     second = after_success(ATLANTIS, first.progress, first.due_us, first.at_us)

@@ -26,7 +26,7 @@ def at(hour: int, minute: int = 0) -> Matches:
 
 @cache
 def minutes(zone: str, begin: datetime, end: datetime) -> list[tuple[datetime, datetime, list[datetime]]]:
-    """Each minute in UTC, what the clock in `zone` shows then, and the readings that are new: several after a gap."""
+    """Each UTC minute, its local time in `zone`, and the local times newly reached (several after a gap)."""
     found = []
     moment = begin
     latest = begin.astimezone(ZoneInfo(zone)).replace(tzinfo=None) - MINUTE
@@ -47,7 +47,7 @@ def moments_by_clock(zone: str, matches: Matches, begin: datetime, end: datetime
 
 
 def moments_by_time_of_day(zone: str, matches: Matches, begin: datetime, end: datetime) -> list[datetime]:
-    """Minutes at which a matching time is shown for the first time, or was jumped over a moment ago."""
+    """The minutes at which a matching local time first occurs, or has just been skipped by a clock change."""
     return [moment for moment, _, new in minutes(zone, begin, end) if any(map(matches, new))]
 
 
@@ -74,7 +74,7 @@ CHANGES = {
     "Africa/Cairo": ("2026-04-24", "2026-10-30"),  # forward at midnight, and back to 23:00
     "America/Nuuk": ("2026-03-29", "2026-10-25"),  # on the evening before
     "Europe/Dublin": ("2050-03-27", "2050-10-30"),  # by the rule for the years that no table lists
-    "Pacific/Apia": ("2011-12-30", "2011-09-24"),  # without a whole day
+    "Pacific/Apia": ("2011-12-30", "2011-09-24"),  # skips a whole day
     "UTC": ("2026-03-29", "2026-10-25"),
 }
 DAYS = [(zone, datetime.fromisoformat(f"{day}T00:00+00:00")) for zone, days in CHANGES.items() for day in days]
@@ -134,7 +134,7 @@ def test_either_day_field_matches():
         "0 8 */2 * MON": lambda day: day.day % 2 == 1 or day.isoweekday() == 1,
         "0 8 31,*/10 * 3": lambda day: day.day in (1, 11, 21, 31) or day.isoweekday() == 3,
         "0 8 1 * */3": lambda day: day.day == 1 or day.isoweekday() % 7 in (0, 3, 6),
-        "0 8 */1 * MON": lambda day: day.isoweekday() == 1,  # as a star alone
+        "0 8 */1 * MON": lambda day: day.isoweekday() == 1,  # `*/1` is the same as `*`
         "0 8 */10 * *": lambda day: day.day in (1, 11, 21, 31),
     }
 

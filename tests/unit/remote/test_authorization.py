@@ -15,5 +15,5 @@ async def test_rejection_logs_are_throttled():
         for number in range(1_000):
             refusals.add("peer not accepted", f"peer {number}", "why")
 
-    assert REJECTIONS_LOGGED_MAX <= len(logs) <= 2 * REJECTIONS_LOGGED_MAX  # a new second may have begun
+    assert REJECTIONS_LOGGED_MAX <= len(logs) <= 2 * REJECTIONS_LOGGED_MAX  # a new second may have started
     assert logs[0] == {"event": "peer not accepted", "log_level": "warning", "peer": "peer 0", "reason": "why"}

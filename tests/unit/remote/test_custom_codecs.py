@@ -248,7 +248,7 @@ async def test_local_caller_gets_copy(kind: str, way: str):
     async with cluster_of(1, kinds=[Quick, Slow, ClusterKind("plain", plain)]) as cluster:
         [member] = cluster.members
         member.remote.serializers.add(16, Prices())
-        for _ in range(2):  # the first call waits for the start, and the second runs at once
+        for _ in range(2):  # the first call waits for activation, and the second runs inline
             (await member.request("one", kind, "price")).cents += 1
 
         assert price.cents == 1
@@ -304,7 +304,7 @@ async def test_key_conflict_without_decoder():
 
 
 def offers_written_by(encode: Callable[[Price], Any], pair: MemberPair) -> type[Price]:
-    """A new class that both members know, in the way in which they know `Price`."""
+    """Return a new class, registered on both members in the same way as `Price`."""
     offer = type("Offer", (Price,), {})
     offers: Any = SimpleNamespace(
         type_name=lambda cls: "Offer" if cls is offer else None, encode=encode, decode=Prices().decode

@@ -50,7 +50,7 @@ def replies() -> st.SearchStrategy[list[Reply]]:
 
 
 def tagging(wire: WireType) -> Decode:
-    """A decoder that shows for which type it was asked."""
+    """A decoder that tags its result with the requested type."""
     return lambda payload: (wire, payload)
 
 

@@ -48,15 +48,15 @@ async def test_requests_batch_until_reply(peers: Peers):
     for number in range(5, 9):
         calls += slow.ask(a, [number])
         await rounds(20)
-    assert len(slow.arrived) == 5  # four wait
+    assert len(slow.arrived) == 5  # four requests are buffered
     calls += slow.ask(a, [9])
-    await until(lambda: len(slow.arrived) == 10)  # as many as before do not
+    await until(lambda: len(slow.arrived) == 10)  # a batch as large as the previous one is sent immediately
     calls += slow.ask(a, [10])
     await rounds(20)
     assert len(slow.arrived) == 10
     slow.release()
 
-    assert [await call.answer() for call in calls] == list(range(11))  # an answer lets the last one go
+    assert [await call.answer() for call in calls] == list(range(11))  # a response flushes the last request
 
 
 async def test_new_stream_resets_pacing(peers: Peers):
@@ -132,6 +132,6 @@ async def test_replies_skip_cpu_bound_turns(peers: Peers):
 
 
 async def rounds(count: int) -> None:
-    """Wait for some rounds of the event loop."""
+    """Wait for some event-loop iterations."""
     for _ in range(count):
         await asyncio.sleep(0)

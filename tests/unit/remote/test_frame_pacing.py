@@ -83,7 +83,7 @@ def test_slow_grains_add_no_delay():
     pacing = FramePacing(WAIT_S)
 
     for after_id in range(0, 100, 10):
-        pacing.sent(2, after_id=after_id, last_id=after_id + 2, now=100.0)  # two that take long
+        pacing.sent(2, after_id=after_id, last_id=after_id + 2, now=100.0)  # two slow requests
         pacing.sent(1, after_id=after_id + 2, last_id=after_id + 3, now=100.0)
         pacing.on_response([after_id + 3], now=100.001)
 

@@ -127,7 +127,7 @@ async def test_probe_skips_reconnect_backoff(peers: Peers):
     with pytest.raises(UnreachableError):
         await probe(a, echo, "cut off").answer()
     endpoint = a.remote._endpoints.peers[b.address, b.id].system
-    for _ in range(20):  # until the next attempt by itself is far away
+    for _ in range(20):  # until the reconnect backoff is long
         with pytest.raises(UnreachableError):
             await probe(a, echo, "cut off").answer()
     peers.network.heal("a", "b")
@@ -138,8 +138,8 @@ async def test_probe_skips_reconnect_backoff(peers: Peers):
 
 async def test_probe_ignores_stale_refusal(peers: Peers):
     """
-    Goal: a peer isn't taken for gone because its port refused a connection once.
-    Method: a peer starts after a refused connection, and is asked again long before the next attempt by itself.
+    Goal: a peer is not considered gone because its port once refused a connection.
+    Method: the peer starts after a refused connection, and is probed again long before the next automatic reconnect.
     """
     a = await peers.start("a", reconnect_min_s=0.001, reconnect_max_s=3600.0, unreachable_after_s=3600.0)
     target = PID("127.0.0.1:7777", "echo", "b")

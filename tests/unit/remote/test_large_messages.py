@@ -56,7 +56,7 @@ MANY = 100_000
 
 
 async def arrived(type_name: str, payload: bytes) -> tuple[object, int]:
-    """What a payload decodes to, and the rounds of the loop that others had meanwhile."""
+    """Return the decoded payload, and the event-loop iterations that ran during decoding."""
     rounds = 0
 
     async def count_rounds() -> None:

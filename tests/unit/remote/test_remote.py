@@ -482,7 +482,7 @@ async def test_new_stream_does_not_overtake_old(peers: Peers):
     recorder, messages = b.recorder()
     await a.ask(b.echo(), "warm").answer()
     for number in range(12):
-        a.system.root.send(recorder, bytes([number]) * 300_000)  # each takes several rounds of the event loop
+        a.system.root.send(recorder, bytes([number]) * 300_000)  # each takes several event-loop iterations
     while not messages:
         await asyncio.sleep(0)
 
@@ -852,7 +852,7 @@ async def test_stopping_peer_drains_each_lane(peers: Peers):
 
     stopping = asyncio.create_task(b.remote.stop())
     await until(lambda: a.remote.endpoint(b.address, b.id) is None)
-    for _ in range(20):  # whoever would end the other lane early has the time for it
+    for _ in range(20):  # leave time for a premature close of the other lane to show
         await asyncio.sleep(IDLE_POLL_S)
     held.requests[0][1].reply("a")
 
@@ -1214,7 +1214,7 @@ async def test_shutdown_warns_of_unread_messages(peers: Peers):
     a.system.root.send(far, "first")
     await until(lambda: got)
     for link in b.remote._parts.links:
-        link._pause()  # as when its turns take all the time
+        link._pause()  # as when turns saturate the event loop
     a.system.root.send(far, "unread")
 
     with capture_logs() as logs:
@@ -1230,7 +1230,7 @@ async def test_stream_stays_open_until_sends_are_read(peers: Peers):
     a.system.root.send(far, "first")
     await until(lambda: got)
     [reading], [writing] = b.remote._parts.links, a.remote._parts.links
-    reading._pause()  # as when its turns take all the time
+    reading._pause()  # as when turns saturate the event loop
     a.system.root.send(far, "last")
 
     shutdown = asyncio.create_task(b.system.shutdown())
@@ -1249,7 +1249,7 @@ async def test_mutual_shutdown_awaits_receipt(peers: Peers):
     a.system.root.send(far, "first")
     await until(lambda: got)
     [writing] = a.remote._parts.links
-    writing.writer = WriterState.BLOCKED  # as on a slow line: the request for a receipt waits, and the goodbye fails it
+    writing.writer = WriterState.BLOCKED  # as on a slow link: the receipt request waits, and the goodbye fails it
     first = asyncio.create_task(a.system.shutdown())
     await until(lambda: writing.send_queue.calls)
     [failed] = writing.send_queue.calls
@@ -1286,7 +1286,7 @@ async def test_shutdown_awaits_sends_after_first_receipt(peers: Peers):
     [reading], [writing] = b.remote._parts.links, a.remote._parts.links
     shutdown = asyncio.create_task(a.remote.stop())
     await until(lambda: reading.goodbye is not None)
-    reading._pause()  # as when its turns take all the time
+    reading._pause()  # as when turns saturate the event loop
     a.system.root.send(far, "late")
     held.requests[0][1].reply("done")
     await call.answer()
@@ -1328,7 +1328,7 @@ async def test_shutdown_warns_of_unconfirmed_sends(peers: Peers):
     a.system.root.send(far, "first")
     await until(lambda: got)
     [reading] = b.remote._parts.links
-    reading._pause()  # as when its turns take all the time
+    reading._pause()  # as when turns saturate the event loop
     a.system.root.send(far, "unread")
 
     with capture_logs() as logs:
@@ -1389,7 +1389,7 @@ async def test_group_keeps_readded_routee(peers: Peers):
     router = a.system.root.spawn(group([worker], Broadcast()))
     await until(lambda: any(link.peer.lane is Lane.SYSTEM and link.deliveries_count for link in b.remote._parts.links))
     for link in a.remote._parts.links:
-        link._pause()  # the end is slow
+        link._pause()  # delay the Terminated message
     await b.system.root.stop_and_wait(worker)
     b.echo("worker")
     await a.system.root.request_async(router, AddRoutee(worker))
@@ -1408,7 +1408,7 @@ async def test_connect_during_shutdown_requests_receipt(peers: Peers):
     far, got = b.recorder()
     a.system.root.send(far, "early")
     outbox = a.remote._endpoints.peers[b.address, b.id].data.send_queue
-    a.remote._inbound.leaving = True  # as after a failed attempt: it leaves, and no request for a receipt waits
+    a.remote._inbound.leaving = True  # as after a failed attempt: leaving, with no receipt request pending
 
     await until(lambda: got and a.remote.statistics.messages_received)
 

@@ -82,7 +82,7 @@ def send_queue(
 
 
 def answered(box: SendQueue, request_id: int) -> ReplyTo | None:
-    """Whose answer this is, as the reader of a stream finds out."""
+    """Pop the call that a response belongs to, as the stream's reader does."""
     delivery = box.calls.pop(request_id, None)
     return None if delivery is None else delivery.call
 

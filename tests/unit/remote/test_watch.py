@@ -21,7 +21,7 @@ from tests.support.waiting import until
 
 
 def watcher(peer: Peer, target: PID, name: str = "watcher") -> tuple[PID, list[Terminated]]:
-    """An actor that watches from its start, stops watching when told so, and keeps what it learns."""
+    """Spawn an actor that watches from its start, unwatches on request, and records its notifications."""
     learned: list[Terminated] = []
 
     def watch(context: ActorCell) -> None:
@@ -190,7 +190,7 @@ async def test_client_can_watch(peers: Peers):
 
 
 async def join_again(peer: Peer, member_id: str) -> None:
-    """Go on as another incarnation, and say which one it was."""
+    """Rejoin as a new incarnation, and name the previous one in the handshake."""
     await peer.remote.rejoin(Hello(member_id=member_id, blocked={peer.id: joined_again(member_id)}))
 
 
@@ -229,8 +229,8 @@ async def test_survives_target_rejoin(peers: Peers, named: bool):
 
 async def test_waits_for_blocked_member_to_rejoin(peers: Peers):
     """
-    Goal: an actor is not taken for gone because its process is between two incarnations.
-    Method: the watching side blocks the other one, which learns of it and is back only after several questions.
+    Goal: an actor is not reported as terminated because its process is between two incarnations.
+    Method: the watching side blocks the other side, which detects that and rejoins only after several probes.
     """
     a, b = await peers.start("a", reconnect_min_s=0.01, reconnect_max_s=0.01), await peers.start("b")
     target = b.echo()

@@ -195,7 +195,7 @@ def built(leaf, *layers):
 
 
 def seen(value, *, offsets=True):
-    """All that a program can see of a value."""
+    """Return everything about a value that an application can observe."""
     cls = type(value)
     if isinstance(value, BaseModel):
         parts = [*(getattr(value, name) for name in cls.model_fields), sorted(value.model_fields_set)]
@@ -209,7 +209,7 @@ def seen(value, *, offsets=True):
         return cls, value, offsets and value.utcoffset()
     else:
         return cls, value, repr(value)
-    origin = getattr(cls, "__pydantic_generic_metadata__", {}).get("origin")  # `==` takes `Page[int]` for `Page`
+    origin = getattr(cls, "__pydantic_generic_metadata__", {}).get("origin")  # `==` treats `Page[int]` as `Page`
     return origin or cls, [seen(part, offsets=offsets) for part in parts]
 
 

@@ -226,7 +226,7 @@ class Calendar(pydantic.BaseModel):
 
 
 def looked_up(annotation: Any) -> Any:
-    """`annotation` as a method has it."""
+    """Resolve `annotation` as a method's type hints are resolved."""
     return get_type_hints(type("Holder", (), {"__annotations__": {"it": annotation}, "__module__": __name__}))["it"]
 
 
@@ -384,7 +384,7 @@ def _object(cls: Any, value: Any) -> tuple[Any, Any]:
 def test_nested_value_round_trips(shape: str):
     for annotation, value in VALUES:
         if "ForwardRef" in str(annotation):
-            continue  # a class that is made here has no module in which its names could be looked up
+            continue  # a dynamically created class has no module in which to resolve its names
         outer, whole = SHAPES[shape](annotation, value)
         for codec in (
             AnnotationCodec(outer),
@@ -494,7 +494,7 @@ def test_only_reversible_serializers_are_used():
 
 
 def changed(value: Any, **fields: Any) -> Any:
-    """`value` with other fields, which nobody has checked."""
+    """Return `value` with fields replaced, bypassing validation."""
     for name, content in fields.items():
         setattr(value, name, content)
     return value
@@ -604,7 +604,7 @@ def test_unserializable_annotation_is_rejected():
 
 
 def test_sender_defaults_win():
-    """While members are replaced, the receiver's class may have other defaults."""
+    """During a rolling upgrade, the receiver's class may have different defaults."""
 
     def order_class(coin: str, least: str, words: list[str], **config: Any) -> Any:
         class Order(pydantic.BaseModel):
@@ -614,7 +614,7 @@ def test_sender_defaults_win():
             currency: str = coin
             price: Decimal = pydantic.Field(default=Decimal(least), gt=0)
             tags: list[str] = words
-            lock: Any = pydantic.Field(default=pytest, exclude=True)  # can't be sent
+            lock: Any = pydantic.Field(default=pytest, exclude=True)  # not serializable
 
         return Order
 

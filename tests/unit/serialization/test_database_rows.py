@@ -90,7 +90,7 @@ def stored(session, row):
 
 
 def arrivals(invoice):
-    """The row as an argument and as a message, each within another model, and as a message of its own."""
+    """Round-trip the row as an argument and as a message, each nested in another model, and as a top-level message."""
     folder, codec = Folder(invoices=[invoice]), AnnotationCodec(Folder)
     return [
         *codec.decode(codec.encode(folder)).invoices,

@@ -184,7 +184,7 @@ def yielding(annotation, value):
 
 
 def as_topic_message(message, codec):
-    """What the gateway shows of a message from its own process, and of one from another."""
+    """Return the gateway's JSON for a message from its own process, and for one from another process."""
     serializers = Serializers()
     serializers.register(type(message), codec=codec)
     wire, payload = serializers.encode(message)

@@ -189,7 +189,7 @@ def test_subclass_in_string_alias_keeps_class(way):
 
 @pytest.fixture
 def job(monkeypatch):
-    """A model with one in it that names a class that is defined later."""
+    """A model whose nested model has a forward reference to a class defined later."""
 
     class Source(BaseModel, alias_generator=str.upper):
         login: "LateLogin | None" = None  # noqa: F821

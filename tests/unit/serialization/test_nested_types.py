@@ -96,7 +96,7 @@ def test_keeping_fields_unset_mutates_nothing(way, extra):
 
     class Batch(BaseModel):
         command: Alias("Command", Cancel | Ship)
-        paid: Alias("Payments", list[Paid | AwareDatetime]) = []  # pydantic writes it, on each version of Python
+        paid: Alias("Payments", list[Paid | AwareDatetime]) = []  # pydantic encodes it on every Python version
         patches: Alias("Patches", list[Ship]) = []
 
     sent = Batch(command=Ship(order=1), paid=[Paid(order=1, cents=3)], patches=[Ship(order=2)])

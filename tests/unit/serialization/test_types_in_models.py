@@ -335,7 +335,7 @@ def test_inner_serializer_spares_sibling_model():
 
 
 def test_alias_serializer_applies_in_model():
-    # Since Python 3.12 it is the class of `type Cents = ...`, which msgspec knows.
+    # Since Python 3.12 it is the class of `type Cents = ...`, which msgspec supports.
     alias = getattr(typing, "TypeAliasType", TypeAliasType)("Cents", Cents.__value__)
 
     assert_arrives(model_with(list[alias], [5]))

@@ -68,7 +68,7 @@ class Rate(enum.Enum):
 
 @dataclass
 class Taxed:
-    rate: Rate  # msgspec takes no enum of floats, and so not this class
+    rate: Rate  # msgspec does not support enums of floats, and therefore not this class
     order: Order
     about: Any
 
@@ -140,7 +140,7 @@ def test_secrets_reach_only_grains():
         (Mixed, Mixed(either={"a": ada}), Mixed(either={"a": open_}), Mixed(either={"a": hidden})),
         (deque[Any], deque([ada]), deque([open_]), deque([hidden])),
         (Taxed, Taxed(Rate.LOW, TEA, ada), Taxed(Rate.LOW, TEA, open_), Taxed(Rate.LOW, TEA, hidden)),
-        (User, ada, ada, ada),  # its own class hides them
+        (User, ada, ada, ada),  # the declared class hides the secrets itself
     ]:
         codec = AnnotationCodec(annotation, hides=True)
         payload = codec.pack(value)
@@ -159,7 +159,7 @@ async def test_large_secret_result_is_decoded_for_display():
 
 
 class Login(pydantic.BaseModel):
-    password: pydantic.SecretStr = pydantic.Field(min_length=11)  # longer than its stars
+    password: pydantic.SecretStr = pydantic.Field(min_length=11)  # longer than its mask of asterisks
     digest: str = pydantic.Field(exclude=True)
 
 

@@ -9,7 +9,7 @@ from dbgrains.testing.cluster_fixture import MemorySite
 
 
 def lose_next_write(site: MemorySite, *, applied: bool) -> list[str]:
-    """Let the next write have no answer, `applied` or not. The list that is returned is empty from then on."""
+    """Give the next write an unknown outcome, `applied` or not. The returned list is empty after that write."""
     lost = ["the answer"]
 
     async def lose(verb: str) -> None:

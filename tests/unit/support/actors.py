@@ -42,7 +42,7 @@ def in_virtual_time(scenario: Callable[[ActorSystem], Awaitable[None]]) -> None:
 
 
 def name_of(message: Any) -> str:
-    """Lifecycle messages by class, strings as they are."""
+    """Return the class name of a lifecycle message, or a string unchanged."""
     return message if isinstance(message, str) else type(message).__name__
 
 
@@ -54,5 +54,5 @@ def cell_of(system: ActorSystem, pid: PID) -> ActorCell:
 
 
 async def echo(context: Context) -> object:
-    """Answers with the message."""
+    """Respond with the message."""
     return context.message

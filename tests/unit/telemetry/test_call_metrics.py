@@ -32,7 +32,7 @@ class Till(Grain):
 
 
 async def use(till: Till) -> None:
-    """Two payments, two refusals, a count, and a stream whose reader leaves early."""
+    """Make two payments, two rejected calls and a count, and open a stream whose reader stops early."""
     for amount in (1, 2):
         await till.pay(amount)
         with pytest.raises(GrainError):

@@ -43,7 +43,7 @@ async def cluster() -> AsyncIterator[Cluster]:
 
 
 def samples(text: bytes, cluster: str = "shop") -> dict[str, float]:
-    """Samples by name and labels, but for the cluster and the member."""
+    """Return the samples by name and labels, omitting the cluster and member labels."""
     found = {}
     for family in text_string_to_metric_families(text.decode()):
         for sample in family.samples:
@@ -144,7 +144,7 @@ async def test_application_server_includes_cluster(cluster: Cluster):
     Counter("orders", "Orders", ["cluster"], registry=registry).labels("shop").inc()
     registry.register(ClusterCollector(cluster))
     server, thread = start_http_server(0, "127.0.0.1", registry)
-    async with httpx.AsyncClient(verify=False) as client:  # to load certificates would stop the event loop
+    async with httpx.AsyncClient(verify=False) as client:  # loading certificates would block the event loop
         answer = await client.get(f"http://127.0.0.1:{server.server_port}/metrics")
     await asyncio.to_thread(server.shutdown)
     server.server_close()

@@ -28,7 +28,7 @@ needs_promtool = pytest.mark.skipif(
 
 
 def promtool(*arguments: str | Path, given: bytes = b"") -> str:
-    """Run promtool, and return what it complains about."""
+    """Run promtool, and return the problems that it reports."""
     done = subprocess.run(["promtool", *arguments], input=given, capture_output=True, timeout=60, check=False)
     return "" if done.returncode == 0 else (done.stdout + done.stderr).decode()
 

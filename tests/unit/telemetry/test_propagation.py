@@ -22,7 +22,7 @@ SEEN: list[str] = []
 
 
 def see(what: object) -> None:
-    """Note where this runs, and with which values."""
+    """Record where this runs, and with which values."""
     request = current_request()
     values = ",".join(f"{name}={value}" for name, value in sorted(request.values.items()))
     SEEN.append(f"{what}: {request.kind}.{request.method} {values}")

@@ -38,14 +38,14 @@ async def shop() -> AsyncIterator[ClusterFixture]:
 
 
 async def page_of(worker: Cluster, port: int) -> str:
-    """The page that a worker answers when it is asked on this port."""
+    """Return the metrics page that a worker serves on this port."""
     transport = httpx.ASGITransport(health_app(worker, metrics=True))
     async with httpx.AsyncClient(transport=transport, base_url=f"http://127.0.0.1:{port}") as prometheus:
         return (await prometheus.get("/metrics")).text
 
 
 def started(page: str) -> dict[str, float]:
-    """The carts that each member has started."""
+    """Return the number of cart activations that each member has started."""
     families = {family.name: family for family in text_string_to_metric_families(page)}
     samples = families["dbgrains_activations_started"].samples
     return {one.labels["member"]: one.value for one in samples if one.labels["kind"] == "cart"}

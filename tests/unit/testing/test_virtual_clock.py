@@ -121,7 +121,7 @@ def test_time_can_jump_without_running():
         assert isinstance(loop, virtual_clock.VirtualEventLoop)
         fired: list[float] = []
         loop.call_later(1, lambda: fired.append(loop.time()))
-        loop.pass_time(60)  # the process was stopped
+        loop.pass_time(60)  # the process was paused
         await asyncio.sleep(0)
         await asyncio.sleep(0)
         return fired

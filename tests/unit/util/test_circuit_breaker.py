@@ -62,7 +62,7 @@ def test_wait_never_exceeds_cap(events: list[tuple[str, float]]):
         match event:
             case "ask":
                 breaker, wait_s = breaker.admit(now)
-                assert 0.0 <= wait_s <= CONFIG.pause_max_s + 1e-9  # what rounding adds
+                assert 0.0 <= wait_s <= CONFIG.pause_max_s + 1e-9  # tolerance for rounding
                 assert wait_s == 0.0 or breaker.is_open
             case "fail":
                 breaker = breaker.failed(now)

@@ -94,7 +94,7 @@ def test_causes_come_first():
 
 
 def test_recurring_failure_is_formatted_once():
-    """A member must renew its leases while thousands of its calls fail, because the database is away."""
+    """A member must renew its leases while thousands of its calls fail because the database is unavailable."""
     errors = [error_of(deep, 8, None) for _ in range(500)]
 
     with mock.patch.object(traceback, "format_tb", wraps=traceback.format_tb) as formatted:

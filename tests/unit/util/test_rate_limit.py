@@ -134,7 +134,7 @@ def test_ordered_by_demand_then_arrival(
 @pytest.mark.slow
 @given(st.integers(0, 10_000))
 def test_rate_bounds_waiting_time(seed: int) -> None:
-    """However the demand changes while they wait."""
+    """The limit applies however the demand changes while identities wait."""
     draw = random.Random(seed)
     budget = budget_of(ActivationBudgetConfig(rate_per_s=50.0, burst=5))
     waiting = {str(number): 1 for number in range(200)}

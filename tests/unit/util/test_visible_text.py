@@ -15,7 +15,7 @@ from dbgrains.util.visible_text import one_line, one_line_of_json
     [
         ("two teas, 35 €, 茶 👩‍🍳", "two teas, 35 €, 茶 👩‍🍳"),
         ("\x1b[2J", r"\x1b[2J"),
-        ("\x9b2J", r"\x9b2J"),  # the same sign in one character
+        ("\x9b2J", r"\x9b2J"),  # the single-character form of `ESC [`
         ("no\nall is well", r"no\nall is well"),
         ("no\u2028all is well", r"no\u2028all is well"),
         ("\u202egpj.exe", r"\u202egpj.exe"),

@@ -157,7 +157,7 @@ async def evict(cluster: Cluster) -> None:
 
 
 def crash(cluster: Cluster, kind: str) -> None:
-    """End the activations of a kind as the loss of their member would."""
+    """Drop the activations of a kind, as a crash of their member would."""
     for cell in list(cluster._hosted[kind].active.values()):
         cell._activator.stopping.drop(cell, "test")
 

@@ -21,7 +21,7 @@ from tests.unit.support.actors import cell_of, in_virtual_time
 
 @asynccontextmanager
 async def swept(system: ActorSystem, pid: PID) -> AsyncIterator[list[object]]:
-    """What ends because it was idle for 10 s."""
+    """Yield the list of activations that are deactivated after 10 s of idleness."""
     gone: list[object] = []
     activator: Any = SimpleNamespace(system=system, passivate=gone.append)
     hosted: Any = SimpleNamespace(active={"a": cell_of(system, pid)}, kind=SimpleNamespace(always=()))
@@ -81,7 +81,7 @@ def test_self_messages_and_timeouts_are_not_activity(receive: Any) -> None:
             await system.root.request_async(pid, "again")
             await asyncio.sleep(8.0)
             assert gone == []
-            await asyncio.sleep(30.0 if receive is waiting else 6.0)  # each sweep may meet that one in a turn
+            await asyncio.sleep(30.0 if receive is waiting else 6.0)  # any sweep may find `waiting` in a turn
             assert gone
 
     in_virtual_time(scenario)

@@ -40,7 +40,7 @@ class Blocked:
 
 
 async def blocked(system: ActorSystem, overflow: str, capacity: int = 2) -> tuple[Blocked, PID]:
-    """An actor that is busy, behind an empty bounded mailbox."""
+    """Spawn a busy actor with an empty bounded mailbox."""
     actor = Blocked()
     pid = system.root.spawn(Props.from_producer(lambda: actor).with_mailbox(bounded(capacity, overflow)))
     system.root.send(pid, "busy")

@@ -27,7 +27,7 @@ def spawn(system: ActorSystem, receive: Any) -> PID:
 
 
 async def warm(system: ActorSystem) -> None:
-    """Have a few parked workers, so that first steps are made in their names."""
+    """Park a few workers, so that turns start eagerly under those workers' tasks."""
 
     async def pause(context: Context) -> object:
         await asyncio.sleep(0)
@@ -238,7 +238,7 @@ async def test_cancellation_before_worker_starts_is_seen(
             return "started"
         task = asyncio.current_task()
         assert task is not None
-        task.cancel()  # as `asyncio.timeout` does when the process has stood still
+        task.cancel()  # as `asyncio.timeout` does after the process was paused
         try:
             await asyncio.Event().wait()
         except BaseException as error:  # noqa: BLE001

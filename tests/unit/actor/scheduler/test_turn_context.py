@@ -28,7 +28,7 @@ DEEP: ContextVar[str] = ContextVar("DEEP")
 
 
 def sets(context: Context) -> object:
-    """A plain `def`. Answers with what it has found."""
+    """A synchronous handler that sets context variables and returns their previous values."""
     found = TENANT.get(), DEEP.get("nothing"), decimal.getcontext().prec
     TENANT.set("tenant 7")
     DEEP.set("seven")
@@ -163,7 +163,7 @@ async def test_any_turn_error_reaches_caller(system: ActorSystem, raised: BaseEx
 
 
 async def test_escaped_generator_exit_blocks_no_actor(system: ActorSystem) -> None:
-    """Here no `raise` has raised it, as when Python closes the coroutine of the turn."""
+    """The GeneratorExit does not come from a `raise` statement, as when Python closes the turn's coroutine."""
 
     async def numbers() -> AsyncIterator[int]:
         yield 1

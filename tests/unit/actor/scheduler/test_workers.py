@@ -106,7 +106,7 @@ async def test_turn_flood_yields_to_event_loop(system: ActorSystem) -> None:
         nonlocal turns
         if not isinstance(context.message, Lifecycle):
             turns += 1
-            context.send(context.self, context.message)  # for ever
+            context.send(context.self, context.message)  # forever
 
     pid = system.root.spawn(Props.from_function(forwards))
     system.root.send(pid, "go")

@@ -146,7 +146,7 @@ class FaultyRegistry:
 
 
 async def live(slot: int, server: MemoryRegistry, draw: random.Random) -> None:
-    """One process after the other, all at one address."""
+    """Run a series of member processes, one at a time, at the same address."""
     loop, judge = asyncio.get_running_loop(), server.judge
     while loop.time() < STORM_S:
         await server.may_be_joined.wait()
@@ -164,7 +164,7 @@ async def live(slot: int, server: MemoryRegistry, draw: random.Random) -> None:
             continue
         finally:
             server.joining -= 1
-        judge.alive[id] = services  # before, it has no view to act by
+        judge.alive[id] = services  # until now it had no view to act on
         ends = loop.time() + draw.uniform(3, 90)
         while loop.time() < min(ends, STORM_S) and not services.losses:
             await asyncio.sleep(draw.uniform(0.2, 3))
@@ -225,7 +225,7 @@ def test_omitted_member_stays_fenced(loses: str):
 
 
 async def cut_off_for(seconds: float, *, uses_views: bool) -> tuple[RecordingServices, RecordingServices]:
-    """Two members, of which the second can't reach the registry for so long."""
+    """Set up two members, and cut the second off from the registry for the given time."""
     server, members, providers = MemoryRegistry(Judge()), [], []
     for number in (1, 2):
         services = RecordingServices("c", Member(f"m{number}.{ulid(number, number)}", f"127.0.0.1:{number}"))

@@ -90,7 +90,7 @@ C = registration("h:3")
         (snapshot(listing(4, a_1=A, b_2=B), b_2=B), Removed()),  # the list follows soon
         (snapshot(listing(4, b_2=B), b_2=B), Removed()),
         (snapshot(listing(4, a_1=A, b_2=B, c_3=C), b_2=B), DataLoss()),
-        (snapshot(listing(4)), DataLoss()),  # nobody is there who could have removed it
+        (snapshot(listing(4)), DataLoss()),  # no member is left that could have removed it
         (snapshot(listing(4, generation="other")), DataLoss()),
         (snapshot(None), DataLoss()),
         (snapshot(listing(4), b_2=registration("h:1", found=4)), Removed(by="b.2")),
@@ -136,10 +136,10 @@ def test_rollback_recreates_list():
         (False, False, 9, 0, Standing.CONTINUES),  # the others could not renew either
         (True, False, 0, 7, Standing.WAITS),
         (False, True, 0, 7, Standing.WAITS),
-        (True, True, 0, 7, Standing.WAITS),  # lost once more
+        (True, True, 0, 7, Standing.WAITS),  # a second data loss
         (False, True, 9, 7, Standing.CONTINUES),
-        (False, True, 9, 8, Standing.IS_LOST),  # somebody had a later list
-        (True, False, 9, 7, Standing.IS_LOST),  # the new list had a number without it
+        (False, True, 9, 8, Standing.IS_LOST),  # another member had a newer list
+        (True, False, 9, 7, Standing.IS_LOST),  # the new list was numbered without this member
         (True, True, 9, 7, Standing.IS_LOST),
     ],
 )

@@ -119,7 +119,7 @@ def first_release_scripts(folder: Path) -> Path:
 
 
 def opened(server: Server, members: str) -> Answer:
-    """The list of these members, once it has a number."""
+    """Register these members, and return the membership list once it is numbered, after the quarantine."""
     for member in members:
         server.renew(member)
     return server.pass_time(LEASE.quarantine_s + 1, members)[-1]

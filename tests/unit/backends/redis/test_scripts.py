@@ -21,7 +21,7 @@ SCRIPTS = [script for folder in FOLDERS for script in load_scripts(folder).value
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.name)
 def test_no_default_lua_number_formatting(script: Script):
-    """There tostring(1.8e15) is '1.8e+15'."""
+    """In Redis's Lua, tostring(1.8e15) is '1.8e+15'."""
     assert "tostring" not in script.text
 
 

@@ -155,7 +155,7 @@ def test_cancellation_racing_reply_leaks_nothing(monkeypatch: pytest.MonkeyPatch
 
         def settle_and_cancel(*args: Any) -> None:
             settle(*args)
-            asking.cancel()  # the answer is there, the caller has not seen it yet
+            asking.cancel()  # the result is ready, but the caller has not received it yet
 
         monkeypatch.setattr(claims, "_deliver", settle_and_cancel)
         await asyncio.wait({asking})
@@ -241,7 +241,7 @@ def test_superseded_claim_retries_with_higher_number():
 
 
 def test_claim_after_data_loss_is_not_duplicate():
-    """Its record may be there, with the old number, in a picture of before somebody else owned the identity."""
+    """A record with the old claim number may survive in a snapshot from before another member owned the identity."""
 
     async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
         member.wire.deaf_to.add("claim")

@@ -44,7 +44,7 @@ DB = 1_700_000_000.0  # the database's clock minus ours
 def reply(
     at: float, code: LeaseCode = LeaseCode.OK, *, generation: int = 1, open_in: float = -100.0, ttl_s: float = 5.0
 ) -> LeaseReply:
-    """An answer that the database gave when our clock showed `at`."""
+    """Return a reply that the database sent when the member's clock showed `at`."""
     return LeaseReply(code, now=DB + at, expires_at=DB + at + ttl_s, open_at=DB + at + open_in, generation=generation)
 
 
@@ -169,14 +169,14 @@ def test_lapse_alone_needs_no_orphan_scan():
     assert not decide.is_settled(step.lease)
 
 
-# --- R4: a break of history under a running lease
+# --- R4: data loss under a valid lease
 
 
 def test_r4_grains_run_until_margin_after_data_loss():
     step = renewed(joined(100.0), 100.75, reply(100.75, LeaseCode.REGEN, generation=2, open_in=8.0), 100.8, CONFIG)
 
     ended = step.lease.past[0]
-    confirm_by = 100.0 + 8.0 - 1.25  # counted from the renewal before: the break came after that
+    confirm_by = 100.0 + 8.0 - 1.25  # measured from the previous renewal, which preceded the data loss
     assert step.actions == (Restore(pytest.approx(confirm_by)),)
     assert isinstance(ended.ownership, Unconfirmed)
     assert may_run_until(step.lease, ended) == step.lease.valid_until
@@ -222,7 +222,7 @@ def test_forward_clock_jump_shortens_window():
         joined(100.0), 100.75, reply(100.75, LeaseCode.REGEN, generation=2, open_in=8.0), 100.8, CONFIG
     ).lease
     before = lease.past[0].ownership
-    stepped = reply(103.5, generation=2, open_in=8.0)  # two seconds more than passed here, and a gap window since
+    stepped = reply(103.5, generation=2, open_in=8.0)  # the database's clock jumped 2 s, opening a gap window
 
     lease = renewed(lease, 101.5, stepped, 101.5, CONFIG).lease
 
@@ -254,7 +254,7 @@ def test_second_data_loss_renews_window_unless_busy():
     assert lease.past[1].number == busy.number
 
 
-# --- R2: both at once
+# --- R2: a lapse and data loss together
 
 
 def test_r2_lapse_with_data_loss_drops_everything():
@@ -277,7 +277,7 @@ def test_r2_lapsed_era_is_dropped_at_next_data_loss(reason: str):
     step = renewed(lease, 102.0, reply(102.0, generation=3, open_in=8.0), 102.0, CONFIG)
 
     assert isinstance(step.lease.past[0].ownership, Forfeited)
-    assert isinstance(step.lease.past[1].ownership, Unconfirmed)  # granted since: its lease never lapsed
+    assert isinstance(step.lease.past[1].ownership, Unconfirmed)  # granted later, so its lease never lapsed
 
 
 # --- R3, R5: how an era is settled
@@ -330,7 +330,7 @@ def test_busy_activations_share_era_per_window():
     assert first.number not in {lease.current.number, lease.past[0].number}
 
 
-# --- R8: the stretched window
+# --- R8: the extended quarantine
 
 
 def test_r8_unfinished_reassertion_extends_window():
@@ -392,29 +392,29 @@ def test_retiring_past_eras_settles_lease():
     assert decide.is_settled(decide.retired(lease, lease.past[0].number))
 
 
-# --- laws
+# --- properties
 
 delays = st.floats(0.0, 0.6)
 rounds = st.lists(
     st.tuples(
-        st.floats(0.0, 3.0),  # pause before the renewal
-        delays,  # way there
-        delays,  # way back
+        st.floats(0.0, 3.0),  # delay before the renewal
+        delays,  # request latency
+        delays,  # reply latency
         st.sampled_from(["answered", "reply lost", "request lost"]),
-        st.booleans(),  # history breaks just before it
+        st.booleans(),  # data loss just before the renewal
     ),
     max_size=25,
 )
-RATE_ERROR_MAX = (CONFIG.margin_s - 0.5) / CONFIG.ttl_s  # assumption A4 of the specification
+RATE_ERROR_MAX = (CONFIG.margin_s - 0.5) / CONFIG.ttl_s  # the largest clock drift that leases assume
 
 
 @given(rounds=rounds, rate=st.floats(1 - RATE_ERROR_MAX, 1 + RATE_ERROR_MAX))
 def test_member_is_suspended_before_any_takeover(rounds: list[tuple[float, float, float, str, bool]], rate: float):
     """
-    Goal: at no moment may an era act after its records can be granted to another member.
-    Method: a database with its own clock keeps a lease row and a closed window; renewals reach it or not.
-    After each round: while the row runs nothing of ours can be granted, and after a break nothing at all can
-    before the shard opens. Whatever may act locally must end before both have passed.
+    Goal: an era must never run once its records can be granted to another member.
+    Method: a model database with its own clock tracks a lease row and a quarantine, and some renewals are lost. None of
+    our records can be granted while the row is valid, and no record at all during the quarantine after data loss. After
+    each round, every era that may run locally must expire before both periods have ended.
     """
     true, row_ends, opens, generation = 0.0, 0.0, -1.0, 1
     lease = ShardLease()

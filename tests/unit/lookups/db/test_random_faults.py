@@ -23,7 +23,7 @@ STORM_S = 45.0
 
 @pytest.fixture(autouse=True)
 def _quiet() -> object:
-    """Thousands of faults make tens of thousands of log lines."""
+    """Silence the log: thousands of faults produce tens of thousands of lines."""
     before = structlog.get_config()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     yield
@@ -31,17 +31,17 @@ def _quiet() -> object:
 
 
 def weather(seed: int) -> tuple[str, ...]:
-    """All faults, but for every third seed clocks that go back instead of data that is lost completely."""
+    """Return the faults to inject. Every third seed has backward clock jumps instead of flushes."""
     return (*(fault for fault in FAULTS if fault != "flush"), "clock back") if seed % 3 == 0 else FAULTS
 
 
 @pytest.mark.parametrize("seed", thorough_after_first(SEEDS, 3))
 def test_single_activation_and_recovery_under_faults(seed: int):
     """
-    Goal: I1, I2, I3 under random faults, and I12 after them.
-    Method: four members, five identities, four clients; a fault every few seconds for most of a virtual minute
-    (crash, pause, cut, storage down, flush, restart and promotion with lost data, an old primary that still serves,
-    clock steps, lost and late messages, kill, leave); then healing, then everybody must answer.
+    Goal: the invariants I1 to I3 (see `members`) hold under random faults, and the cluster recovers afterwards (I12).
+    Method: four members, five identities and four clients get a fault every few seconds for most of a virtual minute:
+    crash, pause, partition, database outage, flush, restart and promotion with data loss, an old primary that still
+    serves, clock jumps, lost and late messages, kill, leave. After healing, every grain must respond.
     """
 
     async def scenario() -> Storm:

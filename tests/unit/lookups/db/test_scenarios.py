@@ -22,7 +22,7 @@ Scenario = Callable[[DbLookupCluster, TestMember, TestMember], Awaitable[None]]
 
 
 def run_with_two_members(scenario: Scenario, *, seed: int = 0) -> DbLookupCluster:
-    """Run `scenario` with two members of which the first runs `x`, watched all the time."""
+    """Run `scenario` with two members, the first of which hosts `x`, and check the invariants throughout."""
 
     async def stage() -> DbLookupCluster:
         cluster = DbLookupCluster(seed=seed)
@@ -41,7 +41,7 @@ def run_with_two_members(scenario: Scenario, *, seed: int = 0) -> DbLookupCluste
 
 
 async def calls_fail_never(cluster: DbLookupCluster, member: TestMember, name: str, seconds: float) -> None:
-    """The grain is called all the time, and answers each time."""
+    """Call the grain continuously, and assert that every call succeeds."""
     end = cluster.now + seconds
     while cluster.now < end:
         assert await member.call(name) == "ok", f"interrupted at {cluster.now:.3f}"
@@ -49,7 +49,7 @@ async def calls_fail_never(cluster: DbLookupCluster, member: TestMember, name: s
 
 
 async def call_until_ok(cluster: DbLookupCluster, member: TestMember, name: str, within_s: float) -> float:
-    """How long it took until the grain answered."""
+    """Call the grain until it responds, and return how long that took."""
     began = cluster.now
     while (answer := await member.call(name)) != "ok":
         assert cluster.now - began < within_s, f"still {answer!r} after {within_s:g} s"
@@ -150,7 +150,7 @@ def test_confirmation_after_second_lapse_is_retried():
         grain = one.active["x"]
         one.wire.answers_after_s["reassert"] = 8
         one.pause(LEASE.ttl_s + 1)
-        await asyncio.sleep(LEASE.ttl_s + 1.2)  # it has renewed, and its question has been answered: "yours"
+        await asyncio.sleep(LEASE.ttl_s + 1.2)  # the lease is renewed, and a confirmation of ownership is in flight
         one.wire.losing.add("renew")
         await call_until_ok(cluster, two, "x", LEASE.ttl_s + 1)
         one.wire.losing.clear()
@@ -233,7 +233,7 @@ def test_survivors_sweep_dead_members_records():
     run_with_two_members(scenario)
 
 
-# --- the storage is away
+# --- database outages
 
 
 def test_short_stall_interrupts_nothing():
@@ -276,7 +276,7 @@ def test_activation_fails_fast_during_outage():
     run_with_two_members(scenario)
 
 
-# --- the storage forgets
+# --- data loss
 
 
 def test_flush_keeps_grain_and_restores_record():
@@ -362,9 +362,9 @@ def test_owners_restore_records_after_lossy_restart():
 
 def test_r1_lapsed_record_is_never_restored():
     """
-    Goal: a record that is missing may have been somebody else's in between; only an exact match counts.
-    Method: after a flush `one` learns of it but cannot re-assert, then is cut off beyond its lease. The shard
-    opens, `two` runs the grain and gives it back; a stall closes the shard again when `one` returns.
+    Goal: another member may have owned a missing record during the lapse, so only an exact match proves ownership.
+    Method: `one` detects a flush but cannot re-assert, and is then cut off until its lease expires. The shard opens,
+    and `two` activates the grain and releases it. A stall closes the shard again when `one` returns.
     """
 
     async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
@@ -414,7 +414,7 @@ def test_r8_extended_quarantine_allows_late_restore():
 
 
 def test_restart_from_old_snapshot_keeps_grains():
-    """The lease row in it had run out long ago; our lease had not."""
+    """The lease row in the snapshot expired long ago, but the member's lease is still valid."""
 
     async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
         snapshot = cluster.database.snapshot()
@@ -446,8 +446,8 @@ def test_r2_lapse_with_data_loss_drops_grains():
 @pytest.mark.parametrize("seed", range(10))
 def test_r2_matching_rolled_back_record_proves_nothing(seed: int):
     """
-    Goal: lapsed and history broken means dropped, even if the record is there, with our token.
-    Method: `one` is cut off, `two` takes its grain over, then the database is rolled back to before that.
+    Goal: after a lapse and data loss, an activation is dropped even if its record exists and has its token.
+    Method: `one` is cut off, `two` takes over its grain, and the database is then rolled back to before the takeover.
     """
 
     async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
@@ -471,8 +471,9 @@ def test_r2_matching_rolled_back_record_proves_nothing(seed: int):
 
 def test_r4_unconfirmed_grain_stops_before_shard_opens():
     """
-    Goal: a network that lets renewals pass and loses re-assertions does not keep two grains alive.
-    Method: exactly that, after a flush. `two` gets the identity when the shard opens; `one` has stopped.
+    Goal: a network that delivers renewals but loses re-assertions must not cause two live activations.
+    Method: after a flush on such a network, `two` gets the identity when the shard opens. By then `one` has stopped the
+    grain.
     """
 
     async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
@@ -482,7 +483,7 @@ def test_r4_unconfirmed_grain_stops_before_shard_opens():
         cluster.database.flush()
 
         await cluster.until(lambda: not grain.may_act)
-        # Its renewals keep the shard closed (R8), but not for ever, and it stops a margin before that ends.
+        # Renewals extend the quarantine (R8) up to a limit, and the grain stops one margin before the quarantine ends.
         assert cluster.now <= flushed_at + 3 * LEASE.quarantine_s - LEASE.margin_s
         assert cluster.database.shard(CLUSTER, 0).history.opens >= cluster.database.now_us
         assert one.lookup._incarnation.shards[0].fence.is_open  # the lease itself is fine
@@ -505,7 +506,7 @@ def test_r8_extension_is_limited_to_three_quarantines():
 
 
 def test_grant_lost_in_failover_is_not_reassigned():
-    """The old primary still serves its owner for a while; the new one knows nothing of the grant."""
+    """The old primary still serves the owner for a while, and the new primary has no record of the grant."""
 
     async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
         snapshot = cluster.database.snapshot()
@@ -524,7 +525,7 @@ def test_grant_lost_in_failover_is_not_reassigned():
 
 
 def test_r6_resurrected_records_are_released():
-    """Without it they would block their identities for as long as the member lives."""
+    """Otherwise the records would block their identities for as long as the member lives."""
 
     async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
         assert await one.call("gone") == "ok"
@@ -541,7 +542,7 @@ def test_r6_resurrected_records_are_released():
 
 
 def test_busy_record_is_restored_after_release():
-    """`two` owned it before, in the picture that came back; `one` waits, `two` releases its orphan."""
+    """In the restored snapshot `two` still owns the identity, so `one` waits until `two` releases that orphan."""
 
     async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
         assert await two.call("shared") == "ok"
@@ -580,7 +581,7 @@ def test_r7_forward_clock_jump_near_expiry_is_safe(seed: int):
 
 
 def test_member_with_slow_clock_stops_in_time():
-    """A tenth too slow: the margin pays for it."""
+    """The lease margin covers a clock that is 10% slow."""
 
     async def stage() -> DbLookupCluster:
         cluster = DbLookupCluster()
@@ -607,7 +608,7 @@ def test_backward_clock_jump_costs_at_most_one_quarantine():
     run_with_two_members(scenario)
 
 
-# --- what is lost on the way
+# --- lost messages
 
 
 def test_claim_with_lost_reply_is_granted_once():
@@ -629,7 +630,7 @@ def test_claim_with_lost_reply_is_granted_once():
 
 
 def test_own_orphan_record_is_reclaimed():
-    """All replies to a claim were lost; the record names us, and the next request for it comes to us."""
+    """All replies to a claim were lost. The record names this member, so the next request is routed to it."""
 
     async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
         one.wire.deaf_to.add("claim")
@@ -684,8 +685,8 @@ def test_deleted_record_drops_grain_within_minute():
 
 def test_orphans_are_released_within_minute():
     """
-    Goal: no identity is blocked by a member that lives but does not run it.
-    Method: the answers to a claim get lost, and so do releases until they are given up.
+    Goal: a live member must not block an identity for which it has no activation.
+    Method: the replies to a claim are lost. The releases are lost too, until the member stops retrying them.
     """
 
     async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
@@ -743,7 +744,7 @@ def test_audit_runs_in_slices(monkeypatch):
     run_with_two_members(scenario)
 
     assert sum(looked) > 0
-    assert max(looked) < 300  # a page of records has 256
+    assert max(looked) < 300  # a page has 256 records
 
 
 @pytest.mark.slow

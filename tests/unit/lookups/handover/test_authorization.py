@@ -19,7 +19,7 @@ from dbgrains.wire.lookup_pb2 import Chunk, Claims, Find, Pull, Releases, Supers
 
 
 async def ask(sender: Cluster, receiver: Cluster, message: object) -> Any:
-    """Ask the lookup service of a member, as any process can that passes the handshake."""
+    """Send a request to a member's lookup service, as any process can after the handshake."""
     assert sender.remote is not None
     answer = Future(sender.system, timeout=5.0)
     sender.remote.post_request(receiver.member.address, receiver.member_id, SERVICE, message, answer)

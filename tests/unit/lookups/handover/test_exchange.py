@@ -22,7 +22,7 @@ async def test_waiters_wake_in_ordered_batches():
 
 
 async def test_late_waiter_gets_next_wake():
-    """A first view wakes them, they ask again and wait again, and then the handover is complete."""
+    """The first view wakes the requests, they retry and wait again, and then the handover completes."""
     waiting = WaitingRequests()
     first = [waiting.add() for _ in range(MANY)]
     waiting.wake()

@@ -31,7 +31,7 @@ def in_a_cluster(
     *,
     ordered: bool = True,
 ) -> None:
-    """Run `scenario` with three members of a cluster that agree."""
+    """Run `scenario` with three members that have the same view."""
 
     async def run() -> None:
         cluster = LookupCluster(7, make or (lambda: PartitionIdentityLookup(slots=SLOTS)), ordered=ordered)
@@ -49,7 +49,7 @@ def in_a_cluster(
 
 
 def own_names(member: SimulatedMember, count: int = 3) -> list[str]:
-    """Identities of which this member is the owner."""
+    """Return identities that this member owns."""
     names = (f"n{number}" for number in range(1000))
     found = [n for n in names if member.choose_member(KIND, n) == member.member]
     return found[:count]
@@ -150,7 +150,7 @@ def test_unreachable_owner_lets_another_member_activate():
     async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
         owner, one, other = members
         name = own_names(owner)[0]
-        cluster.cuts |= {frozenset((one.name, peer.name)) for peer in (owner, other)}  # so nobody relays
+        cluster.cuts |= {frozenset((one.name, peer.name)) for peer in (owner, other)}  # so no member can relay
 
         first = await one.lookup.admit(ClusterIdentity(KIND, name))
 
@@ -358,7 +358,7 @@ def test_view_change_invalidates_unused_grant():
 
 
 def test_view_change_invalidates_undelivered_grants():
-    """What starts after a change is told to nobody: what runs here was counted at the change."""
+    """The handover lists the activations at the view change, so one that started later would never be reported."""
 
     async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
         owner, one = members[:2]
@@ -396,8 +396,9 @@ def test_view_change_invalidates_undelivered_grants():
 @pytest.mark.parametrize("transfer", ["push", "pull"])
 def test_crash_during_handover_loses_no_identity(transfer: Literal["push", "pull"], monkeypatch: pytest.MonkeyPatch):
     """
-    Goal: the grains that a newcomer was just being told of are run once, and found again by whoever owns them next.
-    Method: pieces of one identity, so that there are many. The newcomer dies when it knows some, and has not heard all.
+    Goal: grains whose entries were being handed over to a new member stay unique, and their next owner finds them.
+    Method: each chunk has one identity, so there are many chunks. The new member crashes after receiving only some of
+    them.
     """
     monkeypatch.setattr(sender, "CHUNK_COUNT_MAX", 1)
     names = [f"n{number}" for number in range(60)]

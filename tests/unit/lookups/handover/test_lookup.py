@@ -60,7 +60,7 @@ async def joined(site: MemorySite, lookup: IdentityLookup) -> Cluster:
     return cluster
 
 
-# --- who may join -------------------------------------------------------------------------------------------
+# --- joining ------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -163,14 +163,14 @@ async def test_grains_outlasting_leave_are_fenced():
     assert provider.acting == [False]
 
 
-# --- what moves ---------------------------------------------------------------------------------------------
+# --- migration ----------------------------------------------------------------------------------------------
 
 
 async def filled(cluster: ClusterFixture, count: int) -> dict[str, str]:
-    """Identity to member id."""
+    """Activate grains, and return the member ID for each identity."""
     names = [str(number) for number in range(count)]
     homes: dict[str, str] = {}
-    # In groups: all calls at once would share one deadline, however busy the machine is.
+    # In batches: if all calls started together, they would share one deadline, however busy the machine is.
     for start in range(0, count, 200):
         some = names[start : start + 200]
         answers = await asyncio.gather(
@@ -246,7 +246,7 @@ async def test_partition_transfers_only_delta():
         assert told() - before < 40 * moved
 
 
-# --- without an order of lists ------------------------------------------------------------------------------
+# --- unordered providers ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("make", LOOKUPS)

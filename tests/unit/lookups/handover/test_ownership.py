@@ -49,7 +49,7 @@ def owned(t: Tenure) -> set[str]:
 @pytest.mark.slow
 @pytest.mark.parametrize("count", thorough_after_first([3, 4, 8, 16, 32, 64], 5))
 def test_imbalance_is_at_most_15_percent(count: int):
-    """10,000 identities, and more where a member would have so few that chance alone (1 / sqrt) exceeds the bound."""
+    """Uses 10,000 identities, or more if random variation alone (1 / sqrt of a share) would exceed the limit."""
     total = max(10_000, count * 1_000)
     ownership = Ownership(view(1, [f"node-{number}" for number in range(count)]))
 
@@ -179,12 +179,12 @@ def test_tenure_spans_limited_views():
 @given(st.data())
 def test_tenure_is_exclusive(data: st.DataObject):
     """
-    Goal: law 1, whatever views members skip and whoever lags behind.
-    Method: a sequence of views; in random order members install a later view (and may skip some), or tell another
-    member, which counts only if both have the same view. After each step tenures are compared.
+    Goal: tenures never overlap, even if members skip views or lag behind.
+    Method: in random order, members install a later view from a sequence (possibly skipping some) or hand over to
+    another member, which takes effect only if both have the same view. The tenures are compared after each step.
     """
     sets = data.draw(st.lists(st.sets(st.sampled_from(NAMES), min_size=1), min_size=1, max_size=6))
-    # Ids are never used again: whoever was left out stays out.
+    # IDs are never reused: a removed member does not return.
     gone: set[str] = set()
     views: list[View] = []
     for number, names in enumerate(sets, start=1):
@@ -207,7 +207,7 @@ def test_tenure_is_exclusive(data: st.DataObject):
                 if at[other] == at[name] and data.draw(st.booleans()):
                     tenures[other] = with_report_from(tenures[other], name)
 
-        # Who is not in the newest installed view can act no more: the provider's promise.
+        # The provider guarantees that a member missing from the newest installed view is fenced.
         newest = max(at.values())
         acting = [n for n in NAMES if at[n] >= 0 and n in views[newest]]
         holders = [settled(tenures[n]) for n in acting]

@@ -120,7 +120,7 @@ def test_chunks_apply_once_despite_loss_and_duplicates(count: int, seed: int):
     taken_over: list[int] = []
     while True:
         steps += 1
-        verdict = Verdict.NEWER  # as good as no answer
+        verdict = Verdict.NEWER  # equivalent to no response
         for sent in [number] * draw.choice((0, 1, 1, 1, 2)):
             answer = receive_chunk(TENURE, progress, header(sent, last=sent == count - 1), reported_in=None)
             progress = answer.progress

@@ -71,9 +71,9 @@ async def test_slices_keep_order_and_yield():
 @pytest.mark.parametrize("make", LOOKUPS)
 async def test_join_and_leave_do_not_block_loop(make: type, monkeypatch: pytest.MonkeyPatch):
     """
-    Goal: with any number of activations, a change of members costs others no more than a step at a time.
-    Method: all members share one loop here. What is counted between two of its iterations is the finding of owners,
-    which is done for each activation and each entry that is told, and activations that begin to end.
+    Goal: a membership change blocks the event loop for only one slice at a time, with any number of activations.
+    Method: all members share one loop. In each iteration count the owner lookups (one per activation and per entry
+    handed over) and the deactivations that start.
     """
     owners, ends = Steps(), Steps()
     monkeypatch.setattr(Ownership, "owner_of", owners.counted(Ownership.owner_of))
@@ -114,7 +114,7 @@ async def test_evicted_member_deactivates_in_slices(make: type, monkeypatch: pyt
 
 
 async def test_eviction_during_leave_fences_everything():
-    """Nobody calls it lost any more, and without leases nothing else would stop its grains."""
+    """A leaving member is no longer declared lost, and without leases nothing else would stop its grains."""
     kinds, site = [grain_kind("user", Witness(), local_affinity=True)], MemorySite(lookup=PartitionIdentityLookup)
     async with cluster_of(2, kinds=kinds, messages=MESSAGES, site=site) as cluster:
         leaving = cluster.members[0]

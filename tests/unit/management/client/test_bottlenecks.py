@@ -75,7 +75,7 @@ def test_wait_chain_follows_callback():
     turns = [
         turn("order/1.pay", 9.0, "till/1.charge"),
         turn("till/1.charge", 8.0, "order/1.sum"),
-        turn("order/1.sum", 7.0),  # runs beside `pay`
+        turn("order/1.sum", 7.0),  # runs concurrently with `pay`
     ]
 
     [found] = find_bottlenecks(turns, {})

@@ -85,7 +85,7 @@ def test_deadlocked_grains_are_named(waits: dict[str, str], cycle: list[str]):
 
 
 def test_interleaved_call_is_not_deadlock():
-    """`order.pay` waits for the till, which asks the order for its sum, and that waits for no grain."""
+    """`order.pay` waits for the till, which calls `order.sum`, and that call waits for no grain."""
     pay = TurnReport("pay", 9.0, awaits=[AwaitedRow("till", "1", "charge")])
     charge = TurnReport("charge", 8.0, ["order/7.pay"], [AwaitedRow("order", "7", "sum")])
     total = TurnReport("sum", 7.0, ["order/7.pay", "till/1.charge"])

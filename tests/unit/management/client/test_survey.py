@@ -26,7 +26,7 @@ class Stock(Grain):
 def test_sampled_calls_are_extrapolated():
     busy, quiet = SecondOfCalls(0.0), SecondOfCalls(1.0)
     busy.lasted_s = quiet.lasted_s = 1.0
-    busy.measured_s = 0.1  # then enough calls were measured
+    busy.measured_s = 0.1  # sampling reached its limit after this time
     busy.calls = [MeasuredCall("order", "7", "pay", 0.002, has_failed=n < 10) for n in range(100)]
     quiet.calls = [MeasuredCall("order", "8", "pay", 3.0, has_failed=False)]
 
@@ -66,7 +66,7 @@ async def test_rejected_call_is_not_an_error():
     async with Cluster("shop", kinds=[Stock]) as cluster:
         inspector = Inspector(cluster, 5.0)
         member = inspector.members[0]
-        await inspector.ask(member, ReportActivity(), ActivityReport)  # begins to measure
+        await inspector.ask(member, ReportActivity(), ActivityReport)  # starts the measurement
         for count in (1, 2, 3, 3, 0):
             with suppress(GrainError):
                 await cluster.grain(Stock, "tea").take(count)

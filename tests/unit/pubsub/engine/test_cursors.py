@@ -88,7 +88,7 @@ async def test_unsubscribe_does_not_await_other_positions(monkeypatch: pytest.Mo
         async def moving_on(*positions: Any) -> Changed:
             saving.set()
             await asyncio.sleep(0.01)
-            dispatcher.log.commit("grain:user/eve", Position(0, 0))  # she has handled more meanwhile
+            dispatcher.log.commit("grain:user/eve", Position(0, 0))  # the subscriber has since handled more
             return await move(*positions)
 
         monkeypatch.setattr(store.log, "move", moving_on)

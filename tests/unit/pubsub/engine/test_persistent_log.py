@@ -142,7 +142,7 @@ async def test_log_hole_keeps_later_numbers():
     async with keeping(store) as cluster:
         for number in range(1, 6):
             await cluster.publisher().publish("kept", Number(number))
-        lose(cluster, store, 3)  # as a replica does that is promoted without the newest writes
+        lose(cluster, store, 3)  # as when a replica is promoted without the newest writes
 
         await cluster.subscribe("kept", collector, guarantee="at_least_once", start="first", on_gap=gaps.append)
         await cluster.publisher().publish("kept", Number(6), wait_for="delivered")

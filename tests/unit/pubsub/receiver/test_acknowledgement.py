@@ -57,7 +57,7 @@ async def test_routees_get_each_message_once(guarantee: Guarantee):
 
 
 def slow_and_fast(cluster: Cluster, got: list[int]) -> PID:
-    """A router for two actors that answer. The slow one refuses messages when two are waiting."""
+    """Spawn a router for two actors that respond. The slow actor rejects messages when two are queued."""
 
     async def slow(context: Any) -> str:
         if isinstance(context.message, int):
@@ -313,7 +313,7 @@ async def test_routee_failure_after_forward_redelivers():
             self.context.forward(self.context.spawn(pool(Props.from_function(book), 1, RoundRobin())))
 
     failed = []
-    with RedisServer() as redis:  # with a lease, the pool checks it for each answer
+    with RedisServer() as redis:  # provides a lease, which the pool checks for each response
         async with Cluster("shop", kinds=[Front], redis=redis.url, extensions=[Topics()]) as cluster:
             audit, audited = spawn_inbox(cluster)
             await cluster.subscribe("orders", cluster.grain(Front, "a"), guarantee="at_least_once")

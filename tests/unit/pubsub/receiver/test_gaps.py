@@ -23,7 +23,7 @@ from tests.support.waiting import until
 
 
 async def _deliver(cluster: Cluster, subscriber: PID, sequence: int, *messages: int, epoch: int = 1) -> None:
-    """Hand over messages as a topic does that sends them again, and wait for the report."""
+    """Deliver messages as a topic does on redelivery, and wait for the report."""
     runtime = cluster.pubsub._runtime
     reports: list[DeliveryReport] = []
     content = Content(messages, None)

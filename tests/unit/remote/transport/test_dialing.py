@@ -121,7 +121,7 @@ async def test_falls_back_to_next_address(server: NameServer):
     server.may_answer.set()
     async with listening() as port:
         with ExitStack() as stack:
-            full = stack.enter_context(socket.socket())  # its queue is full: the system drops what comes next
+            full = stack.enter_context(socket.socket())  # its backlog is full, so the kernel drops new connections
             full.bind(("127.0.0.1", 0))
             full.listen(0)
             for _ in range(2):

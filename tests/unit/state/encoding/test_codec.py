@@ -119,7 +119,7 @@ PLAIN = [
 
 @pytest.mark.parametrize(("annotation", "value"), PLAIN)
 def test_compatible_across_versions(annotation: Any, value: Any):
-    """Version 0.1.0 used msgspec as it is, and bytes as they are."""
+    """Version 0.1.0 used plain msgspec, and stored bytes unchanged."""
     codec = StateCodec("state", annotation)
     old_bytes = value if annotation is bytes else msgspec.msgpack.encode(value)
 

@@ -388,7 +388,7 @@ def test_bad_time_format_gives_example(cls: type):
 
 @pytest.mark.parametrize(("number", "stored"), [(0, "80"), (5, "8105"), (258, "820102"), (-5, "7efa")])
 def test_number_encoding_is_stable(number, stored):
-    """With another one, searches would miss the grains that an earlier release has indexed."""
+    """If the encoding changed, searches would miss the grains that an earlier release has indexed."""
     assert IndexCodec("Order.total", int).encode(number) == bytes.fromhex(stored)
 
 

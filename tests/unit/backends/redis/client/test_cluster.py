@@ -50,7 +50,7 @@ class Nodes(ClusterClient):
 
 
 def owner_after(*rounds: Mapping[str, Sequence[Primary]]) -> Address | None:
-    """Who serves slot 0 after the nodes have been asked once a second."""
+    """Return the owner of slot 0 after polling the nodes once a second."""
 
     async def scenario() -> Address | None:
         nodes = Nodes("a", "b", "c")

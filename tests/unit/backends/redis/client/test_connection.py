@@ -58,12 +58,12 @@ PART = b"x" * 50_000
 
 @asynccontextmanager
 async def slow_server(parts: int, *, of: int) -> AsyncIterator[CommandQueue]:
-    """The commands of a server that answers GET with `parts` of `of` parts, one every 0.1 s."""
+    """Yield a command queue to a server that sends `parts` out of `of` chunks of a GET reply, one every 0.1 s."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while data := await reader.read(10_000):
             if b"GET" not in data:
-                writer.write(b"+OK\r\n" * data.count(b"*"))  # greetings of redis-py
+                writer.write(b"+OK\r\n" * data.count(b"*"))  # redis-py's handshake commands
                 continue
             writer.write(b"$%d\r\n" % (of * len(PART)))
             for _ in range(parts):

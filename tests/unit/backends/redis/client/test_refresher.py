@@ -29,7 +29,7 @@ def test_refresh_is_periodic_on_demand_and_throttled():
         await asyncio.sleep(20)
         return looked_at
 
-    # Asked for 0.2 s, it looks at once, again after its pause of 0.1 s, and so once more.
+    # Requests arrive for 0.2 s: one refresh is immediate, and two more follow at the minimum interval of 0.1 s.
     assert virtual_clock.run(scenario()) == [5.0, 6.0, 6.1, 6.2, 11.3]
 
 

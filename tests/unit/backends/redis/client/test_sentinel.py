@@ -12,7 +12,7 @@ ANEW = NamedPrimary(0, "other", 1)
 
 
 def after(rounds: list[list[NamedPrimary]], followed: NamedPrimary | None = None) -> NamedPrimary | None:
-    """The primary that is followed after Sentinels have been asked once a second."""
+    """Return the primary in use after polling the Sentinels once a second."""
     choice = PrimaryChoice(followed)
     for second, answers in enumerate(rounds):
         choice = choose_primary(choice, answers, second)

@@ -63,7 +63,7 @@ def goaway(side: Side) -> str:
 
 
 def exchange(one: Side, other: Side) -> None:
-    """Pass on bytes until neither side says more."""
+    """Exchange bytes until neither side has more to send."""
     while one.written or other.written:
         if said := one.take():
             other.connection.receive(said)
@@ -235,7 +235,7 @@ def test_rfc_valid_input_is_accepted(said: bytes):
     assert server.failure == ""
 
 
-# --- what must be refused -------------------------------------------------------------------------------------
+# --- what must be rejected ------------------------------------------------------------------------------------
 
 
 BROKEN = {

@@ -14,7 +14,7 @@ LETTERS = {KeepaliveStep.WAIT: ".", KeepaliveStep.PING: "p", KeepaliveStep.DISCO
 
 
 def steps(keepalive: Keepalive, signs: str, *, is_host_there: bool = False) -> str:
-    """What is done after each tick: `.` nothing, `p` a ping, `x` giving up. In `signs`, `!` is a sign of life."""
+    """Return the action after each tick: `.` none, `p` ping, `x` time out. In `signs`, `!` is a sign of life."""
     return "".join(LETTERS[keepalive.tick(sign == "!", lambda silent_s: is_host_there)] for sign in signs)
 
 
