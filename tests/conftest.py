@@ -1,4 +1,4 @@
-"""What holds for every test: the event loop it runs on, the seed it uses, and that it leaves no task behind."""
+"""Setup for every test: the event loop, the random seed, and the check for leaked tasks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from dbgrains import ClusterConfig, LeaseConfig
 from dbgrains.testing import cluster_fixture
 from tests.support.event_loop import LOOP, new_event_loop
 
-# Failures of shipped suites are explained as those of our own tests. Here, because several folders import them.
+# Enable assertion rewriting for the shipped suites. It is done here because several directories import them.
 pytest.register_assert_rewrite("dbgrains.testing.conformance")
 
 SEED_VARIABLE = "DBGRAINS_TEST_SEED"
@@ -42,7 +42,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Modules and tests stay to the end: looking for garbage among them again and again takes a third of the time."""
+    """Modules and tests live until exit, and repeated garbage collection over them takes a third of the time."""
     gc.disable()
     try:
         return (yield)
@@ -85,7 +85,7 @@ def _frozen_heap() -> None:
 
 @pytest.fixture(autouse=True)
 def _seeded_and_tidy(request: pytest.FixtureRequest) -> None:
-    """Seed what a test might draw without asking, and hold async tests to `no_leftover_tasks`.
+    """Seed implicit sources of randomness, and check async tests with `no_leftover_tasks`.
 
     Being autouse it is set up first, hence torn down last: after all fixtures of the test itself.
     """

@@ -14,7 +14,7 @@ from dbgrains.testing.redis_server import EmbeddedRedis
 
 @pytest.fixture
 def no_logs() -> Iterator[None]:
-    """What an example prints is what the page says that it prints, and log lines are not."""
+    """Silence the log: a page shows the output of its examples without log lines."""
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     yield
     structlog.reset_defaults()

@@ -57,7 +57,7 @@ def blocks(page: Path) -> Iterator[Block]:
 
 
 def examples(page: Path) -> list[Block]:
-    """The Python blocks of `page`, each with what it says that it prints."""
+    """The Python blocks of `page`, each with its documented output."""
     found, lines = list[Block](), page.read_text(encoding="utf-8").splitlines()
     previous: Block | None = None
     for block in blocks(page):
@@ -98,13 +98,13 @@ def compile_protos(page: Path, request: pytest.FixtureRequest) -> None:
 
 
 def run_examples(page: Path, request: pytest.FixtureRequest) -> None:
-    """Run the page's Python, and compare what it prints with what the page says."""
+    """Run the page's Python, and compare its output with the documented output."""
     monkeypatch, capsys = request.getfixturevalue("monkeypatch"), request.getfixturevalue("capsys")
     request.getfixturevalue("no_logs")
     compile_protos(page, request)
     python = examples(page)
     module = empty_module(f"documentation_{page.stem.replace('-', '_')}")
-    monkeypatch.setitem(sys.modules, module.__name__, module)  # what looks up a class's annotations finds them here
+    monkeypatch.setitem(sys.modules, module.__name__, module)  # annotations of classes are resolved through this module
     for name in re.findall(r'^```python title="(\w+)\.py"', page.read_text(encoding="utf-8"), re.MULTILINE):
         monkeypatch.setitem(sys.modules, name, module)
     servers = {REDIS_URL: "redis_url", POSTGRES_URL: "postgres_url"}

@@ -72,7 +72,7 @@ def sources(*folders: Path) -> list[Source]:
 
 
 def listed(advice: str, places: Iterable[str]) -> str:
-    """Advice and all places that need it, one a line, as the message of an assert: pytest would cut a long list."""
+    """An assertion message with the advice and one location per line, because pytest would truncate a long list."""
     return "\n  ".join([advice, *places])
 
 

@@ -68,7 +68,7 @@ def test_annotations_are_lazy():
 
 
 def test_every_task_has_owner():
-    """A task that nobody holds may be collected in the middle, and its exception is lost."""
+    """An unreferenced task may be garbage-collected while it runs, and its exception is lost."""
     lost = [
         f"{source.name}:{node.lineno} {ast.unparse(node)}"
         for source in sources(PACKAGE)
@@ -141,7 +141,7 @@ def _exists(module: str) -> bool:
 
 
 def _imports(source: Source, module: str) -> bool:
-    """False if the import stands in a text, such as a program that a test writes."""
+    """False if the import is inside a string, such as a program that a test writes."""
     return any(isinstance(node, ast.ImportFrom) and node.module == module for node in source.nodes)
 
 

@@ -61,7 +61,7 @@ def test_reexports_match_all(with_all: list[Source]):
 
 
 def test_public_names_are_type_checked():
-    """The errors differ in nothing that is typed, but for those that carry something."""
+    """The error classes have identical typed interfaces, except for those that carry data."""
     checked = "\n".join(path.read_text(encoding="utf-8") for path in sorted((ROOT / "tests" / "typing").glob("*.py")))
     words = set(re.findall(r"\w+", checked))
 

@@ -91,7 +91,7 @@ def release(request, tmp_path):
 
 
 def deprecated_members(cls, objects):
-    """What the table adds to a class. Only a live object shows the keywords of these methods."""
+    """The names that `OLD_MEMBERS` adds to a class. Only an instance exposes the keywords of these methods."""
     owners = {IMPLEMENTATIONS.get(base.__name__, base.__name__) for base in cls.__mro__}
     for owner in owners & OLD_MEMBERS.keys():
         for name, old in OLD_MEMBERS[owner].items():

@@ -160,7 +160,7 @@ class Deployment:
         return process
 
     async def _started(self, node: str) -> MemberProcess:
-        """A few attempts, as whatever runs members would make: Redis may not answer in time on a busy machine."""
+        """Retry a few times, as a supervisor would: Redis may not respond in time on a busy machine."""
         for _ in range(STARTS - 1):
             with contextlib.suppress(ProcessFailedError):
                 return await self._start_once(node)
@@ -227,21 +227,21 @@ class Deployment:
 
     @property
     def network(self) -> Network:
-        """Of the stand that has one."""
+        """The network, if the deployment has one."""
         assert self._network is not None
         return self._network
 
     @property
     def hooks(self) -> Hooks:
-        """Where processes can be told to die."""
+        """The crash points at which processes can be made to kill themselves."""
         return Hooks(str(self.folder))
 
     def id_of(self, node: str) -> str:
-        """The incarnation that a node's process is, as far as it was heard of: a process may join again as another."""
+        """The last known member id of a node's process. The id changes if the process rejoins."""
         return self._incarnations[node]
 
     async def restart(self, node: str) -> MemberProcess:
-        """Start a member where another one ended."""
+        """Start a member in place of one that has exited."""
         await self.members[node].wait(20)
         return await self.start(node)
 
@@ -252,16 +252,16 @@ class Deployment:
         return {identity for identity in self.identities if identity.startswith(letter)}
 
     def owned_by(self, node: str) -> set[str]:
-        """The identities that a node answered for last."""
+        """The identities whose latest response came from this node."""
         found = owners(self.calls(), now())
         return {identity for identity, member in found.items() if member == self.id_of(node)}
 
     def busiest(self) -> str:
-        """The node that answers for most identities."""
+        """The node that hosts the most identities."""
         return max(self.members, key=lambda node: len(self.owned_by(node)))
 
     def blocked(self) -> set[str]:
-        """The incarnations that the members have blocked, as our client hears of it."""
+        """The blocked incarnations, as seen by our client."""
         return {member.member_id for member in self.client.block_list.blocked_members}
 
     async def usable(self, node: str, timeout_s: float = 30.0) -> float:
@@ -279,9 +279,9 @@ class Deployment:
             await asyncio.sleep(0.1)
 
     async def agreed(self) -> None:
-        """Wait until each member lists the present incarnations of all.
+        """Wait until each member lists the current incarnations of all members.
 
-        The question goes to a grain, and a member that was lost several times gets none for a minute.
+        The query goes to a grain, and a member that was removed several times gets no grains for a minute.
         """
 
         async def all_agree() -> bool:
@@ -295,7 +295,7 @@ class Deployment:
 
     @property
     def registrations(self) -> str:
-        """The key that says until when each member may act: that of the leases, or of the list of members."""
+        """The key with each member's expiry time: either the lease key or the membership key."""
         return f"{{dg:{self.name}:0}}:L" if self.lookup == DATABASE else f"{{dg:{self.name}:members}}:R"
 
     def record_of(self, kind: str, identity: str, server: RedisServer | None = None) -> str:
@@ -317,7 +317,7 @@ class Deployment:
                 return now() - begun
 
     def calls(self) -> list[Call]:
-        """All calls that are known to have ended, by their end."""
+        """All calls that are known to have finished, sorted by end time."""
         self._calls.read(self.folder.glob("calls-*"))
         return self._calls.calls
 
@@ -325,11 +325,11 @@ class Deployment:
         return effects_of(self.folder / "effects")
 
     def losses(self) -> list[Effect]:
-        """Turns of counters that were told that Redis had lost what they saved."""
+        """The turns in which a counter found that Redis had lost its saved state."""
         return effects_of(Path(losses_beside(str(self.folder / "effects"))))
 
     async def answers(self, since: float | None = None, timeout_s: float = STARTING_S) -> float:
-        """Wait until all identities have answered calls made after `since`; how long that took from there."""
+        """Wait until every identity has responded to a call made after `since`. Return the time elapsed since then."""
         since = now() if since is None else since
         deadline = now() + timeout_s
         while True:
@@ -367,6 +367,6 @@ class Deployment:
         assert isinstance(used, Used)
         if used.member.startswith(f"{node}."):
             self._incarnations[node] = used.member
-        else:  # the node is away: another one has this grain, and keeps it
+        else:  # the node is down: another node hosts this grain, and keeps it
             self._strayed[node] += 1
         return used

@@ -1,6 +1,6 @@
-"""Faults for a run that draws them: each hurts a member or a database for a while, heals it, and tells what it did.
+"""Faults for randomized runs. Each disrupts a member or a database for a while, heals it, and reports what it did.
 
-They are those of the table, without its figures.
+They are the faults of the chaos table, without its measurements.
 """
 
 from __future__ import annotations
@@ -131,7 +131,7 @@ def _of_redis(name: str) -> Callable[[Deployment, random.Random], Awaitable[str]
 
 
 async def _older_picture(deployment: Deployment, draw: random.Random) -> str:
-    """A member joins after the picture was taken."""
+    """A member joins after the snapshot was taken."""
     server, node = deployment.servers, draw.choice(deployment.nodes)
     await asyncio.to_thread(server.reply_to, "SAVE")
     deployment.members[node].kill()

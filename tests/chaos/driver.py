@@ -1,4 +1,4 @@
-"""A client of the chaos tests: calls its grains again and again, and writes down what became of each call.
+"""A client of the chaos tests: calls its grains in a loop, and records the outcome of each call.
 
 Each line of its file is a `Call`, in JSON.
 """

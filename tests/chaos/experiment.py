@@ -1,4 +1,4 @@
-"""Run rows: build what they need, let them do their worst, and judge the traces of all processes."""
+"""Run rows: deploy the processes that they need, inject their faults, and check the traces of all processes."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ KIB_MORE = 24 * 1024
 
 @asynccontextmanager
 async def deploy(stand: Stand, lease: str, minutes: float, pause_s: float, lookup: str) -> AsyncIterator[Deployment]:
-    """The processes of a stand, under load."""
+    """Start the processes of a deployment, under load."""
     async with AsyncExitStack() as stack:
         if stand == "sentinel":
             sentinel = await stack.enter_async_context(SentinelServers(down_after_s=0.5))
@@ -118,7 +118,7 @@ async def experiment(deployment: Deployment, row: Row) -> Outcome:
 async def experiments(
     rows: Iterable[Row], lease: str, minutes: float = 1.0, pause_s: float = PAUSE_S, lookup: str = DATABASE
 ) -> AsyncIterator[tuple[Row, Outcome]]:
-    """Rows that stand on the same thing share a deployment, one after another; after a failure they get another one."""
+    """Rows with the same setup run in sequence on one deployment, which is replaced after a failure."""
     for stand, group in groupby(sorted(rows, key=lambda row: row.stand), key=lambda row: row.stand):
         waiting, missing = [], what_is_missing() if stand == "network" else None
         for row in group:
@@ -143,7 +143,7 @@ async def experiments(
 
 
 async def _leaks(deployment: Deployment, before: dict[str, Used], new_tasks: int) -> list[str]:
-    """What members hold more than before, once they had the time to let go. A new process is not compared."""
+    """Growth in the members' resource usage, after they had time to clean up. New processes are skipped."""
     deadline = now() + SETTLED_S
     while True:
         found = []

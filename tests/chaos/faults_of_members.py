@@ -1,4 +1,4 @@
-"""What happens to members: killed, stopped, blocked, restarted."""
+"""Member faults: killed, stopped, blocked, restarted."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ async def stopped_for_a_moment(deployment: Deployment, outcome: Outcome) -> None
     deployment.members["c"].resume()
     await deployment.answers(now())
     calls = deployment.calls()
-    # Of the pulses: a save that was under way when its process stood still has missed its own deadline.
+    # Check only pulses: a save that was in flight when its process was paused has missed its own deadline.
     pulses = deployment.of_kind("p")
     outcome.none_of("failed calls", failures(calls, at, now(), pulses))
     outcome.at_most("longest call", longest_s(calls, at, now(), pulses), 1.5)
@@ -90,7 +90,7 @@ async def stopped_for_a_moment(deployment: Deployment, outcome: Outcome) -> None
 
 
 async def stopped_for_long(deployment: Deployment, outcome: Outcome) -> None:
-    node = deployment.busiest()  # the row before has started all anew, and the first ones may have taken everything
+    node = deployment.busiest()  # the previous row restarted all members, and the first to start may host every grain
     hit = deployment.owned_by(node)
     at = now()
     deployment.members[node].pause()

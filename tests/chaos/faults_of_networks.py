@@ -1,6 +1,6 @@
-"""What happens between processes: members that don't reach each other, or reach each other badly.
+"""Network faults: partitions and degraded links between members.
 
-Each member has a network of its own; rules of its packet filter are the faults. Redis and the clients are outside.
+Each member has its own network namespace, and faults are packet filter rules in it. Redis and the clients are outside.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ HALF_OPEN_BYTES = 40_000
 
 
 def server_of(deployment: Deployment) -> RedisServer:
-    """The one server of the stand."""
+    """The only server of the deployment."""
     server: RedisServer = deployment.servers
     return server
 
@@ -132,7 +132,7 @@ async def split_with_redis_on_the_smaller_side(deployment: Deployment, outcome: 
     others = deployment.of_kind("p") - hit
     outcome.none_of("failed calls of the smaller side's grains", failures(calls, at, now(), others))
     await deployment.network.heal()
-    await deployment.agreed()  # the larger side may have blocked the smaller one, which hears of that only now
+    await deployment.agreed()  # the larger side may have blocked the smaller one, which finds out only now
     await deployment.answers(now())
 
 
@@ -203,7 +203,7 @@ def _ids(deployment: Deployment) -> dict[str, str]:
 
 
 async def _blocked(deployment: Deployment, ids: Iterable[str]) -> dict[str, str]:
-    """Of these incarnations, those that are blocked, or that their own processes have left behind; and which of it."""
+    """The given incarnations that are blocked or were abandoned by their own processes, and which of the two."""
     found = dict.fromkeys(deployment.blocked() & set(ids), "blocked")
     for node in NODES:
         with contextlib.suppress(RequestError):

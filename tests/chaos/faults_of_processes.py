@@ -1,4 +1,4 @@
-"""What happens inside a member's process: it dies at a bad moment, does not want to end, or lacks something."""
+"""Process faults: a member crashes at a critical point, does not shut down, or runs short of a resource."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def killed_when_granted(deployment: Deployment, seen: Seen) -> None:
 
 
 async def _killed_at(deployment: Deployment, seen: Seen, point: str, node: str) -> None:
-    """The node's process dies at `point` of an identity's first activation; one call goes on through it all."""
+    """Kill the node's process at `point` of an identity's first activation, with one call in flight throughout."""
     identity, dead = f"{node}/{point}", deployment.id_of(node)
     hit = deployment.owned_by(node)
     deployment.hooks.arm(point)
@@ -63,7 +63,7 @@ async def _killed_at(deployment: Deployment, seen: Seen, point: str, node: str) 
 
 
 async def _answer(deployment: Deployment, identity: str) -> str:
-    """Who answers, errors that say that nothing ran included."""
+    """The id of the member that responds. Failed requests are retried until the timeout."""
     deadline = now() + TIMEOUT_S
     while True:
         with contextlib.suppress(RequestError):
@@ -104,7 +104,7 @@ async def _held(deployment: Deployment, node: str, *, deaf: bool) -> Outcome | N
 
 
 async def _turns_run(deployment: Deployment, node: str, count: int) -> None:
-    """Until so many turns of that node have begun to hold."""
+    """Wait until the given number of turns on that node are blocked in `hold`."""
     await until(lambda: len(list(deployment.folder.glob(f"{node}-holds-*.begun"))) >= count, timeout=30)
 
 
@@ -181,7 +181,7 @@ def _gone(deployment: Deployment) -> list[str]:
 
 
 async def _replaced(deployment: Deployment, node: str) -> None:
-    """What was done to its process can't be undone: let it leave, and start another."""
+    """Replace a member whose fault can't be undone: let it leave, and start another."""
     deployment.members[node].send_signal(signal.SIGTERM)
     await deployment.restart(node)
     await deployment.answers()
@@ -230,7 +230,7 @@ async def out_of_descriptors(deployment: Deployment, seen: Seen) -> None:
             await deployment.answers(now())
         released = now()
         await until(lambda: _read(log, deployment.folder / "newcomer", after=released), timeout=60)
-    # The member can't take the client's connection; another one that is connected to it passes the calls on.
+    # The member can't accept the client's connection, so another member that is connected to it relays the calls.
     seen.at_most("a new client's first answer", first.ended - started, 8)
     again = next(call for call in log.calls if call.ok and call.begun > released)
     seen.at_most("its answers when there are descriptors again", again.ended - released, 5)
@@ -239,7 +239,7 @@ async def out_of_descriptors(deployment: Deployment, seen: Seen) -> None:
 
 
 def _read(log: CallLog, path: Path, after: float = 0.0) -> bool:
-    """Whether a call that began after this moment was answered."""
+    """Whether a call that started after this time got a response."""
     log.read([path])
     return any(call.ok and call.begun > after for call in log.calls)
 
@@ -265,7 +265,7 @@ async def stormed(deployment: Deployment, seen: Seen) -> None:
         asyncio.create_task(deployment.client.request("a/busy", SERVANT, Increment(), timeout=30)) for _ in range(STORM)
     ]
     await asyncio.sleep(0)
-    used = await deployment.usage("a")  # the question comes after the calls
+    used = await deployment.usage("a")  # this request is sent after the calls
     file.touch()
     await holding
     ended = await asyncio.gather(*calls, return_exceptions=True)

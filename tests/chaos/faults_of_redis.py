@@ -1,4 +1,4 @@
-"""What happens to Redis, and on the way to it: one server, then several that belong together."""
+"""Faults of Redis and of the connections to it: first a single server, then multi-server deployments."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.support.waiting import until
 
 
 def server_of(deployment: Deployment) -> RedisServer:
-    """The one server of the stand."""
+    """The only server of the deployment."""
     server: RedisServer = deployment.servers
     return server
 
@@ -40,7 +40,7 @@ def undisturbed(deployment: Deployment, outcome: Outcome, since: float, what: st
 
 
 def saving(deployment: Deployment, outcome: Outcome, since: float) -> None:
-    """Counters save in each turn: none of those that run may have been refused as if somebody else had its record."""
+    """Counters save in each turn. No active counter may have been fenced as if another activation owned its record."""
     failed = failures(deployment.calls(), since, now(), deployment.of_kind("n"))
     outcome.none_of("saves that were fenced off", [call for call in failed if "StateFencedError" in call.outcome])
 
@@ -96,7 +96,7 @@ def _resumed(deployment: Deployment, outcome: Outcome, healed: float) -> None:
     calls = deployment.calls()
     pulses = [call for call in calls if call.identity.startswith("p")]
     outcome.at_most("grains go on after healing (p99)", recovery_s(pulses, healed), 3)
-    # Their turns failed meanwhile, because they need Redis; what failed is restarted with growing pauses.
+    # Their turns need Redis, so they failed during the outage. Failed grains restart with increasing backoff.
     if counters := [call for call in calls if call.identity.startswith("n")]:
         outcome.at_most("grains whose turns had failed meanwhile (p99)", recovery_s(counters, healed), 8)
 
@@ -317,7 +317,7 @@ COMMANDS_PER_S = 500.0
 
 
 async def start_with_other_settings(deployment: Deployment) -> str:
-    """What a member says that the others refuse; nothing if they let it join."""
+    """The error of a member that the others reject; empty if they let it join."""
     arguments = deployment.arguments("other")
     arguments[arguments.index("--lease") + 1] = "failover"
     try:
@@ -362,13 +362,13 @@ async def promoted_with_lost_writes(deployment: Deployment, outcome: Outcome) ->
     await deployment.answers(now())
     if promoted_s < deployment.unnoticed_s - deployment.lease.left_after_break_s():  # see docs/explanation/leases.md
         undisturbed(deployment, outcome, at)
-    # A counter whose record went with the primary has to be granted again.
+    # A counter whose record was lost with the primary needs a new grant.
     outcome.at_most("longest call", longest_s(deployment.calls(), at, now()), deployment.lease.quarantine_s + 7)
     await _recorded(deployment, outcome, {})
 
 
 async def _recorded(deployment: Deployment, outcome: Outcome, servants: dict[str, Count]) -> None:
-    """Grants that the new primary never heard of are told to it by who has them."""
+    """Check that members restore the grants that were never replicated to the new primary."""
     if deployment.lookup != DATABASE:
         return
     healed, pulses, primary = now(), deployment.of_kind("p"), deployment.servers.primary()
@@ -396,7 +396,7 @@ class Ahead:
 
 
 async def _followed(deployment: Deployment, primary: RedisServer) -> None:
-    """Wait until the members that hear of the new primary renew their leases there."""
+    """Wait until the members that discover the new primary renew their leases there."""
 
     def leases() -> list[str]:
         return [
@@ -426,7 +426,7 @@ async def two_primaries(deployment: Deployment, outcome: Outcome) -> None:
         outcome.at_most("the old primary has granted grains that the new one does not know", now() - promoted, split_s)
         wanted = [asyncio.create_task(ahead.request(name, SERVANT, Increment(), timeout=30)) for name in granted]
         await until(lambda: now() >= promoted + split_s, timeout=split_s + 10)
-        if deployment.lookup == DATABASE:  # others find the grains that run, whatever Redis knows
+        if deployment.lookup == DATABASE:  # other lookups find active grains regardless of the data in Redis
             outcome.none_of("grants of the same by the new one meanwhile", [task for task in wanted if task.done()])
         before.kill()
         for node in BEHIND:

@@ -1,4 +1,4 @@
-"""Reminders, outboxes and kept topics while members and Redis are killed, and for a time no process is there."""
+"""Reminders, outboxes and persistent topics while members and Redis are killed, and while no process is running."""
 
 from __future__ import annotations
 

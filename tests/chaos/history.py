@@ -1,11 +1,11 @@
-"""Histories: the calls of one grain as operations, and two checkers that look for an order that explains all answers.
+"""The call history of each grain, and two linearizability checkers.
 
-One checker is porcupine, a Go module of other authors (`porcupine/main.go`); the other is that of the simulation. Both
+One checker is porcupine, a third-party Go module (`porcupine/main.go`); the other is the simulation's checker. Both
 get the same operations and the same two models:
 
 account      the number of its changes, and the money in it
-activations  the token of the activation that answered, and how far it had counted. Two that act at once are seen by
-             that: one answers when the other has answered already under a larger token
+activations  the token of the activation that responded, and its count. This detects concurrent activations:
+             one responds after the other has already responded with a larger token
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class Judgement:
 
 
 def histories(calls: Iterable[Call], books: Mapping[str, Book], read_at: float) -> list[History]:
-    """The histories of all grains. `books`: what the accounts have kept, read when nobody called them any more."""
+    """The histories of all grains. `books` is the stored state of the accounts, read after all calls had stopped."""
     by_identity: dict[str, list[Call]] = defaultdict(list)
     for call in calls:
         by_identity[call.identity].append(call)
@@ -83,9 +83,10 @@ def histories(calls: Iterable[Call], books: Mapping[str, Book], read_at: float) 
 
 
 def _changes(identity: str, calls: list[Call], answered: list[Call], book: Book, read_at: float) -> list[Operation]:
-    """The changes that took effect. The book tells which calls without an answer did, and what they would have said.
+    """The changes that were applied.
 
-    Such a change was made before the first answer that counts it.
+    The book shows which calls with an unknown outcome were applied, and what they would have returned. Such a change
+    happened before the first response that reflects it.
     """
     amounts = {call.change: call.amount if call.identity != identity or not call.to else -call.amount for call in calls}
     balances = itertools.accumulate(amounts.get(change, 0) for change in book.changes)
@@ -126,7 +127,7 @@ MODELS = {
 
 
 def is_explained(history: History, until: float = FOREVER) -> bool | None:
-    """Whether some order explains the answers that had been given at a moment (our own checker)."""
+    """Whether the responses up to a given time are linearizable, according to our own checker."""
     ended = [one for one in history.operations if one.ended <= until]
     counted = max((one.answer for one in ended), default=(0, 0))
     operations = [
@@ -138,7 +139,7 @@ def is_explained(history: History, until: float = FOREVER) -> bool | None:
 
 
 def first_unexplained(history: History) -> Operation:
-    """The operation whose answer no order explains any more."""
+    """The first operation whose response makes the history non-linearizable."""
     ended = sorted(history.operations, key=lambda one: one.ended)
     right, wrong = 0, len(ended)
     while wrong - right > 1:
@@ -151,7 +152,7 @@ def first_unexplained(history: History) -> Operation:
 
 
 def build_porcupine() -> Path | None:
-    """The program that asks porcupine; None where there is no Go."""
+    """Build the porcupine checker. Return None if Go is not installed."""
     if shutil.which("go") is None:
         return None
     subprocess.run(["go", "build", "-o", PROGRAM, "."], cwd=SOURCE, check=True)
@@ -159,7 +160,7 @@ def build_porcupine() -> Path | None:
 
 
 async def judge(found: list[History], porcupine: Path | None) -> list[Judgement]:
-    """Ask both checkers."""
+    """Run both checkers."""
     theirs: list[bool | None] = [None] * len(found)
     if porcupine is not None:
         asked = await asyncio.to_thread(

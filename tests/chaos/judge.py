@@ -1,4 +1,4 @@
-"""What the traces of the processes prove."""
+"""Checks and measurements on the traces of the processes."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ _read_call = msgspec.json.Decoder(Call).decode
 
 
 class CallLog:
-    """What clients wrote down, read as far as it was not read before."""
+    """The calls that clients have recorded, read incrementally."""
 
     def __init__(self) -> None:
         self.calls: list[Call] = []
@@ -72,7 +72,7 @@ class CallLog:
         self._offsets: dict[Path, int] = {}
 
     def read(self, paths: Iterable[Path]) -> None:
-        """Take what is new. A last line that is not finished is left for the next time."""
+        """Read new lines. An incomplete last line is left for the next read."""
         new = []
         for path in paths:
             offset = self._offsets.get(path, 0)
@@ -126,7 +126,7 @@ def lost_updates(calls: list[Call]) -> list[str]:
 
 
 def recovery_s(calls: list[Call], at: float) -> float:
-    """After a fault at `at`: how long until 99 of 100 identities had answered a call made after it."""
+    """The time from a fault at `at` until 99% of the identities had responded to a call made after it."""
     first: dict[str, float] = {}
     identities = {call.identity for call in calls}
     for call in calls:
@@ -137,7 +137,7 @@ def recovery_s(calls: list[Call], at: float) -> float:
 
 
 def longest_s(calls: list[Call], since: float, until: float, identities: set[str] | None = None) -> float:
-    """How long a call lasted at most that was under way in that time, from its beginning on."""
+    """The longest duration of a call that was in flight during the interval, measured from the call's start."""
     times = [
         call.ended - max(call.begun, since)
         for call in calls
@@ -147,7 +147,7 @@ def longest_s(calls: list[Call], since: float, until: float, identities: set[str
 
 
 def p99_s(calls: list[Call], since: float, until: float, identities: set[str]) -> float:
-    """What 99 of 100 calls that began in that time took at most."""
+    """The p99 latency of the calls that started during the interval."""
     times = sorted(
         call.ended - call.begun for call in calls if since <= call.begun <= until and call.identity in identities
     )
@@ -164,5 +164,5 @@ def failures(calls: list[Call], since: float, until: float, identities: set[str]
 
 
 def owners(calls: list[Call], before: float) -> dict[str, str]:
-    """Who answered last for each identity, before that time."""
+    """The member that last responded for each identity before the given time."""
     return {call.identity: call.member for call in calls if call.ok and call.ended < before}

@@ -1,8 +1,8 @@
-"""A network of its own for each member: namespaces on one bridge, and rules of the kernel's packet filter in them.
+"""A separate network for each member: namespaces on one bridge, with packet filter rules in each.
 
-The bridge stands in a namespace too, so nothing is forwarded in the host's own, whatever the rules are there; the host
-has one address on it, where Redis, the clients and whoever tests are. Rules are added in a member's namespace and
-reach nobody else. All of it is gone when the context ends. It takes root, `ip` and `iptables`.
+The bridge is in a namespace too, so the host's namespace forwards nothing, whatever its rules are. The host has one
+address on the bridge, used by Redis, the clients and the test. Rules are added in a member's namespace and affect only
+that member. Everything is removed when the context exits. Requires root, `ip` and `iptables`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class NetworkError(RuntimeError):
 
 
 def what_is_missing() -> str | None:
-    """What this machine or user lacks for such a network."""
+    """The prerequisites for such a network that this machine or user lacks."""
     if os.geteuid() != 0:
         return "not root"
     missing = [command for command in ("ip", "iptables") if shutil.which(command) is None]
@@ -42,14 +42,14 @@ class Network:
 
     @property
     def host(self) -> str:
-        """The address of what isn't in a namespace."""
+        """The address of the processes outside the namespaces."""
         return f"{self._subnet}.1"
 
     def address(self, node: str) -> str:
         return f"{self._subnet}.{self._nodes[node]}"
 
     def launcher(self, node: str) -> list[str]:
-        """What a process is started by to live in the node's network."""
+        """The command prefix that starts a process in the node's namespace."""
         return ["ip", "netns", "exec", self._space(node)]
 
     async def drop(self, node: str, *others: str) -> None:
@@ -59,7 +59,7 @@ class Network:
             await self.rule(node, "OUTPUT", "-d", other, "-j", "DROP")
 
     async def split(self, one: Iterable[str], rest: Iterable[str]) -> None:
-        """Nothing passes between nodes of two groups; what isn't in a namespace reaches both."""
+        """Partition the nodes into groups. Processes outside the namespaces still reach both sides."""
         others = [self.address(node) for node in rest]
         for node in one:
             await self.drop(node, *others)
@@ -69,7 +69,7 @@ class Network:
         await self._run("ip", "netns", "exec", self._space(node), "iptables", "-w", "-A", chain, *words)
 
     async def hit(self) -> int:
-        """How many packets met a rule since it was made."""
+        """How many packets have matched a rule since it was added."""
         packets = 0
         for node in self._nodes:
             for chain in CHAINS:
@@ -80,7 +80,7 @@ class Network:
         return packets
 
     async def heal(self) -> None:
-        """Take all rules away."""
+        """Remove all rules."""
         for node in self._nodes:
             for chain in CHAINS:
                 await self._run("ip", "netns", "exec", self._space(node), "iptables", "-w", "-F", chain)

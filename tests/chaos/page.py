@@ -1,4 +1,4 @@
-"""The page of a proof, one file of HTML: what was done to clusters, what their clients saw, and what was checked."""
+"""The report of a proof, as one HTML file: the injected faults, the clients' results, and the checks."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ pre { background: var(--soft); padding: .6rem; overflow-x: auto }
 
 
 def write_page(path: Path, runs: Sequence[Run], about: Mapping[str, str]) -> None:
-    """`about` says how to repeat the run: names and texts."""
+    """`about` holds labels and values that describe how to reproduce the run."""
     wrong = [run for run in runs if not run.is_right]
     calls = sum(len(run.calls) for run in runs)
     faults = sum(len(run.faults) for run in runs)
@@ -173,7 +173,7 @@ def _violations(run: Run) -> str:
 
 
 def _picture(run: Run, judgement: Judgement) -> str:
-    """The calls of one grain, with the answer that nothing explains in the middle."""
+    """The calls of one grain, centered on the response that violates linearizability."""
     history = judgement.history
     found = first_unexplained(history)
     middle = found.ended / 1e6

@@ -197,7 +197,7 @@ async def run(
     porcupine: Path | None,
     pause_s: float = PAUSE_S,
 ) -> Run:
-    """Hurt one cluster for so long, and judge what it answered."""
+    """Inject faults into one cluster for the given duration, and check its responses."""
     draw = random.Random(f"{seed} {setting}")
     async with deploy(setting, postgres, lease, seed, pause_s) as deployment:
         done = Run(setting, now())
@@ -232,7 +232,7 @@ async def run_bank(setting: BankSetting, *, lease: str, seed: int, minutes: floa
 
 
 async def _one_round(deployment: Deployment, chosen: Sequence[Fault], draw: random.Random, done: Run) -> None:
-    """A fault, or two at once: one of a member and one of the database."""
+    """One fault, or two concurrent faults: one of a member and one of the database."""
     hurt = await asyncio.gather(*(_hurt(deployment, fault, draw) for fault in chosen))
     done.faults += hurt
     healed = now()
@@ -243,7 +243,7 @@ async def _one_round(deployment: Deployment, chosen: Sequence[Fault], draw: rand
         answered_s = math.inf
     for one in hurt:
         one.answered_s = answered_s
-    for node in deployment.nodes:  # only now: a process needs a moment to end
+    for node in deployment.nodes:  # only now, because a process takes time to exit
         code = deployment.members[node].exit_code
         if code is not None:
             if code not in ENDED_BY_FAULTS:
@@ -258,7 +258,7 @@ async def _hurt(deployment: Deployment, fault: Fault, draw: random.Random) -> Hu
 
 
 async def _settled(deployment: Deployment, done: Run) -> dict[str, Book]:
-    """What the accounts have kept, when all money that was sent has arrived."""
+    """The stored state of the accounts, once all transfers have arrived."""
     sent = [call for call in done.calls if call.to]
     deadline = now() + SETTLED_S
     while True:
@@ -298,7 +298,7 @@ def _about(options: argparse.Namespace) -> dict[str, str]:
 
 
 async def prove(options: argparse.Namespace) -> bool:
-    """Run all clusters, and write the page anew after each; whether no promise was broken."""
+    """Run all clusters, and rewrite the report after each. Return whether all guarantees held."""
     porcupine, about = None if options.bank else build_porcupine(), _about(options)
     settings = [setting for setting in SETTINGS if setting.lookup in options.lookup.split(",")]
     if options.postgres_alone:

@@ -1,4 +1,4 @@
-"""A TCP proxy that can do to a connection what a network does."""
+"""A TCP proxy that injects network faults into connections."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Way(Enum):
 
 
 class Proxy:
-    """Between clients and servers on loopback, each of which it stands for by a port of its own."""
+    """A proxy between clients and loopback servers, with one listening port per server."""
 
     def __init__(self, *target_ports: int, seed: int = 0) -> None:
         self._ports = dict.fromkeys(target_ports, 0)
@@ -54,7 +54,7 @@ class Proxy:
 
     @property
     def port(self) -> int:
-        """Ours, where it stands for one server."""
+        """The port of the proxy, if it forwards to a single server."""
         (port,) = self._ports.values()
         return port
 
@@ -103,7 +103,7 @@ class Proxy:
                 self._writers.discard(upstream)
                 upstream.close()
         except asyncio.CancelledError:
-            pass  # the proxy ends, and with it what it carries
+            pass  # the proxy is stopping, which closes its connections
         finally:
             self._writers.discard(writer)
             self._tasks.discard(task)
@@ -120,7 +120,7 @@ class Proxy:
                 target.write(_SENTINEL_PORT.sub(self._proxied_port, data) if is_reply else data)
                 await target.drain()
         if target.can_write_eof():
-            target.write_eof()  # the other direction may still have something to say
+            target.write_eof()  # the other direction may still have data to send
 
     def _proxied_port(self, found: re.Match[bytes]) -> bytes:
         """Keeps a client from bypassing the proxy when a Sentinel names one of its servers."""

@@ -73,5 +73,5 @@ async def remove(server: RedisServer, records: int, *, shrunk_from: int = 0) -> 
 
 
 def _processor_ms(server: RedisServer) -> float:
-    """Time that the thread that runs the commands has had a processor, also for work between them."""
+    """CPU time of the thread that runs the commands, including its work between commands."""
     return int(Path(f"/proc/{server.pid}/schedstat").read_text(encoding="ascii").split()[0]) / 1e6

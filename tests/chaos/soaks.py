@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 def rounds(deployment: Deployment, faults: list[T], draw: random.Random) -> Iterator[T]:
-    """Faults until the time is up, each at least once, in an order that is drawn."""
+    """Faults in random order until the time is up, each at least once."""
     end = now() + 60 * deployment.minutes
     yield from draw.sample(faults, len(faults))
     while now() < end:
@@ -90,7 +90,7 @@ class Outage:
 
 
 async def _restarted(deployment: Deployment, seconds: float) -> None:
-    """It comes back with all that it had acknowledged: a process that is killed has written that to its file."""
+    """Restart Redis without data loss: a killed process has already written acknowledged data to its file."""
     await asyncio.to_thread(deployment.servers.kill)
     await deployment.quiet(seconds)
     await asyncio.to_thread(deployment.servers.start)
@@ -107,7 +107,7 @@ async def _emptied(deployment: Deployment, seconds: float) -> None:
 
 
 async def _replaced(deployment: Deployment, seconds: float) -> None:
-    """Another server at the same address, which knows nothing."""
+    """Start an empty server at the same address."""
     await asyncio.to_thread(deployment.servers.close)
     await deployment.quiet(seconds)
     await asyncio.to_thread(deployment.servers.start)
@@ -147,7 +147,7 @@ async def redis_under_load(deployment: Deployment, outcome: Outcome) -> None:
 
 
 def _miscounted(calls: list[Call], outages: list[Outage], begun: float) -> list[str]:
-    """What is wrong with the counters of each time in which Redis kept its data."""
+    """Lost and duplicate increments, checked separately for each period in which Redis lost no data."""
     losses = [outage for outage in outages if outage.fault in LOSES_ALL]
     starts, ends = [begun, *(loss.settled for loss in losses)], [*(loss.began for loss in losses), now()]
     found = []
@@ -158,7 +158,7 @@ def _miscounted(calls: list[Call], outages: list[Outage], begun: float) -> list[
 
 
 def counted_twice(calls: list[Call]) -> list[str]:
-    """Counters that rose by more than what was asked of them: each call counts one, or may have, unless it says no."""
+    """Counters that rose by more than their calls allow. Each call may add one, unless it reports having no effect."""
     by_identity: dict[str, list[Call]] = defaultdict(list)
     for call in calls:
         if call.identity.startswith("n"):
@@ -170,7 +170,7 @@ def counted_twice(calls: list[Call]) -> list[str]:
             continue
         first = min(acknowledged, key=lambda call: call.value)
         last = max(acknowledged, key=lambda call: call.value)
-        # Calls that were under way when this time began are not among those asked, and may have counted in it.
+        # Calls in flight at the start of this period are not in `asked`, but may have been applied during it.
         possible = [call for call in asked if call.begun <= last.ended and not call.had_no_effect]
         if last.value - first.value + 1 > len(possible) + CALLERS:
             found.append(f"{identity}: {first.value} to {last.value} by {len(possible)} calls")

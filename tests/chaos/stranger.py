@@ -1,4 +1,4 @@
-"""A process that connects to members with TLS and breaks off: python -m tests.chaos.stranger FOLDER PORT ..."""
+"""A process that opens and aborts TLS connections to members: python -m tests.chaos.stranger FOLDER PORT ..."""
 
 from __future__ import annotations
 

@@ -19,10 +19,10 @@ def is_promised(finding: Finding) -> bool:
 
 
 async def test_short_scenarios_pass():
-    """
-    Goal: no fault makes two activations of one identity act, loses an acknowledged write or leaks.
-    Method: five members and three clients as processes under load on a real Redis, hurt one way after another; each
-    process leaves a trace. How long a recovery takes is measured by make chaos: here the machine may be busy.
+    """Goal: no fault causes concurrent activations of one identity, a lost acknowledged write or a leak.
+
+    Method: five member and three client processes run under load on a real Redis, with one fault after another. Each
+    process writes a trace. Recovery times are measured by `make chaos`, because here the machine may be busy.
     """
     chosen = [row for number in SHORT for row in ROWS if row.number == number]
 

@@ -103,10 +103,10 @@ def test_long_call_reveals_lost_increment():
 @pytest.mark.timeout(480)
 @pytest.mark.parametrize("lookup", [DATABASE, "partition"])  # consistent hash has the registration of partition
 async def test_both_checkers_detect_missing_lease(lookup: str, tmp_path: Path):
-    """
-    Method: a member can't renew its lease and goes on all the same. Clients that know its grains call them there; one
-    that forgets where grains are finds new activations on the other members. It calls 20 grains that save
-    nothing, so the chance that none of them is on that member is one in a million.
+    """Method: a member can't renew its lease, but keeps running its grains.
+
+    Clients with cached locations still call that member. A client that drops its cache finds new activations on the
+    other members. It calls 20 stateless grains, so the chance that none of them is on that member is one in a million.
     """
     porcupine = build_porcupine()
 

@@ -85,7 +85,7 @@ def load_flows(*, members: int) -> str:
 
 
 def rate_lines() -> list[str]:
-    """What the driver has printed so far."""
+    """The rate lines that the driver has printed so far."""
     return [line for line in logs("load").splitlines() if RATE.search(line)]
 
 
@@ -100,18 +100,18 @@ def until(condition: Callable[[], str | None], what: str, timeout_s: float) -> s
 
 
 def containers(service: str) -> list[str]:
-    """The names of a service's containers, also of those that have ended."""
+    """The names of a service's containers, including those that have exited."""
     ids = compose("ps", "--all", "--quiet", service).split()
     return sorted(docker("inspect", "--format", "{{.Name}}", one).strip().lstrip("/") for one in ids)
 
 
 def restarts(container: str) -> int:
-    """How often it was started again by its restart policy."""
+    """The number of restarts by the restart policy."""
     return int(docker("inspect", "--format", "{{.RestartCount}}", container))
 
 
 def exit_code(service: str) -> list[int]:
-    """How the containers of a service ended."""
+    """The exit status of a service's containers."""
     return [int(docker("inspect", "--format", "{{.State.ExitCode}}", name)) for name in containers(service)]
 
 
@@ -121,7 +121,7 @@ def logs(service: str) -> str:
 
 
 def compose(*arguments: str, check: bool = True) -> str:
-    """Run docker-compose on our own project name, apart from one that somebody has running."""
+    """Run docker-compose under our own project name, so that a running deployment is not affected."""
     return _run([*COMPOSE, "--project-name", PROJECT, "--progress", "plain", *arguments], check)
 
 

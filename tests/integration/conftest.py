@@ -1,4 +1,4 @@
-"""Imported before the tests: grpc reads how much it may print when it is imported, and the package says: little."""
+"""Imported before the tests: grpc reads its log verbosity on import, and the package lowers it."""
 
 from __future__ import annotations
 

@@ -200,7 +200,7 @@ def test_fork_does_not_duplicate_local_grains(cluster: SyncCluster):
 
 
 def forked(work: Any) -> Any:
-    """What `work` returns in a forked process."""
+    """Run `work` in a forked process, and return its result."""
     ours, theirs = multiprocessing.Pipe()
     process = multiprocessing.get_context("fork").Process(target=lambda: theirs.send(work()))
     process.start()
@@ -383,7 +383,7 @@ def test_discarded_stream_starts_no_cluster(cluster: SyncCluster):
 
 
 class Slow:
-    """An extension that keeps the cluster from joining until it may go on, and then fails if it is told to."""
+    """An extension that blocks the join until it is released, and then optionally fails."""
 
     def __init__(self, error: Exception | None = None) -> None:
         self.go = threading.Event()
@@ -600,7 +600,7 @@ def test_stopping_local_grain_is_not_reactivated():
 
         with pytest.raises(ClusterNotRunningError, match="is leaving"):
             grain.ping()
-        assert cluster.cluster.name == "shop"  # its last turns may look at it
+        assert cluster.cluster.name == "shop"  # the last turns may still access it
 
         may_end.set()
         closing.result()

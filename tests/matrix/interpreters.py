@@ -32,6 +32,6 @@ def interpreter(version: str) -> str | None:
 
 
 def answer(python: str, program: str) -> str:
-    """What a program prints."""
+    """The output of a program."""
     done = subprocess.run([python, "-c", program], capture_output=True, text=True, check=False)
     return done.stdout.strip()

@@ -38,7 +38,7 @@ def main(wanted: list[str], packages: Path | None = None) -> int:
             for source, requirement in _sources(checkout, packages).items():
                 started = time.monotonic()
                 pip = (str(tools), "-m", "pip", "--quiet")
-                _run(*pip, "uninstall", "--yes", "dbgrains")  # what it depends on may stay
+                _run(*pip, "uninstall", "--yes", "dbgrains")  # its dependencies may stay
                 _run(*pip, "install", requirement)
                 printed = _output_of(program, tools, Path(folder))
                 good = printed == output
@@ -84,7 +84,7 @@ def _virtualenv(python: str, home: Path) -> Path:
 
 
 def _sources(checkout: Path, packages: Path) -> dict[str, str]:
-    """What can be installed, by name: the requirements for pip."""
+    """The pip requirement of each installation source, by name."""
     [wheel], [source] = packages.glob("*.whl"), packages.glob("*.tar.gz")
     return {
         "wheel": f"dbgrains[hiredis] @ {wheel.resolve().as_uri()}",
@@ -94,7 +94,7 @@ def _sources(checkout: Path, packages: Path) -> dict[str, str]:
 
 
 def _output_of(program: str, python: Path, folder: Path) -> str:
-    """What the program prints, and its errors."""
+    """The program's stdout and stderr."""
     with tempfile.TemporaryDirectory(dir=folder) as empty:
         file = Path(empty) / "program.py"
         file.write_text(program, encoding="utf-8")

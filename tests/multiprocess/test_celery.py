@@ -60,7 +60,7 @@ def flush(**_):
 
 
 def notes_of_worker(folder, program, *, task, options=(), until_noted):
-    """Run a worker until it has noted a word, and shut it down. Returns all that it has noted."""
+    """Run a worker until it has recorded a word, and shut it down. Return all of its records."""
     (folder / "tasks.py").write_text(program)
     notes = folder / "notes"
     notes.touch()

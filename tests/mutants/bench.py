@@ -95,7 +95,7 @@ class Bench:
             yield process, receiver
         finally:
             with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)  # what the tests have started ends too
+                os.killpg(process.pid, signal.SIGKILL)  # also kills the child processes of the tests
             receiver.close()
             process.join()
 
@@ -111,7 +111,7 @@ class Bench:
                 self._write(name, source)
 
     def _write(self, name: str, source: bytes) -> None:
-        """Write a file with a time of its own: Python knows an outdated .pyc by the second and the size only."""
+        """Write a file with a unique mtime: Python detects a stale .pyc only by size and by mtime in whole seconds."""
         self._changes += 1
         (self._folder / name).write_bytes(source)
         os.utime(self._folder / name, (self._changes, self._changes))

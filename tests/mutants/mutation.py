@@ -178,7 +178,7 @@ class _Finder(ast.NodeVisitor):
 
 
 def _replacements(node: ast.AST) -> Iterator[str]:
-    """Expressions that could stand there by mistake."""
+    """Expressions that a programmer could write instead by mistake."""
     match node:
         case ast.Compare(left, operators, others):
             for place, operator in enumerate(operators):

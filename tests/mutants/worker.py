@@ -51,7 +51,7 @@ def survey(folder: Path, pipe: Connection, places: Sequence[str]) -> None:
 def trial(folder: Path, pipe: Connection, tests: Sequence[Result]) -> None:
     """Send the name of each test as it starts, and None as it ends. Exit with 1 at the first that fails.
 
-    On a busy machine a test may fail for want of a processor, so it has to fail twice.
+    On a busy machine a test may fail for lack of CPU time, so it has to fail twice.
     """
     _enter(folder)
     for file, group in groupby(tests, key=lambda result: result.file):

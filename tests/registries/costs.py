@@ -1,4 +1,4 @@
-"""Costs: the processor time of a registry and of its members, by their number."""
+"""The CPU time of a registry and of its members, by cluster size."""
 
 from __future__ import annotations
 

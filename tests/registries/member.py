@@ -1,8 +1,8 @@
 """A member over a real registry: python -m tests.registries.member --registry NAME --lookup NAME ...
 
 The registry is found by the environment that `servers` makes, as tests find it. The grains are the pulses of the chaos
-tests: each turn notes its effect in a file that all members append to, and `tests.chaos.judge` finds two activations.
-Each member also calls grains itself, because a process that stood still uses first what it has in memory.
+tests: each turn logs its effect in a file that all members append to, and `tests.chaos.judge` finds two activations.
+Each member also calls grains itself, because a process that was paused first uses what it has in memory.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ TIMEOUT_S: Final = 5.0
 
 
 def provider_of(name: str, seeds: Sequence[str] = ()) -> ClusterProvider:
-    """A provider with the rights of a member."""
+    """A provider with the permissions of a member."""
     match name:
         case "consul":
             return ConsulProvider(os.environ["CONSUL_URL"], token=os.environ["CONSUL_TOKEN"])
@@ -73,7 +73,7 @@ def provider_of(name: str, seeds: Sequence[str] = ()) -> ClusterProvider:
 
 
 def registry_of(name: str) -> Registry:
-    """The entries themselves, with the same rights."""
+    """Direct access to the entries, with the permissions of a member."""
     if name == "consul":
         return ConsulRegistry(os.environ["CONSUL_URL"], token=os.environ["CONSUL_TOKEN"])
     files = Path(os.environ["KUBERNETES_FILES"])
@@ -124,7 +124,7 @@ def parser() -> argparse.ArgumentParser:
 
 
 async def call(cluster: Cluster, identity: str) -> None:
-    """Call a grain again and again, whatever comes back."""
+    """Call a grain in a loop, ignoring failures."""
     while True:
         with suppress(DbgrainsError):
             await cluster.request(identity, PULSE, Increment(), timeout=TIMEOUT_S)
@@ -142,7 +142,7 @@ def main() -> int:
                 one.cancel()
             await asyncio.gather(*calls, return_exceptions=True)
 
-    structlog.configure()  # with times, and all that a member says
+    structlog.configure()  # with timestamps, and at all log levels
     return run(cluster_of(parser().parse_args()), until=until)
 
 

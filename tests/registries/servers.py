@@ -6,7 +6,7 @@ the go.mod files beside this one. That takes long, and happens once per machine 
     with Consul() as consul:
         provider = ConsulProvider(consul.url, token=MEMBER)
 
-Members get the rights of the manifests in `deploy`, and no others. Nothing here connects to another machine, except Go
+Members get the permissions defined in `deploy`, and no others. Nothing here connects to another machine, except Go
 when it gets modules.
 """
 
@@ -135,14 +135,14 @@ class Program:
                 return
 
     def kill(self) -> None:
-        """End it at once, if it runs."""
+        """Kill the server, if it is running."""
         if self._process is not None:
             self._process.kill()
             self._process.communicate(b"\n")  # also ends the child that watches this process
             self._process = None
 
     def pause(self) -> None:
-        """Let it stand still: connections stay open, and nothing is answered."""
+        """Freeze the server: connections stay open, but get no responses."""
         os.kill(self.pid, signal.SIGSTOP)
 
     def resume(self) -> None:
@@ -183,22 +183,22 @@ class RealRegistry:
         shutil.rmtree(self.folder, ignore_errors=True)
 
     def start(self) -> None:
-        """Start it, or start it again with the data that it had."""
+        """Start the server, or restart it with its existing data."""
         raise NotImplementedError
 
     def prepare(self) -> None:
-        """Give members their rights."""
+        """Grant members their permissions."""
         raise NotImplementedError
 
     def kill(self) -> None:
         raise NotImplementedError
 
     def forget(self) -> None:
-        """Lose all data, while it does not run. `prepare` then gives members their rights again."""
+        """Delete all data while the server is stopped. `prepare` then restores the members' permissions."""
         raise NotImplementedError
 
     def pause(self) -> None:
-        """Let it stand still: connections stay open, and nothing is answered."""
+        """Freeze the server: connections stay open, but get no responses."""
         raise NotImplementedError
 
     def resume(self) -> None:
@@ -206,7 +206,7 @@ class RealRegistry:
 
     @property
     def pids(self) -> Sequence[int]:
-        """Its processes, to see what they use."""
+        """The server's processes, for measuring their resource usage."""
         raise NotImplementedError
 
 
@@ -418,7 +418,7 @@ def call(
     *,
     authority: Path | None = None,
 ) -> Any:
-    """Call one of these servers, and return its JSON. Raises ServerError when it does not do as it was told."""
+    """Call one of these servers, and return its JSON. Raise ServerError if the request fails."""
     try:
         context = ssl.create_default_context(cafile=authority) if authority is not None else None
         opener = build_opener(ProxyHandler({}), HTTPSHandler(context=context))

@@ -1,6 +1,6 @@
-"""Site: three member processes over one registry, and a client that calls their grains without a pause.
+"""Three member processes on one registry, and a client that calls their grains continuously.
 
-A member that ends is started again at its address, as an orchestrator does it.
+A member that exits is restarted at its address, as by an orchestrator.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class Site:
         await self._stack.aclose()
 
     async def answers(self, since: float) -> float:
-        """Wait until each grain has answered a call that began after `since`; how long that took from there."""
+        """Wait until each grain has responded to a call started after `since`. Return the time elapsed since then."""
 
         await self._until_seen(lambda: min(call.begun for call in self._answered.values()) >= since)
         return recovery_s([call for call in self.calls if call.begun >= since], since)
@@ -102,7 +102,7 @@ class Site:
         return self.members[nodes.most_common(1)[0][0]]
 
     def longest_silence_s(self, since: float) -> float:
-        """The longest time since then in which a grain that answers now did not."""
+        """The longest unavailability since the given time, among the grains that respond now."""
         ended: dict[str, float] = dict.fromkeys(IDENTITIES, since)
         longest = 0.0
         for call in sorted(self.calls, key=lambda call: call.ended):
@@ -117,7 +117,7 @@ class Site:
         return effects_of(self.folder / "effects")
 
     def double_activations(self) -> list[str]:
-        """What the notes of all members say."""
+        """The duplicate activations in the traces of all members."""
         return double_activations(self.effects)
 
     @property
@@ -135,14 +135,14 @@ class Site:
             raise AssertionError(f"{error}; the last member that did not start: {self._failed_start or '-'}") from None
 
     async def _keep(self, node: str) -> None:
-        """Run the member of a node, and the next one when it has ended."""
+        """Run the member of a node, and restart it whenever it exits."""
         while True:
             try:
                 process = await MemberProcess.start(
                     "tests.registries.member", *self._shared, "--node", node, "--port", str(self._ports[node]),
                     ready_timeout_s=READY_S,
                 )  # fmt: skip
-            except ProcessFailedError as error:  # the registry is away, for instance
+            except ProcessFailedError as error:  # for example, the registry is unavailable
                 self._failed_start = str(error)
                 await asyncio.sleep(PAUSE_S)
                 continue

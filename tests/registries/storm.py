@@ -1,4 +1,4 @@
-"""Storm: members are killed and stand still, and so does their registry, while a checker looks for two activations."""
+"""Kill and freeze members and their registry at random, while checking for duplicate activations."""
 
 from __future__ import annotations
 
@@ -17,8 +17,10 @@ FROZEN_S: Final = 8.0
 
 
 async def storm(site: Site, registry: RealRegistry | None = None, *, rounds: int = ROUNDS, seed: int = 0) -> float:
-    """In each round let one or two members, and sometimes the registry, fail at nearly the same time; then wait until
-    all is well again. Returns the longest time in which a grain did not answer."""
+    """In each round, fail one or two members and sometimes the registry at nearly the same time, then await recovery.
+
+    Returns the longest time for which a grain was unavailable.
+    """
     draw, begun = random.Random(seed), now()
     for _ in range(rounds):
         faults = []
@@ -34,7 +36,7 @@ async def storm(site: Site, registry: RealRegistry | None = None, *, rounds: int
 
 
 async def _fail(site: Site, node: str, *, after_s: float, frozen_s: float) -> None:
-    """Let a member stand still for a while; 0: kill it."""
+    """Freeze a member for a while, or kill it if the duration is 0."""
     await asyncio.sleep(after_s)
     process = site.members[node]
     if not frozen_s:

@@ -1,4 +1,4 @@
-"""Tables: what the commands `storm`, `times` and `costs` print."""
+"""The tables that the commands `storm`, `times` and `costs` print."""
 
 from __future__ import annotations
 

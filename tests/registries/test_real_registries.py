@@ -74,7 +74,7 @@ async def test_server_rejections_give_hints(tmp_path: Path):
 
 @pytest.mark.parametrize("registry", REGISTRIES)
 async def test_members_survive_storm_and_cli_finds_them(registry: str):
-    """Three processes, no Redis. `storm` kills them and lets them stand still, also two at once."""
+    """Three processes, no Redis. `storm` kills and freezes them, sometimes two at a time."""
     async with Site(registry, "partition") as site:
         await site.answers(now())
         await storm(site, rounds=4)

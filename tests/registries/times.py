@@ -1,4 +1,4 @@
-"""Times: how long grains are away after a fault, with one provider and one lookup."""
+"""How long grains are unavailable after a fault, with one provider and one lookup."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def times(site: Site, registry: RealRegistry | None) -> AsyncIterator[tupl
 
 
 def outages(registry: RealRegistry) -> list[tuple[str, Callable[[], None], float, Callable[[], None]]]:
-    """What happens to the registry, how that begins, for how long, and how it ends."""
+    """The faults of the registry, each with its name, how to start it, its duration, and how to end it."""
 
     def lose_data() -> None:
         registry.kill()

@@ -33,7 +33,7 @@ SUCCESS_MIN = 0.8
 
 
 class Activity:
-    """What users and operators do to the deployment, and how often it succeeds."""
+    """The actions of users and operators on the deployment, and how often they succeed."""
 
     def __init__(self, deployment, http):
         self.attempted, self.succeeded = Counter(), Counter()

@@ -166,7 +166,7 @@ def new_cluster():
 
 
 async def report_usage():
-    """Keep the figures that only this process can measure in the file `<pid>.usage`, and its tasks in `.tasks`."""
+    """Write the metrics that only this process can measure to the file `<pid>.usage`, and its tasks to `.tasks`."""
     draft = Path(f"{os.getpid()}.draft")
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     while True:

@@ -1,7 +1,7 @@
-"""FakeEcs: Amazon ECS as moto plays it, and the metadata that ECS gives to its tasks. Both listen on loopback.
+"""Amazon ECS as emulated by moto, and the task metadata endpoint. Both listen on loopback.
 
-moto is no judge of ECS: it gives no pages, accepts tags that ECS refuses, and knows no permissions. Tests of those use
-botocore's stubs.
+moto differs from ECS: it does not paginate, accepts tags that ECS rejects, and does not check permissions. Tests of
+those behaviors use botocore's stubs.
 """
 
 from __future__ import annotations
@@ -70,9 +70,9 @@ class _MetadataHandler(BaseHTTPRequestHandler):
 
 @contextmanager
 def no_amazon(folder: Path, metadata: Metadata, endpoint_url: str) -> Iterator[None]:
-    """An environment in which botocore connects to these servers and to nothing else, whatever it looks for.
+    """An environment in which botocore connects only to these servers.
 
-    Settings of the machine don't count, and credentials are looked for nowhere.
+    The machine's settings are ignored, and botocore does not search for credentials.
     """
     kept = {
         name: value for name, value in os.environ.items() if not name.startswith("AWS_") and "proxy" not in name.lower()
@@ -133,10 +133,10 @@ def fake_ecs(folder: Path) -> Iterator[FakeEcs]:
 
     state_manager.set_transition(
         "ecs::task", {"progression": "manual", "times": 10**9}
-    )  # tasks don't end by themselves
+    )  # tasks don't stop automatically
     server = ThreadedMotoServer("127.0.0.1", 0, verbose=False)
     with Metadata() as metadata:
-        with no_amazon(folder, metadata, metadata.url):  # moto looks at these variables as well
+        with no_amazon(folder, metadata, metadata.url):  # moto reads these variables too
             server.start()
         host, port = server.get_host_and_port()
         try:

@@ -109,7 +109,7 @@ def _echo(context: ActorCell) -> None:
 
 
 class Peers:
-    """Makes peers, and stops them at the end of a test."""
+    """Creates peers, and stops them at the end of a test."""
 
     def __init__(self, stack: AsyncExitStack, network: MemoryNetwork | None, **config: Any) -> None:
         """`config`: settings of all peers."""

@@ -1,4 +1,7 @@
-"""A real PostgreSQL primary with a streaming standby. Every method blocks: use `asyncio.to_thread` beside a cluster."""
+"""A real PostgreSQL primary with a streaming standby.
+
+Every method blocks: use `asyncio.to_thread` while a cluster is running.
+"""
 
 from __future__ import annotations
 

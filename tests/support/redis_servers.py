@@ -1,4 +1,4 @@
-"""The servers that tests run on. Those beside the embedded Valkey are skipped where they are not installed."""
+"""The servers that tests run on. All but the embedded Valkey are skipped if they are not installed."""
 
 from __future__ import annotations
 

@@ -55,7 +55,7 @@ class RedisSite:
 
 
 async def open_list(url: str, cluster: str) -> None:
-    """Begin the list of members as if it were old: the first list then has a number at once."""
+    """Create the membership list as if it were old, so that the first view is numbered immediately."""
     client = client_for(parse_deployment(url), timeout_s=OPENING_TIMEOUT_S, needed="", connections=1)
     client.start()
     try:

@@ -298,7 +298,7 @@ class Session:
 
 
 def sealed(text: str) -> str:
-    """Stands for an encryption that gives another text each time."""
+    """Imitates encryption that produces a different ciphertext each time."""
     return f"sealed:{uuid.uuid4().hex}:{text[::-1]}"
 
 

@@ -197,7 +197,7 @@ async def test_includes_reminders_of_concurrent_commit(tmp_path: Path, valkey: R
         async def sell_before(reader: object) -> object:
             if left:
                 left.pop()
-                await place.reminders.of_grain("cart/ada")  # gives a read beside this one the time to end
+                await place.reminders.of_grain("cart/ada")  # gives a concurrent read time to finish
                 await cart.sell()
             return await look(reader)
 

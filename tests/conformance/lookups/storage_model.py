@@ -1,8 +1,8 @@
-"""Two storages that must agree: the Lua scripts on some server, and their twin in memory.
+"""Two storages that must agree: the Lua scripts on a server, and their in-memory model.
 
-The server goes first; its twin is then run at the time that the server's own bookkeeping names (`last` of the
-shard's history) or, for scripts that keep none, between two readings of its clock. After each operation the
-replies and everything that is stored are compared.
+Each operation runs on the server first. The model then runs at the time that the server recorded (`last` of the shard's
+history) or, for scripts that record none, between two readings of the server's clock. After each operation the replies
+and all stored data are compared.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ class Twins:
         self._live_on(name, member, verb, theirs)
 
     def _moments(self, before: int, after: int) -> list[int]:
-        """Moments between two readings of the clock, one for each thing that may have ended meanwhile."""
+        """Candidate timestamps between two clock readings: both readings, and each expiry between them."""
         ends = (row.ends + grace for row in self.database.shard(CLUSTER, 0).leases.values() for grace in GRACES_US)
         return sorted({before, after, *(end + more for end in ends for more in (0, 1) if before < end + more < after)})
 
@@ -224,7 +224,7 @@ class Twins:
         return int(seconds) * 1_000_000 + int(microseconds)
 
     def _copy_end_of(self, verb: str, arguments: Any, stored: dict[str, Any], before: int, after: int) -> None:
-        """Scripts without history write their own reading of the clock: take it from what they wrote."""
+        """Scripts without history store their own clock reading, so copy it from the stored data."""
         if verb not in ("leave", "retire"):
             return
         member = arguments[0]
@@ -273,7 +273,7 @@ class Twins:
         return found
 
     def _held(self) -> dict[str, Any]:
-        """Everything in the shard, as the twin has it."""
+        """The contents of the shard, in the model's representation."""
         shard = self.database.shard(CLUSTER, 0)
         past = shard.history
         return {

@@ -38,7 +38,7 @@ ANSWERS = {
 
 
 class StillTime:
-    """A clock that stands between operations and moves as told."""
+    """A clock that is frozen between operations and is advanced explicitly."""
 
     def __init__(self) -> None:
         self.microseconds = 1_800_000_000_000_000
@@ -67,7 +67,7 @@ async def twins_on(client: Redis, make: object, seed: int) -> AsyncIterator[Twin
 
 
 async def on_fakeredis(monkeypatch: pytest.MonkeyPatch, seed: int, operations: int) -> set[str]:
-    """What was seen; the clock stands between operations, so a seed repeats a run exactly."""
+    """Return the observations. The clock is frozen between operations, so a seed reproduces a run exactly."""
     factory = FakeRedisFactory(monkeypatch)
     time = StillTime()
     monkeypatch.setattr("fakeredis.commands_mixins.server_mixin.time.time", time)
@@ -114,7 +114,7 @@ async def on_server(server: RedisServer, seed: int, operations: int) -> None:
 
 
 def with_debug(kind: Callable[..., RedisServer]) -> dict[str, str]:
-    """The option that permits DEBUG, which 6.2 has no need of, and doesn't know."""
+    """The option that enables DEBUG. Redis 6.2 neither needs nor supports it."""
     return {} if kind is Redis62 else {"enable-debug-command": "yes"}
 
 

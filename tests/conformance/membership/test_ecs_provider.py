@@ -28,7 +28,7 @@ class Tasks:
         await asyncio.to_thread(self._evict, member_id)
 
     async def save(self, cluster: str) -> None:
-        """Nobody restores the tags of running tasks."""
+        """The tags of running tasks are never restored from a backup."""
 
     async def restore(self, cluster: str, picture: None) -> None:
         await asyncio.to_thread(self._untag, cluster)

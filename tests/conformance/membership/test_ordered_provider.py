@@ -34,7 +34,7 @@ class TestValkey(OrderedProviderConformance):
         await scene.start(a)
         await until(lambda: ids(b) == {"a", "b"})
 
-        # What its row looks like after it was paused for longer than its lease.
+        # The state of its row after a pause longer than its lease.
         rows = row_key(scene.cluster)
         row = await asyncio.to_thread(valkey.reply_to, "HGET", rows, a.member.id)
         await asyncio.to_thread(valkey.reply_to, "HSET", rows, a.member.id, f"1|{row.partition('|')[2]}")

@@ -1,9 +1,9 @@
-"""Random programs for the states of a grain, on a store that fails, and the model that they are compared with.
+"""Random programs that change a grain's state on a failing store, and the model that they are compared with.
 
-A program is one call of `Notebook.work`: it saves, changes in place, clears, and does steps within steps, while writes
-get lost, have no answer, arrive late, or are given up. It reports each change that it has asked for, and what became of
-it. `Model` follows the rules of docs/guides/state.md ("Handling failed writes"): it knows all that may be stored
-after a change without an answer, and checks that what the next call sees is one of these.
+A program is one call of `Notebook.work`. It saves, mutates, clears and nests transactions, while writes are lost,
+unacknowledged, delayed or abandoned. It reports each attempted change and its outcome. `Model` follows the rules of
+docs/guides/state.md ("Handling failed writes"): it tracks every state that may be stored after a write with an unknown
+outcome, and checks that the next call sees one of them.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ FAULTS = ("lost", "unanswered", "late", "given up", "given up after all")
 
 
 def patience_s(rng: random.Random) -> float:
-    """Some time limits are so short that they end at any moment of a save, as they do in a process that stood still."""
+    """Some timeouts are so short that they expire at any point of a save, as they do in a paused process."""
     return rng.choice([0.0, 0.001]) if rng.random() < 0.15 else PATIENCE_S
 
 
@@ -76,14 +76,14 @@ class FaultyStates:
             await store.write(activation, version, write) if fault in ("", "unanswered", "given up after all") else None
         )
         if fault.startswith("given up"):
-            await asyncio.sleep(2 * PATIENCE_S)  # the writer is cancelled meanwhile
+            await asyncio.sleep(2 * PATIENCE_S)  # the writer is cancelled during this wait
         if fault:
             raise StorageUnavailableError(f"{fault} by the test")
         assert reply is not None
         return reply
 
     async def begin(self, activation: Any) -> Any:
-        """Begin a transaction whose end may have no answer, whether it took effect or not."""
+        """Start a transaction whose commit may go unacknowledged, whether or not it was applied."""
         transaction = await self._store.begin(activation)
         end, is_lost = transaction.end, self.random.random() < 0.5
         if self.random.random() < self.share:
@@ -127,7 +127,7 @@ class Change:
         self.clears_last |= later.clears_last
 
     def on(self, stored: Stored) -> Stored:
-        """What is stored after this change."""
+        """The stored state after this change."""
         entries = ({} if self.clears_entries else dict(stored.entries)) | self.entries
         return Stored(
             stored.count if self.count is None else self.count,
@@ -207,7 +207,7 @@ class Program:
         self.events: list[Event] = []
 
     async def save(self) -> None:
-        """Save something, with a step or without, and note what became of it."""
+        """Save a change, inside or outside a transaction, and record the outcome."""
         change = Change()
         outcome, self.is_connected = "saved", False
         try:
@@ -288,7 +288,7 @@ class Model:
         self.candidates = [Candidate(Stored())]
 
     def follow(self, events: Sequence[Event]) -> None:
-        """Take note of what a program has done."""
+        """Apply the changes that a program reported to the model."""
         for event in events:
             if event.outcome == "saved":
                 self.candidates = [after for candidate in self.candidates for after in _saved(candidate, event)]
@@ -296,19 +296,19 @@ class Model:
                 self.candidates = [after for candidate in self.candidates for after in _unknown(candidate, event)]
 
     def check(self, seen: Stored) -> None:
-        """Compare what a call sees, and go on from there."""
+        """Compare the state that a call sees with the model, and continue from that state."""
         possible = {candidate.stored for candidate in self.candidates}
         assert seen in possible, f"the grain sees {seen}, expected one of {possible}"
         self.candidates = [Candidate(seen)]
 
 
 def _saved(candidate: Candidate, event: Event) -> Iterator[Candidate]:
-    """What is stored after a change that has succeeded."""
+    """The stored state after a successful change."""
     change = event.change
     if candidate.has_arrived and event.is_connected:
-        return  # refused when it asked for the connection
+        return  # rejected while acquiring the connection
     if candidate.has_arrived and change == candidate.lost:
-        yield Candidate(candidate.stored)  # the same change saved again is one change
+        yield Candidate(candidate.stored)  # a retried change is applied once
         if not candidate.was_asked:
             return
     if not (candidate.has_arrived and _undoes_a_half(candidate.lost, change)):
@@ -316,7 +316,7 @@ def _saved(candidate: Candidate, event: Event) -> Iterator[Candidate]:
 
 
 def _unknown(candidate: Candidate, event: Event) -> Iterator[Candidate]:
-    """What may be stored after a change without an answer: it was not sent, or refused, or sent and done or not."""
+    """The possible states after a change with an unknown outcome: unsent, rejected, or sent and perhaps applied."""
     yield replace(candidate, was_asked=True)
     yield Candidate(candidate.stored, event.change)
     for after in _saved(candidate, event):
@@ -324,7 +324,7 @@ def _unknown(candidate: Candidate, event: Event) -> Iterator[Candidate]:
 
 
 def _undoes_a_half(earlier: Change | None, later: Change) -> bool:
-    """True if `later` replaces a part of what `earlier` has changed, and leaves the rest."""
+    """True if `later` overwrites some of the changes of `earlier`, but not all."""
     if earlier is None:
         return False
     replaced = [later.clears_entries or key in later.entries for key in earlier.entries]
@@ -355,7 +355,7 @@ async def run_programs(
 
 
 async def note_together(notebook: Notebook, faults: FaultyStates, keys: Sequence[str]) -> None:
-    """Have calls run beside each other on a store that fails: what was answered is there, and what was not may be."""
+    """Run concurrent calls on a failing store. Acknowledged changes must be stored; the others may be."""
     before = await notebook.look()
     results = await failing(faults, asyncio.gather(*map(notebook.note, keys), return_exceptions=True))
     seen = await notebook.look()

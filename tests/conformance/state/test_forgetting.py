@@ -113,7 +113,7 @@ KNOWN = ("ada@example.org", 1, 1, ["greet"], 2)
 
 
 class ForgettingSuite:
-    """The tests; the fixture `cluster` has a caller, which is no grain."""
+    """The tests. The fixture `cluster` has a caller that is not a grain."""
 
     async def test_deleted_grain_starts_empty(self, cluster: Cluster) -> None:
         ada, eve = cluster.grain(Customer, "ada"), cluster.grain(Customer, "eve")
@@ -153,7 +153,7 @@ class ForgettingSuite:
         kept = await ada.known()
         await ada.delete_and_tell(friend)
 
-        async def is_told_and_gone() -> bool:  # the call leaves her outbox when it was made
+        async def is_told_and_gone() -> bool:  # the call leaves her outbox once it has run
             return await friend.has_heard() == ["ada"] and await ada.known() == NEW
 
         await until(is_told_and_gone, 30)
@@ -161,7 +161,7 @@ class ForgettingSuite:
 
     async def test_due_outbox_calls_survive_forget(self, cluster: Cluster) -> None:
         ada, friend = cluster.grain(Customer, "ada"), cluster.grain(Friend, "bob")
-        jobs = {f"job {number}" for number in range(100)}  # more than are under way at a time
+        jobs = {f"job {number}" for number in range(100)}  # more than can be in flight at a time
 
         await asyncio.gather(*(cluster.outbox.call(ada.work_and_delete, friend, job) for job in jobs))
 

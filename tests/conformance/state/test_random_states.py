@@ -91,7 +91,7 @@ async def test_in_memory(seed: int):
 
 @pytest.mark.thorough
 async def test_in_redis(seed: int, valkey: RedisServer):
-    # Its programs need whole answers from a busy machine: a lapsed lease is no fault that the model knows.
+    # The programs need complete responses even on a busy machine: the model does not cover an expired lease.
     await compare(seed, redis=valkey.url, config=replace(ClusterConfig.for_tests(), lease=LeaseConfig()))
 
 

@@ -163,7 +163,7 @@ async def test_querying_writers_completes_no_index(valkey: RedisServer):
         await storage.join(0, "m", "n", "h:1", 0)
         assert await storage.complete(0, "order", {"status": "v1_a"}, ["m"]) == ""
         assert await storage.find(0, index, KeyRange(), 1) == []
-        valkey.reply_to("HSET", "{dg:asked:0}:M", "last", "1")  # as a member of 0.1.0 does, which knows no indexes
+        valkey.reply_to("HSET", "{dg:asked:0}:M", "last", "1")  # like a 0.1.0 member, which has no indexes
 
         assert await storage.complete(0, "order", {}, []) == "m"
         assert await storage.complete(0, "order", {}, ["m"]) == ""

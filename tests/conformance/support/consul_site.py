@@ -24,7 +24,7 @@ class ConsulSite:
         return Parts(provider=ConsulProvider(self.url), lookup=self._lookup(), remote=RemoteConfig.bind_to_localhost())
 
     async def open(self, cluster: str) -> None:
-        """Begin the list of members as if it were old: the first one then has a number at once."""
+        """Create the membership list as if it were old, so that the first view is numbered immediately."""
         registry = ConsulRegistry(self.url)
         await registry.open(cluster, OPENING_TIMEOUT_S)
         await registry.write(LIST, msgspec.json.encode(SharedList("old", 1, True, {})), "")

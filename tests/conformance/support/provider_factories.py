@@ -1,4 +1,4 @@
-"""What the suites for providers run on."""
+"""The backends of the conformance suites for cluster providers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def row_key(cluster: str) -> str:
 
 
 def history_key(cluster: str) -> str:
-    """Where a server has what it knows about the list."""
+    """The key of the membership list's metadata."""
     return f"{{dg:{cluster}:members}}:M"
 
 
@@ -123,6 +123,6 @@ class RealServerFactory:
         await registry.open(cluster, 5.0)
         try:
             while not await registry.delete(member_id, (await registry.read())[member_id].version):
-                pass  # it was renewed meanwhile
+                pass  # it was renewed concurrently
         finally:
             await registry.close()

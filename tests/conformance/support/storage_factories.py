@@ -22,7 +22,7 @@ OPERATION_TIMEOUT_S = 5.0
 
 
 class ManualTime:
-    """Seconds since 1970 that pass when told to, and a little each time somebody looks."""
+    """Unix time that is advanced explicitly, and also slightly by each reading."""
 
     def __init__(self) -> None:
         self.seconds = 1_800_000_000.0

@@ -53,7 +53,7 @@ class Wire:
         address = await self.serve() if self._listener is None else join("127.0.0.1", self.port)
         near = AwaitableConnection(await self.here.connect(address))
         self._opened.append(near)
-        # Some transports tell the other side only when something is sent.
+        # Some transports notify the peer only when data is sent.
         await near.send(b"open")
         async with asyncio.timeout(TIMEOUT_S):
             far = await self.accepted.get()
@@ -145,8 +145,9 @@ class TransportConformance:
         assert await far.receive() == b"next"
 
     async def test_frames_are_pipelined(self, wire: Wire) -> None:
-        """TCP holds small packets back that way (Nagle's algorithm), unless told otherwise; systems acknowledge after
-        some 40 ms.
+        """By default, TCP delays a small packet until the previous one is acknowledged (Nagle's algorithm).
+
+        The acknowledgement takes about 40 ms.
         """
         near, far = await wire.pair()
 
@@ -345,7 +346,7 @@ class TransportConformance:
 
 
 async def _end(connection: AwaitableConnection) -> bool:
-    """True if the connection says that it is over, in order or not."""
+    """True if the connection reports that it is closed, gracefully or not."""
     try:
         async with asyncio.timeout(TIMEOUT_S):
             return await connection.receive() is None

@@ -43,7 +43,7 @@ class Actor:
                 return await context.cluster.request(rest[0], "actor", " ".join(rest[1:]))
             case "gather":
                 return (await asyncio.gather(context.grain(Asker, rest[0]).quick()))[0]
-            case "continue":  # other messages are handled until there is an answer
+            case "continue":  # other messages are handled until the reply arrives
                 context.cluster_request_reenter(rest[0], "actor", " ".join(rest[1:]), lambda answer: answer)
                 return None
             case "begin":  # a call that this turn does not wait for, and a later one does not either
@@ -71,7 +71,7 @@ class Busy:
 
     async def receive(self, context: Any) -> Any:
         match context.message:
-            case "continue":  # its turn goes on after it has asked, and does not wait for the answer
+            case "continue":  # the turn continues after the request, without waiting for the reply
                 context.cluster_request_reenter("q", "busy", "ask p", lambda answer: answer)
                 await self.door.wait()
             case "pass on":

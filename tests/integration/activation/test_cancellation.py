@@ -29,7 +29,7 @@ go_on = asyncio.Event()
 
 
 async def work(name: str) -> str:
-    """Wait until the test lets it go on, and write down how that ended."""
+    """Wait until the test releases the call, and record the outcome."""
     seen.append(f"{name} begins")
     try:
         await go_on.wait()
@@ -145,7 +145,7 @@ async def test_undecorated_method_runs_to_completion(fixture: ClusterFixture):
     await called_off(fixture.client.grain(Agent, "a").insist(), "insist")
     late = asyncio.ensure_future(fixture.client.grain(Agent, "a").count())
     await called_off(fixture.client.grain(Agent, "b").ask(), "ask")
-    await until(lambda: "ask cancelled" in seen)  # what would have happened to the other one, too
+    await until(lambda: "ask cancelled" in seen)  # by now the other call would have been cancelled too
     assert not late.done()
     go_on.set()
     await late
@@ -189,7 +189,7 @@ async def test_last_keyed_caller_decides(fixture: ClusterFixture):
     go_on.set()
     await fixture.client.grain(Agent, "a").count()  # after the end of that turn
 
-    assert await first.ask() == "ask"  # the key has no answer yet
+    assert await first.ask() == "ask"  # no result is stored for the key yet
 
 
 async def test_keyed_method_is_not_rerun_after_save(fixture: ClusterFixture):

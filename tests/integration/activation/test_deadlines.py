@@ -114,7 +114,7 @@ async def test_abandoned_method_finishes_its_calls(fixture: ClusterFixture, give
     await asyncio.wait((call,), timeout=0.7)
     call.cancel()
     await asyncio.wait((call,))
-    await asyncio.sleep(0.1)  # the cancellation travels
+    await asyncio.sleep(0.1)  # the cancellation is in flight
     go_on.set()
 
     await until(lambda: done == ["tea was late", "tea"])

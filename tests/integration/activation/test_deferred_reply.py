@@ -91,7 +91,7 @@ class Shelf(Grain):
         await asyncio.sleep(0)
         ended = (_ for _ in ())
         ended.close()
-        ended.throw(KeyboardInterrupt)  # no `raise`, so it is no error of the method: that is how Ctrl-C comes
+        ended.throw(KeyboardInterrupt)  # like Ctrl-C: without a `raise`, it is not an error of the method
 
     async def on_receive(self, message: Any) -> None:
         sender: Any
@@ -117,7 +117,7 @@ def _new_door() -> None:
 
 
 async def begin_leaving(cluster: ClusterFixture, kind: str = "clerk") -> asyncio.Task[None]:
-    """Let the owner of grain "1" leave, and return when that grain is to end."""
+    """Let the owner of grain "1" leave, and return when that grain is about to be deactivated."""
     owner = cluster.owner_of("1", kind)
     hosted = owner._node.activator.kinds[kind]
     leaving = asyncio.create_task(cluster.leave(owner))

@@ -166,7 +166,7 @@ async def test_keyed_one_way_call_runs_once_in_doubt(lookup: Leased):
         diary = cluster.grain(Diary, "ada", idempotency_key="first of may")
         reading = asyncio.create_task(cluster.grain(Diary, "ada").read())
         await until(lambda: "read" in Basket.log)
-        await diary.note()  # waits until nobody reads
+        await diary.note()  # waits until no read is running
         cell: Any = next(iter(lookup._running().activations()))
         await until(lambda: cell.running_turns.waiting_count == 1)
 

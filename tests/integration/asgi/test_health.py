@@ -65,7 +65,7 @@ async def is_ready(cluster: Cluster) -> bool:
 
 
 async def note(cluster: Cluster) -> str:
-    """What a ready process says of its storage."""
+    """The storage status that a ready process reports."""
     code, body = await asked(cluster)
     assert (code, body["checks"]) == (200, READY)
     return body.get("notes", {}).get("storage", "")

@@ -189,7 +189,7 @@ class TestStates:
                 await cluster.request("1", "audit", Say("a"))
 
             async def stop(self):
-                """Its grains go on until the cluster has left."""
+                """Do nothing: the extension's grains keep running until the member has left."""
 
             async def detach(self):
                 diary.events.append(("1", "detached"))
@@ -665,7 +665,7 @@ async def test_rejected_shared_component_stays_running(part):
         shared = PartitionIdentityLookup() if part == "lookup" else RedisProvider(redis.url)
         make = partial(Cluster, "shop", kinds=[Echo], redis=redis.url, **{part: shared})
         async with make() as first:
-            for _ in range(2):  # a part that was stopped could be started again
+            for _ in range(2):  # a stopped component could be restarted
                 with pytest.raises(AlreadyStartedError):
                     await make().start_member()
 

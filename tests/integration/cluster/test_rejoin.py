@@ -59,7 +59,7 @@ def _nothing_said() -> None:
 
 
 async def identity_on(cluster: ClusterFixture, member: Cluster) -> str:
-    """Grain `Room` on this member, in which one word was said."""
+    """The identity of a `Room` on this member, after one call of `say`."""
     for identity in map(str, range(100)):
         await member.grain(Room, identity).say("first")
         if cluster.owner_of(identity, "room") is member:

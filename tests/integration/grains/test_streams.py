@@ -113,7 +113,7 @@ async def test_deactivation_ends_streams(caller: Cluster, watcher: Watcher):
     assert await anext(numbers) == 1
     await feed.leave()
 
-    for _ in range(2):  # also when it is asked again, it must not look like the end
+    for _ in range(2):  # a second read must not look like the end of the stream either
         with pytest.raises(StreamLostError):
             await anext(numbers)
     await until(lambda: watcher.events == ["closed"])

@@ -204,7 +204,7 @@ async def test_argument_is_copied_at_call_time(caller: Cluster):
     parcel = Parcel([Tag("a")])
 
     calls = [asyncio.create_task(call(parcel)) for call in (cart.keep, cart.drop)]
-    parcel.tags.clear()  # before the tasks have begun
+    parcel.tags.clear()  # before the tasks have started
     await asyncio.gather(*calls)
     await caller.grain(Cart, "d").pass_on("c", Parcel([Tag("a")]))
 
@@ -427,7 +427,7 @@ async def test_call_awaiting_rejoin_keeps_arguments():
 
 
 def counted(method: Any) -> Any:
-    """Counts calls before they begin, and refuses those without items."""
+    """Counts calls before they start, and rejects calls without items."""
 
     @functools.wraps(method)
     def counting(self: Any, items: list[str]) -> Any:

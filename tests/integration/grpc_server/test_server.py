@@ -74,7 +74,7 @@ OVEN = "kitchen.v1.Oven"
 
 @pytest.fixture(scope="module")
 def kitchen(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SimpleNamespace]:
-    """The generated modules, and grains that do what the name of a cake says."""
+    """The generated modules, and grains whose behavior is selected by the name of a cake."""
     folder = tmp_path_factory.mktemp("kitchen")
     (folder / "kitchen_for_a_test.proto").write_text(PROTO)
     write(Job([folder / "kitchen_for_a_test.proto"], [folder], folder))
@@ -160,7 +160,7 @@ class Caller:
         )
 
     async def error(self, *arguments: Any, **options: Any) -> aio.AioRpcError:
-        """The error with which such a call ends."""
+        """The error with which the call fails."""
         with pytest.raises(aio.AioRpcError) as caught:
             await self.call(*arguments, **options)
         return caught.value
@@ -184,7 +184,7 @@ async def served(kitchen: SimpleNamespace) -> AsyncIterator[SimpleNamespace]:
 
 
 def details_of(error: aio.AioRpcError) -> tuple[ErrorInfo, RetryInfo | None]:
-    """What an error says to programs."""
+    """The machine-readable details of an error."""
     (packed,) = (value for name, value in error.trailing_metadata() or () if name == "grpc-status-details-bin")
     status = Status.FromString(packed)
     assert (status.code, status.message) == (error.code().value[0], error.details())
@@ -264,7 +264,7 @@ async def test_errors_map_to_status_with_details(served, kitchen):
     code, text, info, _ = found["burnt"]
     assert (code, text) == ("NOT_FOUND", "it is burnt")
     assert (info.reason, info.domain, dict(info.metadata)) == ("not_found", OVEN, {"minutes": "90", "who": "Ada"})
-    code, text, info, _ = found["own code"]  # what is too long for metadata is cut
+    code, text, info, _ = found["own code"]  # values too long for metadata are truncated
     assert (code, text[-4:], info.reason, dict(info.metadata)) == ("FAILED_PRECONDITION", "ü...", "too_sweet", {})
     assert found["broken"][:2] == ("UNKNOWN", "the call failed")
     assert found["no power"][0] == found["no answer"][0] == "ABORTED"

@@ -54,7 +54,7 @@ async def fixture() -> AsyncIterator[ClusterFixture]:
 
 
 async def state_of(fixture: ClusterFixture, name: str = "hall/main") -> StateView:
-    """What an operator sees."""
+    """The grain's state as an operator sees it."""
     inspector = Inspector(fixture.client, timeout_s=10.0)
     return await inspect_state(inspector, (await explain(inspector, *name.split("/"))).grains[0])
 

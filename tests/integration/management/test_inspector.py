@@ -135,7 +135,7 @@ async def test_slow_member_blocks_no_others(fixture: ClusterFixture):
     async def states() -> dict[str, str]:
         return {member.id: member.state for member in (await survey.look()).members}
 
-    async with asyncio.timeout(30):  # less than the members have to answer
+    async with asyncio.timeout(30):  # shorter than the timeout for the members' responses
         while set((await states()).values()) == {"no answer"}:
             pass
         assert (await states())[late] == "no answer"

@@ -80,9 +80,9 @@ class TestBlocked:
         assert all(answer[-1] == "b" for answer in answers)
 
     async def test_member_never_responds_afterwards(self):
-        """
-        Goal: once callers know of the block, nothing that they ask is answered by the blocked incarnation.
-        Method: grains that say where they are, asked from the block until their former host is somebody else.
+        """Goal: once callers have seen the block, the blocked incarnation responds to none of their requests.
+
+        Method: grains that return their location are called from the block until their former host has a new id.
         """
 
         def where(context) -> str | None:
@@ -167,9 +167,9 @@ class TestBlocked:
 
 class TestPlacement:
     async def test_each_kind_uses_its_strategy(self, diary):
-        """
-        Goal: what a strategy chooses is where the grain is activated, also by labels that came with the member list.
-        Method: a member with a label beside two without; one kind per strategy, one of them written here.
+        """Goal: a grain is activated where its strategy chooses, including by labels from the membership list.
+
+        Method: one member with a label and two without; one kind per strategy, including a custom strategy.
         """
 
         class ToTheLabelled:
@@ -284,7 +284,7 @@ class TestLists:
         member = cluster.members[0]
         rounds = member._node.gossiper.machine
         others = {other.member_id for other in cluster.members[1:]}
-        # Who was never heard, or has not said yet that it has joined, is only as good as the list.
+        # Until a member has sent a heartbeat and announced its join, only the provider's list keeps it in the view.
         await until(lambda: others <= rounds.partition_side and all(map(rounds.heartbeat_of, others)))
         member.system.event_stream.subscribe(TopologyChanged, changes.append)
 

@@ -57,7 +57,7 @@ async def cluster():
 
 
 async def heard_by_all(cluster, key: str, count: int) -> list[dict]:
-    """What everybody hears under `key`, once all have heard of `count` members."""
+    """The gossip under `key` on each member, once all have received it from `count` members."""
     everybody = [*cluster.members, *cluster.clients]
     async with asyncio.timeout(10):
         while True:
@@ -294,7 +294,7 @@ class TestLane:
             one.remote.post_request(address, member_id, target, message, call, lane=lane)
             return call
 
-        # All in one step of the loop, so nothing is written meanwhile. The last one waits for room.
+        # All in one event-loop iteration, so nothing is written in between. The last one waits for queue space.
         data = [post("nobody", "x", Lane.DATA) for _ in range(RemoteConfig().outbox_count_max + 1)]
         gossip = post(GOSSIP_ID, wire.GossipRequest(cluster="test", sender=one.member_id), Lane.SYSTEM)
 

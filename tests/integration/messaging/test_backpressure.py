@@ -47,7 +47,7 @@ class Ledger(Grain):
 
 @pytest.fixture(params=LAYOUTS)
 async def caller(request: pytest.FixtureRequest) -> AsyncIterator[Cluster]:
-    """The caller of ledgers whose mailboxes have little room."""
+    """The caller of ledgers with small mailboxes."""
     Ledger.door = asyncio.Event()
     layout = request.param
     async with cluster_of(
@@ -84,7 +84,7 @@ async def test_timeout_names_full_queue(caller: Cluster):
     ledger = caller.grain(Ledger, "a", timeout=1)
 
     answers = await asyncio.gather(*(ledger.add(number) for number in range(20)), return_exceptions=True)
-    # On another member the time of a call is over later than for its caller, by as long as the call was on its way.
+    # A call's deadline expires later on a remote member than for its caller, by the call's time in transit.
     await until(lambda: not Ledger.latest.context.box)
     Ledger.door.set()
 

@@ -56,7 +56,7 @@ class UnprintableError(Exception):
 
 
 class Book:
-    """What all activations of all grains have done."""
+    """A record of the work of all activations of all grains."""
 
     def __init__(self) -> None:
         self.ran: Counter[int] = Counter()
@@ -141,7 +141,7 @@ class Desk(Grain):
         if number % 7 == 0 and (name, number) not in book.refused:
             book.refused.add((name, number))
             raise UnprintableError
-        assert self.context.sender is not None  # whoever only looks at it gets the next message all the same
+        assert self.context.sender is not None  # reading the sender must not block the next message
         book.heard[name].append(number)
         return None
 
@@ -211,7 +211,7 @@ async def _read_a_stream_in_steps(member: Cluster, draw: random.Random, number: 
                     got += (await anext(items)).numbers
     except StopAsyncIteration:
         assert got == list(range(number, number + number % 5))
-    except StreamLostError:  # its grain was ended by another call, perhaps before the stream began
+    except StreamLostError:  # another call deactivated the grain, perhaps before the stream started
         book.ran[number] = 1
 
 

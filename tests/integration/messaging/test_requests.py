@@ -245,7 +245,7 @@ async def test_full_mailbox_rejects_without_wait_queue(layout, diary):
         waiting = [asyncio.create_task(caller.request("1", "slow", Wait()))]
         await until(lambda: diary.waiting)
         waiting += [asyncio.create_task(caller.request("1", "slow", Say(str(n)))) for n in range(3)]
-        await asyncio.sleep(0)  # they are on their way, in order
+        await asyncio.sleep(0)  # they are in flight, in order
 
         with pytest.raises(OverloadedError, match="mailbox of grain slow/1 is full") as info:
             await caller.request("1", "slow", Say("too much"), timeout=30.0)

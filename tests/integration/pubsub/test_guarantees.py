@@ -156,7 +156,7 @@ async def test_crash_uses_up_no_attempts():
         name, dying = await _grain_elsewhere(cluster, cluster.owner_of("news", TOPIC_KIND))
         await cluster.client.subscribe("news", ClusterIdentity("user", name), guarantee="at_least_once")
         await publisher.publish("news", Number(0), wait_for="delivered")
-        for number in range(1, 21):  # each of them travels by itself
+        for number in range(1, 21):  # each message is sent separately
             await publisher.publish("news", Number(number))
         await until(lambda: held == [0, 1])
 
@@ -337,7 +337,7 @@ async def test_superseded_topic_is_fenced():
         await member.subscribe("news", collector)
         await member.publisher().publish("news", Number(1), wait_for="delivered")
 
-        await store.open("news")  # somebody else takes over
+        await store.open("news")  # another owner takes over
 
         async def another_epoch() -> bool:
             result = await member.publisher().publish("news", Number(2))

@@ -31,7 +31,7 @@ async def test_lagging_topic_survives_slow_shutdown():
     keep = {"orders": timedelta(days=1)}
     async with cluster_of(1, kinds=[Session, Billing], extensions=lambda: [Topics(keep=keep)]) as cluster:
         old = cluster.members[0]
-        for number in range(STOPPING_MAX + 1):  # so the topic ends later than the others hear of the leave
+        for number in range(STOPPING_MAX + 1):  # so the topic stops after the others are notified of the leave
             await old.get(str(number), "session")
         await old.subscribe("orders", ClusterIdentity("billing", "one"), guarantee="at_least_once")
         new = await cluster.add_member()

@@ -150,7 +150,7 @@ async def test_crashed_topic_resumes_automatically():
         owner = cluster.owner_of("kept", TOPIC_KIND)
         dispatcher = owner.pubsub._runtime.dispatchers["kept"]
         dispatcher.old_readers = asyncio.Semaphore(0)
-        dispatcher.is_recent = lambda after: False  # its readers stand still
+        dispatcher.is_recent = lambda after: False  # its readers make no progress
         for number in range(10):
             await accepted(cluster.client, number)
 

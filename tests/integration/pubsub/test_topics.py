@@ -42,7 +42,7 @@ from tests.support.waiting import until
 
 
 async def publish_somehow(cluster: Cluster, topic: str, message: object) -> None:
-    """Publish until the topic is there again, as a caller does who may publish twice."""
+    """Retry until the topic is available again, like a caller that tolerates duplicates."""
     async with asyncio.timeout(15):
         while True:
             try:
@@ -94,7 +94,7 @@ class Wire:
         def frame(encoder: FrameEncoder, deliveries: Any, now: float, replies: Any = (), *rest: Any) -> bytes:
             before = self.frames.total()
             made = encode(encoder, deliveries, now, replies, *rest)
-            if self.frames.total() == before:  # it was no frame with one message, which `encode` has made below
+            if self.frames.total() == before:  # otherwise the hook for single-message frames has counted it
                 self._note(encoder, *(delivery[2] for delivery in deliveries), *(reply[1] for reply in replies))
             return made
 
@@ -137,7 +137,7 @@ async def test_one_request_per_member_and_batch(monkeypatch: pytest.MonkeyPatch)
             await publisher.publish_batch("news", [Chat("x")] * 20, wait_for="delivered")
 
         assert wire.count("Deliver") == [5, 5]
-        assert sum(wire.count("Report")) >= 10  # a member that hands over in several steps tells of them
+        assert sum(wire.count("Report")) >= 10  # a member that delivers in several batches reports them
         assert wire.count("Publish") == []
         assert all(collector.count == 110 for collector in collectors)
 

@@ -65,11 +65,10 @@ async def test_frames_respect_peer_limit(peers: Peers):
 
 @pytest.mark.slow
 async def test_batching_works_across_peers(peers: Peers):
-    """
-    Goal: calls do not get dearer with the number of members.
-    Method: 240 callers that call again as soon as they are answered, each the next of three peers in turn. Handlers
-    wait for a few rounds of the event loop. A frame then holds 14 to 19 answers; if each were sent as soon as it is
-    there, 7.
+    """Goal: the cost of a call does not grow with the number of members.
+
+    Method: 240 callers in a closed loop, each cycling through three peers. Handlers wait for a few event-loop
+    iterations. A frame then holds 14 to 19 responses; it would hold 7 if each response were sent immediately.
     """
 
     random = Random(1)
@@ -306,7 +305,7 @@ async def test_silent_peer_is_disconnected(peers: Peers):
 
 
 async def test_abandoned_attempt_is_closed():
-    """The error is kept, and with it what its traceback refers to."""
+    """The error stays referenced, which keeps the objects in its traceback alive."""
     hung_up = asyncio.Event()
 
     async def say_nothing(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

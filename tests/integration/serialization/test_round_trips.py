@@ -50,7 +50,7 @@ NO_MESSAGES = (zoo.Bill, zoo.Node, zoo.Price, zoo.Receipt, zoo.TaxedPages, zoo.S
 
 
 def described(value: Any) -> Any:
-    """All that a program can see of a value. Made without the comparison that is tested."""
+    """All observable properties of a value, computed without the comparison under test."""
     if isinstance(value, BaseModel):
         names = type(value).model_fields
         content = [described(getattr(value, name)) for name in names], value.model_extra, value.model_fields_set

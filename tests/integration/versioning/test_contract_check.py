@@ -76,7 +76,7 @@ def test_contracts_reveal_incompatibilities():
 
 
 async def test_plain_actor_kind_is_not_typed():
-    """Somebody calls methods of a kind that is hosted by another class altogether."""
+    """A caller uses typed methods of a kind that is hosted by an unrelated class."""
 
     class Other(Grain, kind="cart"):
         async def on_receive(self, message: Any) -> object:

@@ -55,7 +55,7 @@ class New(Grain, kind="cart"):
 
 
 async def carts(cluster: ClusterFixture, grain: type[Grain], method: str, *args: object, count: int = 40) -> set[str]:
-    """Call a method of many carts at once, and return the different answers."""
+    """Call a method of many carts concurrently, and return the distinct results."""
     calls = [getattr(cluster.client.grain(grain, str(number), timeout=20), method)(*args) for number in range(count)]
     return set(await asyncio.gather(*calls))
 
@@ -177,7 +177,7 @@ async def test_grains_never_move_to_older_member():
 
 @pytest.mark.slow
 def test_any_deadline_names_outdated_member():
-    """It goes back and forth between that member and one that says where the grain is."""
+    """The call alternates between the outdated member and a member that redirects it to the grain."""
 
     async def scenario(sim: Simulation) -> None:
         await sim.open_database()
@@ -194,7 +194,7 @@ def test_any_deadline_names_outdated_member():
                 await client.process.run(client.cluster.grain(New, number, timeout=milliseconds / 1000).clear())
             errors.append(caught.value)
 
-        texts = [str(error) for error in errors if error.outcome is Outcome.NOT_STARTED]  # others were under way
+        texts = [str(error) for error in errors if error.outcome is Outcome.NOT_STARTED]  # others were in flight
         assert len(texts) > len(errors) / 2
         assert [text for text in texts if f"Too old for it: {last.id}" not in text] == []
 
@@ -355,7 +355,7 @@ class RaisedHall(Hall, OldHall, kind="hall"):
 
 @pytest.mark.slow
 async def test_newer_state_activates_on_compatible_member():
-    """Also when most members are older."""
+    """This holds even if most members are older."""
     async with cluster_of(5, kinds=[OldHall], client=True) as cluster:
         newer = await cluster.add_member([RaisedHall])
         halls = [str(number) for number in range(30)]

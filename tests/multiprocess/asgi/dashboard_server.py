@@ -32,9 +32,9 @@ async def served(
     cluster: Cluster | None = None,
     **options: Any,
 ) -> AsyncIterator[str]:
-    """The address of a dashboard. `answers` are those of its API; others are asked of a real cluster.
+    """The address of a dashboard. `answers` stubs responses of its API; other requests go to a real cluster.
 
-    `asked_in_vain` is called for each question, and returns whether it gets no answer.
+    `asked_in_vain` is called for each request, and returns whether to leave it without a response.
     """
     async with cluster or Cluster("shop", kinds=[Order]) as started:
         pages = dashboard(started, login=lambda scope: "ops", **options)

@@ -30,7 +30,7 @@ pytestmark = [
 
 
 def report_of(member_id: str, **more: Any) -> ActivityReport:
-    """A member of three that is well."""
+    """The report of a healthy member in a cluster of three."""
     told: dict[str, Any] = {
         "version": "1", "state": "running", "up_s": 60.0, "loop_lag_s": 0.001, "memory_bytes": 2**26, "activations": 9,
         "kinds": [KindRow("order", 9, 0)], "measured_s": 10.0, "calls_per_s": 65.3, "errors_per_s": 0.0, "methods": [],
@@ -40,7 +40,7 @@ def report_of(member_id: str, **more: Any) -> ActivityReport:
 
 
 def view_of(*reports: ActivityReport, **more: Any) -> dict[str, Any]:
-    """What `api/cluster` answers when the members have told this."""
+    """The response of `api/cluster` for these member reports."""
     answers = {
         Member(one.member_id, "10.0.0.1:80", frozenset()): msgspec.structs.replace(one, members=len(reports))
         for one in reports

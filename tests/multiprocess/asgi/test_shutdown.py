@@ -36,7 +36,7 @@ def shop_server(folder: Path, redis_url: str) -> WebServer:
 
 
 class Balancer:
-    """Sends requests in turns to the servers that say they are ready."""
+    """Sends requests round-robin to the servers that report ready."""
 
     def __init__(self, servers: list[WebServer], client: httpx.AsyncClient) -> None:
         self.servers = servers
@@ -118,7 +118,7 @@ async def by_signal(server: WebServer) -> None:
 
 
 async def by_operator(server: WebServer) -> None:
-    """As somebody does it who sees members, not processes."""
+    """Drain by member id, like an operator who sees members, not processes."""
     member = re.search(r"joined .* member=(\S+)", server.output)
     assert member is not None
     await run_well("drain", member[1], "--redis", server.environment["SHOP_REDIS"], "--cluster", "shop")

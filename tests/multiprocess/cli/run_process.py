@@ -29,7 +29,7 @@ alone = Cluster("alone", kinds=[Counter])
 
 
 class Command:
-    """A running `dbgrains run` with what it has printed."""
+    """A running `dbgrains run` and its output."""
 
     def __init__(self, folder: Path, arguments: tuple[str, ...], environment: dict[str, str]) -> None:
         self._output = folder / "output"

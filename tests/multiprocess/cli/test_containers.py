@@ -37,7 +37,7 @@ class Cart(Grain):
 
 
 def member(node: str = "a", database: MemoryDatabase | None = None) -> Cluster:
-    """The program. SHOP_PROVIDER says which provider it has, and what that needs."""
+    """The application. SHOP_PROVIDER selects its cluster provider and the provider's settings."""
     provider: ClusterProvider
     match os.environ["SHOP_PROVIDER"].split():
         case ["kubernetes", url, token_path]:

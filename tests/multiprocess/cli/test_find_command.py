@@ -117,7 +117,7 @@ async def test_released_data_can_be_indexed(released, database, tmp_path):
             await cluster.grain(StoredOrder, first, timeout=30).be("paid")
             assert await find(cluster) == {"open": others, "paid": [first], "sent": [], "all": everyone}
 
-        await store_all("sent", *urls, version=old)  # the older version is back for a while, and knows of no index
+        await store_all("sent", *urls, version=old)  # the older version, which has no index, is back for a while
         async with stored_orders.orders(StoredOrder, *urls) as cluster:
             assert await add_to_index(cluster) == len(everyone)
             assert await find(cluster) == {"open": [], "paid": [], "sent": everyone, "all": everyone}

@@ -45,7 +45,7 @@ class NewerCart(Grain, kind="cart"):
 
 @pytest.fixture
 async def options(tmp_path: Path) -> AsyncIterator[list[str]]:
-    """What names a cluster of two members that speak TLS and have noticed that their carts differ."""
+    """The CLI options for a TLS cluster of two members that have detected that their carts differ."""
     authority = trustme.CA()
     issued = authority.issue_cert("127.0.0.1", "localhost")
     paths = {name: str(tmp_path / f"{name}.pem") for name in ("certificate", "key", "ca")}

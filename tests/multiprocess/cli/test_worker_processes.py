@@ -1,4 +1,4 @@
-"""What becomes of the processes that a worker has started."""
+"""The lifecycle of a worker's child processes."""
 
 import asyncio
 import signal

@@ -78,9 +78,9 @@ class Load:
 
 
 async def rolling_restart(lease: str, lookup: str = "db", environment: Mapping[str, str] | None = None) -> Load:
-    """Three members under load, each of which leaves and is replaced at its port; what became of the calls.
+    """Replace each of three members at its port, under load, and return the outcomes of the calls.
 
-    `environment`: that of the version whose members are replaced.
+    `environment` selects the version of the members that are replaced.
     """
     async with a_site(lease=lease, lookup=lookup) as site:
         await site.start("a", "b", "c", environment=environment)
@@ -110,7 +110,7 @@ async def rolling_deployment(lease: str, lookup: str = "db", environment: Mappin
         for version, node in enumerate(("a", "b", "c"), 1):
             leaving = site.members[node]
             assert await leaving.terminate() == 0
-            buyers.append(await site.buyers(version, stack))  # before there is a member that knows as much
+            buyers.append(await site.buyers(version, stack))  # before any member runs their version
             declared = ["--declared"] if environment else []
             await site.start(node, port=port_of(leaving), options=["--version", str(version), *declared])
             enough = [each.answered + 400 for each in buyers]
@@ -128,7 +128,7 @@ async def rolling_deployment(lease: str, lookup: str = "db", environment: Mappin
 async def series(
     runs: int, lease: str, lookup: str, environment: Mapping[str, str] | None, restart: Restart = rolling_restart
 ) -> bool:
-    """Run it so many times and print what is seen; whether no call failed."""
+    """Run repeatedly and print the results. Return whether all calls succeeded."""
     answered = failed = lost = 0
     for number in range(1, runs + 1):
         began = time.monotonic()

@@ -47,7 +47,7 @@ async def server(request):
 
 @asynccontextmanager
 async def original_member(database, url, environment):
-    """Yield its address. When it stops, it checks that it was never evicted and received only its own news."""
+    """Yield its address. When it stops, it checks that it was never evicted and got only its own notifications."""
     process = await asyncio.create_subprocess_exec(
         sys.executable, copied_bank.__file__, database, url,
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=os.environ | environment,

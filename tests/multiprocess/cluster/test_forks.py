@@ -95,7 +95,7 @@ asyncio.run(main())
 def forks() -> Any:
     done = subprocess.run([sys.executable, "-c", FORKS], capture_output=True, text=True, timeout=90, check=False)
     assert done.returncode == 0, done.stderr
-    [answers] = [line for line in done.stdout.splitlines() if line.startswith("answers:")]  # beside log lines
+    [answers] = [line for line in done.stdout.splitlines() if line.startswith("answers:")]  # among log lines
     return json.loads(answers.removeprefix("answers:"))
 
 

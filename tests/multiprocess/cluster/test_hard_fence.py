@@ -40,9 +40,9 @@ async def test_member_that_fences_in_time_survives(lookup: str):
         site.redis.pause()
         with pytest.raises((StorageUnavailableError, RequestTimeoutError)):
             while True:
-                with suppress(FencedError):  # its answer was under way when the gate shut
+                with suppress(FencedError):  # the response was in flight when the gate closed
                     await site.client.request("1", PROBE, WhereAreYou())
-        with pytest.raises(TimeoutError):  # the kernel acts before the margin is over if a gate does not shut
+        with pytest.raises(TimeoutError):  # if a gate stays open, the kernel acts before the margin expires
             await site.members["a"].wait(WIDE_LEASE.margin_s)
         site.redis.resume()
 

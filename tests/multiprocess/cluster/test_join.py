@@ -67,7 +67,7 @@ def taken_port() -> Iterator[int]:
 
 
 async def errors_of(folder: Path, options: str, *arguments: str) -> str:
-    """What the program prints before it fails."""
+    """The output of the program before it fails."""
     (folder / "shop.py").write_text(PROGRAM.replace("OPTIONS", options))
     command = [sys.executable, *arguments]
     done = await asyncio.to_thread(subprocess.run, command, cwd=folder, capture_output=True, text=True, timeout=100)

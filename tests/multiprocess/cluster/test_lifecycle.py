@@ -53,7 +53,7 @@ async def test_crash_loses_nothing_acknowledged():
             await site.client.request(identity, KEEPER, Add(7), timeout=REQUEST_TIMEOUT_S)
 
         site.members["a"].kill()
-        await site.forgets(site.members["a"])  # from here on no call can be under way to it
+        await site.forgets(site.members["a"])  # from here on, no call to it can be in flight
         sums = [
             await site.client.request(identity, KEEPER, Add(1), timeout=REQUEST_TIMEOUT_S) for identity in IDENTITIES
         ]

@@ -42,7 +42,7 @@ def family_of(process: subprocess.Popen[str]) -> list[psutil.Process]:
 
 
 def is_alive(process: psutil.Process) -> bool:
-    """False also for one that ends between the two questions."""
+    """Also False for a process that exits between the two checks."""
     try:
         return process.is_running() and process.status() != "zombie"
     except psutil.NoSuchProcess:

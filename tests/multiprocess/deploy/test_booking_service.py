@@ -35,13 +35,13 @@ def deployment() -> dict[str, Any]:
 
 
 def command() -> list[str]:
-    """What the image starts."""
+    """The command that the image runs."""
     [entrypoint] = re.findall(r"^ENTRYPOINT (.*)$", (ROOT / "deploy" / "Dockerfile").read_text(), re.MULTILINE)
     return json.loads(entrypoint)
 
 
 def environment(**ours: str) -> dict[str, str]:
-    """The variables of the container, and ours in the place of what only Kubernetes has."""
+    """The container's environment variables, with substitutes for the values that only Kubernetes provides."""
     [container] = deployment()["containers"]
     variables = {one["name"]: one.get("value", "") for one in container["env"]}
     assert ours.keys() - variables.keys() <= {"BOOKING_CERTIFICATES"}
@@ -97,7 +97,7 @@ def test_grace_periods_exceed_shutdown_time():
 
 
 async def test_sells_seat_once_and_stops_within_grace(tmp_path: Path):
-    """The members speak TLS with files as cert-manager writes them. One has an open page when it is told to end."""
+    """The members use TLS files in cert-manager's layout. One has a browser connected when it is asked to stop."""
     certificate = (authority := trustme.CA()).issue_cert("booking")
     certificate.private_key_pem.write_to_path(tmp_path / "tls.key")
     certificate.cert_chain_pems[0].write_to_path(tmp_path / "tls.crt")

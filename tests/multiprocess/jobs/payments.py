@@ -69,7 +69,7 @@ class Account(Grain):
 
     async def give(self, payment: str, taker: str, cents: int) -> None:
         if payment in await self.book.get_many([payment]):
-            return  # the client has asked again
+            return  # the client has retried
         async with transaction(self):
             await self._write(payment, -cents)
             await self.outbox.call(self.context.grain(Account, taker).take, payment, cents)
@@ -89,7 +89,7 @@ class Account(Grain):
 
 
 class Customers:
-    """Clients who pay, and ask again until each payment was accepted."""
+    """Clients that retry each payment until it is accepted."""
 
     def __init__(self, client: Cluster, count: int, accounts: int, seed: int) -> None:
         self.paid = 0
@@ -115,7 +115,7 @@ class Customers:
             self.paid += 1
 
     async def check(self) -> list[str]:
-        """Return what is wrong in the books, when all payments have arrived or too much time has passed."""
+        """Return the accounting errors, once all payments have arrived or the wait has timed out."""
         loop = asyncio.get_running_loop()
         until = loop.time() + TIMEOUT_S + self._count / 100
         while (wrong := await self._wrong()) and loop.time() < until:
@@ -140,7 +140,7 @@ class Customers:
 
 
 def bank(url: str, postgres: str = "", *, client: bool = False) -> Cluster:
-    """The cluster object of each process. `postgres` keeps states and stored calls, if it is given."""
+    """The cluster object of each process. If `postgres` is given, it stores state and outbox calls."""
     lookup = DbIdentityLookup(RedisIdentityStorage(url, shards=6 if "cluster" in url else 1))
     states = PostgresStateStore(postgres) if postgres and not client else None
     return Cluster(
@@ -153,7 +153,7 @@ def bank(url: str, postgres: str = "", *, client: bool = False) -> Cluster:
 async def pay(
     url: str, postgres: str, stand_still: Callable[[], Awaitable[None]], count: int, accounts: int, seed: int
 ) -> list[str]:
-    """Make payments on three processes while one thing after another goes wrong. Returns what is wrong in the books."""
+    """Make payments on three processes under a series of faults. Return the accounting errors."""
 
     async def start() -> MemberProcess:
         return await MemberProcess.start(

@@ -16,7 +16,7 @@ from dbgrains.testing.member_process import announce, parent_gone
 
 class Store(Grain):
     async def take(self) -> None:
-        await asyncio.Event().wait()  # a door that nobody opens
+        await asyncio.Event().wait()  # blocks forever
 
 
 class Order(Grain):

@@ -28,7 +28,7 @@ IDENTITIES = [f"probe-{number}" for number in range(30)]
 
 
 async def test_killed_and_frozen_members_are_blocked():
-    """With long leases, so that the provider's list drops nobody before the others have judged."""
+    """Leases are long, so that the provider drops no member before the failure detectors have decided."""
     async with a_site("a", "b", "c", lease="failover") as site:
         killed = site.members["a"]
         (frozen,) = await site.start("d", options=("--hard-fence", "off"))
@@ -108,4 +108,4 @@ async def test_long_blocked_loop_evicts_member():
         assert member_id(blocked) not in {here.member_id for here in after.values()}
         assert "event loop stalled" in blocked.output
         assert f"identity={theirs[0]}" in blocked.output
-        await until(lambda: "joined again" in blocked.output, timeout=30.0)  # others may see it before it says so
+        await until(lambda: "joined again" in blocked.output, timeout=30.0)  # others may see it before it is logged

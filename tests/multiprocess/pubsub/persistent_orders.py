@@ -84,7 +84,7 @@ def shop(url: str, *, client: bool = False) -> Cluster:
 
 
 async def order(redis: EmbeddedRedis, count: int) -> list[str]:
-    """Publish orders while one thing after another goes wrong. Returns what is wrong in the books."""
+    """Publish orders under a series of faults. Return the accounting errors."""
     accepted: list[int] = []
     over: list[tuple[str, str]] = []
     numbers, share = iter(range(count)), count // (len(FAULTS) + 1)
@@ -133,7 +133,7 @@ async def order(redis: EmbeddedRedis, count: int) -> list[str]:
                     hurt.kill()
                 else:
                     await asyncio.to_thread(hurt.restart, crash=True)
-                if isinstance(hurt, MemberProcess):  # one that was frozen for so long ends by itself, or joins again
+                if isinstance(hurt, MemberProcess):  # a member that was frozen for so long exits or rejoins
                     members.append(await stack.enter_async_context(await start()))
                 over.append((victim, how))
 

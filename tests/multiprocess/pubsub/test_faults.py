@@ -54,7 +54,7 @@ class Site:
         )  # fmt: skip
 
     def known(self) -> set[str]:
-        """The members that the client knows."""
+        """The members in the client's view."""
         return {member.id for member in self.client.member_list.members}
 
     async def host_of(self, identity: str, kind: str) -> str:
@@ -66,7 +66,7 @@ class Site:
         self.members.pop(member_id).kill()
 
     async def got(self, identity: str) -> list[int]:
-        """What a listener has received."""
+        """The messages that a listener has received."""
         async with asyncio.timeout(PATIENCE_S):
             while True:
                 try:
@@ -92,7 +92,7 @@ async def a_site(*nodes: str) -> AsyncIterator[Site]:
 
 
 async def keep_trying(retries: int, error: Exception, batch: PubSubBatch) -> PublishingErrorDecision:
-    """The error handler of somebody who must not lose anything."""
+    """The error handler of a publisher that must not lose any message."""
     return PublishingErrorDecision.retry_batch_after(0.1)
 
 

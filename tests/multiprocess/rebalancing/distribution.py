@@ -35,7 +35,7 @@ class Player(Grain):
 
 
 async def tell_and_stay(cluster: Cluster) -> None:
-    """Tell the parent process that this one has joined, and stay as long as it."""
+    """Notify the parent process of the join, and run until the parent exits."""
     announce(member_id=cluster.member_id)
     await parent_gone()
 
@@ -46,7 +46,7 @@ async def start_member(url: str) -> MemberProcess:
 
 
 async def watch(grains: int) -> bool:
-    """Do it, and print what is seen. Returns whether each share is within a tenth of the mean."""
+    """Run the scenario and print the results. Return whether each member's share is within 10% of the mean."""
     took_s: list[tuple[float, float]] = []
     places: dict[int, int] = {}
     visited: defaultdict[int, set[int]] = defaultdict(set)

@@ -71,7 +71,7 @@ class Night:
         return self.window_s + 2 * REDIS_AWAY_S
 
     async def run(self, *, timeout_s: float) -> None:
-        """Set the reminders, hurt the cluster, and wait until all calls were made. TimeoutError when one is lost."""
+        """Set the reminders, inject faults, and wait until all have fired. Raise TimeoutError if one is lost."""
         self.log.touch()
         async with AsyncExitStack() as stack:
             redis = await stack.enter_async_context(EmbeddedRedis(persistent=True))
@@ -170,7 +170,7 @@ class Night:
         return found
 
     def delays(self) -> Iterator[tuple[str, list[float]]]:
-        """For each phase, the sorted times from its due times to the begin of their first calls."""
+        """For each phase, the sorted delays between the due times and the start of their first calls."""
         first: dict[tuple[str, float], float] = {}
         for identity, due, began, _ in calls_in(self.log):
             first[identity, due] = min(began, first.get((identity, due), began))
@@ -179,7 +179,7 @@ class Night:
 
 
 def calls_in(log: Path) -> list[tuple[str, float, float, float]]:
-    """Identity, due time, begin and end of all calls."""
+    """Identity, due time, start and end of all calls."""
     found = []
     for line in log.read_text().splitlines():
         identity, due, began, ended = line.split()
@@ -193,7 +193,7 @@ def _counts(identity: str) -> bool:
 
 
 async def _answered(call: Callable[[], Awaitable[T]]) -> T:
-    """Call again until there is an answer. Reminders that are set again in the same way stay as they are."""
+    """Retry until there is a response. Setting a reminder again with the same arguments changes nothing."""
     async with asyncio.timeout(TIMEOUT_S):
         while True:
             try:
@@ -213,7 +213,7 @@ async def _sleep_until(moment: float) -> None:
 
 
 def say(line: str) -> None:
-    """Tell whoever watches, at once."""
+    """Print progress immediately."""
     if "PYTEST_CURRENT_TEST" not in os.environ:
         sys.stdout.write(f"{time.strftime('%H:%M:%S')} {line}\n")
         sys.stdout.flush()

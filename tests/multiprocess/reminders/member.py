@@ -1,4 +1,4 @@
-"""A member whose grains note in a file when their reminders come: python -m tests.multiprocess.reminders.member ..."""
+"""A member whose grains log to a file when their reminders fire: python -m tests.multiprocess.reminders.member ..."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Alarm(Grain):
         _note(self.context.identity, due, began)
 
     async def ring_and_count(self, due: datetime) -> None:
-        _note(self.context.identity, due, time.time())  # first: what was acknowledged does not come again
+        _note(self.context.identity, due, time.time())  # first, because an acknowledged call is not redelivered
         async with transaction(self):
             self.counted.value += 1
             await self.reminders.acknowledge()

@@ -94,9 +94,9 @@ async def test_graceful_exit_is_announced_and_quiet(peers: Peers, process: Membe
 
 
 async def test_tls_peer_survives_aborted_connections(peers: Peers, tmp_path: Path, seed: int):
-    """
-    Goal: whoever reaches the port can't end the process by connecting badly.
-    Method: connections break off at all moments of their handshakes, and certificates are renewed meanwhile.
+    """Goal: a client that can reach the port can't crash the process with bad connections.
+
+    Method: connections are aborted at every stage of the handshake, while certificates are renewed.
     """
     authority = trustme.CA()
     theirs, mine = tls(tmp_path, authority, "theirs"), tls(tmp_path, authority, "mine")

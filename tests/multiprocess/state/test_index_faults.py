@@ -43,7 +43,7 @@ class Customers:
                     case _:
                         await order.be(draw.choice(STATUSES), draw.randint(1, 1000))
                 self.answered += 1
-            await asyncio.sleep(0)  # a call that is refused at once lets nobody else run
+            await asyncio.sleep(0)  # a call that is rejected immediately does not yield to other tasks
 
     async def change(self, count: int) -> None:
         enough = self.answered + count
@@ -60,7 +60,7 @@ class Customers:
 
 
 async def found(cluster: Cluster, *conditions) -> list[str]:
-    """Search, as soon as the leases of the killed members have ended."""
+    """Search as soon as the leases of the killed members have expired."""
     async with asyncio.timeout(WAIT_S):
         while True:
             try:
@@ -99,7 +99,7 @@ async def test_indexes_survive_crashes_and_failover(database: str, seed: int):
             await customers.change(300)
             members[1].kill()
             await customers.change(100)
-            members[2].kill()  # what is read afterwards comes from the database
+            members[2].kill()  # later reads come from the database
 
         async with shop(*urls) as cluster:
             values = await asyncio.gather(*(cluster.grain(Order, name, timeout=WAIT_S).has() for name in IDENTITIES))

@@ -39,8 +39,7 @@ class Site:
     async def start(
         self, *nodes: str, port: int = 0, options: Sequence[str] = (), environment: Mapping[str, str] | None = None
     ) -> list[MemberProcess]:
-        """Start a member per node name, and wait until the client knows them. `environment`: that of a released
-        version."""
+        """Start a member per node name, and wait until the client lists them. `environment` selects a release."""
         started = [await self._start(node, port, options, environment) for node in nodes]
         for process in started:
             await self.knows(process)
@@ -75,15 +74,15 @@ class Site:
         await until(lambda: member_id(process) not in self.member_ids(), timeout=REQUEST_TIMEOUT_S)
 
     def member_ids(self) -> set[str]:
-        """The members that the client knows."""
+        """The members in the client's view."""
         return {member.id for member in self.client.member_list.members}
 
     async def where(self, identity: str) -> Here:
-        """Which activation answers for `probe/<identity>`."""
+        """The activation that serves `probe/<identity>`."""
         return await self._ask(identity, WhereAreYou())
 
     async def slowly_where(self, identities: list[str], after_s: float, folder: Path) -> list[asyncio.Task[Here]]:
-        """The same, in turns that take `after_s`; returns when all of them have begun."""
+        """Locate probes in turns that take `after_s`. Return when all of the turns have started."""
         begun = [folder / identity for identity in identities]
         tasks = [
             asyncio.create_task(self._ask(identity, WhereAreYou(after_s, str(path))))
@@ -104,7 +103,7 @@ class Site:
                 return here
 
     async def where_all(self, identities: list[str]) -> dict[str, Here]:
-        """The same for many at once."""
+        """Locate many probes concurrently."""
         answers = await asyncio.gather(*(self.where(identity) for identity in identities))
         return dict(zip(identities, answers, strict=True))
 

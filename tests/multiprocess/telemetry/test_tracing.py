@@ -87,7 +87,7 @@ def receiver() -> Iterator[tuple[str, list[Exported]]]:
 
 @contextmanager
 def collector(program: str, target: str, folder: Path) -> Iterator[str]:
-    """A real collector that passes on what it gets to `target`."""
+    """A real collector that forwards its input to `target`."""
     address = f"127.0.0.1:{free_port()}"
     config = {
         "receivers": {"otlp": {"protocols": {"http": {"endpoint": address}}}},
@@ -145,7 +145,7 @@ async def test_one_trace_spans_whole_web_request(tmp_path: Path):
                     f"/orders/{number}", headers={"traceparent": f"00-{trace_id}-00f067aa0ba902b7-01"}
                 )
                 assert answer.status_code == 200, answer.text
-                with suppress(AssertionError):  # the comparison below says what is missing
+                with suppress(AssertionError):  # the comparison below shows what is missing
                     await until(lambda: tree(exported, trace_id) >= EXPECTED, timeout=30.0)  # noqa: B023
                 assert tree(exported, trace_id) >= EXPECTED
                 processes = {one.process for one in exported if one.span.trace_id.hex() == trace_id}

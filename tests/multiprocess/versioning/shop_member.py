@@ -2,7 +2,7 @@
 
 python -m tests.multiprocess.versioning.shop_member --redis URL ...
 
-It uses only what README and docs of 0.1.0 show, so it is also a program that must go on working. A `stall` saves what
+It uses only what README and docs of 0.1.0 show, so it is also a program that must keep working. A `stall` saves what
 it has sold and calls the `stock`, which lives anywhere; a `ledger` is subscribed to the topic of all sales.
 """
 

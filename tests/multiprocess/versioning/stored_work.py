@@ -1,6 +1,6 @@
-"""What 0.2.0 stores beside states: python -m tests.multiprocess.versioning.stored_work REDIS_URL
+"""Data other than state that 0.2.0 stores: python -m tests.multiprocess.versioning.stored_work REDIS_URL
 
-An entry of an index, a call in the outbox, and kept messages. The process leaves before the call is due.
+An index entry, an outbox call, and retained messages. The process leaves before the call is due.
 """
 
 from __future__ import annotations

@@ -41,7 +41,7 @@ PAUSE_S = 0.05
 
 
 class Customers:
-    """One customer per stall, who buys without a pause, and notes what was acknowledged."""
+    """One customer per stall, who buys continuously and records the acknowledged purchases."""
 
     def __init__(self, client: Cluster) -> None:
         self.sold: Counter[str] = Counter()
@@ -122,7 +122,7 @@ async def test_rolling_upgrade_fails_no_call(tmp_path, transport):
         async with asyncio.timeout(30):
             while await ledger.sales() != customers.sold:
                 await asyncio.sleep(0.2)
-            async for message in client.messages(SALES, start="first"):  # kept since the topic is on a new member
+            async for message in client.messages(SALES, start="first"):  # retained since it moved to a new member
                 assert isinstance(message.value, Sale)
                 break
 
@@ -229,7 +229,7 @@ def test_web_form_messages_cross_versions(tmp_path):
 
 
 def opener(number: int) -> type[Any]:
-    """A class of today that has one of the values as its State, and saves it again."""
+    """A current-version class that declares one of the values as its State, and saves it again."""
     annotation, value = saved_states.VALUES[number]
 
     class Opener(Grain, kind=f"kind-{number}"):

@@ -1,4 +1,4 @@
-"""What the loads of `make workflows` have in common."""
+"""Code shared by the workloads of `make workflows`."""
 
 from __future__ import annotations
 

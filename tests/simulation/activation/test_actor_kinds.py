@@ -404,7 +404,7 @@ def test_send_wait_keeps_order_during_reactivation(in_tasks):
         desk, root = await cluster.get("one", "desk"), cluster.system.root
         root.send(desk, "end")
         root.send(desk, 0)
-        await asyncio.sleep(0.7)  # it has ended, and is starting
+        await asyncio.sleep(0.7)  # it was deactivated, and is starting
         async with asyncio.TaskGroup() as senders:
             for number in range(1, 20):
                 sent = senders.create_task(root.send_wait(desk, number, timeout=10 if in_tasks else 1))

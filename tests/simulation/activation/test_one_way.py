@@ -19,7 +19,7 @@ from tests.support.simulation import start_members, start_with_client
 
 
 def sent_while_members_leave(seed, *, count, each_s, all_leave):
-    """The numbers of the calls that have ended, in their order."""
+    """The numbers of the finished calls, in order."""
     sent = []
 
     class Mailer(Grain):
@@ -309,7 +309,7 @@ def test_resent_call_survives_key_churn_and_shutdown(seed):
 
         for number in range(30):
             await client.process.run(tell(number))
-        await simulation.sleep(6)  # so that no key was forgotten shortly before the last call
+        await simulation.sleep(6)  # so that no key expired shortly before the last call
         owner = simulation.owner("m", "mailer")
         simulation.network.block("c", owner.name)
         last = client.spawn(tell(30))
@@ -656,7 +656,7 @@ def test_grain_can_call_during_join(monkeypatch):
 
 
 def called_back_while_leaving(clerks: list[str], *, each_s: float, is_reentrant: bool, after_s: float) -> list[int]:
-    """The numbers of the one-way calls that have ended `after_s` after the leave. Each asks a clerk, who calls back."""
+    """The numbers of the one-way calls finished `after_s` after the leave. Each calls a clerk, which calls back."""
     checked: list[int] = []
 
     class Clerk(Grain):

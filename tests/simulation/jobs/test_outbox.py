@@ -48,7 +48,7 @@ class Account(Grain):
 @pytest.mark.parametrize("seed", thorough_after_first(range(6)))
 @pytest.mark.parametrize("shards", [1, 3])
 def test_money_is_conserved_under_faults(seed: int, shards: int):
-    """Also when the database loses its last seconds: it loses both ends of a payment, or none."""
+    """This holds even if the database loses its latest writes: it loses both sides of a payment, or neither."""
 
     async def scenario(sim: Simulation) -> None:
         draw = sim.random("payments")
@@ -62,7 +62,7 @@ def test_money_is_conserved_under_faults(seed: int, shards: int):
                     await client.process.run(accounts[one].send(str(other), draw.randint(1, 50)))
                     sent += 1
                 except DbgrainsError:
-                    pass  # made or not: no money is lost either way
+                    pass  # applied or not, no money is lost
             await strike(sim, draw, ["crash", "pause", "leave", "stall", "restart", "lost replies"])
         await sim.until(lambda: not sim.primary.reminders("simulated").entries, timeout_s=300)
 
@@ -76,7 +76,7 @@ def test_money_is_conserved_under_faults(seed: int, shards: int):
 
 
 def test_lost_completed_payment_is_redone():
-    """The queue could not write that the call had ended before the database went back to a moment before the call."""
+    """The database rolls back to before the call, before the queue can record the call's completion."""
 
     async def scenario(sim: Simulation) -> None:
         await sim.open_database()
@@ -113,7 +113,7 @@ def test_unacknowledged_payment_is_not_undone():
         member.link.deaf_to = {"write"}
         await sim.until(lambda: "account/bob" in sim.shard().states)
         spending = member.spawn(bob.spend(1))
-        await sim.sleep(4)  # it has begun, without an answer to the save before it
+        await sim.sleep(4)  # it has started while the previous save is unacknowledged
         member.link.heal()
 
         await sim.until(spending.done)

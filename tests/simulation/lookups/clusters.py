@@ -1,6 +1,6 @@
-"""Storms over whole clusters whose lookups keep no records: the product itself, over a registry that numbers its lists.
+"""Randomized fault tests of whole clusters whose lookups store no records, on a registry with numbered lists.
 
-`lookup_members` plays what a cluster does around its lookup, which is quick. Here it is the cluster that does it.
+`lookup_members` imitates the cluster around its lookup, which is fast. These tests run the real cluster.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ FAULTS: Final = ("crash", "power", "pause", "rate", "isolate", "one way", "reset
 
 
 def kinds(sim: Simulation) -> list[ClusterKind]:
-    """Both kinds are counters; `wandering` ones are started wherever it is somebody's turn."""
+    """Both kinds are counters; the `wandering` kind is placed round-robin."""
     props = Props.from_producer(lambda: Stored(sim))
     return [ClusterKind("counter", props), ClusterKind("wandering", props, member_strategy=RoundRobinStrategy())]
 

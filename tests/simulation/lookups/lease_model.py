@@ -1,11 +1,10 @@
-"""Two or three members, one grain and one shard of the database at a moment, and everything that may happen next.
+"""A snapshot of two or three members, one grain and one database shard, and every event that may follow.
 
-What the members and the database do are the rules of the product (`lookups/db/lease`, `MemoryShard`), not a model of
-them. Only the order in which a member asks is written again here, and more freely than the product does it: any order
-that is allowed may come.
+The members and the database run the product's rules (`lookups/db/lease`, `MemoryShard`), not a model of them. Only the
+order of a member's requests is reimplemented here, and more freely than in the product: any permitted order may occur.
 
-Time passes in seconds, and members that aren't `away` renew their leases in each. That happens by itself; everything
-else is an event that may happen or not.
+Time advances in seconds, and members that aren't `away` renew their leases every second. Renewal is automatic;
+everything else is an event that may or may not happen.
 """
 
 from __future__ import annotations
@@ -164,7 +163,7 @@ def members_that_renew(*names: str) -> Snapshot:
 
 
 def a_second_later(snapshot: Snapshot) -> Snapshot:
-    """The snapshot after a second in which all members that aren't away have renewed their leases."""
+    """The snapshot after a second in which all members that aren't `away` have renewed their leases."""
     snapshot = replace(snapshot, now=snapshot.now + 1, shard=snapshot.shard.copy())
     if (old := snapshot.replaced) is not None:
         snapshot = replace(
@@ -176,14 +175,14 @@ def a_second_later(snapshot: Snapshot) -> Snapshot:
             member = replace(member, is_behind=False)
         if not member.away and member.lease.phase is not Phase.ENDED:
             seen = snapshot.swapped() if member.is_behind else snapshot
-            # Whatever had no answer within the second has failed.
+            # Requests without a reply within the second have failed.
             member = _renewed(replace(member, question=None), seen.shard, seen.moment, snapshot.now)
         members.append(member)
     return _acted(replace(snapshot, members=tuple(members)))
 
 
 def violation(snapshot: Snapshot) -> str:
-    """Tell which promise is broken; '' for none."""
+    """Describe the violated guarantee; '' if there is none."""
     acting = [
         (member.name, member.active.token)
         for member in snapshot.members
@@ -218,13 +217,13 @@ def replay(snapshot: Snapshot, *trace: str) -> Snapshot:
 
 
 def events(snapshot: Snapshot, faults: Iterable[str]) -> Events:
-    """Everything that may happen at this moment, with these faults of the database."""
+    """All events that are possible in this snapshot, given these database faults."""
     for event, after in _events(snapshot, faults):
         yield event, _acted(after)
 
 
 def _acted(snapshot: Snapshot) -> Snapshot:
-    """The snapshot, in which whoever may act does."""
+    """The snapshot after every activation with a valid lease has acted."""
     newest = max([one.active.token for one in snapshot.members if one.active and one.may_act(snapshot.now)], default=0)
     return snapshot if newest <= snapshot.newest else replace(snapshot, newest=newest)
 
@@ -323,7 +322,7 @@ def _question(member: Member, now: int, *, token: int = 0, restore: bool = False
 
 
 def _sent(snapshot: Snapshot, member: Member, asked: Question, event: str) -> Events:
-    """Ask the database about the grain. The question may take time, and so may the answer."""
+    """Send the database a request about the grain. Both the request and its reply may be delayed."""
     member = replace(member, questions=asked.number, question=asked)
     shard = snapshot.shard.copy()
     answered = replace(member, question=_answered(asked, member, shard, snapshot.moment))
@@ -355,7 +354,7 @@ def _renewed(member: Member, shard: MemoryShard, at: Moment, now: int) -> Member
 
 
 def _with_renewal(member: Member, asked: Question, shard: MemoryShard, at: Moment, now: int) -> Member:
-    """The member after it has read the answer to a renewal, and joined again if the database has forgotten it."""
+    """The member after it has read the reply to a renewal, and rejoined if the database has lost its lease."""
     step = decide.renewed(member.lease, asked.sent_at, asked.answer, now, CONFIG, extends_quarantine=asked.more)
     if step.actions == (Rejoin(),):
         again = Question("joins", now, asked.era, asked.generation)
@@ -364,7 +363,7 @@ def _with_renewal(member: Member, asked: Question, shard: MemoryShard, at: Momen
 
 
 def _answered(asked: Question, member: Member, shard: MemoryShard, at: Moment) -> Question:
-    """The question after the database has carried it out in `shard`."""
+    """The request after the database has executed it in `shard`."""
     name, seen, answer = member.name, member.lease.token_seen, None
     match asked.verb:
         case "joins":
@@ -438,7 +437,7 @@ def _comes_back_with_older_data(snapshot: Snapshot) -> Events:
 
 
 def _fails_over(snapshot: Snapshot) -> Events:
-    """The replica has what is on the disk, or else everything. One member doesn't hear of it yet."""
+    """The replica has either the data on disk or all data. One member has not noticed the failover yet."""
     if snapshot.kept is None:
         yield "the database writes its data to the disk", replace(snapshot, kept=snapshot.shard)
     old = Replaced(snapshot.shard, snapshot.history, snapshot.now + round(CONFIG.quarantine_s - CONFIG.ttl_s))
@@ -474,14 +473,14 @@ FAULTS: Final[dict[str, Callable[[Snapshot], Events]]] = {
 
 
 def fingerprint(snapshot: Snapshot) -> int:
-    """Equal for snapshots from which the same can follow.
+    """A hash that is equal for snapshots with the same possible futures.
 
-    Times count from now, and only while they can matter. Of tokens and generations only the order counts, because new
-    ones are larger than all that there were. Members that have changed places make no difference. One thing is left
-    out that could matter: for how long a lease has been over, which shows when the database's clock is set back.
+    Times are relative to now, and are included only while they can matter. Only the order of tokens and generations
+    matters, because new ones are larger than all earlier ones. Swapping members makes no difference. One omission could
+    matter: how long ago a lease expired, which shows when the database's clock is set back.
 
-    Past times are counted as ages, because Python has one hash for -1 and -2. These are hashes of 64 bits: of a million
-    snapshots, one is taken for another by chance in one walk of ten million.
+    Past times are stored as ages, because -1 and -2 have the same hash in Python. Hashes have 64 bits: with a million
+    snapshots, one walk in ten million has a collision.
     """
     now, moment, shards = snapshot.now, snapshot.moment, [snapshot.shard]
     if snapshot.kept is not None:

@@ -66,7 +66,7 @@ class Walk(Struct, frozen=True):
 
 
 def walk(start: Snapshot, *, events_max: int, faults: Iterable[str] = (), faults_max: int = 1) -> Walk:
-    """Look at every state that at most `events_max` events lead to, and stop at the first violation.
+    """Visit every state that at most `events_max` events lead to, and stop at the first violation.
 
     Any time may pass before, between and after the events.
     """
@@ -74,7 +74,7 @@ def walk(start: Snapshot, *, events_max: int, faults: Iterable[str] = (), faults
     """The state before each one that was seen, and the event between them."""
 
     def new_states(snapshot: Snapshot, before: int, event: str) -> Iterator[tuple[Snapshot, int]]:
-        """This state and those that time makes of it, until one that was seen."""
+        """This state and its successors as time passes, up to the first state that was already visited."""
         while (state := fingerprint(snapshot)) not in came_from:
             came_from[state] = before, event
             yield snapshot, state

@@ -1,4 +1,4 @@
-"""Moments that random storms seldom hit, and in which an owner's promise is put to the test."""
+"""Races that test a directory owner's guarantee, and that randomized fault tests seldom hit."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ HANDED_OVER_S: Final = 2.5
 
 
 async def changes_while_many_start(seed: int, make_lookup: Callable[[], IdentityLookup]) -> LookupCluster:
-    """Members come and go while one member starts grain after grain; then another one is asked for the same."""
+    """Members join and leave while one member activates many grains. Then another gets requests for the same grains."""
     cluster = await _start_cluster(seed, make_lookup)
-    cluster.latency_s = 0.02  # so that many answers are on their way when the news come
+    cluster.latency_s = 0.02  # so that many replies are in flight when the update arrives
     draw = cluster.random
 
     async def change() -> None:
@@ -47,7 +47,7 @@ async def changes_while_many_start(seed: int, make_lookup: Callable[[], Identity
 
 
 async def guest_whom_one_member_never_saw(seed: int, make_lookup: Callable[[], IdentityLookup]) -> LookupCluster:
-    """A member joins and leaves while another one hears no news: what that one runs changed hands twice meanwhile."""
+    """A member joins and leaves while another gets no updates, so the latter's grains change directory owner twice."""
     cluster = await _start_cluster(seed, make_lookup)
     holder, *others = cluster.alive()
     for name in MANY:
@@ -66,7 +66,7 @@ async def guest_whom_one_member_never_saw(seed: int, make_lookup: Callable[[], I
 
 
 async def newcomer_whom_one_member_never_reaches(seed: int, make_lookup: Callable[[], IdentityLookup]) -> LookupCluster:
-    """A member joins that one of the others never reaches. Whatever is called must answer all the same."""
+    """A member joins that one of the others can never reach. Every grain must still respond."""
     cluster = await _start_cluster(seed, make_lookup)
     one = cluster.random.choice(cluster.alive())
     for name in MANY:
@@ -79,7 +79,7 @@ async def newcomer_whom_one_member_never_reaches(seed: int, make_lookup: Callabl
     for name in MANY:
         if (answer := await cluster.request(name, within_s=1.0)) != "ok":
             cluster.violations.append(f"{name} waits for two members that don't reach each other: {answer}")
-    for member in (one, newcomer):  # what ends is given back across the cut as well, and begins anew anywhere
+    for member in (one, newcomer):  # grains are released across the partition too, and reactivate anywhere
         for grain in member.activations():
             member.passivate(grain)
     await asyncio.sleep(HANDED_OVER_S)

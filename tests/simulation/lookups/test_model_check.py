@@ -64,7 +64,7 @@ def test_removing_rule_duplicates_activation(rule: Rule):
 
     say("\n  ".join([seen.violation, *seen.trace]))
     assert seen.violation, f"{seen.states} states"
-    with suppress(NoSuchEventError):  # with the rule no member asks the question that the trace ends with
+    with suppress(NoSuchEventError):  # with the rule, no member sends the last request of the trace
         assert violation(replay(rule.start, *seen.trace)) == "", "the rule makes no difference to this trace"
 
 
@@ -100,7 +100,7 @@ def test_initial_violation_is_detected():
 @pytest.mark.thorough
 @pytest.mark.parametrize("start", STARTS.values(), ids=STARTS)
 def test_equal_fingerprints_behave_equally(start: Snapshot):
-    faults = [fault for fault in FAULTS if fault != "clock"]  # `fingerprint` says what it leaves out there
+    faults = [fault for fault in FAULTS if fault != "clock"]  # `fingerprint` documents what it omits there
 
     def what_follows(snapshot: Snapshot) -> set[int]:
         after = [one for _, one in events(snapshot, faults if not snapshot.faults else ())]

@@ -1,4 +1,4 @@
-"""What an outage of the database costs the callers of grains: one quarantine at most, and no long waits."""
+"""The cost of a database outage to callers: at most one quarantine, and no long waits."""
 
 from __future__ import annotations
 
@@ -88,10 +88,10 @@ def without_its_data(database: SimulatedDatabase) -> None:
 @pytest.mark.parametrize("comes_back", thorough_after_first([with_its_data, without_its_data]))
 @pytest.mark.parametrize("seed", thorough_after_first(range(5)))
 def test_long_outage_costs_one_quarantine(comes_back: Callable[[SimulatedDatabase], None], seed: int):
-    """
-    Goal: grains that are called all the time don't keep their shard closed.
-    Method: callers with long and with short deadlines ask for each basket without a pause while the database is away
-    for longer than the leases, and after it was started again; each basket must answer again soon after the quarantine.
+    """Goal: grains that are called continuously don't keep their shard closed.
+
+    Method: callers with long and short deadlines keep calling each basket while the database is down for longer than
+    the leases, and after its restart. Each basket must respond again soon after the quarantine.
     """
     answered: dict[str, float] = {}
 
@@ -150,10 +150,11 @@ class Ended:
 @pytest.mark.parametrize("members", thorough_after_first([1, 3]))
 @pytest.mark.parametrize("seed", thorough_after_first(range(3)))
 def test_unstartable_calls_fail_fast(members: int, seed: int):
-    """
-    Goal: whoever calls, and whatever is called, learns within two seconds that the call has not started.
-    Method: the database is away for good. Each process makes each kind of call: while the lease still runs and the
-    grain is busy, so that the call waits in its mailbox when the lease ends; just after that; and long after it.
+    """Goal: every kind of call, from every caller, reports within two seconds that it has not started.
+
+    Method: the database is down permanently. Each process makes each kind of call at three times: while the lease is
+    valid and the grain is busy, so that the call is in the mailbox when the lease expires; just after the expiry; and
+    long after it.
     """
     wrong: list[str] = []
 
@@ -208,10 +209,10 @@ def test_unstartable_calls_fail_fast(members: int, seed: int):
 
 @pytest.mark.parametrize("seed", thorough_after_first(range(5)))
 def test_isolated_process_finds_moved_grains(seed: int):
-    """
-    Goal: such a process serves requests from outside as well as any other, so it may stay ready.
-    Method: one of three members is cut off from the database for good. Its calls to the grains that it had never fail,
-    and are answered quickly again once the others can have the grains.
+    """Goal: an isolated process serves external requests as well as any other, so it may stay ready.
+
+    Method: one of three members is permanently cut off from the database. Its calls to its former grains never fail,
+    and are fast again once the other members can take over the grains.
     """
     answers: list[float] = []
 

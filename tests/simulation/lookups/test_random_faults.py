@@ -51,10 +51,11 @@ def _quiet() -> Iterator[None]:
     "first", thorough_after_first(SEEDS[::BLOCK]), ids=lambda first: f"seeds {first} to {first + BLOCK - 1}"
 )
 def test_storm_duplicates_no_activation(first: int):
-    """
-    Goal: I1 to I3 of `lookup_members` under random faults, and what must be so in peace.
-    Method: three to six members, eight identities, three callers; joins, leaves, crashes, cuts between members and
-    from the registry, lost, late and repeated messages for four virtual seconds; then healing, then the questions.
+    """Goal: I1 to I3 of `lookup_members` hold under random faults, and the steady-state invariants hold afterwards.
+
+    Method: three to six members, eight identities, three callers. Four virtual seconds of joins, leaves, crashes,
+    partitions between members and from the registry, and lost, delayed and duplicated messages; then healing, then the
+    checks.
     """
     answered = 0
     for seed in SEEDS[first : first + BLOCK]:
@@ -99,7 +100,7 @@ def test_rare_scenarios_are_safe_and_live(lookup: str, scenario: Scenario):
 def _accept_gaps(
     tenure: Tenure, progress: SourceProgress, header: ChunkHeader, *, reported_in: ViewTag | None
 ) -> Receipt:
-    """Takes "only what changed" for everything."""
+    """Treats a delta as if it were the full state."""
     return receive_chunk(tenure, progress, replace(header, since=None), reported_in=reported_in)
 
 
@@ -131,11 +132,12 @@ CUT_S = 10.0
 @pytest.mark.parametrize("ordered", [True, False], ids=["lists in order", "lists without an order"])
 @pytest.mark.parametrize("lookup", LOOKUPS)
 def test_overlap_window_during_partition(lookup: str, ordered: bool):
-    """
-    Goal: measure how long two activations can overlap.
-    Method: a member is cut off from the registry and from all others for ten seconds, and all that it ran is called
-    elsewhere all the time. With an order, its lease stops it before anybody else begins. Without one it goes on, and
-    the others begin when its row has run out and it was waited for as long again: 4 s, of which the lease is 2 s.
+    """Goal: measure how long two activations can overlap.
+
+    Method: a member is cut off from the registry and from all other members for ten seconds, while its grains are
+    continuously called elsewhere. With an ordered provider, its lease stops them before another member activates them.
+    With an unordered provider they keep running, and the others activate them after its row has expired and an equally
+    long wait: 4 s, of which the lease is 2 s.
     """
 
     async def scenario() -> LookupCluster:

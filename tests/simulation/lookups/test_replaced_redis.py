@@ -27,7 +27,7 @@ def stage_with(lookup: type) -> Stage:
 @pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
 @pytest.mark.parametrize(("left_s", "is_left_out"), [(0.1, True), (2.9, False)], ids=["late", "in time"])
 def test_stale_primary_registration_expiry_is_safe(lookup, left_s, is_left_out):
-    """`a` renews on the new primary, `left_s` before its time is over. `b` stays with the old one while it may."""
+    """`a` renews on the new primary, `left_s` before it would expire. `b` stays on the old primary while it may."""
 
     async def scenario(sim: Simulation) -> None:
         open_list(sim)

@@ -43,9 +43,9 @@ STORMS = [(seed, True) for seed in (0, 3, *MORE_SEEDS)] + [(seed, False) for see
 
 
 async def orderly_changes(sim: Simulation, *, hiccups: bool = False) -> None:
-    """Members come and go, and one that has joined always stays. Afterwards all grains answer.
+    """Members join and leave, and one that has joined always remains. Afterwards all grains respond.
 
-    With `hiccups`, a member that leaves stands still for a moment, or its streams are reset.
+    With `hiccups`, a leaving member is briefly paused, or its streams are reset.
     """
     draw = sim.random("changes")
     free, staying = list(MACHINES), list[SimulatedMember]()
@@ -129,12 +129,12 @@ async def call_all(member: SimulatedMember) -> None:
 
 
 async def split(sim: Simulation, one: str, other: str, newcomers: str, for_s: float) -> set[str]:
-    """Split a cluster, start `newcomers` beside `other`, and heal it. Returns the names that kept their ids."""
+    """Split a cluster, start `newcomers` on the side of `other`, and heal it. Return the names that kept their ids."""
     for name in one + other:
         await sim.add_member(name)
         await sim.sleep(0.1)
     await sim.until(lambda: all(len(member.cluster.members) == len(one + other) for member in sim.members))
-    await sim.sleep(2)  # until each has heard of each
+    await sim.sleep(2)  # until gossip has converged
     for pair in itertools.product(one, other + newcomers):
         sim.network.cut(*pair)
     await sim.sleep(7)
@@ -180,7 +180,7 @@ def test_partition_with_joins_heals(monkeypatch, seed: int):
 def test_lone_blocker_evicts_no_member(monkeypatch):
     async def scenario(sim: Simulation) -> None:
         a, b, c = [await sim.add_member(name) for name in "abc"]
-        await sim.sleep(6)  # until each has heard of each
+        await sim.sleep(6)  # until gossip has converged
         ids = [a.id, b.id, c.id]
         sim.network.cut("a")
         for other in (b, c):
@@ -207,7 +207,7 @@ def test_departed_member_is_not_awaited(monkeypatch):
         left_at = sim.now
 
         await sim.until(lambda: not a.cluster.lookup.trouble)
-        assert sim.now - left_at < 0.7  # one pause between reminders
+        assert sim.now - left_at < 0.7  # one interval between reminders
 
     with quiet():
         simulation_of(0, monkeypatch).run(scenario)
@@ -215,7 +215,7 @@ def test_departed_member_is_not_awaited(monkeypatch):
 
 async def leave_during_turns(sim: Simulation, member: SimulatedMember, turn_s: float) -> asyncio.Future[Any]:
     """Let a member begin to leave while each of its grains is in a turn."""
-    await sim.sleep(6)  # until each has heard of each
+    await sim.sleep(6)  # until gossip has converged
     await call_all(member)
     assert member.active(KIND)
     for name in member.active(KIND):
@@ -263,7 +263,7 @@ def test_slow_leaver_keeps_connections(monkeypatch):
         a = sim.make_member("a", config=ClusterConfig(shutdown_timeout_s=2))
         await a.process.run(a.cluster.start_member())
         b = await sim.add_member("b")
-        await sim.sleep(6)  # until each has heard of each
+        await sim.sleep(6)  # until gossip has converged
         await call_all(a)
         turn = asyncio.ensure_future(a.request(next(iter(b.active(KIND))), KIND, 6.0, 30))
         await sim.sleep(0.1)
@@ -280,7 +280,7 @@ def test_slow_leaver_keeps_connections(monkeypatch):
 def test_unreachable_rejoiner_is_not_listed(monkeypatch):
     async def scenario(sim: Simulation) -> None:
         a, _, c = [await sim.add_member(name) for name in "abc"]
-        await sim.sleep(6)  # until each has heard of each
+        await sim.sleep(6)  # until gossip has converged
         for name in "ab":
             sim.network.reject(name, "c")
         await sim.until(lambda: len(a.cluster.members) == 2)
@@ -300,7 +300,7 @@ def test_unreachable_rejoiner_is_not_listed(monkeypatch):
 def test_one_connection_suffices_to_rejoin(monkeypatch):
     async def scenario(sim: Simulation) -> None:
         a, _, _, d = [await sim.add_member(name) for name in "abcd"]
-        await sim.sleep(6)  # until each has heard of each
+        await sim.sleep(6)  # until gossip has converged
         for name in "abc":
             sim.network.reject(name, "d")
         await sim.until(lambda: len(a.cluster.members) == 3)
@@ -359,7 +359,7 @@ def test_registration_expires_if_replies_are_lost(monkeypatch):
     async def scenario(sim: Simulation) -> None:
         open_list(sim)
         a, _, c = [await sim.add_member(name) for name in "abc"]
-        await sim.sleep(6)  # until each has heard of each
+        await sim.sleep(6)  # until gossip has converged
         await call_all(a)
         assert c.active(KIND)
 

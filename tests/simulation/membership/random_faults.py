@@ -29,10 +29,10 @@ def without_records(seed: int) -> Storm:
 
 
 def with_the_list_in_redis(seed: int) -> Storm:
-    """The lookup has only a list in Redis to go by, which forgets the members that came last.
+    """The lookup relies only on a membership list in Redis, which loses the most recently joined members.
 
-    In one of four storms the members are well otherwise: then none may be thrown out. The clock of the list is set back
-    only where no member ends: tokens can fall when all who knew the larger ones are gone.
+    In one run of four the members have no other faults, and then none may be evicted. The list's clock is set back only
+    in runs where no member stops: tokens can decrease once all members that saw the larger ones are gone.
     """
     faults = {
         0: (*JOINS, *LOSSES, "flush"),
@@ -52,7 +52,7 @@ def with_the_list_in_redis(seed: int) -> Storm:
 
 
 def none_was_lost(sim: Simulation) -> Checker:
-    """No process had to join again."""
+    """No process had to rejoin."""
     again = [member.id for member in sim.members if member.cluster._lifecycle._losses]
 
     def check(history: History) -> Iterable[Violation]:

@@ -30,7 +30,7 @@ SEEDS = thorough_after_first(range(3))
 
 
 def settled(size: int, seed: int, **options) -> SimulatedMembers:
-    """A cluster in which all know each other."""
+    """A cluster whose membership views have converged."""
     cluster = SimulatedMembers(size, seed=seed, **options)
     assert cluster.run_until(cluster.topology_consensus, 10) is not None
     return cluster
@@ -140,7 +140,7 @@ def test_killed_member_is_blocked_in_time(size, seed):
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_provider_removes_older_of_two_members(seed):
-    """A firewall that rejects connections looks the same, and then each of the two would end the other one."""
+    """A firewall that rejects connections looks like a crash, and then the two members would evict each other."""
     cluster = settled(2, seed)
     older, newer = sorted(cluster.members, key=lambda process: by_age(process.id))
 
@@ -367,7 +367,7 @@ def test_tolerates_one_third_message_loss(seed):
 @pytest.mark.parametrize("fault", ["empty", "partial", "hangs"])
 def test_incomplete_list_removes_no_member(fault, seed):
     cluster = settled(5, seed)
-    cluster.run(2)  # until all have heard of all more than once
+    cluster.run(2)  # until each member has several heartbeats of every other
     before = len(cluster.views)
 
     for member in cluster.members:
@@ -628,9 +628,9 @@ def test_oversized_values_propagate(limit):
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("listed_s", [0.0, 1.0, 3.0])
 def test_delisted_frozen_member_is_blocked(listed_s, seed):
-    """
-    Goal: how long a provider lists a silent member changes nothing about whether the others judge it.
-    Method: its row runs out before, while and after it is suspected.
+    """Goal: failure detection does not depend on how long the provider lists a silent member.
+
+    Method: the member's row expires before, while and after it is suspected.
     """
     cluster = settled(5, seed)
     cluster.run(2)

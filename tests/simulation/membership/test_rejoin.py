@@ -22,14 +22,14 @@ SEEDS = thorough_after_first(range(3))
 
 
 async def trio(sim: Simulation) -> list[SimulatedMember]:
-    """Three members that know each other, on a database that grants."""
+    """Three members that have discovered each other, on a database that grants activations."""
     members = await start_members(sim, "abc")
     await sim.until(lambda: all(len(one.cluster.member_list.members) == 3 for one in members))
     return members
 
 
 async def call_all(*members: SimulatedMember) -> None:
-    """Each of them calls grains on every one of them, which begin now."""
+    """Each member calls new grains on every member."""
     names = [f"{members[0].sim.now:.3f}/{number}" for number in range(20)]
     for caller in members:
         answers = [caller.request(name, KIND, Act(), timeout=1.0) for name in names]
@@ -38,7 +38,7 @@ async def call_all(*members: SimulatedMember) -> None:
 
 
 def unreachable_from(member: SimulatedMember) -> set[str]:
-    """Names of the machines that a member says it can't reach."""
+    """The names of the machines that a member reports as unreachable."""
     return {member_id.partition(".")[0] for member_id in member.cluster.member_list.unreachable}
 
 
@@ -83,7 +83,7 @@ def test_rejoined_member_calls_and_is_called(seed: int, expiry_s: float):
     async def scenario(sim: Simulation) -> None:
         members = a, b, _ = await trio(sim)
         await call_all(*members)
-        await sim.sleep(2)  # until each has heard of each
+        await sim.sleep(2)  # until gossip has converged
         before = a.id
 
         a.pause(15)
@@ -101,10 +101,10 @@ def test_rejoined_member_calls_and_is_called(seed: int, expiry_s: float):
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_relisted_member_is_called(seed: int):
-    """
-    Goal: a member that dropped out of the list, and out of the links, is a member like any other when it is back.
-    Method: nobody may judge the older of two members that stands still, so the list alone says that it is gone. Its row
-    in the database is not swept meanwhile, or it would come back under another id.
+    """Goal: a member that dropped out of the list and lost its links is treated normally when it returns.
+
+    Method: the older of two members is paused. The other may not declare it dead, so only the list reports it gone. Its
+    database row is not swept during the pause, or it would return under another id.
     """
     stage = replace(STAGE, config=replace(STAGE.config, lease=replace(LEASE, sweep_grace_s=60.0)))
 
@@ -148,10 +148,10 @@ def test_member_with_stale_list_keeps_grains():
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_old_suspicion_blocks_no_healthy_member(seed: int):
-    """
-    Goal: no member is blocked because another one took it for gone before.
-    Method: one of three is off the list and cut off for a while, but not blocked; then another one leaves in good
-    order, so that the vote of one member is enough.
+    """Goal: no member is blocked because of an outdated suspicion.
+
+    Method: one of three members is delisted and cut off for a while, but not blocked. Then another leaves gracefully,
+    so that a single vote is enough.
     """
 
     async def scenario(sim: Simulation) -> None:
@@ -176,9 +176,9 @@ def test_old_suspicion_blocks_no_healthy_member(seed: int):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_mutually_blocked_halves_merge(seed: int):
-    """
-    Goal: a block on both sides, of which no side hears from the other one, does not part a cluster for a day.
-    Method: connections between two pairs are refused, for which no majority is needed; here each pair says so by hand.
+    """Goal: two sides that block each other, each unaware of the other's block, don't stay split for a day.
+
+    Method: two pairs block each other explicitly, as after refused connections, for which no majority is needed.
     """
 
     async def block(one: SimulatedMember, *others: str) -> None:
@@ -253,7 +253,7 @@ def test_network_recovery_blocks_no_member(seed: int):
     async def scenario(sim: Simulation) -> None:
         members = await start_members(sim, "abcde")
         ids = {member.id for member in members}
-        await sim.sleep(2)  # until each has heard of each
+        await sim.sleep(2)  # until gossip has converged
         for one, other in combinations("abcde", 2):
             sim.network.cut(one, other)
         await sim.sleep(15)

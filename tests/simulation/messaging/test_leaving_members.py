@@ -13,12 +13,12 @@ from tests.support.simulation import start_members
 
 
 def told_while_a_member_leaves(seed, *, asks):
-    """The numbers that arrive. The first one is on its way to the leaving member for a while."""
+    """The numbers that arrive. The first is in flight to the leaving member for a while."""
     got = []
 
     class Sink(Grain):
         async def on_started(self) -> None:
-            await asyncio.sleep(0.4)  # no probe is answered meanwhile, so the teller goes on
+            await asyncio.sleep(0.4)  # no probe gets a reply during activation, so the sender continues
 
         @oneway
         async def tell(self, number: int) -> None:
@@ -28,7 +28,7 @@ def told_while_a_member_leaves(seed, *, asks):
 
     class Slow(Grain):
         async def on_stopping(self) -> None:
-            await asyncio.sleep(2)  # its member still answers meanwhile
+            await asyncio.sleep(2)  # its member stays responsive
 
     class Teller(Grain):
         async def tell(self) -> None:

@@ -38,7 +38,7 @@ def test_calls_keep_order_across_stale_location(pause_s: float):
         await client.process.run(client.cluster.grain(Log, "x").start())
         other = await simulation.add_member("b")
         await simulation.add_member("d")
-        await simulation.sleep(8)  # the grain ends because it is idle
+        await simulation.sleep(8)  # the idle grain is deactivated
         await other.process.run(other.cluster.grain(Log, "x").start())
         assert simulation.owner("x", "log") is not old
         await client.process.run(add_all(client.cluster))

@@ -68,7 +68,7 @@ class Work(msgspec.Struct):
 
 
 class Book:
-    """What has run, in all processes."""
+    """A record of the calls that ran, in all processes."""
 
     def __init__(self) -> None:
         self.runs: dict[int, list[int]] = {}
@@ -167,7 +167,7 @@ class Caller:
             await self.judged(call, name, getattr(grain, name)(work), timeout_s, gives_up_after_s)
             for _ in range(1 if key is None else 3)
         ]
-        await asyncio.sleep(5)  # what has not begun by now never will
+        await asyncio.sleep(5)  # calls that have not started by now never will
         runs = self.book.runs.get(call, [])
         most = len(runs) if key is None else max(Counter(runs).values(), default=0)
         if most > 1 + (self.book.may_run_again[call] if key else 0):

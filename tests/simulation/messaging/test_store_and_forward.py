@@ -231,8 +231,10 @@ def test_heavy_mutual_senders_resume_after_stall(seed: int):
 
 
 def relay(seed: int, members: str, way: str, turn_s: dict[str, float], count: int) -> tuple[list[int], int]:
-    """Let ten callers send numbers along `way`, a grain for each letter. Returns the numbers that have come to its
-    end, and the most that were on the way at once."""
+    """Let ten callers send numbers along `way`, which has a letter for each grain.
+
+    Returns the numbers that reached the last grain, and the peak number in flight.
+    """
     sent: list[int] = []
     done: list[int] = []
     most = 0
@@ -346,7 +348,7 @@ async def test_order_survives_reactivation(has_keys: bool):
         await until(lambda: cluster.system.waiting_lines.count == 3)
         may_end.set()
         await calls
-        with pytest.raises(QueueTimeoutError):  # so the time of call 3 is over, too
+        with pytest.raises(QueueTimeoutError):  # so call 3 has timed out too
             await cluster.grain(Mailer, "all", timeout=1.2).send(99)
         may_go_on.set()
 

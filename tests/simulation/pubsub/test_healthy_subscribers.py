@@ -87,7 +87,7 @@ class Subscriber:
             await self.handle(context.message)
 
     def make(self, cluster: Any) -> Any:
-        """What `subscribe` takes."""
+        """Create the subscriber to pass to `subscribe`."""
         props, spawn = Props.from_function(self.receive), cluster.system.root.spawn
         match self.sort:
             case "grain":
@@ -103,7 +103,7 @@ class Subscriber:
 
     @property
     def wrong(self) -> dict[tuple[str, str], str]:
-        """What it has got of those publishers whose messages did not come as they should."""
+        """Delivery violations, by topic and publisher."""
         wrong = {}
         for topic in self.guarantees:
             for publisher in PUBLISHERS:
@@ -212,7 +212,7 @@ def run_random_subscribers(seed: int) -> list[Subscriber]:
             await simulation.sleep(1)
             if handled < count_handled():
                 handled, handled_at = count_handled(), simulation.now
-        await simulation.sleep(5)  # for what comes twice
+        await simulation.sleep(5)  # wait for duplicates
         for task in publishing:
             if task.done():
                 task.result()

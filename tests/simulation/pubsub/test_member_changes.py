@@ -50,7 +50,7 @@ class Note:
 
 
 class FarAway:
-    """A store, or its log, whose requests and answers take some time."""
+    """Adds latency to the requests and replies of a store or its log."""
 
     def __init__(self, near: Any, draw: random.Random) -> None:
         self._near, self._draw = near, draw
@@ -162,7 +162,7 @@ class History:
         self.subscribers[function] = pid.id, guarantee, home
 
     async def publish(self, cluster: Any, publisher: int, wait_for: str) -> None:
-        """Publish until the end. What a kept topic may not have accepted is published again with its key."""
+        """Publish until the end. Retry with the same key if a persistent topic may not have accepted a message."""
         number = 0
         while not self.is_over:
             notes = [(publisher, number + n) for n in range(self.draw.choice([1, 1, 4]))]
@@ -253,7 +253,7 @@ class History:
         for name, begun in self.begun.items():
             key = self.subscribers[name][0]
             dead = {note for who, notes in self.dead.items() if who.endswith(key) for note in notes}
-            handled = [note for note in dict.fromkeys(self.handled[name]) if note not in dead]  # those may end late
+            handled = [note for note in dict.fromkeys(self.handled[name]) if note not in dead]  # those may finish late
             if not _is_in_order(begun if name.endswith("at_most_once") else handled):
                 found.append(f"{name}: twice, or out of order")
         for name, (key, guarantee, home) in self.subscribers.items():

@@ -72,7 +72,7 @@ class MovingTopic:
             await sim.until(lambda: dispatcher.log.is_closed, 10)
 
     async def fall_behind(self, sim: Simulation, how: str = "leaves") -> None:
-        """Publish more than the grain can handle before the topic has ended, and end it."""
+        """Publish more than the grain can handle before the topic stops, and deactivate the topic."""
         await self.client.process.run(self.publisher.publish_batch("news", range(COUNT)))
         await sim.sleep(0.1)
         await self.end_topic(sim, how)
@@ -219,7 +219,7 @@ def test_loss_during_move_is_counted_once(seed: int, is_kept: bool):
 
 def test_lagging_subscriber_sees_no_gap(seed: int):
     moving, numbers = MovingTopic(is_kept=False), list[int]()
-    moving.stage = replace(moving.stage, config=ClusterConfig())  # a topic that ends has its time
+    moving.stage = replace(moving.stage, config=ClusterConfig())  # a stopping topic gets its full timeout
     moving.after_work = lambda context, _: numbers.append(TopicMessage.of(context).sequence)
 
     async def scenario(sim: Simulation) -> None:

@@ -47,10 +47,10 @@ async def user_on(sim: Simulation, member: Any, prefix: str) -> ClusterIdentity:
 @pytest.mark.parametrize("is_kept", thorough_after_first([False, True]))
 @pytest.mark.parametrize("seed", thorough_after_first(range(20), 3))
 def test_no_silent_loss_or_reordering(seed: int, is_kept: bool):
-    """
-    Goal: no fault of the network loses a message in silence, changes the order, or doubles an at-most-once message.
-    Method: grains and functions with both guarantees are on another member than their topic. They are slow, raise and
-    end at random, while the network is cut, in one direction or both, and its connections break.
+    """Goal: no network fault silently loses a message, reorders messages, or duplicates an at-most-once message.
+
+    Method: grains and functions with both guarantees are on a different member from their topic. They are slow, raise
+    and stop at random, while the network is partitioned in one or both directions and its connections break.
     """
     draw, store = random.Random(seed), MemorySubscriberStore()
     got, results = defaultdict[str, list[int]](list), dict[int, Any]()
@@ -121,7 +121,7 @@ def test_no_silent_loss_or_reordering(seed: int, is_kept: bool):
 
 
 def test_at_least_once_waits_for_network(seed: int):
-    """A third member still finds the grains, so the topic tries again and again."""
+    """A third member still finds the grains, so the topic keeps retrying."""
     got, store = defaultdict[str, list[int]](list), MemorySubscriberStore()
 
     class User(Grain):

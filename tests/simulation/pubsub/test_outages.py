@@ -152,7 +152,7 @@ def test_stored_subscription_reaches_topic(is_stored: bool):
         await sim.open_database()
         member = await sim.add_member("a")
         run, cluster = member.process.run, member.cluster
-        if is_stored:  # as by a write whose answer was lost
+        if is_stored:  # as by an unacknowledged write
             epoch = (await run(cluster.publisher().publish("news", 0))).epoch
             await store.change("news", epoch, [TopicSubscription(ClusterIdentity("listener", "ada"))], [])
             await run(cluster.get("ada", "listener"))

@@ -389,7 +389,7 @@ def test_in_flight_batches_deduplicate_with_unread_keys(monkeypatch, fault):
 
 
 async def other_member(sim: Simulation, client: Any) -> Any:
-    """A member that has neither the topic "news" nor that of dead letters."""
+    """A member that hosts neither the topic "news" nor the dead-letter topic."""
     for topic in ("news", "dead-letters"):
         await client.process.run(client.cluster.get(topic, TOPIC_KIND))
     owners = [sim.owner(topic, TOPIC_KIND) for topic in ("news", "dead-letters")]

@@ -36,7 +36,7 @@ SMALL = TopicsConfig(backlog_count_max=100, batch_count_max=100, subscriber_time
 
 
 def produced(seed: int, pause_s: float, config: BatchingProducerConfig | None = None) -> tuple[list[int], float]:
-    """What a subscriber gets of 600 messages, and the time until their producer was closed."""
+    """Which of 600 messages a subscriber receives, and the time until their producer was closed."""
     got: list[int] = []
     times: list[float] = []
 

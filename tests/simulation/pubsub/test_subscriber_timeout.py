@@ -66,7 +66,7 @@ def test_stuck_subscriber_is_reported_without_loss(seed: int, topic: str, *, in_
             result = await cluster.publisher().publish_batch(topic, batch, wait_for="delivered", timeout=6)
             (failure,) = result.failures
             assert (failure.sequence, failure.count, failure.error_type) == (first + 1, 100, "RequestTimeoutError")
-        await asyncio.sleep(400)  # the topic becomes idle, and ends
+        await asyncio.sleep(400)  # the topic becomes idle, and is deactivated
         slow.go.set()
         await cluster.publisher().publish(topic, 300)
 
@@ -106,7 +106,7 @@ def test_overflow_drops_only_newest(seed: int, topic: str, config: TopicsConfig)
 
     async def work(cluster: Any) -> None:
         await cluster.subscribe(topic, slow, on_gap=gaps.append)
-        for _ in range(2):  # the second time it has all its room again
+        for _ in range(2):  # the second time, its full capacity is available again
             slow.go.clear()
             for _ in range(5):
                 await cluster.publisher().publish_batch(topic, [bytes(1000)] * 100, wait_for="delivered")

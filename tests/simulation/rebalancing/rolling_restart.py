@@ -57,11 +57,11 @@ class Seen:
         return max(abs(share - equal) for share in self.shares.values()) / equal
 
     def needless_moves(self) -> Counter[int]:
-        """How many grains have moved so many times more than the replacements made them."""
+        """The number of grains for each count of moves beyond those that the replacements required."""
         return Counter(sum(member not in self.left for member in places[:-1]) for places in self.places.values())
 
     def longest_s(self, begin: float, end: float) -> float:
-        """Longest call that began in this time."""
+        """The duration of the longest call that started during the interval."""
         return max(took_s for at, took_s in self.took_s if begin <= at < end)
 
 
@@ -73,7 +73,7 @@ def rolling_restart(
     seen = Seen()
 
     async def scenario(sim: Simulation) -> None:
-        sim.timeline.on_round = None  # it looks at each activation after each step, for checkers that don't run here
+        sim.timeline.on_round = None  # it scans all activations in each iteration, for checkers not used here
         await sim.open_database()
         for number in range(members):
             await sim.add_member(f"m{number}")

@@ -182,7 +182,7 @@ def test_concurrent_migrations_converge():
     """As after a rolling restart: the later a member has joined, the fewer it has."""
 
     async def scenario(sim: Simulation) -> None:
-        sim.timeline.on_round = None  # it looks at each activation after each step, for checkers that don't run here
+        sim.timeline.on_round = None  # it scans all activations in each iteration, for checkers not used here
         await sim.open_database()
         client = await sim.add_client("web")
 
@@ -309,7 +309,7 @@ def test_flapping_member_gets_no_grains():
 @pytest.mark.thorough
 @pytest.mark.parametrize(("busy", "expected"), [(0.9, (10, 25)), (0.2, (25, 35))])
 def test_busy_member_gets_fewer_grains(busy: float, expected: tuple[int, int]):
-    """The first of two members uses so much of a processor, whatever it has to do; the other one a tenth."""
+    """The first of two members has the given CPU usage regardless of its load; the other uses 10%."""
     much_busier = "this member is much busier than others"
 
     async def scenario(sim: Simulation) -> int:

@@ -54,7 +54,7 @@ class Log:
         return self.sim.primary.now_us
 
     def check(self, dues: dict[str, datetime]) -> None:
-        """None is lost, early, or twice at once."""
+        """No reminder is lost, fires early, or runs twice concurrently."""
         for identity, first in dues.items():
             calls = self.calls[identity]
             assert set(due_times(first)) == {call.due_us for call in calls if call.ended_us is not None}, identity
@@ -144,7 +144,7 @@ def test_guarantees_hold_under_faults(seed: int):
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", thorough_after_first(range(2)))
 def test_atomic_reminder_applies_once(seed: int):
-    """Also when the database loses its last seconds: it loses both, and the call is repeated."""
+    """If the database loses its latest writes, it loses both effect and acknowledgement, and the call is retried."""
     simulation, _ = alarm_simulation(seed)
 
     async def scenario(sim: Simulation) -> None:
@@ -355,7 +355,7 @@ def test_running_reminders_finish_once_during_churn(change: str, takes_s: float)
             await sim.add_member("other")
         else:
             await other.leave()
-            if takes_s > 15:  # it has cut off its own grains, so these begin anew
+            if takes_s > 15:  # it has cut off its own grains, so they are reactivated
                 identities = {identity for identity in identities if places[identity] == staying.id}
         await sim.until(lambda: identities <= done, timeout_s=60)
         await sim.sleep(20)

@@ -36,7 +36,7 @@ def test_block_that_failed_first_applies_once(arrives: bool, retries: bool):
                     with suppress(StorageUnavailableError):
                         await super().on_receive(part)
                         break
-            self.context.deactivate()  # the note is read again
+            self.context.deactivate()  # the deduplication record is read again
             if errors:
                 raise errors.pop()
 

@@ -1,7 +1,7 @@
-"""The defences of the protocol, each of which can be taken away: by a substitute for the decision, in a simulation.
+"""The safeguards of the protocol, each of which a simulation can disable by patching the decision.
 
-Nothing in the product can be switched off by a flag; what is replaced here is a function or a value of it, for the
-time of one run, in all simulated members at once.
+The product has no flags that turn them off. Each ablation replaces one of its functions or values, for one run, in all
+simulated members.
 """
 
 from __future__ import annotations
@@ -62,12 +62,12 @@ def no_soft_fence(patch: pytest.MonkeyPatch) -> None:
 
 
 def no_effect_gate(patch: pytest.MonkeyPatch) -> None:
-    """A turn that has begun may let out whatever it likes."""
+    """A turn that has started may send anything, without a lease check."""
     patch.setattr(Cell, "check_fence", lambda self: None)
 
 
 def no_second_look(patch: pytest.MonkeyPatch) -> None:
-    """What was sent while its sender might act leaves, however long it has waited."""
+    """A message queued under a valid lease is sent without another check, however long it has waited."""
     for module in (dispatcher, route, outbox):
         patch.setattr(module, "rejection", lambda headers: None)
 
@@ -112,7 +112,7 @@ short_quarantine = _with_terms(lambda terms: replace(terms, quarantine_s=0.2))
 
 
 def no_margin(patch: pytest.MonkeyPatch) -> None:
-    """A member uses its lease to the last moment of its own clock."""
+    """A member uses its lease until it expires by its own clock, without a safety margin."""
     valid_until = decide._valid_until
     patch.setattr(
         decide, "_valid_until", lambda sent_at, reply, config: valid_until(sent_at, reply, config) + config.margin_s
@@ -120,10 +120,10 @@ def no_margin(patch: pytest.MonkeyPatch) -> None:
 
 
 def restore_what_lapsed(patch: pytest.MonkeyPatch) -> None:
-    """R1: records are restored as well after the lease had lapsed.
+    """R1: records are restored even after the lease has expired.
 
-    The storage would refuse that by itself, because it restores only after a break of history and not in the gaps
-    in which nobody renewed; that is taken away too.
+    The storage would reject that too, because it restores only after possible data loss, and not after periods without
+    renewals. That check is also disabled.
     """
 
     def mode(era: Era, now: float, config: Any) -> Mode:
@@ -162,12 +162,12 @@ def keep_what_lapsed(patch: pytest.MonkeyPatch) -> None:
 
 
 def keep_what_nearly_lapsed(patch: pytest.MonkeyPatch) -> None:
-    """R2: a lease that is renewed on the new primary goes on, however soon it ends on the old one."""
+    """R2: a lease that is renewed on the new primary stays valid, however soon it expires on the old primary."""
     patch.setattr(LeaseConfig, "left_after_break_s", lambda _: 0.0)
 
 
 def answers_of_any_history(patch: pytest.MonkeyPatch) -> None:
-    """R2: the database answers claims and re-assertions whichever of its histories the member knows."""
+    """R2: the database accepts claims and re-assertions regardless of which history id the member last saw."""
     for verb in ("claim", "reassert"):
         perform = getattr(MemoryShard, verb)
 
@@ -181,7 +181,7 @@ def answers_of_any_history(patch: pytest.MonkeyPatch) -> None:
 
 
 def no_confirm_by(patch: pytest.MonkeyPatch) -> None:
-    """R4: what history forgot goes on as long as the lease does, confirmed or not."""
+    """R4: activations whose records the database lost keep running while the lease is valid, confirmed or not."""
 
     def permits(lease: ShardLease, era: Era) -> float:
         return lease.valid_until if isinstance(era.ownership, Unconfirmed) else may_run_until(lease, era)
@@ -194,7 +194,7 @@ def no_confirm_by(patch: pytest.MonkeyPatch) -> None:
 
 
 def no_orphan_release(patch: pytest.MonkeyPatch) -> None:
-    """R6: records under a member's name stay, though nothing there stands for them."""
+    """R6: a member's records are not released, even if it has no activation for them."""
 
     async def nothing(self: Any, cursor: int) -> PageResult:
         return PageResult(next_cursor=0, is_settled=True)
@@ -203,7 +203,7 @@ def no_orphan_release(patch: pytest.MonkeyPatch) -> None:
 
 
 def no_token_floor(patch: pytest.MonkeyPatch) -> None:
-    """Nobody tells the database the largest token that was seen."""
+    """Members do not send the database the largest token that they have seen."""
     for verb in ("join", "renew"):
         perform = getattr(MemoryIdentityStorage, verb)
 
@@ -218,7 +218,7 @@ def no_token_floor(patch: pytest.MonkeyPatch) -> None:
 
 
 def no_gossiped_floor(patch: pytest.MonkeyPatch) -> None:
-    """Nobody learns from others which tokens were used: each knows what it has seen itself."""
+    """Members do not gossip the tokens in use: each has only the tokens that it has seen itself."""
     patch.setattr(token_floor, "merge_floors", lambda published, shards: (0,) * shards)
 
 
@@ -247,7 +247,7 @@ def no_versions(patch: pytest.MonkeyPatch) -> None:
 
 
 def writes_that_are_not_kept(patch: pytest.MonkeyPatch) -> None:
-    """Every third write is accepted and forgotten."""
+    """Every third write is acknowledged but not stored."""
     write = MemoryShard.write
 
     def written(self: MemoryShard, at: Any, reminders: Any, key: str, *args: Any) -> SaveReply:

@@ -32,7 +32,7 @@ class LateEcs:
         """Tasks that ECS has decided to stop. Their processes go on, as they do while a load balancer drains."""
 
     def stop(self, arn: str, *, deletes_tags: bool = False) -> None:
-        """Amazon says that the tags of a stopped task are deleted, and not when."""
+        """Amazon documents that the tags of a stopped task are deleted, but not when."""
         self.stopping.add(arn)
         if deletes_tags:
             self.shown[arn].clear()

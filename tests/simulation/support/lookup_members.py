@@ -47,7 +47,7 @@ LOOKUPS: dict[str, Callable[[], IdentityLookup]] = {
 
 
 class Grain:
-    """An activation: a token behind a fence. It may act until it has ended, also while it ends."""
+    """An activation: a token behind a fence. It may act until its deactivation is complete."""
 
     def __init__(self, member: SimulatedMember, name: str, granted: Granted) -> None:
         self.member = member
@@ -69,7 +69,7 @@ class Grain:
 
 
 class Question:
-    """What a lookup was asked by one incarnation."""
+    """A request to a lookup from one incarnation."""
 
     def __init__(self, member: SimulatedMember, name: str) -> None:
         self.answer: asyncio.Future[str] = asyncio.get_running_loop().create_future()
@@ -102,7 +102,7 @@ class Registry:
         self._revoked: set[str] = set()
 
     def revoke(self, member_id: str) -> None:
-        """The others have blocked it: it may not renew any more, and its row runs out."""
+        """The others have blocked the member: it can no longer renew, and its row expires."""
         self._revoked.add(member_id)
 
     def beat(self, member: Member) -> View:
@@ -175,7 +175,7 @@ class SimulatedMember:
         self._installed.append(installed)
 
     def install(self, view: View) -> None:
-        """Tell the lookup of this member now that the members have changed, without asking the registry."""
+        """Notify this member's lookup of a membership change immediately, without querying the registry."""
         for installed in list(self._installed):
             installed(view)
 
@@ -231,7 +231,7 @@ class SimulatedMember:
             del self.active[grain.cluster_identity.identity]
 
     def notify(self, what: str, text: str) -> None:
-        """No operator looks."""
+        """Discard notifications for operators."""
 
     def lost(self, reason: str) -> None:
         if self._is_lost or self.crashed:
@@ -257,7 +257,7 @@ class SimulatedMember:
         return self
 
     async def leave(self) -> None:
-        """As a node does: host nothing, end everything, leave."""
+        """Leave as a node does: stop hosting, deactivate all grains, then leave."""
         self.leaving = True
         if self._is_lost:
             self.crash()
@@ -298,7 +298,7 @@ class SimulatedMember:
             await asyncio.sleep(LEASE.renew_interval_s * self.random.uniform(0.8, 1.2))
 
     async def _beat(self) -> None:
-        """Renew, and hear the list: each takes its time, and may get lost."""
+        """Renew the lease and receive the membership list. Either may be delayed or lost."""
         incarnation, began, registry = self.incarnation, self.clock.boottime(), self.cluster.registry
         await asyncio.sleep(self.random.expovariate(1 / 0.005))
         if self.cut_off or not self.runs or self.incarnation != incarnation:
@@ -334,7 +334,7 @@ class SimulatedMember:
             return await self._activate(name)
 
     async def _activate(self, name: str) -> str:
-        """Asks as an activator does: who can ask without waiting is told, and starts the grain before that returns."""
+        """Query the lookup as an activator does. A bulk lookup calls back, and the grain starts inside the callback."""
         question = Question(self, name)
         identity = ClusterIdentity(KIND, name)
         try:
@@ -350,7 +350,7 @@ class SimulatedMember:
             return "later"
 
     def admitted(self, name: str, admission: Admission) -> str:
-        """What becomes of a request, now that the lookup has answered."""
+        """The outcome of a request, given the lookup's response."""
         match admission:
             case Elsewhere(member_id, _):
                 return f"moved:{member_id}"
@@ -424,7 +424,7 @@ class LookupCluster:
     async def carry(
         self, sender: SimulatedMember, relay: Member | None, to: Member, name: str, message: Any, timeout_s: float
     ) -> Any:
-        """A message and its answer, perhaps by way of a relay: either may be late, lost or, the message, come twice."""
+        """Deliver a message and its reply, perhaps relayed. Either may be late or lost, and the message duplicated."""
         loop, draw = asyncio.get_running_loop(), self.random
         deadline = loop.time() + timeout_s
         await asyncio.sleep(self._lag_s())
@@ -517,7 +517,7 @@ class LookupCluster:
         self._judged_at = self.now
 
     def judge_in_peace(self) -> None:
-        """What must be so when everybody agrees and nothing moves."""
+        """Check the invariants of a converged, idle cluster."""
         by_name: dict[str, list[SimulatedMember]] = {}
         for member in self.alive():
             for name in member.active:

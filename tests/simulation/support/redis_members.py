@@ -1,7 +1,7 @@
 """The member list of `RedisProvider` in virtual time: the provider and its Lua scripts as they ship, on the simulated
 database.
 
-So the list lives through what that database can do: it restarts from an older picture, is flushed, fails over while the
+So the list is exposed to that database's faults: it restarts from an older snapshot, is flushed, fails over while the
 old primary serves on, and its clock jumps.
 
     replace(storm, stage=replace(storm.stage, registry=RedisRegistry), prepare=open_list)

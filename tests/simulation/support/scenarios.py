@@ -125,10 +125,10 @@ LEASE = STAGE.config.lease
 
 
 class ThreeMembers:
-    """Three members, of which `a` runs x.
+    """Three members, of which `a` hosts x.
 
-    Calls are made as by peers that believe in no other place: whom the members believe in is another matter, and
-    would only delay what a scenario is about.
+    Calls go directly to a member, as from peers that have cached it as the location. The members' own routing is a
+    separate matter, and would only delay the event that a scenario tests.
     """
 
     def __init__(self, sim: Simulation, a: SimulatedMember, b: SimulatedMember, c: SimulatedMember) -> None:
@@ -179,7 +179,7 @@ def violations_of(scenario: Scenario, seed: int, *, rate: float = 1.0) -> list[V
         await a.request("x", KIND, Act())
         trio = ThreeMembers(sim, a, await sim.add_member("b"), await sim.add_member("c"))
         await trio.c.process.run(_activate_here(trio.c, "ledger", "ledger", Entry("nobody", 0)))
-        await a.request("ledger", "ledger", Entry("nobody", 0))  # from now on it knows where that is
+        await a.request("ledger", "ledger", Entry("nobody", 0))  # caches the ledger's location
         await asyncio.sleep(0.3 + trio.draw.uniform(0, LEASE.renew_interval_s))
         await scenario(trio)
 
@@ -198,7 +198,7 @@ async def member_cut_off(trio: ThreeMembers) -> None:
 
 
 async def turn_that_outlives_the_lease(trio: ThreeMembers) -> None:
-    """`a` loses its lease in the middle of a turn that then tells the ledger. Others still hear it."""
+    """`a` loses its lease during a turn that then sends to the ledger. It can still reach the other members."""
     a = trio.a
     telling = a.spawn(a.cluster.request("x", KIND, Tell(1.5), 5.0))
     await asyncio.sleep(0.05)
@@ -251,7 +251,7 @@ async def promotion_that_lost_the_grant(trio: ThreeMembers) -> None:
 
 
 async def clock_step_near_the_end_of_a_lease(trio: ThreeMembers) -> None:
-    """`a` is cut off, and the database's clock is set forward when its lease has nearly run out."""
+    """`a` is cut off, and the database's clock is set forward just before the lease of `a` expires."""
     trio.call(trio.a, trio.b, trio.c)
     trio.cut_off(trio.a)
     await asyncio.sleep(trio.draw.uniform(0.45, 0.6))
@@ -303,8 +303,8 @@ async def lapse_and_rolled_back_takeover(trio: ThreeMembers) -> None:
 
 
 async def rolled_back_takeover_while_verifying(trio: ThreeMembers) -> None:
-    """x and y lapse at `a`, and `b` takes them over. `a` is back and verifies one after the other; while its question
-    about the second is on the way, the database loses the takeover, and `a` renews there."""
+    """x and y lapse at `a`, and `b` takes them over. `a` is back and verifies one after the other; while its request
+    about the second is in flight, the database loses the takeover, and `a` renews there."""
     sim, a, b = trio.sim, trio.a, trio.b
     await a.process.run(_activate_here(a, "y"))
     snapshot = sim.primary.snapshot()
@@ -375,7 +375,7 @@ async def everybody_killed_and_clock_back(trio: ThreeMembers) -> None:
 
 
 async def granted_while_the_others_were_away(trio: ThreeMembers) -> None:
-    """`a` is granted y with a token that only it has seen, and dies; then the database forgets it, and the time."""
+    """`a` is granted y with a token that only it has seen, and dies. Then the database and its clock roll back."""
     sim, a, b, c = trio.sim, trio.a, trio.b, trio.c
     b.link.is_cut = c.link.is_cut = True
     sim.primary.step_clock(3600)
@@ -394,7 +394,7 @@ async def granted_while_the_others_were_away(trio: ThreeMembers) -> None:
 
 
 async def rolled_back_record_of_another(trio: ThreeMembers) -> None:
-    """The record that says that `b` has y comes back, long after `a` got it: `b` has to let go."""
+    """An old record that assigns y to `b` reappears long after `a` took y over: `b` has to release it."""
     sim, a, b = trio.sim, trio.a, trio.b
     await b.process.run(_activate_here(b, "y"))
     snapshot = sim.primary.snapshot()
@@ -429,7 +429,7 @@ async def write_that_arrives_after_the_takeover(trio: ThreeMembers) -> None:
 
 
 async def _activate_here(member: SimulatedMember, identity: str, kind: str = KIND, message: object = ACT) -> None:
-    """As when a peer that believes in no other place sends a request."""
+    """Activate as for a request from a peer that has cached this member as the location."""
     node = member.cluster._node
     assert node is not None
     answer = Future(member.system, timeout=0.3)

@@ -12,7 +12,7 @@ CONFIG = replace(STAGE.config, gossip=replace(STAGE.config.gossip, forget_after_
 
 
 class Seeds:
-    """Gives each member the address of the first one. There is no database that tells it that it was blocked."""
+    """Gives each member the address of the first one. No database notifies a member that it was blocked."""
 
     def __init__(self, timeline: Timeline) -> None:
         self.is_cut_off = lambda process: False

@@ -152,7 +152,7 @@ class SimulatedMembers:
         process.frozen = False
 
     def restart(self, process: GossipingMember) -> None:
-        """Start a new process at the address of one that has ended; the provider learns of it."""
+        """Start a new process at the address of one that has exited, and register it with the provider."""
         self._become(process)
 
     def freeze(self, process: GossipingMember) -> None:
@@ -160,7 +160,7 @@ class SimulatedMembers:
         process.frozen = True
 
     def resume(self, process: GossipingMember) -> None:
-        """Let a frozen process go on, beginning with the events that came meanwhile."""
+        """Resume a frozen process, starting with the events that arrived while it was frozen."""
         process.frozen = False
         while process.waiting and not process.frozen:
             process.waiting.popleft()()
@@ -228,7 +228,7 @@ class SimulatedMembers:
         self.later(self.config.gossip.heartbeat_interval_s, lambda: self._pulse(process, machine))
 
     def _become(self, process: GossipingMember) -> None:
-        """Begin another incarnation at the same address."""
+        """Start a new incarnation at the same address."""
         self.registered.pop(process.id, None)
         process.member = self._incarnation(process.number, process.address)
         process.machine = self._machine(process.member)
@@ -479,7 +479,7 @@ class MemberNetwork:
         arrives: Callable[[GossipingMember], None],
         refused: Callable[[], None] | None,
     ) -> None:
-        """Deliver a request to the address of `member`. None stands for the question to help with a ping."""
+        """Deliver a request to the address of `member`. None represents an indirect ping request."""
         if request is not None:
             self._count(process, request.deltas, 0 if request.digest is None else len(request.digest.hashes))
         target = self._by_address.get(member.address)
@@ -499,7 +499,7 @@ class MemberNetwork:
         self._later(self._delay_s(), lambda: target.in_turn(incarnation, lambda: arrives(target)))
 
     def back(self, process: GossipingMember, to: GossipingMember, happens: Callable[[], object]) -> None:
-        """Deliver an answer."""
+        """Deliver a reply."""
         if (process.number, to.number) in self._cut or self._random.random() < self.loss:
             return
         incarnation = to.machine

@@ -194,12 +194,12 @@ def probe(sim: Simulation, client: SimulatedClient) -> Iterable[Callable[[], Cor
 
 
 def tallies_hold(history: History) -> Iterable[Violation]:
-    """Each write of a tally counts one more than what it stands on, and each answered call has written its answer."""
+    """Each write of a tally adds one to the previous value, and each successful call has stored its result."""
     written: dict[int, int] = {}
     for save in history.states.saved:
         earlier = save.before.values if save.before is not None else {}
         if _tally(save.values) == _tally(earlier):
-            continue  # an empty write, which settles what became of an earlier one
+            continue  # an empty write, which settles the outcome of an earlier write
         total, call = _tally(save.values)
         before = _tally(earlier)[0]
         if total != before + 1 or call in written:
@@ -219,7 +219,7 @@ def _tally(values: Mapping[str, bytes]) -> tuple[int, int]:
 
 
 def stored_at_the_end(sim: Simulation) -> Checker:
-    """What was written last, and not lost, is what the database holds when everything is over."""
+    """At the end, the database holds the last write that was not lost."""
     database = sim.primary
     states = sim.shard().states
     held = {key: (one.version, one.token, one.values) for key, one in states.items() if one.version}
@@ -264,7 +264,10 @@ STORM = Storm(stage=STAGE, load=load, probe=probe, checks=checks, storm_s=2.2)
 
 
 def storm_of(seed: int) -> Storm:
-    """All faults; but where the database loses everything its clock does not go back as well: then tokens can fall
-    if all who knew the larger ones are gone, which is listed in docs/reference/limitations.md."""
+    """All faults, except that total data loss is never combined with the database's clock being set back.
+
+    With both, tokens can decrease once all members that saw the larger ones are gone, as listed in
+    docs/reference/limitations.md.
+    """
     without = {"flush", "crash", "power", "leave"} if seed % 4 == 0 else {"clock back"}
     return replace(STORM, faults=tuple(fault for fault in ALL_FAULTS if fault not in without))

@@ -200,9 +200,9 @@ def test_linearizable_iff_some_order_exists(operations: list[Operation], expecte
 
 @pytest.mark.parametrize("seed", range(30))
 def test_sequential_results_are_linearizable(seed: int):
-    """
-    Goal: no history of a real object is called wrong.
-    Method: operations with overlapping intervals take effect at a random instant within each; some are not answered.
+    """Goal: no history of a real object is rejected.
+
+    Method: operations with overlapping intervals take effect at a random instant within each; some get no response.
     """
     draw = random.Random(seed)
     instants = sorted(draw.uniform(0, 10) for _ in range(30))

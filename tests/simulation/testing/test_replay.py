@@ -36,7 +36,7 @@ for seed in range(12):
 
 
 def _printed(program: str, hashes: str) -> str:
-    """What a program prints in a process of its own."""
+    """The output of a program, run in a separate process."""
     environment = {**os.environ, "PYTHONHASHSEED": hashes}
     return subprocess.run(
         [sys.executable, "-c", program],

@@ -121,7 +121,7 @@ def test_failing_new_version_is_reported():
 
 
 def move_during_a_poll(*, poll_s: float, save_s: float) -> tuple[float, BaseException | None, bool]:
-    """The time that the move takes, the error of the poll, and whether `on_stopping` has come to its end."""
+    """The duration of the move, the error of the poll, and whether `on_stopping` has completed."""
     saved = asyncio.Event()
 
     class Room(Grain):

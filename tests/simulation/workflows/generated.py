@@ -197,7 +197,7 @@ async def retry_failures(run, signals) -> None:
 
 
 async def insist(call):
-    """Retry `call` through outages. A signal may come after the end of its run, and a retry may be refused."""
+    """Retry `call` through outages. A signal may arrive after its run has finished, and a retry may be rejected."""
     async with asyncio.timeout(PATIENCE_S):
         while True:
             try:

@@ -206,7 +206,7 @@ async def test_fenced_activation_writes_to_no_table(server: PostgresServer, outb
 
 @pytest.fixture
 def lose_commit(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
-    """Let the answer to the next commit get lost."""
+    """Drop the reply to the next commit."""
     commit = asyncpg.transaction.Transaction.commit
 
     async def lose_answer(transaction: Any) -> None:

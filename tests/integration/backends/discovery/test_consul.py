@@ -1,4 +1,4 @@
-"""What members do when Consul, a proxy in front of it, or one of them misbehaves."""
+"""Behavior of members when Consul, a proxy in front of it, or a member fails."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def scene(consul: FakeConsul) -> AsyncIterator[ProviderScene]:
 
 
 async def three(scene: ProviderScene) -> tuple[RecordingServices, RecordingServices, RecordingServices]:
-    """Two members and a client that know each other."""
+    """Two members and a client that have discovered each other."""
     a, b, client = await scene.join("a"), await scene.join("b"), await scene.join("client", is_client=True)
     await until(lambda: a.seen == b.seen == client.seen == ["a", "b"])
     await until(lambda: a.view.number and a.view.tag == b.view.tag)
@@ -64,7 +64,7 @@ async def three(scene: ProviderScene) -> tuple[RecordingServices, RecordingServi
 
 
 def never_lost(*everybody: RecordingServices) -> bool:
-    """Whether nobody ever saw the others gone once it knew them."""
+    """Whether no view ever dropped a member after listing it."""
     sizes = [[len(report) for report in one.reports] for one in everybody]
     return all(sorted(one) == one for one in sizes) and not any(one.losses for one in everybody)
 
@@ -288,7 +288,7 @@ async def test_https_requires_trusted_ca(tmp_path: Path):
 
 @pytest.mark.parametrize("scheme", ["", "http://"])
 async def test_consul_environment_variables_suffice(scheme: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    """With two tokens the file wins, and TLS that is asked for is never left out."""
+    """With two tokens, the file takes precedence. A request for TLS is never ignored."""
     authority, server = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     authority.issue_cert("server.dc1.consul").configure_cert(server)
     (tmp_path / "authorities").mkdir()

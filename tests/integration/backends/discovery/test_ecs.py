@@ -38,7 +38,7 @@ def metadata(tmp_path: Path) -> Iterator[Metadata]:
 
 
 class Stubbed:
-    """The API as a client of botocore that is told what to answer, and never connects."""
+    """A botocore client for the API that returns stubbed responses and never connects."""
 
     def __init__(self) -> None:
         self.client = botocore.session.get_session().create_client("ecs", region_name=REGION)

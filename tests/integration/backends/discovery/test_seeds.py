@@ -190,7 +190,7 @@ def host(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str
 def seed_of_another(
     machines: Machines, host: str, *, name: str = "shop", config: ClusterConfig | None = None
 ) -> Cluster:
-    """A process at the second seed. At the first one is a member that it doesn't fit."""
+    """A process at the second seed, which is incompatible with the member at the first seed."""
     first, second = machines.ports[:2]
     machines.held[1].close()
     return Cluster(

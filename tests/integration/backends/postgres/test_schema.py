@@ -75,7 +75,7 @@ class Credits(Grain):
 
 
 def quick_member(url, name="shop"):
-    """Has no member list, and so activates grains at once."""
+    """A member without a membership list, which therefore activates grains immediately."""
     return Cluster(name, kinds=[Credits], postgres=url, lookup=SingleNodeIdentityLookup())
 
 

@@ -49,7 +49,7 @@ def has_options(binary: str | None) -> dict[str, Any]:
 
 
 def examined(*servers: str) -> set[str]:
-    """What the doctor looks at."""
+    """The checks that `doctor` runs on these servers."""
     checks = ("version", "role", "latency", "persistence", "eviction", "memory", "clock")
     return {f"{server} {check}" for server in servers for check in checks}
 
@@ -101,7 +101,7 @@ class TestSentinel:
         before = servers.primary()
         async with storage_on(servers.url, timeout_s=0.5) as storage:
             joined = await storage.join(0, "b", "n", "b:1", 0)
-            await storage.lookup(0, ["k/a"])  # whoever has a connection keeps it
+            await storage.lookup(0, ["k/a"])  # existing connections stay open
             await replicated(servers)
             await asyncio.to_thread(servers.cut_replication)
             [granted] = await once_available(lambda: claim(storage, ("k/a", 1)))
@@ -308,7 +308,7 @@ class TestCluster:
             assert isinstance(refused, Quarantined)
             assert "a slot is being moved" in refused.reason
             saving = asyncio.create_task(storage.write(0, "k/a", "a", claimed.token, 0, Write({"": b"5"})))
-            await until(lambda: "write" in storage.operations)  # and was refused: its second key is new
+            await until(lambda: "write" in storage.operations)  # and was rejected: its second key is new
             assert source.reply_to("MIGRATE", "127.0.0.1", str(target.port), "", "0", "5000", "KEYS", *keys) == "OK"
             assert (await storage.open(0, "k/a")).version == 0
             [found] = await storage.lookup(0, ["k/a"])
@@ -342,7 +342,7 @@ class TestCluster:
                 await asyncio.sleep(0.02)
             codes = {reply.code for reply in await waiting}
 
-        assert codes <= {LeaseCode.REGEN, LeaseCode.LOST_DATA}  # the replica may not have heard of a row yet
+        assert codes <= {LeaseCode.REGEN, LeaseCode.LOST_DATA}  # a row may not have been replicated yet
         assert rounds > 3  # none of the others waited for it
 
     @pytest.mark.parametrize("binary", BINARIES)
@@ -362,7 +362,7 @@ class TestCluster:
     @pytest.mark.parametrize("preferred", ["hostname", "unknown-endpoint"])
     async def test_preferred_endpoint_type_is_used(self, preferred: str, binary: str | None):
         options = {
-            "cluster-announce-ip": "127.0.0.2",  # nobody listens there
+            "cluster-announce-ip": "127.0.0.2",  # nothing listens there
             "cluster-announce-hostname": "localhost",
             "cluster-preferred-endpoint-type": preferred,
         }
@@ -398,7 +398,7 @@ class TestCluster:
 
 
 def set_up_anew(servers: SentinelServers, sentinels: Sequence[RedisServer], primary: RedisServer) -> None:
-    """What an operator does who moves Redis by hand."""
+    """Point the Sentinels at a new primary, as an operator does in a manual failover."""
     for sentinel in sentinels:
         sentinel.reply_to("SENTINEL", "REMOVE", servers.name)
     primary.reply_to("REPLICAOF", "NO", "ONE")

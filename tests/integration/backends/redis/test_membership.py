@@ -1,4 +1,4 @@
-"""What the member list does when Redis, or a member, misbehaves."""
+"""Behavior of the membership list when Redis or a member fails."""
 
 from __future__ import annotations
 
@@ -55,14 +55,14 @@ async def scene(server: RedisServer) -> AsyncIterator[ProviderScene]:
 
 
 async def pair(scene: ProviderScene) -> tuple[RecordingServices, RecordingServices, RecordingServices]:
-    """Two members and a client that know each other."""
+    """Two members and a client that have discovered each other."""
     a, b, client = await scene.join("a"), await scene.join("b"), await scene.join("client", is_client=True)
     await until(lambda: a.seen == b.seen == client.seen == ["a", "b"])
     return a, b, client
 
 
 def never_lost(*everybody: RecordingServices) -> bool:
-    """Whether nobody ever saw the others gone once it knew them."""
+    """Whether no view ever dropped a member after listing it."""
     for one in everybody:
         sizes = [len(report) for report in one.reports]
         if sorted(sizes) != sizes or one.losses:

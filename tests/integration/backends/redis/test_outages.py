@@ -1,4 +1,4 @@
-"""What the storage does while its server is slow, frozen, restarting or gone."""
+"""Behavior of the storage while its server is slow, frozen, restarting or down."""
 
 from __future__ import annotations
 
@@ -119,10 +119,10 @@ async def test_script_flush_is_transparent(server: RedisServer):
 
 
 async def test_cancellation_leaks_no_connection_or_reply(server: RedisServer, seed: int):
-    """
-    Goal: what the client library does when its caller is cancelled must not matter.
-    Method: hundreds of callers, half of them cancelled at any moment; then every answer is checked, and the
-    server's count of connections.
+    """Goal: correctness does not depend on how the client library handles cancellation.
+
+    Method: hundreds of callers, half of them cancelled at random times. Then every reply is checked, as is the server's
+    connection count.
     """
     async with storage_on(server) as storage, Redis(port=server.port, protocol=2) as client:
         keys = [f"k/{n}" for n in range(200)]

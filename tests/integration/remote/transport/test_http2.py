@@ -68,7 +68,7 @@ QUICK = {"keepalive_interval_s": 0.2, "keepalive_timeout_s": 0.2}
 
 
 def streams(*after: bytes) -> Iterator[bytes]:
-    """New streams without end, each followed by frames of the kinds that `after` has."""
+    """An endless series of new streams, each followed by frames of the types in `after`."""
     for number in count(3, 2):
         stream = number.to_bytes(4, "big")
         yield frame(HEADERS, END_HEADERS, number, REQUEST) + b"".join(part[:5] + stream + part[9:] for part in after)
@@ -111,7 +111,7 @@ async def test_flood_closes_only_its_connection(peers: Peers, flood: str):
 
 
 async def said_to(peer: Peer, flood: Iterator[bytes]) -> bytes:
-    """Open a stream to a member, send `flood` until it hangs up, and return what it said."""
+    """Open a stream to a member, send `flood` until it disconnects, and return its response."""
     reader, writer = await connect(peer)
     reading = asyncio.create_task(read_all(reader))
     writer.write(OPEN)
@@ -147,7 +147,7 @@ async def read_all(reader: asyncio.StreamReader) -> bytes:
 
 
 def error_in(said: bytes) -> str:
-    """The name of the error for which a connection ended."""
+    """The name of the error that closed a connection."""
     while said:
         size, kind = int.from_bytes(said[:3], "big"), said[3]
         if kind == GOAWAY:
@@ -240,10 +240,10 @@ async def test_closed_window_blocks_only_its_writer(peers: Peers):
     closed = frame(SETTINGS, 0, 0, struct.pack(">HI", INITIAL_WINDOW_SIZE, 0))
     reader, writer = await connect(b)
     writer.write(PREFACE + closed + frame(HEADERS, END_HEADERS, 1, REQUEST))
-    writer.write(frame(DATA, 0, 1, b"\0\0\0\0\x03abc"))  # no hello, for which there is an answer
+    writer.write(frame(DATA, 0, 1, b"\0\0\0\0\x03abc"))  # an invalid hello, which gets a rejection
 
     assert await a.ask(b.echo(), "meanwhile").answer() == "meanwhile"
-    assert b.remote.statistics.handshakes_refused == 0  # it could not be told yet
+    assert b.remote.statistics.handshakes_refused == 0  # the rejection could not be sent yet
     writer.write(frame(WINDOW_UPDATE, 0, 1, b"\0\x01\0\0"))
     await until(lambda: b.remote.statistics.handshakes_refused == 1)
     writer.close()
@@ -377,7 +377,7 @@ async def test_connection_during_shutdown_is_closed():
     async def refuse(connection: Connection) -> None:
         raise AssertionError("no stream was opened")
 
-    for rounds in range(6):  # of the loop between the connection and the end
+    for rounds in range(6):  # event-loop iterations between connecting and stopping
         listener = Http2Listener(RemoteConfig.bind_to_localhost(), None, Health(), refuse)
         await listener.listen("127.0.0.1", 0)
         await asyncio.sleep(0)
@@ -391,4 +391,4 @@ async def test_connection_during_shutdown_is_closed():
             with suppress(ConnectionResetError):
                 while await asyncio.to_thread(peer.recv, 4096):
                     pass
-    gc.collect()  # a socket that was lost is a ResourceWarning, and so an error
+    gc.collect()  # a leaked socket causes a ResourceWarning, which is an error

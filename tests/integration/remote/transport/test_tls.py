@@ -116,9 +116,9 @@ async def echo(connection: Connection) -> None:
 async def test_renewal_fails_no_connection(
     tmp_path: Path, authority: trustme.CA, monkeypatch: pytest.MonkeyPatch, transport: str
 ):
-    """
-    Goal: a renewal has no moment in which a peer is refused, or sees its connection break.
-    Method: peers connect and break off without a pause, and one connection stays; meanwhile certificates are renewed.
+    """Goal: certificate renewal never rejects a peer or breaks its connection.
+
+    Method: certificates are renewed while peers continuously connect and abort, and one connection stays open.
     """
     server, client = tls(tmp_path, authority, "server"), tls(tmp_path, authority, "client")
     there, here = transport_with(server), create_transport(RemoteConfig(tls=client, connect_timeout_s=20), Health())
@@ -153,7 +153,7 @@ async def test_renewal_fails_no_connection(
 
 
 async def certificate_at(port: int, config: TlsConfig) -> bytes:
-    """What a server shows."""
+    """The certificate that a server presents."""
     _, writer = await asyncio.open_connection("127.0.0.1", port, ssl=client_context(config))
     shown: bytes = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
     writer.transport.abort()

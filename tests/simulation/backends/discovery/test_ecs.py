@@ -99,7 +99,7 @@ def test_member_with_stale_list_keeps_grains(monkeypatch):
         together = asyncio.gather(*(sim.add_member(name) for name in "bcd"))  # some of them wait for their tags
         await sim.sleep(3)
 
-        last = await sim.add_member("e")  # its list has those that wait, and that of the first member has not
+        last = await sim.add_member("e")  # its list includes the waiting members; the first member's does not
         await asyncio.gather(*(last.request(f"g{number}", KIND, ACT, 30) for number in range(24)))
         await together
 
@@ -203,7 +203,7 @@ def test_task_waits_for_untagged_late_poller(monkeypatch):
         await call_some(await sim.add_member("new"))
         await sim.sleep(1)
 
-    intervals_s = iter([6, 5])  # the look of the former one comes just after the pause of the new one
+    intervals_s = iter([6, 5])  # the old member polls just after the new member's wait ends
     monkeypatch.setattr(LateEcs, "provider", lambda *_: EcsProvider(poll_interval_s=next(intervals_s)))
     sim = simulation(monkeypatch, [0, 0], PartitionIdentityLookup)
     with quiet():

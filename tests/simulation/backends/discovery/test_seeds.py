@@ -47,7 +47,7 @@ def test_partition_heals(cut_off: str, for_s: float, gone: str, replaced: str):
         for name in names:
             await sim.add_member(name)
         await sim.until(lambda: agree(*names))
-        await sim.sleep(2)  # until each has heard of each
+        await sim.sleep(2)  # until gossip has converged
         for name in gone:
             sim.member(name).crash()
         rest = [name for name in names if name not in gone]
@@ -238,7 +238,7 @@ def test_incompatible_loner_spares_returning_seed():
         await seed.leave()
         await add_misfit(sim, "x")
 
-        sim.network.cut("a", "b")  # so that the misfit asks first
+        sim.network.cut("a", "b")  # so that the incompatible member sends the first request
         seed = await sim.add_member("a")
         await sim.sleep(1.5)
         sim.network.heal_everything()
