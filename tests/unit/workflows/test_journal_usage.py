@@ -48,6 +48,7 @@ async def test_retries_beyond_their_allowance_count(cluster, monkeypatch):
 
     run = await start(cluster, lambda _: workflow.step("send", flaky))
     await cluster.reminders.pass_time(DAY)
+    await reaches(run, "blocked")
 
     assert "its journal has reached" in (await run.status()).problem
 
@@ -60,7 +61,7 @@ async def test_sleeps_count(cluster):
     run = await start(cluster, script)
     await cluster.reminders.pass_time(DAY)
 
-    assert (await run.status()).state == "blocked"
+    await reaches(run, "blocked")
 
 
 @pytest.mark.parametrize(("limit", "is_traced"), [(100_000, True), (100, False)])

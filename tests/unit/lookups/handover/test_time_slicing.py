@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from dbgrains.activation.lifecycle.deactivate import ActivationStopper
+from dbgrains.config import ClusterConfig, LeaseConfig
 from dbgrains.errors import RequestError
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
 from dbgrains.lookups.handover.rules import CHUNK_COUNT_MAX, Ownership
@@ -79,7 +81,9 @@ async def test_join_and_leave_do_not_block_loop(make: type, monkeypatch: pytest.
     monkeypatch.setattr(Ownership, "owner_of", owners.counted(Ownership.owner_of))
     monkeypatch.setattr(ActivationStopper, "passivate", ends.counted(ActivationStopper.passivate))
     kinds = [grain_kind("user", Witness(), local_affinity=True)]
-    async with cluster_of(3, kinds=kinds, messages=MESSAGES, site=MemorySite(lookup=make)) as cluster:
+    # A busy machine must not exhaust the lease or the leave's timeout, which drops all remaining activations.
+    config = replace(ClusterConfig.for_tests(), lease=LeaseConfig.failover(), shutdown_timeout_s=60)
+    async with cluster_of(3, kinds=kinds, messages=MESSAGES, site=MemorySite(lookup=make), config=config) as cluster:
         for number in range(MANY):
             await cluster.members[number % 3].request(str(number), "user", Add(), 30.0)
         owners.most = 0
