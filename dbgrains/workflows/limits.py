@@ -28,7 +28,7 @@ LOWERING: Final = 0.8
 RECOVERY: Final = 1.1
 
 STALL_S: Final = 60.0
-"""If no queued run starts for this long, the calls in flight may be waiting for one, such as the holder of a lock."""
+"""If no queued run starts for this long, the steps in flight may be waiting for one, such as the holder of a lock."""
 
 REPLAYS_MAX: Final = 4
 SHORT_ENTRIES: Final = 20
@@ -188,9 +188,13 @@ class StepSlot:
         self._is_closed = True
         self._release()
 
-    def lend_if_slow_call(self, started_before: float) -> None:
-        """Stop counting a grain call, whose receiver may be waiting for a run."""
-        if not self._is_function and self._started_at < started_before:
+    def lend_if_slow(self, started_before: float, *, is_stalled: bool) -> None:
+        """Stop counting an attempt that may be waiting for a run.
+
+        A function's memory is what the limit protects, so it takes a stall to lend its slot. `steps_max` is strict.
+        """
+        may_lend = not self._is_function or (is_stalled and self._limits.steps is None)
+        if may_lend and self._started_at < started_before:
             self._lend()
 
     @asynccontextmanager

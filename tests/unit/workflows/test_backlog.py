@@ -210,6 +210,39 @@ async def test_lock_waiters_let_holder_finish(script):
     assert effects == [1] * 3 * LIMIT
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("script", [worker, sleeper])
+@in_cluster
+async def test_functions_can_hold_lock_across_steps(script):
+    lock = asyncio.Lock()
+
+    async def release():
+        lock.release()
+
+    async def exclusive(self):
+        await asyncio.sleep(60)
+        await workflow.options(attempts=1, timeout=2000).step("lock", lock.acquire)
+        await script(self)
+        await workflow.step("unlock", release)
+
+    await finish(await start_many(3 * LIMIT, exclusive))
+
+    assert effects == [1] * 3 * LIMIT
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("method", "peak"), [("run", 2 * LIMIT), ("narrow", 1)])
+@in_cluster
+async def test_stall_admits_one_more_batch(method, peak):
+    async def slow(_):
+        await asyncio.sleep(60)
+        await workflow.step("work", work, 1.5 * limits.STALL_S)
+
+    await asyncio.gather(*(run.result() for run in await start_many(4 * LIMIT, slow, method)))
+
+    assert max(effects) == peak
+
+
 @in_cluster
 async def test_woken_run_is_freed_without_gc():
     await start_many(1, sleeper)
