@@ -65,16 +65,12 @@ def write_page(path: Path, runs: Sequence[Run], about: Mapping[str, str]) -> Non
         *(_violations(run) for run in wrong),
         EXPLANATION,
         "<h2>How to repeat it</h2>",
-        _table([(name, f"<code>{html.escape(text)}</code>") for name, text in about.items()]),
+        table([(name, f"<code>{html.escape(text)}</code>") for name, text in about.items()]),
         "<p>The seed draws the faults and the amounts. When a process runs is up to the machine, so no two runs are "
         "the same.</p>",
         *(_chapter(run) for run in runs),
     ]
-    title = "dbgrains: a proof"
-    path.write_text(
-        f'<!doctype html><html lang="en"><meta charset="utf-8"><title>{title}</title>'
-        f'<meta name="viewport" content="width=device-width"><style>{STYLE}</style>{"".join(parts)}</html>\n'
-    )
+    path.write_text(document("dbgrains: a proof", parts))
 
 
 EXPLANATION = """<h2>What was checked</h2>
@@ -107,13 +103,13 @@ def _chapter(run: Run) -> str:
         [
             f"<h2>{html.escape(str(run.setting))}</h2>",
             _timeline(run),
-            _table([(name, f"{count:,}") for name, count in outcomes.most_common()]),
+            table([(name, f"{count:,}") for name, count in outcomes.most_common()]),
             f"<p>After each fault all grains answered again, at the latest {silent:.1f} s after it had ended.</p>"
             if silent < math.inf
             else '<p class="bad">After a fault some grains did not answer again.</p>',
             f"<p>{_verdicts(run)}</p>",
             f"<details><summary>{len(faults)} faults</summary>",
-            _table(faults, ("at", "what", "", "for", "all grains answered after")),
+            table(faults, ("at", "what", "", "for", "all grains answered after")),
             "</details>",
         ]
     )
@@ -235,7 +231,14 @@ def _short(member: str) -> str:
 # --- HTML -------------------------------------------------------------------------------------------------
 
 
-def _table(rows: Iterable[Sequence[str]], heads: Sequence[str] = ()) -> str:
+def document(title: str, parts: Iterable[str]) -> str:
+    return (
+        f'<!doctype html><html lang="en"><meta charset="utf-8"><title>{title}</title>'
+        f'<meta name="viewport" content="width=device-width"><style>{STYLE}</style>{"".join(parts)}</html>\n'
+    )
+
+
+def table(rows: Iterable[Sequence[str]], heads: Sequence[str] = ()) -> str:
     head = f"<tr>{''.join(f'<th>{text}</th>' for text in heads)}</tr>" if heads else ""
     return f"<table>{head}{''.join(f'<tr>{_cells(row)}</tr>' for row in rows)}</table>"
 
