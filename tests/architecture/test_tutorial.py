@@ -48,6 +48,7 @@ async def test_cancel_during_charge_still_sells(tickets):
     async def charge(booking):
         charging.set()
         await cancelled.wait()
+        return True
 
     tickets.charge = charge
     async with tickets.make_cluster() as cluster:
@@ -84,8 +85,8 @@ async def test_service_works_in_two_members(database, tickets):
         concert = first.grain(tickets.Concert, "mahler")
         assert await concert.book(tickets.Booking("expired", 92)) == 0
 
-        async def failed_runs():
-            return [run async for run in first.runs(tickets.Concert.check_out, state="failed")]
+        async def all_done():
+            return len([run async for run in first.runs(tickets.Concert.check_out, state="done")]) == 5
 
-        await until(failed_runs)
+        await until(all_done)
         assert await concert.book(tickets.Booking("visa", 2)) == 90

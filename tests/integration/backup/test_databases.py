@@ -72,9 +72,10 @@ class Service:
             self.failed.add(name)
             raise error
 
-    async def charge(self, booking) -> None:
+    async def charge(self, booking) -> bool:
         self.fail(booking.card, "unpaid", ConnectionError("no payment provider"))
         self.charged.append(booking.card)
+        return True
 
     def member(self, databases):
         def extended(name, kinds, **options):
