@@ -21,8 +21,8 @@ RATE_ERROR: Final = 0.1
 @names_its_settings
 @dataclass(frozen=True, kw_only=True)
 class LeaseConfig:
-    """Lease timing for the database lookup. All members of a cluster must use the same values, except for
-    `storage_timeout_s`, `sweep_grace_s` and `available_s`.
+    """The timing of leases, and of registrations in the member list. All members of a cluster must use the same
+    values, except for `storage_timeout_s`, `sweep_grace_s` and `available_s`.
     """
 
     ttl_s: float = 5.0
