@@ -22,6 +22,7 @@ from dbgrains.testing.postgres_server import PostgresServer
 from dbgrains.testing.redis_deployments import ClusterServers
 from dbgrains.testing.redis_server import RedisServer
 from tests.conformance.support.accounts import CHARGED, Account, on_redis
+from tests.support.waiting import until
 
 NAMES = "abcdef"
 
@@ -44,6 +45,19 @@ class OutboxSuite:
         async with asyncio.timeout(30):
             while await balances() != expected:
                 await asyncio.sleep(0.05)
+
+    @pytest.mark.slow
+    async def test_jobs_start_in_stored_order(self, cluster: Cluster) -> None:
+        ada, bob = cluster.grain(Account, "ada"), cluster.grain(Account, "bob")
+
+        async def has_all() -> bool:
+            return len(await bob.noted()) >= 60
+
+        for first in range(0, 60, 20):
+            await ada.send_notes(bob, list(range(first, first + 20)))
+        await until(has_all, 30)
+
+        assert await bob.noted() == list(range(60))
 
     async def test_retried_external_call_skips_finished_steps(self, cluster: Cluster) -> None:
         CHARGED.clear()

@@ -18,6 +18,7 @@ from dbgrains import (
     RedisProvider,
     State,
     atomic,
+    transaction,
 )
 from dbgrains.config import RemoteConfig
 from dbgrains.reminders.calls import CallId
@@ -36,6 +37,7 @@ async def charge(order: str) -> str:
 class Account(Grain):
     balance = State(int, default=100)
     receipt = State(str, default="")
+    notes = State(list[int], default_factory=list)
 
     async def send(self, to: Account, amount: int) -> None:
         async with atomic(self):
@@ -45,6 +47,18 @@ class Account(Grain):
     @atomic
     async def receive_money(self, amount: int) -> None:
         await self.balance.save(self.balance.value + amount)
+
+    @transaction
+    async def send_notes(self, to: Account, numbers: list[int]) -> None:
+        for number in numbers:
+            await self.outbox.call(to.note, number)
+
+    @transaction
+    async def note(self, number: int) -> None:
+        self.notes.value.append(number)
+
+    async def noted(self) -> list[int]:
+        return self.notes.value
 
     async def buy(self) -> None:
         receipt = await self.outbox.step("charge", charge, self.outbox.call_id)
