@@ -116,7 +116,7 @@ def alarm_simulation(seed: int, **options: Any) -> tuple[Simulation, Log]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", thorough_after_first(range(2)))
-def test_guarantees_hold_under_faults(seed: int):
+def test_no_call_is_lost_early_or_concurrent(seed: int):
     simulation, log = alarm_simulation(seed)
 
     async def scenario(sim: Simulation) -> None:
