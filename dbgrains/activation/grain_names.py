@@ -101,7 +101,7 @@ class _IdentityProcess(Process):
     ) -> None:
         self._activator.post_request(self._name.kind, self._name.identity, message, sender, headers, deadline)
 
-    def try_shed(self, item: Queued, waited_s: float = 0.0) -> bool:
+    def _try_shed(self, item: Queued, waited_s: float = 0.0) -> bool:
         hosted, shedder = self._activator.kinds.get(self._name.kind), self._activator.shedder
         return hosted is not None and shedder.try_shed(hosted, self._name.identity, item, waited_s=waited_s)
 

@@ -20,4 +20,4 @@ class Load:
     is_watched: bool = False
     """True if calls have recently missed their deadlines."""
     is_shedding: bool = False
-    """True if requests must pass `Process.try_shed` before their turns."""
+    """True if requests must pass `Process._try_shed` before their turns."""
