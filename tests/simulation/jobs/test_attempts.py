@@ -197,3 +197,40 @@ def test_client_waits_for_member_until_timeout():
     simulate(scenario, [Worker], members=1)
 
     assert SEEN == ["in time"]
+
+
+@pytest.mark.parametrize("is_successor_in_transaction", [True, False])
+def test_forgetting_job_with_successor_commits_once(is_successor_in_transaction):
+    class Lease(Grain):
+        deposit = State(int, default=0)
+
+        async def plan(self, method: str) -> None:
+            await self.outbox.options(key="next").call_later(SOON, getattr(self, method))
+
+        async def close(self) -> None:
+            if not is_successor_in_transaction:
+                await self.plan("archive")
+            async with transaction(self):
+                if is_successor_in_transaction:
+                    await self.plan("archive")
+                await self.reminders.acknowledge()
+                await self.outbox.call(self.context.grain(Worker, "bob").credit)
+                await self.forget()
+            await note("closed")
+
+        async def archive(self) -> None:
+            SEEN.append("archived")
+
+    async def scenario(sim, client):
+        await client.process.run(client.cluster.grain(Lease, "ada").plan("close"))
+        host = sim.owner("ada", "lease")
+        await sim.until(lambda: SEEN)
+
+        host.crash()
+        await sim.sleep(30)
+
+        assert await client.process.run(client.cluster.grain(Worker, "bob").read()) == 1
+        assert SEEN == ["closed", "archived"]
+        assert not entries(sim)
+
+    simulate(scenario, [Lease, Worker], members=2)

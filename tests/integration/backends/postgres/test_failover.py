@@ -3,16 +3,28 @@
 import asyncio
 import json
 from contextlib import AsyncExitStack, asynccontextmanager
+from datetime import timedelta
 
 import pytest
 from typer.testing import CliRunner
 
-from dbgrains import Cluster, Grain, PostgresStateStore, State, StorageAuthError, StorageUnavailableError, transaction
+from dbgrains import (
+    Cluster,
+    Grain,
+    GrainError,
+    PostgresStateStore,
+    Reminders,
+    State,
+    StorageAuthError,
+    StorageUnavailableError,
+    transaction,
+)
 from dbgrains.backends.postgres.membership import PostgresRegistry
 from dbgrains.backends.postgres.reminders import queue_of
 from dbgrains.cli.application import application_for
 from dbgrains.reminders.store import Place
 from dbgrains.testing.postgres_server import binaries
+from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.support.postgres_standby import PostgresPair
 
 pytestmark = [pytest.mark.thorough, pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")]
@@ -127,6 +139,32 @@ async def test_job_waits_for_synchronous_standby():
             for request in requests:
                 await request()
             assert pair.standby.sql("SELECT name FROM dbgrains_reminders") == "invoice"
+
+
+async def test_duplicate_job_in_transaction_waits_for_standby():
+    class Shop(Till):
+        async def plan(self) -> str:
+            return await self.outbox.options(key="rent").call_later(timedelta(hours=1), self.pay)
+
+        @transaction
+        async def plan_in_transaction(self) -> str:
+            return await self.plan()
+
+    with PostgresPair() as pair, EmbeddedRedis(skip_quarantine=True) as redis:
+        states = PostgresStateStore(pair.url, timeout_s=3)
+        extensions = [states, Reminders(states.reminder_store())]
+        async with Cluster("shop", kinds=[Shop], redis=redis.url, extensions=extensions) as cluster:
+            shop = cluster.grain(Shop, "front", timeout=60)
+            await shop.pay()
+            await asyncio.to_thread(pair.pause_replication)
+            for request in (shop.plan, shop.plan_in_transaction):
+                with pytest.raises(GrainError, match="StorageUnavailableError"):
+                    await request()
+                await asyncio.to_thread(pair.primary.wait_for, "SELECT count(*) = 1 FROM dbgrains_reminders")
+
+            await asyncio.to_thread(pair.resume_replication)
+            await asyncio.to_thread(pair.catch_up)
+            assert await shop.plan_in_transaction() == await shop.plan()
 
 
 async def test_export_only_reads(pair, tmp_path):
