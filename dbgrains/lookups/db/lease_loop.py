@@ -192,6 +192,7 @@ class LeaseLoop:
             case DropAll(reason):  # data loss and an expired lease leave no proof of ownership
                 self._log.error("dropping all grains of the shard", reason=reason)
                 self._services.notify("grains dropped", reason)
+                self._services.notify(POSSIBLE_DATA_LOSS, "the database lost data or was replaced")
             case Lost(reason):  # the database permanently rejects this member ID
                 self._log.error("incarnation lost", reason=reason)
                 self._on_lost(reason)
