@@ -117,3 +117,11 @@ LookupGauge: TypeAlias = Literal["latency_s", "lease_left_s", "shard_states"]
 def gauge_of(lookup: object, name: LookupGauge) -> Any:
     """The current value of a measurement that `DbIdentityLookup` has. None for a lookup without it."""
     return getattr(lookup, name, None)
+
+
+def renewal_latency_of(lookup: object, provider: object) -> float | None:
+    """The duration of the last lease renewal. If the lookup has no leases, the member's registration is its lease."""
+    latency_s: float | None = gauge_of(lookup, "latency_s")
+    if latency_s is None:
+        latency_s = getattr(provider, "_renewal_latency_s", None)  # a custom provider has none
+    return latency_s

@@ -17,7 +17,7 @@ from dbgrains.activation.hosted_kind import HostedKind
 from dbgrains.api.cluster import Cluster
 from dbgrains.backends.redis.client.operations import OperationCounts
 from dbgrains.cluster.lifecycle import ClusterState
-from dbgrains.interfaces.capabilities import LookupGauge, capabilities_of, gauge_of, storage_of
+from dbgrains.interfaces.capabilities import capabilities_of, gauge_of, renewal_latency_of, storage_of
 from dbgrains.interfaces.plugins import StoredLookup
 from dbgrains.jobs.extension import Reminders
 from dbgrains.management.member.activity import longest_turns
@@ -184,21 +184,17 @@ def _mailboxes(cluster: Cluster) -> Iterable[Sample]:
     return [({}, sum(turn.waiting for turn in _longest(cluster)))]
 
 
-def _lookup(name: LookupGauge) -> Callable[[Cluster], Iterable[Sample]]:
-    """Return a reader for an attribute that only some lookups have."""
-
-    def read(cluster: Cluster) -> Iterable[Sample]:
-        value = None if cluster.is_client else gauge_of(cluster.lookup, name)
-        return [] if value is None else [({}, value)]
-
-    return read
+def _renewal_latency(cluster: Cluster) -> Iterable[Sample]:
+    latency_s = None if cluster.is_client else renewal_latency_of(cluster.lookup, cluster.provider)
+    return [] if latency_s is None else [({}, latency_s)]
 
 
 def _lease_left(cluster: Cluster) -> Iterable[Sample]:
     """With a lookup that is based on views, the member's registration is its lease."""
     node = cluster._node
     if node is None or node.registration is None or not node.uses_views:
-        return _lookup("lease_left_s")(cluster)
+        left_s = None if cluster.is_client else gauge_of(cluster.lookup, "lease_left_s")
+        return [] if left_s is None else [({}, left_s)]
     return [({}, max(0.0, node.registration.valid_until - node.registration.boottime()))]
 
 
@@ -452,7 +448,7 @@ METRICS: Final = (
         "dbgrains_storage_latency_seconds",
         Type.GAUGE,
         "Latency of the last lease renewal",
-        _lookup("latency_s"),
+        _renewal_latency,
         unit="s",
         alert="above a quarter of `LeaseConfig.storage_timeout_s`",
     ),

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from dbgrains.activation.activation import GrainCell
 from dbgrains.activation.turn import Turn
 from dbgrains.grains.reentrancy import TurnMode
-from dbgrains.interfaces.capabilities import gauge_of, trouble_of
+from dbgrains.interfaces.capabilities import renewal_latency_of, trouble_of
 from dbgrains.management.member.activation import awaited_by, last_awaited, turn_name, waiting_count
 from dbgrains.management.member.messages import KINDS_MAX, ROWS_MAX, ActivityReport, KindRow, TopicRow, TurnRow
 from dbgrains.version import __version__
@@ -65,7 +65,7 @@ def report_activity(
         members=len(node.members.members),
         unreachable=sorted(node.members.unreachable)[:UNREACHABLE_MAX],
         storage=storage_trouble(cluster),
-        storage_latency_s=gauge_of(cluster.lookup, "latency_s"),
+        storage_latency_s=renewal_latency_of(cluster.lookup, cluster.provider),
         figures=_figures(cluster),
         topics=_topics(cluster),
         outdated_kinds=node.plugin(Versioning).contracts.outdated_kinds()[:KINDS_MAX],

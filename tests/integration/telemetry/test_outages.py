@@ -283,3 +283,12 @@ async def test_redis_memory_is_metric(redis):
         await until(lambda: metric(cluster, "dbgrains_database_memory_ratio"), timeout=30)
 
         assert 0.6 < metric(cluster, "dbgrains_database_memory_ratio", database="redis") < 1
+
+
+@pytest.mark.thorough
+async def test_postgres_alone_reports_its_lease(postgres):
+    async with Cluster("shop", kinds=[Wallet], postgres=postgres.dsn) as shop:
+        await until_available(shop, "postgres", 1)
+
+        assert metric(shop, "dbgrains_lease_left_seconds") is not None
+        assert metric(shop, "dbgrains_storage_latency_seconds") > 0
