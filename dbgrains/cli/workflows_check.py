@@ -40,11 +40,13 @@ class _Report(msgspec.Struct):
     checked: int = 0
     partly_checked: int = 0
     failed: int = 0
+    unreadable: int = 0
     runs: list[Prediction] = []
     """Omits the runs that continue without a warning."""
 
     def add(self, prediction: Prediction) -> None:
         self.checked += prediction.outcome != "unreadable"
+        self.unreadable += prediction.outcome == "unreadable"
         self.partly_checked += prediction.partly_checked
         self.failed += prediction.outcome in ("blocks", "missing")
         if prediction.outcome != "continues" or prediction.warnings:
@@ -72,7 +74,7 @@ def check_runs(address: Address, source: str, *, as_json: bool) -> NoReturn:
         show_json(msgspec.to_builtins(report))
     else:
         _print(report)
-    sys.exit(EXIT_PROBLEM_FOUND if report.failed else EXIT_GOOD)
+    sys.exit(EXIT_PROBLEM_FOUND if report.failed or report.unreadable else EXIT_GOOD)
 
 
 async def _check_export(checker: RunChecker, path: Path) -> _Report:
@@ -113,6 +115,8 @@ def _print(report: _Report) -> None:
         )
     failed = f"{report.failed:,}" if report.failed else "none"
     say(f"Checked {counted(report.checked, 'unfinished run')}: {failed} would become blocked or have no workflow.")
+    if report.unreadable:
+        say("The check is incomplete. Repeat it, or the export, if a run kept changing; restore a damaged run.")
 
 
 def _print_runs(runs: Sequence[Prediction]) -> None:

@@ -4,8 +4,10 @@ import json
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from dbgrains import Cluster, ClusterConfig
+from dbgrains.backup.file_format import ExportWriter, Head, read_export
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess.support import commands
@@ -58,6 +60,22 @@ async def test_only_breaking_edit_fails_check(database, cli, tmp_path):
 
     await cli("export", "--out", after)
     assert sorted(before.read_text().splitlines()[:-1]) == sorted(after.read_text().splitlines()[:-1])
+
+
+@pytest.mark.parametrize("database", ["redis"], indirect=True)
+async def test_unreadable_run_fails_check(database, cli, tmp_path):
+    intact, damaged = tmp_path / "intact.jsonl", tmp_path / "damaged.jsonl"
+    async with Cluster("shop", kinds=[Order], config=ClusterConfig(request_timeout_s=60), **database) as cluster:
+        run = await run_in(cluster, "waiting")
+    await cli("export", "--out", intact)
+    with ExportWriter(damaged, Head(1, "shop")) as writer:
+        for grain in read_export(intact):
+            writer.write(replace(grain, maps={}))
+        writer.finish()
+
+    text = await cli("workflows", "--check", damaged, code=1)
+
+    assert f"1 run could not be read:\n  {run.id}" in text and "The check is incomplete" in text
 
 
 @pytest.mark.parametrize("database", ["redis"], indirect=True)
