@@ -13,8 +13,6 @@ UNUSED_TOOLS = ("mypy", "pyright", "ruff", "import-linter", "grpc-stubs", "types
 """Packages of the group `dev` that the matrix does not run. Some of them would rule out the lowest versions."""
 UNDECLARED_LIMITS = ("click<8.2", "httpx<0.28")
 """The lowest typer and Starlette's test client fail with newer versions of these, but do not declare it."""
-TESTED_INSTEAD = {"prometheus-client==0.19": "prometheus-client==0.20"}
-"""`MetricsServer` needs 0.20. The extra still allows 0.19, for applications that use only the collector."""
 
 
 def install(interpreter: str, version: str, *, lowest: bool) -> str:
@@ -37,8 +35,7 @@ def floors() -> list[str]:
     """Pin the dependencies and extras to their lower bounds, except for the tools in the extra `test`."""
     project = PYPROJECT["project"]
     extras = [requirements for name, requirements in project["optional-dependencies"].items() if name != "test"]
-    pins = [requirement.replace(">=", "==", 1) for requirement in chain(project["dependencies"], *extras)]
-    return [TESTED_INSTEAD.get(pin, pin) for pin in pins]
+    return [requirement.replace(">=", "==", 1) for requirement in chain(project["dependencies"], *extras)]
 
 
 def _run(*command: str) -> None:
