@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final
 
+from dbgrains.errors import ActorFailedError, RequestError, StorageUnavailableError
 from dbgrains.util.failure_text import text_of
 
 MEMORY_IS_FULL: Final = "its memory is full (OOM; raise maxmemory or free some)"
@@ -16,8 +17,13 @@ FREES_MEMORY: Final = ContextVar("dbgrains_frees_memory", default=False)
 
 
 def is_database_full(error: BaseException) -> bool:
-    """True if a full database has rejected a write. That write was not applied."""
-    return MEMORY_IS_FULL in text_of(error)
+    """True if a full database has rejected a write. That write was not applied.
+
+    The type matters too, because an application's error or a grain's identity may quote the message.
+    """
+    raised, text = (error.raised, error.text) if isinstance(error, ActorFailedError) else (type(error), text_of(error))
+    # `jobs/attempts` reports a failure of its own write as a plain RequestError.
+    return raised in (StorageUnavailableError, RequestError) and MEMORY_IS_FULL in text
 
 
 @contextmanager
