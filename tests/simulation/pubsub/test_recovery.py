@@ -191,7 +191,7 @@ def test_retry_reports_failure_before_crash(monkeypatch):
             await client.process.run(client.cluster.subscribe("kept", handler, guarantee="at_least_once"))
         await client.process.run(client.cluster.publisher().publish("kept", -1, wait_for="delivered"))
         await sim.sleep(5)
-        monkeypatch.setattr("dbgrains.pubsub.engine.persistent_log.SAVE_S", 1000.0)
+        monkeypatch.setattr("dbgrains.pubsub.engine.stored_cursors.SAVE_S", 1000.0)
         publish = client.cluster.publisher().publish_batch(
             "kept", range(7), wait_for="delivered", idempotency_key="k", timeout=100
         )

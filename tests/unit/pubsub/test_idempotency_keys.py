@@ -98,7 +98,7 @@ async def test_accepted_key_is_not_yet_delivered():
 
 
 async def test_recent_keys_are_deduplicated(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("dbgrains.pubsub.engine.persistent_log.KEYS_MAX", 5)
+    monkeypatch.setattr("dbgrains.pubsub.engine.publish_keys.KEYS_MAX", 5)
     async with keeping(config=QUICK) as cluster:
         publish = cluster.publisher().publish
         for number in range(1, 8):

@@ -14,7 +14,8 @@ from dbgrains.errors import (
     ConfigError,
     StorageCorruptError,
 )
-from dbgrains.pubsub.engine.persistent_log import SAVE_S, STORE_READERS_MAX
+from dbgrains.pubsub.engine.persistent_log import STORE_READERS_MAX
+from dbgrains.pubsub.engine.stored_cursors import SAVE_S
 from dbgrains.pubsub.rules import LOSSES_MAX
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.testing.cluster_fixture import MemorySite, Parts, cluster_of

@@ -104,7 +104,7 @@ async def test_takeover_stops_position_writes(caplog: pytest.LogCaptureFixture):
         await cluster.publisher().publish("kept", Number(0), wait_for="delivered")
         dispatcher = cluster.pubsub._runtime.dispatchers["kept"]
         await asyncio.sleep(0)
-        assert dispatcher.log._uncommitted
+        assert dispatcher.log.cursors._uncommitted
 
         dispatcher.log.close()
 

@@ -1,0 +1,131 @@
+"""StoredCursors: persists the subscribers' positions in a `PersistentLog`, and rewinds them after data loss.
+
+Changes are collected for `SAVE_S`, and then written together. `cursor_history` decides which cursors to rewind.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import TYPE_CHECKING, Final
+
+from dbgrains.errors import DbgrainsError, StorageUnavailableError
+from dbgrains.pubsub.engine.cursor_history import CursorHistory
+from dbgrains.pubsub.engine.cursors import NEW_PREFIX
+from dbgrains.pubsub.message_log import Changed
+from dbgrains.pubsub.rules import Position
+
+if TYPE_CHECKING:
+    from dbgrains.pubsub.engine.persistent_log import PersistentLog
+    from dbgrains.pubsub.runtime import TopicRuntime
+
+SAVE_S: Final = 0.1
+BEFORE_ALL: Final = Position(0, 0)
+
+
+class StoredCursors:
+    """`on_lost_writes` is called when the store lacks cursors that it has acknowledged, and must lead to `rewind`.
+    `at_least_once` returns the keys of the subscribers with that guarantee.
+    """
+
+    def __init__(
+        self,
+        log: PersistentLog,
+        runtime: TopicRuntime,
+        on_lost_writes: Callable[[], None],
+        at_least_once: Callable[[], Collection[str]],
+    ) -> None:
+        self._log, self._runtime = log, runtime
+        self._on_lost_writes, self._at_least_once = on_lost_writes, at_least_once
+        self._history = CursorHistory(runtime.system.now)
+        self.positions: Mapping[str, Position] = {}
+        """The cursors as they were stored when the log was opened."""
+        self.stored_until: dict[str, int] = {}
+        """The largest sequence number that the store may have for each cursor."""
+        self._uncommitted: dict[str, Position | None] = {}
+        self._saving = asyncio.Lock()
+
+    async def open(self, keys: Iterable[str]) -> None:
+        """Load the cursors. A subscriber without one starts at the end of the log."""
+        positions = await self._log.store.positions(self._log.topic)
+        if new := {key: Position(self._log.epoch, self._log.last) for key in keys if key not in positions}:
+            await self._log.store.move(self._log.topic, self._log.activation, new, self._log.keep_s)
+        self.positions = {**positions, **new}
+        self._history.confirm(self.positions, self._runtime.system.now())
+
+    def commit(self, key: str, position: Position | None) -> None:
+        if not self._uncommitted and not self._log.is_closed:
+            self._runtime.run(self._commit_later(), "positions")
+        self._uncommitted[key] = position
+
+    async def _commit_later(self) -> None:
+        await asyncio.sleep(SAVE_S)
+        await self.committed()
+
+    async def committed(self) -> None:
+        await asyncio.shield(self._runtime.run(self._save(), "positions"))
+
+    async def _save(self) -> None:
+        """Store the scheduled cursors, and retry until that succeeds or this activation ends.
+
+        `stored_until` is the furthest that each stored cursor may be. So it rises before the write, whose response may
+        be lost, and goes back only when the outcome is known.
+        """
+        async with self._saving:
+            positions, self._uncommitted = self._uncommitted, {}
+            numbers = {key: position.sequence for key, position in positions.items() if position is not None}
+            until = self.stored_until
+            attempts, started_at = 0, self._runtime.system.now()
+            while positions and not self._log.is_closed:
+                before = {key: until.get(key, 0) for key in numbers}
+                try:
+                    if not await self._may_overwrite_cursors():
+                        return
+                    if self._history.has_lost:  # keep the surviving cursors, in case this member dies before `rewind`
+                        ahead = positions.keys() - self._history.in_doubt(self._at_least_once())
+                        positions = self._corrections() | {key: positions[key] for key in ahead}
+                    until |= {key: max(number, before[key]) for key, number in numbers.items()}
+                    changed = await self._log.store.move(
+                        self._log.topic, self._log.activation, positions, self._log.keep_s
+                    )
+                except DbgrainsError as error:
+                    if isinstance(error, StorageUnavailableError) and not error.was_sent:
+                        until |= before
+                    self._history.doubt(positions)
+                    self._log.warn("positions of subscribers not stored", error)
+                    attempts += 1
+                    await self._log.backoff(attempts)
+                    continue
+                until |= numbers if changed is Changed.DONE else before
+                for key in positions.keys() - numbers.keys():
+                    until.pop(key, None)
+                if changed is Changed.DONE:
+                    self._history.confirm(positions, started_at)
+                else:
+                    self._log.replaced(changed)
+                return
+
+    async def _may_overwrite_cursors(self) -> bool:
+        """Record the stored cursors if a failover may have happened. False if the log was closed meanwhile."""
+        if self._history.needs_comparison and self._history.compare(await self._log.store.positions(self._log.topic)):
+            self._on_lost_writes()
+        return not self._log.is_closed
+
+    async def rewind(self) -> bool:
+        """Correct the stored cursors after data loss. Returns whether any needed it."""
+        async with self._saving:
+            if self._log.is_closed or self._log.is_lost:
+                return False
+            self._history.doubt(self._uncommitted)
+            self._history.doubt_recent()
+            self._history.compare(await self._log.store.positions(self._log.topic))
+            if positions := self._corrections():
+                await self._log.store.move(self._log.topic, self._log.activation, positions, self._log.keep_s)
+                return True
+        return False
+
+    def _corrections(self) -> dict[str, Position]:
+        """Rewound subscribers are marked as new, or their processes would skip the messages that they have had."""
+        at_least_once = self._at_least_once()
+        positions = self._history.corrections(at_least_once)
+        return positions | {NEW_PREFIX + key: BEFORE_ALL for key in positions if key in at_least_once}
