@@ -90,7 +90,7 @@ function membersTable(view) {
     ],
     ["version", (member) => member.version, { extra: true }],
   ];
-  if (view.has_actions) columns.push(["action", drainButton]);
+  if (view.has_actions) columns.push(["action", drainButton, { number: true }]);
   return expandableList("members", rows, (visible) => table(columns, visible));
 }
 

@@ -163,7 +163,9 @@ export function problemList(view) {
         h(
           "a",
           { href: "#/reminders" },
-          view.failed_reminders === 1 ? "1 reminder has" : `${number(view.failed_reminders)} reminders have`,
+          view.failed_reminders === 1
+            ? "1 job or reminder has"
+            : `${number(view.failed_reminders)} jobs or reminders have`,
           " failed permanently",
         ),
       ),

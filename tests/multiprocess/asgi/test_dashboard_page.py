@@ -19,7 +19,7 @@ from dbgrains.management.member.messages import ActivityReport, AwaitedRow, Even
 from dbgrains.model.topology import Member
 from dbgrains.reminders.messages import JobProblems, ReminderRow
 from tests.multiprocess.asgi.dashboard_server import Order, served
-from tests.support.browser import browser_page, needs_chromium
+from tests.support.browser import PHONE, PHONE_WIDTH, browser_page, needs_chromium
 from tests.support.waiting import until
 
 pytestmark = [
@@ -70,7 +70,7 @@ async def test_crashes_and_stalls_alarm_but_rejections_do_not():
         await expect(problems.first).to_have_text("vm BAZ9 failed 2 min ago: it does not answer")
         jam = "bank/nordea has been running charge for 500 ms; 14 are waiting for it, order/8 the longest: 8 min"
         await expect(problems).to_contain_text([jam])
-        await expect(problems).to_contain_text(["12 reminders have failed permanently"])
+        await expect(problems).to_contain_text(["12 jobs or reminders have failed permanently"])
         await expect(problems.filter(has_text="take")).to_have_count(0)
         await expect(page.locator("tbody tr").first).to_have_text(re.compile(r"^bank/nordea"))
 
@@ -219,13 +219,13 @@ async def test_pages_fit_phone_width():
         "reminders": {**msgspec.structs.asdict(RemindersView(rows, [])), "cluster": "shop", "has_actions": True,
                       "retry_command": "dbgrains reminders --retry-failed --cluster shop"},
     }  # fmt: skip
-    async with served(answers) as url, browser_page(viewport={"width": 390, "height": 800}, is_mobile=True) as page:
+    async with served(answers) as url, browser_page(**PHONE) as page:
         await page.goto(url)
         for link, text in (("Cluster", "All members"), ("Kinds", "Busiest"), ("Reminders", "Retry")):
             await page.get_by_role("navigation").get_by_role("link", name=link).click()
 
             await expect(page.get_by_role("main")).to_contain_text(text)
-            await expect(page.locator("html")).to_have_js_property("scrollWidth", 390)
+            await expect(page.locator("html")).to_have_js_property("scrollWidth", PHONE_WIDTH)
 
 
 async def test_topics_and_kinds_link_to_details():
