@@ -14,6 +14,9 @@ LABEL_HEIGHT, TITLE_HEIGHT, PANEL_HEIGHT = 22, 36, 96
 CHARACTER_WIDTH = 7.2
 """An upper estimate, because the font depends on the reader's system."""
 
+SPAN_COLOURS = ("#7189b0", "#c2a061")
+"""The colours alternate, so that adjacent spans are distinct."""
+
 
 class Span(NamedTuple):
     name: str
@@ -47,12 +50,15 @@ class Panel:
 
 def plot(title: str, length_s: float, spans: Sequence[Span], panels: Sequence[Panel]) -> str:
     scale = (RIGHT - LEFT) / length_s
-    bands = [(span.name, LEFT + span.start_s * scale, LEFT + span.end_s * scale) for span in spans]
+    bands = [
+        (span.name, LEFT + span.start_s * scale, LEFT + span.end_s * scale, colour)
+        for span, colour in zip(spans, itertools.cycle(SPAN_COLOURS))
+    ]
     shapes, bottom = _labels(bands)
     for panel in panels:
         top = bottom + TITLE_HEIGHT
         bottom = top + PANEL_HEIGHT
-        shapes += [_bar(left, right, top, PANEL_HEIGHT, "#e9edf3") for _, left, right in bands]
+        shapes += [_bar(left, right, top, PANEL_HEIGHT, f"{colour}24") for _, left, right, colour in bands]
         shapes += [*_heading(panel, top - 10), *_lines(panel, bottom)]
     step = _round_up(length_s / 60 / 12)
     for number in range(int(length_s / 60 / step) + 1):
@@ -65,17 +71,17 @@ def plot(title: str, length_s: float, spans: Sequence[Span], panels: Sequence[Pa
     )
 
 
-def _labels(bands: Sequence[tuple[str, float, float]]) -> tuple[list[str], int]:
+def _labels(bands: Sequence[tuple[str, float, float, str]]) -> tuple[list[str], int]:
     """Put each name in the first row where it overlaps no other. Return the shapes and their total height."""
     shapes, row_ends = [], {}
-    for name, left, right in bands:
+    for name, left, right, colour in bands:
         width = len(name) * CHARACTER_WIDTH
         start = min(left, RIGHT - width)
         row = next(row for row in itertools.count() if row_ends.get(row, 0) < start)
         row_ends[row] = max(start + width, right)
         y = (row + 1) * LABEL_HEIGHT
         shapes.append(_text(left, y, name) if start == left else _text(RIGHT, y, name, "end"))
-        shapes.append(_bar(left, right, y + 4, 3, "#8794a7"))
+        shapes.append(_bar(left, right, y + 4, 3, colour))
     return shapes, len(row_ends) * LABEL_HEIGHT + 4
 
 
@@ -116,7 +122,7 @@ def _round_up(value: float) -> float:
 
 
 def _bar(left: float, right: float, top: float, height: float, colour: str) -> str:
-    width = max(right - left - 2, 2)  # leaves a gap between adjacent spans
+    width = max(right - left, 2)
     return f'<rect x="{left:.0f}" y="{top}" width="{width:.0f}" height="{height}" fill="{colour}"/>'
 
 
