@@ -1,7 +1,7 @@
 # Long runs, included by the Makefile. `make long` lists them; `make long NAME=chaos` and `make chaos` start one.
 
 LONG_RUNS := bench-page chaos collector compose-test deposits fuzz matrix mutants orders packages peers proof registries \
-    reminders rolling sim soak states twins workflows
+    rehearsal reminders rolling sim soak states twins workflows
 PEERS ?= remote_peers durable_http workflows steady_state outbox
 PEERS_ENV ?= .matrix/peers
 OPTIMIZED := .matrix/optimized
@@ -63,6 +63,9 @@ proof: $(VENV)/.dev  ## check call histories under random faults for linearizabi
 
 registries: $(VENV)/.dev  ## test providers on real Consul and Kubernetes servers; ARGS="test consul", storm, times or costs
 	$(BIN)/python -m tests.registries $(if $(ARGS),$(ARGS),test)
+
+rehearsal: $(VENV)/.dev  ## take the bank from 0.4.0 through a year's events, and audit it; ARGS="--store redis --size 10000"
+	@$(BIN)/python -m tests.chaos.rehearsal $(ARGS)
 
 reminders: $(VENV)/.dev  ## run 100,000 reminders through a killed member, a Redis outage and a shutdown; ARGS="--count 1000"
 	$(BIN)/python -m tests.multiprocess.reminders.campaign $(ARGS)

@@ -75,8 +75,8 @@ def kinds():
     return [Account.kind(keep_keys=RETENTION), Ledger, Sale]
 
 
-def topics() -> Topics:
-    return Topics(keep={"entries/*": RETENTION})
+def topics(**others: timedelta) -> Topics:
+    return Topics(keep={"entries/*": RETENTION, **others})
 
 
 def account_of(number: int) -> str:
@@ -127,6 +127,9 @@ class Customers(Sales):
         """Change every account of a staging bank. Production's audit fails if it gets any of this money."""
         await self._each(range(PLAY_MONEY, PLAY_MONEY + ACCOUNTS), self._deposit)
 
+    async def entries(self) -> list[Entry]:
+        return [entry for number in range(ACCOUNTS) for entry in await self._retried(self._account(number).read)]
+
     async def check(self, timeout_s: float) -> list[str]:
         """Return the violations that remain when jobs, runs and messages have made no progress for `timeout_s`."""
         await self._each([cents - 1 for cents in self._audit.deposits], self._deposit)  # the grains have moved since
@@ -134,10 +137,9 @@ class Customers(Sales):
         fewest, deadline = math.inf, math.inf
         while True:
             await self._each([cents - 1 for cents in self._audit.unfinished_sales()], self._read_sale)
-            balances, entries, ledger = {}, [], []
+            balances, entries, ledger = {}, await self.entries(), []
             for number in range(ACCOUNTS):
                 balances[account_of(number)] = await self._retried(self._account(number).get)
-                entries += await self._retried(self._account(number).read)
                 ledger += await self._retried(self._ledger(number).read)
             violations = self._audit.violations(balances, entries, ledger=ledger)
             if len(violations) < fewest:

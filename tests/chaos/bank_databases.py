@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import shutil
 import tempfile
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -55,7 +56,9 @@ class BankRedis(SentinelServers):
     def copy(self) -> Iterator[str]:
         """Yield the URL of a server that has loaded a snapshot, and has a replica to confirm its writes."""
         primary = self.primary()
-        primary.reply_to("SAVE")
+        primary.reply_to("BGSAVE")  # SAVE would block a large database until the Sentinels replace it
+        while "rdb_bgsave_in_progress:1" in primary.reply_to("INFO", "persistence"):
+            time.sleep(0.05)
         with tempfile.TemporaryDirectory(prefix="dbgrains-copy-") as folder:
             shutil.copy(Path(primary.reply_to("CONFIG", "GET", "dir")[1], "dump.rdb"), folder)
             with (

@@ -24,6 +24,9 @@ from tests.chaos.member import POSTGRES_ALONE, WITH_THE_LOOKUP, parser, serve
 PAUSE_S = 1.0
 """The mean time between the requests of one customer."""
 
+DATABASES = {"Redis": (BankRedis, WITH_THE_LOOKUP), "PostgreSQL": (BankPostgres, POSTGRES_ALONE)}
+"""The servers of each store, and its value of `--accounts`."""
+
 
 class BankDeployment(Deployment):
     """The customers are in this process."""
@@ -34,7 +37,7 @@ class BankDeployment(Deployment):
         self.identities = [bank.account_of(number) for number in range(bank.ACCOUNTS)]
         client = cluster_of(parser().parse_args(self.arguments("client")), client=True)
         self.client = await self._stack.enter_async_context(client)
-        self.customers = bank.Customers(client, random.Random(self._seed), pause_s=PAUSE_S)
+        self.customers = bank.Customers(client, random.Random(self._seed), pause_s=self.pause_s)
         self._load = asyncio.create_task(self.customers.run())
         self._stack.callback(self._load.cancel)
 
@@ -44,7 +47,9 @@ class BankDeployment(Deployment):
         arguments = [*self.arguments("staging"), "--redis", url, "--provider", url]
         async with (
             cluster_of(parser().parse_args(arguments), client=True) as client,
-            await MemberProcess.start(self.member_module, *arguments, ready_timeout_s=STARTING_S),
+            await MemberProcess.start(
+                self.member_module, *arguments, environment=self.environment, ready_timeout_s=STARTING_S
+            ),
         ):
             yield client
 
@@ -61,23 +66,24 @@ class BankDeployment(Deployment):
 @asynccontextmanager
 async def a_bank(store: str, *, lease: str, seed: int) -> AsyncIterator[BankDeployment]:
     async with AsyncExitStack() as stack:
-        database, accounts = (BankRedis, WITH_THE_LOOKUP) if store == "Redis" else (BankPostgres, POSTGRES_ALONE)
+        database, accounts = DATABASES[store]
         servers = stack.enter_context(database())
         deployment = BankDeployment(
             servers.url, redis_ports=servers.ports, lease=lease, accounts=accounts, seed=seed, nodes=NODES[:3]
         )
-        deployment.servers = servers
+        deployment.servers, deployment.pause_s = servers, PAUSE_S
         stack.callback(shutil.rmtree, deployment.folder, ignore_errors=True)
         yield await stack.enter_async_context(deployment)
 
 
-def cluster_of(options: argparse.Namespace, *, client: bool = False) -> Cluster:
+def cluster_of(options: argparse.Namespace, *, client: bool = False, application=bank) -> Cluster:
+    """`application` is a module with `kinds` and `topics`."""
     replicated = {"redis": options.redis, "durability": "replicated"}
     return Cluster(
         options.cluster,
         **({"postgres": options.provider} if options.accounts == POSTGRES_ALONE else replicated),
-        kinds=bank.kinds(),
-        extensions=[bank.topics()],
+        kinds=application.kinds(),
+        extensions=[application.topics()],
         remote=RemoteConfig(host=options.host, port=options.port, advertised_port=options.advertised or None),
         config=ClusterConfig(
             node_name=options.node,

@@ -108,12 +108,14 @@ class Deployment:
         letters = "pa" if accounts else "pn" if lookup == DATABASE else "pp"
         self.identities = [f"{letters[number % 2]}{number}" for number in range(identities)]
         self.pause_s = PAUSE_S
+        self.environment: dict[str, str] = {}
+        """Additional variables for the members that start from now on."""
         self.minutes = 1.0
         """The duration of open-ended experiments."""
         self.authority = trustme.CA() if tls else None
         """Of the members' certificates, where they speak TLS."""
         self.doors: dict[str, Proxy] = {}
-        """By which each member is reached, where they speak TLS or have accounts."""
+        """By which each member is reached, where they speak TLS, or have accounts and `redis_ports`."""
         self._ports: dict[str, int] = {}
         self._incarnations: dict[str, str] = {}
         self._strayed: Counter[str] = Counter()
@@ -134,7 +136,7 @@ class Deployment:
                 write_certificates(self.certificates, self.authority)
             for node in self.nodes:
                 self._ports[node] = free_port()
-                if self.authority is not None or self._accounts:
+                if self.authority is not None or (self._accounts and self._redis_ports):
                     self.doors[node] = await self._stack.enter_async_context(Proxy(self._ports[node]))
                 if self._redis_ports:
                     self.redis[node] = await self._stack.enter_async_context(Proxy(*self._redis_ports))
@@ -172,6 +174,7 @@ class Deployment:
             *self.arguments(node),
             "--port", str(self._ports[node]),
             "--advertised", str(self.doors[node].port if node in self.doors else 0),
+            environment=self.environment,
             launcher=self._network.launcher(node) if self._network else (),
             ready_timeout_s=STARTING_S,
         )  # fmt: skip

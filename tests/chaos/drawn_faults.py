@@ -276,5 +276,9 @@ _OF_CONNECTIONS = (
     Fault("database connections are reset", partial(_connections_reset, _to_database), is_of_database=True),
     Fault("replies of the database are lost", partial(_replies_lost, _to_database), is_of_database=True),
 )
-BANK_REDIS_FAULTS = (*_OF_CONNECTIONS, FAILING_OVER[0])
-BANK_POSTGRES_FAULTS = (*_OF_CONNECTIONS, Fault("PostgreSQL fails over", _postgres_failed_over, is_of_database=True))
+BANK_FAILOVERS = {
+    "Redis": FAILING_OVER[0],
+    "PostgreSQL": Fault("PostgreSQL fails over", _postgres_failed_over, is_of_database=True),
+}
+BANK_REDIS_FAULTS = (*_OF_CONNECTIONS, BANK_FAILOVERS["Redis"])
+BANK_POSTGRES_FAULTS = (*_OF_CONNECTIONS, BANK_FAILOVERS["PostgreSQL"])

@@ -9,7 +9,7 @@ import asyncio
 import random
 from contextlib import ExitStack
 
-from tests.chaos.bank import Customers
+from tests.chaos.bank import PLAY_MONEY, Customers
 from tests.chaos.bank_deployment import BankDeployment
 from tests.chaos.drawn_faults import Fault
 
@@ -31,10 +31,13 @@ async def _staging_started(deployment: BankDeployment, draw: random.Random) -> s
     try:
         url = await asyncio.to_thread(stack.enter_context, deployment.servers.copy())
         async with deployment.staging(url) as client:
-            await Customers(client, draw, pause_s=0).deposit_play_money()
+            testers = Customers(client, draw, pause_s=0)
+            await testers.deposit_play_money()
+            copied = sum(entry.cents < PLAY_MONEY for entry in await testers.entries())
     finally:
         await asyncio.to_thread(stack.close)
-    return ""
+    assert copied, "staging has none of production's entries"
+    return f"it has {copied:,} of production's entries"
 
 
 LAGGING_REPLICA = Fault("a lagging replica is promoted", _lagging_replica_promoted, is_of_database=True)

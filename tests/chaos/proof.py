@@ -284,14 +284,20 @@ def _said_by(*command: str) -> str:
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
 
 
-def _about(options: argparse.Namespace) -> dict[str, str]:
+def about_run(target: str, seed: int) -> dict[str, str]:
+    """The facts with which a reader can repeat this run of a make target."""
     arguments = shlex.join(sys.argv[1:])
     return {
-        "command": f'make proof ARGS="{arguments}"' if arguments else "make proof",
-        "seed": str(options.seed),
+        "command": f'make {target} ARGS="{arguments}"' if arguments else f"make {target}",
+        "seed": str(seed),
         "commit": _said_by("git", "log", "-1", "--format=%h of %as"),
         "Python": sys.version.split()[0],
         "processors": str(os.cpu_count()),
+    }
+
+
+def _about(options: argparse.Namespace) -> dict[str, str]:
+    return about_run("proof", options.seed) | {
         "porcupine": "1.3.1" if shutil.which("go") else "not run: there is no Go here",
         "clock of Redis": "set by libfaketime" if CLOCK_LIBRARIES else "not set: libfaketime is not installed",
     }
