@@ -165,3 +165,22 @@ async def test_lost_tail_numbers_are_not_reused():
         await cluster.publisher().publish("kept", Number(3), wait_for="delivered")
 
         assert collector.messages == [Number(1), Number(2), Number(3)]
+
+
+async def test_append_that_outlasts_a_restart_is_retried(monkeypatch: pytest.MonkeyPatch):
+    store = MemorySubscriberStore()
+    async with keeping(store) as cluster:
+        append, dispatchers = store.log.append, cluster.pubsub._runtime.dispatchers
+
+        async def append_after_restart(*batch: Any) -> Changed:
+            monkeypatch.undo()
+            old = dispatchers["kept"]
+            old.log._request_restart()  # as after a failover
+            await until(lambda: dispatchers.get("kept", old) is not old)
+            return await append(*batch)
+
+        monkeypatch.setattr(store.log, "append", append_after_restart)
+        published = await cluster.publisher().publish("kept", Number(7))
+
+        assert published.sequence == 1
+        assert [message.value for message in await numbers(cluster, "kept", 1, start="first")] == [Number(7)]
