@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import NamedTuple
 
-from dbgrains import Cluster, RequestError
+from dbgrains import Cluster, Outcome, RequestError
 from tests.chaos.rehearsal.savings import Saver
 from tests.multiprocess.workflows.order_load import ATTEMPTS
 
@@ -45,7 +45,7 @@ class Cohorts:
 
 
 class Savers:
-    """Sends one kind of request for many savers. Every request is idempotent, and is retried."""
+    """Sends one kind of request for many savers. Each is idempotent, and is retried unless its error is final."""
 
     def __init__(self, cluster: Cluster, *, concurrency: int) -> None:
         self._cluster, self._concurrency = cluster, concurrency
@@ -96,6 +96,8 @@ class Savers:
             try:
                 return await request(saver)
             except RequestError as error:
+                if not error.retryable and error.outcome is not Outcome.MAY_HAVE_RUN:
+                    raise
                 self.errors.append(repr(error))
             await asyncio.sleep(0.2)
         return await request(saver)

@@ -120,10 +120,11 @@ class Year:
         return f"{blocked:,} blocked loans finished automatically, and {failed:,} failed ones after one command."
 
     async def _midnight(self) -> str:
-        due = len(self._cohorts.interest)
+        due, midnight = len(self._cohorts.interest), self._production.midnight
+        late_s = time.time() - midnight
         await self._settled(Saver.interest, {"done": due})
-        seconds = time.time() - self._production.midnight
-        return f"{due:,} runs of {PREVIOUS} were due at one instant, and finished within {seconds:.0f} s."
+        overlap = f" They were due {late_s:.0f} s before the rollback had ended." if late_s > 1 else ""
+        return f"{due:,} runs of {PREVIOUS} were due at one instant, and all finished.{overlap}"
 
     async def _failover(self) -> str:
         production, old, new = self._production, self._cohorts.old_loans.failover, self._cohorts.new_loans.failover
