@@ -11,4 +11,4 @@ async def test_smallest_rehearsal_is_exact(seed, tmp_path):
     report = await rehearse("Redis", size=SIZE_STEP, seed=seed, logs=tmp_path)
 
     assert report.violations == []
-    assert report.audited.endswith("100 savers with 86 runs and 71 keys")
+    assert report.audited.endswith("700 savers with 258 runs and 243 keys")

@@ -67,7 +67,7 @@ async def rehearse(store: str, *, size: int, seed: int, logs: Path) -> Rehearsal
 def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--store", choices=BANKS, help="only this database (default: one after the other)")
-    parser.add_argument("--size", type=int, default=100_000, help="stored runs and grains, half of each")
+    parser.add_argument("--size", type=int, default=100_000, help="stored runs (30%%) and grains (70%%)")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--folder", type=Path, default=Path("build/rehearsal"))
     options = parser.parse_args()

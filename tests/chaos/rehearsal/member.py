@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import shlex
 import sys
@@ -56,7 +57,7 @@ def main() -> int:
 
     async def until(cluster: Cluster) -> None:
         announce(member_id=cluster.system.id, package=dbgrains.__file__, code=savings.CODE)
-        savers = Savers(cluster, concurrency=128)
+        savers = Savers(cluster, concurrency=64)
         if options.store == "lasting":
             await _store_lasting_data(savers, Cohorts(options.size))
         elif options.store == "timed":
@@ -64,6 +65,8 @@ def main() -> int:
         else:
             await parent_gone()
 
+    if options.store:
+        gc.set_threshold(10_000, 10, 10**9)  # no full collections, which can outlast the lease of so busy a member
     _log_to(Path(os.environ["REHEARSAL_LOGS"], f"{options.node}.log"))
     return run(cluster_of(options, application=savings), until=until)
 

@@ -10,7 +10,7 @@ from dbgrains import Cluster, Outcome, RequestError
 from tests.chaos.rehearsal.savings import Saver
 from tests.multiprocess.workflows.order_load import ATTEMPTS
 
-SIZE_STEP = 200
+SIZE_STEP = 1000
 """With a multiple of this size, every cohort has the same share."""
 
 TIMEOUT_S = 30.0
@@ -28,20 +28,21 @@ class Loans(NamedTuple):
 
 
 class Cohorts:
-    """The savers' numbers. 0.4.0 stores one grain and one run for each saver, which makes `size` in all."""
+    """The savers' numbers. 0.4.0 stores a grain for each saver, and a run for the first ones: `size` in all."""
 
     def __init__(self, size: int) -> None:
-        self.everyone = range(size // 2)
-        self.interest = self._percent(0, 40)
-        self.welcome = self._percent(40, 70)
+        self.everyone = range(size * 7 // 10)
+        self._runs = size - len(self.everyone)
+        self.interest = self._percent(0, 50)
+        self.welcome = self._percent(50, 70)
         self.statements = {"old": self._percent(70, 90), "new": self._percent(70, 72), "live": self._percent(71, 73)}
         """By their key. 0.4.0 stores the old ones, and only the live ones outlast the rehearsal."""
         self.old_loans = Loans(*(self._percent(first, first + 2) for first in range(90, 100, 2)))
-        self.new_loans = Loans(range(0), *(self._percent(first, first + 1) for first in range(40, 44)))
+        self.new_loans = Loans(range(0), *(self._percent(first, first + 1) for first in range(50, 54)))
         """These start on the edited code."""
 
     def _percent(self, first: int, until: int) -> range:
-        return range(len(self.everyone) * first // 100, len(self.everyone) * until // 100)
+        return range(self._runs * first // 100, self._runs * until // 100)
 
 
 class Savers:

@@ -74,7 +74,7 @@ class Saver(Grain):
 
 
 def kinds():
-    return [*bank.kinds(), Saver.kind(keep_keys=RETENTION, idle_timeout_s=20)]
+    return [*bank.kinds(), Saver.kind(keep_keys=RETENTION, idle_timeout_s=10)]
 
 
 def topics() -> Topics:

@@ -120,11 +120,10 @@ class Year:
         return f"{blocked:,} blocked loans finished automatically, and {failed:,} failed ones after one command."
 
     async def _midnight(self) -> str:
-        due, midnight = len(self._cohorts.interest), self._production.midnight
-        late_s = time.time() - midnight
+        due = len(self._cohorts.interest)
+        self._report.events[-1].began -= time.time() - self._production.midnight  # it does not wait for other events
         await self._settled(Saver.interest, {"done": due})
-        overlap = f" They were due {late_s:.0f} s before the rollback had ended." if late_s > 1 else ""
-        return f"{due:,} runs of {PREVIOUS} were due at one instant, and all finished.{overlap}"
+        return f"{due:,} runs of {PREVIOUS} were due at one instant, and all finished."
 
     async def _failover(self) -> str:
         production, old, new = self._production, self._cohorts.old_loans.failover, self._cohorts.new_loans.failover
