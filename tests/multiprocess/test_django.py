@@ -27,17 +27,12 @@ SETTINGS = """
 SECRET_KEY = "test"
 ALLOWED_HOSTS = ["127.0.0.1"]
 ROOT_URLCONF = "mysite.urls"
-INSTALLED_APPS = ["shop"]
+INSTALLED_APPS = []
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 DATABASES = dict(default=dict(ENGINE="django.db.backends.postgresql", NAME="shop", USER="postgres", HOST={host!r}))
-DBGRAINS = dict(name="shop", client=True)
 """
 
-URLS = """
-from django.urls import path
-from shop import views
-urlpatterns = [path("orders/<number>", views.order)]
-"""
+URLS = "from django.urls import path\nurlpatterns = []\n"
 
 WSGI = "from django.core.wsgi import get_wsgi_application\napplication = get_wsgi_application()"
 
