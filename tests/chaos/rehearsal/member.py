@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import gc
 import os
 import shlex
 import sys
+from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 
@@ -65,10 +65,11 @@ def main() -> int:
         else:
             await parent_gone()
 
-    if options.store:
-        gc.set_threshold(10_000, 10, 10**9)  # no full collections, which can outlast the lease of so busy a member
     _log_to(Path(os.environ["REHEARSAL_LOGS"], f"{options.node}.log"))
-    return run(cluster_of(options, application=savings), until=until)
+    member = cluster_of(options, application=savings)
+    if options.store:  # at this rate of runs, 0.4.0 can stall for longer than its lease
+        member.config = replace(member.config, hard_fence="off")
+    return run(member, until=until)
 
 
 if __name__ == "__main__":

@@ -40,8 +40,8 @@ class Production(BankDeployment):
         began = time.time()
         await self._store("lasting", size)
         lasting_s = time.time() - began
-        self.midnight = time.time() + 60 + 1.7 * lasting_s
-        self.retention_s = 90 + 1.6 * lasting_s
+        self.midnight = time.time() + 60 + 2.4 * lasting_s
+        self.retention_s = 90 + 1.8 * lasting_s
         self.environment["REHEARSAL_RETENTION_S"] = str(self.retention_s)
         await self._store("timed", size)
 
