@@ -23,8 +23,8 @@ def log_new_state(summary: LogSummary, run: RunName, record: Record, error: Base
         # The summary passes a new bug to error trackers, and logs a repeated or deliberate failure as a warning.
         event = "workflow blocked" if record.state == "blocked" else "workflow failed"
         summary.failure(event, {"run": run.id}, error, kind=run.kind)
-    elif record.state == "blocked":
-        log.error("workflow blocked", run=run.id, problem=record.problem)
+    elif record.state == "blocked":  # one faulty deployment can block every run of a workflow
+        summary.error("workflow blocked", {"run": run.id, "problem": record.problem}, kind=run.kind)
     elif record.state == "paused":
         log.error("workflow paused, because it keeps losing its member", run=run.id, losses=record.losses)
     elif record.ending is not None and record.ending.state == "failed":

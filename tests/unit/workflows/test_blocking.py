@@ -56,6 +56,24 @@ async def test_renamed_step_blocks_until_reverted(cluster: Cluster) -> None:
     assert (await run.result(), effects) == (None, ["charge"])
 
 
+async def test_blocked_runs_share_log_lines(cluster, caplog, monkeypatch):
+    monkeypatch.setattr("dbgrains.util.log_summary.INTERVAL_MIN_S", 3600)
+    runs = [await start(cluster, charge_and_wait("charge")) for _ in range(3)]
+    for run in runs:
+        await reaches(run, "waiting")
+    await evict(cluster)
+
+    deployed["script"] = charge_and_wait("pay")
+    for run in runs:
+        await run.signal("go")
+        await reaches(run, "blocked")
+    cluster.system.summary.close()
+
+    first, others = [one.message for one in caplog.records if "workflow blocked" in one.message]
+    assert runs[0].id in first
+    assert "more=2" in others
+
+
 async def test_patch_applies_only_to_new_runs(cluster: Cluster) -> None:
     old = await start(cluster, charge_and_wait("charge"))
     await reaches(old, "waiting")
