@@ -41,7 +41,7 @@ class WorkflowTask(asyncio.Task[Any]):
     """A task whose hash is its number, so that the sets of `asyncio.wait` and `TaskGroup` have a repeatable order."""
 
     def __init__(self, loop: WorkflowLoop, number: int, work: Coroutine[Any, Any, Any], **options: Any) -> None:
-        self._workflow_loop, self._number = loop, number
+        self._workflow_loop = loop
         self._held = 0
         """The cancellations that `cancelling` counts, but that asyncio has not seen."""
         self._postponed: list[int] = []
@@ -52,10 +52,14 @@ class WorkflowTask(asyncio.Task[Any]):
             inherited, self._inherited_error = here, creator.handled_error()
         self.shields: TaskShields = TaskShields(inherited)
         _, self.place = place_of_caller()
+        # asyncio adds each new task to a global WeakSet. All runs have the same numbers, which would collide there, so
+        # that each task would cost as much as all runs in memory. A weak reference caches the first hash that it gets.
+        self._hash = object.__hash__(self)
         super().__init__(work, loop=loop._as_asyncio, **options)
+        self._hash = number
 
     def __hash__(self) -> int:
-        return self._number
+        return self._hash
 
     # --- only for the current task --------------------------------------------------------------------------
 
