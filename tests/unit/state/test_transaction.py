@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import gc
 import inspect
 import itertools
+import weakref
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -164,6 +166,24 @@ def warnings_in(logs):
 
 
 # --- commit and rollback ----------------------------------------------------------------------------------
+
+
+@in_virtual_time
+async def test_transaction_is_freed_without_gc(bank):
+    blocks = []
+
+    async def add(self):
+        async with transaction(self) as block:
+            self.count.value += 1
+            blocks.append(weakref.ref(block))
+
+    gc.disable()
+    try:
+        await bank.run(add)
+        await bank.run(add)  # a worker refers to its latest call
+        assert blocks[0]() is None
+    finally:
+        gc.enable()
 
 
 @in_virtual_time
