@@ -24,10 +24,10 @@ from tests.chaos.bank_deployment import DATABASES
 from tests.chaos.member import now
 from tests.chaos.proof import BANKS, about_run
 from tests.chaos.rehearsal.production import Production
+from tests.chaos.rehearsal.report import Rehearsal, write_report
+from tests.chaos.rehearsal.sampler import sampling
 from tests.chaos.rehearsal.savers import SIZE_STEP, Cohorts
 from tests.chaos.rehearsal.year import Year
-from tests.chaos.rehearsal_report import Rehearsal, write_report
-from tests.chaos.sampler import sampling
 from tests.released.packages import PREVIOUS
 from tests.support.progress import say
 
@@ -37,7 +37,7 @@ BASELINE_S = 10.0
 VIOLATIONS_PRINTED = 20
 
 
-async def rehearse(store: str, *, size: int, seed: int, logs: Path) -> Rehearsal:
+async def rehearse(store: str, *, size: int, seed: int, slowdown: float, logs: Path) -> Rehearsal:
     logs.mkdir(parents=True, exist_ok=True)
     for earlier in logs.glob("*.log"):
         earlier.unlink()
@@ -46,7 +46,7 @@ async def rehearse(store: str, *, size: int, seed: int, logs: Path) -> Rehearsal
         production = Production(store, stack.enter_context(database()), seed=seed, logs=logs)
         stack.callback(shutil.rmtree, production.folder, ignore_errors=True)
         say(f"{store}: {PREVIOUS} is storing {size:,} runs and grains")
-        await production.fill(size)
+        await production.fill(size, slowdown=slowdown)
         await stack.enter_async_context(production)
         samples = await stack.enter_async_context(sampling(production))
         report = Rehearsal(store, now(), calls=production.calls(), samples=samples)
@@ -68,6 +68,9 @@ def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--store", choices=BANKS, help="only this database (default: one after the other)")
     parser.add_argument("--size", type=int, default=100_000, help="stored runs (30%%) and grains (70%%)")
+    parser.add_argument(
+        "--slowdown", type=float, default=1.5, help="allow for a machine this many times slower than idle"
+    )
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--folder", type=Path, default=Path("build/rehearsal"))
     options = parser.parse_args()
@@ -84,8 +87,10 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # the servers must end with this process
     about, reports = about_run("rehearsal", options.seed), list[Rehearsal]()
     for name in [options.store] if options.store else BANKS:
-        logs = options.folder / name
-        report = asyncio.run(rehearse(BANKS[name].store, size=options.size, seed=options.seed, logs=logs))
+        store, logs = BANKS[name].store, options.folder / name
+        report = asyncio.run(
+            rehearse(store, size=options.size, seed=options.seed, slowdown=options.slowdown, logs=logs)
+        )
         for violation in report.violations[:VIOLATIONS_PRINTED]:
             say(f"  {violation}")
         say(f"  WRONG: {len(report.violations):,} violations" if report.violations else f"  exact: {report.audited}")

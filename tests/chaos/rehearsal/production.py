@@ -30,16 +30,16 @@ class Production(BankDeployment):
         """The timestamp at which interest is due."""
         self.retention_s = 0.0
 
-    async def fill(self, size: int) -> None:
+    async def fill(self, size: int, *, slowdown: float) -> None:
         """Let a lone member of the previous release store the savers' data, by ordinary calls.
 
         Timers and expiry times are fixed when they are stored, and no clock is faked. So the data without them comes
-        first, and its duration predicts when this machine will reach midnight and the expiry. If the machine slows
-        down later, these two overlap with earlier events.
+        first, and its duration predicts when this machine will reach midnight and the expiry. A machine that is
+        idle now may be busy later, so that duration counts as at least `slowdown` times its CPU time.
         """
-        began = time.time()
+        began, cpu_before_s = time.time(), os.times().children_user
         await self._store("lasting", size)
-        lasting_s = time.time() - began
+        lasting_s = max(time.time() - began, slowdown * (os.times().children_user - cpu_before_s))
         self.midnight = time.time() + 60 + 2.4 * lasting_s
         self.retention_s = 90 + 1.8 * lasting_s
         self.environment["REHEARSAL_RETENTION_S"] = str(self.retention_s)

@@ -18,14 +18,15 @@ from tests.chaos.member import now
 from tests.chaos.proof import SETTLED_S
 from tests.chaos.rehearsal.audit import SavingsAudit
 from tests.chaos.rehearsal.production import Production
+from tests.chaos.rehearsal.report import Event, Rehearsal
 from tests.chaos.rehearsal.savers import Cohorts, Savers
 from tests.chaos.rehearsal.savings import Saver
 from tests.chaos.rehearsal.stored import stored_in
-from tests.chaos.rehearsal_report import Event, Rehearsal
 from tests.released.packages import PREVIOUS
 from tests.support.progress import say
 
 CHECK = "workflows --check saver.loan --json"
+TOO_SLOW = "stored data was due or gone before the upgrade had ended. On a busy machine, raise --slowdown"
 
 
 class Year:
@@ -81,11 +82,11 @@ class Year:
         await asyncio.gather(self._production.deploy("original"), self._approve(loans))
 
         # The later events prove nothing about old data unless the previous release has left it to the checkout.
-        assert await self._count(Saver.interest, "waiting") == len(cohorts.interest), "midnight came too early"
-        assert await self._count(Saver.statement, "done") == len(statements), "runs expired too early"
-        assert await asyncio.to_thread(stored.message_count, "notices") == len(statements), "messages expired too early"
+        assert await self._count(Saver.interest, "waiting") == len(cohorts.interest), TOO_SLOW
+        assert await self._count(Saver.statement, "done") == len(statements), TOO_SLOW
+        assert await asyncio.to_thread(stored.message_count, "notices") == len(statements), TOO_SLOW
         keys = await asyncio.to_thread(stored.key_counts, "saver")
-        assert all(str(number) in keys for number in statements), "keys expired too early"
+        assert all(str(number) in keys for number in statements), TOO_SLOW
 
         await self._savers.store_expiring_data(cohorts.statements["new"], "new")
         self._last_expiry = time.time() + self._production.retention_s

@@ -6,7 +6,7 @@ import pytest
 
 from dbgrains.testing.postgres_server import binaries
 from tests.chaos.bank_deployment import a_bank
-from tests.chaos.sampler import sampling
+from tests.chaos.rehearsal.sampler import sampling
 from tests.support.waiting import until
 
 needs_postgres = pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")

@@ -13,8 +13,8 @@ import msgspec
 
 from tests.chaos.judge import Call
 from tests.chaos.page import COLOURS, document, table
-from tests.chaos.plot import Line, Panel, Span, plot
-from tests.chaos.sampler import Sample
+from tests.chaos.rehearsal.plot import Line, Panel, Span, plot
+from tests.chaos.rehearsal.sampler import Sample
 
 INTERVAL_S = 5.0
 VIOLATIONS_MAX = 20

@@ -6,8 +6,8 @@ import pytest
 
 from tests.chaos.judge import Call
 from tests.chaos.page import table
-from tests.chaos.rehearsal_report import PURPLE, Event, Rehearsal, write_report
-from tests.chaos.sampler import Sample
+from tests.chaos.rehearsal.report import PURPLE, Event, Rehearsal, write_report
+from tests.chaos.rehearsal.sampler import Sample
 
 pytestmark = pytest.mark.smoke
 
