@@ -70,6 +70,8 @@ class Year:
         finally:
             event.ended = now()
         failed = [call.outcome for call in production.calls() if call.ended > since and not call.ok]
+        if self._savers.errors:
+            event.checked += f" {len(self._savers.errors):,} requests of savers were retried; the plots omit savers."
         failed, self._savers.errors = failed + self._savers.errors, []
         if not may_fail_calls:
             self._report.violations += [f"{name}: {count} × {error}" for error, count in Counter(failed).items()]
@@ -110,7 +112,7 @@ class Year:
         await self._production.deploy("faulty")
         await asyncio.gather(self._approve(old.fault, "blocked"), self._approve(new.fault, "failed"))
         await self._loans_settled()
-        return f"{checked} Deployed anyway, the code blocked {len(old.fault):,} loans and failed {len(new.fault):,}."
+        return f"{checked} Of those that then woke, {len(old.fault):,} blocked and {len(new.fault):,} failed."
 
     async def _rollback(self) -> str:
         blocked, failed = self._loans.pop("blocked"), self._loans.pop("failed")
@@ -122,9 +124,11 @@ class Year:
 
     async def _midnight(self) -> str:
         due = len(self._cohorts.interest)
-        self._report.events[-1].began -= time.time() - self._production.midnight  # it does not wait for other events
+        late_s = time.time() - self._production.midnight
+        self._report.events[-1].began -= late_s  # it does not wait for other events
         await self._settled(Saver.interest, {"done": due})
-        return f"{due:,} runs of {PREVIOUS} were due at one instant, and all finished."
+        overlap = " This overlapped with earlier events, so its duration is an upper bound." if late_s > 1 else ""
+        return f"{due:,} runs of {PREVIOUS} were due at one instant, and all finished.{overlap}"
 
     async def _failover(self) -> str:
         production, old, new = self._production, self._cohorts.old_loans.failover, self._cohorts.new_loans.failover
