@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from typing import TypeAlias
 
+from dbgrains.actor.cell import Cell
 from dbgrains.actor.fence import Fence
 from dbgrains.interfaces.plugins import Activation, ClusterServices
 from dbgrains.util.tasks import TaskSet
@@ -32,6 +33,8 @@ class LocalActivations:
     def is_live(self, activation: Activation) -> bool:
         """Return True unless the activation has stopped, or a newer one of its grain has replaced it."""
         current = self._services.find_activation(activation.cluster_identity)
+        if isinstance(current, Cell) and current.is_stopped:  # it stays listed until its release is acknowledged
+            return False
         return current is not None and current.token == activation.token
 
     def still_using(self, fence: Fence, snapshot: Sequence[Activation]) -> list[Activation]:
