@@ -22,6 +22,7 @@ ALLOWED = [
     "getattr(lookup, 'storage', None)",
     "getattr(lookup, 'trouble', '')",
     "getattr(lookup, name, None)",
+    "getattr(provider, '_renewal_latency_s', None)",
     # Validation of arguments, which may not be backends at all
     "getattr(part, method, None)",
     "hasattr(provider, 'locate')",

@@ -55,7 +55,7 @@ class Context:
 
     def __post_init__(self) -> None:
         self.system = self._system = SimpleNamespace(
-            load=Load(), id=self.member, cluster=SimpleNamespace(lookup=SimpleNamespace(storage=self.storage))
+            _load=Load(), id=self.member, cluster=SimpleNamespace(lookup=SimpleNamespace(storage=self.storage))
         )
 
     def run_next(self, callback: Any) -> None:
