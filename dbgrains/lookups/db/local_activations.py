@@ -33,9 +33,7 @@ class LocalActivations:
     def is_live(self, activation: Activation) -> bool:
         """Return True unless the activation has stopped, or a newer one of its grain has replaced it."""
         current = self._services.find_activation(activation.cluster_identity)
-        if isinstance(current, Cell) and current.is_stopped:  # it stays listed until its release is acknowledged
-            return False
-        return current is not None and current.token == activation.token
+        return current is not None and current.token == activation.token and not _is_stopped(current)
 
     def still_using(self, fence: Fence, snapshot: Sequence[Activation]) -> list[Activation]:
         """Return the activations of a snapshot that are still live, and have not moved to another fence."""
@@ -56,3 +54,8 @@ class LocalActivations:
 def uses_fence(activation: Activation, fence: Fence) -> bool:
     """Return True if the activation uses this strict fence, or the lenient fence of the same era."""
     return activation.fence is not None and activation.fence.origin is fence
+
+
+def _is_stopped(activation: object) -> bool:
+    """A stopped activation stays listed until its release is acknowledged."""
+    return isinstance(activation, Cell) and activation.is_stopped
