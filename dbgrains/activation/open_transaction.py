@@ -43,7 +43,7 @@ class OpenTransaction(Protocol):
     def change_reminder(self, name: str, change: ReminderWrite, saved: Callable[[], None]) -> None:
         """Add a reminder change to the block. `saved` is called after the commit."""
 
-    def require_write(self) -> None:
+    def _require_write(self) -> None:
         """Make the commit write to the database, even if the block changes nothing."""
 
 
