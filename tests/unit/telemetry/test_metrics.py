@@ -18,7 +18,7 @@ from opentelemetry.sdk.metrics.export import (
     InMemoryMetricReader,
     PeriodicExportingMetricReader,
 )
-from prometheus_client import CollectorRegistry, Counter, generate_latest, start_http_server
+from prometheus_client import CollectorRegistry, Counter, generate_latest, make_wsgi_app
 from prometheus_client.parser import text_string_to_metric_families
 
 from dbgrains import ActivationFailedError, Cluster, ClusterConfig, ConfigError, Grain
@@ -143,12 +143,8 @@ async def test_application_server_includes_cluster(cluster: Cluster):
     registry = CollectorRegistry()
     Counter("orders", "Orders", ["cluster"], registry=registry).labels("shop").inc()
     registry.register(ClusterCollector(cluster))
-    server, thread = start_http_server(0, "127.0.0.1", registry)
-    async with httpx.AsyncClient(verify=False) as client:  # loading certificates would block the event loop
-        answer = await client.get(f"http://127.0.0.1:{server.server_port}/metrics")
-    await asyncio.to_thread(server.shutdown)
-    server.server_close()
-    thread.join()
+    with httpx.Client(transport=httpx.WSGITransport(make_wsgi_app(registry))) as client:
+        answer = await asyncio.to_thread(client.get, "http://shop/metrics")  # WSGI servers collect in another thread
 
     found = samples(answer.content)
     assert (found["orders_total"], found["dbgrains_members/active"], found["dbgrains_turns"]) == (1, 1, 0)
