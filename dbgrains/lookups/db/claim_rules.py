@@ -137,7 +137,7 @@ def next_step(
 
 def closed_for(seconds: float, waits_for: str = "") -> str:
     """Describe a quarantine for an error message. `waits_for` is the member whose lease must expire first, if any."""
-    reason = "the storage is new, lost data or was unavailable"
+    reason = "the database is new, has restarted, was unavailable or may have lost data"
     if waits_for:
         reason = f"the lease of member {waits_for}, which crashed or is paused, must expire first"
     return f"no new activations for up to {seconds:.1f} s: {reason}"
