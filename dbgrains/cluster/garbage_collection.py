@@ -1,8 +1,9 @@
 """Make full garbage collections rare while a cluster runs in this process.
 
-A full collection traverses all activations while the event loop is blocked, and finds almost nothing, because
-deactivated grains are freed by reference counting. By default Python runs one whenever the number of objects has grown
-by a quarter, even if the growth is only in-flight calls. With 100,000 activations that can take half of the CPU time.
+A full collection traverses all activations while the event loop is blocked, and finds little, because reference
+counting frees a deactivated grain and its declared state. By default Python runs one whenever the number of objects has
+grown by a quarter, even if the growth is only in-flight calls. With 100,000 activations that can take half of the CPU
+time.
 """
 
 from __future__ import annotations

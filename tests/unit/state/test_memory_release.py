@@ -1,0 +1,79 @@
+"""A deactivation frees the grain's state. A cluster makes full garbage collections too rare to rely on them."""
+
+import asyncio
+import gc
+import weakref
+from contextlib import nullcontext
+from dataclasses import dataclass, field
+from datetime import timedelta
+
+import pytest
+
+from dbgrains import Cluster, Grain, GrainError, State, transaction
+from tests.support.waiting import until
+
+
+@dataclass
+class Text:
+    lines: list[str] = field(default_factory=list)
+
+
+texts = {}
+
+
+class Document(Grain):
+    text = State(Text, default_factory=Text)
+
+    async def save(self) -> None:
+        await self.text.save(Text(["saved"]))
+
+    @transaction
+    async def edit(self) -> None:
+        self.text.value.lines.append("edited")
+
+    @transaction
+    async def edit_later(self) -> None:
+        await self.outbox.call(self.edit)
+
+    async def remind(self) -> None:
+        await self.reminders.set("edit", self.edit, after=timedelta(seconds=1))
+
+    @transaction
+    async def reject(self) -> None:
+        self.text.value.lines.append("rejected")
+        raise GrainError("read-only")
+
+    async def close(self) -> None:
+        texts[self.context.identity] = weakref.ref(self.text.value)
+        self.context.deactivate()
+
+
+class DocumentWithHook(Document):
+    async def on_stopped(self) -> None:
+        await asyncio.sleep(0)
+
+
+@pytest.fixture
+def without_gc():
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.mark.usefixtures("without_gc")
+@pytest.mark.parametrize("kind", [Document, DocumentWithHook])
+@pytest.mark.parametrize(
+    ("method", "key"),
+    [("save", None), ("edit", None), ("edit", "first"), ("edit_later", None), ("remind", None), ("reject", None)],
+)
+async def test_deactivation_frees_state(kind, method, key):
+    async with Cluster("office", kinds=[kind]) as cluster:
+        for identity in ("old", "new"):  # a worker refers to its latest call
+            with pytest.raises(GrainError, match="read-only") if method == "reject" else nullcontext():
+                await getattr(cluster.grain(kind, identity, idempotency_key=key), method)()
+            await cluster.reminders.pass_time(timedelta(seconds=2))
+            await asyncio.sleep(0)  # a task refers to the future that last woke it
+            gc.collect(0)  # young collections are frequent, and free the cycles of a call, such as its traceback
+            await cluster.grain(kind, identity).close()
+
+        await until(lambda: texts["old"]() is None)
