@@ -208,7 +208,11 @@ class MemberProcess:
         if isinstance(error, Exception) and self.exit_code is not None:
             error.add_note(self._text(f"had ended with {self.exit_code}"))
         self.resume()  # a stopped process does not handle SIGTERM
-        await self.terminate()
+        try:
+            await self.terminate()
+        except asyncio.CancelledError:
+            await self._kill_and_wait()
+            raise
 
     def __repr__(self) -> str:
         state = "running" if self.exit_code is None else f"ended with {self.exit_code}"

@@ -61,6 +61,18 @@ async def test_kill_is_immediate(module):
 
 
 @pytest.mark.slow
+async def test_cancelled_exit_kills_child(module):
+    ignores_sigterm = "    import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN)" + CHILD
+    child = await MemberProcess.start(module(ignores_sigterm))
+
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0), child:
+            pass
+
+    assert child.exit_code == -signal.SIGKILL
+
+
+@pytest.mark.slow
 async def test_error_includes_dead_child_output(module):
     async def miss_the_child():
         async with await MemberProcess.start(module(CHILD)) as child:
