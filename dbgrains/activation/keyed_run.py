@@ -44,6 +44,8 @@ class Stored(Enum):
     UNKNOWN = auto()
     NOTHING = auto()
     REPLY = auto()
+    RESULT = auto()
+    """The result of a decorated transaction. Only the cache has the reply that the decorators made of it."""
 
 
 class KeyedRun(ReplyTo):
@@ -55,8 +57,8 @@ class KeyedRun(ReplyTo):
     __slots__ = (
         "_cache",
         "_callers",
+        "_earlier",
         "_error",
-        "_failed_run",
         "_has_ended",
         "_headers",
         "_is_dropped",
@@ -80,7 +82,7 @@ class KeyedRun(ReplyTo):
         sender: ReplyTo,
         deadline: float | None,
         digest: Digest,
-        failed_run: KeyedRun | None,
+        earlier: KeyedRun | None,
     ) -> None:
         self._cache = cache
         self.key = key
@@ -109,8 +111,8 @@ class KeyedRun(ReplyTo):
         self.stored = Stored.UNKNOWN
         self._receiver_deduplicates = False
         """True if the receiver has reported that a retry is safe, so that an error need not be cached."""
-        self._failed_run = failed_run
-        """An earlier run whose error is cached. If set, this run only looks for a stored reply."""
+        self._earlier = earlier
+        """An earlier run whose outcome is cached. If set, this run checks that outcome against the state store."""
 
     def try_move_to(self, cache: IdempotencyCache, key: str) -> bool:
         """Move to the cache of the next activation, if the previous one left this run of `key` queued."""
@@ -184,13 +186,17 @@ class KeyedRun(ReplyTo):
         """Called by a transaction that has not found this key in the state store. Returns whether its method may run.
 
         It may not if an earlier run with the key has failed. This run then only had to check whether that run committed
-        despite its error. It did not, so the callers get the cached error.
+        despite its error. It did not, so the callers get the cached error. The cached reply of an earlier run is
+        dropped instead: its key has expired, or the database has lost its commit.
 
         With `settles_outcome`, a storage error also changes from "may have run" to a definite failure. A workflow would
         otherwise retry until the cached error expires, and then repeat the side effects of the failed run.
         """
         self.stored = Stored.NOTHING
-        failed_run = self._failed_run
+        if self._earlier is not None and self._earlier.stored is Stored.RESULT:
+            self._cache.forget(self.key)
+            self._earlier = None
+        failed_run = self._earlier
         if failed_run is None:
             return True
         failed_run.stored = Stored.NOTHING  # later duplicates need not check the store again
@@ -252,8 +258,22 @@ class KeyedRun(ReplyTo):
         return self._error is not None and self.stored is Stored.UNKNOWN
 
     @property
+    def awaits_confirmation(self) -> bool:
+        """True if the cached reply is valid only while the state store has this run's key."""
+        return self._has_ended and self.stored is Stored.RESULT
+
+    @property
+    def run_to_confirm(self) -> KeyedRun | None:
+        """The earlier run whose reply this one sends if the state store has their key."""
+        return self._earlier if self._earlier is not None and self._earlier._error is None else None
+
+    @property
     def sent_reply(self) -> object:
         return self._reply
+
+    @property
+    def sent_headers(self) -> Headers | None:
+        return self._headers
 
     @property
     def abandoned(self) -> bool:
@@ -279,14 +299,16 @@ class KeyedRun(ReplyTo):
         """Mark the run as ended, and return its callers. The cache is updated first, in case one of them retries."""
         self._has_ended = True
         self.ended_at = self._cache.now()
-        if self.stored is Stored.REPLY:
-            # Duplicates must read the reply from the state store, because a database failover may undo the commit.
-            is_cached = False
+        if self.stored in (Stored.REPLY, Stored.RESULT):
+            # Duplicates must go to the state store, because a database failover may undo the commit.
+            is_cached = self.stored is Stored.RESULT and self._error is None
             self._cache.forget(self.key)  # the error of an earlier run, which has committed after all
-        elif self._failed_run is not None:
-            is_cached = False  # this run has only checked the store, and the earlier run's error remains the outcome
+        elif self._earlier is not None:
+            is_cached = False  # this run has only checked the store, and the earlier run's outcome remains cached
         else:
             is_cached = may_cache and not self.key.startswith(WHILE_RUNNING)
+        if is_cached:
+            self._earlier = None  # or the cache would hold a chain of runs
         self._cache.ended(self, is_cached=is_cached)
 
         if self._pid_future is not None:

@@ -12,6 +12,7 @@ from copy import copy
 from typing import TYPE_CHECKING
 
 from dbgrains.activation.cancellation import add_cancellation
+from dbgrains.activation.decorated_transaction import add_cached_replies
 from dbgrains.activation.interceptor import Interceptor, intercepted
 from dbgrains.activation.invoker import GrainActor, InlineGrainActor
 from dbgrains.activation.method_handler import MethodHandler, handlers_of
@@ -87,6 +88,7 @@ class GrainProducer:
                     handling_of(inspect.unwrap(getattr(cls, hook))) is not Handling.ASYNC_CANNOT_WAIT for hook in HOOKS
                 )
             )
+            add_cached_replies(handlers, cls)
             add_cancellation(handlers, self.kind.turn_timeout_s)
             found = self._handlers[cls] = intercepted(handlers, self._interceptors), waits
             if cls not in self.kind.classes:
