@@ -4,5 +4,5 @@ from __future__ import annotations
 
 from typing import Final
 
-__version__: Final = "0.5.0"
+__version__: Final = "0.6.0.dev0"
 """The installed version of dbgrains."""

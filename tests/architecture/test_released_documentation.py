@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from dbgrains.testing.postgres_server import PostgresServer, binaries
-from tests.architecture.pages import run_examples
-from tests.released.packages import VERSIONS, pages_with_python, unpack
+from tests.architecture.pages import blocks, run_examples
+from tests.released.packages import ROOT, VERSIONS, pages_with_python, unpack
 
 pytestmark = pytest.mark.thorough
 
@@ -31,8 +31,15 @@ def postgres_url() -> Iterator[str]:
         yield server.dsn
 
 
+def code_of(page: Path) -> list[tuple[str, str]]:
+    """The blocks that a run of the page executes, compiles or compares its output with."""
+    return [(block.language, block.text) for block in blocks(page) if block.language in ("python", "protobuf", "text")]
+
+
 @pytest.mark.timeout(60)
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize(("version", "page"), PAGES)
 def test_examples_still_run(version, page, released, request):
+    if (ROOT / page).exists() and code_of(ROOT / page) == code_of(released[version] / page):
+        pytest.skip("test_documentation.py runs the same examples")
     run_examples(released[version] / page, request)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 
-VERSIONS = ["0.1.0", "e41f445", "0.2.0", "0.3.0", "0.4.0"]
+VERSIONS = ["0.1.0", "e41f445", "0.2.0", "0.3.0", "0.4.0", "0.5.0"]
 """What has been released, by its version or its commit."""
 
 PREVIOUS = VERSIONS[-1]

@@ -1,4 +1,4 @@
-"""A member of the rehearsal, on 0.4.0 or on the checkout. With `--store`, it stores the savers' data and exits."""
+"""A member of the rehearsal, on the previous release or the checkout. `--store` stores the savers' data and exits."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def main() -> int:
 
     _log_to(Path(os.environ["REHEARSAL_LOGS"], f"{options.node}.log"))
     member = cluster_of(options, application=savings)
-    if options.store:  # at this rate of runs, 0.4.0 can stall for longer than its lease
+    if options.store:  # at this rate of runs, a member can stall for longer than its lease
         member.config = replace(member.config, hard_fence="off")
     return run(member, until=until)
 

@@ -7,11 +7,14 @@ DATABASE is `redis` or `postgres`. With `store`, the member first stores a run i
 
 import asyncio
 import sys
+from contextlib import suppress
 from datetime import timedelta
 
 import dbgrains
 from dbgrains import Cluster, ClusterConfig, Grain, GrainError, State, Topics, readonly, run, transaction, workflow
 from dbgrains.testing.member_process import announce, parent_gone
+from tests.multiprocess.versioning import cards
+from tests.released.packages import VERSIONS
 from tests.support.waiting import until
 
 DAY = timedelta(days=1)
@@ -45,13 +48,19 @@ async def release() -> str:
     return dbgrains.__version__
 
 
+async def unreleased_version() -> str:
+    if dbgrains.__version__ in VERSIONS:
+        raise ConnectionError("the next deployment fixes this")
+    return dbgrains.__version__
+
+
 class Payment(Grain):
     @workflow
     async def pay(self, account: Account, cents: int) -> list[str]:
         """Return the releases that ran a step and a child before the approval, and a step after it."""
         before = await asyncio.gather(workflow.step("open", release), self.screen())
         await account.add(-cents)
-        if self.context.identity == "blocked" and dbgrains.__version__ == "0.4.0":
+        if self.context.identity == "blocked" and dbgrains.__version__ in VERSIONS:
             raise ValueError("a bug that the next deployment fixes")
         try:
             if not await workflow.wait("approval", bool, timeout=DAY):
@@ -69,11 +78,17 @@ class Payment(Grain):
         await asyncio.sleep(0.01)
         return await workflow.step("screen", release)
 
+    @workflow
+    async def renew(self) -> str:
+        """Start this same run, which only 0.4.0 allows, and then fail in a step until the upgrade."""
+        await self.renew.options(key="current").start()
+        return await workflow.options(attempts=1).step("renew", unreleased_version)
+
 
 def bank(database, url, *, client=False):
     return Cluster(
         "bank",
-        kinds=[] if client else [Account.kind(keep_keys=DAY), Payment],
+        kinds=[] if client else [Account.kind(keep_keys=DAY), Payment, cards.Card.kind(keep_keys=DAY)],
         config=ClusterConfig(request_timeout_s=60),
         extensions=[Topics(keep={"balances/*": DAY})],
         client=client,
@@ -83,6 +98,10 @@ def bank(database, url, *, client=False):
 
 def payment(cluster, name):
     return cluster.grain(Payment, name).pay.options(key="rent")
+
+
+def renewal(cluster):
+    return cluster.grain(Payment, "ada").renew.options(key="current")
 
 
 async def deposit(cluster, name, key):
@@ -116,7 +135,16 @@ async def store_run(cluster, name):
 
 async def store(cluster):
     await asyncio.gather(*(store_run(cluster, name) for name in STORED_STATES))
-    await serve(cluster)
+    job_statement = ""
+    if dbgrains.__version__ == "0.4.0":
+        with suppress(GrainError):
+            await renewal(cluster)()
+    else:
+        await cards.store(cluster)
+        if sys.argv[2] == "postgres":
+            job_statement = cards.job_statement(cluster)
+    announce(job_statement=job_statement)
+    await parent_gone()
 
 
 async def serve(_):

@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import AsyncExitStack, aclosing
 
+import asyncpg
 import pytest
 
 from dbgrains import GrainError, __version__
@@ -10,7 +11,7 @@ from dbgrains.backup.file_format import check_export
 from dbgrains.testing.member_process import MemberProcess
 from tests.multiprocess.support.commands import run
 from tests.multiprocess.support.databases import DATABASES, server_url
-from tests.multiprocess.versioning import bank_member
+from tests.multiprocess.versioning import bank_member, cards
 from tests.multiprocess.versioning.bank_member import (
     Account,
     Payment,
@@ -33,6 +34,10 @@ async def start_member(environment, *arguments):
 async def store_data(environment, database, url):
     async with await start_member(environment, "store", database, url) as member:
         assert await member.terminate() == 0
+    if statement := member.announcement["job_statement"]:  # no member runs now, so the job stays as it was inserted
+        connection = await asyncpg.connect(url)
+        await connection.execute(statement)
+        await connection.close()
 
 
 async def published(cluster, name, count):
@@ -40,13 +45,13 @@ async def published(cluster, name, count):
         return [(await anext(messages)).value for _ in range(count)]
 
 
-async def check_data_of_0_4_0(cluster):
+async def check_data(cluster, release, source):
     runs = {name: payment(cluster, name).run for name in bank_member.STORED_STATES}
     assert await cluster.runs(Payment.pay, state="waiting", identity="waiting").count() == 1
     assert await cluster.find(Account, Account.balance == 70).count() == 3
     assert [await deposit(cluster, name, "salary") for name in runs] == [100] * len(runs)
 
-    assert await runs["done"].result() == ["0.4.0"] * 3
+    assert await runs["done"].result() == [release] * 3
     assert (await runs["cancelled"].status()).state == "cancelled"
     with pytest.raises(GrainError, match="declined") as failure:
         await runs["failed"].result()
@@ -55,37 +60,41 @@ async def check_data_of_0_4_0(cluster):
     await runs["waiting"].signal("approval", True)
     for name in ("waiting", "blocked"):  # the blocked run has its signal already
         await wait_for_run(cluster, name, "done", balance=70)
-        assert await runs[name].result() == ["0.4.0", "0.4.0", __version__]
+        assert await runs[name].result() == [release, release, __version__]
 
     await runs["compensating"].signal("goodwill", True)
     await wait_for_run(cluster, "compensating", "cancelled", balance=105)
     assert await published(cluster, "compensating", 4) == [100, 70, 100, 105]
 
+    if release == "0.4.0":
+        renewal = bank_member.renewal(cluster).run
+        assert await renewal.retry(failed=True)
+        assert await renewal.result() == __version__
+    else:
+        await cards.check(cluster)
+        if source == "postgres":
+            await cards.check_job(cluster)
 
-@pytest.mark.parametrize("database", DATABASES)
-async def test_database_of_0_4_0_opens_whole(database, tmp_path):
-    with server_url(database) as url:
-        await store_data(environment_of(unpack("0.4.0", tmp_path)), database, url)
 
-        async with bank(database, url) as cluster:
-            await check_data_of_0_4_0(cluster)
-
-
+@pytest.mark.parametrize("release", ["0.4.0", "0.5.0"])
 @pytest.mark.parametrize(("source", "target"), [("redis", "postgres"), ("postgres", "redis")])
-async def test_export_of_0_4_0_imports_whole(source, target, tmp_path):
-    released, file = environment_of(unpack("0.4.0", tmp_path)), tmp_path / "bank.jsonl"
+async def test_released_database_and_export_open_whole(release, source, target, tmp_path):
+    released, file = environment_of(unpack(release, tmp_path)), tmp_path / "bank.jsonl"
     with server_url(source) as url:
         await store_data(released, source, url)
         code, _, errors = await run("export", "--out", str(file), f"--{source}", url, "--cluster", "bank", **released)
-    assert code == 0, errors
-    assert check_export(file)[0].dbgrains_export == 2
+        assert code == 0, errors
+        assert check_export(file)[0].dbgrains_export == 2
+
+        async with bank(source, url) as cluster:
+            await check_data(cluster, release, source)
 
     with server_url(target) as url:
         code, _, errors = await run("import", str(file), f"--{target}", url, "--cluster", "bank")
 
         assert code == 0, errors
         async with bank(target, url) as cluster:
-            await check_data_of_0_4_0(cluster)
+            await check_data(cluster, release, source)
 
 
 class Savers:

@@ -8,7 +8,6 @@ from decimal import Decimal
 import pytest
 
 from dbgrains import GrainError, __version__
-from dbgrains.errors import FeatureUnavailableError
 from dbgrains.testing.member_process import MemberProcess
 from tests.multiprocess.support.databases import DATABASES, server_url
 from tests.multiprocess.workflows import travel_member
@@ -115,9 +114,7 @@ async def retried(client):
     with pytest.raises(GrainError, match="insurer is down"):
         await run.result()
     while PREVIOUS in (yield):
-        with pytest.raises(FeatureUnavailableError):
-            await run.retry(failed=True)
-    yield
+        pass
 
     assert await run.retry(failed=True)
     assert (await run.result(), await trip.noted()) == ("insured", ["paid"])

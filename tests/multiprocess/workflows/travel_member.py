@@ -1,4 +1,4 @@
-"""A member with workflows, for 0.4.0 and later: python -m tests.multiprocess.workflows.travel_member DATABASE URL"""
+"""A member with workflows, for 0.5.0 and later: python -m tests.multiprocess.workflows.travel_member DATABASE URL"""
 
 import asyncio
 import sys
@@ -88,8 +88,7 @@ class Trip(Grain):
 
     @workflow
     async def renew(self) -> str:
-        """Start this same run, which only 0.4.0 allows, and a child that expires before its result is read."""
-        await self.renew.options(key="current").start()
+        """Start a child that expires before its result is read."""
         child = await self.price.options(key="current").start()
         await workflow.wait("read", bool)
         return await child.result()

@@ -1,6 +1,6 @@
 """Executes a generated workflow without a cluster: its inputs are random, and its journal is a list.
 
-This module also runs on the package of 0.4.0, to write that release's journals.
+This module also runs on released packages, to write their journals.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""The guide's table of edits holds for generated workflows, and their journals of 0.4.0 replay as they did there."""
+"""The guide's table of edits holds for generated workflows, and their released journals replay as they did there."""
 
 import os
 import subprocess
@@ -39,14 +39,15 @@ def test_check_fails_if_waits_are_not_compared(monkeypatch):
 
 @pytest.mark.thorough
 @pytest.mark.timeout(600)
-def test_journals_of_0_4_0_replay_as_they_did(tmp_path):
-    command = [sys.executable, "-m", "tests.simulation.workflows.released_journals", "300"]
-    output = subprocess.check_output(command, env=os.environ | environment_of(unpack("0.4.0", tmp_path)))
+@pytest.mark.parametrize(("release", "programs"), [("0.4.0", "300"), ("0.5.0", "100")])
+def test_released_journals_replay_as_they_did(release, programs, tmp_path):
+    command = [sys.executable, "-m", "tests.simulation.workflows.released_journals", programs]
+    output = subprocess.check_output(command, env=os.environ | environment_of(unpack(release, tmp_path)))
     replays = msgspec.json.decode(output, type=list[tuple[str, Result]])
 
     assert sum(not old.problem for _, old in replays) > len(replays) / 2
     for seed, (source, old) in enumerate(replays):
-        assert b"is_exact" not in old.journal[0]
+        assert (b"is_exact" in old.journal[0]) == (release != "0.4.0")
         if not old.problem:
             new = execute(source, Random(seed), old.journal)
             assert (new.problem, new.outcomes, new.has_ended) == ("", old.outcomes, old.has_ended), f"{seed}\n{source}"
