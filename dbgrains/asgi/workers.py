@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import hashlib
 import os
-import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -38,9 +37,10 @@ def warning_of_isolated_workers(cluster: Cluster) -> Iterator[None]:
 
 def _has_sibling(cluster: str, stack: ExitStack) -> bool:
     """Try to hold the lock until `stack` closes. Returns True if another process holds it."""
-    if sys.platform == "win32":
+    try:
+        import fcntl
+    except ImportError:  # as on Windows
         return False
-    import fcntl
 
     with suppress(OSError):  # without a writable temporary directory there is no warning
         name = f"dbgrains-{os.getppid()}-{hashlib.sha256(cluster.encode()).hexdigest()[:16]}.lock"

@@ -109,7 +109,12 @@ class ProcessLock:
             os.close(self._descriptor)
 
     def _lock_free_file(self) -> tuple[Path, int]:
-        import fcntl  # Windows lacks it, and must still import this module
+        try:
+            import fcntl
+        except ImportError:
+            raise ConfigError(
+                "process_lock_folder: this platform has no file locks (`fcntl`), like Windows; leave it unset"
+            ) from None
 
         for slot in range(PROCESSES_MAX):
             path = self._folder / f"{self._cluster}.{slot}.lock"

@@ -8,6 +8,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -152,6 +153,17 @@ async def test_unusable_env_directory_allows_start(tmp_path, monkeypatch, caplog
 
     async with EmbeddedRedis(skip_quarantine=True) as redis, Cluster("shop", redis=redis.url):
         assert "fast failover is off" in caplog.text
+
+
+async def test_member_starts_without_fcntl(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(process_lock, "_SHARED_MEMORY", tmp_path)
+    async with EmbeddedRedis(skip_quarantine=True) as redis:
+        monkeypatch.setitem(sys.modules, "fcntl", None)
+
+        async with Cluster("shop", redis=redis.url) as cluster:
+            assert len(cluster.members) == 1
+            assert "fast failover is off" in caplog.text
+            assert list(tmp_path.glob("*/*.lock")) == []
 
 
 @pytest.fixture
