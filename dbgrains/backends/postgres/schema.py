@@ -3,6 +3,7 @@
 migration tools    drop the tables that they do not know; the *guard*, a view that depends on ours, makes that fail
 Supabase           grants every new table to the roles of its public API; these grants are revoked
 another path       a member with the wrong `search_path` starts with empty tables; it warns first
+failed restore     `pg_restore --clean` drops the primary keys, but not the guarded tables; no member starts on them
 restricted role    existing tables are used as they are; missing permissions are reported at startup
 
 The changes are PL/pgSQL fragments, so that members and the script of `migration_sql` run the same code.
@@ -24,6 +25,11 @@ match it, or `pg_restore --clean` could not drop the tables."""
 
 GUARD_ADVICE: Final = "run the output of `dbgrains schema` as the tables' owner; see docs/guides/sqlalchemy.md"
 
+RESTORE_ADVICE: Final = (
+    f"stop all members, run `DROP VIEW IF EXISTS {GUARD}`, and restore the dump again with "
+    "`pg_restore --clean --if-exists --single-transaction`; see docs/operations/backup.md"
+)
+
 _LOCK: Final = f"pg_advisory_xact_lock({0x6462677261696E73})"
 """Serializes schema changes, also with members of older versions."""
 
@@ -41,6 +47,11 @@ WHERE relkind = 'r' AND NOT EXISTS (
     WHERE classid = 'pg_rewrite'::regclass AND refclassid = 'pg_class'::regclass AND refobjid = ours.oid
         AND guard.relname = '{GUARD}'
 ) ORDER BY name
+"""
+
+_KEYLESS: Final = """
+SELECT name FROM unnest($1::text[]) AS name JOIN pg_class ON pg_class.oid = to_regclass(name)
+WHERE relkind = 'r' AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = pg_class.oid AND indisunique) ORDER BY name
 """
 
 _IS_API_ROLE: Final = "rolname IN ('anon', 'authenticated') AND pg_roles.oid <> relowner"
@@ -73,12 +84,14 @@ class Schema:
         self._has_guard_failed = False
 
     async def prepare(self, connection: Any, tables: Mapping[str, str]) -> None:
-        """Create missing tables, check this role's permissions, and add the guard.
+        """Reject damaged tables, create missing ones, check this role's permissions, and add the guard.
 
         Existing tables get no DDL, which would require their owner's role and block behind VACUUM.
         """
         if not tables:
             return
+        if damage := await restore_damage(connection):
+            raise StorageConfigError(f"postgres: {self._store}: {damage}. To repair them, {RESTORE_ADVICE}")
         if missing := {name: tables[name] for (name,) in await connection.fetch(_MISSING, list(tables))}:
             if "dbgrains_grains" in missing:
                 await self._warn_of_second_set(connection)
@@ -150,6 +163,17 @@ async def has_tables(connection: Any, tables: Mapping[str, str]) -> bool:
 async def unguarded_tables(connection: Any, names: Iterable[str] = ALL_TABLES) -> list[str]:
     """Return those of the tables that exist, and that the guard does not protect."""
     return [name for (name,) in await connection.fetch(_UNGUARDED, list(names))]
+
+
+async def restore_damage(connection: Any) -> str:
+    """Describe the tables that have lost their primary key. Empty if there are none."""
+    names = [name for (name,) in await connection.fetch(_KEYLESS, _table_names(ALL_TABLES))]
+    if not names:
+        return ""
+    return (
+        f"these tables have no primary key: {', '.join(names)}. Probably `pg_restore --clean` could not drop them, "
+        f"because its dump lacks the view {GUARD}. It then added the dump's rows to the newer ones"
+    )
 
 
 async def exposed_tables(connection: Any) -> dict[str, list[str]]:

@@ -6,7 +6,13 @@ from typing import Any, Final
 
 from dbgrains.api.cluster import Cluster
 from dbgrains.backends.postgres.pool import PostgresPool
-from dbgrains.backends.postgres.schema import GUARD_ADVICE, exposed_tables, unguarded_tables
+from dbgrains.backends.postgres.schema import (
+    GUARD_ADVICE,
+    RESTORE_ADVICE,
+    exposed_tables,
+    restore_damage,
+    unguarded_tables,
+)
 from dbgrains.backends.postgres.state import PostgresStateStore
 from dbgrains.backends.postgres.url import parse_url
 from dbgrains.cli.doctor.finding import Finding
@@ -76,6 +82,8 @@ async def _examine_server(connection: Any) -> list[Finding]:
 
 async def _examine_tables(connection: Any) -> list[Finding]:
     findings = []
+    if damage := await restore_damage(connection):
+        findings.append(Finding("PostgreSQL tables", "problem", damage, RESTORE_ADVICE))
     if unguarded := await unguarded_tables(connection):
         found = f"a generated migration can drop {', '.join(unguarded)}"
         findings.append(Finding("PostgreSQL guard", "warning", found, GUARD_ADVICE))

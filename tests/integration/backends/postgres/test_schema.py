@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import subprocess
 import sys
 import uuid
@@ -14,13 +15,14 @@ from alembic import command
 from alembic.config import Config
 from alembic.migration import MigrationContext
 from alembic.operations import Operations
-from sqlalchemy import NullPool, create_engine
+from sqlalchemy import MetaData, NullPool, create_engine
 from sqlalchemy.exc import DBAPIError
 from structlog.testing import capture_logs
 
 from dbgrains import Cluster, Grain, SingleNodeIdentityLookup, State, StorageConfigError, transaction
 from dbgrains.backends.postgres import tables
 from dbgrains.backends.postgres.schema import GUARD, migration_sql
+from dbgrains.cli.doctor.postgres import examine_postgres
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from tests.architecture.pages import blocks
 from tests.multiprocess.support.commands import run_well
@@ -190,6 +192,39 @@ async def test_old_dump_restores_after_dropping_guard(url, tmp_path, add_500_in_
 
     assert await add(member(url), 0) == 500
     assert_guarded(url)
+
+
+async def test_member_explains_restore_that_lost_keys(url, tmp_path, add_500_in_old_release):
+    add_500_in_old_release(url)
+    postgres_tool("pg_dump", "-Fc", "-f", tmp_path / "dump", url)
+    await add(member(url), 1)
+    with pytest.raises(subprocess.CalledProcessError):
+        postgres_tool("pg_restore", "--clean", "-d", url, tmp_path / "dump")
+
+    with pytest.raises(StorageConfigError, match=r"no primary key: .*dbgrains_grains.*pg_restore --clean") as raised:
+        await add(member(url), 0)
+    assert "no primary key" in str(await examine_postgres(url, 30))
+
+    drop_guard, restore = re.findall(r"`(.*?)`", str(raised.value).partition("To repair")[2])
+    sql(url, drop_guard)
+    postgres_tool(*restore.split(), "-d", url, tmp_path / "dump")
+
+    assert await add(member(url), 0) == 500
+    assert_guarded(url)
+
+
+async def test_fixtures_truncate_and_drop_every_table(url):
+    await add(quick_member(url), 1)
+    tables_only = "table_schema = 'public' AND table_type = 'BASE TABLE'"
+
+    sql(url, f"TRUNCATE {', '.join(sql(url, f'SELECT table_name FROM information_schema.tables WHERE {tables_only}'))}")
+    assert await add(quick_member(url), 2) == 2
+
+    sql(url, f"DROP VIEW IF EXISTS {GUARD}")
+    metadata = MetaData()
+    metadata.reflect(engine_of(url))
+    metadata.drop_all(engine_of(url))
+    assert await add(quick_member(url), 3) == 3
 
 
 async def test_concurrent_starts_guard_every_table(url):
