@@ -31,17 +31,14 @@ ROUND_TRIP_MAX_S: Final = 1.0
 """A shard that is down must not block the queues of other shards."""
 
 RUNNING_MAX: Final = 1000
-"""The runs of one workflow that have a step in flight on a member. `workflows/limits` enforces it."""
+"""The runs of one workflow that have a step in flight on a member, unless its `steps_max` is larger.
+`workflows/limits` enforces it.
+"""
 
 
 def resumes_run(reminder: StoredReminder, plan: Plan) -> bool:
     """True for the job of a run that has not ended. An expiry must not wait for those: they may need its space."""
     return plan.call is not None and reminder.name == RUN_JOB and not plan.is_expiry
-
-
-def lane_of_runs(workflow: str, *, hosts: int, queues: int) -> Lane:
-    """The lane of the jobs that resume runs. It has twice its share of the running runs, as it refills only at half."""
-    return Lane(workflow, ceil(2 * RUNNING_MAX * max(1, hosts) / queues))
 
 
 class Intake:
@@ -51,9 +48,15 @@ class Intake:
         self._store = store
         self.longest_waits: dict[str, Callable[[], float]] = {}
         """By workflow, the seconds for which a step has been waiting for a slot. To its queue, the run seems busy."""
+        self.runs_max: dict[str, int] = {}
+        """The limit on running runs of each workflow that this member hosts."""
         self._lock = asyncio.Lock()
         self._batch_size = self._left = BATCH_MIN
         self._batch_began_at = 0.0
+
+    def lane_of_runs(self, workflow: str, *, hosts: int) -> Lane:
+        """The lane of the jobs that resume runs. It has twice its share of the running runs, as it refills at half."""
+        return Lane(workflow, ceil(2 * self.runs_max.get(workflow, RUNNING_MAX) * max(1, hosts) / self._store.queues))
 
     async def take(self, wanted: int, queue: int) -> int:
         """Wait until some of `wanted` calls may start, and return their number. `queue` selects the store's shard."""

@@ -11,7 +11,9 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 
 from dbgrains.workflows.unwinding import await_chain
 
-FindingKind: TypeAlias = Literal["changed_arguments", "changed_wait", "unordered_loop", "failed_gather", "long_journal"]
+FindingKind: TypeAlias = Literal[
+    "changed_arguments", "changed_wait", "unordered_loop", "failed_gather", "long_journal", "own_start"
+]
 
 FINDINGS_MAX: Final = 100
 """Further findings of one execution are dropped."""
@@ -34,6 +36,10 @@ _MESSAGES: Final[dict[FindingKind, str]] = {
         "a workflow's journal is half full, and its run blocks when it is full. Return less data from steps, or "
         "continue with `workflow.restart`"
     ),
+    "own_start": (
+        "a workflow has started its own key, and got its existing run. To run again, use another key or "
+        "`return workflow.restart(...)`"
+    ),
 }
 
 _SET_ITERATOR: Final = type(iter(set[object]()))
@@ -50,6 +56,9 @@ class Finding(NamedTuple):
     @property
     def message(self) -> str:
         return _MESSAGES[self.kind]
+
+
+OWN_START: Final = Finding("own_start")
 
 
 class Findings:

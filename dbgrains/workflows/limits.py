@@ -54,7 +54,9 @@ class WorkflowLimits:
 
     def __init__(self, workflow: str, steps_max: int | None) -> None:
         self._workflow = workflow
-        self.runs = Permits(RUNNING_MAX)
+        self.runs_max = max(RUNNING_MAX, steps_max or 0)
+        """The limit of `runs`, unless crashes have lowered it."""
+        self.runs = Permits(self.runs_max)
         self.steps = None if steps_max is None else Permits(steps_max)
         self.new_runs: set[object] = set()
         """The runs that have been running since their start. Only they delay further starts; a backlog does not."""
@@ -63,10 +65,10 @@ class WorkflowLimits:
 
     def admit(self, run: object) -> None:
         """Count a new run. Raises OverloadedError, which callers retry until their deadline."""
-        if len(self.new_runs) >= RUNNING_MAX:
+        if len(self.new_runs) >= self.runs_max:
             raise OverloadedError(
-                f"{RUNNING_MAX:,} runs of {self._workflow} are running steps on this member, so this one was not "
-                "started. Retry later, add members, or queue the start with `outbox.call`",
+                f"{self.runs_max:,} runs of {self._workflow} are running steps on this member, so this one was not "
+                "started. Retry later, add members, raise `steps_max`, or queue the start with `outbox.call`",
                 retry_after_s=START_BACKOFF_S,
             )
         self.new_runs.add(run)
@@ -88,7 +90,7 @@ class WorkflowLimits:
         Each loss after the first leaves a quarter. It takes several runs to get there, because a single one says
         nothing about their number.
         """
-        floor = max(RUNNING_MIN, RUNNING_MAX >> 2 * max(0, losses - 1))
+        floor = max(RUNNING_MIN, self.runs_max >> 2 * max(0, losses - 1))
         if self.runs.limit <= floor:
             return False
         self.runs.resize(max(floor, int(self.runs.limit * LOWERING)))
@@ -97,7 +99,7 @@ class WorkflowLimits:
     def recover(self) -> None:
         """Called periodically. A lowered limit rises only slowly while much of it is in use."""
         limit = self.runs.limit
-        self.runs.resize(min(RUNNING_MAX, limit + 1 if 2 * self.runs.in_use >= limit else ceil(limit * RECOVERY)))
+        self.runs.resize(min(self.runs_max, limit + 1 if 2 * self.runs.in_use >= limit else ceil(limit * RECOVERY)))
 
 
 class Permits:

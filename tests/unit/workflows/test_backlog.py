@@ -38,6 +38,10 @@ class Bill(Grain):
     async def narrow(self, script: str) -> None:
         await deployed[script](self)
 
+    @workflow(steps_max=25 * LIMIT)
+    async def wide(self, script: str) -> None:
+        await deployed[script](self)
+
     async def charge(self) -> None:
         await work()
 
@@ -116,6 +120,15 @@ async def test_woken_runs_respect_limit(script):
     await finish(runs)
 
     assert (len(effects), max(effects)) == (20, LIMIT)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("script", "count"), [(worker, 25 * LIMIT), (sleeper, 26 * LIMIT)])
+@in_cluster
+async def test_larger_steps_max_raises_limit(script, count):
+    await finish(await start_many(count, script, "wide"))
+
+    assert (len(effects), max(effects)) == (count, 25 * LIMIT)
 
 
 @pytest.mark.slow

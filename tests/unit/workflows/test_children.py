@@ -3,10 +3,11 @@
 import asyncio
 
 import pytest
+from structlog.testing import capture_logs
 
 from dbgrains import Cluster, workflow
 from dbgrains.testing import virtual_clock
-from tests.unit.workflows.shop import DAY, Order, code_of, deployed, effects, note, reaches, unreadable
+from tests.unit.workflows.shop import DAY, Order, code_of, deployed, effects, evict, note, reaches, unreadable
 
 
 def child_of(cluster):
@@ -135,6 +136,49 @@ async def test_self_start_blocks_until_fixed(cluster, is_awaited):
     deployed["script"] = lambda self: self.part.options(key="own")(0)
     await run.retry()
     assert await run.result() == 0
+
+
+def own_run(self):
+    return self.context.grain(Order, self.context.identity).script.options(key="own")
+
+
+async def test_computed_own_start_gets_run_and_warns(cluster):
+    async def script(self):
+        started = await own_run(self).start()
+        await workflow.wait("read")
+        return started.id
+
+    with capture_logs() as logs:
+        run = await start_parent(cluster, script)
+    await evict(cluster)
+
+    assert await read_by(run) == run.id
+    assert any("workflow.restart" in line["event"] for line in logs)
+    await cluster.reminders.pass_time(8 * DAY)
+    assert await cluster.reminders.store.of_grain(run._name.key_form) == []
+
+
+async def awaits_own_call(self):
+    await own_run(self)()
+
+
+async def awaits_own_result(self):
+    await (await own_run(self).start()).result()
+
+
+async def starts_through_self(self):
+    await self.script.options(key="other").options(key="own").start()
+
+
+@pytest.mark.parametrize("script", [awaits_own_call, awaits_own_result, starts_through_self])
+async def test_own_start_stays_blocked(cluster, script):
+    run = await start_parent(cluster, script)
+    await reaches(run, "blocked")
+
+    await run.retry()
+
+    status = await run.status()
+    assert (status.state, "starts its own run" in status.problem) == ("blocked", True)
 
 
 async def test_step_starting_own_run_gets_it(cluster):
