@@ -40,6 +40,8 @@ class WorkflowViews:
             request = ListRuns(unquote(workflow), state_named(state), after=cursor)
             page = await self._runs.page(request) if workflow else None
         except ConfigError as error:  # the user has edited the URL
+            if error.retryable:  # or the database has refused a login
+                raise
             raise msgspec.ValidationError(str(error)) from None
         return {"counts": await self._counts.get(), "workflow": request.kind, "state": state, "page": page}
 

@@ -29,6 +29,7 @@ from dbgrains.errors import (
     Outcome,
     OverloadedError,
     RequestTimeoutError,
+    StorageUnavailableError,
 )
 from dbgrains.json_api.public_text import encodable, is_for_callers, public_text
 
@@ -67,7 +68,7 @@ def code_of(error: DbgrainsError) -> grpc.StatusCode:
     if isinstance(error, ActorFailedError):
         may_be_transient = error.retryable or error.outcome is Outcome.MAY_HAVE_RUN
         return grpc.StatusCode.ABORTED if may_be_transient else grpc.StatusCode.UNKNOWN
-    for cls, code in _CODES:
+    for cls, code in () if isinstance(error, StorageUnavailableError) else _CODES:  # it may also be a ConfigError
         if isinstance(error, cls) and not (code is grpc.StatusCode.UNAVAILABLE and error.outcome is Outcome.RAN):
             return code
     if isinstance(error, MessageError) and error.outcome is Outcome.NOT_STARTED:

@@ -167,8 +167,8 @@ class SubscriptionClient:
         own.subscription, own.resumes = wanted, bool(position)
         try:
             changed = await self.send(requests, topic, _subscribing(wanted, position or start), ticket.left_s, headers)
-        except ConfigError:  # the topic may no longer be persistent
-            if not position:
+        except ConfigError as error:  # the topic may no longer be persistent
+            if not position or error.retryable:
                 raise
             changed = await self.send(requests, topic, _subscribing(wanted, start), ticket.left_s, headers)
         own.position, own.former_id = changed.position, ""

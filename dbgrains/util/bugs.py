@@ -12,6 +12,7 @@ from dbgrains.errors import (
     DbgrainsError,
     MessageTooLargeError,
     SerializationError,
+    StorageUnavailableError,
     WrongLoopError,
 )
 
@@ -28,7 +29,7 @@ def is_bug(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return any(map(is_bug, error.exceptions))
     if isinstance(error, DbgrainsError):
-        return isinstance(error, _MISUSES)
+        return isinstance(error, _MISUSES) and not isinstance(error, StorageUnavailableError)
     return isinstance(error, Exception)
 
 

@@ -13,8 +13,11 @@ from typing import Any, Final
 
 from dbgrains.util.failure_text import summary_of
 
-_OUTAGE_STATES: Final = ("08", "25P03", "40001", "40P01", "53", "57P", "58")
-"""SQLSTATE prefixes: lost connection, idle timeout, serialization failure, deadlock, resources, shutdown and I/O.
+CONFLICT_STATES: Final = ("40001", "40P01")
+"""A serialization failure and a deadlock. Callers recognize these outages by the names of asyncpg's classes."""
+
+_OUTAGE_STATES: Final = ("08", "25P03", *CONFLICT_STATES, "53", "57P", "58")
+"""SQLSTATE prefixes: lost connection, idle timeout, conflicts, resources, shutdown and I/O.
 
 `statement_timeout`, `lock_timeout` and NOWAIT are absent, because the application chooses them.
 """

@@ -279,6 +279,8 @@ class ClusterClient:
             return NO_ENDPOINTS
         try:
             return endpoints_of(await client.command("CLUSTER", "SLOTS", lease=True), address)
+        except StorageUnavailableError:  # a refused login is also a StorageConfigError
+            raise
         except StorageConfigError as error:
             if self._endpoints_again_at == 0.0:
                 log.info("redis nodes are reached by their addresses, not by their names", error=str(error))

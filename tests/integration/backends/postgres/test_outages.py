@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import subprocess
+import sys
 import uuid
+from functools import partial
 from pathlib import Path
 
 import asyncpg
@@ -17,17 +21,31 @@ from dbgrains import (
     SingleNodeIdentityLookup,
     State,
     StorageAuthError,
+    StorageUnavailableError,
     WorkflowBlockedError,
     transaction,
     workflow,
 )
+from dbgrains.asgi.grains import http_status
+from dbgrains.pubsub.messages import describe
+from dbgrains.remote.failure import decode_failure, encode_failure
 from dbgrains.testing.postgres_server import PostgresServer, binaries
+from tests.released.packages import environment_of, unpack
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
 
 SLOW = "SELECT pg_sleep(60)"
 faults = []
+
+DECODE_FAILURE = """
+import sys
+from dbgrains.remote.failure import decode_failure
+from dbgrains.wire.remote_pb2 import Failure
+
+error = decode_failure(Failure.FromString(bytes.fromhex(sys.argv[1])))
+print(error.type_name, error.retryable)
+"""
 
 
 class Mailer(Grain):
@@ -58,6 +76,9 @@ class Ledger(Grain):
         except asyncpg.PostgresError:
             return "caught"
         return "added"
+
+    async def add_through(self, other: Ledger) -> int:
+        return await other.add()
 
     @workflow
     async def post(self, mailer: Mailer | None = None) -> int:
@@ -173,6 +194,68 @@ async def test_keyed_retry_succeeds_after_outage(cluster, fault):
     assert [await ledger.add(), await ledger.add()] == [1, 1]
 
 
+def failing_once_with(condition):
+    async def fail(connection):
+        faults.clear()
+        await connection.execute(f"DO $$ BEGIN RAISE {condition}; END $$")
+
+    return fail
+
+
+CONFLICTS = {"deadlock_detected": "DeadlockDetectedError", "serialization_failure": "SerializationError"}
+
+
+@pytest.mark.parametrize(("condition", "type_name"), CONFLICTS.items())
+@pytest.mark.parametrize("is_nested", [False, True])
+async def test_conflict_is_outage_with_drivers_name(cluster, condition, type_name, is_nested):
+    ledger = cluster.grain(Ledger, "a", idempotency_key="one")
+    call = partial(ledger.add_through, cluster.grain(Ledger, "b")) if is_nested else ledger.add
+    faults.append(failing_once_with(condition))
+
+    with pytest.raises(GrainError) as raised:
+        await call()
+
+    for error in (raised.value, decode_failure(encode_failure(1, raised.value))):
+        assert (error.type_name, error.retryable, error.raised) == (type_name, True, StorageUnavailableError)
+        assert http_status(error) == 503
+    assert await call() == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("condition", CONFLICTS)
+async def test_run_resends_call_after_conflict(cluster, condition):
+    faults.append(failing_once_with(condition))
+
+    assert await cluster.grain(Ledger, "a").post() == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("condition", CONFLICTS)
+async def test_conflict_is_outage_for_0_5_0(cluster, condition, tmp_path):
+    faults.append(failing_once_with(condition))
+    with pytest.raises(GrainError) as raised:
+        await cluster.grain(Ledger, "a").add()
+
+    old = await asyncio.to_thread(
+        subprocess.run,
+        [sys.executable, "-c", DECODE_FAILURE, encode_failure(1, raised.value).SerializeToString().hex()],
+        env=os.environ | environment_of(unpack("0.5.0", tmp_path)),
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+    )
+
+    assert old.stdout.split() == ["StorageUnavailableError", "True"], old.stderr
+
+
+async def test_topics_see_conflict_as_outage(cluster):
+    faults.append(failing_once_with("deadlock_detected"))
+    with pytest.raises(GrainError) as raised:
+        await cluster.grain(Ledger, "a").add()
+
+    assert describe(raised.value)[0] == "StorageUnavailableError"
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "type_name"),
@@ -255,6 +338,10 @@ async def test_login_failure_is_outage_only_after_startup(server, admin):
             with pytest.raises(GrainError, match="StorageUnavailableError") as raised:
                 await ledger.add()
             reason = str(raised.value)
+        assert (raised.value.type_name, raised.value.retryable) == ("StorageUnavailableError", True)
+        with pytest.raises(StorageAuthError) as refused:
+            await cluster.outbox.call(cluster.grain(Mailer, "m").send)
+        assert isinstance(refused.value, StorageUnavailableError)
         passwords.append("new")
 
         assert await ledger.add() == 2

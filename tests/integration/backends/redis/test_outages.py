@@ -10,7 +10,7 @@ import pytest
 import redis
 from redis.asyncio import Redis
 
-from dbgrains.errors import StorageUnavailableError
+from dbgrains.errors import StorageAuthError, StorageUnavailableError
 from dbgrains.interfaces.state_store import Write
 from dbgrains.lookups.db.storage import Claimed, LeaseCode
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
@@ -177,6 +177,7 @@ async def test_password_rotates_at_runtime(permission):
                 with pytest.raises(StorageUnavailableError) as raised:
                     await storage.lookup(0, ["k/a"])
                 reason = str(raised.value)
+            assert isinstance(raised.value, StorageAuthError)
             present[0] = "other-secret"
 
             assert await once_available(lambda: storage.lookup(0, ["k/a"])) == [None]
