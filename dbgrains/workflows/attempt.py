@@ -50,7 +50,7 @@ class Attempt:
     failures: int
     """The earlier attempts that have raised."""
     renewed: int = 0
-    """The `failures` before the latest `retry(failed=True)`. Only the others count against the step's limit."""
+    """Added to the step's limit: its `failures` before a `retry(failed=True)`, and each attempt that `retry()` adds."""
     started_us: int
     may_have_run: bool
     """True if an earlier execution has started it."""

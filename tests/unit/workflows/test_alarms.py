@@ -12,7 +12,7 @@ from dbgrains.workflows.operations.client import RunInspector
 from dbgrains.workflows.operations.messages import ListRuns
 from tests.support.invoices_workflow import Invoice, invoice, rates, tax
 from tests.support.waiting import until
-from tests.unit.workflows.shop import unreadable
+from tests.unit.workflows.shop import DAY, broken, effects, unreadable
 
 
 class Quote(Grain):
@@ -26,6 +26,10 @@ class Quote(Grain):
     @workflow
     async def daily(self) -> int:
         return await workflow.options(retry_interval=timedelta(days=1)).step("tax", tax, "fr")
+
+    @workflow
+    async def thrice(self) -> int:
+        return await workflow.options(attempts=3, retry_interval=DAY).step("tax", broken, "tax")
 
 
 @pytest.fixture
@@ -60,6 +64,19 @@ async def test_long_retry_interval_still_alarms(cluster):
     assert (await run.status()).problem == "step 'tax' has failed once: KeyError: 'fr'"
     [row] = (await RunInspector(cluster, 60).page(ListRuns("quote.daily", "failing"))).runs
     assert "in tax" in row.problem
+
+
+async def test_early_attempts_do_not_count(cluster):
+    run = await cluster.grain(Quote, "1").thrice.start()
+    for _ in range(5):
+        await cluster.reminders.pass_time(timedelta(minutes=1))
+        assert await run.retry()
+
+    await cluster.reminders.pass_time(DAY * 1.5)
+    assert ((await run.status()).state, len(effects)) == ("waiting", 5 + 2)
+
+    await cluster.reminders.pass_time(DAY)
+    assert ((await run.status()).state, len(effects)) == ("failed", 5 + 3)
 
 
 @pytest.mark.slow
