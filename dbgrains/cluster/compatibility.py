@@ -76,6 +76,8 @@ class CompatibilityCheck:
             return
         if event.code is RejectionCode.BLOCKED and not peer.is_client:
             node.listener.blocked_by(peer, event.reason)
+        if event.code is RejectionCode.PROTOCOL and peer.is_member and not node.is_client:
+            self.handshakes.vetoed(event.reason)
         if event.code.is_incompatible:
             self.handshakes.rejected(peer.member_id, event.reason)
             self._handshake_done.set()

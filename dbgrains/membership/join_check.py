@@ -11,6 +11,10 @@ Incompatibility shows as a rejected handshake. The rejection blames the newer of
     more than half of the older members              fails            stops
     a member that was not listed at join time        fails            stops if most members reject
     a process that the provider does not list        fails            ignored
+    one older member, because of its release         fails            stops
+
+The last row applies only to members. The previous release accepts both an older one and this one, so a majority would
+admit this process to a cluster in which the older member misreads what it stores.
 
 Processes that start together may share the same wrong settings, so acceptance by a joining process does not count.
 
@@ -35,6 +39,8 @@ class JoinCheck:
         self._joining: set[str] = set()
         """Peers that accepted this process while they were still joining."""
         self._is_accepted_by_member = False
+        self._veto: str | None = None
+        """The reason of a rejection that no acceptance outweighs."""
         self._incompatible: dict[str, str] | None = None
         """The mismatch of each member with different settings, by address. None outside the discovery period."""
 
@@ -57,6 +63,10 @@ class JoinCheck:
     def rejected(self, member_id: str, reason: str) -> None:
         """Record that a peer of this cluster rejected this process as incompatible."""
         self._rejections[member_id] = reason
+
+    def vetoed(self, reason: str) -> None:
+        """Record that an older member runs a release with which this member cannot share a cluster."""
+        self._veto = reason
 
     def expect_members(self) -> None:
         """Start the discovery period, in which existing members may still find this process."""
@@ -87,6 +97,8 @@ class JoinCheck:
 
         `earlier` are the members listed at join time. `waits` is true while some of them may still respond.
         """
+        if self._veto is not None:
+            return self._veto
         if self._is_accepted_by_member or not self._rejections:
             return None
         if waits:
@@ -100,6 +112,8 @@ class JoinCheck:
         `earlier` joined independently. Neither process is then the newcomer, so its rejection is one vote among all
         members.
         """
+        if self._veto is not None:
+            return self._veto
         self._rejections = {id: reason for id, reason in self._rejections.items() if id in members}
         if 2 * len(self._rejections) > len(members):
             return next(iter(self._rejections.values()))

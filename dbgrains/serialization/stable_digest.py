@@ -3,7 +3,7 @@
 A hash of the encoded arguments changes when a class gains a field, or when a set iterates in another order. This one
 hashes a canonical form, in which sets and dicts are sorted and fields at their defaults are omitted.
 
-Both are stored, and either may match. Version 0.4.0 reads only the hash of the encoding, which also survives a renamed
+Both are stored, and either may match. Version 0.4.0 stored only the hash of the encoding, which also survives a renamed
 class or a changed default. So if in doubt, this digest must differ: a false match answers another request. The
 canonical form must never change.
 """

@@ -1,6 +1,6 @@
 """The index of runs by state, which also groups them by `Cause`.
 
-Members and clients of 0.4.0 recognize a workflow by its exact set of indexes, and search for exact states. So a cause
+Released members and clients recognize a workflow by its exact set of indexes, and search for exact states. So a cause
 can be neither another index nor another value. It is placed inside the range of its state instead:
 
     failed 0x00 <identity>

@@ -14,7 +14,7 @@ from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess.cluster import copied_bank
 from tests.multiprocess.cluster.copied_bank import Account, add_to_all, bank
-from tests.released.packages import environment_of, unpack
+from tests.released.packages import PREVIOUS, environment_of, unpack
 
 pytestmark = [pytest.mark.thorough, pytest.mark.timeout(180)]
 
@@ -66,7 +66,7 @@ async def deposit_by_command(database, url):
     return done.returncode == 0
 
 
-@pytest.mark.parametrize("release", ["0.4.0", "current"])
+@pytest.mark.parametrize("release", [PREVIOUS, "current"])
 async def test_copy_does_not_affect_original(server, release, tmp_path, monkeypatch):
     database, url, make_copy = server
     monkeypatch.setenv("DBGRAINS_PROCESS_LOCK_FOLDER", str(tmp_path / "locks"))

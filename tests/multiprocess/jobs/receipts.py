@@ -1,4 +1,4 @@
-"""A member whose jobs insert receipts. It also runs on 0.4.0.
+"""A member whose jobs insert receipts. It also runs on 0.5.0.
 
 python -m tests.multiprocess.jobs.receipts POSTGRES_URL
 """

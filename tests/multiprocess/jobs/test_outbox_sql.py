@@ -10,7 +10,7 @@ from dbgrains import Cluster
 from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from tests.multiprocess.jobs.receipts import Till
-from tests.released.packages import environment_of, unpack
+from tests.released.packages import PREVIOUS, environment_of, unpack
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed"), pytest.mark.timeout(300)]
@@ -82,11 +82,13 @@ async def test_kill_during_move_loses_no_job(shop):
     assert await shop.final_receipts() == [7]
 
 
-async def test_one_upgraded_member_is_enough(shop, tmp_path):
-    await shop.start_member(environment_of(unpack("0.4.0", tmp_path)))
-    for number in range(50):
-        await shop.order(number)
+async def test_jobs_run_once_during_upgrade(shop, tmp_path):
+    await shop.start_member(environment_of(unpack(PREVIOUS, tmp_path)))
+    await shop.order(0)
+    assert await shop.final_receipts() == [0]
 
     await shop.start_member()
+    for number in range(1, 50):
+        await shop.order(number)
 
     assert await shop.final_receipts() == list(range(50))

@@ -8,6 +8,7 @@ import pytest
 
 from dbgrains import GrainError, __version__
 from dbgrains.backup.file_format import check_export
+from dbgrains.membership.releases import all_run
 from dbgrains.testing.member_process import MemberProcess
 from tests.multiprocess.support.commands import run
 from tests.multiprocess.support.databases import DATABASES, server_url
@@ -142,6 +143,7 @@ async def test_rolling_upgrade_fails_and_duplicates_nothing(database, tmp_path):
             for turn, old in enumerate(old_members):
                 payers = [f"payer-{turn}-{number}" for number in range(6)]
                 runs = [await start_payment(client, name) for name in payers]
+                assert not all_run(client.members, (0, 6))
                 assert await old.terminate() == 0
                 await start(__version__)
                 await asyncio.gather(*(started.signal("approval", True) for started in runs))
@@ -150,5 +152,6 @@ async def test_rolling_upgrade_fails_and_duplicates_nothing(database, tmp_path):
                 await savers.make_progress()
             savers.stopped = True
 
+        await until(lambda: len(client.members) == 2 and all_run(client.members, (0, 6)), timeout=30)
         for name, balances in savers.balances.items():
             assert await published(client, name, len(balances)) == balances

@@ -83,3 +83,12 @@ def test_acceptance_clears_rejection():
     answers.accepted("b")
 
     assert answers.reason_to_stop("abc", "abc") is None
+
+
+def test_acceptances_do_not_outweigh_a_veto():
+    handshakes = check(refused="a", accepted="bc")
+
+    handshakes.vetoed("a is too old")
+
+    assert handshakes.reason_against_joining("abc", waits=True) == "a is too old"
+    assert handshakes.reason_to_stop("abc", "abc") == "a is too old"

@@ -1,0 +1,28 @@
+"""Which release of dbgrains each member runs, for behavior that must wait until a rolling upgrade has ended.
+
+The handshake rejects members before the previous release. Members of the previous release ignore fields that they do
+not know, so check `all_run` before you store or send something that they would misread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from dbgrains.model.topology import Member
+from dbgrains.version import __version__, major_and_minor
+
+RELEASE_LABEL: Final = "dbgrains:release"
+"""The member's version of dbgrains. Members of 0.5.0 do not have this label."""
+
+RELEASE_LABELS: Final = {
+    RELEASE_LABEL: __version__,
+    # Members of 0.5.0 turn these features off while another member does not list them.
+    "dbgrains:features": "durable-keys find-pages jobs retry-failed run-causes run-limits scoped-cleanup",
+}
+"""The labels that every member advertises."""
+
+
+def all_run(members: Iterable[Member], release: tuple[int, int]) -> bool:
+    """True if each member runs this release or a later one, such as `all_run(topology.hosting(kind), (0, 6))`."""
+    return all(major_and_minor(member.labels.get(RELEASE_LABEL, "0.5.0")) >= release for member in members)
