@@ -1,4 +1,4 @@
-"""Which release of dbgrains each member runs, for behavior that must wait until a rolling upgrade has ended.
+"""The release of dbgrains that each member runs, for behavior that must wait until a rolling upgrade has ended.
 
 The handshake rejects members before the previous release. Members of the previous release ignore fields that they do
 not know, so check `all_run` before you store or send something that they would misread.
