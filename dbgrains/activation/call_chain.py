@@ -3,12 +3,13 @@
 **Deadlocks.** If A calls B and B calls A, the second call would queue behind the turn that awaits it. To detect this,
 every outgoing call carries a *call chain* header, which lists all calls that wait for it, oldest first:
 
-    kind/identity.method <tab> chain ID of the calling activation : call number
+    kind/identity.method <tab> chain ID of the calling member : call number
 
-A turn keeps the numbers of its calls in `Turn.calls` while it awaits them. An incoming call closes a cycle if its chain
-contains such a number under this activation's chain ID. Matching the activation alone would not be enough: a call that
-has already timed out, or whose turn has ended, blocks nothing. A chain holds only the last `CALLS_MAX` calls, so a
-longer cycle ends with a timeout instead.
+A member numbers the calls of all its grains, so that a grain stores nothing between its turns. A turn keeps the numbers
+of its calls in `Turn.calls` while it awaits them. An incoming call closes a cycle if its chain contains such a number
+under this member's chain ID. Matching the grain alone would not be enough: a call that has already timed out, or whose
+turn has ended, blocks nothing. A chain holds only the last `CALLS_MAX` calls, so a longer cycle ends with a timeout
+instead.
 
 **Deadlines.** An outgoing call gets at most the time that the turn's own caller has left. During activation, that is
 the latest deadline of the waiting calls. After the deadline, the turn gets one grace period: see `grace_deadline`.
@@ -19,6 +20,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 from datetime import timedelta
+from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final, Self
 
 import msgspec
@@ -30,6 +32,7 @@ from dbgrains.config.timeouts import in_seconds
 from dbgrains.errors import Outcome, RequestTimeoutError
 
 if TYPE_CHECKING:
+    from dbgrains.activation.activation import GrainCell
     from dbgrains.activation.turn import Turn
 
 CALLS_MAX: Final = 32
@@ -127,7 +130,9 @@ def begin_call(
         if isinstance(requested_s, _NUMBERS) and left_s < requested_s:  # the request itself rejects other types
             is_shortened = True
             timeout = left_s
-    number = turn.next_number()
+    if turn.job is not None:
+        turn.job.check_not_suspended()
+    number = turn.cell.hosted.activator.next_call_number()
     if turn.calls is None:
         turn.calls = {number: receiver}
     else:
@@ -169,13 +174,15 @@ def end_reading(turn: Turn, stream: object) -> None:
 
 def with_chain(headers: Headers | None, turn: Turn, number: int) -> FencedHeaders:
     """Return `headers` with the call chain for call `number` of `turn`."""
-    chain = turn.entry(number)
+    cell = turn.cell
+    name = call_name(cell.hosted.name, cell.identity, turn.method)
+    chain = f"{name}\t{cell.hosted.activator.chain_id}:{number}"
     caused_by = turn.cause
     if caused_by is not None:
         newest_entries = caused_by.split("\n")[-(CALLS_MAX - 1) :]  # leave room for this call
         chain = "\n".join([*newest_entries, chain])
     made = FencedHeaders(headers) if headers else FencedHeaders()
-    made.cell = turn.cell
+    made.cell = cell
     made[CHAIN_HEADER] = chain
     return made
 
@@ -184,10 +191,10 @@ def waits_for_any(turn: Turn, calls: Collection[int]) -> bool:
     return turn.calls is not None and not turn.calls.keys().isdisjoint(calls)
 
 
-def calls_made_by(chain_id: str, headers: Headers | None) -> Collection[int]:
-    """The numbers of the calls in a chain that the activation `chain_id` has made."""
+def calls_made_by(cell: GrainCell, headers: Headers | None) -> Collection[int]:
+    """The numbers of the calls in a chain that grains on the member of `cell` have made."""
     chain = None if headers is None else headers.get(CHAIN_HEADER)
-    if chain is None or chain_id not in chain:
+    if chain is None or (chain_id := cell.hosted.activator.chain_id) not in chain:
         return _NO_CALLS
     found = []
     for entry in chain.split("\n"):
@@ -203,9 +210,9 @@ def calls_in(headers: Headers | None) -> tuple[str, ...]:
     return () if chain is None else tuple(entry.partition("\t")[0] for entry in chain.split("\n"))
 
 
-def chain_entries(activation: str, method: str, chain_id: str) -> str:
-    """A call chain entry without its call number. `activation` is a `short_name`."""
-    return f"{activation}.{method[:_NAME_CHARACTERS_MAX]}\t{chain_id}:"
+def chain_id_of(member_id: str) -> str:
+    """A short form of a member's ID, which distinguishes its call numbers from those of other members."""
+    return blake2b(member_id.encode(), digest_size=8).hexdigest()
 
 
 def call_name(kind: str, identity: str, method: str) -> str:
@@ -215,6 +222,8 @@ def call_name(kind: str, identity: str, method: str) -> str:
 
 def short_name(kind: str, identity: str) -> str:
     """`kind/identity`, truncated so that a whole chain fits into a header."""
+    if len(name := f"{kind}/{identity}") <= _NAME_CHARACTERS_MAX:
+        return name
     short = [
         text if len(text) <= _NAME_CHARACTERS_MAX else text[:_NAME_CHARACTERS_MAX] + "…" for text in (kind, identity)
     ]

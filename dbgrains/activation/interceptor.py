@@ -101,7 +101,8 @@ def _wrap(
 def _around_method(invoke: Callable[[Any, Any], Any], around: Around, is_for_all: bool) -> Callable[[Any, Any], Any]:
     def run(grain: Any, call: Any) -> Any:
         context = grain.context
-        headers = context._headers if context._running_turns is None else context.headers
+        is_only_turn = context._running_turns is None and context._mailbox_method is None
+        headers = context._headers if is_only_turn else context.headers
         if headers or is_for_all:
             manager = around(context, headers or NO_HEADERS)
             if manager is not None:

@@ -36,9 +36,12 @@ class ActivationHost(Protocol):
     config: ClusterConfig
     outbound: Outbound
     shedder: LoadShedder
+    next_call_number: Callable[[], int]
     around_job: AroundJob | None
     may_be_last: Callable[[str], bool]
 
+    @property
+    def chain_id(self) -> str: ...
     @property
     def starting(self) -> Starter: ...
     @property

@@ -64,6 +64,5 @@ def _warn_of_dropped_jobs(session: StateSession, jobs: list[CallId]) -> None:
 
 def _running_jobs(session: StateSession) -> set[CallId]:
     """The jobs whose methods the grain is executing right now."""
-    turns = session.context.running_turns
-    jobs = (job_of(turn.headers) for turn in (turns.mailbox_turn, *turns.interleaved) if turn is not None)
+    jobs = (job_of(turn.headers) for turn in session.context._method_turns())
     return {job for job in jobs if job is not None}

@@ -34,6 +34,7 @@ class PendingCommit:
     def end(self) -> None:
         """Stop delaying calls: the outcome of the write is known."""
         self._turns.pending_commit = None
+        self._turns.drop_if_unused()
 
     async def _wait(self, headers: Headers | None) -> None:
         if headers is None:

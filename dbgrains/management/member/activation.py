@@ -113,10 +113,7 @@ def last_awaited(calls: dict[int, object] | None) -> AwaitedRow | None:
 
 
 def _mailbox_calls(cell: GrainCell) -> dict[int, object] | None:
-    turns: RunningTurns | None = getattr(cell, "_running_turns", None)
-    if turns is None:
-        return None
-    turn = turns.mailbox_turn or cell._message_turn
+    turn = getattr(cell, "_mailbox_method", None) or cell._message_turn
     return None if turn is None else turn.calls
 
 
