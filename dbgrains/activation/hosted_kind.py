@@ -20,7 +20,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from dbgrains.activation.call_chain import CALLS_MAX
-from dbgrains.activation.deduplication import IdempotencyCache
+from dbgrains.activation.idempotency_caches import IdempotencyCaches
 from dbgrains.activation.request_queue import QueueLimit, RequestQueue
 from dbgrains.actor.mailbox import Overflow, bounded
 from dbgrains.actor.mailbox.batching import MessageBatch
@@ -84,7 +84,7 @@ class HostedKind:
         self.always_started_at: dict[str, float] = {}
         """The time of each always-running grain's last activation here, in `Clock.boottime` seconds."""
         self.starts_without_turn: dict[str, StartsWithoutTurn] = {}
-        self.idempotency_caches: dict[str, IdempotencyCache] = {}
+        self.idempotency_caches = IdempotencyCaches(system, config)
         self.parked = QueueLimit(system, config, f"for activations of kind {kind.name!r}")
         self.empty_queue: RequestQueue[Queued] = RequestQueue(self.parked)
         """Shared by the pending identities that have never had a parked request. Nothing is added to it."""

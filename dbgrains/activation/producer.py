@@ -62,6 +62,8 @@ class GrainProducer:
             return self._produce_later(made)
         handlers, waits = self._handlers.get(type(made)) or self.handlers_for(type(made))
         made.context = context
+        for participant in made.__dbgrains_participants__:
+            participant.created(made)
         return (WaitingGrainActor if waits else InlineGrainActor)(self.kind, made, handlers)
 
     def _produce_later(self, make: MakeLater) -> GrainActor:

@@ -26,8 +26,7 @@ from dbgrains.state.encoding.versioned import TypeHistory, VersionedCodec
 from dbgrains.state.saved_value import SavedValue
 from dbgrains.state.session import StateSession, session_of
 from dbgrains.state.store_selection import Durability, store_with_records
-from dbgrains.state.value_in_memory import ValueInMemory
-from dbgrains.state.writer import StateWriter
+from dbgrains.state.value_in_memory import ValueInMemory, ValueSpec
 
 T = TypeVar("T")
 V = TypeVar("V")
@@ -102,17 +101,17 @@ class RedisGrainState(SavedValue[T]):
             )
         if session is None:
             store = store_with_records(context, storage, durability)
-            session = _LoadingSession(_LenientWriter(cast("Any", context), store))  # a test may pass a fake context
-        codec = VersionedCodec("RedisGrainState", type, TypeHistory(None, None), context, is_bound=True)
-        super().__init__(ValueInMemory(session, storage_key=UNNAMED, codec=codec, default=lambda: deepcopy(default)))
-        self._memory.bytes_max = _BYTES_MAX
+            session = _LenientSession(cast("Any", context), store)  # a test may pass a fake context
+        codec = VersionedCodec("RedisGrainState", type, TypeHistory(None, None))
+        spec = ValueSpec(codec, make_default=lambda: deepcopy(default), bytes_max=_BYTES_MAX)
+        super().__init__(ValueInMemory(session, spec, UNNAMED))
         self._memory.current = deepcopy(default)
         session.values += (self._memory,)
 
     @property
     def version(self) -> int:
         """The latest known version, or 0 before the first write."""
-        return self._memory.session.writer.version
+        return self._memory.session.version
 
     async def load(self) -> T:
         """Read the stored value into `value`, and return it."""
@@ -124,8 +123,11 @@ class RedisGrainState(SavedValue[T]):
         return f"RedisGrainState({self._memory.session.what}, version={self.version})"
 
 
-class _LenientWriter(StateWriter):
-    """Only reports a rejected write. The grain stays active, and decides whether to load and save again."""
+class _LenientSession(StateSession):
+    """Only reports a rejected write. The grain stays active, and decides whether to load and save again.
+
+    After a conflict with a newer version, the session loads that version before the next turn.
+    """
 
     after_conflict = "load it, then save again"
 
@@ -136,21 +138,15 @@ class _LenientWriter(StateWriter):
         self.is_behind = reply.code is SaveCode.CONFLICT and reply.version > self.version
         return self._error_for(reply)
 
-
-class _LoadingSession(StateSession):
-    """After a conflict with a newer version, loads that version before the next turn."""
-
-    writer: _LenientWriter
-
     async def _try_to_settle(self, wait_s: float) -> bool:
         if not await super()._try_to_settle(wait_s):
             return False
-        if self.writer.is_behind:
+        if self.is_behind:
             try:
                 stored = await self.open()
             except StorageUnavailableError:
                 return False
-            self.writer.is_behind = False
+            self.is_behind = False
             for value in self.values:
                 value.load(stored.values.get(UNNAMED))
         return True

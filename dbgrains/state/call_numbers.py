@@ -38,7 +38,7 @@ class _CallsOfDelivery:
         self.headers = headers
         """Identifies the delivery, with `is`: a redelivery may have equal headers, but in a new object."""
         self.count = 0
-        self.failed: dict[int, MessageCall] = {}
+        self.failed: dict[int, MessageCall] | None = None
         """The calls that have failed and were not retried yet, by number."""
 
     def add(self, arguments: object) -> MessageCall:
@@ -46,15 +46,18 @@ class _CallsOfDelivery:
 
         Otherwise a retry would shift the numbers of all later calls, and they would not match in a redelivery.
         """
-        for call in self.failed.values():
-            if _are_equal(call.arguments, arguments):
-                return self.failed.pop(call.number)
+        if self.failed:
+            for call in self.failed.values():
+                if _are_equal(call.arguments, arguments):
+                    return self.failed.pop(call.number)
         self.count += 1
         return MessageCall(self.count, arguments)
 
 
 class CallNumbers:
     """Numbers the handler calls of one grain, starting again at 1 with each delivery of a message."""
+
+    __slots__ = ("_current", "_set_aside", "_topics_max")
 
     def __init__(self, topics_max: int) -> None:
         self._topics_max = topics_max
@@ -72,8 +75,7 @@ class CallNumbers:
     def record_failed(self, calls: Iterable[MessageCall]) -> None:
         """Remember calls that were rolled back, so that their retries get the same numbers."""
         if self._current is not None:
-            for call in calls:
-                self._current.failed[call.number] = call
+            self._current.failed = (self._current.failed or {}) | {call.number: call for call in calls}
 
     def _switch_to(self, headers: Headers) -> _CallsOfDelivery:
         """Set the current delivery aside, and return the calls of the one with `headers`.
@@ -84,7 +86,9 @@ class CallNumbers:
         if self._current is not None:
             self._set_aside[self._current.headers.get(TOPIC_HEADER)] = self._current
         earlier = self._set_aside.pop(headers.get(TOPIC_HEADER), None)
-        if len(self._set_aside) > self._topics_max:
+        if not self._set_aside:
+            self._set_aside.clear()  # frees the table, so that the subscriber of a single topic stays small
+        elif len(self._set_aside) > self._topics_max:
             least_recently_used = next(iter(self._set_aside))
             del self._set_aside[least_recently_used]
         if earlier is not None and earlier.headers is headers:

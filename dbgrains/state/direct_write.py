@@ -28,7 +28,7 @@ class DirectWrite:
     def __init__(self, grain: GrainBase) -> None:
         session = session_of(grain)
         assert session is not None
-        self._writer = session.writer
+        self._session = session
         self._changes: Changes | None = None
 
     def assign(self, state: SavedValue[V], value: V) -> None:
@@ -38,7 +38,7 @@ class DirectWrite:
     def put(self, state: SavedMap[K, V], entries: Mapping[K, V]) -> None:
         """Replace whole entries, including fields that only a newer release has."""
         if entries:
-            encoded = {state._keys.encode(key): state._values.encode(value) for key, value in entries.items()}
+            encoded = {state._encode_key(key): state._encode(value) for key, value in entries.items()}
             self._add(state._changes(MapWrite(encoded)))
 
     def clear(self, state: SavedMap[K, V]) -> None:
@@ -51,7 +51,7 @@ class DirectWrite:
     async def commit(self) -> None:
         """Write the changes, if there are any. A retry after StorageUnavailableError applies them once."""
         if self._changes is not None:
-            await self._writer.write(self._changes)
+            await self._session.write(self._changes)
 
     def _add(self, changes: Changes) -> None:
         if self._changes is None:

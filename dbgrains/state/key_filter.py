@@ -5,23 +5,22 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
+import msgspec
+
 FINGERPRINT_BYTES: Final = 4
 
 BUCKET_BYTES_MAX: Final = 4096 * FINGERPRINT_BYTES
 """Limits the memory of a busy grain, and the time of a search."""
 
 
-class KeyFilter:
+class KeyFilter(msgspec.Struct, gc=False):
     """The fingerprints of a grain's keys, by bucket. A fingerprint is the end of a key's hash.
 
     Like a Bloom filter, it has false positives, which cost a read. It has no false negatives, which would apply a call
     twice. So a full bucket, which takes no more fingerprints, matches every key.
     """
 
-    __slots__ = ("_fingerprints",)
-
-    def __init__(self) -> None:
-        self._fingerprints: dict[int, bytearray] = {}
+    _fingerprints: dict[int, bytearray] = {}
 
     def add(self, bucket: int, key_hash: bytes) -> None:
         fingerprints = self._fingerprints.setdefault(bucket, bytearray())

@@ -49,7 +49,7 @@ class LossCheck(NodePlugin):
             if cell.is_stopped or (session := session_of(grain_in(cell))) is None:
                 continue
             try:
-                await session.writer.check_version()
+                await session.check_version()
             except DbgrainsError:
                 cells.append(cell)
                 await asyncio.sleep(RETRY_S)

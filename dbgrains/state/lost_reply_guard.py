@@ -22,8 +22,6 @@ A transaction settles before it starts. Plain saves have these limits:
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -58,28 +56,21 @@ class _TurnRecord:
 class LostReplyGuard:
     """Remembers which turns of one activation a lost reply has affected, and checks their saves. It does no I/O.
 
-    Changes carry the count of `corrections` from the time when they were computed. They are stale if it has changed.
+    An activation gets its guard when it first loses a reply, so that ordinary writes need not look up their turn.
     """
 
-    __slots__ = ("_context", "_last_correction", "corrections", "has_turn_records")
+    __slots__ = ("_context", "last_correction")
 
     def __init__(self, context: GrainCell) -> None:
         self._context = context
-        self.corrections = 0
-        """The number of writes in doubt that turned out to be applied after turns may have read the old state."""
-        self._last_correction: Write | None = None
-        self.has_turn_records = False
-        """False until a reply is lost, so that ordinary writes need not look up their turn."""
+        self.last_correction: Write | None = None
+        """The latest write in doubt that turned out to be applied after turns may have read the old state."""
 
     @property
     def _grain(self) -> str:
         return str(self._context.cluster_identity)
 
     # --- stale reads --------------------------------------------------------------------------------------
-
-    def record_correction(self, write: Write) -> None:
-        self.corrections += 1
-        self._last_correction = write
 
     def check_no_stale_read(self, changes: Changes | None) -> None:
         """Reject the save of a turn that has a stale read. `changes` is None if they are not known yet."""
@@ -107,10 +98,10 @@ class LostReplyGuard:
 
     def is_safe_while_stopping(self, changes: Changes | None) -> bool:
         """True if `changes` touch no corrected value, and the grain is stopping, so that no turn could retry them."""
-        if changes is None or self._last_correction is None:
+        if changes is None or self.last_correction is None:
             return False
-        shared = changes.values.keys() & self._last_correction.values.keys()
-        shared |= changes.lists.keys() & self._last_correction.maps.keys()
+        shared = changes.values.keys() & self.last_correction.values.keys()
+        shared |= changes.lists.keys() & self.last_correction.maps.keys()
         return isinstance(self._context.message, Stopping) and all(name.startswith("@") for name in shared)
 
     # --- partial overwrites -------------------------------------------------------------------------------
@@ -132,7 +123,7 @@ class LostReplyGuard:
         self._ensure_record(turn).applied_additions |= changes.additions()
 
     def check_no_duplicate(self, changes: Changes) -> None:
-        record = self._record_of(method_turn(self._context)) if self.has_turn_records else None
+        record = self._record_of(method_turn(self._context))
         if record is not None and (duplicates := record.applied_additions & changes.additions()):
             record.applied_additions -= duplicates
             raise StateError(
@@ -156,21 +147,12 @@ class LostReplyGuard:
         if record is not None and record.may_have_written:
             error.outcome = Outcome.MAY_HAVE_RUN
 
-    @contextmanager
-    def reporting_doubt(self) -> Iterator[None]:
-        try:
-            yield
-        except StorageUnavailableError as error:
-            self.report_doubt(error)
-            raise
-
     # --- records of turns ---------------------------------------------------------------------------------
 
     def _record_of(self, turn: Turn | None) -> _TurnRecord | None:
         return None if turn is None or turn.is_over or turn.extensions is None else turn.extensions.get(self)
 
     def _ensure_record(self, turn: Turn) -> _TurnRecord:
-        self.has_turn_records = True
         if turn.extensions is None:
             turn.extensions = {}
         record: _TurnRecord = turn.extensions.setdefault(self, _TurnRecord())

@@ -44,11 +44,10 @@ class Receipt:
             self._session.messages.complete(changes)
 
     async def lock_messages(self) -> None:
-        """Wait for other blocks that record a message. Two at a time would overwrite each other's record."""
-        await self._session.messages.lock.acquire()
+        await self._session.messages.lock()
         self._holds_message_lock = True
 
     def unlock_messages(self) -> None:
         if self._holds_message_lock:
             self._holds_message_lock = False
-            self._session.messages.lock.release()
+            self._session.messages.unlock()

@@ -10,6 +10,7 @@ from dbgrains.actor.propagation import around_step
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.capabilities import capabilities_of
 from dbgrains.interfaces.state_store import SaveCode, StateTransaction, TransactionalStore
+from dbgrains.state import write_lock
 
 if TYPE_CHECKING:
     from dbgrains.state.changes import Changes
@@ -38,19 +39,19 @@ class SqlTransaction:
     async def begin(self, corrections: int | None) -> None:
         """Start the transaction, or raise if this activation may not write.
 
-        `corrections` is `guard.corrections` from when the caller read the state; by default, now. That count rises
+        `corrections` is `writer.corrections` from when the caller read the state; by default, now. That count rises
         when a write without a reply turns out to be applied, which makes earlier reads stale.
         """
-        writer, guard = self._writer, self._writer.guard
+        writer = self._writer
         if corrections is None:
-            corrections = guard.corrections
+            corrections = writer.corrections
         if self._manages_lock:
-            await writer.lock.acquire()
+            await write_lock.acquire(writer)
         try:
-            if corrections != guard.corrections:
-                raise guard.reject_stale_read()
+            if corrections != writer.corrections:
+                raise writer.guard.reject_stale_read()
             writer.check_can_write()
-            with guard.reporting_doubt():
+            with writer.reporting_doubt():
                 await writer.settle_before(changes=None)  # raises if an earlier write without a reply was applied
                 self.database = await writer.counting_failure(self._store.begin(writer.context))
             await self._lock_record()
@@ -85,7 +86,7 @@ class SqlTransaction:
         try:
             write = writer.build_write(changes)
             writer.check_can_write()
-            writer.guard.check_no_duplicate(changes)
+            writer.check_no_duplicate(changes)
             reply = await writer.counting_failure(self.database.write(writer.version, write))
             if reply.code is not SaveCode.OK:
                 raise writer.handle_rejection(reply)
@@ -111,4 +112,4 @@ class SqlTransaction:
 
     def _release_lock(self) -> None:
         if self._manages_lock:
-            self._writer.lock.release()
+            write_lock.release(self._writer)

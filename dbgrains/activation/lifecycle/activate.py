@@ -344,7 +344,7 @@ class ActivationStarter:
         hosted = pending.hosted
         limit = hosted.kind.max_active
         for item in pending.take_unexpired(self.now()):
-            deliver(item, cell, self._activator.config)
+            deliver(item, cell)
         while limit is not None and len(hosted.active) > limit:
             if (victim := hosted.eviction_candidate(cell)) is None:
                 break

@@ -136,11 +136,11 @@ class Step:
         if self._is_nested:
             records[self._key.nested] = b""
         try:
-            payload, copy = self._codec.encode_and_copy(result)
+            payload, copy = self._codec.encode_and_copy(result, self._journal.session.context)
         except TypeError:
             if self._function.result_type is not Any or type(result) not in SCALARS.values():
                 raise
-            payload, copy = self._codec_of(type(result)).encode_and_copy(result)
+            payload, copy = self._codec_of(type(result)).encode_and_copy(result, self._journal.session.context)
             records[self._key.type] = type(result).__name__.encode()
         if len(payload) > RESULT_BYTES_MAX:
             raise TypeError(f"The result of a step has {len(payload):,} bytes; expected at most {RESULT_BYTES_MAX:,}")
@@ -157,10 +157,11 @@ class Step:
         if record.startswith(NO_RESULT):
             raise NonRetryableError(record[1:].decode())
         scalar = self._journal.get(self._job, self._key.type)
-        return (self._codec if scalar is None else self._codec_of(SCALARS[scalar])).decode(record[1:])
+        codec = self._codec if scalar is None else self._codec_of(SCALARS[scalar])
+        return codec.decode(record[1:], self._journal.session.context)
 
     def _codec_of(self, annotation: object) -> StateCodec:
-        return StateCodec(f"{self._what}: the result", annotation, self._journal.session.context)
+        return StateCodec(f"{self._what}: the result", annotation)
 
 
 def _detached(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from dbgrains.config import described
 from dbgrains.errors import ConfigError
+from dbgrains.interfaces.state_store import FencedContext
 from dbgrains.serialization.annotations import meaning
 
 KEY_BYTES_MAX: Final = 1024
@@ -63,7 +64,7 @@ def _class_of(annotation: Any) -> Any:
 
 
 class KeyCodec:
-    """Encodes and decodes the keys of one map. `what` names the map in errors."""
+    """Encodes and decodes the keys of one map, for all grains of a class. `what` names the map in errors."""
 
     __slots__ = ("_cls", "_decode", "_encode", "_what")
 
@@ -81,21 +82,28 @@ class KeyCodec:
         self._encode, decode = _FORMS[base]
         self._decode = decode if cls is base else _as(cls, decode)
 
-    def encode(self, key: Any) -> bytes:
-        """Raises TypeError for a key of the wrong type, and ValueError for one that cannot be stored."""
+    def encode(self, key: Any, context: FencedContext | None = None) -> bytes:
+        """Raises TypeError for a key of the wrong type, and ValueError for one that cannot be stored.
+
+        These errors name the grain of `context`.
+        """
         # `bool` is a subclass of `int`, and `datetime` of `date`.
         is_other = isinstance(key, bool) or (self._cls is datetime.date and isinstance(key, datetime.datetime))
         if type(key) is not self._cls and (not isinstance(key, self._cls) or is_other):
-            raise TypeError(f"{self._what}: got the key {key!r:.80}; expected {self._cls.__name__}")
+            raise TypeError(f"{self._name(context)}: got the key {key!r:.80}; expected {self._cls.__name__}")
         try:
             data = self._encode(key)
         except (ValueError, OverflowError) as error:
-            raise ValueError(f"{self._what}: the key {key!r:.80} cannot be stored: {error}") from None
+            raise ValueError(f"{self._name(context)}: the key {key!r:.80} cannot be stored: {error}") from None
         if len(data) > KEY_BYTES_MAX:
             raise ValueError(
-                f"{self._what}: the key {key!r:.40}... has {len(data):,} bytes; expected at most {KEY_BYTES_MAX:,}"
+                f"{self._name(context)}: the key {key!r:.40}... has {len(data):,} bytes; expected at most "
+                f"{KEY_BYTES_MAX:,}"
             )
         return data
 
     def decode(self, data: bytes) -> Any:
         return self._decode(data)
+
+    def _name(self, context: FencedContext | None) -> str:
+        return self._what if context is None else f"{self._what} of {context.cluster_identity}"

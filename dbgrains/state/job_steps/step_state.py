@@ -27,8 +27,7 @@ class StepState:
         """An index of the journal by job and key, so that a signal finds its waits without decoding each record."""
         for job, records in journal.records.items():
             for key, record in records.items():
-                self._index(job, key, record)
-        journal.on_change = self._index
+                self.index(job, key, record)
         self.signals = signal_inbox.SignalInbox(journal.session, stored)
 
     @classmethod
@@ -52,7 +51,8 @@ class StepState:
         jobs = {job for job, _ in self.open_waits}
         return {job for job in jobs if await find_job(REMINDERS.for_system(system).store, job) is not None}
 
-    def _index(self, job: CallId, key: str, record: bytes | None) -> None:
+    def index(self, job: CallId, key: str, record: bytes | None) -> None:
+        """Update `open_waits` for a record of the journal that was written, or deleted if it is None."""
         self.open_waits.pop((job, key), None)
         if record is not None and is_open_wait(key, record):
             self.open_waits[job, key] = OpenWait.from_record(record, record_name(job, key))

@@ -60,7 +60,14 @@ class Book(IdempotencyCache):
     def __init__(self, count_max: int = 2) -> None:
         self.time = 0.0
         self.timers: list[tuple[float, Callable[[], None]]] = []
-        super().__init__(count_max, 10.0, lambda: self.time, lambda *timer: self.timers.append(timer), pytest.fail)
+        super().__init__(
+            count_max,
+            10.0,
+            lambda: self.time,
+            lambda *timer: self.timers.append(timer),
+            pytest.fail,
+            on_empty=lambda: None,
+        )
 
 
 @pytest.fixture

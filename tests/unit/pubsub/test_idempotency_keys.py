@@ -103,7 +103,7 @@ async def test_recent_keys_are_deduplicated(monkeypatch: pytest.MonkeyPatch):
         publish = cluster.publisher().publish
         for number in range(1, 8):
             await publish("kept", Number(number), idempotency_key=f"order {number}")
-        cluster.pubsub._runtime.topics["kept"]._cell.hosted.idempotency_caches.pop("kept").close()  # as if evicted
+        cluster.pubsub._runtime.topics["kept"]._cell.hosted.idempotency_caches.close("kept")  # as if evicted
 
         again = [await publish("kept", Number(number), idempotency_key=f"order {number}") for number in (3, 2)]
 

@@ -77,8 +77,8 @@ async def test_map_items_resume_after_error(monkeypatch, hangs, readers, backwar
 async def test_only_transient_read_error_is_retried(monkeypatch, error, expected):
     decode, errors = VersionedCodec.decode, [error("it can't be read")]
 
-    def decode_or_fail(self, payload):
-        if (value := decode(self, payload)) == 1 and errors:
+    def decode_or_fail(*arguments, **options):
+        if (value := decode(*arguments, **options)) == 1 and errors:
             raise errors.pop()
         return value
 
