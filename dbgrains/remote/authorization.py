@@ -23,6 +23,11 @@ REJECTIONS_LOGGED_MAX: Final = 10
 class Guard(Protocol):
     """Restricts what the peer of one stream can reach."""
 
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The names in the peer's certificate. Guards with equal names make the same decisions."""
+        ...
+
     def target(self, name: str) -> Target:
         """The target for `name`, or a substitute that rejects its messages."""
         ...

@@ -65,7 +65,7 @@ def test_pure_python_protobuf_works():
         length_of_2_gb = b"\xfa\x7f\xff\xff\xff\xff\x07"
         for data in (hello.replace(b"abcd", b"\xff" * 4), nested_groups, length_of_2_gb, b"\xff" * 100_000):
             try:
-                FrameDecoder(str, str, names_max=10, message_bytes_max=2**20).decode(data)
+                FrameDecoder(str, names_max=10, message_bytes_max=2**20).decode(data)
             except MalformedFrameError:
                 continue
             raise AssertionError(f"accepted {data[:20]}")

@@ -17,7 +17,9 @@ from dbgrains.remote.frame import (
     CANCELS,
     DELIVERIES,
     FAILURES,
+    NAME_BYTES_MAX,
     NAMES,
+    NAMES_MAX,
     ONE_DELIVERY,
     REPLIES,
     TYPES,
@@ -26,6 +28,7 @@ from dbgrains.remote.frame import (
     FrameEncoder,
     MalformedFrameError,
     Reply,
+    TargetCache,
 )
 from dbgrains.remote.serializer import Decode, WireType, wire_type
 from dbgrains.wire.remote_pb2 import Failure, Frame, TypeName
@@ -312,3 +315,11 @@ def _with(frame: Frame, columns: dict[str, Any]) -> bytes:
     for name, values in columns.items():
         getattr(frame, name).extend(values)
     return frame.SerializeToString()
+
+
+@pytest.mark.parametrize(("count", "length"), [(NAMES_MAX + 1, 6), (10, NAME_BYTES_MAX // 8)])
+def test_target_cache_is_limited(count: int, length: int) -> None:
+    cache = TargetCache(len)
+
+    assert {cache[str(number).zfill(length)] for number in range(count)} == {length}
+    assert len(cache) == 1
