@@ -43,7 +43,7 @@ from dbgrains.model.identity import ClusterIdentity
 from dbgrains.util.awaitables import step_to_end
 from dbgrains.util.can_wait import Handling, handling_of
 from dbgrains.util.failure_text import failure_fields, summary_of
-from dbgrains.util.rate_limit import budget_of, by_demand
+from dbgrains.util.rate_limit import DemandQueue, budget_of
 
 if TYPE_CHECKING:
     from dbgrains.activation.activator import Activator
@@ -431,7 +431,7 @@ class Pacing:
         self._claim = claim
         self._limit_until = 0.0
         self._budgets: dict[str, TokenBucket] = {}
-        self._waiting: dict[str, dict[str, PendingActivation]] = {}
+        self._waiting: dict[str, DemandQueue[PendingActivation]] = {}
         self._timer: asyncio.TimerHandle | None = None
 
     def open(self) -> None:
@@ -452,23 +452,30 @@ class Pacing:
         budget = self._budgets.get(kind)
         if budget is None:
             budget = self._budgets[kind] = budget_of(config)
-        waiting = self._waiting.setdefault(kind, {})
-        if not waiting and budget.take(now):
+            self._waiting[kind] = DemandQueue()
+        waiting = self._waiting[kind]
+        if not waiting.items and budget.take(now):
             return False
-        waiting[pending.identity] = pending
+        waiting.put(pending.identity, pending, len(pending.parked))
         self.held_count += 1
         if self._timer is None:
             log.info("activations are paced", member=self._system.id, kind=kind, rate_per_s=config.rate_per_s)
             self._timer = self._system.loop.call_later(INTERVAL_S, self._start_delayed)
         return True
 
+    def promote(self, pending: PendingActivation) -> None:
+        """Move a delayed activation forward, because another request was parked for it."""
+        waiting = self._waiting.get(pending.hosted.name)
+        if waiting is not None and pending.identity in waiting.items:
+            waiting.put(pending.identity, pending, len(pending.parked))
+
     def close(self) -> list[PendingActivation]:
         """Turn the limit off, and return the delayed activations. The caller must fail their requests."""
         self._limit_until = 0.0
         self._lift()
-        held = [pending for waiting in self._waiting.values() for pending in waiting.values()]
+        held = [pending for waiting in self._waiting.values() for pending in waiting.items.values()]
         for waiting in self._waiting.values():
-            waiting.clear()  # in place, because `_start_delayed` may be iterating
+            waiting.items.clear()  # in place, because `_start_delayed` may be iterating
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -485,21 +492,18 @@ class Pacing:
         now = self._system.clock.now()
         for kind, waiting in list(self._waiting.items()):  # a copy: a starting grain may call others
             budget = self._budgets[kind]
-            parked_counts = {identity: len(pending.parked) for identity, pending in waiting.items()}
-            for identity in by_demand(parked_counts):
-                pending = waiting.get(identity)
-                if pending is None:
-                    break  # a starting grain has closed this member
+            while (pending := waiting.first()) is not None:
                 pending.purge_expired(now)
                 if not pending.parked:
-                    del waiting[identity], pending.hosted.pending[identity]
+                    waiting.remove(pending.identity)
+                    del pending.hosted.pending[pending.identity]
                 elif budget.take(now):
-                    del waiting[identity]
+                    waiting.remove(pending.identity)
                     self._claim(pending)
                 else:
                     break
         self._timer = None  # only now: a starting grain may call `try_delay`, which must not reset the queues
-        if any(self._waiting.values()):
+        if any(waiting.items for waiting in self._waiting.values()):
             self._timer = self._system.loop.call_later(INTERVAL_S, self._start_delayed)
         elif not self.is_limiting:
             self._reset()

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from dbgrains.config import ActivationBudgetConfig
 from dbgrains.errors import ConfigError
-from dbgrains.util.rate_limit import LogThrottle, TokenBucket, budget_of, by_demand
+from dbgrains.util.rate_limit import DemandQueue, LogThrottle, TokenBucket, budget_of
 
 
 def test_excess_is_reported_next_interval() -> None:
@@ -124,7 +124,14 @@ def test_burst_then_steady_rate() -> None:
 def test_ordered_by_demand_then_arrival(
     demand: dict[str, int],
 ) -> None:
-    order = by_demand(demand)
+    queue, order = DemandQueue(), []
+    for identity, count in demand.items():
+        queue.put(identity, identity, count - 1)
+        queue.put(identity, identity, count)
+
+    while (identity := queue.first()) is not None:
+        queue.remove(identity)
+        order.append(identity)
 
     assert sorted(order) == sorted(demand)
     places = {identity: place for place, identity in enumerate(demand)}
@@ -138,15 +145,17 @@ def test_rate_bounds_waiting_time(seed: int) -> None:
     draw = random.Random(seed)
     budget = budget_of(ActivationBudgetConfig(rate_per_s=50.0, burst=5))
     waiting = {str(number): 1 for number in range(200)}
-    now = 0.0
+    queue, now = DemandQueue(), 0.0
+    for identity, count in waiting.items():
+        queue.put(identity, identity, count)
 
     while waiting:
-        for identity in by_demand(waiting):
-            if not budget.take(now):
-                break
+        for identity in draw.choices(list(waiting), k=3):
+            waiting[identity] += 1
+            queue.put(identity, identity, waiting[identity])
+        while (identity := queue.first()) is not None and budget.take(now):
+            queue.remove(identity)
             del waiting[identity]
-        for identity in waiting:
-            waiting[identity] += draw.randrange(3)
         now += 0.02
 
     assert now <= (200 - 5) / 50.0 + 0.05
