@@ -19,7 +19,7 @@ def run(cluster: Cluster, *, until: Callable[[Cluster], Awaitable[object]] | Non
     it raises, the member shuts down and the exception propagates. A failure to join is logged and reflected in the exit
     code.
 
-    Uses uvloop where available, and excludes existing objects from garbage collection (`gc.freeze`). If a turn keeps
+    Uses uvloop where available, and excludes long-lived objects from garbage collection (`gc.freeze`). If a turn keeps
     ignoring cancellation, this function terminates the process instead of returning.
     """
     from dbgrains.member_process import run_member

@@ -78,7 +78,7 @@ def seed() -> int:
 
 @pytest.fixture(scope="module", autouse=True)
 def _frozen_heap() -> None:
-    """Keep full garbage collections short. Freezing once is not enough, because `dbgrains.run` unfreezes the heap."""
+    """Keep full garbage collections short. Each module may have left long-lived objects."""
     gc.collect()
     gc.freeze()
 

@@ -119,6 +119,12 @@ def gauge_of(lookup: object, name: LookupGauge) -> Any:
     return getattr(lookup, name, None)
 
 
+def renew_leases_of(lookup: object) -> None:
+    """Ask `DbIdentityLookup` to renew its leases immediately. Any other lease is renewed at its usual interval."""
+    if (renew_now := getattr(lookup, "_renew_now", None)) is not None:
+        renew_now()
+
+
 def renewal_latency_of(lookup: object, provider: object) -> float | None:
     """The duration of the last lease renewal. If the lookup has no leases, the member's registration is its lease."""
     latency_s: float | None = gauge_of(lookup, "latency_s")

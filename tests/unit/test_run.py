@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import gc
 import os
 import signal
 import subprocess
@@ -270,18 +269,8 @@ async def test_signal_aborts_join():
     assert await serving == EXIT_LEFT
 
 
-@pytest.mark.slow
-def test_startup_objects_are_frozen_for_gc(cluster: Cluster):
-    before, seen = gc.get_threshold(), []
-
-    async def look(_: Cluster) -> None:
-        seen.append((gc.get_threshold(), gc.get_freeze_count() > 10_000))
-
-    run(cluster, until=look)
-
-    assert seen == [(GC_THRESHOLD, True)]
-    assert gc.get_threshold() == before
-    assert gc.get_freeze_count() == 0
+def test_thresholds_of_earlier_releases_can_be_imported():
+    assert GC_THRESHOLD == (50_000, 2, 20)
 
 
 DEAF = """

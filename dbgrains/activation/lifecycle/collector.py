@@ -33,8 +33,8 @@ async def collect_idle(activator: Activator, hosted: HostedKind, idle_timeout_s:
         await asyncio.sleep(interval_s * activator.system.random.uniform(0.5, 1.0))
         # A grain's last use was read from a clock that lags by up to `interval_s`. Allow for that, or it stops early.
         used_before = coarse.refresh() - idle_timeout_s - interval_s
-        async for identity, cell in paced(list(hosted.active.items()), SCANS_PER_STEP):
+        async for cell in paced(list(hosted.active.values()), SCANS_PER_STEP):
             is_idle = cell.idle_since < used_before and cell.is_idle and not cell.has_pending_replies
             # A grain without a valid lease stays, because it could not save in `on_stopping`.
-            if is_idle and cell.may_act and identity not in hosted.kind.always:
+            if is_idle and cell.may_act and cell.identity not in hosted.kind.always:
                 activator.passivate(cell)

@@ -5,12 +5,10 @@ Nothing here iterates over the activations, so the report's size and cost do not
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable
 from dataclasses import asdict, is_dataclass
 from heapq import nlargest
 from operator import attrgetter
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.activation.activation import GrainCell
@@ -19,6 +17,7 @@ from dbgrains.grains.reentrancy import TurnMode
 from dbgrains.interfaces.capabilities import renewal_latency_of, trouble_of
 from dbgrains.management.member.activation import awaited_by, last_awaited, turn_name, waiting_count
 from dbgrains.management.member.messages import KINDS_MAX, ROWS_MAX, ActivityReport, KindRow, TopicRow, TurnRow
+from dbgrains.util.process_memory import resident_bytes
 from dbgrains.version import __version__
 from dbgrains.versioning.plugin import Versioning
 
@@ -38,8 +37,6 @@ MAILBOXES_INSPECTED_MAX: Final = 5_000
 
 UNREACHABLE_MAX: Final = 20
 
-_STATM: Final = Path("/proc/self/statm")
-
 
 def report_activity(
     asked: ReportActivity, cluster: CoreCluster, node: Node, up_s: float, meter: CallMeter, events: EventLog
@@ -55,7 +52,7 @@ def report_activity(
         state=cluster.state.value,
         up_s=up_s,
         loop_lag_s=node.heartbeat.loop_lag_s,
-        memory_bytes=_memory_bytes(),
+        memory_bytes=resident_bytes(),
         activations=node.activator.count,
         kinds=sorted(kinds, key=lambda kind: kind.active, reverse=True)[:KINDS_MAX],
         **calls._asdict(),
@@ -154,12 +151,3 @@ def _figures(cluster: CoreCluster) -> dict[str, dict[str, float]]:
                 numbers["delivered"] += by_clients  # clients send no reports
             found[type(extension).__name__] = numbers
     return found
-
-
-def _memory_bytes() -> int:
-    """The resident memory of the process. 0 on platforms without /proc."""
-    try:
-        pages = int(_STATM.read_text(encoding="ascii").split()[1])
-    except (OSError, ValueError, IndexError):
-        return 0
-    return pages * os.sysconf("SC_PAGE_SIZE")

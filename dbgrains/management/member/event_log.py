@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from dbgrains.cluster.health import LoopStalled, MemberNotice
+from dbgrains.cluster.health import LoopStalled, MemberNotice, describe_stall
 from dbgrains.management.member.messages import EventRow
 from dbgrains.membership.block_list import MemberBlocked, MemberCleared
 from dbgrains.membership.member_list import TopologyChanged
@@ -76,8 +76,7 @@ class EventLog:
             self._record("left", member.id, "" if self._has_announced_leaving(member.id) else LEFT_SILENTLY)
 
     def _loop_stalled(self, event: LoopStalled) -> None:
-        location = f" in {event.kind}/{event.identity}" if event.kind else ""
-        self._record("event loop stalled", self._member_id, f"{event.for_s:.1f} s{location}")
+        self._record("event loop stalled", self._member_id, describe_stall(event))
 
     def _record(self, what: str, about: str, text: str = "") -> None:
         event = EventRow(next(self._numbers), self._system.clock.wall(), what, about, text[:TEXT_MAX])

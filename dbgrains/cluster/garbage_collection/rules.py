@@ -1,0 +1,106 @@
+"""When to postpone a garbage collection, when to thaw frozen objects, and when a pause threatens the lease."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+if TYPE_CHECKING:
+    from dbgrains.config import LeaseConfig
+
+Thresholds: TypeAlias = tuple[int, int, int]
+
+DEFAULT_THRESHOLDS: Final = frozenset({(700, 10, 10), (2_000, 10, 10), (2_000, 10, 0)})
+"""The thresholds of CPython 3.11 to 3.15. The last is that of the incremental collector in early 3.14 releases."""
+
+RAISED_THRESHOLD: Final = 50_021
+"""The first threshold while collections are postponed. It is not round, so that it differs from an application's."""
+
+PRODUCTIVE_FRACTION: Final = 0.25
+"""A collection is productive if it frees this fraction of the number of new objects that Python collects at."""
+
+WARN_GROWTH: Final = 1.25
+"""At this `growth`, a member checks whether the coming thaw would threaten its lease."""
+
+THAW_GROWTH: Final = 1.5
+"""At this `growth`, frozen objects are thawed and collected. That is the limit for frozen garbage."""
+
+WARN_FRACTION: Final = 1 / 3
+"""Of the tolerated pause. The rest allows for growth until the next full collection, and for a busier machine."""
+
+
+def thresholds_after(default: Thresholds, collected: int) -> Thresholds:
+    """The thresholds after a collection that freed `collected` objects.
+
+    Python collects whenever the number of objects has risen by a few hundred, which concurrent calls cause all the
+    time. So an unproductive collection postpones the next one. While there is garbage, Python keeps its own pace.
+    """
+    young, middle, old = default
+    return default if collected >= PRODUCTIVE_FRACTION * young else (RAISED_THRESHOLD, middle, old)
+
+
+@dataclass(frozen=True, slots=True)
+class Heap:
+    """The size of the process, by two measures. A measure that the platform lacks is 0."""
+
+    blocks: float
+    """Python's small allocations. The number falls as soon as objects are freed, but ignores large buffers."""
+    resident_bytes: float
+    """Includes large buffers, but may stay high after objects are freed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Baseline:
+    """The size that the process is expected to have without garbage: a fixed part, and a part per activation."""
+
+    fixed: Heap
+    per_activation: Heap
+    activations_max: int
+
+    @classmethod
+    def of(cls, fixed: Heap, heap: Heap, activations: int) -> Baseline:
+        """The baseline of a `heap` without garbage. `fixed` is the size of the process before its member started."""
+        count = max(1, activations)
+        blocks, resident_bytes = heap.blocks - fixed.blocks, heap.resident_bytes - fixed.resident_bytes
+        return cls(fixed, Heap(max(0.0, blocks) / count, max(0.0, resident_bytes) / count), count)
+
+    def tightened(self, heap: Heap, activations: int) -> Baseline:
+        """Keep the smallest size per activation that was seen. A larger one may include garbage."""
+        known, seen = self.per_activation, Baseline.of(self.fixed, heap, activations).per_activation
+        smallest = Heap(min(known.blocks, seen.blocks), min(known.resident_bytes, seen.resident_bytes))
+        return Baseline(self.fixed, smallest, max(self.activations_max, activations))
+
+    def growth(self, heap: Heap, activations: int) -> float:
+        """The ratio of `heap` to its expected size, by the measure that has grown more.
+
+        Frozen garbage cannot be counted without a collection of the whole process, so growth that the number of
+        activations does not explain is taken for garbage. Resident memory is compared with the most activations so far,
+        because the process may keep the memory of deactivated grains.
+        """
+        blocks = self.fixed.blocks + self.per_activation.blocks * max(1, activations)
+        most = max(self.activations_max, activations)
+        resident_bytes = self.fixed.resident_bytes + self.per_activation.resident_bytes * most
+        return max(heap.blocks / max(1.0, blocks), heap.resident_bytes / max(1.0, resident_bytes))
+
+
+def is_renewed_within(elapsed_s: float, lease_left_s: float | None, lease: LeaseConfig) -> bool:
+    """True if the lease was renewed in the last `elapsed_s`, or if there is none.
+
+    An expired lease counts as renewed one lease duration ago, so a database outage delays a thaw only that long.
+    """
+    return lease_left_s is None or lease.ttl_s - lease.margin_s - lease_left_s <= elapsed_s
+
+
+def tolerated_pause_s(lease: LeaseConfig) -> float:
+    """The longest pause that does not let the lease expire, even if it starts just before a renewal."""
+    return lease.ttl_s - lease.margin_s - lease.renew_interval_s
+
+
+def threatens_lease(pause_s: float, lease: LeaseConfig) -> bool:
+    """True if such a pause deserves a warning. The short leases of tests are exempt."""
+    return not lease.tight and pause_s >= WARN_FRACTION * tolerated_pause_s(lease)
+
+
+def is_caused_by_collection(blocked_s: float, collecting_s: float) -> bool:
+    """True if collections took most of a stall. The grain whose allocation started one is then not to blame."""
+    return collecting_s > blocked_s / 2
