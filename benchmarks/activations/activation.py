@@ -1,7 +1,8 @@
 """Activation: throughput of first calls, which activate a grain.
 
-1,000 callers call new grains. Each remote activation claims an ownership record in Redis; the baseline writes such
-records with plain redis-py, without lease checks. The client, the member and Redis compete for CPU on a small machine.
+1,000 callers read the `State` of new typed grains. Each remote activation claims an ownership record in Redis and loads
+the state; the baseline writes such records with plain redis-py, without lease checks. The client, the member and Redis
+compete for CPU on a small machine.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import Final
 
 from redis.asyncio import Redis
 
-from benchmarks.fixtures.counter import QUICK, SUSPENDING, Increment, ProcessorTime, QuickCounter, kinds
+from benchmarks.fixtures.counter import QUICK, Increment, ProcessorTime, QuickCounter, SavingCounter
 from benchmarks.fixtures.member import Site, a_site, cluster_of
 from benchmarks.fixtures.redis_baselines import BareClaims
 from benchmarks.harness.catalog import Effort
@@ -23,7 +24,6 @@ from benchmarks.harness.runner import Case, Result, Sample, callers, interleave,
 from dbgrains.api.cluster import Cluster
 from dbgrains.errors import DbgrainsError
 from dbgrains.interfaces.plugins import Admission, BulkLookup, Granted
-from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 from dbgrains.model.identity import ClusterIdentity
 
 CALLERS: Final = 1000
@@ -35,7 +35,7 @@ async def rows(effort: Effort) -> list[Row]:
     """Activations per second: remote, local, and the claims alone."""
     async with AsyncExitStack() as stack:
         site = await stack.enter_async_context(a_site(["host"]))
-        local = await stack.enter_async_context(Cluster(name="bench", lookup=SingleNodeIdentityLookup(), kinds=kinds()))
+        local = await stack.enter_async_context(Cluster("bench", kinds=[SavingCounter]))
         # Not reachable by callers: it hosts nothing that they ask for, and only claims.
         claimer = await stack.enter_async_context(cluster_of(site.redis.url, site.name + "-claims", site.lease))
         floor = BareClaims(site.redis.url)
@@ -84,7 +84,7 @@ async def round_trips(site: Site) -> float:
     async with Redis.from_url(site.redis.url) as redis, redis.monitor() as monitor:
         seen = asyncio.create_task(_count(monitor.listen(), "the-last-probe"))
         for identity in identities:
-            await site.client.request(identity, QUICK, Increment(), TIMEOUT_S)
+            await site.client.grain(SavingCounter, identity).get()
         await redis.echo("the-last-probe")
         return await seen / PROBES
 
@@ -115,11 +115,11 @@ async def _measure(
         return spent
 
     async def calls(cluster: Cluster, operations: int, *, across: bool) -> Sample:
-        identities, message = fresh(operations), Increment()
+        identities = fresh(operations)
 
         async def caller(numbers: Iterator[int]) -> None:
             for number in numbers:
-                await cluster.request(identities[number], SUSPENDING, message, TIMEOUT_S)
+                await cluster.grain(SavingCounter, identities[number], timeout=TIMEOUT_S).get()
 
         return await measured(callers(CALLERS, operations, caller), operations, peer_cpu_s=peer if across else None)
 

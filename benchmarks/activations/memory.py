@@ -1,6 +1,7 @@
 """Memory: resident memory per idle grain.
 
-The grain is a low-level counter without persistent state. The baseline is the same object and its ID in a dict.
+The grain is a typed counter with one `State`, on Redis, after one transaction. The baseline is a plain object with the
+same value, and its ID, in a dict.
 """
 
 from __future__ import annotations
@@ -13,12 +14,12 @@ from typing import Final
 import psutil
 import uvloop
 
-from benchmarks.fixtures.counter import QUICK, Increment, QuickCounter, kinds
+from benchmarks.fixtures.counter import QuickCounter, SavingCounter
 from benchmarks.harness.catalog import Effort
 from benchmarks.harness.report import Row, Target
 from dbgrains.api.cluster import Cluster
-from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 from dbgrains.testing.member_process import MemberProcess, announce
+from dbgrains.testing.redis_server import EmbeddedRedis
 
 GRAINS: Final = 100_000
 WAVE: Final = 1000
@@ -33,7 +34,7 @@ async def rows(effort: Effort) -> list[Row]:
             f"per grain, with {grains:,} grains",
             ours,
             "B",
-            Target(at_most=450),
+            Target(at_most=1_600),
             floor=bare,
         )
     ]
@@ -48,14 +49,19 @@ async def _in_a_process(what: str, count: int) -> float:
 
 async def _grains(count: int) -> float:
     """Bytes per grain that was called once."""
-    cluster = Cluster(name="bench", lookup=SingleNodeIdentityLookup(), kinds=kinds())
-    async with cluster:
-        for number in range(WAVE):  # what is made once is made by these
-            await cluster.request(f"early-{number}", QUICK, Increment(), 30.0)
+    async with (
+        EmbeddedRedis(skip_quarantine=True) as redis,
+        Cluster("bench", kinds=[SavingCounter], redis=redis.url) as cluster,
+    ):
+
+        async def call_wave(start: int) -> None:
+            wave = range(start, start + WAVE)
+            await asyncio.gather(*(cluster.grain(SavingCounter, f"user-{number}").increment() for number in wave))
+
+        await call_wave(-WAVE)  # creates what all grains share, and the memory for calls in flight
         before = _resident()
         for start in range(0, count, WAVE):
-            wave = range(start, start + WAVE)
-            await asyncio.gather(*(cluster.request(f"user-{number}", QUICK, Increment(), 30.0) for number in wave))
+            await call_wave(start)
         return (_resident() - before) / count
 
 

@@ -18,10 +18,12 @@ SUBJECTS: Final = {
     "jobs": ("reminders", "outbox", "cheap_jobs"),
     "state": ("states", "scaling", "find", "storage"),
     "topics": ("pubsub", "many_subscribers", "large_topic"),
-    "activations": ("activation", "memory", "large_member", "large_database", "identity", "lookups"),
+    "activations": (
+        "activation", "memory", "large_member", "garbage_collection", "large_database", "identity", "lookups",
+    ),
     "membership": ("failover", "handover", "gossip", "idle"),
     "observability": ("dashboard", "traces"),
-}
+}  # fmt: skip
 """The benchmarks in each package. A benchmark's name on the command line is the name of its module."""
 
 _SUBJECT_OF: Final = {name: subject for subject, names in SUBJECTS.items() for name in names}

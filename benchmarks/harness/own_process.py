@@ -1,6 +1,6 @@
 """Runs a measurement in a new process, so that its memory and garbage collection are not shared with another.
 
-For example, `python -m benchmarks.activations.large_member 100000` measures, prints the results and exits.
+For example, `python -m benchmarks.activations.garbage_collection 5000` measures, prints the results and exits.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ from benchmarks.jobs.outbox import JobQueue
 from dbgrains.cluster.garbage_collection import THRESHOLD
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
 
-gc.set_threshold(*THRESHOLD)  # for the worker, as a cluster does for its process
+gc.set_threshold(*THRESHOLD)  # for the worker, because a member postpones collections too
 app = Celery("jobs", broker=os.environ.get("CELERY_BROKER_URL"))
 
 

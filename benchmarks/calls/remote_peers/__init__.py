@@ -5,7 +5,8 @@ awaits a write to its in-memory state, and thespian is synchronous and has one c
 persist anything, in a `@transaction` and without fsync. The baseline is the fastest other library.
 
 All libraries have their default settings, and their clients and servers run on uvloop. The exception is thespian, which
-does not use asyncio, and runs on its UDP transport. All have the garbage collector's thresholds that a cluster sets.
+does not use asyncio, and runs on its UDP transport. The other libraries run with raised garbage collection thresholds,
+because a member postpones collections too.
 """
 
 from __future__ import annotations

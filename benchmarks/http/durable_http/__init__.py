@@ -3,8 +3,8 @@
 wrk sends requests that each increment one of 1,000 counters. A *keyed* request has a new `Idempotency-Key`, which is
 stored with its result. The run fails unless the stored counters add up to the number of responses, with a retried key
 counted once. Each application is one Python process on uvloop, with FastAPI, uvicorn and httptools unless noted.
-All have the garbage collector's thresholds that a cluster sets. No key expires during the run; `steady_state` measures
-that.
+The others run with raised garbage collection thresholds, because a member postpones collections too. No key expires
+during the run; `steady_state` measures that.
 
 - **dbgrains:** a `@transaction` method behind the gateway, with default settings and keys retained for a day. The
   gateway is a mounted ASGI app, so it skips FastAPI's parameter handling.
