@@ -92,7 +92,7 @@ class Freezer:
         return self._is_overruled
 
     def _collect_and_freeze(self) -> None:
-        """Nothing is frozen at this point, so the duration predicts that of the next thaw."""
+        """The collection visits the whole process, so its duration predicts that of the next thaw."""
         blocks = _measure_heap().blocks
         self._seconds_per_block = _timed_collection() / max(1.0, blocks)
         self._collected_at = time.process_time()
