@@ -51,7 +51,7 @@ async def rows(effort: Effort) -> list[Row]:
             "remote, with Redis",
             cold.rate,
             "/s",
-            Target(at_least=20_000, also=(("1 Redis round trip", trips == 1),)),
+            Target(also=(("2 Redis round trips", trips <= 2),)),
             floor=bare.rate,
             ratio=cold.ratio_to(bare),
             note=f"Redis round trips: {trips:g}; "

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from itertools import repeat
 from operator import attrgetter, is_
-from typing import Final, TypeAlias
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 Callback: TypeAlias = Callable[[str, dict[str, int]], object]
 """Gets the phase, which is "start" or "stop", and statistics."""
@@ -55,4 +55,10 @@ class ThreadCallback(threading.local):
     """Calls the `function` that the collecting thread has set. In other threads it does nothing."""
 
     function: Callback = is_
-    __call__ = property(attrgetter("function"))
+
+    if TYPE_CHECKING:
+
+        def __call__(self, phase: str, info: dict[str, int], /) -> object: ...
+
+    else:
+        __call__ = property(attrgetter("function"))
