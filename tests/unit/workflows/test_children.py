@@ -7,6 +7,7 @@ from structlog.testing import capture_logs
 
 from dbgrains import Cluster, workflow
 from dbgrains.testing import virtual_clock
+from dbgrains.workflows.hosting import Workflows
 from tests.unit.workflows.shop import DAY, Order, code_of, deployed, effects, evict, note, reaches, unreadable
 
 
@@ -179,6 +180,25 @@ async def test_own_start_stays_blocked(cluster, script):
 
     status = await run.status()
     assert (status.state, "starts its own run" in status.problem) == ("blocked", True)
+
+
+async def test_blocked_own_start_continues_only_on_retry(cluster):
+    async def computed(self):
+        return (await own_run(self).start()).id
+
+    run = await start_parent(cluster, starts_through_self)  # stores what 0.5.0 stored for a computed address
+    await reaches(run, "blocked")
+    deployed["script"] = computed
+    (workflows,) = (one for one in cluster.extensions if isinstance(one, Workflows))
+
+    for deployment in ("upgrade", "next"):
+        workflows.hosts["order.script"].deployment = deployment
+        await run._grain.resume_if_fixed()
+        status = await run.status()
+        assert (status.state, "call `retry()`" in status.problem) == ("blocked", True)
+
+    await run.retry()
+    assert await run.result() == run.id
 
 
 async def test_step_starting_own_run_gets_it(cluster):
