@@ -15,8 +15,8 @@ import asyncio
 import random
 import signal
 import time
-from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AsyncExitStack, contextmanager
 from typing import Final
 
 import psutil
@@ -29,7 +29,7 @@ from benchmarks.fixtures.counter import SavingCounter
 from benchmarks.fixtures.sized_member import CLUSTER, REDIS_VARIABLE, SHUTDOWN_TIMEOUT_S, Report
 from benchmarks.harness.catalog import Effort
 from benchmarks.harness.report import Row, Target, print_table
-from dbgrains import Cluster
+from dbgrains import Cluster, DbgrainsError
 from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.redis_server import EmbeddedRedis
 
@@ -65,6 +65,15 @@ class Load:
         self._random = random.Random(0)
         self.oldest = 0
         self.transactions = 0
+        self.failures = 0
+
+    @contextmanager
+    def _counting_failure(self) -> Iterator[None]:
+        """A lapsed lease fails the calls in flight. The run continues, so that it can report the lapse."""
+        try:
+            yield
+        except DbgrainsError:
+            self.failures += 1
 
     def _counter(self, number: int) -> SavingCounter:
         return self._client.grain(SavingCounter, f"user-{number}", timeout=TIMEOUT_S)
@@ -75,7 +84,8 @@ class Load:
 
         async def caller() -> None:
             for number in numbers:
-                assert await call(self._counter(number)) == expected
+                with self._counting_failure():
+                    assert await call(self._counter(number)) == expected
 
         await asyncio.gather(*(caller() for _ in range(FILLING_CALLERS)))
         return self._grains / (time.perf_counter() - started_at)
@@ -86,20 +96,24 @@ class Load:
 
         async def caller() -> None:
             while time.monotonic() < deadline:
-                if self._random.random() < CHURN_FRACTION:
-                    replaced, self.oldest = self.oldest, self.oldest + 1
-                    await self._counter(replaced).deactivate()
-                    await self._counter(replaced + self._grains).increment()
-                else:  # spare the oldest tenth, or a late call would reactivate a replaced grain
-                    number = self.oldest + self._random.randrange(self._grains // 10, self._grains)
-                    await self._counter(number).increment()
-                self.transactions += 1
+                with self._counting_failure():
+                    await self._call_or_replace()
+                    self.transactions += 1
 
         await asyncio.gather(*(caller() for _ in range(CALLERS)))
 
+    async def _call_or_replace(self) -> None:
+        if self._random.random() < CHURN_FRACTION:
+            replaced, self.oldest = self.oldest, self.oldest + 1
+            await self._counter(replaced).deactivate()
+            number = replaced + self._grains
+        else:  # spare the oldest tenth, or a late call would reactivate a replaced grain
+            number = self.oldest + self._random.randrange(self._grains // 10, self._grains)
+        await self._counter(number).increment()
+
 
 async def measure(host: str, grains: int, duration_s: float) -> list[Row]:
-    """The results for one member. Raises if a call fails, or if the member is killed."""
+    """The results for one member. Raises if the member is killed."""
     async with AsyncExitStack() as stack:
         server = await stack.enter_async_context(EmbeddedRedis(skip_quarantine=True))
         redis = await stack.enter_async_context(Redis.from_url(server.url))
@@ -131,7 +145,7 @@ async def measure(host: str, grains: int, duration_s: float) -> list[Row]:
 
     name, lag = f"{host}, {grains:,} grains", observed.lag
     return [
-        Row.of(f"{name}: lapsed leases", observed.lapses, "", Target(at_most=0)),
+        Row.of(f"{name}: lapsed leases", observed.lapses, "", Target(at_most=0), note=f"{load.failures} failed calls"),
         Row.of(
             f"{name}: longest pause", 1e3 * lag.wall_s, "ms", Target(at_most=500.0 if host == "run" else None),
             note=f"CPU time {1e3 * lag.processor_s:.0f} ms; longest collection {1e3 * lag.collection_s:.0f} ms; "
