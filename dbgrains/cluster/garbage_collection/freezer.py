@@ -20,11 +20,14 @@ from dbgrains.cluster.garbage_collection.rules import THAW_GROWTH, Baseline, Hea
 from dbgrains.cluster.garbage_collection.throttle import throttle
 from dbgrains.util.process_memory import resident_bytes
 
-COLLECT_INTERVAL_S: Final = 5.0
+COLLECT_INTERVAL_S: Final = 2.5
 """The CPU time between full collections. It limits the number of new objects that one has to traverse."""
 
-FREEZE_AFTER_S: Final = 0.05
+FREEZE_AFTER_S: Final = 0.03
 """The survivors of a collection that took this much CPU time are frozen. A small member never gets there."""
+
+GARBAGE_COST: Final = 2.0
+"""A collection that frees much garbage takes about this many times as long as one that only visits the objects."""
 
 FROZEN_BY_PYTHON_MAX: Final = 1_000
 """CPython 3.12 starts with a few hundred frozen objects. An application's `gc.freeze` leaves several thousand."""
@@ -37,12 +40,14 @@ class Freezer:
         """Freeze the existing objects, which are mostly modules."""
         self._baseline: Baseline | None = None
         """None until activations are frozen."""
-        self._collected_at = 0.0
         self._seconds_per_block = 0.0
+        """Predicts a thaw. It is measured at the first freeze of activations, and again at each thaw."""
         self._marker = [object()]
         """Created after each freeze. If it is frozen nevertheless, the application has called `gc.freeze`."""
         self._is_overruled = False
-        self._collect_and_freeze()
+        gc.collect()
+        self._freeze()
+        self._collected_at = time.process_time()
         self._fixed = _measure_heap()
 
     @property
@@ -55,12 +60,14 @@ class Freezer:
         self._collected_at = time.process_time()
         if not self._may_act():
             return 1.0
-        if _timed_collection() >= FREEZE_AFTER_S:
+        took_s, heap = _timed_collection(), _measure_heap()
+        if took_s >= FREEZE_AFTER_S:
             self._freeze()
-            self._baseline = self._baseline or Baseline.of(self._fixed, _measure_heap(), activations)
+            if self._baseline is None:
+                self._baseline = Baseline.of(self._fixed, heap, activations)
+                self._seconds_per_block = GARBAGE_COST * took_s / max(1.0, heap.blocks - self._fixed.blocks)
         if self._baseline is None:
             return 1.0
-        heap = _measure_heap()
         self._baseline = self._baseline.tightened(heap, activations)
         return self._baseline.growth(heap, activations)
 
@@ -73,7 +80,9 @@ class Freezer:
         if not self._may_act():
             return False
         gc.unfreeze()
-        self._collect_and_freeze()
+        blocks = _measure_heap().blocks
+        self._seconds_per_block = _timed_collection() / max(1.0, blocks)
+        self._freeze()
         self._baseline = Baseline.of(self._fixed, _measure_heap(), activations)
         return True
 
@@ -90,13 +99,6 @@ class Freezer:
         if not self._is_overruled:
             self._is_overruled = not any(found is self._marker for found in gc.get_referrers(self._marker[0]))
         return self._is_overruled
-
-    def _collect_and_freeze(self) -> None:
-        """The collection visits the whole process, so its duration predicts that of the next thaw."""
-        blocks = _measure_heap().blocks
-        self._seconds_per_block = _timed_collection() / max(1.0, blocks)
-        self._collected_at = time.process_time()
-        self._freeze()
 
     def _freeze(self) -> None:
         gc.freeze()

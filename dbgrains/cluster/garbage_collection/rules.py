@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, TypeAlias
 
@@ -18,6 +19,11 @@ RAISED_THRESHOLD: Final = 50_021
 
 PRODUCTIVE_FRACTION: Final = 0.25
 """A collection is productive if it frees this fraction of the number of new objects that Python collects at."""
+
+YOUNG_SHARE: Final = 0.01
+"""The share of the time that unproductive young collections should take."""
+
+POSTPONEMENT_MAX_S: Final = 0.5
 
 WARN_GROWTH: Final = 1.25
 """At this `growth`, a member checks whether the coming thaw would threaten its lease."""
@@ -37,6 +43,14 @@ def thresholds_after(default: Thresholds, collected: int) -> Thresholds:
     """
     young, middle, old = default
     return default if collected >= PRODUCTIVE_FRACTION * young else (RAISED_THRESHOLD, middle, old)
+
+
+def postponement_s(young_durations_s: Iterable[float]) -> float:
+    """The minimum time to postpone the next collection, given the durations of the latest young ones.
+
+    The shortest one decides, so that only sustained load delays the collection of the application's garbage.
+    """
+    return min(POSTPONEMENT_MAX_S, min(young_durations_s) / YOUNG_SHARE)
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,7 @@ import gc
 import os
 import threading
 import time
+from collections import deque
 from typing import Final
 from weakref import WeakSet
 
@@ -17,7 +18,7 @@ TICKS_MISSING_S: Final = 5.0
 
 
 class Throttle:
-    """Raises the first threshold after an unproductive collection in a member's thread, until a member's next tick.
+    """Raises the first threshold after an unproductive collection in a member's thread. A later tick restores it.
 
     Python still starts every collection and chooses its generation, so `gc.disable()` applies, and an idle process does
     not collect. Thresholds other than Python's defaults are the application's, and are never changed.
@@ -29,6 +30,10 @@ class Throttle:
         self._default: rules.Thresholds | None = None
         """The thresholds to restore, once they have been raised."""
         self._ticked_at = 0.0
+        self._postponed_until = 0.0
+        self._started_s = 0.0
+        """The CPU time of the collecting thread when the latest collection started."""
+        self._young_durations_s = deque([0.0], maxlen=3)
         self._stopwatch = Stopwatch()
         self._in_member_threads = ThreadCallback()
 
@@ -55,9 +60,10 @@ class Throttle:
         self._lock, self._stopwatch = threading.Lock(), Stopwatch()
 
     def tick(self) -> None:
-        """Allow the next collection."""
+        """Allow the next collection, if it has been postponed for long enough."""
         self._ticked_at = time.monotonic()
-        self._restore()
+        if self._ticked_at >= self._postponed_until:
+            self._restore()
 
     def collecting_s(self) -> float:
         """The total duration of the collections while members ran, including one in progress."""
@@ -88,9 +94,15 @@ class Throttle:
 
     def _on_collection(self, phase: str, info: dict[str, int]) -> None:
         """Runs between any two instructions, so it must not take a lock, log or use the event loop."""
-        if phase != "stop" or (default := self._default_thresholds()) is None:
+        if phase == "start":
+            self._started_s = time.thread_time()
+            return
+        if info["generation"] == 0:
+            self._young_durations_s.append(time.thread_time() - self._started_s)
+        if (default := self._default_thresholds()) is None:
             return
         self._default = default
+        self._postponed_until = time.monotonic() + rules.postponement_s(self._young_durations_s)
         gc.set_threshold(*rules.thresholds_after(default, info["collected"]))
         # Checked last, because another thread may remove the last member at any time.
         if not self._members or time.monotonic() - self._ticked_at > TICKS_MISSING_S:

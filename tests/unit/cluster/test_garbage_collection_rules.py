@@ -29,6 +29,14 @@ def test_only_unproductive_collection_postpones_the_next(default, collected, exp
 
 
 @pytest.mark.parametrize(
+    ("durations_s", "expected_s"),
+    [([0.0001] * 3, 0.01), ([0.002] * 3, 0.2), ([0.03] * 3, 0.5), ([0.0001, 0.03, 0.03], 0.01)],
+)
+def test_sustained_load_postpones_for_longer(durations_s, expected_s):
+    assert rules.postponement_s(durations_s) == pytest.approx(expected_s)
+
+
+@pytest.mark.parametrize(
     ("history", "thaws"),
     [
         pytest.param([(heap_of(500_000), 500_000)], False, id="more grains"),
