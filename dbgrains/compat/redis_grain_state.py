@@ -14,6 +14,7 @@ replica. That costs a round trip and makes loss much less likely, but asynchrono
 from __future__ import annotations
 
 from copy import deepcopy
+from datetime import timedelta
 from typing import Any, Final, TypeVar, cast, overload
 
 from dbgrains.config import described
@@ -118,6 +119,10 @@ class RedisGrainState(SavedValue[T]):
         stored = await self._memory.session.reload()
         self._memory.load(stored.values.get(UNNAMED))
         return self.value
+
+    def save_later(self, *, within: float | timedelta) -> None:
+        """Not supported: only declared state is saved when its grain stops."""
+        raise ConfigError("save_later needs a `State` that is declared on the grain's class, not a RedisGrainState")
 
     def __repr__(self) -> str:
         return f"RedisGrainState({self._memory.session.what}, version={self.version})"

@@ -32,6 +32,8 @@ class SaveHistory(msgspec.Struct, gc=False):
 
     last_started: int = 0
     last_applied: int = 0
+    last_requested: int = 0
+    """The number of the latest `save_later`. It is pending until a save that started after it is applied."""
     last_failed: int = 0
     """The latest failed save whose mutations may still be in memory; otherwise 0."""
     last_in_memory: int = 0

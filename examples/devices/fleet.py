@@ -31,6 +31,9 @@ ALERTS = "alerts"
 IDLE_TIMEOUT_S = 600.0
 """A vehicle that stops reporting is deactivated after this time, and keeps its stored state."""
 
+SAVE_WITHIN_S = 30.0
+"""A crash can lose the positions of this many seconds. A deployment loses none."""
+
 PRODUCER_CONFIG = BatchingProducerConfig(
     linger_s=0.2,  # a map can lag this much, and gets larger batches in return
     # By default a failed batch stops its producer, which would silence a tile for all vehicles of the member.
@@ -75,7 +78,7 @@ class Vehicle(Grain):
         # The geofence comes first: once the position is recorded, a retry of this report is ignored.
         await self._check_geofence(position)
         self.position.value = position
-        await self.position.save()
+        self.position.save_later(within=SAVE_WITHIN_S)
 
         moved, topic = Moved(self.context.identity, position), topic_of(position)
         self._feed.publish(topic, moved)

@@ -21,7 +21,7 @@ class Hall(Grain):
 @pytest.mark.parametrize(
     ("field", "names"),
     [
-        ("sold", {"value", "save", "clear"}),
+        ("sold", {"value", "save", "save_later", "clear"}),
         ("lines", {"append", "extend", "clear", "count", "index"}),
         ("seats", {"get", "get_many", "put", "put_many", "remove", "clear", "items", "count"}),
     ],

@@ -1,0 +1,373 @@
+"""`save_later` stores every acknowledged change, through outages, failed writes and the end of its activation."""
+
+import asyncio
+import random
+from contextlib import suppress
+from datetime import timedelta
+
+import pytest
+from structlog.testing import capture_logs
+
+from dbgrains import (
+    ClusterConfig,
+    ConfigError,
+    Grain,
+    GrainError,
+    Outcome,
+    State,
+    StorageUnavailableError,
+    reentrant,
+    transaction,
+)
+from dbgrains.state.write_behind import SAVING_MAX
+from dbgrains.testing import Simulation, Stage
+from tests.support.parameters import thorough_after_first
+from tests.support.simulation import on_memory_database, start_members
+
+
+class Diary(Grain):
+    lines = State(list[str], default_factory=list)
+    count = State(int, default=0)
+
+    async def add(self, line: str, within: float = 5) -> None:
+        self.lines.value.append(line)
+        self.count.value += 1
+        self.lines.save_later(within=within)
+        self.count.save_later(within=timedelta(seconds=within))
+
+    async def add_now(self, line: str) -> None:
+        self.lines.value.append(line)
+        await self.lines.save()
+
+    async def add_now_or_later(self, line: str) -> None:
+        try:
+            await self.add_now(line)
+        except StorageUnavailableError:
+            self.lines.save_later(within=5)
+
+    @transaction
+    async def commit(self, line: str, *, fails: bool = False) -> None:
+        await self.add(line)
+        if fails:
+            raise GrainError("rejected")
+
+    @reentrant
+    @transaction
+    async def commit_slowly(self, line: str) -> None:
+        self.lines.value.append(line)
+        await asyncio.sleep(1)
+
+    async def add_number(self) -> None:
+        await self.add(7)
+
+    async def add_and_fail(self) -> None:
+        await self.add("a")
+        raise StorageUnavailableError("another service is down")
+
+    async def read(self) -> list[str]:
+        return self.lines.value
+
+    async def close(self) -> None:
+        self.context.deactivate()
+
+    async def delete(self) -> None:
+        await self.forget()
+
+
+class Writes:
+    """Counts the writes that reach a database, and fails them on request."""
+
+    def __init__(self, database):
+        self.count = 0
+        self.fail_at = None
+        """ "request" loses writes before they are applied, and "reply" afterwards."""
+        database.on_request = lambda verb: self._hook(verb, "request")
+        database.on_reply = lambda verb: self._hook(verb, "reply")
+
+    async def _hook(self, verb, stage):
+        if verb == "write":
+            self.count += stage == "request"
+            if self.fail_at == stage:
+                raise StorageUnavailableError("no reply")
+
+
+async def stored(grain):
+    await grain.close()
+    return await grain.read()
+
+
+def with_diary(scenario, kind=Diary):
+    """Run `scenario` in virtual time, and return the events that were logged as errors."""
+    cls = kind if isinstance(kind, type) else Diary
+    with capture_logs() as logs:
+        on_memory_database(lambda cluster, database: scenario(cluster.grain(cls, "ada"), Writes(database)), kind)
+    return [entry["event"] for entry in logs if entry["log_level"] == "error"]
+
+
+def test_changes_share_one_write_that_is_not_postponed():
+    async def scenario(diary, writes):
+        for line in "abcde":
+            await diary.add(line)
+            await asyncio.sleep(0.96)
+        assert writes.count == 0
+        await asyncio.sleep(0.4)
+        assert writes.count == 1
+
+        assert await stored(diary) == list("abcde")
+        assert writes.count == 1
+
+    assert with_diary(scenario) == []
+
+
+def test_earlier_deadline_applies():
+    async def scenario(diary, writes):
+        await diary.add("a", within=60)
+        await diary.add("b", within=0)
+        await asyncio.sleep(0.2)
+        assert writes.count == 1
+        await asyncio.sleep(70)
+        assert writes.count == 1
+
+    with_diary(scenario)
+
+
+@pytest.mark.parametrize("hook", ["none", "adds", "raises", "hangs"])
+def test_deactivation_saves(hook):
+    class Closing(Diary):
+        async def on_stopping(self) -> None:
+            await self.add("last")
+            if hook == "raises":
+                raise ValueError("a bug")
+            if hook == "hangs":
+                await asyncio.Event().wait()
+
+    async def scenario(diary, _):
+        await diary.add("a", within=3600)
+        await diary.close()
+        await asyncio.sleep(11)
+        assert await diary.read() == (["a"] if hook == "none" else ["a", "last"])
+
+    with_diary(scenario, Diary if hook == "none" else Closing)
+
+
+def test_save_does_not_keep_an_idle_grain_active():
+    async def scenario(cluster, _):
+        await cluster.grain(Diary, "ada").add("a", within=8)
+        await asyncio.sleep(14)
+        assert not [one for one in cluster.activations() if one.kind == "diary"]
+
+    on_memory_database(scenario, Diary.kind(idle_timeout_s=10))
+
+
+def test_forget_discards():
+    async def scenario(diary, _):
+        await diary.add_now("a")
+        await diary.add("b")
+        await diary.delete()
+        await asyncio.sleep(10)
+        assert await stored(diary) == []
+
+    assert with_diary(scenario) == []
+
+
+@pytest.mark.parametrize("stage", ["request", "reply"])
+@pytest.mark.parametrize("is_deactivated", [False, True])
+def test_outage_delays_the_save(stage, is_deactivated):
+    async def scenario(diary, writes):
+        writes.fail_at = stage
+        await diary.add("a", within=1)
+        await asyncio.sleep(2)
+        await diary.add("b", within=1)
+        if is_deactivated:
+            await diary.close()
+        await asyncio.sleep(60)  # far beyond the timeout of a deactivation
+        writes.fail_at = None
+        await asyncio.sleep(2)
+        before = writes.count
+        assert await stored(diary) == ["a", "b"]
+        assert writes.count == before
+
+    assert with_diary(scenario) == []
+
+
+def test_outage_limits_the_attempts():
+    async def scenario(cluster, database):
+        writes = Writes(database)
+        writes.fail_at = "request"
+        for number in range(2 * SAVING_MAX):
+            await cluster.grain(Diary, str(number)).add("a", within=1)
+        await asyncio.sleep(3.9)
+        assert 0 < writes.count <= 3 * SAVING_MAX
+        writes.fail_at = None
+
+    with capture_logs() as logs:
+        on_memory_database(scenario, Diary)
+
+    assert "save_later failed" in [entry["event"] for entry in logs]
+
+
+def test_failed_transaction_keeps_earlier_changes():
+    async def scenario(diary, _):
+        await diary.add("a")
+        with pytest.raises(GrainError, match="rejected"):
+            await diary.commit("x", fails=True)
+        await diary.add("b")
+        assert await stored(diary) == ["a", "b"]
+
+    assert with_diary(scenario) == []
+
+
+def test_commit_replaces_the_pending_save():
+    async def scenario(diary, writes):
+        await diary.add("a")
+        await diary.commit("b")
+        await asyncio.sleep(10)
+        assert await stored(diary) == ["a", "b"]
+        assert writes.count == 1
+
+    assert with_diary(scenario) == []
+
+
+def test_failed_save_keeps_earlier_changes():
+    async def scenario(diary, writes):
+        await diary.add("a")
+        writes.fail_at = "request"
+        with pytest.raises(GrainError) as raised:
+            await diary.add_now("b")
+        writes.fail_at = None
+        assert raised.value.outcome is Outcome.MAY_HAVE_RUN
+        assert await stored(diary) == ["a", "b"]
+
+    with_diary(scenario)
+
+
+def test_save_later_takes_over_a_failed_save():
+    async def scenario(diary, writes):
+        writes.fail_at = "request"
+        await diary.add_now_or_later("a")
+        writes.fail_at = None
+        assert await stored(diary) == ["a"]
+
+    assert with_diary(scenario) == []
+
+
+def test_call_that_fails_afterwards_is_not_retryable():
+    async def scenario(diary, _):
+        with pytest.raises(GrainError) as raised:
+            await diary.add_and_fail()
+        assert not raised.value.retryable
+
+    with_diary(scenario)
+
+
+def test_change_that_a_concurrent_commit_overwrites_is_reported():
+    async def scenario(diary, _):
+        committing = asyncio.ensure_future(diary.commit_slowly("a"))
+        await asyncio.sleep(0.5)
+        await diary.add("b")
+        await committing
+        assert await stored(diary) == ["a"]
+
+    (error,) = with_diary(scenario)
+    assert "a concurrent write replaced the value" in error
+
+
+def test_first_invalid_value_fails_its_call():
+    async def scenario(diary, _):
+        with pytest.raises(GrainError, match=r"Diary\.lines of diary/ada must be list"):
+            await diary.add_number()
+        await diary.add("a")
+        assert await stored(diary) == ["a"]
+
+    with_diary(scenario)
+
+
+def test_later_invalid_value_is_reported_and_rolled_back():
+    async def scenario(diary, _):
+        await diary.add_now("a")
+        await diary.add("b")
+        await diary.add_number()
+        await asyncio.sleep(6)
+        await diary.add("c")
+        assert await stored(diary) == ["a", "c"]
+
+    assert with_diary(scenario) == ["changes are lost, because save_later found an invalid value"]
+
+
+@pytest.mark.parametrize("within", [-1, float("nan"), float("inf"), "5", None, timedelta(days=2)])
+def test_invalid_delay_is_rejected(within):
+    class Impatient(Diary):
+        async def check(self) -> None:
+            with pytest.raises(ConfigError, match="save_later: within is"):
+                self.lines.save_later(within=within)
+
+    with_diary(lambda diary, _: diary.check(), Impatient)
+
+
+@pytest.mark.parametrize("change", ["leave", "join"])
+def test_grains_move_with_their_pending_saves(seed, change):
+    names = [str(number) for number in range(60)]
+
+    async def scenario(sim):
+        first, *_ = await start_members(sim, "a")
+        for name in names:
+            await first.process.run(first.cluster.grain(Diary, name).add(name, within=3600))
+        second = await sim.add_member("b")
+        if change == "leave":
+            await first.leave()
+        else:
+            await sim.until(lambda: len(second.active("diary")) >= 15, timeout_s=60)
+        return [await second.process.run(second.cluster.grain(Diary, name).read()) for name in names]
+
+    assert Simulation(Stage(kinds=lambda _: [Diary]), seed=seed).run(scenario) == [[name] for name in names]
+
+
+def test_lost_lease_is_reported(seed):
+    async def scenario(sim):
+        first, second = await start_members(sim, "ab")
+        await first.process.run(first.cluster.grain(Diary, "ada").add("a", within=3600))
+        owner = sim.owner("ada", "diary")
+        other = second if owner is first else first
+        owner.pause(30)
+        await sim.sleep(10)
+        await other.process.run(other.cluster.grain(Diary, "ada").read())
+        await sim.sleep(30)
+        return await other.process.run(other.cluster.grain(Diary, "ada").read())
+
+    with capture_logs() as logs:
+        assert Simulation(Stage(kinds=lambda _: [Diary], config=ClusterConfig()), seed=seed).run(scenario) == []
+
+    assert any("stopped before save_later could save them" in entry["event"] for entry in logs)
+
+
+@pytest.mark.parametrize("number", thorough_after_first(range(20)))
+def test_random_calls_lose_nothing_silently(seed, number):
+    """Only a commit whose reply was lost can overwrite later changes, and that is logged."""
+    choose = random.Random(f"{seed} {number}")
+    acknowledged, rejected, found = [], [], []
+    may_lose_commits = number % 4 == 3
+
+    async def scenario(diary, writes):
+        for line in map(str, range(100)):
+            await asyncio.sleep(choose.choice([0, 0, 0.3, 0.7]))
+            if choose.random() < 0.2:
+                writes.fail_at = choose.choice([None, None, "request", "reply"])
+            call = choose.choice(["add"] * 6 + ["add_now", "add_now_or_later", "commit", "reject", "close"])
+            if call == "close" or (call == "commit" and not may_lose_commits):
+                writes.fail_at = None
+            with suppress(GrainError):
+                if call == "close":
+                    await stored(diary)
+                elif call == "reject":
+                    rejected.append(line)
+                    await diary.commit(line, fails=True)
+                else:
+                    await (diary.add(line, within=1) if call == "add" else getattr(diary, call)(line))
+                    acknowledged.append(line)
+        writes.fail_at = None
+        found.extend(await stored(diary))
+
+    errors = with_diary(scenario)
+
+    assert found == sorted(set(found) - set(rejected), key=int)
+    assert set(acknowledged) <= set(found) or any("a concurrent write replaced" in error for error in errors)
