@@ -1,4 +1,4 @@
-"""A deactivation frees the grain's state. A cluster makes full garbage collections too rare to rely on them."""
+"""A deactivation frees the grain's state. It cannot rely on the garbage collector, which skips frozen objects."""
 
 import asyncio
 import gc
@@ -43,6 +43,17 @@ class Document(Grain):
         self.text.value.lines.append("rejected")
         raise GrainError("read-only")
 
+    async def subscribe(self) -> None:
+        await self.context.cluster.subscribe("edits", self.cluster_identity)
+
+    @transaction
+    async def on_receive(self, line: str) -> None:
+        self.text.value.lines.append(line)
+
+    async def draft(self) -> None:
+        self.text.value.lines.append("draft")
+        self.text.save_later(within=60)
+
     async def close(self) -> None:
         texts[self.context.identity] = weakref.ref(self.text.value)
         self.context.deactivate()
@@ -77,3 +88,27 @@ async def test_deactivation_frees_state(kind, method, key):
             await cluster.grain(kind, identity).close()
 
         await until(lambda: texts["old"]() is None)
+
+
+@pytest.mark.usefixtures("without_gc")
+@pytest.mark.parametrize(
+    ("method", "key"),
+    [("save", "first"), ("edit", "first"), ("edit_later", None), ("subscribe", None), ("draft", None)],
+)
+async def test_deactivation_leaves_no_cycle(method, key):
+    async with Cluster("office", kinds=[Document]) as cluster:
+        await getattr(cluster.grain(Document, "old", idempotency_key=key), method)()
+        await cluster.publisher().publish("edits", "line", wait_for="delivered")
+        await cluster.reminders.pass_time(timedelta(seconds=2))
+        await cluster.grain(Document, "old").close()
+        await cluster.grain(Document, "old").save()
+
+        gc.set_debug(gc.DEBUG_SAVEALL)
+        try:
+            gc.collect(0)  # the collector is disabled, so all objects of this test are young
+        finally:
+            gc.set_debug(0)
+        garbage = {type(one).__name__ for one in gc.garbage}
+        gc.garbage.clear()
+
+    assert garbage.isdisjoint({"Document", "TypedCell", "StateSession", "IdempotencyCache"})
