@@ -280,7 +280,7 @@ class PendingActivation:
 
     __slots__ = (
         "_capacity", "cell", "drain_until", "during_drain", "error", "has_leftovers", "hosted", "identity",
-        "missed_deadline", "only_forgets", "parked", "phase", "timer", "was_active",
+        "methods_delay_max_s", "missed_deadline", "only_forgets", "parked", "phase", "timer", "was_active",
     )  # fmt: skip
 
     def __init__(self, hosted: HostedKind, identity: str, phase: Phase, cell: GrainCell | None = None) -> None:
@@ -298,6 +298,8 @@ class PendingActivation:
         self.has_leftovers = False
         """True if some parked requests were sent to an earlier activation, which did not run them."""
         self.drain_until = -inf
+        self.methods_delay_max_s: float | None = None
+        """Set if the grain has deactivated itself: see `ActivationStopper.limit_methods`."""
         self.during_drain = False
         """True if the member is draining, and activates this grain because a stopping grain calls it."""
         self.missed_deadline: float | None = None

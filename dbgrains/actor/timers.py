@@ -4,22 +4,25 @@ An actor's timers are cancelled when it stops or restarts. The message is copied
 
 A recurring timer runs at a fixed rate, so a late tick does not delay the next one. Ticks that were missed entirely,
 because the loop was blocked or the process was paused, are skipped. While the owner has no valid lease, a recurring
-timer skips its ticks, and a one-shot timer waits.
+timer skips its ticks, and a one-shot timer waits. `PacedTimer` keeps ticks from piling up in their owner's mailbox.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Protocol
 
+from dbgrains.actor.fence import FencedHeaders
 from dbgrains.actor.mailbox import Mailbox, Overflow
+from dbgrains.actor.mailbox.batching import MessageBatch
 from dbgrains.actor.pid import PID
-from dbgrains.config import check_positive
+from dbgrains.actor.status import Phase
+from dbgrains.config import check_flag, check_positive
 from dbgrains.errors import ConfigError, FencedError, MessageError, StoppedError
 from dbgrains.serialization.message_copy import copied
 
 if TYPE_CHECKING:
+    from dbgrains.actor.actor_cell import ActorCell
     from dbgrains.actor.process import Headers, ReplyTo
     from dbgrains.actor.system import ActorSystem
 
@@ -48,6 +51,7 @@ class Timer:
         "_handle",
         "_headers",
         "_interval_s",
+        "_is_from_start",
         "_message",
         "_owner",
         "_requests",
@@ -71,6 +75,8 @@ class Timer:
         self._message = copied(message) if is_local else owner.system.copy_for_wire(message)
         self._interval_s = interval_s
         self._requests = requests
+        self._is_from_start = False
+        """True if the owner created the timer while it started, so that its next instance will create it too."""
         propagation = owner.system.propagation
         if propagation is None:
             self._headers: Headers | None = None
@@ -89,7 +95,7 @@ class Timer:
         return self._handle is not None
 
     def cancel(self) -> None:
-        """Cancel the timer. Idempotent."""
+        """Cancel the timer, and the late ticks that are not in the mailbox yet. Idempotent."""
         if self._handle is not None:
             self._handle.cancel()
             self._handle = None
@@ -103,13 +109,19 @@ class Timer:
         if self._interval_s is None:
             self._handle = None
             self._active.discard(self)
+            self._send()
         else:
             loop = self._owner.system.loop
             missed = max(0, (loop.time() - self._due_at) // self._interval_s)
             self._due_at += (1 + missed) * self._interval_s
             self._handle = loop.call_at(self._due_at, self._fire)
-            if self._would_overflow():
-                return
+            self._tick()
+
+    def _tick(self) -> None:
+        if not self._would_overflow():
+            self._send()
+
+    def _send(self) -> None:
         self._owner.system.in_timer = True
         try:
             if self._requests:
@@ -137,17 +149,98 @@ class Timer:
         return f"Timer({'active' if self.is_active else 'done'}, target={self._target})"
 
 
+class PacedTimer(Timer):
+    """A recurring timer that has at most one tick in its owner's mailbox, so that a slow handler starves no caller.
+
+    A tick that is due while another is queued is *owed*. When the queued tick starts its turn, one owed tick goes to
+    the back of the mailbox. Owed ticks count against the mailbox's capacity here, as if they were queued. With
+    `skips_late`, they are dropped instead.
+    """
+
+    __slots__ = ("_cell", "_owed_count", "_queued_headers", "_skips_late", "_timers")
+
+    def __init__(
+        self,
+        timers: Timers,
+        cell: ActorCell,
+        message: object,
+        delay_s: float,
+        interval_s: float,
+        *,
+        requests: bool,
+        skips_late: bool,
+    ) -> None:
+        super().__init__(timers._active, cell, cell.self, message, delay_s, interval_s, requests)
+        self._timers = timers
+        self._cell = cell
+        self._skips_late = skips_late
+        self._owed_count = 0
+        self._queued_headers: Headers | None = None
+        """Identifies the last tick that was queued: each message of an actor to itself has its own headers object."""
+
+    def cancel(self) -> None:
+        super().cancel()
+        self._set_owed(0)
+        self._queued_headers = None
+
+    def _tick(self) -> None:
+        if self._cell._is_fenced():
+            return
+        box = self._cell.box
+        if self._owed_count == 0 and self._may_send():
+            self._send_and_track()
+            return
+        if not self._skips_late and (box is None or box.has_capacity_for(self._owed_count + 1)):
+            self._set_owed(self._owed_count + 1)
+        self._send_owed()
+
+    def _turn_begins(self, message: object, headers: Headers | None) -> None:
+        """Send an owed tick soon, if the queued tick may have left the mailbox with this turn."""
+        if self._queued_headers is None or self._queued_headers is headers or type(message) is MessageBatch:
+            self._cell.system.loop.call_soon(self._send_owed)
+
+    def _send_owed(self) -> None:
+        if self._owed_count and self._may_send() and not self._cell._is_fenced():
+            self._set_owed(self._owed_count - 1)
+            self._send_and_track()
+
+    def _may_send(self) -> bool:
+        """True if the mailbox has space and no tick. It is searched, as an overflow may have dropped the tick."""
+        if self._queued_headers is not None:
+            if any(headers is self._queued_headers for _, _, headers, _ in self._cell.box or ()):
+                return False
+            self._queued_headers = None
+        return not self._would_overflow()
+
+    def _send_and_track(self) -> None:
+        """Send a tick, and record it if it was queued. It may also run inline, or be dropped by sender middleware."""
+        cell = self._cell
+        length_before = len(cell.box or ())
+        self._send()
+        if cell.box is not None and len(cell.box) > length_before and self.is_active:
+            *_, (_, _, headers, _) = cell.box
+            if type(headers) is FencedHeaders and headers.cell is cell:
+                self._queued_headers = headers
+
+    def _set_owed(self, count: int) -> None:
+        if count and not self._owed_count:
+            self._timers._owing += (self,)
+        elif self._owed_count and not count:
+            self._timers._owing = tuple(timer for timer in self._timers._owing if timer is not self)
+        self._owed_count = count
+
+
 class Timers:
     """The timers of one actor or root context."""
 
-    __slots__ = ("_active", "_closed", "_on_start", "_own_pid", "_owner")
+    __slots__ = ("_active", "_cell", "_closed", "_owing", "_owner")
 
-    def __init__(
-        self, owner: TimerOwner, on_start: Callable[[], None] = lambda: None, own_pid: PID | None = None
-    ) -> None:
-        self._own_pid = own_pid
-        self._on_start = on_start
+    def __init__(self, owner: TimerOwner, cell: ActorCell | None = None) -> None:
+        """`cell` is the owner, if that is an actor."""
         self._owner = owner
+        self._cell = cell
+        self._owing: tuple[PacedTimer, ...] = ()
+        """The timers that owe ticks."""
         self._active: set[Timer] = set()
         self._closed = False
 
@@ -156,22 +249,29 @@ class Timers:
         return self._start(delay_s, None, target, message, requests=False)
 
     def send_repeatedly(
-        self, interval_s: float, target: PID, message: object, *, delay_s: float | None = None
+        self, interval_s: float, target: PID, message: object, *, delay_s: float | None = None, skip_late: bool = False
     ) -> Timer:
-        """Send `message` every `interval_s` seconds, starting after `delay_s`, which defaults to one interval."""
+        """Send `message` every `interval_s` seconds, starting after `delay_s`, which defaults to one interval.
+
+        A grain's timer to itself has at most one tick in the mailbox. Ticks that are due while that one waits follow
+        one at a time, behind waiting calls. `skip_late=True` drops them instead, in an actor too; it requires
+        `context.self` as the target.
+        """
         check_positive("interval_s", interval_s)
-        return self._start(interval_s if delay_s is None else delay_s, interval_s, target, message, requests=False)
+        first_s = interval_s if delay_s is None else delay_s
+        return self._start(first_s, interval_s, target, message, requests=False, skip_late=skip_late)
 
     def request_once(self, delay_s: float, target: PID, message: object) -> Timer:
         """Like `send_once`, with the owner as the sender, so that it gets the response."""
         return self._start(delay_s, None, target, message, requests=True)
 
     def request_repeatedly(
-        self, interval_s: float, target: PID, message: object, *, delay_s: float | None = None
+        self, interval_s: float, target: PID, message: object, *, delay_s: float | None = None, skip_late: bool = False
     ) -> Timer:
         """Like `send_repeatedly`, with the owner as the sender, so that it gets the responses."""
         check_positive("interval_s", interval_s)
-        return self._start(interval_s if delay_s is None else delay_s, interval_s, target, message, requests=True)
+        first_s = interval_s if delay_s is None else delay_s
+        return self._start(first_s, interval_s, target, message, requests=True, skip_late=skip_late)
 
     def cancel_all(self) -> None:
         """Cancel every timer of this owner."""
@@ -183,17 +283,42 @@ class Timers:
         self._closed = True
         self.cancel_all()
 
+    @property
+    def _are_all_from_start(self) -> bool:
+        return all(timer._is_from_start for timer in self._active)
+
     def _start(
-        self, delay_s: float, interval_s: float | None, target: PID, message: object, *, requests: bool
+        self,
+        delay_s: float,
+        interval_s: float | None,
+        target: PID,
+        message: object,
+        *,
+        requests: bool,
+        skip_late: bool = False,
     ) -> Timer:
+        check_flag("skip_late", skip_late)
         if not delay_s >= 0:
             raise ConfigError(f"delay_s: got {delay_s!r}; expected a number >= 0")
         if self._closed:
             raise StoppedError("cannot start a timer: its actor has stopped or was restarted")
-        if self._own_pid is not None and target == self._own_pid:
-            target = self._own_pid  # a message to the actor itself is recognised by `is`, not by `==`
-        timer = Timer(self._active, self._owner, target, message, delay_s, interval_s, requests)
-        self._on_start()
+        cell = self._cell
+        receiver = cell if cell is not None and target == cell.self else None  # None for any target but the owner
+        if receiver is not None:
+            target = receiver.self  # a message to the actor itself is recognised by `is`, not by `==`
+        elif skip_late:
+            raise ConfigError(
+                f"skip_late: the timer's target is {target}; expected context.self, because a timer can only see the "
+                "mailbox of its own actor. Start the timer in the receiver"
+            )
+        timer: Timer
+        if receiver is not None and interval_s is not None and (skip_late or receiver._paces_ticks):
+            timer = PacedTimer(self, receiver, message, delay_s, interval_s, requests=requests, skips_late=skip_late)
+        else:
+            timer = Timer(self._active, self._owner, target, message, delay_s, interval_s, requests)
+        if cell is not None:
+            timer._is_from_start = cell._phase is Phase.STARTING
+            cell._timer_started()
         return timer
 
     def __len__(self) -> int:

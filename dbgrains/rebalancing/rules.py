@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from statistics import fmean
 from typing import Final
 
@@ -39,6 +39,19 @@ UNEVEN_MIN: Final = 10
 
 TRIED_FIRST: Final = 5
 """The initial number of concurrent migrations to a member."""
+
+ARRIVING_MAX: Final = 400
+"""The limit of concurrent migrations to a member, which the other members divide among themselves. A member that
+activates grains slowly thereby slows the migrations, instead of queueing them until their callers time out.
+"""
+
+EXCESS_S: Final = 20.0
+"""At the adaptive rate, a member would migrate all its excess grains in this time. The rate falls with the excess, so
+85% of a large excess are gone after twice this time.
+"""
+
+ADAPTIVE_PER_S_MAX: Final = 1_000.0
+"""The highest adaptive rate. It leaves most of a member's CPU time to its calls."""
 
 TRIED_AGAIN_S: Final = 60.0
 """The backoff before migrations resume to a member on which grains failed to activate."""
@@ -86,6 +99,18 @@ def share_of(count: float, weight: float) -> float:
     return count / weight if weight else math.inf
 
 
+def excess_of(member_id: str, counts: Mapping[str, int], weights: Mapping[str, float]) -> float:
+    """The number of grains that a member has beyond its fair share. `counts` lists every host of the kind."""
+    total_weight = sum(weights.get(id_, 1.0) for id_ in counts)
+    fair_fraction = weights.get(member_id, 1.0) / total_weight if total_weight else 1.0
+    return max(0.0, counts[member_id] - fair_fraction * sum(counts.values()))
+
+
+def adaptive_rate(lowest_per_s: float, excess: float) -> float:
+    """The migrations per second of a member with `excess` grains too many, if no rate is configured."""
+    return max(lowest_per_s, min(excess / EXCESS_S, ADAPTIVE_PER_S_MAX))
+
+
 def next_relief(relief: float, busy: float, others: Sequence[float]) -> float:
     """The fraction of its usual share that a member declines from now on.
 
@@ -108,15 +133,18 @@ class MigrationWindow:
     """The window of concurrent migrations of one kind to one member.
 
     Grains may fail to activate there, for example because that member runs a faulty version. So the window starts
-    small, grows by one with each success, and shrinks by one with each failure.
+    small, grows by one with each success up to its limit, and shrinks by one with each failure.
 
     Successes are counted here because the heartbeats cannot show them: that member may be migrating grains away too.
     """
 
-    __slots__ = ("_arrived_at", "_counted_after_s", "_failed_at", "_in_flight", "_window")
+    __slots__ = ("_arrived_at", "_counted_after_s", "_failed_at", "_in_flight", "_window", "_window_max")
 
-    def __init__(self, counted_after_s: float) -> None:
-        """`counted_after_s` is the delay until that member's heartbeats include a newly activated grain."""
+    def __init__(self, counted_after_s: float, senders: int = 1) -> None:
+        """`counted_after_s` is the delay until that member's heartbeats include a newly activated grain. `senders` is
+        the number of members that may be migrating grains to it.
+        """
+        self._window_max = max(2 * TRIED_FIRST, ARRIVING_MAX // senders)
         self._counted_after_s = counted_after_s
         self._in_flight = 0
         self._window = TRIED_FIRST
@@ -129,7 +157,7 @@ class MigrationWindow:
     def end(self, now: float, *, has_arrived: bool) -> None:
         self._in_flight -= 1
         if has_arrived:
-            self._window += 1
+            self._window = min(self._window + 1, self._window_max)
             self._arrived_at.append(now)
         else:
             self._window -= 1

@@ -57,6 +57,14 @@ class Ticking(Plain):
     async def on_receive(self, message: Any) -> None: ...
 
 
+class TickingLater(Ticking):
+    """Also has a timer that its next activation would not create."""
+
+    async def call(self) -> str:
+        self.context.timers.send_once(3_600.0, self.context.self, "expire")
+        return await super().call()
+
+
 class Parent(Plain):
     """Has a child."""
 
@@ -263,6 +271,40 @@ def test_busy_outbox_receivers_move(options: dict[str, Any]):
 
 def test_in_memory_kind_can_opt_in():
     assert after_a_second_member_came(Cart, stays=False)[1] > GRAINS / 4
+
+
+def test_opt_in_overrides_timers_from_on_started():
+    assert after_a_second_member_came(Ticking, stays=False)[1] > GRAINS / 4
+
+
+@pytest.mark.slow
+def test_other_timers_pin_despite_opt_in():
+    assert after_a_second_member_came(TickingLater, stays=False) == (GRAINS, 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("config", "least", "most"), [(CONFIG, 250, 400), (replace(CONFIG, balance_per_s=50), 100, 160)]
+)
+def test_only_default_rate_grows_with_imbalance(config: ClusterConfig, least: int, most: int):
+    """An excess of 2,000 grains doubles the default rate."""
+
+    async def scenario(sim: Simulation) -> int:
+        sim.timeline.on_round = None  # it scans all activations in each iteration, for checkers not used here
+        await sim.open_database()
+        first = await sim.add_member("first")
+
+        async def start() -> None:
+            await asyncio.gather(*(first.cluster.grain(Plain, str(number)).call() for number in range(4_000)))
+
+        await first.process.run(start())
+        second = await sim.add_member("second")
+        await sim.until(lambda: bool(second.active("plain")), timeout_s=2 * JOINED_S)
+        await sim.sleep(2.9)
+        return len(second.active("plain"))
+
+    with quiet():
+        assert least <= Simulation(Stage(kinds=lambda sim: [Plain], config=config)).run(scenario) <= most
 
 
 @pytest.mark.slow

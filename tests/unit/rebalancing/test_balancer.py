@@ -1,11 +1,31 @@
-"""How often the balancer scans activations that it cannot move."""
+"""The pace of the balancer: its default rate, and how often it scans activations that it cannot move."""
 
 from __future__ import annotations
 
+import copy
+import json
+import pickle
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
+from dbgrains import ClusterConfig
+from dbgrains.config.cluster import AdaptiveRate
 from dbgrains.rebalancing.balancer import PASS_MAX_S, PASS_S, UnevenKind
+
+
+def test_default_rate_is_a_number_that_survives_copies():
+    config = ClusterConfig()
+    copies = [
+        replace(config, rejoin=False),
+        copy.deepcopy(config),
+        pickle.loads(pickle.dumps(config)),
+        ClusterConfig(balance_per_s=config.balance_per_s),
+    ]
+
+    assert json.dumps(config.balance_per_s) == "50.0"
+    assert all(isinstance(one.balance_per_s, AdaptiveRate) for one in copies)
+    assert not isinstance(replace(config, balance_per_s=config.balance_per_s / 2).balance_per_s, AdaptiveRate)
 
 
 def test_backs_off_when_nothing_can_move():

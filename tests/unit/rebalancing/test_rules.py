@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dbgrains.rebalancing.rules import (
+    ARRIVING_MAX,
     JOINED_S,
     RELIEF_MAX,
     REPLACED_S,
@@ -12,6 +13,8 @@ from dbgrains.rebalancing.rules import (
     TRIED_FIRST,
     MigrationWindow,
     StabilityTimer,
+    adaptive_rate,
+    excess_of,
     has_clearly_more,
     next_relief,
     share_of,
@@ -22,6 +25,33 @@ from dbgrains.rebalancing.rules import (
 def test_imbalance_threshold(one: int, other: int):
     assert has_clearly_more(one, other)
     assert not has_clearly_more(one - 1, other)
+
+
+@pytest.mark.parametrize(
+    ("weights", "excess"),
+    [({}, 100), ({"c": 4.0}, 200), ({"a": 0.0}, 300), ({"a": 4.0}, 0), (dict.fromkeys("abc", 0), 0)],
+)
+def test_excess_follows_weights(weights: dict[str, float], excess: float):
+    assert excess_of("a", {"a": 300, "b": 300, "c": 0}, weights) == pytest.approx(excess)
+
+
+@pytest.mark.parametrize(("excess", "per_s"), [(0, 50), (1_000, 50), (10_000, 500), (1_000_000, 1_000)])
+def test_adaptive_rate_grows_with_excess(excess: int, per_s: int):
+    assert adaptive_rate(50, excess) == per_s
+
+
+def test_senders_share_the_limit_of_the_window():
+    window = MigrationWindow(2.0, senders=4)
+    for _ in range(1_000):
+        window.begin()
+        window.end(0.0, has_arrived=True)
+
+    in_flight = 0
+    while window.has_capacity(0.0):
+        window.begin()
+        in_flight += 1
+
+    assert in_flight == ARRIVING_MAX / 4
 
 
 def test_fair_share_scales_with_weight():
