@@ -41,6 +41,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from dbgrains.membership.withdrawal import owners_of_kind
 from dbgrains.model.placement import SLOTS, Rendezvous, weights_of
 from dbgrains.model.topology import NO_VIEW, Age, Member, View, ViewTag, age
 
@@ -59,7 +60,7 @@ CHUNK_COUNT_MAX: Final = 250
 
 
 class Ownership:
-    """Maps each identity to its owner in one view, among the members that host its kind."""
+    """Maps each identity to its owner in one view, among the `owners_of_kind`."""
 
     __slots__ = ("_base", "_by_hosts", "_rings", "slots", "view")
 
@@ -79,7 +80,7 @@ class Ownership:
         return ring.owner_of(f"{kind}/{identity}")
 
     def _ring(self, kind: str) -> Rendezvous:
-        hosts = self.view.topology.hosting(kind)
+        hosts = owners_of_kind(self.view.topology, kind)
         ring = self._by_hosts.get(hosts)
         if ring is None:
             ring = self._by_hosts[hosts] = Rendezvous(
