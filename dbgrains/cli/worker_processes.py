@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from dbgrains.member_process import EXIT_LEFT, EXIT_MISCONFIGURED, EXIT_STOPPED
+from dbgrains.member_process import EXIT_LEFT, EXIT_MISCONFIGURED, EXIT_STOPPED, EXIT_WORK_LOST
 from dbgrains.util.backoff import backoff_s
 
 EXIT_NOT_LOADED: Final = 80
@@ -113,7 +113,7 @@ class WorkerProcesses:
             self._running.discard(process)
             self.query_ports[number] = None
             self._changed.clear()
-            if code not in (EXIT_LEFT, EXIT_DRAINED):
+            if code not in (EXIT_LEFT, EXIT_DRAINED, EXIT_WORK_LOST):
                 await _end_process_group(process.pid)
             if self._stopping.is_set():
                 self._exit_code = self._exit_code or _code_of_command(code)

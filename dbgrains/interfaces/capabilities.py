@@ -11,7 +11,7 @@ methods that a wrapper forwards with `__getattr__`.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import cached_property, partial
 from typing import Any, Final, Literal, TypeAlias, TypeVar
 
@@ -123,6 +123,14 @@ def renew_leases_of(lookup: object) -> None:
     """Ask `DbIdentityLookup` to renew its leases immediately. Any other lease is renewed at its usual interval."""
     if (renew_now := getattr(lookup, "_renew_now", None)) is not None:
         renew_now()
+
+
+def release_on_leave_of(lookup: object) -> Callable[[str, Sequence[tuple[str, int]]], Awaitable[None]] | None:
+    """The method with which a built-in lookup takes back many grants of a leaving member, or None.
+
+    It gets a kind, and pairs of identity and token. The grants must be free by the time that the lookup has stopped.
+    """
+    return getattr(lookup, "_release_on_leave", None)
 
 
 def renewal_latency_of(lookup: object, provider: object) -> float | None:

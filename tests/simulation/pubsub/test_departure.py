@@ -69,7 +69,7 @@ def test_topics_drain_concurrently(seed, monkeypatch, caplog):
 
 def test_interrupted_topics_leave_dead_letters(seed, monkeypatch, caplog):
     # No topic starts to stop, and the time budget expires once the first topic has been cut off.
-    monkeypatch.setattr("dbgrains.activation.lifecycle.deactivate.ActivationStopper.working_count", 1_000)
+    monkeypatch.setattr("dbgrains.activation.lifecycle.drain.STOPPING_MAX", 0)
     monkeypatch.setattr("dbgrains.activation.lifecycle.drain.CUT_OFF_SHARE", 0)
     monkeypatch.setattr("dbgrains.activation.lifecycle.drain.CUT_OFF_MIN_S", -0.001)
     monkeypatch.setattr("dbgrains.activation.lifecycle.drain.TURNS_PER_STEP", 1)

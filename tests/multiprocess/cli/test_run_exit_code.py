@@ -1,0 +1,41 @@
+"""After a signal, the exit code of `dbgrains run` shows whether the shutdown has lost work."""
+
+import asyncio
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from dbgrains import Cluster, ClusterConfig, Grain
+from dbgrains.testing import EmbeddedRedis
+from tests.multiprocess.cli.run_process import running
+
+pytestmark = pytest.mark.multiprocess
+
+
+class Session(Grain):
+    async def open(self, stop_s: float) -> None:
+        self.stop_s = stop_s
+
+    async def on_stopping(self) -> None:
+        await asyncio.sleep(self.stop_s)
+
+
+def member() -> Cluster:
+    return Cluster("exit", kinds=[Session], redis=os.environ["REDIS"], config=ClusterConfig(shutdown_timeout_s=3))
+
+
+@pytest.mark.parametrize(("workers", "stop_s", "expected"), [(1, 0, 0), (1, 3600, 74), (2, 3600, 74)])
+async def test_exit_code_shows_a_lost_hook(tmp_path, workers, stop_s, expected):
+    arguments, root = (f"{__name__}:member", f"--workers={workers}"), str(Path(__file__).parents[3])
+    async with EmbeddedRedis(skip_quarantine=True) as redis:
+        with running(tmp_path, *arguments, REDIS=redis.url, PYTHONPATH=root) as command:
+            command.wait_for("joined cluster='exit'", workers)
+            async with Cluster("exit", kinds=[Session], redis=redis.url, client=True) as client:
+                await client.grain(Session, "ada", timeout=60).open(stop_s)
+
+            command.process.send_signal(signal.SIGTERM)
+            code, output = command.ended()
+
+    assert code == expected, output
