@@ -21,7 +21,7 @@ SUBJECTS: Final = {
     "activations": (
         "activation", "memory", "large_member", "garbage_collection", "large_database", "identity", "lookups",
     ),
-    "membership": ("failover", "handover", "scale_out", "gossip", "idle"),
+    "membership": ("failover", "shutdown", "stop_together", "handover", "scale_out", "gossip", "idle"),
     "observability": ("dashboard", "traces"),
 }  # fmt: skip
 """The benchmarks in each package. A benchmark's name on the command line is the name of its module."""
