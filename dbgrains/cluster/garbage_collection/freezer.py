@@ -60,7 +60,8 @@ class Freezer:
         self._collected_at = time.process_time()
         if not self._may_act():
             return 1.0
-        took_s, heap = _timed_collection(), _measure_heap()
+        _, took_s = _timed_collection()
+        heap = _measure_heap()
         if took_s >= FREEZE_AFTER_S:
             self._freeze()
             if self._baseline is None:
@@ -75,16 +76,17 @@ class Freezer:
         """Estimate the pause of the thaw that follows if the process keeps growing."""
         return self._seconds_per_block * _measure_heap().blocks * max(1.0, THAW_GROWTH / growth)
 
-    def try_thaw(self, activations: int) -> bool:
-        """Free the frozen garbage. Returns False if the application's settings prevent that."""
+    def try_thaw(self, activations: int) -> int | None:
+        """Free the frozen garbage, and return the number of its objects. None if the application's settings forbid."""
         if not self._may_act():
-            return False
+            return None
         gc.unfreeze()
         blocks = _measure_heap().blocks
-        self._seconds_per_block = _timed_collection() / max(1.0, blocks)
+        freed, took_s = _timed_collection()
+        self._seconds_per_block = took_s / max(1.0, blocks)
         self._freeze()
         self._baseline = Baseline.of(self._fixed, _measure_heap(), activations)
-        return True
+        return freed
 
     def close(self) -> None:
         """Unfreeze everything, unless that would include what the application has frozen."""
@@ -105,11 +107,11 @@ class Freezer:
         self._marker = [object()]
 
 
-def _timed_collection() -> float:
-    """Run a full collection, and return its CPU time."""
+def _timed_collection() -> tuple[int, float]:
+    """Run a full collection. Returns the number of objects that it has freed, and its CPU time."""
     started_at = time.thread_time()
-    gc.collect()
-    return time.thread_time() - started_at
+    freed = gc.collect()
+    return freed, time.thread_time() - started_at
 
 
 def _measure_heap() -> Heap:

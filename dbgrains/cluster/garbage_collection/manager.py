@@ -20,7 +20,7 @@ WARNING_INTERVAL_S: Final = 600.0
 
 _REMEDY: Final = "add members, deactivate idle grains sooner (idle_timeout_s), or raise LeaseConfig.ttl_s"
 _REMEDY_EMBEDDED: Final = f"start the member with `dbgrains run`, which freezes long-lived objects; or {_REMEDY}"
-_REMEDY_FROZEN: Final = f"break the reference cycles of grains in on_stopped; or {_REMEDY}"
+_REMEDY_FROZEN: Final = f"{_REMEDY}; if grains leave reference cycles, break them in on_stopped"
 
 log = get_logger(__name__)
 
@@ -70,9 +70,10 @@ class GcManager:
     def _thaw(self, freezer: Freezer) -> None:
         self._thaw_due_at = None
         activations, started_at = self._node.activator.count, time.monotonic()
-        if freezer.try_thaw(activations):
+        if (freed := freezer.try_thaw(activations)) is not None:
             pause_s = round(time.monotonic() - started_at, 2)
-            log.info("frozen objects collected", **self._node.log_fields, pause_s=pause_s, activations=activations)
+            fields = self._node.log_fields
+            log.info("frozen objects collected", **fields, pause_s=pause_s, activations=activations, freed=freed)
 
     def _check_pause(self, pause_s: float, *, is_estimate: bool) -> None:
         node, lease = self._node, self._node.config.lease

@@ -1,5 +1,6 @@
 """`dbgrains.run` freezes long-lived objects, and bounds frozen garbage. Each test needs a process of its own."""
 
+import re
 import subprocess
 import sys
 import textwrap
@@ -65,6 +66,10 @@ def output_of(application):
     return done.stdout
 
 
+def freed_by_thaws(output):
+    return [int(count) for count in re.findall(r"frozen objects collected.* freed=(\d+)", output)]
+
+
 def test_churn_without_cycles_needs_no_thaw():
     output = output_of("""
         async def main(cluster):
@@ -110,6 +115,23 @@ def test_frozen_cycles_are_thawed_after_a_warning_and_a_renewal():
     """)
 
     assert output.index("expected_pause_s") < output.index("frozen objects collected")
+    assert max(freed_by_thaws(output)) >= 100
+
+
+def test_thaw_for_grains_that_have_grown_reports_that_it_freed_little():
+    output = output_of("""
+        async def main(cluster):
+            await asyncio.gather(*(cluster.grain(Vehicle, str(number)).move(False) for number in range(500)))
+            await until_frozen()
+            for vehicle in alive:
+                vehicle.route += [str(number) for number in range(1_500)]
+            print("grown")
+            await wait_for_ticks(3)
+
+        run(Cluster("fleet", kinds=[Vehicle]), until=main)
+    """)
+
+    assert freed_by_thaws(output.partition("grown")[2])[0] < 500  # less than one object per grain
 
 
 @pytest.mark.parametrize(
