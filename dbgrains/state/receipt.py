@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from dbgrains.state.changes import Changes
     from dbgrains.state.keyed_call import KeyedCall
-    from dbgrains.state.message_dedup import MessageCall
+    from dbgrains.state.message_dedup import HandledMessages, MessageCall
     from dbgrains.state.session import StateSession
 
 
@@ -25,7 +25,8 @@ class Receipt:
     keyed_call: KeyedCall | None = None
     """The call whose idempotency key is to be stored."""
     _key_changes: Changes | None = None
-    _holds_message_lock = False
+    _locked_messages: HandledMessages | None = None
+    """Set while the block holds their lock. The session drops them if its grain stops before the block ends."""
 
     def __init__(self, session: StateSession) -> None:
         self._session = session
@@ -44,10 +45,11 @@ class Receipt:
             self._session.messages.complete(changes)
 
     async def lock_messages(self) -> None:
-        await self._session.messages.lock()
-        self._holds_message_lock = True
+        messages = self._session.messages
+        await messages.lock()
+        self._locked_messages = messages
 
     def unlock_messages(self) -> None:
-        if self._holds_message_lock:
-            self._holds_message_lock = False
-            self._session.messages.unlock()
+        messages, self._locked_messages = self._locked_messages, None
+        if messages is not None:
+            messages.unlock()
