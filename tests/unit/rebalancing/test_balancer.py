@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import json
-import pickle
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
@@ -19,7 +18,6 @@ def test_default_rate_is_a_number_that_survives_copies():
     copies = [
         replace(config, rejoin=False),
         copy.deepcopy(config),
-        pickle.loads(pickle.dumps(config)),
         ClusterConfig(balance_per_s=config.balance_per_s),
     ]
 

@@ -19,12 +19,24 @@ from dbgrains.actor.system import ActorSystem
 from tests.unit.support.actors import cell_of, in_virtual_time
 
 
+class AsGrain:
+    """An actor's cell with the identity that the collector expects of a grain."""
+
+    identity = "a"
+
+    def __init__(self, cell: object) -> None:
+        self._cell = cell
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._cell, name)
+
+
 @asynccontextmanager
 async def swept(system: ActorSystem, pid: PID) -> AsyncIterator[list[object]]:
     """Yield the list of activations that are deactivated after 10 s of idleness."""
     gone: list[object] = []
     activator: Any = SimpleNamespace(system=system, passivate=gone.append)
-    hosted: Any = SimpleNamespace(active={"a": cell_of(system, pid)}, kind=SimpleNamespace(always=()))
+    hosted: Any = SimpleNamespace(active={"a": AsGrain(cell_of(system, pid))}, kind=SimpleNamespace(always=()))
     sweep = asyncio.create_task(collect_idle(activator, hosted, 10.0))
     yield gone
     sweep.cancel()
