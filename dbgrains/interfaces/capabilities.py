@@ -69,6 +69,8 @@ class Capabilities:
     allows_rebalancing = _value_of("_allows_rebalancing", default=False)
     has_registry = _has("registry")
     checks_permissions = _has("check_rights")
+    renews_on_request = _has("_renew_now")
+    releases_on_leave = _has("_release_on_leave")
 
     # The database behind any backend
     durability: cached_property[Durability | None] = _value_of("durability", default=None)
@@ -119,18 +121,18 @@ def gauge_of(lookup: object, name: LookupGauge) -> Any:
     return getattr(lookup, name, None)
 
 
-def renew_leases_of(lookup: object) -> None:
+def renew_leases_of(lookup: Any) -> None:
     """Ask `DbIdentityLookup` to renew its leases immediately. Any other lease is renewed at its usual interval."""
-    if (renew_now := getattr(lookup, "_renew_now", None)) is not None:
-        renew_now()
+    if capabilities_of(lookup).renews_on_request:
+        lookup._renew_now()
 
 
-def release_on_leave_of(lookup: object) -> Callable[[str, Sequence[tuple[str, int]]], Awaitable[None]] | None:
+def release_on_leave_of(lookup: Any) -> Callable[[str, Sequence[tuple[str, int]]], Awaitable[None]] | None:
     """The method with which a built-in lookup takes back many grants of a leaving member, or None.
 
     It gets a kind, and pairs of identity and token. The grants must be free by the time that the lookup has stopped.
     """
-    return getattr(lookup, "_release_on_leave", None)
+    return lookup._release_on_leave if capabilities_of(lookup).releases_on_leave else None
 
 
 def renewal_latency_of(lookup: object, provider: object) -> float | None:

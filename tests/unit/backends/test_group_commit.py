@@ -70,6 +70,7 @@ async def test_only_cancelled_write_is_dropped():
     first, second = database.write(1), database.write(2)
     await until(senders)
     third = database.write(3)
+    await asyncio.sleep(0)  # it joins the batch
 
     first.cancel()
     database.connected.set()
