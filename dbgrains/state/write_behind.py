@@ -50,6 +50,8 @@ class WriteBehind:
         """The first tick whose saves have not all started. None while the schedule is empty, and so has no task."""
         self._saving: set[StateSession] = set()
         """The grains that count toward `SAVING_MAX`."""
+        self.closed: set[StateSession] = set()
+        """The stopping grains that have begun their last write, and therefore reject `save_later`."""
 
     @classmethod
     def of(cls, session: StateSession) -> WriteBehind:
@@ -77,6 +79,7 @@ class WriteBehind:
         """Called when an activation has ended, which cancels a turn that it has not started."""
         self._unschedule(session)
         self._saving.discard(session)
+        self.closed.discard(session)
 
     def _unschedule(self, session: StateSession) -> None:
         if (tick := self._tick_of.pop(session, None)) is not None:
@@ -145,19 +148,31 @@ async def try_pending_saves(session: StateSession) -> Exception | None:
 
 
 async def save_before_stopping(session: StateSession) -> None:
-    """Save the pending values of a grain that is stopping, and wait for the end of an outage if necessary.
+    """Save the pending values of a grain that is stopping.
+
+    A background task may call `save_later` during that write, which takes a second one. It cannot do so again, or a
+    busy task would keep the grain from stopping.
+    """
+    if await _save_through_outage(session) and session.has_pending_saves:
+        WriteBehind.of(session).closed.add(session)
+        await _save_through_outage(session)
+
+
+async def _save_through_outage(session: StateSession) -> bool:
+    """Save the pending values, and wait for the end of an outage if necessary. Returns False if that has failed.
 
     Giving up would lose the changes, and help no caller: the next activation needs the same database. The wait ends
     when the member loses the grain, or reaches the end of its shutdown timeout.
     """
     context = session.context
     stopping = context.hosted.activator.stopping
-    while isinstance(await try_pending_saves(session), StorageUnavailableError | StateFencedError):
+    while isinstance(error := await try_pending_saves(session), StorageUnavailableError | StateFencedError):
         if type(session.state) is Ended or stopping.is_dropped(context):
-            return
+            return False
         stopping.restart_stop_timeout(context)
         with stopping.only_waiting():
             await asyncio.sleep(RETRY_S)
+    return error is None
 
 
 def report_lost_saves(session: StateSession) -> None:

@@ -15,6 +15,7 @@ from dbgrains import (
     GrainError,
     Outcome,
     State,
+    StateFencedError,
     StorageUnavailableError,
     reentrant,
     transaction,
@@ -338,6 +339,54 @@ def test_lost_lease_is_reported(seed):
         assert Simulation(Stage(kinds=lambda _: [Diary], config=ClusterConfig()), seed=seed).run(scenario) == []
 
     assert any("stopped before save_later could save them" in entry["event"] for entry in logs)
+
+
+@pytest.mark.parametrize(("outage_s", "expected"), [(12, ["a"]), (20, ["a"]), (60, [])])
+def test_shutdown_waits_for_a_lapsed_lease(seed, outage_s, expected):
+    async def scenario(sim):
+        (member,) = await start_members(sim, "a")
+        await member.process.run(member.cluster.grain(Diary, "ada").add("a", within=3600))
+        member.link.is_cut = True
+        await sim.sleep(9)
+        leaving = asyncio.create_task(member.leave())
+        await sim.sleep(outage_s - 9)
+        member.link.is_cut = False
+        await sim.until(leaving.done, timeout_s=7)
+        successor = await sim.add_member("b")
+        return await successor.process.run(successor.cluster.grain(Diary, "ada", timeout=30).read())
+
+    with capture_logs() as logs:
+        assert Simulation(Stage(kinds=lambda _: [Diary], config=ClusterConfig()), seed=seed).run(scenario) == expected
+
+    assert any("changes are lost" in entry["event"] for entry in logs) == (not expected)
+
+
+def test_background_task_loses_no_accepted_change(seed):
+    accepted = []
+
+    class Reader(Diary):
+        async def follow(self) -> None:
+            self.task = asyncio.create_task(self._follow())
+
+        async def _follow(self) -> None:
+            with suppress(StateFencedError):
+                while self.context.may_act:
+                    await self.add(line := str(len(accepted)))
+                    accepted.append(line)
+                    await asyncio.sleep(0.0001)  # much shorter than a write
+
+    async def scenario(sim):
+        (member,) = await start_members(sim, "a")
+        reader = member.cluster.grain(Reader, "ada")
+        await member.process.run(reader.follow())
+        return await member.process.run(stored(reader))
+
+    with capture_logs() as logs:
+        lines = Simulation(Stage(kinds=lambda _: [Reader]), seed=seed).run(scenario)
+
+    assert len(accepted) > 1
+    assert lines == accepted
+    assert not [entry for entry in logs if entry["log_level"] == "error"]
 
 
 @pytest.mark.parametrize("number", thorough_after_first(range(20)))
