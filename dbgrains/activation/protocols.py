@@ -36,14 +36,13 @@ class ActivationHost(Protocol):
     config: ClusterConfig
     outbound: Outbound
     shedder: LoadShedder
+    chain_id: str
     next_call_number: Callable[[], int]
     around_job: AroundJob | None
     may_be_last: Callable[[str], bool]
     closed: str | None
     write_behind: object
 
-    @property
-    def chain_id(self) -> str: ...
     @property
     def starting(self) -> Starter: ...
     @property
