@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Literal
+from typing import Any, Literal
 
 import msgspec
 
 from dbgrains.reminders.schedule import NEVER_US, from_us
-from dbgrains.workflows.names import RunName
 from dbgrains.workflows.records import (
     AttemptEnded,
     AttemptOutcome,
@@ -24,7 +23,7 @@ from dbgrains.workflows.records import (
     Timer,
 )
 from dbgrains.workflows.run import Caller, WorkflowStatus, status_of
-from dbgrains.workflows.run_grain import run_class
+from dbgrains.workflows.run_by_id import run_with_id
 
 
 @dataclass(slots=True)
@@ -90,8 +89,7 @@ class History:
 
 async def read_history(caller: Caller, run_id: str, *, with_values: bool = False) -> History:
     """Read a run without executing its code. Values leave its member only `with_values`."""
-    name = RunName.parse(run_id)
-    grain = caller.grain(run_class(name.kind), name.identity)
+    grain = await run_with_id(caller, run_id, Any)._reference()
     record = await grain.status()
     read = grain.history_with_values if with_values else grain.history
     due_us = None if record.state == "running" else record.due_us

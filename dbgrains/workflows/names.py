@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 from urllib.parse import unquote
 
-from dbgrains.errors import ConfigError
+from dbgrains.errors import InvalidIdentityError
 from dbgrains.model.identity import encoded, key_form
 
 
@@ -26,7 +26,7 @@ class RunName(NamedTuple):
         kind, _, identity = run_id.partition("/") if isinstance(run_id, str) else ("", "", "")
         name = cls(unquote(kind), identity)
         if not (name.owner_kind and name.owner_identity):
-            raise ConfigError(f"workflow: got {run_id!r:.80}; expected the `id` of a run")
+            raise InvalidIdentityError(f"workflow: got {run_id!r:.80}; expected the `id` of a run")
         return name
 
     @property

@@ -58,11 +58,12 @@ class SyncRun(Generic[R]):
 
     def __init__(self, cluster: BlockingCluster, run: WorkflowRun[R]) -> None:
         self._cluster = cluster
+        self._run_class = type(run)
         self._name, self._decode, self._timeout_s = run._name, run._decode, run._timeout_s
 
     @property
     def id(self) -> str:
-        """An opaque string that identifies the run in its cluster."""
+        """A string that identifies the run in its cluster. It can be guessed, so it does not authorize anybody."""
         return self._name.id
 
     def result(self) -> R:
@@ -107,6 +108,6 @@ class SyncRun(Generic[R]):
 
     def _call(self, method: Callable[[WorkflowRun[R]], Awaitable[T]]) -> T:
         def call(cluster: Cluster) -> Awaitable[T]:
-            return method(WorkflowRun(cluster, self._name, self._decode, self._timeout_s))
+            return method(self._run_class(cluster, self._name, self._decode, self._timeout_s))
 
         return self._cluster._run_with(call)

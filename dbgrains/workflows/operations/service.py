@@ -30,7 +30,8 @@ from dbgrains.workflows.operations.messages import (
     UnhostedCounts,
 )
 from dbgrains.workflows.operations.timeline import row_of, timeline_of
-from dbgrains.workflows.run import WorkflowRun, run_with_id, status_of
+from dbgrains.workflows.run import WorkflowRun, status_of
+from dbgrains.workflows.run_by_id import run_with_id
 from dbgrains.workflows.search import CAUSES, count_runs, find_runs
 from dbgrains.workflows.unhosted import UNHOSTED, unhosted_workflows
 

@@ -1,0 +1,65 @@
+"""RunById: the handle that `cluster.workflow(id)` returns. The id is untrusted, because it may come from a URL."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from dbgrains.cluster.extensions import core_cluster
+from dbgrains.errors import InvalidIdentityError, NoMemberForKindError
+from dbgrains.grains.codec import TypedValue
+from dbgrains.model.identity import check_name
+from dbgrains.workflows.names import RunName
+from dbgrains.workflows.run import Caller, WorkflowRun, result_decoder
+from dbgrains.workflows.search import is_workflow
+
+if TYPE_CHECKING:
+    from dbgrains.cluster.cluster import CoreCluster
+    from dbgrains.workflows.run_grain import RunGrain
+
+R = TypeVar("R")
+
+HOST_POLL_S: Final = 0.25
+"""The interval at which a request checks whether its workflow has a host by now."""
+
+
+class RunById(WorkflowRun[R]):
+    """Creates its grain reference only after the cluster has confirmed that the id names a workflow.
+
+    A reference registers a class for its kind, which takes 300 kB and is never freed. And if the kind were an ordinary
+    one, `cancel()` would call that grain's own `cancel` method.
+    """
+
+    async def _reference(self) -> RunGrain:
+        cluster = core_cluster(self._caller.system)
+        await _wait_for_workflow(cluster, self._name, self._timeout_s or cluster.config.request_timeout_s)
+        return self._grain
+
+
+def run_with_id(caller: Caller, run_id: str, result_type: object) -> WorkflowRun[Any]:
+    name = RunName.parse(run_id)
+    check_name("kind", name.kind)
+    check_name("identity", name.identity)
+    return RunById(caller, name, result_decoder(TypedValue(name.kind, result_type)))
+
+
+async def _wait_for_workflow(cluster: CoreCluster, name: RunName, timeout_s: float) -> None:
+    """Wait until a member hosts the run's workflow. Fails with the same errors as a call to a kind without a host."""
+    deadline = cluster.system.now() + timeout_s
+    while cluster._dispatcher or cluster._dispatcher_while_joining():
+        if is_workflow(cluster, name.kind):
+            return
+        members = cluster.member_list
+        if members.topology.hosting(name.kind):
+            raise InvalidIdentityError(f"workflow: got {name.id!r:.80}; expected the `id` of a run")
+        left_s = deadline - cluster.system.now()
+        can_gain_members = cluster.remote is not None
+        if left_s <= 0 or not can_gain_members:
+            error = NoMemberForKindError(
+                f"No member hosts workflow {name.kind!r:.80} ({members.describe()}). Check the run's id, or add the "
+                "workflow's class to the kinds of a member"
+            )
+            error.retryable = can_gain_members
+            raise error
+        await asyncio.sleep(min(left_s, HOST_POLL_S))
+    raise cluster._not_running(f"request to run {name.id:.80}")
