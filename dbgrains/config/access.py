@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Final, NamedTuple, TypeAlias
 
 from dbgrains.config.checks import check_flag, check_list, check_text, described, names_its_settings
@@ -58,7 +58,9 @@ class AccessPolicy:
     """
 
     members: Sequence[str] = ()
-    """Names that may join as members. Members have all permissions, because their grains call other grains."""
+    """Names that may join as members. Members have all permissions, because their grains call other grains.
+    A login name matches only an entry without a wildcard.
+    """
 
     callers: Mapping[str, Sequence[str]] = field(default_factory=dict)
     """The kinds that each name may call: `{"web.shop": ["cart", "order"]}`. Topics have the kind `dbgrains.topic`. The
@@ -127,6 +129,12 @@ class AccessPolicy:
                 return f"{caller} may not look{_at(what)}: AccessPolicy.viewers and .operators have none of its names"
             case Action.OPERATE:
                 return f"{caller} may not operate{_at(what)}: AccessPolicy.operators has none of its names"
+
+    @cached_property
+    def _for_logins(self) -> AccessPolicy:
+        """This policy without the wildcards in `members`. Users choose their names, such as `eve@x.members.shop`."""
+        exact = [name for name in self.members if "*" not in name]
+        return self if len(exact) == len(self.members) else replace(self, members=exact)
 
     def _kinds_of(self, names: Sequence[str]) -> list[str]:
         found = (kinds for pattern, kinds in self.callers.items() if _any_matches((pattern,), names))

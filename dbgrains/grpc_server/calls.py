@@ -22,6 +22,7 @@ from dbgrains.config.access import listed
 from dbgrains.errors import (
     ConnectionLostError,
     DbgrainsError,
+    GrainError,
     Outcome,
     OverloadedError,
     RequestError,
@@ -33,6 +34,7 @@ from dbgrains.grains.streams import StreamReader
 from dbgrains.grpc_server.metadata import Metadata, headers_in, idempotency_key_in, identity_in
 from dbgrains.grpc_server.service import ServedMethod, ServedService
 from dbgrains.grpc_server.status import status_of
+from dbgrains.json_api.authentication import is_unauthenticated
 from dbgrains.json_api.method import ArgumentsError
 from dbgrains.json_api.public_text import is_only_for_the_log
 from dbgrains.logger import get_logger
@@ -94,7 +96,8 @@ class Calls:
         try:
             with self._slot():
                 names = await self._names_of(context)
-                self._cluster.access.check(names, Action.CALL, method.grains.kind)
+                is_login = self._authenticate is not None
+                self._cluster.access.check(names, Action.CALL, method.grains.kind, is_login=is_login)
                 return await work(method, payload, context, names)
         except DbgrainsError as error:
             failure = error
@@ -127,7 +130,10 @@ class Calls:
         if self._authenticate is None:
             return listed(names_of_peer(context))
         found = self._authenticate(headers_in(_metadata_of(context)))
-        return listed(await found if inspect.isawaitable(found) else found)
+        names = await found if inspect.isawaitable(found) else found
+        if await is_unauthenticated(names):
+            raise GrainError("the caller is not authenticated", code="unauthenticated")
+        return listed(names)
 
     async def _call(self, method: ServedMethod, payload: bytes, context: Context, names: tuple[str, ...]) -> bytes:
         grains = method.grains

@@ -20,6 +20,7 @@ from google.rpc.error_details_pb2 import ErrorInfo, RetryInfo
 from google.rpc.status_pb2 import Status
 from grpc_reflection.v1alpha import reflection_pb2
 from opentelemetry.sdk.trace import TracerProvider
+from starlette.authentication import UnauthenticatedUser
 from structlog.testing import capture_logs
 
 from dbgrains import (
@@ -491,6 +492,24 @@ async def test_policy_restricts_kinds(kitchen):
         "PERMISSION_DENIED",
         "UNAUTHENTICATED",
     ]
+
+
+@pytest.mark.parametrize(
+    ("user", "policy", "code"),
+    [
+        (UnauthenticatedUser(), None, "UNAUTHENTICATED"),
+        ("eve@x.members.shop", AccessPolicy(members=["*.members.shop"]), "PERMISSION_DENIED"),
+    ],
+)
+async def test_user_is_not_admitted_by_accident(kitchen, user, policy, code):
+    server = GrpcServer([kitchen.Oven], GrpcServerConfig(port=0), authenticate=lambda _: user)
+    async with (
+        Cluster("k", kinds=[kitchen.Oven], extensions=[server], config=ClusterConfig(access=policy)),
+        aio.insecure_channel(f"127.0.0.1:{server.port}") as channel,
+    ):
+        error = await Caller(channel, kitchen).error("Count")
+
+    assert error.code().name == code
 
 
 async def test_bad_config_fails_before_join(kitchen):
