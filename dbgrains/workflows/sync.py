@@ -63,7 +63,7 @@ class SyncRun(Generic[R]):
 
     @property
     def id(self) -> str:
-        """A string that identifies the run in its cluster. It can be guessed, so it does not authorize anybody."""
+        """A string that identifies the run in its cluster. It can be guessed, so it is not a secret."""
         return self._name.id
 
     def result(self) -> R:
