@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from dbgrains.activation.activation import GrainCell
+    from dbgrains.activation.lifecycle.lost_work import LostWork
     from dbgrains.activation.shedding import LoadShedder
     from dbgrains.activation.turn import Turn
     from dbgrains.actor.mailbox import Queued
@@ -64,7 +65,7 @@ class Starter(Protocol):
 
 
 class Stopper(Protocol):
-    unsaved_count: int
+    lost_work: LostWork
 
     def is_dropped(self, cell: GrainCell) -> bool: ...
     def keeps_draining(self, cell: GrainCell) -> bool: ...

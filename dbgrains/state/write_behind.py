@@ -178,9 +178,7 @@ async def _save_through_outage(session: StateSession) -> bool:
 def report_lost_saves(session: StateSession) -> None:
     """Log that an activation has ended with pending saves."""
     context = session.context
-    activator = context.hosted.activator
-    if activator.closed is not None:
-        activator.stopping.unsaved_count += 1
+    context.hosted.activator.stopping.lost_work.record_saves()
     context.system.summary.error(
         "changes are lost, because their grain stopped before save_later could save them",
         {"identity": context.identity, "states": [value.name for value in session.values if value.has_pending_save]},
