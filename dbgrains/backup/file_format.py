@@ -39,6 +39,10 @@ LINE_MB_MAX: Final = 128
 
 _HEAD_BYTES_MAX: Final = 65_536
 
+_OPEN_FLAGS: Final = os.O_RDWR | os.O_CREAT | getattr(os, "O_BINARY", 0)
+
+_OWNER_ONLY: Final = 0o600
+
 _TOPIC_START: Final = b'{"topic":'
 
 T = TypeVar("T")
@@ -126,7 +130,7 @@ class End(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class ExportWriter:
-    """Writes an export file. Raises ConfigError if it cannot be written.
+    """Writes an export file that only its owner can read. Raises ConfigError if it cannot be written.
 
     An unfinished file is resumed, or rewritten from the start with `resumes=False`. Topics are always rewritten.
     """
@@ -138,9 +142,11 @@ class ExportWriter:
         """Digests of the exported grains' names. A million of them take at most 100 MB."""
         self.topics: set[str] = set()
         with self._writing():
-            self._file: BinaryIO = path.open("r+b") if path.exists() and path.stat().st_size else path.open("w+b")
+            self._file: BinaryIO = os.fdopen(os.open(path, _OPEN_FLAGS, _OWNER_ONLY), "r+b")
         try:
             self._resume(head, keeps_grains=resumes)
+            self.is_private: Final = _make_private(path)  # only now, so that a rejected file stays unchanged
+            """False if other users can still access the file, because its permissions cannot be changed."""
         except BaseException:
             self._file.close()
             raise
@@ -227,6 +233,16 @@ class ExportWriter:
             self._names.clear()
             self.roll_back_to((0, hashlib.sha256()))
             self._write(head)
+
+
+def _make_private(path: Path) -> bool:
+    """Restrict a file to its owner, and return False if that fails. Skips devices, such as /dev/null."""
+    try:
+        if path.is_file():
+            path.chmod(_OWNER_ONLY)
+    except OSError:
+        return False
+    return True
 
 
 def check_export(path: Path, line_mb_max: int = LINE_MB_MAX) -> tuple[Head, End]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import resource
+import stat
 import tracemalloc
 from pathlib import Path
 
@@ -207,3 +208,27 @@ def test_invalid_topic_is_rejected(path: Path, fields: bytes):
 
     with pytest.raises(ConfigError, match="line 4 is not an exported grain or topic"):
         check_export(path)
+
+
+def test_new_file_is_private(path: Path):
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+
+
+@pytest.mark.parametrize("resumes", [True, False])
+@pytest.mark.parametrize("lines_kept", [0, 2])
+def test_existing_file_becomes_private(path: Path, lines_kept: int, resumes: bool):
+    path.write_bytes(b"".join(path.read_bytes().splitlines(keepends=True)[:lines_kept]))
+    path.chmod(0o644)
+
+    with ExportWriter(path, Head(FORMAT, "shop"), resumes=resumes) as writer:
+        assert writer.is_private
+        assert stat.S_IMODE(path.stat().st_mode) == 0o600
+
+
+def test_rejected_file_keeps_its_permissions(path: Path):
+    path.chmod(0o644)
+
+    with pytest.raises(ConfigError, match="this export is complete"):
+        ExportWriter(path, Head(FORMAT, "shop"))
+
+    assert stat.S_IMODE(path.stat().st_mode) == 0o644
