@@ -14,7 +14,7 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from dbgrains.cli.options import address_options, with_address_options
-from dbgrains.cli.output import could_not_run
+from dbgrains.cli.output import could_not_run, escape_unencodable_output
 from dbgrains.version import __version__
 
 COMMANDS: Final = {
@@ -101,6 +101,7 @@ class _Commands(TyperGroup):
             raise
 
     def main(self, args: Sequence[str] | None = None, *rest: Any, **options: Any) -> Any:
+        escape_unencodable_output()
         arguments = sys.argv[1:] if args is None else args
         if "--json" not in arguments:
             return super().main(args, *rest, **options)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import json
 import sys
 from typing import Annotated
@@ -33,7 +34,7 @@ def call(
     Exits with 1 if the method raised an error, and with 2 if the call was rejected or timed out.
     """
     kind, identity = grain_named(grain)
-    given = sys.stdin.buffer.read() if arguments == "-" else arguments.encode(errors="surrogateescape")
+    given = _as_utf8(sys.stdin.buffer.read()) if arguments == "-" else arguments.encode(errors="surrogateescape")
     asked = CallWithJson(kind, identity, method, given, address.timeout_s)
     response = carry_out(lambda: _call(address, asked), as_json=as_json)
     if isinstance(response, GrainError):
@@ -55,6 +56,16 @@ def call(
     if response.is_cut:
         say(f"These are the first {ITEMS_MAX:,} items of the stream.", stderr=True)
     sys.exit(EXIT_GOOD)
+
+
+def _as_utf8(data: bytes) -> bytes:
+    """Accept JSON as Windows tools write it: with a byte order mark, in UTF-8 or UTF-16."""
+    if not data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return data.removeprefix(codecs.BOM_UTF8)
+    try:
+        return data.decode("utf-16").encode()
+    except UnicodeDecodeError as error:
+        raise typer.BadParameter(f"stdin is not valid UTF-16 ({error.reason}); save the JSON as UTF-8") from None
 
 
 async def _call(address: Address, asked: CallWithJson) -> JsonAnswer | GrainError:
