@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import random
+
 import asyncpg
 import pytest
 
-from dbgrains import Cluster, Grain, PostgresStateStore, State
+from dbgrains import Cluster, Grain, GrainError, PostgresStateStore, State, StateError
 from dbgrains.backends.postgres.indexes import PostgresIndexes
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 
@@ -64,3 +66,41 @@ async def test_index_builds_among_kinds_and_survives_restart(collation, monkeypa
         monkeypatch.setattr(PostgresIndexes, "not_indexed", scan_again)
         async with member(Order) as cluster:
             assert await cluster.find(Order, Order.number >= 0).count() == 105_005
+
+
+class UnindexedPage(Grain, kind="page"):
+    title = State(str, default="")
+
+    async def rename(self, title: str) -> None:
+        await self.title.save(title)
+
+    async def read(self) -> str:
+        return self.title.value
+
+
+class Page(UnindexedPage, kind="page"):
+    title = State(str, default="", index=True)
+
+
+async def test_oversized_index_entry_is_explained_and_loses_nothing(seed):
+    rng = random.Random(seed)
+    identity, title = ("".join(chr(rng.randrange(0x4E00, 0x9FFF)) for _ in range(341)) for _ in range(2))
+    with PostgresServer() as server:
+
+        def member(cls: type[Grain]) -> Cluster:
+            return Cluster("shop", kinds=[cls], extensions=[PostgresStateStore(server.dsn, timeout_s=30)])
+
+        async with member(UnindexedPage) as cluster:
+            await cluster.grain(UnindexedPage, identity).rename(title)
+
+        async with member(Page) as cluster:
+            page = cluster.grain(Page, identity)
+            with pytest.raises(StateError, match=f"{identity[:20]}.* cannot be indexed: .*identity is too long"):
+                await cluster.find(Page, Page.title >= "").count()
+
+            await page.rename("short")
+            with pytest.raises(GrainError, match=r"(?s)identity is too long.*nothing written"):
+                await page.rename(title)
+
+            assert await page.read() == "short"
+            assert await cluster.find(Page, Page.title == "short").count() == 1
