@@ -26,6 +26,7 @@ from dbgrains.config.checks import (
     check_settings,
     check_text,
     described,
+    described_type,
 )
 from dbgrains.config.cluster import ClusterConfig, WaitingLineConfig
 from dbgrains.config.grpc_server import GrpcServerConfig
@@ -65,5 +66,6 @@ __all__ = [
     "check_settings",
     "check_text",
     "described",
+    "described_type",
     "name_of",
 ]

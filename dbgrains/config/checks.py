@@ -128,6 +128,12 @@ def described(value: object) -> str:
     return without_passwords(repr(value))[:80]
 
 
+def described_type(value: object) -> str:
+    """Like `described`, but only the type of any other object. Use it where `value` may be the application's data."""
+    is_code = isinstance(value, type) or inspect.isroutine(value)
+    return described(value) if is_code or value is None else f"a value of type {type(value).__qualname__}"
+
+
 def check_text(name: str, value: object) -> str:
     """Return `value` if it is a string of valid Unicode. Raise ConfigError otherwise."""
     if not isinstance(value, str):

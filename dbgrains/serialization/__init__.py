@@ -28,6 +28,7 @@ A type that the tree does not support is rejected where it is declared. Prefer t
     models, model_reader            write and read pydantic models
     after_decode                    checks constraints outside models, and fills in dataclass defaults
     changes                         compares a value with its round trip
+    redaction                       removes input values from validation errors
     stable_digest                   recognizes equal arguments across processes and deployments
     web                             hides secrets from web clients, and reads and writes their JSON
     annotations, pydantic_api       helpers for `typing` and pydantic

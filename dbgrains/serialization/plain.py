@@ -104,7 +104,7 @@ def with_offset(value: Any) -> Any:
         if offset and not offset % _MINUTE:  # RFC 3339 has only offsets of whole minutes
             return datetime.datetime.isoformat(value)
     elif isinstance(value, datetime.time) and value.tzinfo is not None and value.utcoffset() is None:
-        raise TypeError(f"the offset of the time {value} in {value.tzinfo} depends on the date; send a datetime")
+        raise TypeError(f"the offset of a time in {value.tzinfo} depends on the date; send a datetime")
     return value
 
 

@@ -123,7 +123,7 @@ class ConsistentHash:
             return key.decode(errors="backslashreplace")
         if isinstance(key, int):
             return str(key)
-        found = "no hash_by() and the router has no key for it" if key is None else f"the key {key!r:.80}"
+        found = "no hash_by() and the router has no key for it" if key is None else f"a {type(key).__name__} as key"
         raise MessageError(
             f"no routee for a {type(message).__qualname__}: it has {found}; expected str, bytes or int from "
             "hash_by() or ConsistentHash(key=...)"

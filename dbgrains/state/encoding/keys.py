@@ -90,7 +90,9 @@ class KeyCodec:
         # `bool` is a subclass of `int`, and `datetime` of `date`.
         is_other = isinstance(key, bool) or (self._cls is datetime.date and isinstance(key, datetime.datetime))
         if type(key) is not self._cls and (not isinstance(key, self._cls) or is_other):
-            raise TypeError(f"{self._name(context)}: got the key {key!r:.80}; expected {self._cls.__name__}")
+            raise TypeError(
+                f"{self._name(context)}: got a key of type {type(key).__name__}; expected {self._cls.__name__}"
+            )
         try:
             data = self._encode(key)
         except (ValueError, OverflowError) as error:

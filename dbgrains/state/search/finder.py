@@ -17,7 +17,7 @@ from functools import reduce
 from operator import and_
 from typing import TYPE_CHECKING, Any, Final
 
-from dbgrains.config import described
+from dbgrains.config import described_type
 from dbgrains.errors import ClusterStateError, ConfigError
 from dbgrains.interfaces.capabilities import capabilities_of
 from dbgrains.interfaces.state_index import (
@@ -54,7 +54,7 @@ def search_for(cls: type, indexes: ClassIndexes, kind: str, conditions: Sequence
     for condition in conditions:
         if not isinstance(condition, Condition):
             raise TypeError(
-                f"{what}: got {described(condition)}; expected a condition for a state of the class, such as "
+                f"{what}: got {described_type(condition)}; expected a condition for a state of the class, such as "
                 f'{cls.__qualname__}.status == "open"'
             )
         known = indexes.states.get(condition.state.name)

@@ -160,15 +160,20 @@ class IndexCodec:
 
     def encode_part(self, value: Any) -> bytes:
         if self._enum is not None:
-            value = self._enum(value).value
+            try:
+                value = self._enum(value).value
+            except ValueError:  # its message quotes the value
+                raise ValueError(
+                    f"{self._what}: the {type(value).__name__} is not a valid {self._enum.__name__}"
+                ) from None
         if self._cls is float and type(value) is int:
             value = float(value)
         if _form_of(type(value)) is not self._cls:
-            raise TypeError(f"{self._what}: got {value!r:.80}; expected {self._cls.__name__}")
+            raise TypeError(f"{self._what}: got {type(value).__name__}; expected {self._cls.__name__}")
         try:
             return self._encode(value).replace(END_OF_VALUE, _AFTER_VALUE)
         except (ValueError, OverflowError) as error:
-            raise ValueError(f"{self._what}: {value!r:.80} cannot be indexed: {error}") from None
+            raise ValueError(f"{self._what}: this {self.form} cannot be indexed: {error}") from None
 
 
 def _form_of(cls: type) -> type | None:
@@ -204,24 +209,24 @@ class Condition:
     def __and__(self, other: object) -> Condition:
         if not isinstance(other, Condition):
             return NotImplemented
-        text = f"{self.text}, {other.text}"
         if other.state is not self.state:
             raise TypeError(
-                f"{text}: these are conditions for two states, and an index covers one. Search by the more selective "
-                "one and filter the results, or combine both values in one more State"
+                f"{self.state._what}, {other.state._what}: these are conditions for two states, and an index covers "
+                "one. Search by the more selective one and filter the results, or combine both values in one more State"
             )
         ends = [end for end in (self.entries.until, other.entries.until) if end is not None]
-        return Condition(
-            self.state, KeyRange(max(self.entries.first, other.entries.first), min(ends, default=None)), text
-        )
+        entries = KeyRange(max(self.entries.first, other.entries.first), min(ends, default=None))
+        return Condition(self.state, entries, f"{self.text}, {other.text}")
 
     def __or__(self, other: object) -> NoReturn:
-        raise TypeError(f"{self.text}: an index finds one range of values at a time; search once for each condition")
+        raise TypeError(
+            f"{self.state._what}: an index finds one range of values at a time; search once for each condition"
+        )
 
     def __bool__(self) -> NoReturn:
         raise TypeError(
-            f"{self.text}: a condition is for cluster.find(...), and is neither true nor false. Two bounds are written "
-            "as two arguments: find(Order, Order.due >= first, Order.due < last)"
+            f"{self.state._what}: a condition is for cluster.find(...), and is neither true nor false. Two bounds are "
+            "written as two arguments: find(Order, Order.due >= first, Order.due < last)"
         )
 
     def __repr__(self) -> str:
@@ -232,16 +237,16 @@ def compared(state: State[Any], operator: str, value: Any) -> Condition:
     """The condition `state operator value`. Raises TypeError if no index supports it."""
     text = f"{state._what} {operator} {value!r:.80}"
     if state._index is None:
-        raise TypeError(f"{text}: this state has no index. Declare it with State(..., index=True)")
+        raise TypeError(f"{state._what}: this state has no index. Declare it with State(..., index=True)")
     codec = state._index.codec
     if operator == "startswith":
         if not codec.is_text or not isinstance(value, str):
-            raise TypeError(f"{text}: startswith needs a string state and a string prefix")
+            raise TypeError(f"{state._what}: startswith needs a string state and a string prefix")
         first = codec.encode_part(value)
         return Condition(state, KeyRange(first, _after_all(first)), text)
     data = codec.encode(value)
-    if data is None:
-        raise TypeError(f"{text}: {value!r} is not indexed; find all grains, and filter the results")
+    if data is None:  # None or NaN
+        raise TypeError(f"{state._what}: {value} is not indexed; find all grains, and filter the results")
     of_value, after = data + END_OF_VALUE, data + _AFTER_VALUE
     ranges = {
         "==": KeyRange(of_value, after),

@@ -338,7 +338,7 @@ async def test_concurrent_saves_are_serialized(database: MemoryDatabase):
 async def test_unloadable_value_is_not_saved(database: MemoryDatabase):
     context = await activation(database)
 
-    with pytest.raises(TypeError, match=r"^RedisGrainState of counter/a/b must be int, got 'one'"):
+    with pytest.raises(TypeError, match=r"^RedisGrainState of counter/a/b must be int, got str"):
         await RedisGrainState(context, int).save("one")
     with pytest.raises(TypeError, match="must be bytes, got str"):
         await RedisGrainState(context, bytes).save("one")

@@ -478,7 +478,7 @@ async def test_failed_jobs_do_not_block_pruning(workers: Cluster, monkeypatch: p
     ("asked", "text", "runs"),
     [
         ("large", "2,000,0.. bytes; expected at most 1,000,000. The step has run, and is not repeated", ["large"]),
-        ("wrong type", "must be int, got 'text'.* is not repeated", ["wrong type"]),
+        ("wrong type", "must be int, got str.* is not repeated", ["wrong type"]),
         ("unreadable", "can't be made twice.* is not repeated", ["receipt"]),
         ("atomic", "inside a transaction or `atomic` block", []),
     ],

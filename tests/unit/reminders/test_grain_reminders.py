@@ -356,7 +356,7 @@ async def test_due_time_parameter_is_optional(reminders: Reminders):
         ({"after": "DAY", "method": "Booking.expire"}, "without parentheses"),
         ({"after": "DAY", "method": "self.on_started"}, "no such method"),
         ({"after": "DAY", "method": "self.count"}, "it needs 1 arguments.*self.outbox.call_later"),
-        ({"after": "DAY", "method": "self.count", "more": "[7]"}, "7 after the method.*self.outbox.call_later"),
+        ({"after": "DAY", "method": "self.count", "more": "[7]"}, "type int after the method.*self.outbox.call_later"),
         ({"more": "[DAY]"}, "after the method; expected the time with its name, such as after="),
         ({"after": "DAY", "method": "self.at_text"}, "must take a datetime"),
         ({"after": "DAY", "method": "self.tell"}, "@oneway"),

@@ -105,7 +105,7 @@ def test_routee_change_moves_only_its_keys(count: int, data: st.DataObject) -> N
     [
         (ConsistentHash(), "text", "has no hash_by"),
         (ConsistentHash(), Order(None), "has no hash_by"),  # type: ignore[arg-type]
-        (ConsistentHash(), Order(1.5), "the key 1.5"),  # type: ignore[arg-type]
+        (ConsistentHash(), Order(1.5), "a float as key"),  # type: ignore[arg-type]
         (ConsistentHash(key=lambda message: {}["x"]), "text", "KeyError"),
     ],
 )

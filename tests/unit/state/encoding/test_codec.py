@@ -133,21 +133,21 @@ def test_compatible_across_versions(annotation: Any, value: Any):
 @pytest.mark.parametrize(
     ("annotation", "value", "name"),
     [
-        (dict, {"due": datetime.date(2024, 2, 29)}, r"value\['due'\] is datetime.date\(2024, 2, 29\)"),
-        (dict, {"size": (2, 3)}, r"value\['size'\] is \(2, 3\)"),
-        (dict, {"a": {"b": [1, Decimal("9.50")]}}, r"value\['a'\]\['b'\]\[1\] is Decimal\('9.50'\)"),
-        (dict, {"status": Status.PAID}, r"value\['status'\] is <Status.PAID"),
-        (dict, {"line": Line("tea")}, r"value\['line'\] is Line\("),
-        (dict, {"count": defaultdict(int)}, r"value\['count'\] is defaultdict"),
-        (dict, {datetime.date(2024, 2, 29): 1}, r"value has a key that is datetime.date"),
-        (list, [{1}], r"value\[0\] is \{1\}"),
-        (Any, uuid.UUID(int=7), r"value is UUID"),
-        (Order, Order([], meta={"at": datetime.time(1)}), r"value.meta\['at'\] is datetime.time"),
-        (dict[str, Order | None], {"a": Order([], meta=(1,))}, r"value\['a'\].meta is \(1,\)"),
-        (tuple[int, Any], (1, datetime.datetime(2024, 2, 29)), r"value\[1\] is datetime.datetime"),
-        (list[Line], [Line("tea"), GiftLine("milk", greeting="hello")], r"value\[1\] is GiftLine"),
-        (Order, Order([GiftLine("milk")]), r"value.lines\[0\] is GiftLine"),
-        (list[Ticket], [Ticket(5), PaidTicket(5, price=3)], r"value\[1\] is PaidTicket"),
+        (dict, {"due": datetime.date(2024, 2, 29)}, r"value\['due'\] is of type date"),
+        (dict, {"size": (2, 3)}, r"value\['size'\] is of type tuple"),
+        (dict, {"a": {"b": [1, Decimal("9.50")]}}, r"value\['a'\]\['b'\]\[1\] is of type Decimal"),
+        (dict, {"status": Status.PAID}, r"value\['status'\] is of type Status"),
+        (dict, {"line": Line("tea")}, r"value\['line'\] is of type Line"),
+        (dict, {"count": defaultdict(int)}, r"value\['count'\] is of type defaultdict"),
+        (dict, {datetime.date(2024, 2, 29): 1}, r"value has a key that is of type date"),
+        (list, [{1}], r"value\[0\] is of type set"),
+        (Any, uuid.UUID(int=7), r"value is of type UUID"),
+        (Order, Order([], meta={"at": datetime.time(1)}), r"value.meta\['at'\] is of type time"),
+        (dict[str, Order | None], {"a": Order([], meta=(1,))}, r"value\['a'\].meta is of type tuple"),
+        (tuple[int, Any], (1, datetime.datetime(2024, 2, 29)), r"value\[1\] is of type datetime"),
+        (list[Line], [Line("tea"), GiftLine("milk", greeting="hello")], r"value\[1\] is of type GiftLine"),
+        (Order, Order([GiftLine("milk")]), r"value.lines\[0\] is of type GiftLine"),
+        (list[Ticket], [Ticket(5), PaidTicket(5, price=3)], r"value\[1\] is of type PaidTicket"),
     ],
 )
 def test_lossy_field_is_rejected_by_name(annotation: Any, value: Any, name: str):
@@ -271,8 +271,8 @@ def test_pydantic_models_round_trip(annotation: Any, value: Any):
     ("annotation", "value", "name"),
     [
         (Product, TEA.model_copy(update={"count": -1}), "greater than or equal to 0"),
-        (Product, Product(meta={"at": datetime.date(2024, 2, 29)}), r"value.meta\['at'\] is datetime.date"),
-        (list[Product], [SpecialProduct(discount=5)], r"value\[0\] is SpecialProduct"),
+        (Product, Product(meta={"at": datetime.date(2024, 2, 29)}), r"value.meta\['at'\] is of type date"),
+        (list[Product], [SpecialProduct(discount=5)], r"value\[0\] is of type SpecialProduct"),
     ],
 )
 def test_lossy_model_is_rejected_by_name(annotation: Any, value: Any, name: str):

@@ -112,9 +112,9 @@ class Cart(Grain):
 @pytest.mark.parametrize(
     ("write", "says"),
     [
-        (lambda: Order.total == 5, "Order.total == 5: this state has no index. Declare it with"),
+        (lambda: Order.total == 5, "Order.total: this state has no index. Declare it with"),
         (lambda: Order.status != "new", "Filter the results in the loop"),
-        (lambda: Order.status == 5, "Order.status: got 5; expected str"),
+        (lambda: Order.status == 5, "Order.status: got int; expected str"),
         (lambda: Order.weight == None, "None is not indexed"),  # noqa: E711
         (lambda: Order.weight != None, "a bound that all values meet"),  # noqa: E711
         (lambda: Order.level.startswith("a"), "needs a string state"),
@@ -135,7 +135,7 @@ def test_unsupported_condition_is_rejected(write: Callable[[], Any], says: str):
     [
         (lambda cluster: cluster.find(Cart), "its grains are not listed. Write class Cart(Grain, listed=True)"),
         (lambda cluster: cluster.find(Cart, Order.status == "new"), "Order.status is not a state of this class"),
-        (lambda cluster: cluster.find(Order, True), "got True; expected a condition"),
+        (lambda cluster: cluster.find(Order, True), "got a value of type bool; expected a condition"),
         (lambda cluster: cluster.find(Order, Order.status == "new", Order.level == Level.LOW), "two states"),
     ],
 )
