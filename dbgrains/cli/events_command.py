@@ -12,7 +12,7 @@ import typer
 
 from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.options import AsJson, inspects_cluster
-from dbgrains.cli.output import carry_out, say, show_json
+from dbgrains.cli.output import EXIT_PROBLEM_FOUND, carry_out, say, show_json
 from dbgrains.management.client.survey import SharedEvent, Survey
 
 POLL_INTERVAL_S: Final = 1.5
@@ -29,8 +29,8 @@ def events(
     Each member retains its latest 200 events. `--follow --json` prints one JSON value per line.
     """
     if follow:
-        carry_out(lambda: _follow(address, as_json=as_json), as_json=as_json)
-    found = carry_out(lambda: _latest(address), as_json=as_json)
+        carry_out(lambda: _follow(address, as_json=as_json), as_json=as_json, if_denied=EXIT_PROBLEM_FOUND)
+    found = carry_out(lambda: _latest(address), as_json=as_json, if_denied=EXIT_PROBLEM_FOUND)
     if as_json:
         show_json([msgspec.to_builtins(event) for event in found])
     else:
@@ -40,7 +40,7 @@ def events(
 
 async def _latest(address: Address) -> list[SharedEvent]:
     async with observing(address) as observer:
-        return (await Survey(observer).look()).events[::-1]
+        return (await Survey(observer).look_or_raise()).events[::-1]
 
 
 async def _follow(address: Address, *, as_json: bool) -> None:
@@ -56,7 +56,7 @@ async def new_events(survey: Survey) -> AsyncIterator[SharedEvent]:
     """Yield all recorded events, then poll for new ones forever."""
     known: set[tuple[float, str, str]] = set()
     while True:
-        found = (await survey.look()).events[::-1]
+        found = (await survey.look_or_raise()).events[::-1]
         for event in found:
             if (event.at, event.what, event.about) not in known:
                 yield event

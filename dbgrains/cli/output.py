@@ -22,7 +22,7 @@ from rich.console import Console, ConsoleOptions
 from rich.table import Table
 from rich.text import Text
 
-from dbgrains.errors import DbgrainsError
+from dbgrains.errors import AccessDeniedError, DbgrainsError
 from dbgrains.member_process import loop_factory
 from dbgrains.testing.member_process import ProcessFailedError
 from dbgrains.testing.redis_server import RedisServerError
@@ -47,8 +47,12 @@ def console(*, stderr: bool = False) -> Console:
     return found if found.is_terminal else Console(stderr=stderr, width=LOG_WIDTH)
 
 
-def carry_out(work: Callable[[], Coroutine[Any, Any, T]], *, as_json: bool) -> T:
-    """Run a command's coroutine. Expected errors exit with a message instead of a traceback."""
+def carry_out(work: Callable[[], Coroutine[Any, Any, T]], *, as_json: bool, if_denied: int = EXIT_COULD_NOT_RUN) -> T:
+    """Run a command's coroutine. Expected errors exit with a message instead of a traceback.
+
+    `if_denied` is the exit code without permission. Commands that query all members use `EXIT_PROBLEM_FOUND`, as they
+    do for any member that sends no report.
+    """
     # Show only errors from the library's log.
     structlog.configure(
         wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR),
@@ -60,12 +64,20 @@ def carry_out(work: Callable[[], Coroutine[Any, Any, T]], *, as_json: bool) -> T
     except KeyboardInterrupt:
         print("Interrupted.", file=sys.stderr)
         sys.exit(EXIT_INTERRUPTED)
+    except AccessDeniedError as error:
+        _show_error(str(error), type(error).__name__, as_json=as_json)
+        sys.exit(if_denied)
     except (DbgrainsError, RedisServerError, ProcessFailedError, TimeoutError) as error:
         could_not_run(str(error) or type(error).__name__, type(error).__name__, as_json=as_json)
 
 
 def could_not_run(text: str, kind: str, *, as_json: bool) -> NoReturn:
     """Print an error and exit with `EXIT_COULD_NOT_RUN`."""
+    _show_error(text, kind, as_json=as_json)
+    sys.exit(EXIT_COULD_NOT_RUN)
+
+
+def _show_error(text: str, kind: str, *, as_json: bool) -> None:
     if as_json:
         show_json({"error": {"type": kind, "text": text}})
     else:
@@ -73,7 +85,6 @@ def could_not_run(text: str, kind: str, *, as_json: bool) -> NoReturn:
         say(first, stderr=True)
         for line in others:  # indented, so that quoted text cannot pose as our output
             say(f"  {line}", stderr=True)
-    sys.exit(EXIT_COULD_NOT_RUN)
 
 
 def show_json(value: object, *, indent: int | None = 2) -> None:

@@ -88,7 +88,7 @@ def topics(
         else:
             _show(view)
     else:
-        rows = carry_out(lambda: _topics(address), as_json=as_json)
+        rows = carry_out(lambda: _topics(address), as_json=as_json, if_denied=EXIT_PROBLEM_FOUND)
         if as_json:
             show_json([msgspec.to_builtins(one.row) | {"member_id": one.member_id} for one in rows])
         else:
@@ -175,7 +175,7 @@ async def _redeliver(address: Address, topic: str, start: str, limit: int, which
 
 async def _topics(address: Address) -> list[Placed]:
     async with observing(address) as observer:
-        return (await Survey(observer).look()).topics
+        return (await Survey(observer).look_or_raise()).topics
 
 
 async def _look(address: Address, topic: str) -> TopicView:

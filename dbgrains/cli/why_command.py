@@ -12,7 +12,7 @@ from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.options import AsJson, GrainName, grain_named, inspects_cluster
 from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, json_lines, say, show_json
 from dbgrains.management.client.explanation import Explanation, GrainView, explain
-from dbgrains.management.client.grain_state import StateView, inspect_state
+from dbgrains.management.client.grain_state import DeniedState, StateView, inspect_state
 
 
 @inspects_cluster()
@@ -28,7 +28,7 @@ def why(
 
     Follows calls to other grains and detects deadlocks. Does not activate any grain.
 
-    Exits with 1 if the grain cannot respond now.
+    Exits with 1 if the grain cannot respond now, or if you lack permission.
     """
     kind, name = grain_named(identity)
     found, state = carry_out(lambda: _explained(address, kind, name, with_state=with_state), as_json=as_json)
@@ -41,7 +41,7 @@ def why(
             _show(view)
         if state is not None:
             _show_state(state)
-    sys.exit(EXIT_PROBLEM_FOUND if found.is_stuck else EXIT_GOOD)
+    sys.exit(EXIT_PROBLEM_FOUND if found.is_stuck or isinstance(state, DeniedState) else EXIT_GOOD)
 
 
 async def _explained(

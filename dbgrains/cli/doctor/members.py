@@ -16,7 +16,7 @@ from dbgrains.cli.doctor.finding import Finding
 from dbgrains.cli.doctor.jobs import examine_jobs
 from dbgrains.cli.doctor.workflows import examine_workflows
 from dbgrains.cli.observer import Address, Observer, observing
-from dbgrains.errors import DbgrainsError, UnreachableError
+from dbgrains.errors import AccessDeniedError, DbgrainsError, UnreachableError
 from dbgrains.management.member.operator import DescribeMember, MemberDescription
 from dbgrains.model.topology import Member
 from dbgrains.remote.transport.addresses import is_loopback, split
@@ -69,6 +69,8 @@ def _check_name(member: Member) -> str:
 
 async def _explain(observer: Observer, member: Member, error: DbgrainsError) -> Finding:
     """Diagnose why a member does not respond."""
+    if isinstance(error, AccessDeniedError):
+        return Finding(f"{member.id} access", "problem", str(error), "use the certificate of a viewer or an operator")
     left_s = await _left_without_renewal(observer, member)
     if left_s is not None and left_s < math.inf:
         refuses = isinstance(error, UnreachableError) and error.refused

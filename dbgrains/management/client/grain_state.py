@@ -27,6 +27,10 @@ class StateView(msgspec.Struct, frozen=True):
     states: list[StateRow] = []
 
 
+class DeniedState(StateView, frozen=True):
+    """The access policy does not permit reading state."""
+
+
 async def inspect_state(inspector: Inspector, view: GrainView) -> StateView:
     """Read the state of the grain in `view`, without activating it or waiting for a turn.
 
@@ -42,7 +46,9 @@ async def inspect_state(inspector: Inspector, view: GrainView) -> StateView:
             continue
         try:
             report = await inspector.ask(member, ReportState(view.kind, view.identity), StateReport)
-        except (AccessDeniedError, ClusterStateError) as error:
+        except AccessDeniedError as error:
+            return DeniedState(f"{error}.")
+        except ClusterStateError as error:
             if not isinstance(error, ClusterNotRunningError):
                 return StateView(f"{error}.")  # do not bypass a denial through another member
             problem = problem or f"{error}."

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
 
-from dbgrains.errors import DbgrainsError, RequestTimeoutError
+from dbgrains.errors import AccessDeniedError, DbgrainsError, RequestTimeoutError
 from dbgrains.management.client.bottlenecks import LONG_S, Bottleneck, by_age, find_bottlenecks
 from dbgrains.management.client.lost_members import LostMember, find_lost_members
 from dbgrains.management.client.shared_response import SharedResponse
@@ -160,10 +160,19 @@ class Survey:
         self._in_flight: dict[str, tuple[float, asyncio.Task[Response]]] = {}
         """The in-flight request to each member, with its start time."""
         self._view = SharedResponse(self._ask, FRESH_S)
+        self._denial: AccessDeniedError | None = None
+        """The error of a member that has denied the latest survey, if any."""
 
     async def look(self) -> ClusterView:
         """Return the current view. Each member sends only the events that this survey does not have yet."""
         return await self._view.get()
+
+    async def look_or_raise(self) -> ClusterView:
+        """Like `look`, for a caller that does not show the members' errors. A denial would look like no activity."""
+        view = await self.look()
+        if self._denial is not None:
+            raise self._denial
+        return view
 
     async def _ask(self) -> ClusterView:
         """Request a report from each member, and merge those that arrive within `SURVEY_TIMEOUT_S`.
@@ -188,6 +197,7 @@ class Survey:
             await asyncio.wait([task for _, task in asked.values()], timeout=SURVEY_TIMEOUT_S)
         responses = {member: self._take_response(member) for member in members}
         self._record_events(responses)
+        self._denial = next((one for one in responses.values() if isinstance(one, AccessDeniedError)), None)
         return merged(self._inspector.cluster.name, time.time(), responses, self._shared_events)
 
     def _record_events(self, responses: Mapping[Member, object]) -> None:
