@@ -211,6 +211,7 @@ class Process:
         """The permission that a cluster client needs to send `message` here, or None if it needs none.
 
         Only used with an `AccessPolicy`. Services that are open to all clients, or that have commands, override it.
+        A message that names further grains must declare them: see `model/reach`.
         """
         return Right(Action.CALL, EVERY_KIND)
 

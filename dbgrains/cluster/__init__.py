@@ -7,7 +7,7 @@
     reachability            whether they can connect to it
     health                  heartbeats, the event loop watchdog and the hard fence
     garbage_collection      keeps Python's collector from taking a member's CPU time or its lease
-    access                  enforcement of the `AccessPolicy`
+    access, client_guard    enforcement of the `AccessPolicy`
 
 Start with `Node.start`. The capabilities are wired in by `dbgrains.defaults`, and this package imports none of them.
 """

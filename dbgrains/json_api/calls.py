@@ -6,15 +6,17 @@ calls the grain wherever it is active, and encodes the result. `json_api/method`
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from dbgrains.config import Action
 from dbgrains.errors import ClusterStateError, NotHereError
 from dbgrains.grains.streams import StreamReader
 from dbgrains.json_api.host_service import HostService, ask_host
+from dbgrains.model.identity import ClusterIdentity
+from dbgrains.model.reach import Call
 from dbgrains.serialization.plain import as_shown
 from dbgrains.serialization.references import in_name_of
 
@@ -35,6 +37,9 @@ class CallWithJson(msgspec.Struct, frozen=True):
     arguments: bytes
     timeout_s: float
 
+    def __dbgrains_reaches__(self) -> Iterator[Call]:
+        yield Call(ClusterIdentity(self.kind, self.identity), self.method, None)
+
 
 class JsonAnswer(msgspec.Struct, frozen=True):
     """The result as JSON. For a stream it is a list of the items, and for a workflow the id of its run."""
@@ -45,7 +50,7 @@ class JsonAnswer(msgspec.Struct, frozen=True):
 
 
 def install_json_calls(cluster: CoreCluster, service: HostService) -> None:
-    service.handlers[CallWithJson] = Action.CALL, JsonCalls(cluster).call
+    service.handlers[CallWithJson] = None, JsonCalls(cluster).call
     if cluster.remote is not None:
         for cls in (CallWithJson, JsonAnswer):
             cluster.remote.serializers.register(cls, f"dbgrains.{cls.__name__}")

@@ -107,7 +107,7 @@ class _Relay(Process):
         )
 
     def right_for(self, message: object) -> None:
-        """`cluster.access` decides by the final target."""
+        """`cluster.client_guard` decides by the final target."""
 
     def post_system(self, message: object) -> None:
         """A relay cannot be stopped or watched."""

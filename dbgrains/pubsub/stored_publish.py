@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from dbgrains.grains.idempotency_key import UNSURE_HEADER
-from dbgrains.pubsub.messages import TOPIC_KIND, Content, Publish
-from dbgrains.pubsub.publisher import CONTROL_MESSAGES, Publisher, not_publishable
+from dbgrains.pubsub.messages import CONTROL_MESSAGES, TOPIC_KIND, Content, Publish, not_publishable
+from dbgrains.pubsub.publisher import Publisher
 from dbgrains.pubsub.slot import PUBSUB
 
 if TYPE_CHECKING:

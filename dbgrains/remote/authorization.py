@@ -1,6 +1,6 @@
 """Authorization by certificate names: which processes may connect, and what a client may reach.
 
-`Admission` is consulted once per stream, and its `Guard` once per name and stream, so there is no cost per message.
+`Admission` is consulted once per stream, and its `Guard` for each message. Streams of members have no guard.
 `cluster.access` implements both, if the cluster has an `AccessPolicy`.
 """
 
@@ -11,9 +11,12 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
 if TYPE_CHECKING:
+    from dbgrains.actor.process import Process
+    from dbgrains.errors import DbgrainsError
     from dbgrains.logger import Logger
+    from dbgrains.remote.frame import Extras
     from dbgrains.remote.handshake import Hello
-    from dbgrains.remote.inbound import Inbound, Target
+    from dbgrains.remote.inbound import Inbound
     from dbgrains.remote.serializer import Decode, WireType
 
 REJECTIONS_LOGGED_MAX: Final = 10
@@ -23,13 +26,11 @@ REJECTIONS_LOGGED_MAX: Final = 10
 class Guard(Protocol):
     """Restricts what the peer of one stream can reach."""
 
-    @property
-    def names(self) -> tuple[str, ...]:
-        """The names in the peer's certificate. Guards with equal names make the same decisions."""
-        ...
+    def denial(self, target: str, process: Process | None, message: object, extras: Extras) -> DbgrainsError | None:
+        """The reason why the peer may not send this message to `process`, whose name is `target`. None if it may.
 
-    def target(self, name: str) -> Target:
-        """The target for `name`, or a substitute that rejects its messages."""
+        A message that this process cannot decode is an `EncodedMessage`.
+        """
         ...
 
     def decoder(self, wire: WireType) -> Decode:
