@@ -7,6 +7,7 @@ import traceback
 from fractions import Fraction
 from ipaddress import IPv4Address
 from typing import Any, Literal
+from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import msgspec
@@ -24,6 +25,7 @@ from dbgrains import (
     WorkflowBlockedError,
     workflow,
 )
+from dbgrains.model.identity import check_name
 from dbgrains.pubsub.messages import decoded
 from dbgrains.remote.serializer import Serializers
 from dbgrains.serialization.redaction import without_values
@@ -232,3 +234,15 @@ async def test_skipped_signal():
 
     assert "signal of another type skipped" in str(logs)
     assert SECRET not in str(logs)
+
+
+@pytest.mark.parametrize(
+    ("identity", "text"),
+    [(None, "NoneType: None"), (5, "int: 5"), (UUID(int=5), f"UUID: {UUID(int=5)!r}"), ({"token": SECRET}, "dict")],
+)
+def test_only_a_simple_identity_is_quoted(identity, text):
+    """Journals of 0.5.0 have these texts, if a workflow caught the error and passed it to a step."""
+    with pytest.raises(TypeError) as raised:
+        check_name("identity", identity)
+
+    assert str(raised.value) == f"identity must be str, got {text}"
