@@ -134,6 +134,17 @@ async def test_rejected_client_learns_no_names(path):
     assert (response.status_code, response.json()["error"]) == (401, "who are you?")
 
 
+@pytest.mark.parametrize(
+    "caller", [lambda request: request.headers["x-user"], lambda request: request.state.user], ids=["header", "state"]
+)
+async def test_description_is_served_if_caller_expects_credentials(caller):
+    async with shop() as cluster:
+        response = await send(gateway(cluster, kinds=[Cart], caller=caller), "GET", "/openapi.json")
+
+    assert response.status_code == 200
+    assert "total" in response.text
+
+
 async def test_denied_kind_lists_no_methods():
     async with shop(POLICY) as cluster:
         response = await send(gateway(cluster, kinds=[Cart], caller=lambda _: "eve"), "POST", "/cart/ada/unknown")
