@@ -84,6 +84,7 @@ async def check_client(tmp_path, database: str, url: str) -> None:
     code, _, errors = await commands.run("export", "--out", str(tmp_path / "shop.jsonl"), *address)
     assert code == 2
     assert re.search("permission|does not permit", errors)
+    assert database != "redis" or "only for members" in errors
     assert all(b"till" not in file.read_bytes() for file in tmp_path.glob("*.jsonl"))
 
 

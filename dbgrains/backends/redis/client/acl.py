@@ -39,4 +39,7 @@ def known_to(version: Version, rules: str) -> str:
 
 def grant_hint(cluster: str, username: str | None) -> str:
     """The command that grants these permissions, for an error text."""
-    return f"ACL SETUSER {username or 'USER'} {acl_rules(cluster)}"
+    return (
+        f"ACL SETUSER {username or 'USER'} {acl_rules(cluster)} (only for members, export and import, because it "
+        "bypasses an access policy. Clients read only the member list: see docs/operations/security.md)"
+    )
