@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from functools import partial
@@ -15,15 +16,20 @@ from dbgrains import (
     Cluster,
     ClusterConfig,
     ClusterStateError,
+    DeadLetter,
     MessageError,
     PoisonPill,
     Props,
     Terminated,
 )
+from dbgrains.activation.job_attempt import REMINDER_HEADER
+from dbgrains.actor.dead_letter import DeadLetterResponse
 from dbgrains.actor.messages import Lifecycle, Stop, Unwatch, Watch
+from dbgrains.actor.propagation import CAUSE_HEADER
 from dbgrains.grains.context import ForgetGrain
 from dbgrains.management.client.topics import inspect_topic, read_dead_letters, redeliver_dead_letter
-from dbgrains.pubsub.messages import Content, Publish
+from dbgrains.pubsub.messages import Content, DeliveryReport, Publish, Report
+from dbgrains.reminders.messages import StoreCall
 from dbgrains.reminders.rules import JobOptions, StoredCall
 from dbgrains.reminders.slot import REMINDERS
 from dbgrains.remote.serializer import EncodedMessage
@@ -92,8 +98,61 @@ async def test_reply_address_needs_permission(shop, case):
         web.system.root.request(target, message, sender=own)
         await until(lambda: heard)
 
-    assert denials(logs) == 1
+    assert denials(logs) == (0 if case == "an unknown type" else 1)  # that one is logged as unreadable
     assert await member.grain(Treasury, "main").books() == (0, [])
+
+
+async def test_denied_message_becomes_a_dead_letter(shop):
+    member = await shop.member()
+    web = await shop.client("cart")
+    treasury = await member.get("main", "treasury")
+    own, heard = spawn_collector(web)
+    letters = []
+    member.system.event_stream.subscribe(DeadLetter, letters.append)
+
+    web.system.root.request(treasury, "hello", sender=own)
+
+    await until(lambda: heard)
+    assert heard == [DeadLetterResponse(treasury)]
+    assert ["may not call kind 'treasury'" in letter.message.reason for letter in letters] == [True]
+    assert await member.grain(Treasury, "main").books() == (0, [])
+
+
+async def test_job_does_not_pose_as_a_reminder(shop):
+    member = await shop.member()
+    web = await shop.client("cart")
+    call = StoredCall("cart/ada", "add", msgspec.msgpack.encode((1,)), (), JobOptions())
+    context = {"context-tenant": "acme", CAUSE_HEADER: "a trace"}
+
+    await REMINDERS.require(web)._ask_member(StoreCall(call, None, 10**9, {**context, REMINDER_HEADER: "1 renew"}))
+
+    (job,) = await REMINDERS.require(member).store.of_grain("cart/ada")
+    assert job.read()[1].headers == context
+
+
+async def test_client_does_not_acknowledge_the_deliveries_of_others(shop):
+    member = await shop.member()
+    web = await shop.client("cart")
+    has_begun, may_fail, attempts = asyncio.Event(), asyncio.Event(), []
+
+    async def fail_once(context):
+        attempts.append(context.message)
+        if len(attempts) == 1:
+            has_begun.set()
+            await may_fail.wait()
+            raise ValueError("not yet")
+
+    await member.subscribe("news", fail_once, guarantee="at_least_once")
+    await member.publisher().publish("news", "up")
+    await has_begun.wait()
+    epoch = member.pubsub._runtime.dispatchers["news"].epoch
+    guesses = [DeliveryReport(number, True, (), ()) for number in range(100)]
+
+    web.system.root.send(member.system.pid_of("$topics"), Report("news", epoch, guesses))
+    await web.grain(Cart, "ada").add(1)  # arrives after the report
+    may_fail.set()
+
+    await until(lambda: attempts == ["up", "up"])
 
 
 async def test_client_watches_only_for_its_own_actors(shop):
