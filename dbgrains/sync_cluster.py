@@ -399,6 +399,10 @@ class SyncCluster:
         thread = self._started()
         return SyncSearch(thread, thread.cluster.runs(workflow, state=state, identity=identity), partial(SyncRun, self))
 
+    def pass_time(self, time: float | timedelta) -> None:
+        """Skip `time` in a test, and block until the work that became due is done. See `Cluster.pass_time`."""
+        self._run_with(lambda cluster: cluster.pass_time(time))
+
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the cluster's event loop, block until it finishes, and return its result.
 

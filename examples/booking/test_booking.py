@@ -45,9 +45,9 @@ async def test_unpaid_hold_expires(cluster: Cluster) -> None:
         await concert.hold(seat, "Ada")
     await concert.pay("A2", "Ada")
 
-    await cluster.reminders.pass_time(timedelta(minutes=14))
+    await cluster.pass_time(timedelta(minutes=14))
     assert (await concert.seats())["A1"] == "held"
-    await cluster.reminders.pass_time(timedelta(minutes=2))
+    await cluster.pass_time(timedelta(minutes=2))
 
     seats = await concert.seats()
     assert (seats["A1"], seats["A2"]) == ("free", "sold")

@@ -87,7 +87,7 @@ async def test_shipment_reduces_stock_once(orders: Any, monkeypatch: pytest.Monk
         await order.ship()
         with pytest.raises(GrainError, match="cannot ship"):
             await order.ship()
-        await cluster.reminders.pass_time(timedelta(minutes=1))
+        await cluster.pass_time(timedelta(minutes=1))
 
         assert await cluster.grain(orders.Stock, "tea").has_taken() == 2
         assert await cluster.grain(orders.Payment, "1001").get_receipt()
@@ -116,13 +116,13 @@ async def test_cancelled_order_is_refunded(orders: Any, monkeypatch: pytest.Monk
         order = importlib.import_module("orders_grain").get_order(cluster, "1001")
         await order.add(orders.Item(sku="tea", count=2))
         await order.place()
-        await cluster.reminders.pass_time(timedelta(minutes=1))
+        await cluster.pass_time(timedelta(minutes=1))
         receipt = await cluster.grain(orders.Payment, "1001").get_receipt()
 
         await order.call_off()
         with pytest.raises(GrainError, match="cannot ship"):
             await order.ship()
-        await cluster.reminders.pass_time(timedelta(minutes=1))
+        await cluster.pass_time(timedelta(minutes=1))
 
         assert receipt
         assert not await cluster.grain(orders.Payment, "1001").get_receipt()
