@@ -60,6 +60,7 @@ class Capabilities:
     reads_jobs_in_bulk = _has("_get_many")
     lists_grains = _has("grains")
     passes_time = _has("pass_time")
+    counts_idle_time = _has("_idle_us")
     requests_max: cached_property[int | None] = _value_of("requests_max", default=None)
 
     # Subscriber stores
