@@ -12,7 +12,13 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 from dbgrains.workflows.unwinding import await_chain
 
 FindingKind: TypeAlias = Literal[
-    "changed_arguments", "changed_wait", "unordered_loop", "failed_gather", "long_journal", "own_start"
+    "changed_arguments",
+    "changed_wait",
+    "unordered_loop",
+    "failed_gather",
+    "long_journal",
+    "own_start",
+    "dropped_signal",
 ]
 
 FINDINGS_MAX: Final = 100
@@ -39,6 +45,10 @@ _MESSAGES: Final[dict[FindingKind, str]] = {
     "own_start": (
         "a workflow has started its own key, and got its existing run. To run again, use another key or "
         "`return workflow.restart(...)`"
+    ),
+    "dropped_signal": (
+        "a run has too many signals that do not decode, and has dropped the oldest. Fix their sender, or the type in "
+        "`workflow.wait`"
     ),
 }
 

@@ -139,10 +139,12 @@ class _Reader:
                 history.events.append(
                     EventSeen("signal", at, received.name, value[0] if isinstance(value, list) else None)
                 )
-            case Timer():
+            case Timer() if entry.decision is None or not entry.decision.restored or entry.decision.fired_before:
                 history.events.append(EventSeen("timer", at))
             case Cancel():
                 history.events.append(EventSeen("cancel", at))
+            case _:
+                pass
         if entry.decision is not None:
             self._add_decision(entry.decision)
 

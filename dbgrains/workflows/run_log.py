@@ -36,5 +36,6 @@ def log_mistakes(summary: LogSummary, run: RunName, record: Record, execution: E
     for finding in execution.findings.take_new():
         about = {"run": run.id} | ({"step": finding.step} if finding.step else {})
         summary.warning(finding.message, about, kind=run.kind)
-    if record.ending is not None and (names := execution.unconsumed_signals()):
+    if record.ending is not None and (signals := execution.signals.take_unconsumed()):
+        names = list(dict.fromkeys(signal.name for signal in signals))
         summary.warning("workflow ended with unconsumed signals", {"run": run.id, "signals": names[:10]}, kind=run.kind)

@@ -14,9 +14,10 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Generator
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any
+from contextvars import Context, copy_context
+from typing import TYPE_CHECKING, Any, Self
 
 from dbgrains.errors import ConfigError
 from dbgrains.workflows import cpython, legacy_cleanup
@@ -47,6 +48,8 @@ class WorkflowTask(asyncio.Task[Any]):
         self._postponed: list[int] = []
         """For each cancellation that will be repeated: the value of `cancelling()` before it arrived."""
         self._inherited_error: BaseException | None = None
+        self._callbacks_added = 0
+        self._is_polled = False
         inherited, creator = None, asyncio.current_task()
         if isinstance(creator, WorkflowTask) and (here := creator.shield()).is_in_cleanup:
             inherited, self._inherited_error = here, creator.handled_error()
@@ -60,6 +63,37 @@ class WorkflowTask(asyncio.Task[Any]):
 
     def __hash__(self) -> int:
         return self._hash
+
+    # --- whether the method knows of the task's end ---------------------------------------------------------
+
+    @property
+    def is_observed(self) -> bool:
+        """For a finished task: True if something awaited it when it finished, or has asked about it since.
+
+        Reading the result is not required. A method that only learns that a wait has ended has used its signal too.
+        """
+        return self._is_polled or self._callbacks_added > 0
+
+    def add_done_callback(self, fn: Callable[[Self], object], /, *, context: Context | None = None) -> None:
+        self._callbacks_added += 1
+        super().add_done_callback(fn, context=copy_context() if context is None else context)
+
+    def remove_done_callback(self, fn: Callable[[Self], object], /) -> int:
+        removed = super().remove_done_callback(fn)
+        self._callbacks_added -= removed
+        return removed
+
+    def done(self) -> bool:
+        self._is_polled = super().done()
+        return self._is_polled
+
+    def result(self) -> Any:
+        self.done()
+        return super().result()
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        self.done()
+        return super().__await__()
 
     # --- only for the current task --------------------------------------------------------------------------
 

@@ -14,7 +14,7 @@ _ADVICE: Final = {
     "blocked": "deploy a fix, or use --retry or --terminate",
     "paused": "check whether a step crashes its member",
     "failed": "fix the cause and add --retry, or handle each failure and add --delete",
-    "failing": "fix the cause of the step's error, then use --retry",
+    "failing": "fix the cause of the step's error, or the signal's type, then use --retry",
     "unhosted": "restore the workflow under this name until its runs have ended",
 }
 

@@ -132,6 +132,7 @@ def requests(member: Cluster, client: Cluster, actor: PID) -> Iterator[Row]:
         ("signal", (Signal("tip"), "key"), FULFIL | OPERATORS),
         *((command, (), FULFIL | OPERATORS) for command in ("cancel", "terminate", "retry", "retry_failed", "delete")),
         ("watch", (watcher,), MEMBERS),
+        ("unwatch", (watcher,), MEMBERS),
         ("child_ended", (ChildEnded(watcher.run_id, "token", "done"),), MEMBERS),
         *((method, (), MEMBERS) for method in ("advance", "resume_if_fixed", "resume_if_interrupted")),
     ):

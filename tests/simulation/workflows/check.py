@@ -106,8 +106,12 @@ async def check_and_deploy(cluster, run, program):
         if not before.problem and before.timer_us is not None and before.timer_us <= store.now_us:
             return None
 
-        added = [entry.input for entry in await store.batch(before.entries)]
+        added = [entry.input for entry in await store.batch(before.entries) if not only_restores(entry)]
         return (predicted.outcome, predicted.detail), outcome_of(before, store.record, added)
+
+
+def only_restores(entry):
+    return entry.decision and entry.decision.restored and not entry.decision.fired_before
 
 
 def outcome_of(before, after, added):
