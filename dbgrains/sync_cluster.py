@@ -26,9 +26,11 @@ from traceback import walk_stack
 from types import MethodType, TracebackType
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast, overload
 
+from dbgrains.actor.process import Headers
 from dbgrains.actor.scheduler.turn_context import StartContext
 from dbgrains.api.cluster import Cluster
 from dbgrains.api.sync_outbox import SyncOutbox
+from dbgrains.cluster.django_turns import headers_of_blocking_call
 from dbgrains.config.checks import UrlObject
 from dbgrains.errors import ClusterNotRunningError, ConfigError, DbgrainsError, Outcome, StreamLostError, WrongLoopError
 from dbgrains.grains.kind import HasClusterKind
@@ -571,14 +573,17 @@ class SyncGrain(GrainReference, Generic[G]):
 
     def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
         thread = self._cluster._started()
-        result = thread.run_with(lambda cluster: getattr(self._reference(cluster), name)(*args, **kwargs))
+        headers = headers_of_blocking_call()
+        result = thread.run_with(lambda cluster: getattr(self._reference(cluster, headers), name)(*args, **kwargs))
         codec = self._contract.methods[name].result
         read = self._cluster._to_sync if codec is not None and codec.refers else _unchanged
         return _Items(thread, result, read) if isinstance(result, AsyncIterator) else read(result)
 
-    def _reference(self, cluster: Cluster) -> G:
-        reference: G = cluster.grain(self._class, self._identity.identity, **self._options)
-        return reference
+    def _reference(self, cluster: Cluster, headers: Headers | None = None) -> G:
+        reference = cluster.grain(self._class, self._identity.identity, **self._options)
+        if headers is not None:
+            reference._request = partial(reference._request, headers=headers)
+        return cast("G", reference)
 
     def __dir__(self) -> Iterable[str]:
         return ["call", "cluster_identity", *self._contract.methods, *self._contract.workflows]

@@ -3,33 +3,47 @@
 Django has one connection per thread and database, and cleans it up only around a request. Grains query in two places:
 
 * A synchronous step has a thread to itself, so `run_and_close` closes that thread's connections after it.
-* Async queries and `sync_to_async` share one thread. `turn_context` directs them to `_QueryThread`, which learns from
-  each call which turn has made it. So turns that do not query are not wrapped, and hooks and timers are covered too.
+* Async queries and `sync_to_async` run in a thread that `django_turns` lends to their turn. `TurnConnections` treats
+  each turn in that thread like a request.
 """
 
 from __future__ import annotations
 
-import os
+import re
 import sys
 import threading
-import weakref
-from asyncio import current_task
-from collections import OrderedDict
 from collections.abc import Callable
-from concurrent.futures import Executor, Future
-from contextvars import Context, copy_context
-from functools import cache, partial
+from contextlib import suppress
 from importlib import import_module
 from operator import methodcaller
-from queue import Empty, SimpleQueue
-from typing import Any, Final, NamedTuple, TypeVar
+from traceback import walk_stack
+from typing import Any, Final, TypeVar
+from weakref import WeakSet
 
-from dbgrains.actor.scheduler.workers import WorkerPool
 from dbgrains.logger import get_logger
-from dbgrains.util.daemon_threads import run_into
 
-IDLE_S: Final = 1.0
-"""When an unused connection is closed. `DROP DATABASE`, at the end of `manage.py test`, waits 5 seconds for that."""
+SQLITE_WAIT_S: Final = 1.0
+"""The longest wait for `_SQLITE_LOCK`. Its holder may be waiting for this very call, as in a `post_save` receiver."""
+
+_SQLITE_LOCK: Final = threading.Lock()
+"""Makes calls take turns on SQLite, where concurrent writers fail with "database is locked"."""
+
+_DJANGOS_OWN_SQL: Final = frozenset(
+    {
+        "execute_sql",  # the ORM
+        "connect",  # includes the receivers of `connection_created`, which run for every connection
+        "savepoint",
+        "savepoint_commit",
+        "savepoint_rollback",
+        "_start_transaction_under_autocommit",
+    }
+)
+"""The functions in `django.db` whose statements leave nothing behind that a new connection would lack."""
+
+_CHANGES_SETTING: Final = re.compile(
+    r"set_config|(^|[;'\"]|\*/)\s*(SET|USE)\s+(?!LOCAL\b)", re.IGNORECASE | re.MULTILINE
+)
+"""Finds a statement such as `SET search_path`. A false match only costs a reconnect."""
 
 T = TypeVar("T")
 
@@ -44,83 +58,75 @@ def run_and_close(step: Callable[[], T]) -> T:
         _clean_up(methodcaller("close"))
 
 
-def turn_context(workers: WorkerPool) -> Context:
-    """A copy of the current context, in which `sync_to_async` uses the query thread."""
-    context = copy_context()
-    if _is_configured():
-        # This is what `async with ThreadSensitiveContext()` does for each request of Django's ASGI handler.
-        sync = import_module("asgiref.sync")
-        scope = sync.ThreadSensitiveContext()
-        sync.SyncToAsync.context_to_thread_executor[scope] = _QueryExecutor(workers)
-        context.run(sync.SyncToAsync.thread_sensitive_context.set, scope)
-    return context
-
-
-class _QueryExecutor(Executor):
-    """Passes the calls of one cluster's turns and tasks to the query thread."""
-
-    def __init__(self, workers: WorkerPool) -> None:
-        self._workers = weakref.ref(workers)  # its contexts hold the weak key under which asgiref stores `self`
-
-    def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
-        task, workers = current_task(), self._workers()
-        assert task is not None
-        has_ended = task.done if workers is None else workers.end_check(task)
-        call = _Call(partial(function, *args, **kwargs), Future(), task, has_ended)
-        _query_thread(os.getpid()).calls.put(call)
-        return call.result
-
-
-class _Call(NamedTuple):
-    function: Callable[[], object]
-    result: Future[Any]
-    task: object
-    has_ended: Callable[[], bool]
-    """Returns True once the turn or task that made the call has ended."""
-
-
-class _QueryThread:
-    """Runs calls in order, and cleans up the connections that their turns share.
-
-    Turns interleave, so the end of one turn must not close a connection: another may have an open cursor on it, as in
-    `aiterator()`, or an advisory lock. Overlapping turns therefore count as one request. Until the last one has ended,
-    only a broken connection is replaced.
-    """
+class TurnConnections:
+    """Django's connections in the current thread, which one turn after another uses."""
 
     def __init__(self) -> None:
-        self.calls: SimpleQueue[_Call] = SimpleQueue()
-        """Each waiting turn or task has at most one call here."""
-        self._users: OrderedDict[object, Callable[[], bool]] = OrderedDict()
-        """`has_ended` of the latest call of each task. Only the thread uses it."""
-        threading.Thread(target=self._serve, name="dbgrains django", daemon=True).start()
+        self._is_in_turn = False
+        self._has_run_raw_sql = False
+        """If so, a connection may have a lock, a temporary table or other state that the turn relies on."""
+        self._has_changed_setting = False
+        self._cursors = WeakSet[Any]()
+        """The cursors that are still referenced, as by `aiterator()`."""
+        self._uses_sqlite = False
+        self._connections: list[Any] = []
+        handler = import_module("django.db").connections
+        with suppress(Exception):  # a query reports invalid settings
+            for alias in handler:
+                with suppress(Exception):  # an unused database may lack its driver
+                    self._adopt(handler[alias])
 
-    def _serve(self) -> None:
-        while True:
-            try:
-                self._run(self.calls.get(timeout=IDLE_S if self._users else None))
-            except Empty:
-                if not self._is_in_use():
-                    _clean_up(methodcaller("close"))
+    def _adopt(self, connection: Any) -> None:
+        self._connections.append(connection)
+        connection.execute_wrappers.append(self._observe)
+        self._uses_sqlite |= connection.alias == "default" and connection.vendor == "sqlite"
+        settings = connection.settings_dict
+        if connection.vendor == "postgresql" and settings["OPTIONS"].get("pool"):
+            # Steps and requests can empty Django's pool, and a turn that holds its last connection would deadlock with
+            # its own nested call. The threads are a pool already, so they keep connections of their own.
+            options = {name: value for name, value in settings["OPTIONS"].items() if name != "pool"}
+            connection.settings_dict = settings | {"OPTIONS": options, "CONN_MAX_AGE": None}
 
-    def _run(self, call: _Call) -> None:
-        _clean_up(_close_if_broken if self._is_in_use() else methodcaller("close_if_unusable_or_obsolete"))
-        self._users[call.task] = call.has_ended
-        run_into(call.function, call.result)
+    def _observe(self, execute: Callable[..., T], sql: object, values: object, many: bool, context: Any) -> T:
+        self._cursors.add(context["cursor"])
+        if not _is_called_by_django():
+            self._has_run_raw_sql = True
+            self._has_changed_setting |= _CHANGES_SETTING.search(str(sql)) is not None
+        return execute(sql, values, many, context)
 
-    def _is_in_use(self) -> bool:
-        """Drop ended users up to the first running one, which goes last so that none pile up behind it."""
-        while self._users:
-            task, has_ended = self._users.popitem(last=False)
-            if not has_ended():
-                self._users[task] = has_ended
-                return True
-        return False
+    def run(self, function: Callable[[], T]) -> T:
+        _clean_up(_close_if_broken if self._is_in_turn else methodcaller("close_if_unusable_or_obsolete"))
+        self._is_in_turn = True
+        is_locked = self._uses_sqlite and _SQLITE_LOCK.acquire(timeout=SQLITE_WAIT_S)
+        try:
+            return function()
+        finally:
+            if is_locked:
+                _SQLITE_LOCK.release()
+
+    def can_reconnect(self) -> bool:
+        opened = [connection for connection in self._connections if connection.connection is not None]
+        is_in_transaction = any(connection.in_atomic_block or not connection.autocommit for connection in opened)
+        return not opened or not (self._has_run_raw_sql or self._cursors or is_in_transaction)
+
+    def close(self) -> None:
+        _clean_up(methodcaller("close"))
+        self._has_run_raw_sql = self._has_changed_setting = False
+
+    def end_session(self) -> None:
+        """Apply Django's rules for the end of a request, but never pass a changed setting on to the next turn."""
+        _clean_up(methodcaller("close" if self._has_changed_setting else "close_if_unusable_or_obsolete"))
+        self._is_in_turn = self._has_run_raw_sql = self._has_changed_setting = False
+        self._cursors.clear()
+        for connection in self._connections:
+            connection.queries_log.clear()  # filled if `DEBUG` is set
 
 
-@cache
-def _query_thread(pid: int) -> _QueryThread:
-    """One per process, since threads do not survive a fork."""
-    return _QueryThread()
+def _is_called_by_django() -> bool:
+    return any(
+        frame.f_code.co_name in _DJANGOS_OWN_SQL and frame.f_globals.get("__name__", "").startswith("django.db.")
+        for frame, _ in walk_stack(sys._getframe())
+    )
 
 
 def _close_if_broken(connection: Any) -> None:
@@ -133,7 +139,7 @@ def _close_if_broken(connection: Any) -> None:
 
 def _clean_up(close: Callable[[Any], object]) -> None:
     """Apply `close` to each connection of this thread."""
-    if not _is_configured():
+    if not is_configured():
         return
     try:
         for connection in import_module("django.db").connections.all(initialized_only=True):
@@ -142,5 +148,5 @@ def _clean_up(close: Callable[[Any], object]) -> None:
         log.warning("failed to close a Django connection", error=repr(error))
 
 
-def _is_configured() -> bool:
+def is_configured() -> bool:
     return "django.conf" in sys.modules and bool(import_module("django.conf").settings.configured)

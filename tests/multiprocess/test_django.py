@@ -115,6 +115,25 @@ def test_connections_and_context_variables(project):
 
 
 @pytest.mark.parametrize(
+    ("settings", "tests"),
+    [
+        ("", "Turns"),
+        ("DATABASES['default']['OPTIONS'] = {'pool': True}", "DjangosPool"),
+        ("DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': 'shop.db'}}", "Sqlite"),
+    ],
+    ids=["postgresql", "pool", "sqlite"],
+)
+def test_turns_have_their_own_connections(project, settings, tests):
+    if tests == "DjangosPool":
+        pytest.importorskip("django", minversion="5.1")
+        pytest.importorskip("psycopg_pool")
+    shutil.copy(Path(__file__).with_name("django_turn_checks.py"), project.directory)
+    project.append("mysite/settings.py", settings)
+
+    assert re.search(r"Ran [1-9]", project.python("-m", "django", "test", f"django_turn_checks.{tests}"))
+
+
+@pytest.mark.parametrize(
     ("preamble", "settings", "is_ready"),
     [
         ("", "mysite.settings", True),

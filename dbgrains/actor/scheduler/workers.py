@@ -65,11 +65,12 @@ class Runnable(Protocol):
 class Worker:
     """A task that runs turns. While it is parked, it waits for `wakeup`."""
 
-    __slots__ = ("begun", "is_awake", "loop", "runner", "shares_slice", "task", "wakeup", "yielded")
+    __slots__ = ("after_turn", "begun", "is_awake", "loop", "runner", "shares_slice", "task", "wakeup", "yielded")
 
     def __init__(self, pool: WorkerPool, loop: asyncio.AbstractEventLoop, start: StartContext) -> None:
         self.begun: Runnable | None = None
         """The owner of a turn that was started on this worker's behalf, and that the worker must take over."""
+        self.after_turn: Callable[[], None] | None = None
         self.yielded: Any = None
         """The future that this turn awaits, or None if it has only yielded to the event loop."""
         self.is_awake = False
@@ -235,16 +236,9 @@ class WorkerPool:
         for worker in self._parked:
             worker.runner.renew()
 
-    def end_check(self, task: asyncio.Task[Any]) -> Callable[[], bool]:
-        """A thread-safe check for the end of `task`, or of its current turn if it is a worker.
-
-        The turn must have a context variable, because only then is its context replaced at its end.
-        """
-        worker = self._workers.get(task)
-        if worker is None:
-            return task.done
-        runner, context = worker.runner, worker.runner.context
-        return lambda: runner.context is not context
+    def call_after_turn(self, task: asyncio.Task[Any], callback: Callable[[], None]) -> None:
+        """Call `callback` when the current turn of a worker ends. That turn must wait, and can have one callback."""
+        self._workers[task].after_turn = callback
 
     def is_worker(self, task: asyncio.Task[Any] | None) -> bool:
         return task in self._workers
@@ -394,6 +388,9 @@ class WorkerPool:
                     worker.is_awake = True
                 if runner.context:
                     runner.renew()
+                if worker.after_turn is not None:
+                    after_turn, worker.after_turn = worker.after_turn, None
+                    after_turn()
                 cell.resume(result, error)
                 turn = self._run_ready(worker) if self._ready else None
             cell = waiting = result = error = None  # a parked worker keeps nothing alive
