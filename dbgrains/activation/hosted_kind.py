@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from dbgrains.activation.call_chain import CALLS_MAX
 from dbgrains.activation.idempotency_caches import IdempotencyCaches
+from dbgrains.activation.overtaking import Overtaking
 from dbgrains.activation.request_queue import QueueLimit, RequestQueue
 from dbgrains.actor.mailbox import Overflow, bounded
 from dbgrains.actor.mailbox.batching import MessageBatch
@@ -88,6 +89,7 @@ class HostedKind:
         self.parked = QueueLimit(system, config, f"for activations of kind {kind.name!r}")
         self.empty_queue: RequestQueue[Queued] = RequestQueue(self.parked)
         """Shared by the pending identities that have never had a parked request. Nothing is added to it."""
+        self.overtaking = Overtaking()
         self.shed_count = 0
         self.started_count = 0
         self.failed_count = 0

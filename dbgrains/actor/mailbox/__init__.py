@@ -220,6 +220,20 @@ class WaitingMailbox(BoundedMailbox):
             self._fill(self._line)
         return taken
 
+    def _move_back(self, chosen: Callable[[Queued], bool]) -> None:
+        """Move the items that match `chosen` behind the others. Both groups keep their order.
+
+        The others also pass them from the wait queue, with a capacity of their own. So the mailbox can hold up to twice
+        its capacity.
+        """
+        queue, line = self._queue, self._line
+        if line:
+            free = self.capacity - sum(not chosen(item) for item in queue)
+            for _ in range(min(free, line.move_back(chosen))):
+                if (waiting := line.next()) is not None:
+                    queue.append(waiting)
+        self._queue = deque(sorted(queue, key=chosen))
+
     def _fill(self, line: WaitingLine[Queued]) -> None:
         queue = self._queue
         while len(queue) < self.capacity and (waiting := line.next()) is not None:

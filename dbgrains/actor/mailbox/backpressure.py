@@ -124,6 +124,16 @@ class WaitingLine(Generic[Item]):
             return entry.item
         return None
 
+    def move_back(self, chosen: Callable[[Item], bool]) -> int:
+        """Move the calls that match `chosen` behind the others, in their order. Returns the number of the others."""
+        ahead: list[WaitEntry[Item]] = []
+        behind: list[WaitEntry[Item]] = []
+        for entry in self._entries:
+            if entry.line is not None:
+                (behind if chosen(entry.item) else ahead).append(entry)
+        self._entries = deque(ahead + behind)
+        return len(ahead)
+
     def keep_only(self, waits: Callable[[Item], bool]) -> None:
         """Remove the calls that have completed elsewhere."""
         for entry in list(self._entries):
