@@ -3,6 +3,9 @@
 A client calls one member in another process. Each call is a keyed transaction with 3 ms of CPU work and a timeout of
 2 s, on one of 1,000 grains. The baseline is the capacity, measured with 64 callers that each await their response.
 Calls then arrive at twice that rate, whatever becomes of them. The first half of the overload is not counted.
+
+With two tiers, the client calls a grain on one member, which calls a grain on another. That one blocks its event loop
+for 10 ms. Neither has state.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ import logging
 import sys
 import time
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 import structlog
@@ -29,6 +33,7 @@ from dbgrains.testing.redis_server import EmbeddedRedis
 GRAINS: Final = 1000
 CALLERS: Final = 64
 WORK_S: Final = 0.003
+BLOCKED_S: Final = 0.01
 TIMEOUT_S: Final = 2.0
 OVERLOAD_S: Final = 16.0
 
@@ -44,11 +49,25 @@ class Meter(Grain):
         self.total.value += 1
 
 
-class Traffic:
-    """Calls the grains in rotation."""
+class Ranking(Grain):
+    async def rank(self, work_s: float) -> None:
+        time.sleep(work_s)  # noqa: ASYNC251 - unlike CPU work, this takes the same time on a busy machine
 
-    def __init__(self, client: Cluster) -> None:
-        self._client = client
+
+class Page(Grain):
+    async def show(self, work_s: float) -> None:
+        await self.context.grain(Ranking, self.context.identity).rank(work_s)
+
+
+KINDS: Final[dict[str, type[Grain]]] = {"meters": Meter, "pages": Page, "rankings": Ranking}
+
+
+class Traffic:
+    """Calls the grains in rotation. `call` takes the call's number, its work and its timeout."""
+
+    def __init__(self, call: Callable[[int, float, float], Awaitable[None]], work_s: float) -> None:
+        self.work_s = work_s
+        self._call = call
         self._numbers = itertools.count()
 
     async def capacity(self, count: int, work_s: float) -> float:
@@ -57,7 +76,7 @@ class Traffic:
 
         async def caller() -> None:
             for _ in calls:
-                await self._call(work_s, timeout_s=30.0)
+                await self._call(next(self._numbers), work_s, 30.0)
 
         started_at = time.monotonic()
         await asyncio.gather(*(caller() for _ in range(CALLERS)))
@@ -74,33 +93,50 @@ class Traffic:
 
     async def _outcome(self) -> Outcome | None:
         try:
-            await self._call(WORK_S, TIMEOUT_S)
+            await self._call(next(self._numbers), self.work_s, TIMEOUT_S)
         except DbgrainsError as error:
             return error.outcome
         return None
 
-    async def _call(self, work_s: float, timeout_s: float) -> None:
-        number = next(self._numbers)
-        meter = self._client.grain(Meter, str(number % GRAINS), timeout=timeout_s, idempotency_key=str(number))
-        await meter.record(work_s)
-
 
 async def rows(effort: Effort) -> list[Row]:
-    """Goodput on each store."""
+    """Goodput on each store, and behind another grain."""
     async with EmbeddedRedis(skip_quarantine=True) as redis:
-        on_redis = await _row("Redis", "redis", redis.url, effort)
+        on_redis = await _one_tier("Redis", "redis", redis.url, effort)
     with PostgresServer() as postgres:
-        return [on_redis, await _row("PostgreSQL", "postgres", postgres.dsn, effort)]
+        on_postgres = await _one_tier("PostgreSQL", "postgres", postgres.dsn, effort)
+    async with EmbeddedRedis(skip_quarantine=True) as redis:
+        return [on_redis, on_postgres, await _two_tiers(redis.url, effort)]
 
 
-async def _row(name: str, store: str, url: str, effort: Effort) -> Row:
+async def _one_tier(name: str, store: str, url: str, effort: Effort) -> Row:
+    async with await _start_member(store, url, "meters"), _cluster(store, url) as client:
+
+        async def record(number: int, work_s: float, timeout_s: float) -> None:
+            meter = client.grain(Meter, str(number % GRAINS), timeout=timeout_s, idempotency_key=str(number))
+            await meter.record(work_s)
+
+        return await _row(name, Traffic(record, WORK_S), effort)
+
+
+async def _two_tiers(url: str, effort: Effort) -> Row:
+    async with (
+        await _start_member("redis", url, "rankings"),
+        await _start_member("redis", url, "pages"),
+        _cluster("redis", url) as client,
+    ):
+
+        async def show(number: int, work_s: float, timeout_s: float) -> None:
+            await client.grain(Page, str(number % GRAINS), timeout=timeout_s).show(work_s)
+
+        return await _row("Two tiers", Traffic(show, BLOCKED_S), effort)
+
+
+async def _row(name: str, traffic: Traffic, effort: Effort) -> Row:
     duration_s = OVERLOAD_S * effort.scale
-    member = await MemberProcess.start("benchmarks.calls.overload", store, url)
-    async with member, _cluster(store, url, client=True) as client:
-        traffic = Traffic(client)
-        await traffic.capacity(GRAINS, work_s=0.0)  # activates the grains
-        capacity = await traffic.capacity(effort.operations(GRAINS), WORK_S)
-        outcomes = await traffic.offer(2 * capacity, duration_s)
+    await traffic.capacity(GRAINS, work_s=0.0)  # activates the grains
+    capacity = await traffic.capacity(effort.operations(GRAINS), traffic.work_s)
+    outcomes = await traffic.offer(2 * capacity, duration_s)
     failures = Counter(outcomes[len(outcomes) // 2 :])
     goodput = failures.pop(None, 0) / (duration_s / 2)
     share = failures[Outcome.NOT_STARTED] / failures.total() if failures else 1.0
@@ -108,13 +144,19 @@ async def _row(name: str, store: str, url: str, effort: Effort) -> Row:
     return Row.of(name, goodput, "/s", target, floor=capacity, note=f"{share:.1%} of failures did not start")
 
 
-def _cluster(store: str, url: str, *, client: bool = False) -> Cluster:
+async def _start_member(store: str, url: str, hosts: str) -> MemberProcess:
+    return await MemberProcess.start("benchmarks.calls.overload", store, url, hosts)
+
+
+def _cluster(store: str, url: str, hosts: str | None = None) -> Cluster:
+    """A member that hosts one of `KINDS`, or else a client."""
     database: dict[str, Any] = {store: url}
-    return Cluster("overload", kinds=[Meter], remote=RemoteConfig.bind_to_localhost(), client=client, **database)
+    kinds = list(KINDS.values()) if hosts is None else [KINDS[hosts]]
+    return Cluster("overload", kinds=kinds, remote=RemoteConfig.bind_to_localhost(), client=hosts is None, **database)
 
 
-async def _serve(store: str, url: str) -> None:
-    async with _cluster(store, url):
+async def _serve(store: str, url: str, hosts: str) -> None:
+    async with _cluster(store, url, hosts):
         announce()
         await parent_gone()
 

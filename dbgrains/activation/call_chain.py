@@ -29,7 +29,7 @@ from dbgrains.activation.effects import record_failure
 from dbgrains.actor.fence import FencedHeaders
 from dbgrains.actor.process import CHAIN_HEADER, Headers
 from dbgrains.config.timeouts import in_seconds
-from dbgrains.errors import Outcome, RequestTimeoutError
+from dbgrains.errors import ActorFailedError, Outcome, RequestTimeoutError
 
 if TYPE_CHECKING:
     from dbgrains.activation.activation import GrainCell
@@ -94,6 +94,8 @@ class AwaitedCall(msgspec.Struct, eq=False):
         receiver: Any = calls.pop(self.number, None)
         if self.stream is not None:
             calls[self.number] = (*receiver, self.stream)
+        if error is not None and _is_timeout(error):
+            self.turn.timed_out_on = receiver[:2] if type(receiver) is tuple else receiver
 
     def _record_missed_deadline(self) -> None:
         """Record that the caller's deadline cut this call short. If this is `on_started`, the activation must fail."""
@@ -102,6 +104,12 @@ class AwaitedCall(msgspec.Struct, eq=False):
         transition = self.turn.cell.transition
         if transition is not None:
             transition.missed_deadline = self.until
+
+
+def _is_timeout(error: BaseException) -> bool:
+    """True if a call has timed out, or has failed because a call of its receiver did."""
+    raised = error.raised if isinstance(error, ActorFailedError) else type(error)
+    return raised is not None and issubclass(raised, RequestTimeoutError)
 
 
 def begin_call(

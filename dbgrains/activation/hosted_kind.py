@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from dbgrains.activation.call_chain import CALLS_MAX
 from dbgrains.activation.idempotency_caches import IdempotencyCaches
+from dbgrains.activation.nested_timeouts import TurnLimit
 from dbgrains.activation.overtaking import Overtaking
 from dbgrains.activation.request_queue import QueueLimit, RequestQueue
 from dbgrains.actor.mailbox import Overflow, bounded
@@ -90,6 +91,8 @@ class HostedKind:
         self.empty_queue: RequestQueue[Queued] = RequestQueue(self.parked)
         """Shared by the pending identities that have never had a parked request. Nothing is added to it."""
         self.overtaking = Overtaking()
+        self.turn_limits: dict[str, TurnLimit] = {}
+        """For the methods that have recently failed after a nested timeout."""
         self.shed_count = 0
         self.started_count = 0
         self.failed_count = 0

@@ -10,7 +10,7 @@ no caller would get a response. A call is shed only if both of these hold:
    no other grain. So a method that is merely slow is not shed.
 
 The check is made at each shared queue: after a link's buffer, before an activation, and before a turn. Nothing is
-measured until a deadline is missed.
+measured until a deadline is missed. `nested_timeouts.py` covers the queues of the members that a method calls.
 """
 
 from __future__ import annotations
@@ -24,11 +24,10 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from dbgrains.activation.job_attempt import OUTBOX_HEADER, REMINDER_HEADER
-from dbgrains.actor.process import CHAIN_HEADER, ReplyTo, turn_not_reached
+from dbgrains.activation.overtaking import STORED_CALL_HEADERS
+from dbgrains.actor.process import CHAIN_HEADER, Headers, ReplyTo, Sender, turn_not_reached
 from dbgrains.errors import OverloadedError
-from dbgrains.grains.idempotency_key import KEEP_HEADER
-from dbgrains.grains.method import CallMessage
+from dbgrains.grains.method import CallMessage, GrainMethod
 
 if TYPE_CHECKING:
     from dbgrains.activation.hosted_kind import HostedKind
@@ -71,7 +70,7 @@ LENGTH_MIN: Final = 4
 STALL_S: Final = 2.0
 """A queue that serves nothing for this long has an outage, which says nothing about its speed."""
 
-_EXEMPT: Final = frozenset({OUTBOX_HEADER, REMINDER_HEADER, KEEP_HEADER, CHAIN_HEADER})
+_EXEMPT: Final = STORED_CALL_HEADERS | {CHAIN_HEADER}
 """Jobs, reminders, call steps and the calls of running turns. They are part of work that was already accepted."""
 
 
@@ -156,16 +155,14 @@ class LoadShedder:
             sender.fail(turn_not_reached(call.method.of(identity), f"member {self._system.id}"))
             return True
         overload = self._overloads.get(self._scope_of(call.method.full_name, identity))
-        if overload is None or not _EXEMPT.isdisjoint(headers or ()):
+        if overload is None or not is_sheddable(call.method, sender, headers):
             return False
         activation_s = self._activations[hosted.name].wait_s if activates else 0.0
         wait_s = waited_s or max(self._store.wait_s, self._turns.wait_s, activation_s)
         if wait_s <= overload.accepted_wait_s(now, deadline):
             return False
         overload.until = now + HOLD_S
-        hosted.shed_count += 1
-        text = f"{call.method.of(identity)} did not start: member {self._system.id} is overloaded. Retry later"
-        sender.fail(OverloadedError(text, retry_after_s=1.0, is_final=True))  # a retry would add load, and reorder
+        sender.fail(shed(hosted, call.method.of(identity), f"member {self._system.id} is overloaded"))
         return True
 
     def covers(self, identity: str, call: object) -> bool:
@@ -239,6 +236,18 @@ class LoadShedder:
         if unexplained.total() >= max(threshold, HOT_SHARE * misses.total()):
             scopes.update(_main_causes(unexplained))
         return scopes
+
+
+def is_sheddable(method: GrainMethod, sender: Sender, headers: Headers | None) -> bool:
+    """False for work that was already accepted."""
+    has_caller = not method.oneway and isinstance(sender, ReplyTo) and not sender.keeps_order
+    return has_caller and _EXEMPT.isdisjoint(headers or ())
+
+
+def shed(hosted: HostedKind, call: str, reason: str) -> OverloadedError:
+    """Count a shed call, and return its error. That is final, because a retry would add load, and reorder calls."""
+    hosted.shed_count += 1
+    return OverloadedError(f"{call} did not start: {reason}. Retry later", retry_after_s=1.0, is_final=True)
 
 
 def _main_causes(misses: Counter[Scope]) -> Iterator[Scope]:
