@@ -96,7 +96,8 @@ def workflows(
     Exits with 1 if the output has a run that needs repair, or if a change does not apply to the run.
 
     --check replays the unfinished runs of the cluster, or of the workflow or export file in the argument, against the
-    code of --program. It runs no step and changes no run. It exits with 1 if runs would block or have no workflow.
+    code of --program. It runs no step and changes no run. It exits with 1 if runs would block, have no workflow or
+    skip a signal, or if reminders or jobs could not run.
     """
     flags: dict[Command, bool] = {"retry": retry, "cancel": cancel, "terminate": terminate, "delete": delete}
     command: Command | None = next((command for command, is_given in flags.items() if is_given), None)

@@ -58,7 +58,7 @@ class Signals:
         return not self._queues[name].empty()
 
     def note_taken(self, received: Received, task: WorkflowTask | None) -> None:
-        """A wait has returned this signal. `task` is set if the wait is a task of its own, which nobody may read."""
+        """A wait has returned this signal. `task` is set if the wait is a task of its own, which may stay unread."""
         if task is not None:
             self._in_tasks[task] = received
         for one in self._rejected.values():
@@ -84,6 +84,10 @@ class Signals:
         """Describes the oldest rejected signal that no later one has overtaken. Empty if there is none."""
         return next((one.problem for one in self._rejected.values() if one.problem and not one.signal.is_overtaken), "")
 
+    def problem_of(self, entry: int) -> str:
+        """Empty unless the entry has a rejected signal that still does not decode."""
+        return self._rejected[entry].problem if entry in self._rejected else ""
+
     def restorable(self) -> list[int]:
         """The entries of the rejected signals that the current code decodes."""
         entries = [entry for entry, one in self._rejected.items() if not one.problem]
@@ -99,7 +103,7 @@ class Signals:
 
     def take_queued(self) -> list[Received]:
         """Remove and return the signals that no wait has read."""
-        return sorted(queue.get_nowait() for queue in self._queues.values() for _ in range(queue.qsize()))
+        return [queue.get_nowait() for queue in self._queues.values() for _ in range(queue.qsize())]
 
     def take_unconsumed(self) -> list[Signal]:
         """Like `take_queued`, plus the rejected signals, and those in tasks whose end the method has not seen."""

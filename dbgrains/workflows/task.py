@@ -72,7 +72,7 @@ class WorkflowTask(asyncio.Task[Any]):
 
         Reading the result is not required. A method that only learns that a wait has ended has used its signal too.
         """
-        return self._is_polled or self._callbacks_added > 0
+        return self._is_polled or self._callbacks_added > 1  # `WorkflowLoop.spawn` has added one
 
     def add_done_callback(self, fn: Callable[[Self], object], /, *, context: Context | None = None) -> None:
         self._callbacks_added += 1

@@ -1,6 +1,7 @@
 """`dbgrains workflows --check`, on both databases and on their exports."""
 
 import json
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -60,6 +61,18 @@ async def test_only_breaking_edit_fails_check(database, cli, tmp_path):
 
     await cli("export", "--out", after)
     assert sorted(before.read_text().splitlines()[:-1]) == sorted(after.read_text().splitlines()[:-1])
+
+
+async def test_stored_start_of_renamed_workflow_fails_check(database, cli, tmp_path):
+    check, export = ("workflows", "--check"), tmp_path / "export.jsonl"
+    async with Cluster("shop", kinds=[Order], config=ClusterConfig(request_timeout_s=60), **database) as cluster:
+        job = await cluster.outbox.options().call_later(timedelta(days=1), cluster.grain(Order, "17").fulfil, "gift")
+    await cli("export", "--out", export)
+    await cli(*check)
+
+    for source in ((), (export,)):
+        text = await cli(*check, *source, edit=("def fulfil", "def deliver"), code=1)
+        assert f"1 stored call would have no method or workflow:\n  {job}: the job calls order.fulfil" in text
 
 
 @pytest.mark.parametrize("database", ["redis"], indirect=True)
