@@ -31,7 +31,7 @@ class SignalCheck:
             if isinstance(entry.input, Signal) and (problem := execution.signals.problem_of(number)):
                 (self.warnings if number in known or entry.input.is_overtaken else self.problems).add(problem)
         for _, signal in execution.signals.take_queued():
-            if not signal.is_overtaken:
+            if not (signal.is_overtaken or signal.name.startswith("dbgrains.")):  # the library reads its own signals
                 self._check_unread(signal)
 
     def _check_unread(self, signal: Signal) -> None:

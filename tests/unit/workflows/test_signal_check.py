@@ -69,7 +69,9 @@ async def test_unread_signal_is_checked_against_its_wait(name):
     assert (unchanged.undecodable_signals, unchanged.warnings) == ([], [])
 
 
-@pytest.mark.parametrize(("name", "warnings"), [("twice", 0), ("with argument", 1), ("without wait", 1)])
+@pytest.mark.parametrize(
+    ("name", "warnings"), [("twice", 0), ("with argument", 1), ("without wait", 1), ("dbgrains.own", 0)]
+)
 async def test_signal_that_may_decode_is_no_problem(name, warnings):
     found = await predict(name)
 
