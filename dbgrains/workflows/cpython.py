@@ -1,7 +1,7 @@
 """What workflows use of CPython's private API: frames, the exception table, and the internals of asyncio.
 
 Most of these functions recognize something, so after a change in Python they would find nothing instead of raising.
-`probe` therefore tests their effects when a member starts. Give each new function a probe there.
+`probe` therefore tests their effects when a member starts. Give a function a probe there if correct workflows need it.
 """
 
 from __future__ import annotations

@@ -1,11 +1,12 @@
 """A member refuses to host workflows if a private API of Python behaves differently."""
 
+import asyncio
 import sys
 
 import pytest
 
-from dbgrains import Cluster, ConfigError
-from dbgrains.workflows import cpython
+from dbgrains import Cluster, ConfigError, Grain, workflow
+from dbgrains.workflows import cpython, legacy_cleanup
 from dbgrains.workflows.cleanup import depths_in
 from dbgrains.workflows.probe import failed_probes
 from tests.unit.workflows.shop import Account, Order
@@ -15,6 +16,8 @@ from tests.unit.workflows.shop import Account, Order
 def _probe_again():
     failed_probes.cache_clear()
     yield
+    legacy_cleanup._awaits_in_finally.cache_clear()
+    depths_in.cache_clear()
     failed_probes.cache_clear()
 
 
@@ -32,7 +35,6 @@ def _probe_again():
         ("tasks_of", (), "TaskGroup"),
         ("timeout_in", None, "timeout"),
         ("timeout_of", None, "timeout"),
-        ("is_called_by_as_completed", False, "as_completed"),
         *([("is_old_wait_for", False, "wait_for")] if sys.version_info < (3, 12) else []),
     ],
 )
@@ -50,3 +52,34 @@ async def test_member_without_workflows_starts(monkeypatch):
 
     async with Cluster("shop", kinds=[Account]) as cluster:
         assert await cluster.grain(Account, "ada").get() == 1000
+
+
+async def call_through_wrapper(function):
+    try:
+        return await function()
+    except KeyError:
+        raise LookupError from None
+
+
+# Like a profiler's generated wrapper: the exception table covers the `try`, but not the `except` block.
+table = call_through_wrapper.__code__.co_exceptiontable
+second_entry = next(index for index in range(1, len(table)) if table[index] & 0x80)
+call_through_wrapper.__code__ = call_through_wrapper.__code__.replace(co_exceptiontable=table[:second_entry])
+
+
+async def ship() -> str:
+    return "shipped"
+
+
+class Parcel(Grain):
+    @workflow
+    async def send(self) -> str:
+        return await call_through_wrapper(lambda: workflow.step("ship", ship))
+
+
+async def test_workflow_runs_under_profiler(monkeypatch):
+    plain = asyncio.as_completed
+    monkeypatch.setattr(asyncio, "as_completed", lambda items: plain([asyncio.ensure_future(one) for one in items]))
+
+    async with Cluster("shop", kinds=[Parcel]) as cluster:
+        assert await cluster.grain(Parcel, "1").send() == "shipped"
