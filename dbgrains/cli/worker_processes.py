@@ -2,8 +2,10 @@
 
 A worker that exits is restarted with exponential backoff, unless an operator drained it. An application that fails to
 load or is misconfigured stops all workers, unless that occurs in a replacement while others are serving: the code or a
-password may be changing, so that worker is retried. Workers exit when their stdin closes, so they never outlive the
-supervisor. The processes that a crashed worker has started end with it, unless they left its process group.
+password may be changing, so that worker is retried. Workers exit when a pipe from the supervisor closes, so they never
+outlive it. The processes that a crashed worker has started end with it, unless they left its process group.
+
+A single worker inherits stdin, so that `pdb` can read the terminal.
 """
 
 from __future__ import annotations
@@ -13,9 +15,9 @@ import os
 import signal
 import socket
 import sys
-from asyncio.subprocess import PIPE, Process
-from collections.abc import Sequence
-from contextlib import suppress
+from asyncio.subprocess import DEVNULL, Process
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -31,6 +33,9 @@ EXIT_DRAINED: Final = 81
 
 QUERY_SOCKET_VARIABLE: Final = "DBGRAINS_WORKER_SOCKET"
 """The descriptor of the listening socket on which a worker serves the queries of `worker_health`."""
+
+SUPERVISOR_PIPE_VARIABLE: Final = "DBGRAINS_WORKER_PIPE"
+"""The descriptor of a pipe that closes when the supervisor exits. Nothing is written to it."""
 
 LOOPBACK: Final = "127.0.0.1"
 
@@ -50,6 +55,7 @@ class WorkerProcesses:
         """By worker number, the port for health queries, or None while it has none. Omits drained workers."""
         self._reports_health = reports_health
         self._command = list(command)
+        self._stdin = None if count == 1 else DEVNULL
         self._running: set[Process] = set()
         self._reloading: set[Process] = set()
         """Workers that were stopped for a reload."""
@@ -66,9 +72,14 @@ class WorkerProcesses:
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._signalled)
         watching = None if reload_folder is None else asyncio.create_task(self._watch(reload_folder))
+        pipe, our_end = os.pipe()
         try:
-            await asyncio.gather(*(self._keep_running(one, reloads=watching is not None) for one in self.query_ports))
+            with _restoring_terminal() if self._stdin is None else nullcontext():
+                reloads = watching is not None
+                await asyncio.gather(*(self._keep_running(one, pipe, reloads=reloads) for one in self.query_ports))
         finally:
+            os.close(pipe)
+            os.close(our_end)
             if watching is not None:
                 watching.cancel()
                 with suppress(asyncio.CancelledError):
@@ -89,23 +100,24 @@ class WorkerProcesses:
         for process in self._running:
             _send(process, number)
 
-    async def _spawn(self, number: int) -> Process:
+    async def _spawn(self, number: int, pipe: int) -> Process:
         # Use a new session, so that Ctrl-C reaches only the supervisor, which forwards it.
-        spawn = partial(asyncio.create_subprocess_exec, *self._command, stdin=PIPE, start_new_session=True)
+        spawn = partial(asyncio.create_subprocess_exec, *self._command, stdin=self._stdin, start_new_session=True)
+        environment = os.environ | {SUPERVISOR_PIPE_VARIABLE: str(pipe)}
         if not self._reports_health:
-            return await spawn()
+            return await spawn(pass_fds=[pipe], env=environment)
         with socket.create_server((LOOPBACK, 0)) as listener:
             self.query_ports[number] = listener.getsockname()[1]
             descriptor = listener.fileno()
-            return await spawn(pass_fds=[descriptor], env=os.environ | {QUERY_SOCKET_VARIABLE: str(descriptor)})
+            return await spawn(pass_fds=[pipe, descriptor], env=environment | {QUERY_SOCKET_VARIABLE: str(descriptor)})
 
-    async def _keep_running(self, number: int, *, reloads: bool) -> None:
+    async def _keep_running(self, number: int, pipe: int, *, reloads: bool) -> None:
         """Run one worker, and restart it as needed."""
         failures = 0
         is_replacement = False
         while not self._stopping.is_set():
             began_at = asyncio.get_running_loop().time()
-            process = await self._spawn(number)
+            process = await self._spawn(number, pipe)
             self._running.add(process)
             if self._stopping.is_set():  # `_stop` ran during the spawn, so it has missed this process
                 _send(process, signal.SIGTERM)
@@ -155,6 +167,24 @@ class WorkerProcesses:
             self._reloading |= self._running
             self._signal_all(signal.SIGTERM)
             self._changed.set()
+
+
+@contextmanager
+def _restoring_terminal() -> Generator[None]:
+    """A worker that is killed at a debugger's prompt leaves the terminal without echo."""
+    import termios  # Windows lacks it, and imports this module for the other commands
+
+    def is_in_foreground() -> bool:  # a background job that changes the terminal is suspended
+        with suppress(OSError):
+            return os.tcgetpgrp(0) == os.getpgrp()
+        return False
+
+    settings = termios.tcgetattr(0) if is_in_foreground() else None
+    try:
+        yield
+    finally:
+        if settings is not None and is_in_foreground():
+            termios.tcsetattr(0, termios.TCSANOW, settings)
 
 
 def _code_of_command(worker_code: int) -> int:

@@ -6,6 +6,7 @@
     compatibility           whether the other members accept the version and settings of a node
     reachability            whether they can connect to it
     health                  heartbeats, the event loop watchdog and the hard fence
+    debuggers               tells a breakpoint from a blocked event loop
     garbage_collection      keeps Python's collector from taking a member's CPU time or its lease
     access, client_guard    enforcement of the `AccessPolicy`
 

@@ -25,6 +25,7 @@ from dbgrains import (
     member_process,
     signals,
 )
+from dbgrains.cluster import debuggers
 from dbgrains.interfaces.plugins import ClusterServices
 from dbgrains.run import (
     EXIT_GAVE_UP,
@@ -221,6 +222,14 @@ async def test_rejoin_backs_off_then_exits(rejoin, starts, code):
     assert len(lookup.starts) == starts
     pauses = [after - before for before, after in pairwise(lookup.starts)]
     assert all(pause > 0.05 * 2**losses for losses, pause in enumerate(pauses)), "half of it is drawn by chance"
+
+
+async def test_evictions_under_debugger_are_not_limited(monkeypatch):
+    monkeypatch.setattr(debuggers.was_used, "is_set", lambda: True)
+    lookup = Doomed()
+    cluster = Cluster(name="served", lookup=lookup, config=replace(ClusterConfig.for_tests(), rejoins_max=1))
+
+    assert await serve(cluster, until=lambda _: until(lambda: len(lookup.starts) > 3)) == EXIT_LEFT
 
 
 class Unwilling(SingleNodeIdentityLookup):
