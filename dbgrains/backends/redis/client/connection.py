@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import math
 import socket
+import ssl
 import struct
-from collections.abc import Mapping
+from collections import deque
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from inspect import signature
 from typing import Any, Final
@@ -25,6 +27,9 @@ _TCP_INFO: Final = getattr(socket, "TCP_INFO", None)
 
 _LAST_DATA_AT: Final = 52
 """Offset in `struct tcp_info` of the milliseconds since data was last received."""
+
+_NAME_MISMATCHES: Final = (62, 64)
+"""OpenSSL's codes for a trusted certificate that lacks the expected host name, or IP address."""
 
 _LENIENT: Final[Mapping[str, Any]] = {
     name: [STRICT] for name in signature(SSLConnection).parameters if name == "ssl_exclude_verify_flags"
@@ -50,6 +55,8 @@ def connection_to(target: RedisTarget, timeout_s: float) -> Redis:
     )
     pool = client.connection_pool
     pool.connection_class = _DIALED.get(pool.connection_class, pool.connection_class)
+    if target.tls is not None:
+        pool.connection_kwargs["certificate_names"] = (target.host, *target.other_names)
     return client
 
 
@@ -89,17 +96,36 @@ class _DialedConnection(Connection):
 
     def _connection_arguments(self) -> Mapping[str, Any]:
         arguments = dict(super()._connection_arguments())
-        host = arguments.pop("host")
-        del arguments["port"]
-        if "ssl" in arguments:
-            arguments["server_hostname"] = host
-            if not _LENIENT:  # then no other connection has these settings
-                arguments["ssl"].verify_flags &= ~STRICT
+        del arguments["host"], arguments["port"]
         return arguments | {"sock": self._socket}
 
 
 class _DialedTlsConnection(_DialedConnection, SSLConnection):
-    """A `_DialedConnection` with TLS. The certificate is compared with the name that was looked up."""
+    """A `_DialedConnection` with TLS. The certificate must be valid for one of `certificate_names`.
+
+    A handshake verifies only one name, so each is tried with a new connection.
+    """
+
+    def __init__(self, *, certificate_names: Sequence[str], **options: Any) -> None:
+        super().__init__(**options)
+        self._names = deque(certificate_names)
+        """The first is in use. Reconnecting starts with the name that matched last."""
+
+    async def _connect(self) -> None:
+        for _ in range(len(self._names) - 1):
+            try:
+                return await super()._connect()
+            except ssl.SSLCertVerificationError as error:
+                if error.verify_code not in _NAME_MISMATCHES:
+                    raise
+                self._names.rotate(-1)
+        return await super()._connect()
+
+    def _connection_arguments(self) -> Mapping[str, Any]:
+        arguments = super()._connection_arguments()
+        if not _LENIENT:  # then no other connection has these settings
+            arguments["ssl"].verify_flags &= ~STRICT
+        return {**arguments, "server_hostname": self._names[0]}
 
 
 _DIALED: Final[Mapping[type, type]] = {Connection: _DialedConnection, SSLConnection: _DialedTlsConnection}

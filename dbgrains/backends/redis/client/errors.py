@@ -78,6 +78,9 @@ _IN_SCRIPT: Final = re.compile(
 _FORBIDDEN_IN_SCRIPT: Final = ("The user executing the script can't", "ACL failure in script")
 """Prefixes that Redis and Valkey use inside scripts instead of NOPERM."""
 
+_UNAVAILABLE_IN_SCRIPT: Final = re.compile(r"command (?:called|is not allowed) from (?:Lua )?script")
+"""The server lacks a command, or keeps it from scripts. It does not name the command."""
+
 _KINDS: Final[dict[str, type[redis_errors.ResponseError]]] = {
     "READONLY": redis_errors.ReadOnlyError,
     "OOM": redis_errors.OutOfMemoryError,
@@ -129,6 +132,11 @@ def translated(
         return unavailable
     if _first_word(text) == "WRONGTYPE":
         return StorageCorruptError(f"redis: a key of ours at {where} has the wrong type: {text}")
+    if _UNAVAILABLE_IN_SCRIPT.search(text):
+        return StorageConfigError(
+            f"redis: {where} does not let scripts call a command that dbgrains needs. Usually that is TIME, the clock "
+            f"of leases and reminders. Enable it, or use another server: {text}"
+        )
     return StorageConfigError(f"redis: {where} sent an unexpected reply: {text}")
 
 

@@ -62,6 +62,8 @@ class RedisTarget:
     tls: RedisTls | None = None
     confirming_replicas: int = 1
     """The number of replicas that must confirm a write with `durability="replicated"`."""
+    other_names: tuple[str, ...] = ()
+    """Host names for which the server's certificate is accepted too, besides `host`."""
     _used: deque[str] = field(default_factory=lambda: deque(maxlen=2), init=False, repr=False, compare=False)
     """The last two passwords from the function. Connections may use either during a rotation."""
 
@@ -225,8 +227,12 @@ class ClusterNodes:
         return self.seeds[0].printable_username
 
     def at(self, host: str, port: int) -> RedisTarget:
-        """Another node, with the credentials of these."""
-        return replace(self.seeds[0], host=host, port=port)
+        """Another node, with the credentials of these.
+
+        Managed services announce IP addresses, while their certificates have only the host name of the URL.
+        """
+        names = dict.fromkeys(seed.host for seed in self.seeds if not _is_ip_address(seed.host))
+        return replace(self.seeds[0], host=host, port=port, other_names=tuple(names) if _is_ip_address(host) else ())
 
     def __str__(self) -> str:
         return f"the Redis Cluster of {_several(self.seeds)}"
@@ -348,6 +354,14 @@ def _each_host(scheme: str, servers: str, rest: str, default_port: int) -> list[
         address = host if has_port else f"{host}:{default_port}"
         urls.append(f"{scheme}://{credentials}{at}{address}{rest}")
     return urls
+
+
+def _is_ip_address(host: str) -> bool:
+    try:
+        ip_address(host)
+    except ValueError:
+        return False
+    return True
 
 
 def _decoded(text: str | None) -> str | None:

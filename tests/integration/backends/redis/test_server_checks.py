@@ -466,6 +466,13 @@ class TestUnexpectedKeys:
                 await start_on(server.url)
 
 
+@pytest.mark.parametrize("server_type", ALL_SERVERS)
+async def test_server_without_time_is_explained(server_type):
+    async with server_type(options={"rename-command": 'TIME ""'}) as server:
+        with pytest.raises(StorageConfigError, match=r"does not let scripts call .* TIME"):
+            await start_on(server.url)
+
+
 VERSIONS = {EmbeddedRedis: (7, 2), DebianRedis: (7, 0), Redis62: (6, 2)}
 """Whose rules each server is given; Valkey counts as Redis 7.2."""
 
@@ -598,6 +605,35 @@ class TestTls:
     async def test_wrong_hostname_is_rejected(self, guarded: RedisServer, tmp_path: Path):
         with pytest.raises(StorageConfigError, match="certificate"):
             await start_on(guarded.url, tls=RedisTls(ca_path=str(tmp_path / "ca.pem")))
+
+    @pytest.mark.parametrize(
+        ("names", "host", "is_accepted"),
+        [
+            (["localhost"], "localhost", True),
+            (["127.0.0.1"], "127.0.0.1", True),
+            (["localhost", "127.0.0.1"], "localhost", True),
+            (["localhost"], "127.0.0.1", False),
+            (["other.example"], "localhost", False),
+        ],
+    )
+    async def test_cluster_node_has_its_address_or_name_of_url(self, authority, tmp_path, names, host, is_accepted):
+        pem, ca = str(tmp_path / "node.pem"), str(tmp_path / "ca.pem")
+        authority.issue_cert(*names).private_key_and_cert_chain_pem.write_to_path(pem)
+        authority.cert_pem.write_to_path(ca)
+        options = {"cluster-enabled": "yes", "tls-cluster": "yes", "cluster-announce-ip": "127.0.0.1"}
+        with DebianRedis(tls=(pem, pem, ca), options=options | {"cluster-port": free_port()}) as node:
+            url = f"rediss+cluster://{host}:{node.port}?ssl_ca_certs={ca}"
+            if not is_accepted:
+                with pytest.raises(StorageConfigError, match="certificate"):
+                    await start_on(url)
+                return
+            node.reply_to("CLUSTER", "ADDSLOTSRANGE", "0", "16383")
+            await until(lambda: "cluster_state:ok" in str(node.reply_to("CLUSTER", "INFO")), 30)
+
+            async with storage_on(url) as storage:
+                [reply] = await claim(storage, ("k/a", 1))
+
+        assert isinstance(reply, Claimed)
 
     async def test_plaintext_gets_no_response(self, guarded: RedisServer):
         with pytest.raises(StorageUnavailableError):
