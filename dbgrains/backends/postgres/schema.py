@@ -3,6 +3,7 @@
 migration tools    drop the tables that they do not know; the *guard*, a view that depends on ours, makes that fail
 Supabase           grants every new table to the roles of its public API; these grants are revoked
 another path       a member with the wrong `search_path` starts with empty tables; it warns first
+dropped path       a proxy may drop the `search_path`; no installation is then created in another schema
 failed restore     `pg_restore --clean` drops the primary keys, but not the guarded tables; no member starts on them
 restricted role    existing tables are used as they are; missing permissions are reported at startup
 
@@ -15,6 +16,7 @@ from collections.abc import Iterable, Mapping
 from textwrap import indent
 from typing import Any, Final
 
+from dbgrains.backends.postgres.search_path import PATH_ADVICE, unintended_schema
 from dbgrains.backends.postgres.tables import ALL_TABLES
 from dbgrains.errors import StorageConfigError
 from dbgrains.logger import get_logger
@@ -77,8 +79,11 @@ log = get_logger(__name__)
 class Schema:
     """The tables on the search path of one pool. `store` names the pool in messages."""
 
-    def __init__(self, store: str) -> None:
+    def __init__(self, store: str, path: str) -> None:
         self._store = store
+        self.path = path
+        """The `search_path` that the pool asks for. Empty if it leaves that to the server."""
+        self._is_path_checked = False
         self.cluster = ""
         """The cluster whose state the pool stores, if any."""
         self._has_guard_failed = False
@@ -90,6 +95,9 @@ class Schema:
         """
         if not tables:
             return
+        if not self._is_path_checked:
+            await self._check_path(connection)
+            self._is_path_checked = True
         if damage := await restore_damage(connection):
             raise StorageConfigError(f"postgres: {self._store}: {damage}. To repair them, {RESTORE_ADVICE}")
         if missing := {name: tables[name] for (name,) in await connection.fetch(_MISSING, list(tables))}:
@@ -99,6 +107,24 @@ class Schema:
         await self._check_permissions(connection, _table_names(tables))
         if not self._has_guard_failed and await unguarded_tables(connection, tables):
             await self._add_guard(connection)
+
+    async def _check_path(self, connection: Any) -> None:
+        """Reject a path that did not arrive, unless the tables are already where the server's own path leads."""
+        if (schema := await unintended_schema(connection, self.path)) is None:
+            return
+        names = _table_names(ALL_TABLES)
+        if len(await connection.fetch(_MISSING, names)) == len(names):
+            raise StorageConfigError(
+                f"postgres: {self._store}: search_path={self.path} did not reach the server, so the tables would be "
+                f"created in the schema {schema}. A proxy or pooler has probably dropped it: {PATH_ADVICE}"
+            )
+        log.warning(
+            "search_path did not reach the server, so the existing tables on the server's path are used",
+            store=self._store,
+            search_path=self.path,
+            server_path=await connection.fetchval("SHOW search_path"),
+            help=f"to keep these tables, remove search_path from the URL; to use others, {PATH_ADVICE}",
+        )
 
     async def _warn_of_second_set(self, connection: Any) -> None:
         """Warn if tables outside the search path have rows of this cluster, or if this role cannot tell."""

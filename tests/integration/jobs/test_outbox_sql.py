@@ -26,7 +26,7 @@ from dbgrains import (
     workflow,
 )
 from dbgrains.backends.postgres.reminders import MOVED_MAX
-from dbgrains.backends.postgres.staged_jobs import configured_schema
+from dbgrains.backends.postgres.search_path import configured_path, first_schema
 from dbgrains.reminders import queue_activator
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from tests.support.waiting import until
@@ -257,4 +257,4 @@ async def test_requires_postgres():
     ],
 )
 def test_configured_schema(query, settings, schema):
-    assert configured_schema(f"postgresql:///shop?{query}", settings) == schema
+    assert first_schema(configured_path(f"postgresql:///shop?{query}", settings)) == schema
