@@ -2,7 +2,7 @@
 
 import asyncio
 import uuid
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 
 import asyncpg
 import pytest
@@ -13,6 +13,8 @@ from dbgrains.testing.postgres_server import PostgresServer, binaries
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed"), pytest.mark.thorough]
+
+CANCEL_REQUEST = (80877102).to_bytes(4)
 
 BASIC = {"user", "database", "application_name", "client_encoding"}
 RDS_PROXY = {"known": BASIC | {"DateStyle", "TimeZone", "extra_float_digits", "search_path"}, "rejects_others": True}
@@ -47,6 +49,10 @@ async def database(server):
     await connection.close()
 
 
+def with_length(message):
+    return (4 + len(message)).to_bytes(4) + message
+
+
 async def copy(reader, writer):
     with suppress(OSError):
         while data := await reader.read(65536):
@@ -59,18 +65,19 @@ async def proxy(server, database, *, known, rejects_others):
     """Yield the URL of a proxy that forwards only the `known` startup parameters."""
 
     async def serve(reader, writer):
-        size = int.from_bytes(await reader.readexactly(4))
-        version, words = await reader.readexactly(4), (await reader.readexactly(size - 8)).decode().split("\0")[:-2]
-        parameters = dict(zip(words[::2], words[1::2], strict=True))
-        if rejects_others and (others := parameters.keys() - known):
-            error = f"SFATAL\0C0A000\0Munsupported option {min(others)}\0\0".encode()
-            writer.write(b"E" + (4 + len(error)).to_bytes(4) + error)
-            writer.close()
-            return
-        kept = "".join(f"{name}\0{value}\0" for name, value in parameters.items() if name in known).encode() + b"\0"
-        replies, requests = await asyncio.open_unix_connection(f"{server.dsn.partition('host=')[2]}/.s.PGSQL.5432")
-        requests.write((8 + len(kept)).to_bytes(4) + version + kept)
-        await asyncio.gather(copy(reader, requests), copy(replies, writer))
+        with closing(writer), suppress(OSError, asyncio.IncompleteReadError):
+            message = await reader.readexactly(int.from_bytes(await reader.readexactly(4)) - 4)
+            if not message.startswith(CANCEL_REQUEST):
+                words = message[4:].decode().split("\0")[:-2]
+                parameters = dict(zip(words[::2], words[1::2], strict=True))
+                if rejects_others and (others := parameters.keys() - known):
+                    writer.write(b"E" + with_length(f"SFATAL\0C0A000\0Munsupported option {min(others)}\0\0".encode()))
+                    return
+                kept = "".join(f"{name}\0{value}\0" for name, value in parameters.items() if name in known)
+                message = message[:4] + kept.encode() + b"\0"
+            replies, requests = await asyncio.open_unix_connection(f"{server.dsn.partition('host=')[2]}/.s.PGSQL.5432")
+            requests.write(with_length(message))
+            await asyncio.gather(copy(reader, requests), copy(replies, writer))
 
     name = await database.fetchval("SELECT current_database()")
     async with asyncio.TaskGroup() as links:
