@@ -15,6 +15,7 @@ from dbgrains import (
     Cluster,
     Grain,
     GrainError,
+    NonRetryableError,
     PostgresStateStore,
     Reminders,
     SingleNodeIdentityLookup,
@@ -105,7 +106,43 @@ class Friend(Grain):
         return self.heard.value
 
 
-KINDS = (Customer, Friend)
+class Parcel(Grain):
+    number = State(str, default="")
+
+    async def track(self, way: str, delay: timedelta = timedelta(0)) -> str:
+        return await self.outbox.options(key="poll").call_later(delay, self.poll, way)
+
+    async def poll(self, way: str) -> None:
+        friend = self.context.grain(Friend, "bob")
+        if way == "again":
+            await friend.hear(way)
+            return
+        if way != "fails" or not await friend.has_heard():
+            await self.track("again", timedelta(0) if way == "due" else LATER)
+        await friend.hear(way)
+        if way == "fails":
+            if len(await friend.has_heard()) == 1:
+                raise ConnectionError
+        elif way in ("plain", "due"):
+            await self.forget()
+        else:
+            async with atomic(self):
+                if way == "acknowledged":
+                    await self.reminders.acknowledge()
+                await self.forget()
+                if way == "rolled back":
+                    raise NonRetryableError("not delivered after all")
+
+    async def delete(self) -> None:
+        await self.forget()
+
+    async def successors(self) -> list[bool]:
+        """For each stored job, whether it has a successor."""
+        entries = await self.context.system.cluster.reminders.store.of_grain("parcel/17")
+        return [entry.read()[0].successor is not None for entry in entries]
+
+
+KINDS = (Customer, Friend, Parcel)
 
 NEW = ("", 0, 0, [], 0)
 
@@ -125,6 +162,31 @@ class ForgettingSuite:
         assert await ada.known() == NEW
         assert await ada.register("ada@example.org") == NEW
         assert await ada.known() == await eve.known() == KNOWN
+
+    @pytest.mark.parametrize("way", ["plain", "transaction", "acknowledged", "fails", "due"])
+    async def test_deletes_only_a_later_successor(self, cluster: Cluster, way: str) -> None:
+        parcel, friend = cluster.grain(Parcel, "17"), cluster.grain(Friend, "bob")
+        await parcel.track(way)
+        await until(friend.has_heard)
+        if way == "fails":
+            await parcel.delete()
+
+        async def has_no_jobs() -> bool:
+            return not await parcel.successors()
+
+        await until(has_no_jobs)
+
+        assert await friend.has_heard() == {"fails": ["fails", "fails"], "due": ["due", "again"]}.get(way, [way])
+
+    async def test_rollback_keeps_the_successor(self, cluster: Cluster) -> None:
+        job = await cluster.grain(Parcel, "17").track("rolled back")
+
+        async def has_failed() -> bool:
+            return await cluster.outbox.status(job) == "failed"
+
+        await until(has_failed)
+
+        assert await cluster.grain(Parcel, "17").successors() == [True]
 
     async def test_deletion_does_not_load_inactive_grain(self, cluster: Cluster) -> None:
         ada = cluster.grain(Customer, "ada")

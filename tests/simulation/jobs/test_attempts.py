@@ -230,7 +230,7 @@ def test_forgetting_job_with_successor_commits_once(is_successor_in_transaction)
         await sim.sleep(30)
 
         assert await client.process.run(client.cluster.grain(Worker, "bob").read()) == 1
-        assert SEEN == ["closed", "archived"]
+        assert (["closed", "archived"] if is_successor_in_transaction else ["closed"]) == SEEN
         assert not entries(sim)
 
     simulate(scenario, [Lease, Worker], members=2)

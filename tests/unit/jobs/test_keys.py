@@ -7,7 +7,9 @@ from datetime import timedelta
 
 import pytest
 
-from dbgrains import Cluster, Grain, State, transaction
+from dbgrains import Cluster, Grain, Reminders, State, transaction
+from dbgrains.reminders.memory import MemoryReminderStore
+from dbgrains.testing import EmbeddedRedis
 from tests.support.waiting import until
 
 HOUR = timedelta(hours=1)
@@ -70,3 +72,26 @@ async def test_job_with_successor_is_retried(way):
         await cluster.reminders.pass_time(3 * HOUR)
 
     assert (rounds, len(set(jobs))) == ([1, 2, 2, 3], 3)
+
+
+@pytest.mark.slow
+async def test_forget_deletes_the_successor_in_a_separate_store():
+    polls = []
+
+    class Parcel(Grain):
+        async def plan(self) -> None:
+            await self.outbox.options(key="poll").call_later(HOUR, self.poll)
+
+        async def poll(self) -> None:
+            await self.plan()
+            polls.append("poll")
+            await self.forget()
+
+    async with (
+        EmbeddedRedis(skip_quarantine=True) as redis,
+        Cluster("test", kinds=[Parcel], redis=redis.url, extensions=[Reminders(MemoryReminderStore())]) as cluster,
+    ):
+        await cluster.grain(Parcel, "17").plan()
+        await cluster.pass_time(5 * HOUR)
+
+    assert polls == ["poll"]
