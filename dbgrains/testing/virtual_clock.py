@@ -69,6 +69,8 @@ class RoundLoop(asyncio.BaseEventLoop):
 
     _ready: deque[asyncio.Handle]
     _closed: bool
+    _has_virtual_time = True
+    """Makes a synchronous step finish in its thread before the loop continues."""
 
     def __init__(self) -> None:
         super().__init__()
