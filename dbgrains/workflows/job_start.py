@@ -1,0 +1,74 @@
+"""Starts a run for a job that was stored before its method became a workflow.
+
+The job's id is the run's key, so a retry after a crash or a lost reply finds the run. That key does not stop the former
+method. So the run starts only when no member can run that method any more, and only if it has recorded nothing.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from dbgrains.actor.process import passed_on
+from dbgrains.errors import ConfigError
+from dbgrains.model.identity import ClusterIdentity
+from dbgrains.reminders.calls import CallId, MethodMissingError, job_call, job_of
+from dbgrains.reminders.job_entries import find_job
+from dbgrains.reminders.slot import REMINDERS
+from dbgrains.state.job_journal import DONE, PREFIX, parse_name
+from dbgrains.state.reader import StateReader
+from dbgrains.state.store_selection import declared_state_store
+from dbgrains.workflows.starting import start_run
+
+if TYPE_CHECKING:
+    from dbgrains.cluster.cluster import CoreCluster
+    from dbgrains.grains.method import GrainMethod
+    from dbgrains.reminders.messages import CallReminded
+
+
+async def start_run_of_job(cluster: CoreCluster, request: CallReminded, workflow: GrainMethod) -> None:
+    """Start the run, or raise MethodMissingError. The job then keeps its attempts, and goes to an older member."""
+    job, receiver = job_of(request.headers), ClusterIdentity(request.kind, request.identity)
+    assert job is not None
+    assert request.call is not None
+    if await _may_run_former_method(cluster, receiver, workflow, request.timeout_s):
+        raise _not_started(workflow, "some members still have the method. It starts when they have left")
+
+    # The journal is read before the job. The other way round, the job could end and have its records pruned in between.
+    try:
+        records = await _record_keys(cluster, receiver, job)
+    except ConfigError as error:
+        raise _not_started(workflow, f"its steps cannot be read ({error}). Restore the method") from error
+    if await find_job(REMINDERS.require(cluster).store, job) is None:
+        return  # the former method has finished it since the queue read it, or it was cancelled
+    if DONE in records:
+        raise _not_started(workflow, "it has already committed its transaction. Cancel the job")
+    if records:
+        raise _not_started(workflow, "it has recorded steps. Restore the method, or cancel the job")
+
+    message, key = job_call(workflow, request.call), f"job-{job.number.rpartition('.')[2]}"
+    headers = passed_on(request.headers)
+    await start_run(cluster, receiver.identity, message, key=key, timeout_s=request.timeout_s, headers=headers)
+
+
+async def _may_run_former_method(
+    cluster: CoreCluster, receiver: ClusterIdentity, workflow: GrainMethod, timeout_s: float
+) -> bool:
+    """True if a member without the workflow hosts the receiver's kind, or still has the receiver's activation."""
+    topology = cluster.member_list.topology
+    upgraded = {member.address for member in topology.hosting(workflow.full_name)}
+    if any(member.address not in upgraded for member in topology.hosting(receiver.kind)):
+        return True
+    # A leaving member is no longer listed as a host, but its grains finish their calls.
+    activation = await cluster.get(receiver.identity, receiver.kind, timeout_s)
+    return activation.address not in upgraded
+
+
+async def _record_keys(cluster: CoreCluster, receiver: ClusterIdentity, job: CallId) -> set[str]:
+    """The keys of the job's records in its receiver's journal. The class may no longer declare any state."""
+    stored = await StateReader(receiver, cluster.system, declared_state_store(cluster)).stored()
+    records = (parse_name(name) for name in stored.values if name.startswith(PREFIX))
+    return {key for recorded_job, key in records if recorded_job == job}
+
+
+def _not_started(workflow: GrainMethod, reason: str) -> MethodMissingError:
+    return MethodMissingError(f"{workflow.full_name} is now a workflow, but this job starts no run, because {reason}")
