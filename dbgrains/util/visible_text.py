@@ -21,6 +21,11 @@ def one_line(text: str) -> str:
     return _UNPRINTABLE.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
 
 
+def escape_surrogates(text: str) -> str:
+    """Replace lone surrogates, such as half of an emoji, with Python escapes. UTF-8 cannot encode them."""
+    return text.encode("utf-8", "backslashreplace").decode()
+
+
 def one_line_of_json(text: str) -> str:
     """Replace the same characters in one line of JSON with JSON escapes, which keeps its value."""
     return _UNPRINTABLE.sub(lambda found: json.dumps(found[0])[1:-1], text)

@@ -13,6 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from dbgrains.reminders.schedule import SECOND_US
+from dbgrains.util.visible_text import escape_surrogates
 from dbgrains.workflows.records import Record
 
 LOSSES_MAX: Final = 4
@@ -47,7 +48,7 @@ def waiting(record: Record) -> Record:
 
 
 def blocked(record: Record, problem: str, deployment: str) -> Record:
-    return replace(record, problem=problem, blocked_in=deployment, losses=0)
+    return replace(record, problem=escape_surrogates(problem), blocked_in=deployment, losses=0)
 
 
 def unblocked(record: Record) -> Record:

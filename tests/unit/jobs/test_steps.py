@@ -21,6 +21,7 @@ from dbgrains import (
     atomic,
     transaction,
 )
+from dbgrains.jobs.step_failure import NESTED_MAX
 from dbgrains.jobs.steps import replay
 from dbgrains.reminders.messages import REMINDERS_ID, RetryReminder
 from dbgrains.state.job_steps import signal_inbox
@@ -489,13 +490,13 @@ async def test_unrestorable_failure_does_not_rerun(driver, lost):
     async def charge():
         SEEN.append("charge")
         if lost == "class":
-            Form.model_validate({})
+            raise ExceptionGroup("too many to record", [ValueError()] * (NESTED_MAX + 1))
         raise DeclinedError("visa", reason="expired")
 
     async def body(flow):
         try:
             await flow.outbox.step("charge", charge)
-        except (DeclinedError, pydantic.ValidationError) as error:
+        except (DeclinedError, ExceptionGroup) as error:
             if lost == "class" or error.connection:
                 await flow.outbox.step("fallback", see, "fallback")
         await flow.outbox.sleep(HOUR)

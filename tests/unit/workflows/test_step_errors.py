@@ -8,9 +8,10 @@ from urllib.error import HTTPError, URLError
 
 import pytest
 
-from dbgrains import workflow
+from dbgrains import GrainError, workflow
 from dbgrains.jobs.step_failure import decode_failure, encode_failure, has_recorded_class
-from tests.unit.workflows.shop import start
+from dbgrains.membership.releases import RELEASE_LABEL
+from tests.unit.workflows.shop import Account, effects, evict, note, reaches, start
 
 
 class CarrierError(Exception):
@@ -51,7 +52,7 @@ def test_http_error_has_traceback():
 
 
 def test_only_unprintable_copy_has_subclass():
-    record = encode_failure(URLError(TimeoutError("slow")))
+    record = encode_failure(URLError(object()))
 
     assert has_recorded_class(decode_failure(record), record)
     assert type(decode_failure(encode_failure(URLError("slow")))) is URLError
@@ -77,3 +78,82 @@ async def test_own_interruption_fails_only_the_step(cluster, error, expected):
             return f"{type(copy).__name__}: {copy}"
 
     assert await (await start(cluster, script)).result() == expected
+
+
+HALF_EMOJI = "Ada \ud83d"
+
+
+@pytest.mark.parametrize("is_call", [False, True], ids=["function", "call"])
+async def test_lone_surrogate_fails_step_once(cluster, monkeypatch, is_call):
+    async def ship(*_):
+        effects.append("ship")
+        raise ValueError(HALF_EMOJI)
+
+    async def script(order):
+        try:
+            if is_call:
+                await order.context.grain(Account, "ada").debit(1)
+            await workflow.options(attempts=1).step("ship", ship)
+        finally:
+            await workflow.step("refund", note, "refund")
+
+    monkeypatch.setattr("tests.unit.workflows.shop.note", ship)
+    run = await start(cluster, script)
+
+    with pytest.raises(GrainError) as raised:
+        await run.result()
+    assert effects == ["ship", "refund"]
+    assert raised.value.text == r"Ada \ud83d"
+    assert (await run.status()).problem.endswith(r"Ada \ud83d")
+
+
+@pytest.mark.parametrize(("cls", "state"), [(GrainError, "failed"), (TimeoutError, "failed"), (ValueError, "blocked")])
+async def test_lone_surrogate_in_error_of_method_is_its_problem(cluster, cls, state):
+    async def script(_):
+        raise cls(HALF_EMOJI)
+
+    run = await start(cluster, script)
+
+    await reaches(run, state)
+    assert r"Ada \ud83d" in (await run.status()).problem
+
+
+async def test_group_of_step_fails_run(cluster):
+    async def ship():
+        raise ExceptionGroup("carriers", [ConnectionError("down"), KeyError("zone")])
+
+    async def script(_):
+        try:
+            await workflow.options(attempts=1).step("ship", ship)
+        except* KeyError:
+            pass
+
+    with pytest.raises(GrainError, match="ConnectionError: down"):
+        await (await start(cluster, script)).result()
+
+
+@pytest.mark.parametrize(
+    ("release", "expected"),
+    [("0.5.0", ["[Errno 2] missing", "None"]), ("0.6.0", ["[Errno 2] missing: 'label.pdf'", "17"])],
+)
+async def test_copy_depends_on_release_of_members_at_the_failure(cluster, monkeypatch, release, expected):
+    async def ship():
+        raise FileNotFoundError(2, "missing", "label.pdf") from KeyError(17)
+
+    async def script(_):
+        try:
+            await workflow.options(attempts=1).step("ship", ship)
+        except OSError as copy:
+            seen = await workflow.step("report", note, [str(copy), str(copy.__cause__)])
+        await workflow.wait("continue")
+        return seen
+
+    [member] = cluster.members
+    with monkeypatch.context() as patch:
+        patch.setitem(member.labels, RELEASE_LABEL, release)
+        run = await start(cluster, script)
+        await reaches(run, "waiting")
+    await evict(cluster)
+    await run.signal("continue")
+
+    assert await run.result() == expected
