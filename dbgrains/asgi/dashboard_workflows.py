@@ -37,7 +37,7 @@ class WorkflowViews:
         workflow, _, rest = selection.partition("/")
         state, _, cursor = rest.partition("/")
         try:
-            request = ListRuns(unquote(workflow), state_named(state), after=cursor)
+            request = ListRuns(unquote(workflow), state_named(state), after=cursor, latest_first=True)
             page = await self._runs.page(request) if workflow else None
         except ConfigError as error:  # the user has edited the URL
             if error.retryable:  # or the database has refused a login

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Awaitable, Callable
-from datetime import datetime, timedelta
-from functools import partial
+from datetime import UTC, datetime, timedelta
+from functools import cache, partial
 from typing import Annotated, Final, NamedTuple, TypeAlias, TypeVar
 
 import msgspec
@@ -25,11 +25,12 @@ from dbgrains.cli.output import (
     show_json,
     table,
 )
+from dbgrains.cli.past_time import parse_past_time
 from dbgrains.cli.workflows_check import check_runs
-from dbgrains.cli.workflows_repair import DEFAULT_STATES, change_all, confirm, time_before
+from dbgrains.cli.workflows_repair import DEFAULT_STATES, change_all, confirm
 from dbgrains.errors import ClusterStateError, ConfigError
 from dbgrains.workflows.operations.client import ALARMS, RunInspector
-from dbgrains.workflows.operations.messages import PAGE_RUNS, Command, ListRuns, RunRow, Timeline
+from dbgrains.workflows.operations.messages import PAGE_RUNS, Command, RunRow, Timeline
 from dbgrains.workflows.operations.selection import Selection
 from dbgrains.workflows.search import CAUSES, FILTERS, STATES, state_named
 
@@ -67,6 +68,14 @@ def workflows(
     ] = "",
     state: Annotated[str | None, typer.Option(help=f"Select runs in one state: {', '.join(FILTERS)}.")] = None,
     identity: Annotated[str | None, typer.Option(help="Select the runs of the grain with this identity.")] = None,
+    since: Annotated[
+        str | None,
+        typer.Option(
+            metavar="TIME",
+            help="Select runs that ended since this age or time, such as 1h or 14:30, and unfinished ones that started "
+            "since.",
+        ),
+    ] = None,
     older_than: Annotated[
         str | None, typer.Option(metavar="AGE", help="Select runs that started longer ago than this, such as 12h.")
     ] = None,
@@ -87,8 +96,9 @@ def workflows(
 ) -> None:
     """List, show and repair workflow runs.
 
-    Without an argument, counts the runs of each workflow. With a workflow, lists its runs. With the id of a run, shows
-    its history or changes it. Times are in UTC.
+    Without an argument, counts the runs of each workflow. With a workflow, --state or --since, lists runs, latest
+    first: by their end, or by their start if they have not ended. With the id of a run, shows its history or changes
+    it. Times are in UTC.
 
     With a workflow, --retry, --cancel and --delete change all selected runs, once you have confirmed their number.
     --retry resumes failed runs only with --state failed, and declined ones with --state declined.
@@ -103,7 +113,7 @@ def workflows(
     command: Command | None = next((command for command, is_given in flags.items() if is_given), None)
     for_run = [f"--{option}" for option, given in (*flags.items(), ("signal", signal), ("values", values)) if given]
     if check:
-        if any((for_run, state, identity, older_than, limit, data, key)):
+        if any((for_run, state, identity, since, older_than, limit, data, key)):
             raise typer.BadParameter("--check takes only a workflow or an export file; remove the other options")
         check_runs(address, name, as_json=as_json)
     is_run = "/" in name
@@ -113,10 +123,9 @@ def workflows(
         raise typer.BadParameter(f"{for_run[0]} needs the id of a run; `dbgrains workflows WORKFLOW` lists them")
     if retry and state in ("failed", "declined"):
         command = "retry_failed"
-    if (identity or older_than or (state and command != "retry_failed")) and (is_run or not name):
-        raise typer.BadParameter(
-            "--state, --identity and --older-than need a workflow; `dbgrains workflows` lists them"
-        )
+    has_filter = bool(identity or older_than or since is not None or (state and command != "retry_failed"))
+    if has_filter and is_run:
+        raise typer.BadParameter("--state, --identity, --since and --older-than need a workflow, not the id of a run")
     if (data or key) and not signal:
         raise typer.BadParameter("--data and --key need --signal NAME")
 
@@ -124,7 +133,7 @@ def workflows(
     if command and is_run:
         work = partial(_change, run_id=name, command=command)
     elif command:
-        selection = _selection(name, state, identity, older_than, command)
+        selection = _selection(name, state, identity, since, older_than, command)
         select = partial(selection.rows, limit=limit or sys.maxsize)
         confirmed = None
         if not yes:
@@ -136,16 +145,21 @@ def workflows(
         work = partial(_signal, run_id=name, name=signal, value=_parse_data(data), key=key or None)
     elif is_run:
         work = partial(_show, run_id=name, with_values=values)
-    elif name:
+    elif name or has_filter:
         limit = PAGE_RUNS if limit is None else limit or sys.maxsize
-        work = partial(_list, workflow=name, selection=_selection(name, state, identity, older_than), limit=limit)
+        work = partial(_list, selection=_selection(name, state, identity, since, older_than), limit=limit)
     report = carry_out(lambda: _connected(address, work), as_json=as_json)
     _print(report, as_json=as_json)
     sys.exit(EXIT_PROBLEM_FOUND if report.has_problem else EXIT_GOOD)
 
 
 def _selection(
-    workflow: str, state: str | None, identity: str | None, age: str | None, command: Command | None = None
+    workflow: str,
+    state: str | None,
+    identity: str | None,
+    since: str | None,
+    older_than: str | None,
+    command: Command | None = None,
 ) -> Selection:
     if command and "" in (state, identity):  # such as an unset shell variable
         raise typer.BadParameter("--state or --identity is empty; to select all runs, omit it")
@@ -153,10 +167,18 @@ def _selection(
         states = DEFAULT_STATES[command] if command and not state else (state_named(state or ""),)
     except ConfigError as error:
         raise typer.BadParameter(str(error)) from None
-    searches = tuple(ListRuns(workflow, one, identity or None) for one in states)
-    # Repairing an outage must not charge the cards that were declined.
-    skips_declined = command == "retry_failed" and state == "failed"
-    return Selection(searches, None if age is None else time_before(age), skips_declined)
+    now = datetime.now(UTC)
+    return Selection(
+        workflow=workflow,
+        states=states,
+        identity=identity or None,
+        started_before=None if older_than is None else parse_past_time("--older-than", older_than, now),
+        since=None if since is None else parse_past_time("--since", since, now),
+        latest_first=command is None or since is not None,
+        # Repairing an outage must not charge the cards that were declined.
+        skips_declined=command == "retry_failed" and state == "failed",
+        report_sorting=cache(partial(say, "Sorting the runs of an earlier release, once...", stderr=True)),
+    )
 
 
 def _parse_data(data: str) -> object:
@@ -200,17 +222,17 @@ async def _count(runs: RunInspector) -> _Report:
     return _Report(counts, [shown, *notes], has_problem=has_problem)
 
 
-async def _list(runs: RunInspector, *, workflow: str, selection: Selection, limit: int) -> _Report:
+async def _list(runs: RunInspector, *, selection: Selection, limit: int) -> _Report:
     found = await selection.rows(runs, limit + 1)
     rows = found[:limit]
     # A table would wrap the ids, which operators need to copy.
-    text: list[str | FittingTable] = [f"{counted(len(rows), 'run')} of {workflow}"]
+    text: list[str | FittingTable] = [f"{counted(len(rows), 'run')} of {selection.workflow or 'all workflows'}"]
     for row in rows:
-        text.append(f"{row.cause or row.state:<10} {_time(row.started_at):<19}  {row.id}")
+        text.append(f"{row.cause or row.state:<10} {_time(row.listed_at):<19}  {row.id}")
         if row.problem:
             text.append(f"{'':<10} {row.problem.splitlines()[0]}")
     if len(found) > limit:
-        text.append("There are more runs. Use --state, --identity or --limit.")
+        text.append("There are more runs. Use --state, --since, --identity or --limit.")
     return _Report(rows, text, has_problem=any((row.cause or row.state) in ALARMS for row in rows))
 
 

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import sys
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
 from typing import Final
 
 import typer
@@ -30,8 +28,6 @@ CHANGES_MAX: Final = 20
 
 PROGRESS_RUNS: Final = 50 * CHANGES_MAX
 
-_UNITS: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
-
 
 @dataclass(slots=True)
 class Repair:
@@ -48,13 +44,6 @@ class Repair:
         if self.untried:
             lines.append(f"Stopped before the last {len(self.untried):,}. Fix the error above, and repeat the command.")
         return lines
-
-
-def time_before(age: str) -> datetime:
-    """Parse --older-than."""
-    if (match := re.fullmatch(r"([0-9]{1,5})([smhd])", age)) is None:
-        raise typer.BadParameter(f"--older-than is {age!r:.80}; expected an age such as 90s, 15m, 12h or 30d")
-    return datetime.now(UTC) - timedelta(**{_UNITS[match[2]]: int(match[1])})
 
 
 def confirm(action: str, *, as_json: bool) -> None:

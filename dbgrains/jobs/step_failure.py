@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from types import MemberDescriptorType
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 import msgspec
 from msgspec.msgpack import Ext
@@ -243,7 +243,8 @@ class _Copier:
     def _printable_copy(self, cls: type[E], failure: _Failure) -> E:
         error = self._copy(cls, failure)
         if not _is_printable(error, failure):
-            error = self._copy(_subclass_with(_Printable if failure.details is None else _Verbatim, cls), failure)
+            mixin = _Printable if failure.details is None else _Verbatim
+            error = self._copy(_subclass_with(mixin, cast("type", cls)), failure)
             vars(error)["_recorded_text"] = failure.text
         try:
             getattr(error, "__notes__", None)  # as `traceback` does

@@ -31,9 +31,13 @@ class DirectWrite:
         self._session = session
         self._changes: Changes | None = None
 
-    def assign(self, state: SavedValue[V], value: V) -> None:
+    def assign(self, state: SavedValue[V], value: V, *, index_key: bytes | None = None) -> None:
+        """`index_key` replaces the encoded value in the state's index."""
         memory = state._memory
-        self._add(memory.changes(memory.new_save(value), memory.encode(value)))
+        encoded = memory.encode(value)
+        if index_key is not None:
+            encoded = encoded._replace(index_key=index_key)
+        self._add(memory.changes(memory.new_save(value), encoded))
 
     def put(self, state: SavedMap[K, V], entries: Mapping[K, V]) -> None:
         """Replace whole entries, including fields that only a newer release has."""

@@ -15,6 +15,7 @@ from dbgrains.grains.reference import contract_of
 from dbgrains.grains.search import Search
 from dbgrains.interfaces.state_index import END_OF_VALUE, INDEX_LABEL, FindGrains, FoundGrains
 from dbgrains.model.identity import check_name
+from dbgrains.workflows.id_order import find_in_id_order
 from dbgrains.workflows.method import Workflow
 from dbgrains.workflows.names import RunName
 from dbgrains.workflows.records import Cause, RunState
@@ -96,16 +97,20 @@ def find_runs(
     identity: str | None = None,
     result: ResultCodec | None = None,
     via: str = "",
+    descending: bool = False,
 ) -> Search[WorkflowRun[Any]]:
-    """The runs of a workflow, ordered by state, cause and id. None is activated.
+    """The runs of a workflow, ordered by state and cause, and then by id, or latest first if there are many.
 
-    Without `result`, results are plain data. `via` is another workflow, whose host then runs the search.
+    None is activated. Without `result`, results are plain data. `via` is another workflow, whose host then runs the
+    search.
     """
     decode = result_decoder(result or TypedValue(workflow, Any))
+    whole = replace(query_for(workflow, "", identity), descending=descending)
+    find = partial(_find_within, cluster, via or workflow, _queries_for(workflow, state, identity))
     return Search(
-        query_for(workflow, "", identity),
+        whole,
         None,
-        partial(_find_within, cluster, via or workflow, _queries_for(workflow, state, identity)),
+        partial(find_in_id_order, find, whole) if identity is None else find,
         lambda found: WorkflowRun(cluster, RunName(workflow, found), decode),
     )
 
@@ -129,9 +134,9 @@ def _queries_for(workflow: str, state: Filter | None, identity: str | None = Non
 async def _find_within(cluster: CoreCluster, via: str, parts: list[FindGrains], query: FindGrains) -> FoundGrains:
     """Run `query` on only these parts of its range, which are in ascending order."""
     found = [
-        await cluster._find_entries(replace(query, kind=via, first=max(query.first, part.first), until=part.until))
-        for part in parts
-        if query.first < part.until
+        await cluster._find_entries(replace(query, kind=via, first=first, until=until))
+        for part in (reversed(parts) if query.descending else parts)
+        if (first := max(query.first, part.first)) < (until := min(query.until, part.until))
     ]
     return FoundGrains(
         [entry for one in found for entry in one.entries][: query.count], sum(one.total for one in found)

@@ -109,8 +109,10 @@ export function workflowsPage(view) {
 }
 
 function runList({ workflow, state, page }) {
+  const title = h("h2", {}, `Runs of ${workflow}${state ? `: ${state}` : ""}`);
+  if (page.is_sorting) return [title, h("p", { class: "quiet" }, "Sorting the runs of an earlier release, once…")];
   return [
-    h("h2", {}, `Runs of ${workflow}${state ? `: ${state}` : ""}`),
+    title,
     page.runs.length
       ? table(
           [

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import TYPE_CHECKING, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Final, Literal, TypeAlias, get_args
 
 import msgspec
 
-from dbgrains.workflows.records import RunState
+from dbgrains.workflows.records import EndState, RunState
 from dbgrains.workflows.search import Counts, Filter
 
 if TYPE_CHECKING:
@@ -46,6 +46,9 @@ class ListRuns(msgspec.Struct, frozen=True):
     after: str | None = None
     unhosted: str = ""
     """A workflow without a host, whose runs are listed instead."""
+    latest_first: bool = False
+    since: datetime | None = None
+    """With `latest_first`, the earliest `RunRow.listed_at`. A host of 0.5.0 ignores both."""
 
 
 class RunRow(msgspec.Struct, frozen=True):
@@ -56,10 +59,17 @@ class RunRow(msgspec.Struct, frozen=True):
     updated_at: datetime | None = None
     cause: str = ""
 
+    @property
+    def listed_at(self) -> datetime | None:
+        """See `Record.listed_us`."""
+        return self.updated_at if self.state in get_args(EndState) else self.started_at
+
 
 class RunPage(msgspec.Struct, frozen=True):
     runs: list[RunRow]
     next: str | None
+    is_sorting: bool = False
+    """True for an empty page while runs of an earlier release get their times. `next` repeats the request."""
 
 
 class ShowRun(msgspec.Struct, frozen=True):

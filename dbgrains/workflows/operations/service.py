@@ -6,13 +6,18 @@ import asyncio
 from typing import TYPE_CHECKING, Any
 
 from dbgrains.config import Action
-from dbgrains.errors import ClusterStateError, DbgrainsError, GrainError
+from dbgrains.errors import ClusterStateError, DbgrainsError, GrainError, StorageUnavailableError
+from dbgrains.grains.search import Page
+from dbgrains.interfaces.capabilities import capabilities_of
 from dbgrains.json_api.host_service import HOST_SERVICE, HostService
 from dbgrains.logger import get_logger
 from dbgrains.management.member.operator import NAME_LENGTH_MAX
-from dbgrains.reminders.schedule import from_us
+from dbgrains.reminders.schedule import from_us, to_us
 from dbgrains.reminders.slot import REMINDERS
+from dbgrains.state.store_selection import declared_state_store
+from dbgrains.util.full_database import is_database_full
 from dbgrains.workflows.history import read_history
+from dbgrains.workflows.latest import CURSOR_MARK, LatestRuns
 from dbgrains.workflows.operations.messages import (
     PAGE_RUNS,
     ChangeRun,
@@ -63,13 +68,31 @@ class RunService:
         return UnhostedCounts(await unhosted_workflows(self._cluster, request.kind))
 
     async def _list(self, request: ListRuns) -> RunPage:
-        workflow = request.unhosted or request.kind
-        search = find_runs(self._cluster, workflow, state=request.state, identity=request.identity, via=request.kind)
-        page = await search.page(min(request.count, PAGE_RUNS), after=request.after)
+        page = await self._find(request)
+        if page is None:
+            return RunPage([], request.after or CURSOR_MARK, is_sorting=True)
         if request.unhosted:
             return RunPage([RunRow(run.id, "unreadable", UNHOSTED) for run in page.items], page.next)
         rows = await asyncio.gather(*map(_read_row, page.items))
         return RunPage([row for row in rows if row is not None], page.next)
+
+    async def _find(self, request: ListRuns) -> Page[WorkflowRun[object]] | None:
+        """None while runs are being sorted."""
+        cluster, workflow, after = self._cluster, request.unhosted or request.kind, request.after or CURSOR_MARK
+        size = min(request.count, PAGE_RUNS)
+        can_sort = capabilities_of(declared_state_store(cluster)).reads_inactive_grains
+        if request.latest_first and can_sort and after.startswith(CURSOR_MARK):  # a host of 0.5.0 has other cursors
+            since_us = 0 if request.since is None else max(to_us(request.since), 0)
+            latest = LatestRuns(cluster, workflow, state=request.state, identity=request.identity, via=request.kind)
+            try:
+                if (page := await latest.page(size, after=after, since_us=since_us)) is None:
+                    return None
+                return Page([run_with_id(cluster, name.id, Any) for name in page.items], page.next)
+            except StorageUnavailableError as error:
+                if after != CURSOR_MARK or not is_database_full(error):  # operators need a list to free memory
+                    raise
+        search = find_runs(cluster, workflow, state=request.state, identity=request.identity, via=request.kind)
+        return await search.page(size, after=None if after == CURSOR_MARK else after)
 
     async def _show(self, request: ShowRun) -> Timeline:
         cluster, with_values = self._cluster, isinstance(request, ShowRunWithValues)

@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 import sys
+from datetime import UTC, datetime
 from subprocess import PIPE
 
 import pytest
@@ -48,6 +49,18 @@ async def test_signal_resumes_run_and_values_are_opt_in(cluster, cli):
     assert {row["type"] for row in hidden["rows"]} == {"call", "child", "wait", "signal", "step"}
     assert "secret" not in str(hidden) and "lovelace" not in str(hidden)
     assert 'done: "label for secret by lovelace"' in await cli("workflows", run.id, "--values")
+
+
+async def test_recent_failures_are_one_command(cluster, cli):
+    await run_in(cluster, "failed")
+    since = datetime.now(UTC).isoformat()
+    first, _, second = [await run_in(cluster, state) for state in ("failed", "waiting", "failed")]
+
+    rows = await cli("workflows", "--state", "failed", "--since", since, "--json")
+
+    assert [row["id"] for row in rows] == [second.id, first.id]
+    assert "3 runs of all workflows" in await cli("workflows", "--state", "failed", "--since", "1 hour")
+    assert "2 of 2" in await cli("workflows", "order.fulfil", "--since", since, "--delete", "--yes")
 
 
 async def test_blocked_run_is_found_and_removed(cluster, cli):

@@ -28,7 +28,7 @@ async def release() -> str:
 
 
 async def insurer(broken_in: str) -> str:
-    if dbgrains.__version__ == broken_in:
+    if dbgrains.__version__ in broken_in.split():
         raise ConnectionError("the insurer is down")
     return "insured"
 

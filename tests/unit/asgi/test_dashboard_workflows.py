@@ -54,7 +54,7 @@ async def test_edited_url_is_client_error(path):
     assert response.is_client_error, response.text
 
 
-async def test_runs_are_listed_in_pages():
+async def test_latest_runs_are_listed_first():
     async with Cluster("shop", kinds=[Order]) as cluster, browser(cluster) as api:
         for number in range(51):
             await cluster.grain(Order, str(number)).pack()
@@ -62,7 +62,7 @@ async def test_runs_are_listed_in_pages():
         first = (await api.get("workflows?name=order.pack/done")).json()["page"]
         second = (await api.get(f"workflows?name=order.pack/done/{first['next']}")).json()["page"]
 
-    assert len({run["id"] for run in first["runs"] + second["runs"]}) == 51
+    assert [int(run["id"].split("/")[1]) for run in first["runs"] + second["runs"]] == list(range(50, -1, -1))
     assert (len(second["runs"]), second["next"]) == (1, None)
 
 
