@@ -14,7 +14,7 @@ from benchmarks.harness.report import Row
 SUBJECTS: Final = {
     "calls": ("local_request", "many_calls", "remote_request", "transports", "remote_peers", "typed_calls", "overload"),
     "http": ("gateway", "durable_http", "steady_state"),
-    "workflows": ("workflows", "long_workflows", "backlog", "heavy_steps"),
+    "workflows": ("workflows", "long_workflows", "backlog", "heavy_steps", "cluster_limit"),
     "jobs": ("reminders", "outbox", "cheap_jobs"),
     "state": ("states", "scaling", "find", "storage"),
     "topics": ("pubsub", "many_subscribers", "large_topic"),

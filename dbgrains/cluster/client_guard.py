@@ -27,7 +27,7 @@ from dbgrains.grains.method import CallMessage
 from dbgrains.interfaces.state_index import FindGrains
 from dbgrains.logger import get_logger
 from dbgrains.messaging.relay import NAMESPACE as RELAY
-from dbgrains.model.identity import ClusterIdentity, encoded, from_key_form
+from dbgrains.model.identity import LIMIT_KIND, ClusterIdentity, encoded, from_key_form
 from dbgrains.model.reach import Call, Read
 from dbgrains.remote.serializer import GRAIN, EncodedMessage, split_wire_type
 
@@ -213,7 +213,9 @@ class ClientGuard:
         )
 
     def _require_caller(self, kind: str) -> None:
-        if not self._is_caller(kind):
+        if kind == LIMIT_KIND:
+            self._require(Action.JOIN)
+        elif not self._is_caller(kind):
             self._require(Action.CALL, kind)
 
     def _require(self, action: Action, what: str = "") -> None:

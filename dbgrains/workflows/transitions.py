@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from dbgrains.reminders.schedule import SECOND_US
 from dbgrains.util.visible_text import escape_surrogates
-from dbgrains.workflows.records import Record
+from dbgrains.workflows.records import Record, Ticket
 
 LOSSES_MAX: Final = 4
 PAUSE_US: Final = 60 * SECOND_US
@@ -49,6 +49,16 @@ def waiting(record: Record) -> Record:
 
 def blocked(record: Record, problem: str, deployment: str) -> Record:
     return replace(record, problem=escape_surrogates(problem), blocked_in=deployment, losses=0)
+
+
+def granted(record: Record, ticket: Ticket) -> Record:
+    tickets = (replace(one, is_granted=True) if one.id == ticket.id else one for one in record.tickets)
+    return replace(record, tickets=tuple(tickets))
+
+
+def without_queued_tickets(record: Record) -> Record:
+    """A run that cannot advance leaves the queues of limits, or it would take their slots. It regains its positions."""
+    return replace(record, tickets=tuple(ticket for ticket in record.tickets if ticket.is_granted))
 
 
 def unblocked(record: Record) -> Record:

@@ -56,8 +56,9 @@ from dbgrains.remote.remote import SpawnRequest
 from dbgrains.remote.serializer import split_wire_type
 from dbgrains.state.search.find import AddToIndexes, FindTyped
 from dbgrains.wire import gossip_pb2, lookup_pb2
+from dbgrains.workflows.cluster_limit.grain import LimitGrain
 from dbgrains.workflows.operations import messages as runs
-from dbgrains.workflows.records import ChildEnded, Signal, StartRequest, Watcher
+from dbgrains.workflows.records import ChildEnded, Signal, StartRequest, Ticket, Watcher
 from dbgrains.workflows.run_grain import run_class
 from tests.support.secured_shop import POLICY, ROLES, Cart, Order, SecuredShop, Treasury, secured_shop
 from tests.support.waiting import until
@@ -117,6 +118,7 @@ def requests(member: Cluster, client: Cluster, actor: PID) -> Iterator[Row]:
 
     # the runs of workflows
     start, watcher = StartRequest(b"\x90", (), b""), Watcher("order.refund/17/key", "token")
+    ticket = Ticket("carrier", "id", "signal", 0, 1, None)
     with_parent, with_watcher = (
         msgspec.structs.replace(start, **one) for one in ({"parent": watcher.run_id}, {"watcher": watcher})
     )
@@ -133,10 +135,18 @@ def requests(member: Cluster, client: Cluster, actor: PID) -> Iterator[Row]:
         *((command, (), FULFIL | OPERATORS) for command in ("cancel", "terminate", "retry", "retry_failed", "delete")),
         ("watch", (watcher,), MEMBERS),
         ("unwatch", (watcher,), MEMBERS),
+        ("grant", (ticket,), MEMBERS),
         ("child_ended", (ChildEnded(watcher.run_id, "token", "done"),), MEMBERS),
         *((method, (), MEMBERS) for method in ("advance", "resume_if_fixed", "resume_if_interrupted")),
     ):
         yield Row(run, RUN[method].call(arguments), allowed)
+    for method, arguments in (
+        ("request", (watcher.run_id, ticket)),
+        *((method, (ticket,)) for method in ("confirm", "release")),
+        ("wake", ()),
+        ("audit", ("",)),
+    ):
+        yield Row("@place/dbgrains.limit/carrier", LimitGrain.contract().methods[method].call(arguments), MEMBERS)
     yield Row("@place/order.fulfil/19%2Fkey", RUN["start"].call((with_parent,)), MEMBERS)
     yield Row("@place/order.fulfil/20%2Fkey", RUN["start"].call((with_watcher,)), MEMBERS)
 
@@ -148,6 +158,7 @@ def requests(member: Cluster, client: Cluster, actor: PID) -> Iterator[Row]:
         (CallWithJson("order", "17", "fulfil", b"{}", 5), FULFIL),
         (CallWithJson("order", "17", "refund", b"{}", 5), ORDER),
         (CallWithJson("order.fulfil", "17/key", "advance", b"{}", 5), MEMBERS),
+        (CallWithJson("dbgrains.limit", "carrier", "wake", b"{}", 5), MEMBERS),
         (FindGrains("cart", "total", "", index.beginning, index.end), CART),
         (FindGrains("cart", "total", "", b"", index.end), MEMBERS),
         (FindGrains("order.fulfil", "run_state", "", states.beginning, states.end), FULFIL | VIEWERS),

@@ -71,3 +71,44 @@ async def test_timers_and_results_are_imported(tmp_path, postgres_url):
         await cluster.reminders.pass_time(timedelta(days=3))
 
         assert (await ended.result(), await due.result(), (await later.status()).state) == (0, 2, "waiting")
+
+
+class Dock(Grain):
+    @workflow
+    async def unload(self) -> None:
+        async with workflow.limit("crane", concurrency=1, per_second=50):
+            await workflow.wait("done")
+
+
+@pytest.mark.thorough
+async def test_limit_is_imported_and_then_deleted(tmp_path, postgres_url):
+    async def is_stored(place):
+        await exported(place, tmp_path / "rest.jsonl", "docks")
+        try:
+            return '"dbgrains.limit"' in (tmp_path / "rest.jsonl").read_text()
+        finally:
+            (tmp_path / "rest.jsonl").unlink()
+
+    async with EmbeddedRedis(skip_quarantine=True) as redis:
+        async with Cluster("docks", kinds=[Dock], redis=redis.url) as cluster:
+            holder = await cluster.grain(Dock, "1").unload.start()
+            await until(lambda: has_entered(holder))
+            ids = holder.id, (await cluster.grain(Dock, "1").unload.start()).id
+        assert await is_stored(redis_place("docks", redis.url))
+        await exported(redis_place("docks", redis.url), tmp_path / "runs.jsonl", "docks")
+    await imported(postgres_place("docks", postgres_url), tmp_path / "runs.jsonl")
+
+    async with in_postgres("docks", postgres_url, Dock) as cluster:
+        holder, waiter = map(cluster.workflow, ids)
+        await waiter.signal("done")
+        await cluster.pass_time(timedelta(minutes=5))
+        assert not await has_entered(waiter)
+        await holder.signal("done")
+        await waiter.result()
+        await cluster.pass_time(timedelta(seconds=5))
+
+    assert not await is_stored(postgres_place("docks", postgres_url))
+
+
+async def has_entered(run):
+    return "waits for the limit" not in (await run.status()).problem

@@ -3,7 +3,6 @@
 import asyncio
 import os
 from concurrent.futures.process import BrokenProcessPool
-from itertools import pairwise
 
 import pytest
 
@@ -40,9 +39,6 @@ class RecipeHarness:
         await self.call(run.cancel())
         with pytest.raises(GrainError, match="cancelled"):
             await self.call(run.result())
-
-    def most_concurrent(self):
-        return max(sum(0 <= at - other < 5 for other in self.start_times) for at in self.start_times)
 
 
 @pytest.fixture(scope="module")
@@ -113,40 +109,6 @@ def test_progress_stops_after_cancellation(recipes, simulate):
         assert await harness.call(backup.progress()) == 25
 
     simulate(recipes.Backup, scenario)
-
-
-def test_queue_limits_apply_across_members(recipes, simulate):
-    async def scenario(harness, crawler):
-        await harness.sim.add_member("two")
-        for url in ["missing"] * 3 + URLS[:6]:
-            await harness.call(crawler.add(url))
-        await harness.sim.until(lambda: harness.finished == URLS[:6], timeout_s=60)
-
-        assert harness.most_concurrent() == 3
-        assert min(later - earlier for earlier, later in pairwise(harness.start_times)) > 0.3  # latencies vary
-
-    simulate(recipes.Crawler, scenario)
-
-
-@pytest.mark.parametrize("fault", ["crash", "cancel"])
-def test_queue_neither_loses_nor_gains_slot(recipes, simulate, fault):
-    async def cancel_all(cluster):
-        return [await run.cancel() async for run in cluster.runs(recipes.Crawler.crawl)]
-
-    async def scenario(harness, crawler):
-        for url in URLS[:9]:
-            await harness.call(crawler.add(url))
-        await harness.sim.sleep(3)
-        if fault == "crash":
-            await harness.crash()
-        else:
-            assert await harness.call(cancel_all(harness.cluster)) == [True] * 3
-        harness.start_times.clear()
-        await harness.sim.until(lambda: sorted(harness.finished) == URLS[:9], timeout_s=300)
-
-        assert harness.most_concurrent() == 3
-
-    simulate(recipes.Crawler, scenario)
 
 
 @pytest.mark.thorough

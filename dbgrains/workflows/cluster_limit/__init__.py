@@ -1,0 +1,10 @@
+"""`workflow.limit`: one limit on concurrency and rate for the whole cluster. A member's own are in `workflows/limits`.
+
+1. The method reaches a `block`, which opens one of its `claims`, and waits for a signal.
+2. The run's next write stores a `Ticket` for the claim in its record, and a job that queues it in the limit's `grain`.
+3. Once `usage` allows it, that grain stores a job that calls the run's `grant`, which sends the signal.
+4. Any write that removes the ticket from the record also stores a job that releases it. So a release needs none of the
+   run's code, and the journal has only the wait and its signal.
+
+Jobs may be late or out of order, so the run's record decides: a grant for a ticket that it lacks is released.
+"""

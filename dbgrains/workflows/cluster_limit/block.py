@@ -1,0 +1,93 @@
+"""LimitBlock: the context manager that `workflow.limit` returns. It runs in the method, and does no I/O."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from dbgrains.config import check_count, check_positive
+from dbgrains.errors import ConfigError
+from dbgrains.model.identity import check_name
+from dbgrains.workflows.cluster_limit.claims import ENCLOSING, SIGNAL_PREFIX, Claim
+from dbgrains.workflows.execution import Execution
+from dbgrains.workflows.run import NAME_BYTES_MAX
+from dbgrains.workflows.task import current_task
+
+NUMBER_MAX: Final = 1_000_000
+PER_SECOND_MIN: Final = 1 / (366 * 86_400)
+
+
+class LimitBlock:
+    """Like a semaphore, one instance may be entered repeatedly, and by several tasks of its run."""
+
+    def __init__(self, execution: Execution, name: str, concurrency: int | None, per_second: float | None) -> None:
+        self._execution, self._name, self._concurrency, self._per_second = execution, name, concurrency, per_second
+        self._entered: list[Claim] = []
+
+    async def __aenter__(self) -> None:
+        execution = self._execution
+        enclosing = execution.claims.still_open(ENCLOSING.get())
+        try:
+            self._check(enclosing)
+        except (ConfigError, TypeError, ValueError) as error:
+            await execution.block(str(error))
+        claim = Claim(
+            limit=self._name,
+            concurrency=self._concurrency,
+            per_second=self._per_second,
+            signal=f"{SIGNAL_PREFIX}{self._name} {execution.unique(f'limit {self._name}')[:12]}",
+            since_us=execution.loop.now_us,
+            enclosing=enclosing,
+        )
+        execution.claims.open[claim.signal] = claim
+        try:
+            await self._wait_for_grant(claim)
+        except BaseException:
+            self._close(claim)
+            raise
+        claim.has_entered = True
+        self._entered.append(claim)
+        ENCLOSING.set((*enclosing, claim))
+
+    async def __aexit__(self, *_: object) -> None:
+        own = (claim for claim in reversed(ENCLOSING.get()) if claim in self._entered)
+        claim = next(own, self._entered[0])  # an exit stack may be closed by another task
+        self._entered.remove(claim)
+        self._close(claim)
+
+    def _check(self, enclosing: tuple[Claim, ...]) -> None:
+        what = f"workflow.limit {check_name('workflow.limit: name', self._name, NAME_BYTES_MAX)!r}"
+        if self._concurrency is None and self._per_second is None:
+            raise ConfigError(f"{what} limits nothing. Pass `concurrency`, `per_second` or both")
+        if self._concurrency is not None:
+            check_count(f"{what}: concurrency", self._concurrency, maximum=NUMBER_MAX)
+        if self._per_second is not None:
+            per_second = check_positive(f"{what}: per_second", self._per_second, maximum=NUMBER_MAX)
+            if per_second < PER_SECOND_MIN:
+                raise ConfigError(f"{what}: per_second: got {per_second!r}; expected at least one run per year")
+        if any(outer.limit == self._name and outer.concurrency for outer in enclosing):
+            raise ConfigError(
+                f"{what} is nested in itself, which deadlocks once the outer blocks have all slots. Remove one of the "
+                "two, or give it another name"
+            )
+
+    async def _wait_for_grant(self, claim: Claim) -> None:
+        """In a cleanup, the wait is shielded as a step is. Otherwise a cancellation would skip the whole block."""
+        execution, task = self._execution, current_task()
+        cancelling_before, is_cancelled = task.cancelling(), False
+        with task.in_step() as shield:
+            while True:
+                try:
+                    received = await execution.next_signal(claim.signal)
+                    break
+                except asyncio.CancelledError:
+                    if execution.is_closed or not shield.holds():
+                        raise
+                    is_cancelled = True
+        execution.note_taken(received, "limit", task=None)
+        if is_cancelled:
+            task.repeat_cancellation(cancelling_before)
+
+    def _close(self, claim: Claim) -> None:
+        if not self._execution.is_closed:  # a run that leaves memory unwinds its blocks, but is still inside them
+            del self._execution.claims.open[claim.signal]

@@ -1,0 +1,78 @@
+"""The blocks of `workflow.limit` that a method is in or waits for, and the tickets that its run needs for them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Final
+
+from dbgrains.workflows.records import Ticket
+
+SIGNAL_PREFIX: Final = "dbgrains.limit "
+
+QUEUED_MAX: Final = 32
+"""The tickets that one run has in the queue of one limit. Those of further branches would bloat each of its writes."""
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class Claim:
+    """One use of a limit, from the start of its wait to the end of its block. Each replay opens it anew."""
+
+    limit: str
+    concurrency: int | None
+    per_second: float | None
+    signal: str
+    """Identifies the claim in its run."""
+    since_us: int
+    enclosing: tuple[Claim, ...]
+    has_entered: bool = False
+    """True once the method has received the signal."""
+    is_granted: bool = False
+    """True if the run has a granted ticket for it."""
+
+
+ENCLOSING: Final = ContextVar[tuple[Claim, ...]]("dbgrains_claims", default=())
+"""The claims that the current task, or its creator, has entered. Some may have been closed since."""
+
+
+class Claims:
+    """The open claims of an execution.
+
+    A claim can have entered without a granted ticket: `retry(failed=True)` resumes a run inside a block whose slot it
+    has returned. The claim then gets a new ticket, and the steps in its block wait until that is granted.
+    """
+
+    def __init__(self) -> None:
+        self.open: dict[str, Claim] = {}
+        """By their signals, oldest first."""
+
+    def still_open(self, claims: Iterable[Claim]) -> tuple[Claim, ...]:
+        return tuple(claim for claim in claims if claim.signal in self.open)
+
+    def are_granted(self, claims: Iterable[Claim]) -> bool:
+        return all(claim.is_granted for claim in self.still_open(claims))
+
+    def is_waiting_for(self, signal: str) -> bool:
+        return signal in self.open and not self.open[signal].has_entered
+
+    def is_late_grant(self, signal: str) -> bool:
+        """True for the signal of a wait that a timeout has just ended. Nothing would ever consume it."""
+        return signal.startswith(SIGNAL_PREFIX) and not self.is_waiting_for(signal)
+
+    def assign_tickets(self, stored: Iterable[Ticket], new_id: Callable[[], str]) -> tuple[Ticket, ...]:
+        """Return the tickets that the run needs now, and update each claim's `is_granted`."""
+        by_signal = {ticket.signal: ticket for ticket in stored}
+        tickets, queued = list[Ticket](), Counter[str]()
+        for claim in self.open.values():
+            ticket = by_signal.get(claim.signal)
+            # Nested limits are always taken from the outside in. Runs that took them in any order could deadlock.
+            if ticket is None and queued[claim.limit] < QUEUED_MAX and self.are_granted(claim.enclosing):
+                numbers = claim.concurrency, claim.per_second
+                ticket = Ticket(claim.limit, new_id(), claim.signal, claim.since_us, *numbers)
+            claim.is_granted = ticket is not None and ticket.is_granted
+            if ticket is not None:
+                tickets.append(ticket)
+                queued[claim.limit] += not ticket.is_granted
+        return tuple(tickets)

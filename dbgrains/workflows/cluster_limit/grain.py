@@ -1,0 +1,161 @@
+"""LimitGrain: the queue and the holders of one limit, whose name is its identity.
+
+Members of different releases call these methods, and stored jobs name them. Each may come twice, or out of order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from dbgrains.api.grain import Grain
+from dbgrains.grains.grain import idempotent, internal
+from dbgrains.model.identity import LIMIT_KIND, key_form
+from dbgrains.reminders.schedule import NEVER_US, SECOND_US, from_us
+from dbgrains.reminders.slot import REMINDERS
+from dbgrains.state.changes import Changes
+from dbgrains.state.map import StateMap
+from dbgrains.state.session import session_of
+from dbgrains.state.transaction import transaction
+from dbgrains.state.value import State
+from dbgrains.workflows.cluster_limit.usage import Usage
+from dbgrains.workflows.names import RunName
+from dbgrains.workflows.records import Ticket
+
+if TYPE_CHECKING:
+    from dbgrains.workflows.run_grain import RunGrain
+
+GRANTS_MAX: Final = 100
+"""The grants that one transaction sends."""
+
+AUDIT_MIN: Final = timedelta(minutes=1)
+AUDIT_MAX: Final = timedelta(days=1)
+AUDIT_PER_SLOT: Final = timedelta(seconds=0.1)
+
+
+class Request(NamedTuple):
+    run_id: str
+    ticket: Ticket
+
+
+class LimitGrain(Grain, kind=LIMIT_KIND):
+    usage = State(Usage, default=Usage())
+    waiting = StateMap(str, Request)
+    holders = StateMap(str, Request)
+    """Both are sorted by the keys of their tickets."""
+    wake_us = State(int, default=NEVER_US)
+    """The due time of the reminder that calls `wake`."""
+
+    def __init__(self, run_class: Callable[[str], type[RunGrain]]) -> None:
+        self._run_class = run_class
+
+    @internal
+    @transaction
+    async def request(self, run_id: str, ticket: Ticket) -> None:
+        if await self.holders.get(ticket.key) is None:
+            self.usage.value.adopt_numbers(ticket)
+            await self.waiting.put(ticket.key, Request(run_id, ticket))
+            if self.usage.value.has_slot_for(ticket):  # otherwise a release will advance the queue
+                await self._advance()
+
+    @internal
+    @idempotent
+    @transaction
+    async def confirm(self, ticket: Ticket) -> None:
+        """The ticket's run has entered its block."""
+        self.usage.value.confirm(ticket, self._now_us)
+        await self._advance()
+
+    @internal
+    @idempotent
+    @transaction
+    async def release(self, ticket: Ticket) -> None:
+        """Remove a ticket, whether it waits or was granted."""
+        if await self.holders.get(ticket.key) is None:
+            await self.waiting.remove(ticket.key)
+        else:
+            await self.holders.remove(ticket.key)
+            self.usage.value.release(ticket, self._now_us)
+        await self._advance()
+
+    @internal
+    @transaction
+    async def wake(self) -> None:
+        self.wake_us.value = NEVER_US
+        await self._advance()
+
+    @internal
+    @transaction
+    async def audit(self, first: str = "") -> None:
+        """Send each holder its grant again. A run that has ended without a release then returns its slot.
+
+        That happens if a member of 0.5.0 has terminated the run, or an operator has removed the run's data or its job.
+        """
+        sent = 0
+        async for key, holder in self.holders.items(first):
+            if sent == GRANTS_MAX:
+                await self.outbox.call(self.audit, key)
+                return
+            await self._send_grant(holder)
+            sent += 1
+        if self.usage.value.has_holders:
+            await self._schedule_audit()
+        else:
+            await self._advance()
+
+    async def _advance(self) -> None:
+        """Grant what the limit allows. Then schedule the next grant, or delete a limit that is no longer used."""
+        usage, now_us = self.usage.value, self._now_us
+        had_holders, granted_before_us = usage.has_holders, usage.granted_us
+        due_us = await self._grant_in_order(now_us)
+        if usage.has_holders and not had_holders:
+            await self._schedule_audit()
+        if due_us is None:
+            due_us = NEVER_US if usage.has_holders else usage.rate_expires_us
+            if due_us <= now_us:
+                await self.forget()
+                return
+        if is_sooner := due_us < self.wake_us.value:
+            self.wake_us.value = due_us
+            await self.reminders.set("wake", self.wake, at=from_us(due_us))
+        if is_sooner or usage.granted_us != granted_before_us:
+            self._wake_queue_after_commit()
+
+    async def _grant_in_order(self, now_us: int) -> int | None:
+        """Returns the time at which the next ticket may be granted, or None if the queue is empty."""
+        usage, sent = self.usage.value, 0
+        async for key, request in self.waiting.items():
+            due_us = max(usage.earliest_grant_us(request.ticket), now_us)
+            if due_us > now_us or sent == GRANTS_MAX:
+                return due_us
+            usage.grant(request.ticket, now_us)
+            await self.waiting.remove(key)
+            await self.holders.put(key, request)
+            await self._send_grant(request)
+            sent += 1
+        return None
+
+    async def _send_grant(self, request: Request) -> None:
+        name = RunName.parse(request.run_id)
+        run = self.context.cluster.grain(self._run_class(name.kind), name.identity)
+        await self.outbox.call(run.grant, request.ticket)
+
+    async def _schedule_audit(self) -> None:
+        """Audits are rarer if there are many holders, or if they stay for long."""
+        usage = self.usage.value
+        unchanged_for = timedelta(seconds=(self._now_us - usage.granted_us) / SECOND_US)
+        delay = max(AUDIT_MIN, AUDIT_PER_SLOT * usage.slots_taken, unchanged_for)
+        await self.reminders.set("audit", self.audit, after=min(delay, AUDIT_MAX))
+
+    def _wake_queue_after_commit(self) -> None:
+        """Otherwise each slot would stay unused until the queue of this grain's jobs polls the database."""
+        reminders, session = REMINDERS.for_system(self.context.system), session_of(self)
+        assert session is not None
+        assert session.block is not None
+        session.block.add(Changes(saved=partial(reminders.wake_queue_of, key_form(LIMIT_KIND, self.context.identity))))
+
+    @property
+    def _now_us(self) -> int:
+        return REMINDERS.for_system(self.context.system).store.now_us

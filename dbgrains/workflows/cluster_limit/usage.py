@@ -1,0 +1,93 @@
+"""Usage: decides when a limit may grant its next ticket. Timestamps are on the database's clock.
+
+Spacing the grants does not suffice for a rate: those that an outage has delayed would all arrive together. So a rate of
+five also allows only five grants that are unconfirmed, or were confirmed in the last second. A run confirms after it
+has entered, so no second has more than five entries, however late the grants arrive.
+"""
+
+from __future__ import annotations
+
+from math import ceil
+from typing import Final
+
+import msgspec
+
+from dbgrains.reminders.schedule import NEVER_US, SECOND_US
+from dbgrains.workflows.records import Ticket
+
+CATCH_UP_US: Final = SECOND_US // 10
+"""A grant that is late by up to this time does not delay later ones. Otherwise latency would cap a high rate."""
+
+
+class Usage(msgspec.Struct, omit_defaults=True):
+    """Stored by a limit. Later releases must read it: only add fields with defaults."""
+
+    concurrency: int = 1
+    per_second: float = 1.0
+    """The latest numbers that a request has passed. Each applies to the tickets that have such a number."""
+    slots_taken: int = 0
+    granted_us: int = 0
+    """The time of the latest grant."""
+    paced_us: int = 0
+    """The time for which the latest grant under the rate was planned."""
+    unconfirmed: set[str] = set()
+    """The keys of the tickets that were granted under the rate, and whose runs may yet enter."""
+    confirmed_us: list[int] = []
+    """The times of the recent confirmations, in order."""
+
+    def adopt_numbers(self, ticket: Ticket) -> None:
+        self.concurrency = ticket.concurrency or self.concurrency
+        self.per_second = ticket.per_second or self.per_second
+
+    def has_slot_for(self, ticket: Ticket) -> bool:
+        return not ticket.concurrency or self.slots_taken < self.concurrency
+
+    def earliest_grant_us(self, ticket: Ticket) -> int:
+        """`NEVER_US` if the ticket must wait for a release or a confirmation."""
+        if not self.has_slot_for(ticket):
+            return NEVER_US
+        if not ticket.per_second:
+            return 0
+        allowed = ceil(self.per_second) - len(self.unconfirmed)
+        if allowed <= 0:
+            return NEVER_US
+        window_end_us = self.confirmed_us[-allowed] + self._window_us if len(self.confirmed_us) >= allowed else 0
+        return max(window_end_us, self.paced_us + self._interval_us)
+
+    def grant(self, ticket: Ticket, now_us: int) -> None:
+        self.granted_us = now_us
+        if ticket.concurrency:
+            self.slots_taken += 1
+        if ticket.per_second:
+            self.unconfirmed.add(ticket.key)
+            self.paced_us = max(self.paced_us + self._interval_us, now_us - CATCH_UP_US, ticket.since_us)
+
+    def confirm(self, ticket: Ticket, now_us: int) -> None:
+        """Record that the ticket's run has entered by now, or never will."""
+        if ticket.key in self.unconfirmed:
+            self.unconfirmed.remove(ticket.key)
+            recent = (at_us for at_us in self.confirmed_us if at_us + self._window_us > now_us)
+            self.confirmed_us = sorted([*recent, now_us])
+
+    def release(self, ticket: Ticket, now_us: int) -> None:
+        self.confirm(ticket, now_us)
+        if ticket.concurrency:
+            self.slots_taken -= 1
+
+    @property
+    def has_holders(self) -> bool:
+        return bool(self.slots_taken or self.unconfirmed)
+
+    @property
+    def rate_expires_us(self) -> int:
+        """The time from which no earlier entry counts against the rate."""
+        return self.confirmed_us[-1] + self._window_us if self.confirmed_us else 0
+
+    @property
+    def _interval_us(self) -> int:
+        return ceil(SECOND_US / self.per_second)
+
+    @property
+    def _window_us(self) -> int:
+        """A second, or the time that a fractional rate needs for a whole number of entries."""
+        return ceil(SECOND_US * ceil(self.per_second) / self.per_second)

@@ -1,0 +1,45 @@
+"""A member whose workflow has a limit if its release has `workflow.limit`."""
+
+import asyncio
+import sys
+from contextlib import nullcontext
+
+from dbgrains import Cluster, ClusterConfig, Grain, State, run, transaction, workflow
+from dbgrains.testing.member_process import announce, parent_gone
+
+HAS_LIMIT = hasattr(workflow, "limit")
+
+
+class Dock(Grain):
+    inside = State(int, default=0)
+
+    @transaction
+    async def count(self, change: int) -> int:
+        self.inside.value += change
+        return self.inside.value
+
+    @workflow
+    async def unload(self) -> int:
+        """Returns the number of limited runs that were inside the block, or 0 for a run of the old code."""
+        is_limited = HAS_LIMIT and workflow.patched("crane")
+        async with workflow.limit("crane", concurrency=1) if is_limited else nullcontext():
+            inside = await self.count(1) if is_limited else 0
+            await workflow.step("lift", asyncio.sleep, 0.05)
+            await workflow.wait("done")
+            if is_limited:
+                await self.count(-1)
+        return inside
+
+
+def harbor(url, *, client=False):
+    config = ClusterConfig(request_timeout_s=60)
+    return Cluster("harbor", kinds=[] if client else [Dock], config=config, client=client, redis=url)
+
+
+async def serve(_):
+    announce()
+    await parent_gone()
+
+
+if __name__ == "__main__":
+    sys.exit(run(harbor(sys.argv[1]), until=serve))
