@@ -14,9 +14,9 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from importlib import import_module
 from operator import methodcaller
-from traceback import walk_stack
 from typing import Any, Final, TypeVar
 from weakref import WeakSet
 
@@ -28,22 +28,18 @@ SQLITE_WAIT_S: Final = 1.0
 _SQLITE_LOCK: Final = threading.Lock()
 """Makes calls take turns on SQLite, where concurrent writers fail with "database is locked"."""
 
-_DJANGOS_OWN_SQL: Final = frozenset(
-    {
-        "execute_sql",  # the ORM
-        "connect",  # includes the receivers of `connection_created`, which run for every connection
-        "savepoint",
-        "savepoint_commit",
-        "savepoint_rollback",
-        "_start_transaction_under_autocommit",
-    }
-)
-"""The functions in `django.db` whose statements leave nothing behind that a new connection would lack."""
+_IN_MEMORY: Final[dict[tuple[str, str], Any]] = {}
+"""By alias and name. A SQLite database in memory lives in its connection, so all turns share that."""
 
-_CHANGES_SETTING: Final = re.compile(
-    r"set_config|(^|[;'\"]|\*/)\s*(SET|USE)\s+(?!LOCAL\b)", re.IGNORECASE | re.MULTILINE
+_LEAVES_STATE: Final = re.compile(
+    r"""
+    (\A|;) (?! [\s(]* (SELECT|INSERT|UPDATE|DELETE|WITH|SAVEPOINT|RELEASE|ROLLBACK|\Z) )  # such as SET or LISTEN
+    | (\A|;) \s* SELECT \s+ (\*\s+FROM\s+)? [\w."]+ \( (?! .* \bFROM\b )  # a function that is called for its effect
+    | \bset_\w+\( | advisory_lock | get_lock | \bINTO \s+ (TEMP|TEMPORARY)\b
+    """,
+    re.IGNORECASE | re.DOTALL | re.VERBOSE,
 )
-"""Finds a statement such as `SET search_path`. A false match only costs a reconnect."""
+"""Finds SQL after which a new connection would differ. After a false match, a turn only keeps its connection longer."""
 
 T = TypeVar("T")
 
@@ -59,44 +55,28 @@ def run_and_close(step: Callable[[], T]) -> T:
 
 
 class TurnConnections:
-    """Django's connections in the current thread, which one turn after another uses."""
+    """Django's connections in the current thread, which one turn after another uses.
+
+    Each turn gets new `DatabaseWrapper` objects, because libraries store the tenant in them. If `CONN_MAX_AGE` allows
+    it, a new wrapper takes over the driver's connection of an old one, as if it came from a pool.
+    """
 
     def __init__(self) -> None:
         self._is_in_turn = False
-        self._has_run_raw_sql = False
-        """If so, a connection may have a lock, a temporary table or other state that the turn relies on."""
-        self._has_changed_setting = False
+        self._has_state = False
+        """True if the turn may rely on a setting, a lock or a temporary table of its connections."""
         self._cursors = WeakSet[Any]()
         """The cursors that are still referenced, as by `aiterator()`."""
         self._uses_sqlite = False
         self._connections: list[Any] = []
-        handler = import_module("django.db").connections
-        with suppress(Exception):  # a query reports invalid settings
-            for alias in handler:
-                with suppress(Exception):  # an unused database may lack its driver
-                    self._adopt(handler[alias])
-
-    def _adopt(self, connection: Any) -> None:
-        self._connections.append(connection)
-        connection.execute_wrappers.append(self._observe)
-        self._uses_sqlite |= connection.alias == "default" and connection.vendor == "sqlite"
-        settings = connection.settings_dict
-        if connection.vendor == "postgresql" and settings["OPTIONS"].get("pool"):
-            # Steps and requests can empty Django's pool, and a turn that holds its last connection would deadlock with
-            # its own nested call. The threads are a pool already, so they keep connections of their own.
-            options = {name: value for name, value in settings["OPTIONS"].items() if name != "pool"}
-            connection.settings_dict = settings | {"OPTIONS": options, "CONN_MAX_AGE": None}
-
-    def _observe(self, execute: Callable[..., T], sql: object, values: object, many: bool, context: Any) -> T:
-        self._cursors.add(context["cursor"])
-        if not _is_called_by_django():
-            self._has_run_raw_sql = True
-            self._has_changed_setting |= _CHANGES_SETTING.search(str(sql)) is not None
-        return execute(sql, values, many, context)
+        self._spares: dict[str, Any] = {}
+        """The wrappers of earlier turns whose connections are open and reset, by alias."""
 
     def run(self, function: Callable[[], T]) -> T:
-        _clean_up(_close_if_broken if self._is_in_turn else methodcaller("close_if_unusable_or_obsolete"))
-        self._is_in_turn = True
+        if self._is_in_turn:
+            _clean_up(_close_if_broken)
+        else:
+            self._begin_turn()
         is_locked = self._uses_sqlite and _SQLITE_LOCK.acquire(timeout=SQLITE_WAIT_S)
         try:
             return function()
@@ -107,26 +87,101 @@ class TurnConnections:
     def can_reconnect(self) -> bool:
         opened = [connection for connection in self._connections if connection.connection is not None]
         is_in_transaction = any(connection.in_atomic_block or not connection.autocommit for connection in opened)
-        return not opened or not (self._has_run_raw_sql or self._cursors or is_in_transaction)
+        return not opened or not (self._has_state or self._cursors or is_in_transaction)
 
     def close(self) -> None:
-        _clean_up(methodcaller("close"))
-        self._has_run_raw_sql = self._has_changed_setting = False
+        for connection in (*self._connections, *self._spares.values()):
+            _close(connection)
+        self._spares.clear()
+        self._has_state = False
 
     def end_session(self) -> None:
-        """Apply Django's rules for the end of a request, but never pass a changed setting on to the next turn."""
-        _clean_up(methodcaller("close" if self._has_changed_setting else "close_if_unusable_or_obsolete"))
-        self._is_in_turn = self._has_run_raw_sql = self._has_changed_setting = False
-        self._cursors.clear()
+        """Apply Django's rules for the end of a request, but never pass a setting on to the next turn."""
         for connection in self._connections:
-            connection.queries_log.clear()  # filled if `DEBUG` is set
+            if self._try_reset(connection):
+                self._spares[connection.alias] = connection
+            else:
+                _close(connection)
+        self._connections.clear()
+        self._cursors.clear()
+        self._is_in_turn = self._has_state = False
+
+    def _begin_turn(self) -> None:
+        self._is_in_turn = True
+        handler = import_module("django.db").connections
+        with suppress(Exception):  # a query reports invalid settings
+            for alias in handler:
+                with suppress(Exception):  # an unused database may lack its driver
+                    handler[alias] = self._adopt(handler.create_connection(alias))
+
+    def _adopt(self, connection: Any) -> Any:
+        """Prepare a new wrapper, and return the one that the turn should use."""
+        settings = connection.settings_dict
+        if connection.vendor == "sqlite":
+            self._uses_sqlite |= connection.alias == "default"
+            if connection.is_in_memory_db():
+                connection.inc_thread_sharing()
+                return _IN_MEMORY.setdefault((connection.alias, str(settings["NAME"])), connection)
+        if connection.vendor == "postgresql" and settings["OPTIONS"].get("pool"):
+            # Steps and requests can empty Django's pool, and a turn that holds its last connection would deadlock with
+            # its own nested call. The threads are a pool already, so they keep connections of their own.
+            options = {name: value for name, value in settings["OPTIONS"].items() if name != "pool"}
+            connection.settings_dict = settings | {"OPTIONS": options, "CONN_MAX_AGE": None}
+        connection.execute_wrappers.append(self._observe)
+        connection.connect = partial(self._run_setup, partial(self._connect, connection, connection.connect))
+        connection.cursor = partial(self._run_setup, connection.cursor)
+        self._connections.append(connection)
+        return connection
+
+    def _run_setup(self, set_up: Callable[..., T], *args: Any, **kwargs: Any) -> T:
+        """Ignore statements that would run again after a reconnect, such as django-tenants' `SET` for each cursor."""
+        had_state = self._has_state
+        try:
+            return set_up(*args, **kwargs)
+        finally:
+            self._has_state = had_state
+
+    def _connect(self, connection: Any, connect: Callable[[], None]) -> None:
+        """Django sets up a spare connection like a new one: its time zone, its role, and `connection_created`."""
+        spare = self._spares.pop(connection.alias, None)
+        if spare is not None:
+            spare.close_if_unusable_or_obsolete()
+            spare.close_if_health_check_failed()
+        if spare is None or spare.connection is None:
+            connect()
+        else:
+            connection.get_new_connection = lambda _: spare.connection
+            try:
+                connect()
+            finally:
+                del connection.get_new_connection
+            connection.close_at = spare.close_at
+            connection.isolation_level = getattr(spare, "isolation_level", None)  # set by `get_new_connection`
+
+    def _try_reset(self, connection: Any) -> bool:
+        """True if another turn can use the connection. A library's `SET` may have bypassed `_observe`."""
+        with suppress(Exception):  # the connection is broken, or in a transaction
+            connection.close_if_unusable_or_obsolete()
+            if connection.connection is None or connection.in_atomic_block:
+                return False
+            if connection.vendor != "postgresql":
+                return not self._has_state
+            with connection.connection.cursor() as cursor:
+                cursor.execute("DISCARD ALL")
+            return True
+        return False
+
+    def _observe(self, execute: Callable[..., T], sql: object, values: object, many: bool, context: Any) -> T:
+        self._cursors.add(context["cursor"])
+        self._has_state = self._has_state or _LEAVES_STATE.search(str(sql)) is not None
+        return execute(sql, values, many, context)
 
 
-def _is_called_by_django() -> bool:
-    return any(
-        frame.f_code.co_name in _DJANGOS_OWN_SQL and frame.f_globals.get("__name__", "").startswith("django.db.")
-        for frame, _ in walk_stack(sys._getframe())
-    )
+def _close(connection: Any) -> None:
+    try:
+        connection.close()
+    except Exception as error:  # noqa: BLE001  the thread must go on to its next turn
+        log.warning("failed to close a Django connection", error=repr(error))
 
 
 def _close_if_broken(connection: Any) -> None:

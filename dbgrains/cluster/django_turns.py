@@ -142,8 +142,7 @@ class _TurnExecutor(Executor):
             system.summary.warning(
                 "Django queries are waiting for a connection",
                 {},
-                help="long queries, or turns and tasks that have run raw SQL, hold all of them. Raise "
-                "postgres_connections, or await sync_to_async(connections.close_all)() before a long wait",
+                help="long queries or sync_to_async functions hold all of them. Raise postgres_connections",
             )
 
 

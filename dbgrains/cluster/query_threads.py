@@ -8,7 +8,8 @@ slot from blocking those that they wait for:
   later without a difference.
 * Each priority gets one slot even if all are taken. A nested call has a higher priority than its caller, so the deepest
   call of a chain can always run.
-* If the queue still does not move, turns may wait for each other in some other way. `relieve_stall` then adds slots.
+* A session that has had its slot for `HOLD_S` passes it on between two queries. If it cannot reconnect, it keeps its
+  connections and needs no slot from then on: the sessions that get one may wait for its locks.
 """
 
 from __future__ import annotations
@@ -29,14 +30,14 @@ IDLE_S: Final = 1.0
 YIELD_AFTER_S: Final = 0.02
 """A shorter gap between two queries is not worth a reconnect."""
 
-STALL_S: Final = 1.0
-"""If no slot was granted for this long, one is added, up to twice the configured number."""
+HOLD_S: Final = 1.0
+"""For how long a session may keep its slot while others wait. A running query is not interrupted."""
 
 BACKGROUND: Final = 0
 """The lowest priority."""
 
 THREADS_MAX: Final = 1000
-"""With this many threads, sessions no longer give up their slots, so new sessions wait for old ones to end."""
+"""With this many threads, sessions keep their slots for `HOLD_S`, so that few new threads start."""
 
 
 class Connections(Protocol):
@@ -63,6 +64,8 @@ class Session:
         self.calls: deque[tuple[Callable[[], object], Future[Any]]] = deque()
         """The running call, and those behind it. Each task has at most one here."""
         self.thread: _QueryThread | None = None
+        self.granted_at: float | None = None
+        """When the session got its slot. None while it may not query."""
         self.is_over = False
 
 
@@ -76,7 +79,7 @@ class QueryThreads:
         self.lock = threading.Lock()
         """Guards the fields below, and those of the sessions and threads."""
         self.holders: set[Session] = set()
-        """The sessions that have a slot."""
+        """The sessions that count toward the limit."""
         self._queues: dict[int, OrderedDict[Session, None]] = {}
         """The sessions that wait for a slot, by priority. No queue is empty."""
         self._unused: list[_QueryThread] = []
@@ -88,7 +91,7 @@ class QueryThreads:
         result: Future[Any] = Future()
         with self.lock:
             session.calls.append((function, result))
-            if session.thread is not None and session in self.holders:
+            if session.thread is not None and session.granted_at is not None:
                 session.thread.wakeup.notify()
             elif len(session.calls) == 1:
                 self._request_slot(session)
@@ -115,21 +118,25 @@ class QueryThreads:
                         self._set_priority(session, session.current_priority())
                     self._drop_if_cancelled(session)
                 self._grant_slots()
-            if not self._queues:
-                return None
-            stall_s = time.monotonic() - self._moved_at
-            if stall_s >= STALL_S and len(self.holders) < 2 * self.slots:
-                # If the holders wait for a session, it is probably one that came after them.
-                self._grant_slot(next(reversed(self._queues[max(self._queues)])))
-            return stall_s
+            return time.monotonic() - self._moved_at if self._queues else None
 
     # --- the remaining methods need the lock ------------------------------------------------------------------
 
     @property
     def wants_slot_back(self) -> bool:
-        return bool(self._queues) and self._thread_count - len(self._unused) < THREADS_MAX
+        return bool(self._queues)
+
+    @property
+    def has_many_threads(self) -> bool:
+        return self._thread_count - len(self._unused) >= THREADS_MAX
+
+    def exempt(self, session: Session) -> None:
+        """Pass the session's slot on, but let it continue to query."""
+        self.holders.discard(session)
+        self._grant_slots()
 
     def take_slot_back(self, session: Session) -> None:
+        session.granted_at = None
         self.holders.discard(session)
         if session.calls:
             self._request_slot(session)
@@ -181,7 +188,7 @@ class QueryThreads:
             self.retire(self._unused[0])  # it may have a persistent connection, and this session will open another
         self._dequeue(session)
         self.holders.add(session)
-        self._moved_at = time.monotonic()
+        session.granted_at = self._moved_at = time.monotonic()
         session.thread.wakeup.notify()
         return True
 
@@ -224,6 +231,7 @@ class _QueryThread(threading.Thread):
         self.wakeup = threading.Condition(pool.lock)
         self.session: Session | None = None
         self.is_retired = False
+        self._queried_at = 0.0
         self._served: Session | None = None
         """The session that has last used the connections, until they are cleaned up."""
 
@@ -246,20 +254,32 @@ class _QueryThread(threading.Thread):
                 if session is None:
                     if not self.wakeup.wait(IDLE_S) and self.session is None and not self.is_retired:
                         pool.retire(self)
-                elif session not in pool.holders:
+                elif session.granted_at is None:
                     self.wakeup.wait()
+                elif self._should_yield(session, session.granted_at, connections):
+                    if connections.can_reconnect():
+                        return partial(self._yield_slot, session, connections)
+                    pool.exempt(session)
                 elif session.calls:
                     self._served = session
                     return partial(self._run_call, session, connections)
-                elif not connections.can_reconnect():
-                    self.wakeup.wait()
-                elif not self.wakeup.wait(YIELD_AFTER_S) and not session.calls and pool.wants_slot_back:
-                    return partial(self._yield_slot, session, connections)
+                else:
+                    self.wakeup.wait(YIELD_AFTER_S if session in pool.holders else None)
         return None
+
+    def _should_yield(self, session: Session, granted_at: float, connections: Connections) -> bool:
+        if session not in self._pool.holders or not self._pool.wants_slot_back or self._queried_at < granted_at:
+            return False
+        now = time.monotonic()
+        is_idle = not session.calls and now - self._queried_at >= YIELD_AFTER_S
+        return now - granted_at >= HOLD_S or (
+            is_idle and connections.can_reconnect() and not self._pool.has_many_threads
+        )
 
     def _run_call(self, session: Session, connections: Connections) -> None:
         function, result = session.calls[0]
         run_into(partial(connections.run, function), result)
+        self._queried_at = time.monotonic()
         with self._pool.lock:
             session.calls.popleft()
             self._pool.release_if_done(session)

@@ -4,6 +4,7 @@ import asyncio
 import threading
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from unittest.mock import patch
 from uuid import uuid4
 
 from asgiref.sync import sync_to_async
@@ -45,6 +46,14 @@ def query(sql):
 
 
 aquery = sync_to_async(query)
+
+
+def swap_tenant(tenant):
+    """Like a tenant library, marks Django's wrapper and uses the driver's cursor. Returns what was set before."""
+    previous = getattr(connection, "tenant", "") + (query("SELECT current_setting('app.tenant', true)") or "")
+    connection.tenant = tenant
+    connection.connection.execute(f"SET app.tenant = {tenant}")
+    return previous
 
 
 def slow_query() -> None:
@@ -96,6 +105,20 @@ class Worker(Grain):
 
     async def sql(self, sql: str) -> int | str | None:
         return await aquery(sql)
+
+    async def sql_around_wait(self, first: str, second: str) -> int | str | None:
+        await aquery(first)
+        await gate.wait()
+        return await aquery(second)
+
+    async def swap_tenant(self, tenant: str) -> str:
+        return await sync_to_async(swap_tenant)(tenant)
+
+    async def poll(self) -> None:
+        await Invoice.objects.acount()
+        gate.arrived.append(None)
+        while not gate.opened.is_set():
+            await Invoice.objects.acount()
 
     async def count(self) -> int:
         return await Invoice.objects.acount()
@@ -233,7 +256,7 @@ class Turns(Case):
 
         for sql in ("SET app.tenant = north", "SELECT set_config('app.tenant', 'north', false)"):
             worker.sql(sql)
-            assert worker.sql("SELECT current_setting('app.tenant', true)") is None
+            assert worker.sql("SELECT current_setting('app.tenant', true)") in (None, "")
 
     def test_nested_calls_run_while_their_callers_hold_all_connections(self):
         counts = self.count_open_connections()
@@ -283,14 +306,54 @@ class Turns(Case):
 
         assert worker.finish_reading() == "north"
 
-    def test_limit_rises_while_turns_wait_for_a_queued_one(self):
+    def test_any_number_of_waiting_turns_can_have_run_raw_sql(self):
+        async def open_gate():
+            await self.wait_for_arrivals(40)
+            gate.opened.set()
+
+        counts = self.count_open_connections()
+        calls = [self.worker(n).sql_around_wait("SELECT count(*) FROM shop_invoice", "SELECT 1") for n in range(40)]
+
+        assert self.gather([*calls, open_gate()])[:-1] == [1] * 40
+        assert max(counts) <= 2 * SLOTS
+
+    def test_waiting_turns_keep_their_settings_and_do_not_block_others(self):
+        async def open_gate():
+            await self.wait_for_arrivals(len(statements))
+            gate.opened.set()
+
+        query("CREATE FUNCTION north.enter() RETURNS void AS 'SET search_path = north' LANGUAGE sql")
+        statements = ["SET search_path = north", "SELECT north.enter()", "SELECT 1; set search_path = north"] * 4
+        calls = [self.worker(n).sql_around_wait(sql, "SELECT name FROM customer") for n, sql in enumerate(statements)]
+
+        assert self.gather([*calls, open_gate()])[:-1] == ["north"] * len(statements)
+
+    def test_turns_that_never_pause_do_not_block_others(self):
         async def open_gate():
             await self.wait_for_arrivals(SLOTS + 1)
             gate.opened.set()
 
-        self.gather([*(self.worker(n).report() for n in range(SLOTS + 1)), open_gate()])
+        self.gather([*(self.worker(n).poll() for n in range(SLOTS + 1)), open_gate()])
 
         assert len(gate.arrived) == SLOTS + 1
+
+    def test_tenant_of_a_library_does_not_reach_later_turns(self):
+        connection.settings_dict["CONN_MAX_AGE"] = 60
+        worker = self.shop.grain(Worker, "one")
+
+        assert [worker.swap_tenant("north") for _ in range(10)] == [""] * 10
+
+    def test_reused_connection_is_set_up_like_a_new_one(self):
+        def receiver(**_):
+            query("SET statement_timeout = '7min'")
+
+        connection.settings_dict["CONN_MAX_AGE"] = 60
+        connection_created.connect(receiver, weak=False)
+        self.addCleanup(connection_created.disconnect, receiver)
+        worker = self.shop.grain(Worker, "one")
+
+        assert {worker.sql("SHOW statement_timeout") for _ in range(5)} == {"7min"}
+        assert {worker.sql("SHOW TIME ZONE") for _ in range(5)} == {"UTC"}
 
     def test_cancelled_query_does_not_block_the_next_turn(self):
         worker = self.shop.grain(Worker, "one")
@@ -328,3 +391,9 @@ class Sqlite(Case):
         self.shop.grain(Worker, "one").create()
 
         assert counts == [1]
+
+    def test_turns_share_a_database_in_memory(self):
+        self.enterContext(patch.dict(connection.settings_dict, NAME=":memory:"))  # as in a script
+        self.shop.grain(Worker, "one").sql("CREATE TABLE note AS SELECT 7")
+
+        assert self.gather(self.worker(n).sql("SELECT * FROM note") for n in range(20)) == [7] * 20
