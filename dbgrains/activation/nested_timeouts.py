@@ -9,13 +9,17 @@ turns of the method run at once. It cannot see the queue in which their calls wa
    for something else, and does not count.
 3. By Little's law, a new turn ends within a time `t` if the queue is shorter than the number of turns that have ended
    within the last `t`. Each turn that ends early raises that limit, so it grows exponentially once the load is gone.
+4. An outage looks the same at first, and its callers would be served when it ends. So until a turn has succeeded again,
+   those over the limit only wait. Then they all start, and turns are shed only if the failures return.
 
 Nothing is measured until a turn fails after a nested timeout.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections import OrderedDict, deque
+from contextlib import suppress
 from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -65,6 +69,9 @@ class TurnLimit:
         self._missing_since = self._missed_at = now
         self._took_s = self._had_s = 0.0
         """The longest times that a whole series of misses has reached. Zero unless the method is overloaded."""
+        self.may_be_outage = True
+        self.waiting: dict[object, asyncio.Event] = {}
+        """The turns that wait for the end of a possible outage. Each waits no longer than its caller."""
 
     def try_reject(self, now: float, left_s: float) -> bool:
         """True if a turn with `left_s` until its deadline must not start."""
@@ -85,7 +92,32 @@ class TurnLimit:
         if self._had_s and len(self._queue) > self._longest:  # a growing queue will soon need the limit again
             self._longest, self.until = len(self._queue), now + HOLD_S
 
+    async def wait_for_start(self, turn: object, left_s: float) -> bool:
+        """True if the turn may start, and False if its time is up."""
+        may_start = self.waiting[turn] = asyncio.Event()
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(left_s):
+                    await may_start.wait()
+        finally:
+            self.waiting.pop(turn, None)
+        return may_start.is_set()
+
+    def _start_waiting(self, turn: object) -> None:
+        self._queue[turn] = None
+        self.waiting.pop(turn).set()
+
+    def _end_outage(self, now: float) -> None:
+        self.may_be_outage = False
+        self.until = now + SIMILAR * self._had_s + HOLD_S  # long enough for an overload to show again
+        self._took_s = self._had_s = 0.0
+        self._misses.clear()
+        for turn in list(self.waiting):
+            self._start_waiting(turn)
+
     def succeeded(self, turn: object, now: float, took_s: float, *, is_fallback: bool) -> None:
+        if self.may_be_outage and self._had_s:
+            self._end_outage(now)
         is_between_misses = self._misses and now - self._missed_at < STREAK_S
         if is_between_misses and not is_fallback and took_s > IN_TIME * max(one.took_s for one in self._misses):
             self.remove(turn)
@@ -99,6 +131,8 @@ class TurnLimit:
     def remove(self, turn: object) -> None:
         """End a turn without a success. It overtakes nothing: an error may come before it has reached the queue."""
         self._queue.pop(turn, None)
+        if self.waiting and len(self._queue) < LENGTH_MIN:
+            self._start_waiting(next(reversed(self.waiting)))  # the newest has the most time to see the outage end
 
     def missed(self, miss: Miss, now: float) -> None:
         if not self._misses:
@@ -112,7 +146,7 @@ class TurnLimit:
             self._longest, self.until = 0, now + HOLD_S
 
 
-def admit_turn(turn: Turn, method: GrainMethod) -> OverloadedError | None:
+async def admit_turn(turn: Turn, method: GrainMethod) -> OverloadedError | None:
     """Count a turn that is about to start, or return the error that sheds it."""
     cell = turn.cell
     now = cell._system.now()
@@ -121,7 +155,9 @@ def admit_turn(turn: Turn, method: GrainMethod) -> OverloadedError | None:
     deadline = turn.waits_until
     may_shed = is_sheddable(method, turn._sender, turn.headers)
     if deadline is not None and may_shed and limit.try_reject(now, deadline - now):
-        return shed(cell.hosted, method.of(cell.identity), "the grains that it calls are overloaded")
+        if limit.may_be_outage and await limit.wait_for_start(turn, deadline - now):
+            return None
+        return shed(cell.hosted, method.of(cell.identity), "the grains that it calls are overloaded or unavailable")
     limit.started(turn, now)
     return None
 
@@ -153,6 +189,6 @@ def _start_of(turn: Turn) -> float:
 
 def _current_limit(turn: Turn, now: float) -> TurnLimit | None:
     limits = turn.cell.hosted.turn_limits
-    for method in [method for method, limit in limits.items() if limit.until <= now]:
+    for method in [method for method, limit in limits.items() if limit.until <= now and not limit.waiting]:
         del limits[method]
     return limits.get(turn.method)

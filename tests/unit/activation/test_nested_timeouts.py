@@ -119,6 +119,15 @@ def showing(client, method="show", *, users=USERS, prefix="", timeout_s=1.0):
     return call
 
 
+async def start_shedding(client):
+    """Make `show` fail both before and after a success. Returns the task that continues to call it."""
+    load = asyncio.create_task(offer(showing(client, prefix="dead "), CAPACITY, 7))
+    await asyncio.sleep(2)
+    await client.grain(Page, "patient", timeout=10).show(0)
+    await asyncio.sleep(2)
+    return load
+
+
 def thorough(*values):
     return pytest.param(*values, marks=pytest.mark.slow)
 
@@ -129,8 +138,6 @@ def thorough(*values):
         ("show", USERS, 0.0, 2),
         thorough("show", USERS, 0.0, 6),
         thorough("show", USERS, 0.5, 2),
-        thorough("show", 10, 0.0, 2),
-        thorough("show_reentrant", 10, 0.0, 2),
         thorough("show_through", USERS, 0.0, 2),
         thorough("show_impatiently", USERS, 0.0, 2),
     ],
@@ -147,11 +154,23 @@ async def test_overload_behind_a_grain_is_shed(method, users, latency_s, factor)
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("method", ["show", "show_reentrant"])
+@in_virtual_time
+async def test_overload_of_few_grains_is_shed(method):
+    async with a_site() as client:
+        outcomes = await offer(showing(client, method, users=10), 2 * CAPACITY, 12)
+        late = Counter(outcomes[-4 * 2 * CAPACITY :])
+
+        assert late["ok"] >= 0.7 * 4 * CAPACITY  # calls also wait in mailboxes, which the limit does not measure
+        assert late["shed"] >= 2 * late["failed"]
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("latency_s", [0.0, 0.5])
 @in_virtual_time
 async def test_shedding_ends_with_the_load(latency_s):
     async with a_site(latency_s) as client:
-        assert "shed" in await offer(showing(client), 2 * CAPACITY, 6)
+        assert "shed" in await offer(showing(client), 2 * CAPACITY, 10)
 
         normal = await offer(showing(client), 0.8 * CAPACITY, 4)
         burst = await offer(showing(client, timeout_s=2), 1000, 0.03)
@@ -179,6 +198,17 @@ async def test_healthy_callers_are_not_shed(cause, healthy_rate):
         assert set(healthy) == {"ok"}
 
 
+@pytest.mark.parametrize("offered_s", [thorough(3.6), 6], ids=["calls end first", "calls continue"])
+@in_virtual_time
+async def test_callers_who_outlast_an_outage_are_served(offered_s):
+    async with a_site() as client:
+        async with backend.worker:
+            load = asyncio.create_task(offer(showing(client, timeout_s=2), 5, offered_s))
+            await asyncio.sleep(4.5)
+
+        assert set((await load)[3 * 5 :]) == {"ok"}
+
+
 @in_virtual_time
 async def test_method_with_fallback_is_not_shed():
     async with a_site() as client:
@@ -189,8 +219,7 @@ async def test_method_with_fallback_is_not_shed():
 @in_virtual_time
 async def test_accepted_work_is_not_shed():
     async with a_site() as client:
-        load = asyncio.create_task(offer(showing(client, prefix="dead "), CAPACITY, 6))
-        await asyncio.sleep(3)
+        load = await start_shedding(client)
         plain, job, outer, step = (client.grain(Page, name, timeout=1) for name in ("plain", "job", "outer", "step"))
 
         assert await outcome_of(plain.show(0)) == "shed"
@@ -208,8 +237,7 @@ async def test_accepted_work_is_not_shed():
 @in_virtual_time
 async def test_shed_call_can_be_retried_with_its_key(is_local):
     async with a_site(is_local=is_local) as client:
-        load = asyncio.create_task(offer(showing(client, prefix="dead "), CAPACITY, 4))
-        await asyncio.sleep(3)
+        load = await start_shedding(client)
         page = client.grain(Page, "ada", timeout=1, idempotency_key="once")
 
         async with asyncio.timeout(0.1):  # without automatic retries
