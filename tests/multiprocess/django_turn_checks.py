@@ -215,6 +215,13 @@ class Turns(Case):
         self.addCleanup(connection_created.disconnect, receiver)
         return counts
 
+    def set_timeout_on_connect(self):
+        def receiver(**_):
+            query("SET statement_timeout = '7min'")
+
+        connection_created.connect(receiver, weak=False)
+        self.addCleanup(connection_created.disconnect, receiver)
+
     def test_no_grain_reads_the_row_of_another_tenant(self):
         async def first(stream):
             [item] = [item async for item in stream]
@@ -312,6 +319,7 @@ class Turns(Case):
             gate.opened.set()
 
         counts = self.count_open_connections()
+        self.set_timeout_on_connect()
         calls = [self.worker(n).sql_around_wait("SELECT count(*) FROM shop_invoice", "SELECT 1") for n in range(40)]
 
         assert self.gather([*calls, open_gate()])[:-1] == [1] * 40
@@ -344,12 +352,8 @@ class Turns(Case):
         assert [worker.swap_tenant("north") for _ in range(10)] == [""] * 10
 
     def test_reused_connection_is_set_up_like_a_new_one(self):
-        def receiver(**_):
-            query("SET statement_timeout = '7min'")
-
         connection.settings_dict["CONN_MAX_AGE"] = 60
-        connection_created.connect(receiver, weak=False)
-        self.addCleanup(connection_created.disconnect, receiver)
+        self.set_timeout_on_connect()
         worker = self.shop.grain(Worker, "one")
 
         assert {worker.sql("SHOW statement_timeout") for _ in range(5)} == {"7min"}
