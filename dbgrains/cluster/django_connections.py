@@ -110,9 +110,11 @@ class TurnConnections:
         self._is_in_turn = True
         handler = import_module("django.db").connections
         with suppress(Exception):  # a query reports invalid settings
+            for old in handler.all(initialized_only=True):
+                del handler[old.alias]
             for alias in handler:
                 with suppress(Exception):  # an unused database may lack its driver
-                    handler[alias] = self._adopt(handler.create_connection(alias))
+                    handler[alias] = self._adopt(handler[alias])
 
     def _adopt(self, connection: Any) -> Any:
         """Prepare a new wrapper, and return the one that the turn should use."""
