@@ -51,7 +51,7 @@ async def runs(request, cluster):
     """Six runs, latest first. All but the first may have index entries as 0.5.0 writes them."""
     with pytest.MonkeyPatch.context() as patch:
         if request.param == "untimed":
-            patch.setattr(store, "encode_state", lambda *_: None)
+            patch.setattr(store, "encode_state", lambda state, _: store.StoredRun.run_state._index.codec.encode(state))
         long, failed, waiting, declined, done = [await start(cluster, identity) for identity in "mzamb"]
         for run, outcome in ((done, "done"), (failed, "failed"), (declined, "declined"), (long, "failed")):
             await end(cluster, run, outcome)

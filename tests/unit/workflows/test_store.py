@@ -1,13 +1,18 @@
-"""A run's writes during an outage, on a full database and after data loss, and a damaged journal."""
+"""A run's writes during an outage, on a full database and after data loss, a damaged journal, and its stored form."""
 
 import asyncio
 import itertools
 
+import msgspec
 import pytest
 
 from dbgrains import GrainError, StorageUnavailableError, workflow
 from dbgrains.activation.hosted_grain import grain_in
+from dbgrains.interfaces.state_index import IndexWrite
+from dbgrains.interfaces.state_store import KeyRange, MapWrite
+from dbgrains.state.changes import Changes
 from dbgrains.util.full_database import MEMORY_IS_FULL
+from dbgrains.workflows.store import StoredRun
 from tests.support.simulation import on_memory_database
 from tests.unit.workflows.shop import Account, Order, code_of, effects, evict, gates, note, reaches, start
 
@@ -18,6 +23,16 @@ def fail_writes(database, reason):
             raise StorageUnavailableError(reason)
 
     database.on_request = fail
+
+
+def session_of_run(cluster):
+    (cell,) = cluster._hosted["order.script"].active.values()
+    return grain_in(cell)._store.session
+
+
+async def stored_values(cluster):
+    session = session_of_run(cluster)
+    return (await session.store.look(session.context)).values
 
 
 async def ships_items(_):
@@ -121,8 +136,8 @@ def test_incomplete_journal_is_not_replayed(missing):
         for item in ("tea", "cups"):
             await run.signal("item", item)
             await reaches(run, "waiting")
-        (cell,) = cluster._hosted["order.script"].active.values()
-        await grain_in(cell).journal.remove(missing)
+        removal = MapWrite({StoredRun.journal._key_codec.encode(missing): None})
+        await session_of_run(cluster).write(Changes(maps={"journal": removal}))
         await evict(cluster)
 
         with pytest.raises(GrainError, match=f"the journal of run {run.id} lacks entry {missing}"):
@@ -132,3 +147,49 @@ def test_incomplete_journal_is_not_replayed(missing):
         assert effects == ["tea", "cups"]
 
     on_memory_database(scenario, Order)
+
+
+async def test_fields_of_later_release_survive(cluster):
+    run = await start(cluster, ships_items)
+    record = msgspec.msgpack.decode((await stored_values(cluster))["record"])
+    later = {"__priority": 7, "__keys": [0, 0, 0, "a later field"]}
+    values = {"record": msgspec.msgpack.encode(record | later), "later_state": b"\x01"}
+    await session_of_run(cluster).write(Changes(values=values))
+
+    for item in ("tea", "cups", ""):  # each activation writes several times
+        await evict(cluster)
+        await run.signal("item", item)
+        await reaches(run, "waiting" if item else "done")
+
+    stored = await stored_values(cluster)
+    record = msgspec.msgpack.decode(stored["record"])
+    assert (record["entries"], record["ending"]["state"]) == (6, "done")
+    assert {name: record[name] for name in later} == later
+    assert stored["later_state"] == b"\x01"
+
+
+async def test_stored_bytes_are_those_of_the_declarations(cluster):
+    run = await start(cluster, ships_items)
+    await run.signal("item", "", key="last")
+    await run.result()
+
+    session, stored = session_of_run(cluster), await stored_values(cluster)
+    assert set(stored) == {"record", "run_state", "run_owner"}
+    assert stored["run_state"] == StoredRun.run_state._codec.encode("done")
+    assert stored["run_owner"] == StoredRun.run_owner._codec.encode("4523540f1504cd17100c4835done")
+    keys, journal = [await session.store.scan(session.context, one, KeyRange(), 9) for one in ("input_keys", "journal")]
+    assert list(keys) == [(b"signal item\nlast", b"\xc3")]
+    assert [number for number, _ in journal] == [b"\x80" + bytes(7), b"\x80" + bytes(6) + b"\x01"]
+    assert all(entry == StoredRun.journal._codec.encode(entry) for _, entry in journal)
+
+
+async def test_next_write_adds_missing_index_entries(cluster):
+    run = await start(cluster, lambda _: workflow.wait("item"))
+    session = session_of_run(cluster)
+    session.index = IndexWrite("other", {"run_state": None, "run_owner": None})
+    await session.write(Changes(values={"later_state": b"\x01"}))
+    await evict(cluster)
+
+    await run.signal("unrelated")
+
+    assert [one async for one in cluster.runs(Order.script, state="waiting")] == [run]
