@@ -7,19 +7,10 @@ outcome within `pinned`. The store checks the pin once it has a connection, and 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
 from typing import Final
 
-
-@dataclass(slots=True)
-class Pin:
-    epoch: int | None
-
-
-_PIN: Final[ContextVar[Pin | None]] = ContextVar("dbgrains_timeline_pin", default=None)
+_PIN: Final[ContextVar[pinned | None]] = ContextVar("dbgrains_timeline_pin", default=None)
 
 
 class Timeline:
@@ -47,16 +38,19 @@ def epoch_of(store: object) -> int | None:
     return store._timeline.epoch if isinstance(store, TracksTimeline) else None
 
 
-@contextmanager
-def pinned(epoch: int | None) -> Iterator[None]:
+class pinned:  # noqa: N801 - a context manager, like `contextlib.suppress`
     """Make the block's requests fail with StorageUnavailableError in any other epoch. None allows all."""
-    pin = Pin(epoch)
-    token = _PIN.set(pin)
-    try:
-        yield
-    finally:
-        pin.epoch = None  # for the tasks that have copied the context, and outlive the block
-        _PIN.reset(token)
+
+    def __init__(self, epoch: int | None) -> None:
+        self.epoch = epoch
+
+    def __enter__(self) -> None:
+        self._token = _PIN.set(self)
+
+    def __exit__(self, *_: object) -> None:
+        self.epoch = None  # for the tasks that have copied the context, and outlive the block
+        _PIN.reset(self._token)
+        del self._token  # or those tasks would also hold this context
 
 
 def pinned_epoch() -> int | None:

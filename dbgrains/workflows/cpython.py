@@ -9,12 +9,14 @@ from __future__ import annotations
 import asyncio
 import dis
 import sys
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Collection
 from types import CodeType, FrameType, FunctionType
-from typing import Any, cast
+from typing import Any, Final, cast
 
 Future = asyncio.Future[object]
+
+running_loop: Final = asyncio._get_running_loop
+set_running_loop: Final = asyncio._set_running_loop
 
 
 # --- frames and bytecode ------------------------------------------------------------------------------------
@@ -25,12 +27,14 @@ def caller() -> FrameType:
     return sys._getframe(2)
 
 
-def task_frames() -> Iterator[FrameType]:
+def task_frames() -> list[FrameType]:
     """The frames of the running task or callback, innermost first."""
+    frames: list[FrameType] = []
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and frame.f_code is not asyncio.Handle._run.__code__:
-        yield frame
+        frames.append(frame)
         frame = frame.f_back
+    return frames
 
 
 def exception_handlers(code: CodeType) -> dict[int, int]:
@@ -40,20 +44,6 @@ def exception_handlers(code: CodeType) -> dict[int, int]:
 
 
 # --- loops and tasks ----------------------------------------------------------------------------------------
-
-
-def running_loop() -> asyncio.AbstractEventLoop | None:
-    return asyncio._get_running_loop()
-
-
-@contextmanager
-def as_running_loop(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
-    outer = running_loop()
-    asyncio._set_running_loop(loop)
-    try:
-        yield
-    finally:
-        asyncio._set_running_loop(outer)
 
 
 def run_callback(handle: asyncio.Handle) -> None:

@@ -33,7 +33,7 @@ def test_generated_workflows_survive_faults(seed):
 
 async def abandon_when_cancelled(step: _Step, request):
     step._execution.request(request)
-    return await request.ended.get()
+    return await request.outcome()
 
 
 def run_at_the_time_of_the_replay(execution: Execution, _recorded_us):
