@@ -60,7 +60,10 @@ RUN_READS: Final = {"status": False, "history": False, "result": True, "history_
 """The methods that read a workflow's run, and whether they return the application's values."""
 
 RUN_COMMANDS: Final = frozenset(("signal", "cancel", "terminate", "retry", "retry_failed", "delete"))
-"""The methods that control a run. All others but `start` are for members: with them, runs notify each other."""
+"""The methods that control a run."""
+
+RUN_STARTS: Final = frozenset(("start", "start_and_wait"))
+"""The methods that start a run. All methods outside these three groups are for members: runs notify each other."""
 
 DECISIONS_CACHED: Final = 256
 
@@ -188,7 +191,7 @@ class ClientGuard:
             self._check_read(Read(workflow, with_values=RUN_READS[call.method]))
         elif call.method not in RUN_COMMANDS:
             self._require_caller(workflow)
-            if call.method != "start" or not _starts_without_parent(call.arguments):
+            if call.method not in RUN_STARTS or not _starts_without_parent(call.arguments):
                 self._require(Action.JOIN)
         elif not self._is_caller(workflow):
             self._require(Action.OPERATE, workflow)
@@ -251,7 +254,7 @@ class _Parent(msgspec.Struct):
 
 
 def _starts_without_parent(arguments: bytes | None) -> bool:
-    """True if the arguments of a run's `start` name no other run, which the new run would call."""
+    """True if the arguments of a run's start name no other run, which the new run would call."""
     try:
         return msgspec.msgpack.decode(arguments or b"", type=tuple[_Parent]) == (_Parent(),)
     except (msgspec.DecodeError, ValueError, RecursionError):

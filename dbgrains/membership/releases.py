@@ -7,6 +7,7 @@ not know, so check `all_run` before you store or send something that they would 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import Final
 
 from dbgrains.model.topology import Member
@@ -22,7 +23,9 @@ RELEASE_LABELS: Final = {
 }
 """The labels that every member advertises."""
 
+_release_of: Final = lru_cache(maxsize=64)(major_and_minor)
+
 
 def all_run(members: Iterable[Member], release: tuple[int, int]) -> bool:
     """True if each member runs this release or a later one, such as `all_run(topology.hosting(kind), (0, 6))`."""
-    return all(major_and_minor(member.labels.get(RELEASE_LABEL, "0.5.0")) >= release for member in members)
+    return all(_release_of(member.labels.get(RELEASE_LABEL, "0.5.0")) >= release for member in members)

@@ -149,6 +149,8 @@ def requests(member: Cluster, client: Cluster, actor: PID) -> Iterator[Row]:
         yield Row("@place/dbgrains.limit/carrier", LimitGrain.contract().methods[method].call(arguments), MEMBERS)
     yield Row("@place/order.fulfil/19%2Fkey", RUN["start"].call((with_parent,)), MEMBERS)
     yield Row("@place/order.fulfil/20%2Fkey", RUN["start"].call((with_watcher,)), MEMBERS)
+    for number, (request, allowed) in enumerate(((start, FULFIL), (with_parent, MEMBERS), (with_watcher, MEMBERS)), 21):
+        yield Row(f"@place/order.fulfil/{number}%2Fkey", RUN["start_and_wait"].call((request,)), allowed)
 
     # calls with JSON, searches, and the command line's requests about runs
     index, states = Index("cart", "total", ""), Index("order.fulfil", "run_state", "")

@@ -9,6 +9,7 @@ from dbgrains import ConfigError, SyncCluster, workflow
 from dbgrains.backends.postgres.transaction import PostgresTransaction
 from dbgrains.backends.postgres.write_statement import WriteStatement
 from dbgrains.testing import cluster_of
+from dbgrains.testing.waiting import until
 from tests.unit.workflows.shop import DAY, Order, deployed, effects, note, start
 
 
@@ -113,6 +114,21 @@ async def test_replays_a_parent_and_its_child_while_the_test_awaits_the_result(c
     await result
 
     assert effects == [False, True, True, False]
+
+
+async def test_replays_an_awaited_run(cluster):
+    async def script(_):
+        effects.append("email")
+        await asyncio.sleep(3600)
+        return await workflow.step("work", note, "work")
+
+    deployed["script"] = script
+    result = asyncio.create_task(cluster.grain(Order, "17").script())
+    await until(cluster.runs(Order.script, state="waiting").count)
+
+    await cluster.pass_time(DAY)
+
+    assert (await result, effects) == ("work", ["email", "email", "work"])
 
 
 @pytest.mark.parametrize(("time", "emails"), [(timedelta(minutes=10), 1), (timedelta(hours=1), 2)])

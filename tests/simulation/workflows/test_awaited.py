@@ -1,0 +1,201 @@
+"""An awaited run takes one request, which never starts a second run."""
+
+import asyncio
+from datetime import timedelta
+
+import pytest
+
+from dbgrains import Grain, GrainError, Outcome, Reminders, RequestError, workflow
+from dbgrains.membership import releases
+from dbgrains.messaging.call import ClusterCall
+from dbgrains.testing import Simulation, Stage
+
+SEEN = []
+
+
+@pytest.fixture(autouse=True)
+def _clear_seen():
+    SEEN.clear()
+
+
+async def note(event: str) -> str:
+    SEEN.append(event)
+    return event
+
+
+async def pay_and_ship(seconds: float) -> str:
+    await workflow.step("pay", note, "pay")
+    await asyncio.sleep(seconds)
+    return await workflow.step("ship", note, "ship")
+
+
+class Order(Grain):
+    @workflow
+    async def fulfil(self, seconds: float) -> str:
+        return await pay_and_ship(seconds)
+
+    @workflow(keep=timedelta(seconds=1))
+    async def briefly(self, seconds: float) -> str:
+        return await pay_and_ship(seconds)
+
+    @workflow(keep_failed=timedelta(seconds=1))
+    async def decline(self, seconds: float) -> str:
+        await pay_and_ship(seconds)
+        raise GrainError("declined")
+
+
+def simulate(scenario, *, timeout=30):
+    """`scenario` gets an order on a client, and the member that hosts its runs."""
+
+    async def start(sim):
+        await sim.open_database()
+        host = await sim.add_member("host")
+        client = await sim.add_client("client")
+        order = client.cluster.grain(Order, "17", timeout=timeout)
+        await client.process.run(order.fulfil(0))  # connects
+        SEEN.clear()
+        await scenario(sim, host, client, order)
+
+    Simulation(Stage(kinds=lambda _: [Order], extensions=lambda _: [Reminders()])).run(start)
+
+
+async def outcome_of(sim, task):
+    await sim.until(task.done)
+    return task.result()
+
+
+async def lose_reply(sim, client, call, *, outage_s):
+    """Let a request reach its host, drop the reply, and keep the client from resending it for a while."""
+    sim.network.block("host", "client")
+    task = client.spawn(call)
+    await sim.sleep(0.2)
+    sim.network.reject("client", "host")
+    sim.network.break_streams("client")
+    await sim.sleep(outage_s)
+    sim.network.heal_everything()
+    return task
+
+
+@pytest.mark.parametrize(("release", "methods"), [("0.6.0", ["start_and_wait"]), ("0.5.0", ["start", "result"])])
+def test_one_request_once_all_members_are_upgraded(release, methods, monkeypatch):
+    sent, reply = [], ClusterCall.reply
+
+    def record(call, *response):
+        if call.kind == "order.fulfil":
+            sent.append(call.message.method.name)
+        reply(call, *response)
+
+    async def scenario(sim, host, client, order):
+        monkeypatch.setattr(ClusterCall, "reply", record)
+        assert await client.process.run(order.fulfil(0)) == "ship"
+        assert sent == methods
+
+    monkeypatch.setitem(releases.RELEASE_LABELS, releases.RELEASE_LABEL, release)
+    simulate(scenario)
+
+
+def test_run_leaves_memory_once_its_caller_has_the_result():
+    async def scenario(sim, host, client, order):
+        keyed = order.fulfil.options(key="once")
+        await client.process.run(keyed(0))
+        await sim.until(lambda: not host.active("order.fulfil"), timeout_s=1)
+
+        assert await client.process.run(keyed(0)) == "ship"
+        assert SEEN == ["pay", "ship"]
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("seconds", [0.7, 5])
+def test_wait_outlasts_request_timeout(seconds):
+    async def scenario(sim, host, client, order):
+        assert await client.process.run(order.briefly(seconds)) == "ship"
+        assert SEEN == ["pay", "ship"]
+
+    simulate(scenario, timeout=0.5)
+
+
+@pytest.mark.parametrize("timeout", [1, 30], ids=["timed out", "resent"])
+def test_lost_reply_returns_result_of_first_run(timeout):
+    async def scenario(sim, host, client, order):
+        task = await lose_reply(sim, client, order.fulfil(0), outage_s=4)
+
+        assert await outcome_of(sim, task) == "ship"
+        assert SEEN == ["pay", "ship"]
+
+    simulate(scenario, timeout=timeout)
+
+
+@pytest.mark.parametrize("is_awaited", [True, False])
+@pytest.mark.parametrize("method", ["briefly", "decline"])
+def test_resend_after_expiry_starts_no_second_run(method, is_awaited):
+    async def scenario(sim, host, client, order):
+        bound = getattr(order, method)
+        task = await lose_reply(sim, client, bound(0) if is_awaited else bound.start(0), outage_s=4)
+
+        with pytest.raises(RequestError, match="may have ended and expired") as raised:
+            await outcome_of(sim, task)
+        assert raised.value.outcome is Outcome.MAY_HAVE_RUN
+        assert SEEN == ["pay", "ship"]
+
+    simulate(scenario)
+
+
+def test_lost_reply_never_returns_result_for_other_arguments():
+    async def scenario(sim, host, client, order):
+        keyed = order.fulfil.options(key="once")
+        await client.process.run(keyed(0))
+        task = await lose_reply(sim, client, keyed(0.1), outage_s=4)
+
+        with pytest.raises(RequestError) as raised:
+            await outcome_of(sim, task)
+        assert raised.value.outcome is Outcome.MAY_HAVE_RUN
+
+    simulate(scenario, timeout=1)
+
+
+@pytest.mark.parametrize("timeout", [0.5, 30], ids=["timed out", "resent"])
+@pytest.mark.parametrize("method", ["fulfil", "briefly"])
+def test_caller_waits_through_crash(method, timeout):
+    async def scenario(sim, host, client, order):
+        task = client.spawn(getattr(order, method)(10))
+        await sim.sleep(0.3)
+        host.crash()
+        await sim.add_member("successor")
+
+        assert await outcome_of(sim, task) == "ship"
+        assert SEEN == ["pay", "ship"]
+
+    simulate(scenario, timeout=timeout)
+
+
+def test_crash_before_run_is_stored_starts_it_once():
+    async def scenario(sim, host, client, order):
+        sim.network.block("client", "host")
+        task = client.spawn(order.fulfil(0))
+        await sim.sleep(0.1)
+        host.crash()
+        await sim.add_member("successor")
+
+        assert await outcome_of(sim, task) == "ship"
+        assert SEEN == ["pay", "ship"]
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+def test_cancelled_caller_leaves_run_going(is_local):
+    async def scenario(sim, host, client, _):
+        caller = host if is_local else client
+        keyed = caller.cluster.grain(Order, "17").fulfil.options(key="once")
+        task = caller.spawn(keyed(0.8))
+        await sim.sleep(0.3)
+
+        task.cancel()
+        await sim.until(lambda: "ship" in SEEN)
+
+        assert task.cancelled()
+        assert await caller.process.run(keyed.run.result()) == "ship"
+        assert SEEN == ["pay", "ship"]
+
+    simulate(scenario)
