@@ -44,6 +44,7 @@ class Capabilities:
     writes_reminders = _has("keeps")
     shares_transactions = _has("begin")
     forgets_grains = _value_of("forgets_grains", default=False)
+    forgets_inactive_grains = _value_of("_forgets_inactive_grains", default=False)  # see `past_activation`
     drops_ranges = _value_of("drops_ranges", default=False)
     has_indexes = _has("find", "keep_indexes", "not_indexed", "add_to_indexes", "complete")
     tracks_index_versions = _has("keep_indexes")

@@ -12,6 +12,7 @@ from typing import cast
 import pytest
 
 from dbgrains.interfaces.capabilities import capabilities_of
+from dbgrains.interfaces.past_activation import PastActivation
 from dbgrains.interfaces.state_store import (
     PAGE_BYTES,
     SCAN_MAX,
@@ -169,6 +170,21 @@ class StateStoreSuite:
 
         newest, store = await activate()
         assert dict((await store.open(newest)).values) == {}
+
+    async def test_a_past_activation_deletes_nothing_that_a_newer_one_uses(self, activate: Activate) -> None:
+        old, store = await activate()
+        if not capabilities_of(store).forgets_inactive_grains:
+            pytest.skip("only activations can delete grains")
+        await store.write(old, 0, Write({"a": b"old"}))
+        past = PastActivation(old.cluster_identity, old.token, old.system)
+        new, store = await activate()
+        await store.open(new)
+
+        assert (await store.write(past, 1, Write(forgets=True))).code is SaveCode.FENCED
+
+        assert await store.write(new, 1, Write({"b": b"new"})) == SaveReply(SaveCode.OK, version=2)
+        assert (await store.write(past, 2, Write(forgets=True))).code is SaveCode.FENCED
+        assert dict((await store.open(new)).values) == {"a": b"old", "b": b"new"}
 
     async def test_entries_come_in_the_order_of_their_keys(self, activate: Activate) -> None:
         activation, store = await activate()

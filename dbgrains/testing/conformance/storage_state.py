@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from dbgrains.interfaces.capabilities import capabilities_of
 from dbgrains.interfaces.state_store import UNNAMED, Write
 from dbgrains.lookups.db.storage import ReassertCode, SaveCode, ValueStorage
 from dbgrains.testing.conformance.storage_scene import LONG_S, Node, Rules, Scene, patiently
@@ -49,6 +50,47 @@ class StateRules(Rules):
         await a.storage.release(0, "a", [("k/a", token)])
 
         assert await _write_with_stale_token(a, token, 0) == (SaveCode.FENCED, "")
+
+    async def test_only_the_last_write_of_a_released_record_deletes_without_a_member(self, scene: Scene) -> None:
+        a = await scene.node("a")
+        if not capabilities_of(a.storage).forgets_inactive_grains:
+            pytest.skip("only activations can delete grains")
+        token = await a.own("k/a")
+        await a.save("k/a", token, 0, b"a")
+        assert await _write_without_member(a, token, 1) is SaveCode.FENCED  # it is still active
+        await a.storage.release(0, "a", [("k/a", token)])
+
+        assert await _write_without_member(a, token - 1, 1) is SaveCode.FENCED
+        assert await _write_without_member(a, token + 1, 1) is SaveCode.FENCED
+        assert await _write_without_member(a, token, 2) is SaveCode.CONFLICT
+        assert await _write_without_member(a, token, 1, forgets=False) is SaveCode.FENCED
+        assert await _stored(a) == b"a"
+        assert await _write_without_member(a, token, 1) is SaveCode.OK
+
+        assert await _stored(a) is None
+        assert list(await a.storage.lookup(0, ["k/a"])) == [None]
+        assert await _write_with_stale_token(a, token, 0) == (SaveCode.FENCED, "")
+
+    async def test_a_repeated_deletion_without_a_member_spares_the_next_state(self, scene: Scene) -> None:
+        a = await scene.node("a")
+        if not capabilities_of(a.storage).forgets_inactive_grains:
+            pytest.skip("only activations can delete grains")
+        old = await a.own("k/a")
+        await a.save("k/a", old, 0, b"old")
+        await a.storage.release(0, "a", [("k/a", old)])
+        assert await _write_without_member(a, old, 1) is SaveCode.OK
+        new = await a.own("k/a")
+        await a.save("k/a", new, 0, b"new")
+        await a.storage.release(0, "a", [("k/a", new)])
+
+        assert await _write_without_member(a, old, 1) is SaveCode.FENCED
+
+        assert await _stored(a) == b"new"
+
+
+async def _write_without_member(node: Node, token: int, version: int, *, forgets: bool = True) -> SaveCode:
+    assert isinstance(node.storage, ValueStorage)
+    return (await node.storage.write(0, "k/a", "", token, version, Write(forgets=forgets))).code
 
 
 async def _write_with_stale_token(node: Node, token: int, version: int) -> tuple[SaveCode, str]:

@@ -153,7 +153,11 @@ async def evict(cluster: Cluster) -> None:
     for kind, hosted in cluster._hosted.items():
         for identity, cell in list(hosted.active.items()) if kind.startswith("order.") else ():
             cell.deactivate()
-            await cluster.workflow(f"{kind}/{identity}").status()  # the next activation responds, without a replay
+            try:
+                await cluster.workflow(f"{kind}/{identity}").status()  # the next activation responds, without a replay
+            except GrainError as error:
+                if error.code != "run_not_found":  # `pass_time` can expire a run that is still in memory
+                    raise
 
 
 def crash(cluster: Cluster, kind: str) -> None:
