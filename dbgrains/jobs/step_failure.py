@@ -33,7 +33,7 @@ VALUE_BYTES_MAX: Final = 16_000
 """Larger plain arguments and attributes are omitted."""
 
 DETAIL_BYTES_MAX: Final = 200_000
-"""The limit for each value in `_Details`."""
+"""The limit for a value that holds other errors, such as the members of a group."""
 
 DEPTH_MAX: Final = 5
 NESTED_MAX: Final = 500
@@ -128,12 +128,18 @@ class _Recorder:
         return replace(failure, details=details)
 
     def _recordable(self, values: Mapping[str, object], owner: BaseException | None = None) -> dict[str, Any]:
-        """Convert the values, and omit those that cannot be recorded. Only these may contain their `owner`."""
+        """Convert the values, and omit those that cannot be recorded. Only these may contain their `owner`.
+
+        Large data is omitted too, such as the document of a JSONDecodeError, or caught errors would fill a journal.
+        """
         found = {}
         for name, value in values.items():
             with suppress(TypeError, OverflowError, RecursionError):
+                nested_before = self._nested_count
                 converted = self._convert(value, owner)
-                if _is_plain(name) and len(msgspec.msgpack.encode(converted)) <= DETAIL_BYTES_MAX:
+                has_errors = self._nested_count > nested_before or is_pydantic_error(type(owner))
+                bytes_max = DETAIL_BYTES_MAX if has_errors else VALUE_BYTES_MAX
+                if _is_plain(name) and len(msgspec.msgpack.encode(converted)) <= bytes_max:
                     found[name] = converted
         return found
 

@@ -1,6 +1,7 @@
 """Any exception can be recorded, and its copy has its class, text and cause."""
 
 import gc
+import json
 import subprocess
 import sys
 import traceback
@@ -60,7 +61,7 @@ def check_copies(modules, seed, count):
         assert str(copy)[:4000] == cut_text(text_of(error))[:4000], cls
         assert cut_text(str(copy.__cause__))[:4000] == cut_text(str(cause))[:4000], cls
         assert type(copy).__name__ == type(error).__name__, cls
-        assert repr(copy) and traceback.format_exception(copy)
+        assert isinstance(repr(copy), str) and traceback.format_exception(copy)
         checked += 1
     return checked
 
@@ -89,6 +90,26 @@ def test_error_keeps_the_errors_in_it():
 
     assert [type(one) for one in copy.exceptions] == [URLError, KeyError]
     assert repr(copy.exceptions[0].reason) == "TimeoutError('slow')"
+
+
+def test_large_data_is_omitted():
+    error = ConnectionError("no JSON")
+    error.__cause__ = json.JSONDecodeError("Expecting value", "<p>" * 50_000, 0)
+    error.rows = list(range(30_000))
+
+    copy = copy_of(error)
+
+    assert len(encode_failure(error)) < 1000
+    assert (type(copy.__cause__), str(copy.__cause__)) == (json.JSONDecodeError, str(error.__cause__))
+
+
+def test_many_errors_are_not_large_data():
+    with pytest.raises(pydantic.ValidationError) as raised:
+        pydantic.TypeAdapter(list[int]).validate_python(["many"] * 400)
+
+    copy = copy_of(ExceptionGroup("all", [raised.value, *(KeyError(number) for number in range(400))]))
+
+    assert (copy.exceptions[0].error_count(), len(copy.exceptions)) == (400, 401)
 
 
 def test_pydantic_error_lists_its_errors():
