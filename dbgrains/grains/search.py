@@ -79,7 +79,7 @@ class Search(AsyncIterator[G]):
         await self._reader.aclose()
 
     def _new_reader(self) -> PageReader[G]:
-        batches = _batches(self._run, self._query, self._limit, self._grain_at)
+        batches = read_batches(self._run, self._query, self._limit, self._grain_at)
         return PageReader(f"search for {self._query.kind}", batches)
 
     async def page(self, size: int, *, after: str | None = None) -> Page[G]:
@@ -92,7 +92,7 @@ class Search(AsyncIterator[G]):
             raise ConfigError("page: this search has a limit; remove limit= from find(...), the page size replaces it")
         query = self._query if after is None or after == "" else self._query.after(self._entry_in(after))
         # One extra entry shows whether there is a next page.
-        entries = [entry async for batch in _batches(self._run, query, size + 1, bytes) for entry in batch]
+        entries = [entry async for batch in read_batches(self._run, query, size + 1, bytes) for entry in batch]
         cursor = urlsafe_b64encode(entries[size - 1]).decode().rstrip("=") if len(entries) > size else None
         return Page([self._grain_at(entry) for entry in entries[:size]], cursor)
 
@@ -116,7 +116,7 @@ def _grain_at(grain: Callable[[str], G], entry: bytes) -> G:
     return grain(unquote(identity_in(entry)))
 
 
-async def _batches(
+async def read_batches(
     run: Callable[[FindGrains], Awaitable[FoundGrains]], query: FindGrains, left: int | None, item: Callable[[bytes], G]
 ) -> AsyncGenerator[list[G], None]:
     """Read up to `left` entries. A method would form a reference cycle, and keep a dropped search running."""

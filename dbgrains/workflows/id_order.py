@@ -17,7 +17,7 @@ from dbgrains.workflows.state_index import TIME_MARK
 
 _TIME: Final = re.compile(END_OF_VALUE + TIME_MARK + b"[0-9a-f]+")
 
-_NO_TIME: Final = END_OF_VALUE + b"\xfc"
+NO_TIME: Final = END_OF_VALUE + b"\xfc"
 """Replaces the times of sorted entries. An entry becomes a cursor, so the later pages of its search are sorted too."""
 
 
@@ -25,7 +25,7 @@ async def find_in_id_order(
     find: Callable[[FindGrains], Awaitable[FoundGrains]], whole: FindGrains, query: FindGrains
 ) -> FoundGrains:
     """Run `query`, which is `whole` or its remainder after a cursor."""
-    is_sorted = _NO_TIME in query.first
+    is_sorted = NO_TIME in query.first
     if query.counts or query.descending or not (is_sorted or query.first == whole.first):
         return await find(query)
     entries = batch = (await find(replace(whole, count=SCAN_MAX))).entries
@@ -39,4 +39,4 @@ async def find_in_id_order(
 
 def _without_time(entry: bytes) -> bytes:
     value, _, identity = entry.rpartition(END_OF_VALUE)
-    return _TIME.sub(b"", value) + _NO_TIME + END_OF_VALUE + identity
+    return _TIME.sub(b"", value) + NO_TIME + END_OF_VALUE + identity

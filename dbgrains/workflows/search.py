@@ -21,6 +21,7 @@ from dbgrains.workflows.names import RunName
 from dbgrains.workflows.records import Cause, RunState
 from dbgrains.workflows.run import WorkflowRun, result_decoder
 from dbgrains.workflows.run_grain import run_class
+from dbgrains.workflows.run_search import RunSearch
 from dbgrains.workflows.state_index import CAUSE_MARK, indexed_state
 from dbgrains.workflows.store import StoredRun, owner_prefix
 
@@ -107,12 +108,13 @@ def find_runs(
     decode = result_decoder(result or TypedValue(workflow, Any))
     whole = replace(query_for(workflow, "", identity), descending=descending)
     find = partial(_find_within, cluster, via or workflow, _queries_for(workflow, state, identity))
-    return Search(
-        whole,
-        None,
-        partial(find_in_id_order, find, whole) if identity is None else find,
-        lambda found: WorkflowRun(cluster, RunName(workflow, found), decode),
-    )
+
+    def run_of(found: str) -> WorkflowRun[Any]:
+        return WorkflowRun(cluster, RunName(workflow, found), decode)
+
+    if identity is not None:  # the index of owners has no times
+        return Search(whole, None, find, run_of)
+    return RunSearch(whole, None, partial(find_in_id_order, find, whole), run_of)
 
 
 def query_for(workflow: str, state: str, identity: str | None = None) -> FindGrains:

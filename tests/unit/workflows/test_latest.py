@@ -8,6 +8,7 @@ import pytest
 
 from dbgrains import Cluster, Grain, GrainError, workflow
 from dbgrains.errors import StorageUnavailableError
+from dbgrains.grains import search
 from dbgrains.state.store_selection import declared_state_store
 from dbgrains.util.full_database import MEMORY_IS_FULL
 from dbgrains.workflows import id_order, latest, store
@@ -119,6 +120,19 @@ async def test_search_that_shrinks_misses_no_run(cluster, runs, monkeypatch):
     rest = await cluster.runs(Parcel.send).page(4, after=first.next)
 
     assert sorted(run.id for run in first.items + rest.items) == sorted(runs)
+
+
+@pytest.mark.parametrize("scan_max", [2, 1000], ids=["many", "few"])
+async def test_loop_meets_each_run_once_while_entries_get_times(cluster, runs, monkeypatch, scan_max):
+    monkeypatch.setattr(id_order, "SCAN_MAX", scan_max)
+    monkeypatch.setattr(search, "BATCH", 2)
+    met = []
+
+    async for run in cluster.runs(Parcel.send, state="failed"):
+        met.append(run.id)
+        await listed(cluster)
+
+    assert sorted(met) == sorted(runs[1:4])
 
 
 async def test_run_that_is_written_during_sorting_is_listed(cluster, runs, monkeypatch):
