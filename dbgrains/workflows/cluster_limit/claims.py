@@ -8,6 +8,8 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Final
 
+from msgspec.structs import replace
+
 from dbgrains.workflows.records import Ticket
 
 SIGNAL_PREFIX: Final = "dbgrains.limit "
@@ -61,9 +63,21 @@ class Claims:
         """True for the signal of a wait that a timeout has just ended. Nothing would ever consume it."""
         return signal.startswith(SIGNAL_PREFIX) and not self.is_waiting_for(signal)
 
+    def with_current_numbers(self, ticket: Ticket) -> Ticket:
+        """A deployment may have changed the numbers since the ticket was stored."""
+        if (claim := self.open.get(ticket.signal)) is None:
+            return ticket
+        return replace(ticket, concurrency=claim.concurrency, per_second=claim.per_second)
+
+    def is_outdated(self, ticket: Ticket) -> bool:
+        """True for a queued ticket whose block has gained or lost a number. It must queue again, at its position."""
+        current = self.with_current_numbers(ticket)
+        is_alike = bool(ticket.concurrency) == bool(current.concurrency)
+        return not ticket.is_granted and not (is_alike and bool(ticket.per_second) == bool(current.per_second))
+
     def assign_tickets(self, stored: Iterable[Ticket], new_id: Callable[[], str]) -> tuple[Ticket, ...]:
         """Return the tickets that the run needs now, and update each claim's `is_granted`."""
-        by_signal = {ticket.signal: ticket for ticket in stored}
+        by_signal = {ticket.signal: ticket for ticket in stored if not self.is_outdated(ticket)}
         tickets, queued = list[Ticket](), Counter[str]()
         for claim in self.open.values():
             ticket = by_signal.get(claim.signal)

@@ -63,6 +63,14 @@ class LimitGrain(Grain, kind=LIMIT_KIND):
     @internal
     @idempotent
     @transaction
+    async def adopt_numbers(self, ticket: Ticket) -> None:
+        """A grant has found edited code. Otherwise a backlog would keep its old numbers until another run arrives."""
+        self.usage.value.adopt_numbers(ticket)
+        await self._advance()
+
+    @internal
+    @idempotent
+    @transaction
     async def confirm(self, ticket: Ticket) -> None:
         """The ticket's run has entered its block."""
         self.usage.value.confirm(ticket, self._now_us)

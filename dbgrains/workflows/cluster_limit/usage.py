@@ -24,7 +24,7 @@ class Usage(msgspec.Struct, omit_defaults=True):
 
     concurrency: int = 1
     per_second: float = 1.0
-    """The latest numbers that a request has passed. Each applies to the tickets that have such a number."""
+    """The latest numbers that a run has passed. Each applies to the tickets that have such a number."""
     slots_taken: int = 0
     granted_us: int = 0
     """The time of the latest grant."""

@@ -242,6 +242,36 @@ async def test_changed_number_applies_to_waiting_runs(cluster):
     await until(lambda: sorted(effects) == [0, 1, 2, 3])
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("old", "new", "entered"),
+    [
+        ({"concurrency": 2}, {"concurrency": 1}, 4),
+        ({"concurrency": 1}, {"concurrency": 3}, 7),
+        ({"per_second": 1 / 30}, {"per_second": 1 / 100}, 2),
+        ({"concurrency": 2}, {"concurrency": 2, "per_second": 1 / 100}, 3),
+        ({"concurrency": 1}, {"per_second": 1}, 8),
+    ],
+    ids=["lower", "higher", "slower", "rate added", "concurrency removed"],
+)
+async def test_changed_numbers_apply_without_new_run(cluster, old, new, entered):
+    async def script(self):
+        async with workflow.limit("carrier", **deployed["numbers"]):
+            await workflow.step("enter", note, number_of_run())
+            await asyncio.sleep(30 + 2 * number_of_run())
+
+    deployed["numbers"] = old
+    await start_all(cluster, range(8), script)
+
+    deployed["numbers"] = new
+    await cluster.pass_time(timedelta(seconds=80))
+
+    assert sorted(effects) == list(range(entered))
+    await cluster.pass_time(timedelta(minutes=15))
+    assert sorted(effects) == list(range(8))
+    assert await is_forgotten(cluster)
+
+
 async def test_paused_waiter_takes_no_slot(cluster):
     holder, paused, _ = await start_all(cluster, range(3))
     store = active(cluster, paused)._store
