@@ -34,8 +34,11 @@ WARN_AFTER_S: Final = 5.0
 _INHERITED: Final = ContextVar[Session | None]("dbgrains_query_session", default=None)
 """Passes a session on to new tasks in code without a `Turn`, such as a plain actor."""
 
-STEP_TASK: Final = ContextVar[asyncio.Task[Any] | None]("dbgrains_step_task", default=None)
-"""The task of an async step, which has no `Turn` either. The tasks that it starts share its session."""
+STEP_TASK: Final = ContextVar[weakref.ref[asyncio.Task[Any]] | None]("dbgrains_step_task", default=None)
+"""The task of an async step, which has no `Turn` either. The tasks that it starts share its session.
+
+The reference is weak, because it is in that task's own context: each step would leave a cycle for the collector.
+"""
 
 _Task: TypeAlias = asyncio.Task[Any]
 
@@ -92,7 +95,7 @@ class _TurnExecutor(Executor):
         if turn is not None and not turn.is_over:
             owner = task if system.workers.is_worker(task) else _task_of(turn) or task
             session = Session(_priority_of(turn), partial(_inherited_priority_of, turn))
-        elif (step_task := STEP_TASK.get()) is not None and not step_task.done():
+        elif (step := STEP_TASK.get()) is not None and (step_task := step()) is not None and not step_task.done():
             owner, session = step_task, Session()
         else:
             inherited = _INHERITED.get()

@@ -272,6 +272,24 @@ async def test_woken_run_is_freed_without_gc():
         gc.enable()
 
 
+@in_cluster
+async def test_task_of_step_is_freed_without_gc():
+    tasks = []
+
+    async def remember_task() -> None:
+        tasks.append(weakref.ref(asyncio.current_task()))
+
+    gc.disable()
+    try:
+        (run,) = await start_many(1, lambda *_: workflow.step("remember", remember_task))
+        await run.result()
+        await asyncio.sleep(60)
+        await finish(await start_many(1, sleeper))
+        assert [task() for task in tasks] == [None]
+    finally:
+        gc.enable()
+
+
 async def occupy_the_slot():
     async def holder(_):
         await workflow.step("hold", note, "hold")
