@@ -34,7 +34,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks",
         description="Run benchmarks, and compare the results with their baselines and targets.",
-        epilog="\n".join(["benchmarks:", *(f"  {name:<18}{describe(name).summary}" for name in NAMES)]),
+        epilog="\n".join(["benchmarks:", *(f"  {name:<20}{describe(name).summary}" for name in NAMES)]),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("names", nargs="*", metavar="NAME", help="default: an overview, or the page's selection")
