@@ -3,12 +3,16 @@
 A step or job commits on the primary. A lagging replica is promoted. If the run or queue now recorded the outcome there,
 the work would count as done, and never be repeated. So a caller notes the epoch before it sends, and writes the
 outcome within `pinned`. The store checks the pin once it has a connection, and so knows the server.
+
+Only PostgreSQL can recognize a failover. `Epochs` gives a run the same guard on every other store.
 """
 
 from __future__ import annotations
 
 from contextvars import ContextVar
 from typing import Final
+
+from dbgrains.errors import StorageUnavailableError
 
 _PIN: Final[ContextVar[pinned | None]] = ContextVar("dbgrains_timeline_pin", default=None)
 
@@ -55,3 +59,32 @@ class pinned:  # noqa: N801 - a context manager, like `contextlib.suppress`
 
 def pinned_epoch() -> int | None:
     return None if (pin := _PIN.get()) is None else pin.epoch
+
+
+class Epochs:
+    """The epochs of any store, as one writer sees them.
+
+    If the store cannot recognize a failover, each outage may be one, and so starts a new epoch.
+    """
+
+    def __init__(self, store: object) -> None:
+        self._store = store
+        self.are_exact = isinstance(store, TracksTimeline)
+        """True if only a failover starts a new epoch."""
+        self._outages = 0
+
+    @property
+    def current(self) -> int:
+        return self._outages if (epoch := epoch_of(self._store)) is None else epoch
+
+    def note_outage(self) -> None:
+        self._outages += 1
+
+    def has_ended(self, epoch: int | None) -> bool:
+        return epoch is not None and epoch != self.current
+
+    def pinned(self, epoch: int | None) -> pinned:
+        """Raise StorageUnavailableError if `epoch` has ended, or else pin the block to it if the store checks pins."""
+        if self.has_ended(epoch):
+            raise StorageUnavailableError("the database may have lost a call's commit, so its outcome was not stored")
+        return pinned(epoch if self.are_exact else None)

@@ -59,9 +59,7 @@ class Attempt:
     report_failing: Callable[[], None] = lambda: None
     """Invoked by a call that has been resent many times."""
     epoch: int | None = None
-    """Set by a call: the store's epoch when it was last sent."""
-    has_committed: bool = False
-    """Set by a call when a transaction or a run has replied, if the store has no epochs."""
+    """Set by a call whose effect a failover may undo. Its outcome must be stored in this epoch."""
 
     def done(self, payload: bytes) -> AttemptEnded:
         return AttemptEnded(self.id, "done", payload=payload)

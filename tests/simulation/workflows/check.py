@@ -95,7 +95,7 @@ async def check_and_deploy(cluster, run, program):
         if before.ending:
             return None
         driver._attempts.tasks.cancel()
-        driver._attempts.take_outcomes()
+        driver._attempts.take()
         driver._unload()
         deploy(program)
         grain._host.deployment += "+"

@@ -94,6 +94,30 @@ def test_call_lost_in_failover_is_resent():
     on_memory_database(scenario, Account, Order)
 
 
+def test_call_lost_during_another_write_is_resent():
+    async def scenario(cluster, database):
+        async def script(self):
+            await asyncio.gather(workflow.step("ship", note, "ship"), self.context.grain(Account, "ada").debit(100))
+
+        gates["ship"], gates["debit"] = asyncio.Event(), asyncio.Event()
+        run = await start(cluster, script)
+        await asyncio.sleep(0.5)
+        before = database.snapshot()
+
+        fail_writes(database, "no connection")
+        gates["ship"].set()
+        await asyncio.sleep(0.05)
+        database.on_request = None
+        gates["debit"].set()
+        await asyncio.sleep(0.05)  # the debit commits and replies, while the run waits to retry its write
+        database.restart(lose_after=before)
+        await run.result()
+
+        assert (await cluster.grain(Account, "ada").get(), sorted(effects)) == (900, ["debit", "debit", "ship"])
+
+    on_memory_database(scenario, Account, Order)
+
+
 def test_lost_start_is_not_a_duplicate():
     async def scenario(cluster, database):
         part = cluster.grain(Order, "17").part.options(key="once")
