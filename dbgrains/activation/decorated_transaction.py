@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
+from dbgrains.activation.keyed_run import KeyedRun, keyed_run_in
 from dbgrains.activation.turn import CURRENT_TURN, Turn
 from dbgrains.grains.codec import PASSES_ARGUMENTS_ON
 from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER
 from dbgrains.grains.method import TRANSACTION_TYPE
 
 if TYPE_CHECKING:
-    from dbgrains.activation.keyed_run import KeyedRun
     from dbgrains.activation.method_handler import MethodHandler
     from dbgrains.grains.context import GrainBase
     from dbgrains.grains.method import GrainMethod
@@ -69,8 +69,7 @@ def _first_run(turn: Turn) -> KeyedRun | None:
     """The earlier run with this turn's idempotency key, if its reply is cached."""
     if turn.headers is None or (key := turn.headers.get(IDEMPOTENCY_HEADER)) is None:
         return None
-    cache = turn.cell.hosted.idempotency_caches.get(turn.cell.identity)
-    run = None if cache is None else cache.run_of(key)
+    run = keyed_run_in(turn.cell, key)
     return None if run is None else run.run_to_confirm
 
 

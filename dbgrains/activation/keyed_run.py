@@ -19,8 +19,10 @@ from dbgrains.errors import (
     RequestError,
     StorageUnavailableError,
 )
+from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER
 
 if TYPE_CHECKING:
+    from dbgrains.activation.activation import GrainCell
     from dbgrains.activation.deduplication import IdempotencyCache
 
 WHILE_RUNNING: Final = "dbgrains-while-running "
@@ -315,6 +317,21 @@ class KeyedRun(ReplyTo):
             self._pid_future.cancel()  # stop listening for a reply to `pid()`
         callers, self._callers = self._callers, []
         return [sender for sender, _ in callers]
+
+
+def keyed_run_in(cell: GrainCell, key: str) -> KeyedRun | None:
+    """The run with this idempotency key, if the activation is executing it or has cached it."""
+    cache = cell.hosted.idempotency_caches.get(cell.identity)
+    return None if cache is None else cache.run_of(key)
+
+
+def cache_no_reply(cell: GrainCell) -> None:
+    """Let duplicates of the current request reach a built-in kind that finds them in its own store.
+
+    A cached reply could confirm a write that was lost.
+    """
+    if (run := keyed_run_in(cell, cell.headers.get(IDEMPOTENCY_HEADER, ""))) is not None:
+        run.stored = Stored.REPLY
 
 
 def _size_of(reply: Any) -> int:

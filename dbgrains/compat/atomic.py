@@ -15,8 +15,10 @@ from dbgrains.errors import ReminderOutdatedError
 from dbgrains.grains.context import GrainBase
 from dbgrains.grains.reentrancy import TurnMode
 from dbgrains.reminders.calls import is_queue_call
-from dbgrains.state.block import Block, BlockState, in_block
+from dbgrains.state.block import Block, BlockState
 from dbgrains.state.changes import Changes
+from dbgrains.state.exactly_once import in_block
+from dbgrains.state.message_dedup import MessageReceipt
 from dbgrains.state.sql_transaction import SqlTransaction
 from dbgrains.state.value_in_memory import ValueInMemory, ValueSave, values_used
 
@@ -86,7 +88,8 @@ class AtomicBlock(Block):
 
     def _failed(self, error: BaseException, saves: list[ValueSave[Any]]) -> None:
         super()._failed(error, saves)
-        is_message = any(block._receipt.message_calls for block in (self, *self._open_blocks()))
+        receipts = (one for block in (self, *self._open_blocks()) for one in (block._receipt, *block._nested_receipts))
+        is_message = any(isinstance(receipt, MessageReceipt) for receipt in receipts)
         self._session.roll_back_after(error, saves, even_outside_methods=is_message and bool(saves))
         if self._outer is not None:
             *_, outermost = self._blocks()

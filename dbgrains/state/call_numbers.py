@@ -12,7 +12,6 @@ If the second call fails and the order is redelivered, the first must be skipped
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -72,10 +71,10 @@ class CallNumbers:
             self._current = self._switch_to(headers)
         return self._current.add(arguments)
 
-    def record_failed(self, calls: Iterable[MessageCall]) -> None:
-        """Remember calls that were rolled back, so that their retries get the same numbers."""
+    def record_failed(self, call: MessageCall) -> None:
+        """Remember a call that was rolled back, so that its retry gets the same number."""
         if self._current is not None:
-            self._current.failed = (self._current.failed or {}) | {call.number: call for call in calls}
+            self._current.failed = (self._current.failed or {}) | {call.number: call}
 
     def _switch_to(self, headers: Headers) -> _CallsOfDelivery:
         """Set the current delivery aside, and return the calls of the one with `headers`.

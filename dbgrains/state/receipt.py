@@ -1,55 +1,57 @@
 """Receipt: the part of a commit that records which call or message it has handled.
 
-`keyed_call` builds the record of an idempotency key, and `message_dedup` builds that of a topic message.
+`exactly_once` chooses the receipt of a call, and drives it. There are three kinds:
+
+    `keyed_call.KeyReceipt`          an idempotency key, with the call's result
+    `exactly_once.JobReceipt`        a job or reminder
+    `message_dedup.MessageReceipt`   a topic message
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
     from dbgrains.state.changes import Changes
-    from dbgrains.state.keyed_call import KeyedCall
-    from dbgrains.state.message_dedup import HandledMessages, MessageCall
-    from dbgrains.state.session import StateSession
+
+
+class Duplicate(NamedTuple):
+    """A call that was applied before. Its method does not run again."""
+
+    result: object = None
 
 
 class Receipt:
-    """The deduplication records of one block. They are in the same write as the application's changes, so a duplicate
-    finds them if and only if those changes were applied.
+    """The deduplication record of one call. It is in the same write as the application's changes, so a duplicate finds
+    it if and only if those changes were applied. The methods are listed in the order in which they are called.
     """
 
-    size: int | None = None
-    """How many of the block's changes are such records. None unless the block wraps a whole method."""
-    is_for_message = False
-    keyed_call: KeyedCall | None = None
-    """The call whose idempotency key is to be stored."""
-    _key_changes: Changes | None = None
-    _locked_messages: HandledMessages | None = None
-    """Set while the block holds their lock. The session drops them if its grain stops before the block ends."""
+    size = 0
+    """How many of the block's changes belong to the receipt."""
 
-    def __init__(self, session: StateSession) -> None:
-        self._session = session
-        self.message_calls: list[MessageCall] = []
-        """The calls of `on_receive` that take effect with the block, including those in nested blocks."""
+    @property
+    def is_current(self) -> bool:
+        """False if the call no longer needs this receipt.
 
-    def set_key(self, call: KeyedCall, changes: Changes) -> None:
-        """Hold the `changes` that store a key until the commit, so that they do not count against the block's limit."""
-        self.keyed_call, self._key_changes, self.size = call, changes, changes.size
+        A task may wait for the write lock until its turn has ended, or until another task of it has committed.
+        """
+        raise NotImplementedError
+
+    async def find(self) -> Duplicate | None:
+        """Check for a duplicate, inside the block and before the method. A record that needs no result is saved now."""
+        raise NotImplementedError
+
+    def record(self, result: object) -> None:
+        """Called with the method's result, unless the block deletes the grain."""
 
     def add_to(self, changes: Changes) -> None:
-        """Complete the records in the block's `changes`, just before the commit."""
-        if self._key_changes is not None:
-            changes.add(self._key_changes)
-        if len(changes.handled) > 1:  # each call of `on_receive` has recorded only itself, so merge their records
-            self._session.messages.complete(changes)
+        """Add what `record` has prepared, just before the commit. It does not count against the block's limit."""
 
-    async def lock_messages(self) -> None:
-        messages = self._session.messages
-        await messages.lock()
-        self._locked_messages = messages
+    def committed(self) -> None:
+        """Called after the write. A block that is nested, or has nothing to store, makes no write."""
 
-    def unlock_messages(self) -> None:
-        messages, self._locked_messages = self._locked_messages, None
-        if messages is not None:
-            messages.unlock()
+    def failed(self, error: BaseException) -> None:
+        """Called if the block cannot open or fails, and for each block around it that fails."""
+
+    def close(self) -> None:
+        """Release what `find` has acquired."""

@@ -10,7 +10,7 @@ import pytest
 from dbgrains import Reminders, StorageUnavailableError, WorkflowRun
 from dbgrains.pubsub.message_log import MemoryMessageLog
 from dbgrains.pubsub.stored_publish import publish_stored
-from dbgrains.state.keyed_call import KeyedCall
+from dbgrains.state.keyed_call import KeyReceipt
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
 from tests.chaos import bank
@@ -53,22 +53,18 @@ async def do_nothing(*_, **__):
     pass
 
 
-async def accept_each_message(*_):
-    return True
-
-
 async def publish_without_a_key(*arguments, **options):
     await publish_stored(*arguments, **options | {"headers": {}, "search_s": None})
 
 
 ABLATIONS = {
-    "stored keys": ("state.keyed_call.KeyedCall.find", do_nothing, {"key not applied once", "money not conserved"}),
-    "deduplication of jobs": ("state.block.is_called_by_queue", lambda *_: False, {"transfer not applied once"}),
+    "stored keys": ("state.keyed_call.KeyReceipt.find", do_nothing, {"key not applied once", "money not conserved"}),
+    "deduplication of jobs": ("state.exactly_once.is_called_by_queue", lambda *_: False, {"transfer not applied once"}),
     "compensation": ("WorkflowRun.cancel", WorkflowRun.terminate, {"saga neither completed nor compensated"}),
     "signals": ("WorkflowRun.signal", do_nothing, {"saga not finished"}),
     "publish jobs": ("pubsub.topics.publish_stored", do_nothing, {"missing in the ledger"}),
     "deduplication of publishes": ("pubsub.topics.publish_stored", publish_without_a_key, {"surplus in the ledger"}),
-    "deduplication of messages": ("state.block.Block._record_message", accept_each_message, {"surplus in the ledger"}),
+    "deduplication of messages": ("state.message_dedup.MessageReceipt.find", do_nothing, {"surplus in the ledger"}),
 }
 
 
@@ -81,14 +77,14 @@ def test_audit_fails_without_mechanism(mechanism, monkeypatch):
 
 
 def test_audit_fails_on_unretryable_outage(monkeypatch):
-    find, outages = KeyedCall.find, [StorageUnavailableError("the database is down")] * 5
+    find, outages = KeyReceipt.find, [StorageUnavailableError("the database is down")] * 5
 
     async def find_after_an_outage(call):
         if outages:
             raise outages.pop()
         return await find(call)
 
-    monkeypatch.setattr(KeyedCall, "find", find_after_an_outage)
+    monkeypatch.setattr(KeyReceipt, "find", find_after_an_outage)
     monkeypatch.setattr("dbgrains.activation.failures.has_effects", lambda _: True)
 
     assert "fault reported as final" in failed_checks()
