@@ -28,8 +28,8 @@ from dbgrains.interfaces.state_store import SaveCode, SaveReply, Write
 from dbgrains.lookups.db.storage import Claimed, Held, LeaseCode, LeaseReply, LeaseTerms, Quarantined
 from dbgrains.model.identity import encoded, from_key_form, shard_of
 from dbgrains.reminders.store import ReminderStore
+from dbgrains.state.database_store import DatabaseStateStore
 from dbgrains.state.reader import StateReader
-from dbgrains.state.store_selection import DatabaseStateStore
 from dbgrains.util.tasks import new_task
 
 TIMEOUT_S: Final = 10.0

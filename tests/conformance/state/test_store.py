@@ -14,8 +14,8 @@ from dbgrains.interfaces.state_index import Index, IndexWrite
 from dbgrains.interfaces.state_store import UNNAMED, FencedContext, KeyRange, Write
 from dbgrains.lookups.db.storage import Claimed, LeaseTerms
 from dbgrains.model.identity import ClusterIdentity, key_form, shard_of
+from dbgrains.state.database_store import PagedDatabaseStore
 from dbgrains.state.memory import MemoryStateStore
-from dbgrains.state.store_selection import PagedDatabaseStore
 from dbgrains.testing.conformance.state_index import IndexedStoreSuite
 from dbgrains.testing.conformance.state_store import StateStoreSuite
 from dbgrains.testing.redis_deployments import ClusterServers

@@ -19,8 +19,8 @@ from dbgrains.interfaces.state_index import Index, IndexWrite
 from dbgrains.interfaces.state_store import KeyRange, MapWrite, ReminderWrite, SaveCode, Write
 from dbgrains.model.identity import ClusterIdentity, shard_of
 from dbgrains.reminders.store import Place
+from dbgrains.state.database_store import PagedDatabaseStore
 from dbgrains.state.memory import MemoryStateStore
-from dbgrains.state.store_selection import PagedDatabaseStore
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.integration.support.redis_storage import OPEN
 from tests.support.claims import claim

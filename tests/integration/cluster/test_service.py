@@ -12,7 +12,7 @@ from dbgrains.management.member.operator import FindIdentity, IdentityFound, ask
 from dbgrains.pubsub.service import find_missing
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.pubsub.subscription import subscription_of
-from dbgrains.state.store_selection import IndexedDatabaseStore
+from dbgrains.state.database_store import IndexedDatabaseStore
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.support.waiting import until
 

@@ -1,0 +1,193 @@
+"""Adapts an identity storage, such as Redis, to the `StateStore` protocol. `store_selection` chooses the adapter."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from itertools import chain
+from typing import Any, Final, Protocol, TypeAlias, cast
+
+from dbgrains.cluster.extensions import core_cluster
+from dbgrains.config.durability import Durability
+from dbgrains.errors import ConfigError
+from dbgrains.interfaces.capabilities import capabilities_of
+from dbgrains.interfaces.past_activation import PastActivation
+from dbgrains.interfaces.state_index import Index, IndexWrite
+from dbgrains.interfaces.state_store import (
+    SCAN_MAX,
+    FencedContext,
+    KeepsReminders,
+    KeyRange,
+    SaveCode,
+    SaveReply,
+    StoredValues,
+    Write,
+)
+from dbgrains.lookups.db.lookup import DbIdentityLookup
+from dbgrains.lookups.db.storage import IndexedStorage, PagedIndexStorage, ValueStorage
+from dbgrains.model.identity import key_form, shard_of
+
+SHARD_PAGE: Final = 8
+"""Extra entries that a search reads from each shard, so that it rarely needs a second round."""
+
+_ReadShard: TypeAlias = Callable[[int, Index, KeyRange, int], Awaitable[Sequence[bytes] | None]]
+
+
+class _Replicated(Protocol):
+    """A storage that can wait until a replica has a write."""
+
+    async def write_replicated(
+        self, shard: int, key: str, member: str, token: int, version: int, write: Write
+    ) -> SaveReply: ...
+
+
+class DatabaseStateStore:
+    """Stores grain state in an identity storage, which fences each write by the grain's activation record."""
+
+    def __init__(self, storage: ValueStorage, durability: Durability = "primary") -> None:
+        self._storage = storage
+        self._capabilities = capabilities_of(storage)
+        self._replicated: _Replicated | None = None
+        self.durability: Durability = "replicated" if self._capabilities.durability == "replicated" else durability
+        if durability == "replicated":
+            if not self._capabilities.writes_replicated:
+                raise ConfigError(f"durability='replicated': {storage!r} has no replicas; expected 'primary'")
+            self._replicated = cast("_Replicated", storage)
+
+    @property
+    def forgets_grains(self) -> bool:
+        return self._capabilities.forgets_grains
+
+    @property
+    def _forgets_inactive_grains(self) -> bool:
+        return self._capabilities.forgets_inactive_grains
+
+    @property
+    def drops_ranges(self) -> bool:
+        return self._capabilities.drops_ranges
+
+    async def open(self, activation: FencedContext) -> StoredValues:
+        return await self._storage.open(*_shard_and_key(self._storage, activation))
+
+    async def wait_for_replica(self, activation: FencedContext) -> None:
+        """Wait until a replica has the grain's stored state. Only for a storage with `durability="replicated"`."""
+        await cast("Any", self._storage).wait_for_replica(_shard_and_key(self._storage, activation)[0])
+
+    async def look(self, identity: FencedContext) -> StoredValues:
+        # `open` does not write here: fencing uses the activation records.
+        return await self._storage.open(*_shard_and_key(self._storage, identity))
+
+    async def write(self, activation: FencedContext, version: int, write: Write) -> SaveReply:
+        send = self._storage.write if self._replicated is None else self._replicated.write_replicated
+        member = "" if type(activation) is PastActivation else activation.system.id
+        arguments = *_shard_and_key(self._storage, activation), member, activation.token, version, write
+        reply = await send(*arguments)
+        if reply.code is SaveCode.FENCED and await _is_confirmed(activation):
+            reply = await send(*arguments)
+        return reply
+
+    async def sample_grains(self) -> Sequence[str]:
+        return await cast("Any", self._storage).sample_grains() if self._capabilities.samples_grains else ()
+
+    def keeps(self, reminders: Any) -> bool:
+        return self._capabilities.writes_reminders and cast("KeepsReminders", self._storage).keeps(reminders)
+
+    async def read(self, activation: FencedContext, name: str, keys: Sequence[bytes]) -> Sequence[bytes | None]:
+        return await self._storage.read(*_shard_and_key(self._storage, activation), name, keys)
+
+    async def scan(
+        self, activation: FencedContext, name: str, key_range: KeyRange, count: int, *, backwards: bool = False
+    ) -> Sequence[tuple[bytes, bytes]]:
+        return await self._storage.scan(
+            *_shard_and_key(self._storage, activation), name, key_range, count, backwards=backwards
+        )
+
+    async def count(self, activation: FencedContext, name: str, key_range: KeyRange) -> int:
+        return await self._storage.count(*_shard_and_key(self._storage, activation), name, key_range)
+
+    def __repr__(self) -> str:
+        return f"DatabaseStateStore({self._storage!r})"
+
+
+class IndexedDatabaseStore(DatabaseStateStore):
+    """Adds indexes. Each shard has its own, so a search merges their entries."""
+
+    _storage: IndexedStorage
+
+    async def find(self, index: Index, entries: KeyRange, count: int) -> Sequence[bytes] | None:
+        return await self._merged(self._storage.find, index, entries, count, descending=False)
+
+    async def _merged(
+        self, read: _ReadShard, index: Index, entries: KeyRange, count: int, *, descending: bool
+    ) -> Sequence[bytes] | None:
+        """Merge the entries of all shards, reading only a little more than its share from each.
+
+        A shard that returns a full batch may have more entries after it. So the result of a round is certain only up to
+        the earliest end of a full batch, and the next round continues there.
+        """
+        shards, count = range(self._storage.shards), min(count, SCAN_MAX)
+        size = min(count, 2 * count // len(shards) + SHARD_PAGE)
+        found: list[bytes] = []
+        while len(found) < count:
+            replies = await asyncio.gather(*(read(shard, index, entries, size) for shard in shards))
+            batches = [batch for batch in replies if batch is not None]
+            if len(batches) < len(replies):
+                return None
+            merged = sorted(chain.from_iterable(batches), reverse=descending)
+            ends = [batch[-1] for batch in batches if len(batch) == size]
+            if not ends:
+                return [*found, *merged][:count]
+            end = max(ends) if descending else min(ends)
+            found += merged[: merged.index(end) + 1]
+            entries = replace(entries, until=end) if descending else replace(entries, first=end + b"\0")
+        return found[:count]
+
+    async def keep_indexes(self, activation: FencedContext, versions: str) -> None:
+        shard, key = _shard_and_key(self._storage, activation)
+        await self._storage.keep_indexes(shard, key.partition("/")[0], versions)
+
+    def not_indexed(self, kind: str, versions: str) -> AsyncIterator[tuple[int, Sequence[str]]]:
+        return self._storage.not_indexed(kind, versions)
+
+    async def add_to_indexes(self, record: FencedContext, version: int, index: IndexWrite) -> bool:
+        return await self._storage.add_to_indexes(*_shard_and_key(self._storage, record), version, index)
+
+    async def complete(self, kind: str, versions: Mapping[str, str], members: Collection[str]) -> str:
+        for shard in range(self._storage.shards):
+            if member := await self._storage.complete(shard, kind, versions, members):
+                return member
+        return ""
+
+
+class PagedDatabaseStore(IndexedDatabaseStore):
+    """Also reads indexes in descending order, and counts their entries."""
+
+    @property
+    def _paged(self) -> PagedIndexStorage:
+        return cast("PagedIndexStorage", self._storage)
+
+    async def find_descending(self, index: Index, entries: KeyRange, count: int) -> Sequence[bytes] | None:
+        return await self._merged(self._paged.find_descending, index, entries, count, descending=True)
+
+    async def count_entries(self, index: Index, entries: KeyRange) -> int | None:
+        shards = range(self._storage.shards)
+        counts = await asyncio.gather(*(self._paged.count_entries(shard, index, entries) for shard in shards))
+        return None if None in counts else sum(count or 0 for count in counts)
+
+
+def _shard_and_key(storage: Any, activation: FencedContext) -> tuple[int, str]:
+    identity = activation.cluster_identity
+    key = key_form(identity.kind, identity.identity)
+    return shard_of(key, storage.shards), key
+
+
+async def _is_confirmed(activation: FencedContext) -> bool:
+    """True if the activation still owns its grain. After data loss, this restores its record in the database."""
+    lookup = core_cluster(activation.system).lookup
+    return (
+        isinstance(lookup, DbIdentityLookup)
+        and activation.fence is not None
+        and await lookup.confirm(activation.cluster_identity, activation.token, activation.fence)
+        and activation.fence.is_open
+    )
