@@ -91,10 +91,10 @@ class KeyedRun(ReplyTo):
         self.digest = digest
         """Identifies the arguments, to detect a key that is reused for another call."""
         self._callers = [(sender, deadline)]
-        self.last_deadline = deadline or cache.now()
-        """The latest deadline of any caller. For a caller without one, its arrival time."""
         self.sent_at = cache.now()
         """When the call arrived, or when it was first sent if it may already have run."""
+        self.last_deadline = deadline or self.sent_at
+        """The latest deadline of any caller. For a caller without one, its arrival time."""
         self._progress = _Progress.UNREPORTED
         self._pid_future: Future | None = None
         """Receives a reply that is sent to `pid()`."""
@@ -158,12 +158,13 @@ class KeyedRun(ReplyTo):
 
     def reply(self, message: object, headers: Headers | None = None) -> None:
         """End the run, and send each caller its own copy of `message`. Does nothing if the run has already ended."""
-        if not self._has_ended:
-            self._reply = self._cache.copy(message)
-            self._headers = headers
-            self.reply_bytes = _size_of(message)
-            for sender in self._end(may_cache=True):
-                sender.reply(self._cache.copy(message), headers)
+        if self._has_ended:
+            return
+        may_cache = self.stored is not Stored.REPLY and not self.key.startswith(WHILE_RUNNING)
+        if may_cache:
+            self._reply, self._headers, self.reply_bytes = self._cache.copy(message), headers, _size_of(message)
+        for sender in self._end(may_cache=may_cache):
+            sender.reply(self._cache.copy(message), headers)
 
     def fail(self, error: DbgrainsError) -> None:
         """End the run, and send each caller its own copy of `error`. Does nothing if the run has already ended."""
@@ -173,9 +174,10 @@ class KeyedRun(ReplyTo):
         # Cache the error unless a second run is known to be safe. After a lost lease, for example, the effects of this
         # run are unknown, and the caller's automatic retry would apply them twice.
         may_run_again = has_changed_nothing(error) or self._receiver_deduplicates
-        for sender in self._end(may_cache=not may_run_again):
+        is_job = self.key.startswith(WHILE_RUNNING)
+        for sender in self._end(may_cache=not (may_run_again or is_job)):
             sender.fail(error.again())
-        if self.key.startswith(WHILE_RUNNING):
+        if is_job:
             # The outcome of such a key is never replayed, so keep a copy without the cause. The cause's traceback
             # refers to this run, and that cycle would stay in memory until the next garbage collection.
             self._error = error.again()
@@ -308,7 +310,7 @@ class KeyedRun(ReplyTo):
         elif self._earlier is not None:
             is_cached = False  # this run has only checked the store, and the earlier run's outcome remains cached
         else:
-            is_cached = may_cache and not self.key.startswith(WHILE_RUNNING)
+            is_cached = may_cache
         if is_cached:
             self._earlier = None  # or the cache would hold a chain of runs
         self._cache.ended(self, is_cached=is_cached)
