@@ -117,11 +117,17 @@ def _grain_at(grain: Callable[[str], G], entry: bytes) -> G:
 
 
 async def read_batches(
-    run: Callable[[FindGrains], Awaitable[FoundGrains]], query: FindGrains, left: int | None, item: Callable[[bytes], G]
+    run: Callable[[FindGrains], Awaitable[FoundGrains]],
+    query: FindGrains,
+    left: int | None,
+    item: Callable[[bytes], G],
+    *,
+    batch_size: int | None = None,
 ) -> AsyncGenerator[list[G], None]:
     """Read up to `left` entries. A method would form a reference cycle, and keep a dropped search running."""
+    batch_size = batch_size or BATCH
     while left is None or left > 0:
-        query = replace(query, count=BATCH if left is None else min(left, BATCH))
+        query = replace(query, count=batch_size if left is None else min(left, batch_size))
         entries = (await run(query)).entries
         yield [item(entry) for entry in entries]
         if len(entries) < query.count:

@@ -14,6 +14,7 @@ import asyncio
 from base64 import b64decode, urlsafe_b64encode
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 from urllib.parse import unquote
 
@@ -21,7 +22,7 @@ import msgspec
 from msgspec.structs import replace
 
 from dbgrains.errors import ConfigError, StorageCorruptError
-from dbgrains.grains.search import Page
+from dbgrains.grains.search import Page, read_batches
 from dbgrains.interfaces.state_index import END_OF_VALUE, FindGrains, IndexedStore, IndexWrite, identity_in
 from dbgrains.interfaces.state_store import SCAN_MAX, StoredValues
 from dbgrains.model.identity import ClusterIdentity, encoded
@@ -30,7 +31,7 @@ from dbgrains.state.reader import StateReader
 from dbgrains.state.store_selection import declared_state_store
 from dbgrains.workflows.names import RunName
 from dbgrains.workflows.records import Record
-from dbgrains.workflows.search import CAUSES, STATES, Filter, find_runs, query_for
+from dbgrains.workflows.search import CAUSES, STATES, Filter, find_runs, find_within, query_for
 from dbgrains.workflows.state_index import TIME_MARK, encode_state, encode_time, indexed_state
 from dbgrains.workflows.store import StoredRun
 
@@ -88,8 +89,8 @@ class LatestRuns:
         """At least `count` selected positions in the range of one state, if it has so many."""
         prefix, positions = whole.first + TIME_MARK, list[bytes]()
         batch_size = count if self._identity is None else SCAN_MAX
-        query = replace(whole, first=prefix + first, until=prefix + until, count=batch_size)
-        async with aclosing(self._batches(query)) as batches:
+        query = replace(whole, first=prefix + first, until=prefix + until)
+        async with aclosing(self._batches(query, batch_size)) as batches:
             async for entries in batches:
                 positions += (entry.removeprefix(prefix) for entry in entries if self._is_selected(entry))
                 if len(positions) >= count:
@@ -100,11 +101,11 @@ class LatestRuns:
         """Returns the positions of the runs whose entries remain without a time, or None after `ADD_TIMES_S`."""
         deadline, positions = self._cluster.system.now() + ADD_TIMES_S, list[bytes]()
         for whole in self._ranges:
-            query = replace(whole, until=whole.first + TIME_MARK, count=ADD_TIMES_CONCURRENCY)
-            async with aclosing(self._batches(query)) as batches:
+            query = replace(whole, until=whole.first + TIME_MARK)
+            async with aclosing(self._batches(query, ADD_TIMES_CONCURRENCY)) as batches:
                 async for entries in batches:
                     positions += filter(None, await asyncio.gather(*map(self._add_time, map(self._run_at, entries))))
-                    if self._cluster.system.now() > deadline:
+                    if entries and self._cluster.system.now() > deadline:
                         return None
         return positions
 
@@ -128,13 +129,9 @@ class LatestRuns:
             time_us = _record_in(await self._reader_of(run).stored()).listed_us
         return encode_time(time_us) + END_OF_VALUE + encoded(run.identity).encode()
 
-    async def _batches(self, query: FindGrains) -> AsyncGenerator[list[bytes], None]:
-        while query.first < query.until:
-            if entries := (await self._cluster._find_entries(replace(query, kind=self._via))).entries:
-                yield entries
-            if len(entries) < query.count:
-                return
-            query = query.after(entries[-1])
+    def _batches(self, query: FindGrains, size: int) -> AsyncGenerator[list[bytes], None]:
+        find = partial(find_within, self._cluster, self._via, [query])
+        return read_batches(find, query, None, bytes, batch_size=size)
 
     def _is_selected(self, entry: bytes) -> bool:
         return self._identity is None or self._run_at(entry).owner_identity == self._identity

@@ -1,25 +1,36 @@
-"""RunSearch: a loop over runs that may change them, while some index entries still lack their times (`state_index`).
+"""Hides the times in the index of states (`state_index`) from the searches of applications.
 
-Such entries sort before the others of their state. If the loop retries or signals a run, or a listing adds the times,
-an entry that the loop has read moves ahead of its cursor. The loop must not act on that run again.
+`find_in_id_order` lists few runs by id, as 0.5.0 did before its index had times. Programs rely on that, mostly in
+tests. Sorting needs the whole range of the index, so a search with many runs keeps the order of the index.
+
+`RunSearch` yields each run once. Entries that still lack their times sort before the others of their state. If a loop
+retries or signals a run, or a listing adds the times, an entry that the loop has read moves ahead of its cursor.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+import re
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from typing import Final, TypeVar
 
+from msgspec.structs import replace
+
 from dbgrains.grains.page_reader import PageReader
 from dbgrains.grains.search import Search, read_batches
-from dbgrains.interfaces.state_index import END_OF_VALUE, identity_in
-from dbgrains.workflows.id_order import NO_TIME
+from dbgrains.interfaces.state_index import END_OF_VALUE, FindGrains, FoundGrains, identity_in
+from dbgrains.interfaces.state_store import SCAN_MAX
 from dbgrains.workflows.state_index import TIME_MARK
 
 G = TypeVar("G")
 
 REMEMBERED_MAX: Final = 1_000_000
 """The runs without a time that one loop remembers, at about 100 bytes each. Further ones may be repeated."""
+
+_TIME: Final = re.compile(END_OF_VALUE + TIME_MARK + b"[0-9a-f]+")
+
+NO_TIME: Final = END_OF_VALUE + b"\xfc"
+"""Replaces the times of sorted entries. An entry becomes a cursor, so the later pages of its search are sorted too."""
 
 
 class RunSearch(Search[G]):
@@ -43,3 +54,24 @@ async def _without_repeats(
 def _may_move(entry: bytes) -> bool:
     """False if the entry has its time, or the search ignores times because it sorts by id."""
     return END_OF_VALUE + TIME_MARK not in entry and NO_TIME not in entry
+
+
+async def find_in_id_order(
+    find: Callable[[FindGrains], Awaitable[FoundGrains]], whole: FindGrains, query: FindGrains
+) -> FoundGrains:
+    """Run `query`, which is `whole` or its remainder after a cursor."""
+    is_sorted = NO_TIME in query.first
+    if query.counts or query.descending or not (is_sorted or query.first == whole.first):
+        return await find(query)
+    entries = (await find(replace(whole, count=SCAN_MAX))).entries
+    if len(entries) == SCAN_MAX and not is_sorted:
+        return FoundGrains(entries[: query.count])
+    if len(entries) == SCAN_MAX:  # runs were added since the first page
+        rest = read_batches(find, whole.after(entries[-1]), None, bytes)
+        entries = entries + [entry async for batch in rest for entry in batch]
+    return FoundGrains([one for one in sorted(map(_without_time, entries)) if one >= query.first][: query.count])
+
+
+def _without_time(entry: bytes) -> bytes:
+    value, _, identity = entry.rpartition(END_OF_VALUE)
+    return _TIME.sub(b"", value) + NO_TIME + END_OF_VALUE + identity

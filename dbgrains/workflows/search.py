@@ -15,13 +15,12 @@ from dbgrains.grains.reference import contract_of
 from dbgrains.grains.search import Search
 from dbgrains.interfaces.state_index import END_OF_VALUE, INDEX_LABEL, FindGrains, FoundGrains
 from dbgrains.model.identity import check_name
-from dbgrains.workflows.id_order import find_in_id_order
 from dbgrains.workflows.method import Workflow
 from dbgrains.workflows.names import RunName
 from dbgrains.workflows.records import Cause, RunState
 from dbgrains.workflows.run import WorkflowRun, result_decoder
 from dbgrains.workflows.run_grain import run_class
-from dbgrains.workflows.run_search import RunSearch
+from dbgrains.workflows.run_search import RunSearch, find_in_id_order
 from dbgrains.workflows.state_index import CAUSE_MARK, indexed_state
 from dbgrains.workflows.store import StoredRun, owner_prefix
 
@@ -74,7 +73,7 @@ async def count_runs(cluster: CoreCluster, workflow: str, states: Iterable[Filte
         if state == "failed":
             parts = [replace(one, until=one.first.removesuffix(END_OF_VALUE) + CAUSE_MARK) for one in parts]
         query = replace(query_for(workflow, ""), counts=True)
-        counts[state] = (await _find_within(cluster, via or workflow, parts, query)).total
+        counts[state] = (await find_within(cluster, via or workflow, parts, query)).total
     return counts
 
 
@@ -107,7 +106,7 @@ def find_runs(
     """
     decode = result_decoder(result or TypedValue(workflow, Any))
     whole = replace(query_for(workflow, "", identity), descending=descending)
-    find = partial(_find_within, cluster, via or workflow, _queries_for(workflow, state, identity))
+    find = partial(find_within, cluster, via or workflow, _queries_for(workflow, state, identity))
 
     def run_of(found: str) -> WorkflowRun[Any]:
         return WorkflowRun(cluster, RunName(workflow, found), decode)
@@ -133,7 +132,7 @@ def _queries_for(workflow: str, state: Filter | None, identity: str | None = Non
     return [query_for(workflow, value, identity) for value in values or [state or ""]]
 
 
-async def _find_within(cluster: CoreCluster, via: str, parts: list[FindGrains], query: FindGrains) -> FoundGrains:
+async def find_within(cluster: CoreCluster, via: str, parts: list[FindGrains], query: FindGrains) -> FoundGrains:
     """Run `query` on only these parts of its range, which are in ascending order."""
     found = [
         await cluster._find_entries(replace(query, kind=via, first=first, until=until))

@@ -11,7 +11,7 @@ from dbgrains.errors import StorageUnavailableError
 from dbgrains.grains import search
 from dbgrains.state.store_selection import declared_state_store
 from dbgrains.util.full_database import MEMORY_IS_FULL
-from dbgrains.workflows import id_order, latest, store
+from dbgrains.workflows import latest, run_search, store
 from dbgrains.workflows.operations.client import RunInspector
 from dbgrains.workflows.operations.messages import ListRuns
 from dbgrains.workflows.operations.selection import Selection
@@ -106,14 +106,14 @@ async def test_sorting_changes_no_search_or_count(cluster, runs):
 
 async def test_search_orders_few_runs_by_id(cluster, runs, monkeypatch):
     first = await cluster.runs(Parcel.send, state="failed").page(1)
-    monkeypatch.setattr(id_order, "SCAN_MAX", 2)  # as if many runs had been added
+    monkeypatch.setattr(run_search, "SCAN_MAX", 2)  # as if many runs had been added
     rest = await cluster.runs(Parcel.send, state="failed").page(5, after=first.next)
 
     assert [run.id for run in first.items + rest.items] == [runs[1], runs[3], runs[2]]
 
 
 async def test_search_that_shrinks_misses_no_run(cluster, runs, monkeypatch):
-    monkeypatch.setattr(id_order, "SCAN_MAX", 5)
+    monkeypatch.setattr(run_search, "SCAN_MAX", 5)
     first = await cluster.runs(Parcel.send).page(2)
     for run in first.items:
         await run.delete()
@@ -124,7 +124,7 @@ async def test_search_that_shrinks_misses_no_run(cluster, runs, monkeypatch):
 
 @pytest.mark.parametrize("scan_max", [2, 1000], ids=["many", "few"])
 async def test_loop_meets_each_run_once_while_entries_get_times(cluster, runs, monkeypatch, scan_max):
-    monkeypatch.setattr(id_order, "SCAN_MAX", scan_max)
+    monkeypatch.setattr(run_search, "SCAN_MAX", scan_max)
     monkeypatch.setattr(search, "BATCH", 2)
     met = []
 
