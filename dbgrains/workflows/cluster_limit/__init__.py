@@ -1,4 +1,4 @@
-"""`workflow.limit`: one limit on concurrency and rate for the whole cluster. A member's own are in `workflows/limits`.
+"""`workflow.limit`: one limit on concurrency and rate for the whole cluster. A member's own are in `member_limits`.
 
 1. The method reaches a `block`, which opens one of its `claims`, and waits for a signal.
 2. The run's next write stores a `Ticket` for the claim in its record, and a job that queues it in the limit's `grain`.

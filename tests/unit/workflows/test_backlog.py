@@ -13,7 +13,7 @@ from dbgrains import Cluster, ConfigError, Grain, reentrant, workflow
 from dbgrains.activation.hosted_grain import grain_in
 from dbgrains.reminders import intake
 from dbgrains.testing import virtual_clock
-from dbgrains.workflows import host, limits
+from dbgrains.workflows import host, member_limits
 from tests.unit.workflows.shop import code_of, crash, deployed, effects, gates, note
 
 LIMIT = 4
@@ -69,7 +69,7 @@ def in_cluster(test):
 
 @pytest.fixture(autouse=True)
 def _low_limit(monkeypatch):
-    monkeypatch.setattr(limits, "RUNNING_MAX", LIMIT)
+    monkeypatch.setattr(member_limits, "RUNNING_MAX", LIMIT)
     monkeypatch.setattr(intake, "RUNNING_MAX", LIMIT)
 
 
@@ -249,7 +249,7 @@ async def test_functions_can_hold_lock_across_steps(script):
 async def test_stall_admits_one_more_batch(method, peak):
     async def slow(_):
         await asyncio.sleep(60)
-        await workflow.step("work", work, 1.5 * limits.STALL_S)
+        await workflow.step("work", work, 1.5 * member_limits.STALL_S)
 
     await asyncio.gather(*(run.result() for run in await start_many(4 * LIMIT, slow, method)))
 
@@ -389,7 +389,7 @@ def test_shutdown_starts_no_queued_step(caplog):
 
 @in_cluster
 async def test_crashes_lower_limit_temporarily(monkeypatch):
-    monkeypatch.setattr(limits, "RUNNING_MIN", 1)
+    monkeypatch.setattr(member_limits, "RUNNING_MIN", 1)
     runs = await start_many(LIMIT, worker)
     for _ in range(2):
         await asyncio.sleep(5)
@@ -410,7 +410,7 @@ async def test_crashes_lower_limit_temporarily(monkeypatch):
 @in_cluster
 async def test_long_replays_are_throttled():
     async def long(_):
-        await asyncio.gather(*(workflow.step("work", work, 0) for _ in range(limits.SHORT_ENTRIES)))
+        await asyncio.gather(*(workflow.step("work", work, 0) for _ in range(member_limits.SHORT_ENTRIES)))
         effects.append("replayed")
         await workflow.wait("go")
 
@@ -423,4 +423,4 @@ async def test_long_replays_are_throttled():
         per_iteration.append(len(effects))
 
     assert sum(per_iteration) == 12
-    assert max(per_iteration) <= limits.REPLAYS_MAX
+    assert max(per_iteration) <= member_limits.REPLAYS_MAX

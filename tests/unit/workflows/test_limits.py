@@ -13,7 +13,7 @@ from dbgrains import (
     workflow,
 )
 from dbgrains.testing import virtual_clock
-from dbgrains.workflows import limits, records
+from dbgrains.workflows import member_limits, records
 from tests.unit.workflows.shop import (
     DAY,
     Order,
@@ -93,7 +93,7 @@ def test_start_awaits_capacity_until_deadline(monkeypatch):
             await cluster.reminders.pass_time(DAY)
             assert effects == ["work"] * 3
 
-    monkeypatch.setattr(limits, "RUNNING_MAX", 1)
+    monkeypatch.setattr(member_limits, "RUNNING_MAX", 1)
     virtual_clock.run(main())
 
 
