@@ -1,4 +1,4 @@
-"""What `step_failure` needs to copy the ValidationError of Django and of pydantic, without importing either."""
+"""What is needed to record and copy the ValidationError of Django and of pydantic, without importing either."""
 
 from __future__ import annotations
 

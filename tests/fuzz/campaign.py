@@ -16,7 +16,7 @@ PARSERS = (
     "dbgrains.backends.postgres.url", "dbgrains.backends.redis.client.url", "dbgrains.backup.file_format",
     "dbgrains.json_api.method", "dbgrains.model.identity", "dbgrains.reminders.rules", "dbgrains.reminders.schedule",
     "dbgrains.reminders.store", "dbgrains.remote.frame", "dbgrains.remote.transport.http2.connection",
-    "dbgrains.serialization", "dbgrains.state.encoding", "dbgrains.jobs.step_failure",
+    "dbgrains.serialization", "dbgrains.state.encoding", "dbgrains.jobs.step_failure", "dbgrains.jobs.failure_copy",
 )  # fmt: skip
 """Prefixes of the modules whose coverage guides the fuzzer. Instrumenting all modules would slow every start."""
 

@@ -22,7 +22,8 @@ from dbgrains.backends.postgres.url import parse_url
 from dbgrains.backends.redis.client.url import parse_deployment
 from dbgrains.backup.file_format import End, check_export, read_export, read_topics
 from dbgrains.errors import ConfigError, GrainError, StorageConfigError, StorageCorruptError, StorageUnavailableError
-from dbgrains.jobs.step_failure import decode_failure, encode_failure
+from dbgrains.jobs.failure_copy import decode_failure
+from dbgrains.jobs.step_failure import encode_failure
 from dbgrains.json_api.method import ArgumentsError, json_method, to_json
 from dbgrains.reminders import rules
 from dbgrains.reminders.store import StoredReminder

@@ -14,7 +14,8 @@ from typing import Any, Final, NoReturn, TypeVar
 
 from dbgrains.activation.job_attempt import IN_STEP
 from dbgrains.errors import GrainError, NonRetryableError
-from dbgrains.jobs.step_failure import decode_failure, encode_failure
+from dbgrains.jobs.failure_copy import decode_failure
+from dbgrains.jobs.step_failure import encode_failure
 from dbgrains.jobs.step_function import RESULT_BYTES_MAX, SCALARS, StepFunction
 from dbgrains.jobs.steps.caught_failures import Failure
 from dbgrains.jobs.steps.replay import Replay

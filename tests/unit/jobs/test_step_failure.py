@@ -18,7 +18,8 @@ from django.core.exceptions import ValidationError
 from django.utils.functional import lazystr
 
 from dbgrains import GrainError
-from dbgrains.jobs.step_failure import DEPTH_MAX, decode_failure, encode_failure, subclasses_of
+from dbgrains.jobs.failure_copy import decode_failure
+from dbgrains.jobs.step_failure import DEPTH_MAX, encode_failure, subclasses_of
 from dbgrains.remote.failure import cut_text
 from dbgrains.util.failure_text import text_of
 
@@ -77,6 +78,20 @@ def test_errors_of_standard_library_keep_text_and_cause(seed):
 def test_errors_of_libraries_keep_text_and_cause(seed):
     """In another process, because these imports would slow down the copies of all later tests."""
     subprocess.run([sys.executable, "-W", "ignore", __file__, str(seed)], check=True)
+
+
+def test_copy_has_the_class_that_its_module_has_now(monkeypatch):
+    old, new = (type("RefusedError", (Exception,), {"__module__": __name__}) for _ in range(2))
+    monkeypatch.setitem(globals(), "RefusedError", new)
+
+    assert type(copy_of(old("no"))) is new
+
+
+def test_class_that_its_module_lacks_is_found():
+    class LocalError(Exception):
+        pass
+
+    assert type(copy_of(LocalError("no"))) is LocalError
 
 
 def test_os_error_keeps_file_name():

@@ -1,0 +1,157 @@
+"""Rebuilds an exception from its journal record (`step_failure`).
+
+Unlike with pickle, that imports nothing and calls no constructor of the application.
+
+The record alone determines its copy, because a journal may have steps with the copy's text as an argument. So a record
+without `Details`, as 0.5.0 writes it, gives the same copy as in that release, even if its text is wrong.
+"""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from functools import cached_property, lru_cache
+from inspect import getattr_static
+from typing import Any, Final, TypeVar, cast
+
+import msgspec
+from msgspec.msgpack import Ext
+from msgspec.structs import replace
+
+from dbgrains.jobs.step_failure import ITSELF, Details, Failure, name_of, slots_in, subclasses_of
+from dbgrains.jobs.validation_errors import is_pydantic_error, new_pydantic_error
+from dbgrains.remote.failure import cut_text
+from dbgrains.serialization.stored import decode_stored
+
+E = TypeVar("E", bound=BaseException)
+
+_FAILURE: Final = msgspec.msgpack.Decoder(Failure)
+
+
+def decode_failure(record: bytes) -> Exception:
+    return _Copier().decode(record, Exception)
+
+
+def has_recorded_class(error: Exception, record: bytes) -> bool:
+    """False if `decode_failure` had to use a base class for `error`."""
+    return name_of(type(error)) == _FAILURE.decode(record).classes[0]
+
+
+class _Printable:
+    """A mixin for an exception whose `__str__` or `__repr__` needs an attribute that was not restored."""
+
+    _recorded_text = ""
+
+    def __init_subclass__(cls) -> None:
+        """Skip the hook of the application's class, which may register subclasses or require arguments."""
+
+    def __str__(self) -> str:
+        with suppress(Exception):
+            return super().__str__()
+        return self._recorded_text
+
+    def __repr__(self) -> str:
+        with suppress(Exception):
+            return super().__repr__()
+        return f"{type(self).__name__}({self._recorded_text!r})"
+
+
+class _Verbatim(_Printable):
+    """A mixin for an exception whose copy would have another text."""
+
+    def __str__(self) -> str:
+        return self._recorded_text
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self._recorded_text!r})"
+
+
+class _Copier:
+    """Copies one exception, and those inside it."""
+
+    def decode(self, record: bytes, base: type[E]) -> E:
+        failure = decode_stored(_FAILURE, record, "the record of an exception")
+        for cls in map(self._class_named, failure.classes):
+            # A class in C may need other arguments, and a metaclass may reject the subclass.
+            with suppress(TypeError if failure.details is None else Exception):
+                if cls is not None and issubclass(cls, base):
+                    return self._printable_copy(cls, failure)
+        return self._copy(base, replace(failure, details=None))
+
+    def _class_named(self, name: str) -> type | None:
+        """Most classes are attributes of their modules. Only the others need a search among all exception classes."""
+        module, _, attribute = name.rpartition(".")
+        cls = getattr_static(sys.modules.get(module), attribute, None)
+        return cls if isinstance(cls, type) and name_of(cls) == name else self._all_classes.get(name)
+
+    @cached_property
+    def _all_classes(self) -> dict[str, type]:
+        return {name_of(cls): cls for cls in subclasses_of(BaseException) if not issubclass(cls, _Printable)}
+
+    def _printable_copy(self, cls: type[E], failure: Failure) -> E:
+        error = self._copy(cls, failure)
+        if not _is_printable(error, failure):
+            mixin = _Printable if failure.details is None else _Verbatim
+            error = self._copy(_subclass_with(mixin, cast("type", cls)), failure)
+            vars(error)["_recorded_text"] = failure.text
+        try:
+            getattr(error, "__notes__", None)  # as `traceback` does
+        except Exception:  # noqa: BLE001  `__getattr__` delegates to a lost attribute, as in urllib's HTTPError
+            vars(error)["__notes__"] = []
+        return error
+
+    def _copy(self, cls: type[E], failure: Failure) -> E:
+        details = failure.details or Details()
+        args = failure.args if details.args is None else self._restore(details.args, None)
+        if failure.details is not None and is_pydantic_error(cls):
+            error = new_pydantic_error(cls, details.attributes)
+        else:
+            error = _new(cls, [failure.text] if args is None else args, needs_init=failure.details is None)
+            vars(error).update(failure.attributes | self._restore(details.attributes, error))
+        if failure.outcome is not None:
+            vars(error)["outcome"] = failure.outcome
+        for name, slot in slots_in(cls).items():
+            if name in details.slots:
+                with suppress(AttributeError):  # it is read-only
+                    slot.__set__(error, self._restore(details.slots[name], error))
+        if details.cause is not None:  # an assignment would fail for a frozen dataclass
+            vars(BaseException)["__cause__"].__set__(error, self._restore(details.cause, error))
+        return error
+
+    def _restore(self, value: Any, owner: BaseException | None) -> Any:
+        """Undo the conversion of a recorded value."""
+        if isinstance(value, Ext):
+            return owner if value.code == ITSELF else self.decode(bytes(value.data), BaseException)
+        if isinstance(value, list):
+            return [self._restore(item, owner) for item in value]
+        if isinstance(value, dict):
+            return {key: self._restore(item, owner) for key, item in value.items()}
+        return value
+
+
+def _is_printable(error: BaseException, failure: Failure) -> bool:
+    """With details, the text must also be the recorded one."""
+    try:
+        text, _ = str(error), repr(error)
+    except Exception:  # noqa: BLE001  the application's code
+        return False
+    return failure.details is None or cut_text(text) == failure.text
+
+
+def _new(cls: type[E], args: list[Any], *, needs_init: bool) -> E:
+    """The class's own constructor may take other arguments than `args`, so that of its built-in base is used."""
+    builtin: Any = next(base for base in cls.__mro__ if base.__module__ == "builtins")
+    error: E = builtin.__new__(cls, *args)
+    try:
+        builtin.__init__(error, *args)
+    except TypeError:  # an argument is lost, such as the large input of a UnicodeDecodeError
+        if needs_init:
+            raise
+    return error
+
+
+@lru_cache(maxsize=1024)
+def _subclass_with(mixin: type, cls: type) -> Any:
+    subclass = type(cls.__name__, (mixin, cls), {"__module__": __name__, "__qualname__": cls.__qualname__})
+    subclass.__module__ = cls.__module__  # only now, because asyncpg rejects a second class of one name in its modules
+    return subclass
