@@ -18,11 +18,12 @@ from typing import TYPE_CHECKING, Final
 
 from dbgrains.errors import DbgrainsError
 from dbgrains.model.identity import ClusterIdentity
-from dbgrains.reminders.calls import jobs_max_of, receiver_of
+from dbgrains.reminders.calls import receiver_of
 from dbgrains.reminders.messages import QUEUE_KIND, JobProblem, JobProblems, ReminderRow
 from dbgrains.reminders.queue import QueueActor
 from dbgrains.reminders.rules import PAUSE_MAX_S
 from dbgrains.reminders.schedule import SECOND_US
+from dbgrains.reminders.sending import jobs_max_of
 from dbgrains.util.tasks import TaskSet
 
 if TYPE_CHECKING:

@@ -14,8 +14,9 @@ from weakref import WeakValueDictionary
 
 from dbgrains.errors import Outcome, RequestCancelledError
 from dbgrains.model.identity import ClusterIdentity
-from dbgrains.reminders.calls import CallId, may_still_run
+from dbgrains.reminders.calls import CallId
 from dbgrains.reminders.job_entries import status_of
+from dbgrains.reminders.sending import may_still_run
 from dbgrains.reminders.store import ReminderStore
 from dbgrains.util.tasks import new_task
 

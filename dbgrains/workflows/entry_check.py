@@ -1,4 +1,4 @@
-"""Finds the stored reminders and jobs that a program could not call. This follows `reminders.calls.call_from_here`."""
+"""Finds the stored reminders and jobs that a program could not call. This follows `sending.call_from_here`."""
 
 from __future__ import annotations
 

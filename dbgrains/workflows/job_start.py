@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING
 from dbgrains.actor.process import passed_on
 from dbgrains.errors import ConfigError
 from dbgrains.model.identity import ClusterIdentity
-from dbgrains.reminders.calls import CallId, MethodMissingError, job_call, job_of
+from dbgrains.reminders.calls import CallId, MethodMissingError, job_of
 from dbgrains.reminders.job_entries import find_job
+from dbgrains.reminders.sending import job_call
 from dbgrains.reminders.slot import REMINDERS
 from dbgrains.state.job_journal import DONE, PREFIX, parse_name
 from dbgrains.state.reader import StateReader

@@ -21,7 +21,8 @@ from dbgrains.errors import (
     RequestTimeoutError,
     UnreachableError,
 )
-from dbgrains.reminders.calls import MethodMissingError, counts_as_attempt
+from dbgrains.reminders.calls import MethodMissingError
+from dbgrains.reminders.sending import counts_as_attempt
 
 
 @pytest.mark.parametrize(
