@@ -12,7 +12,7 @@ START_PAUSE_MAX_S: Final = 0.5
 """With this limit, ten failed starts take about a second, so the default policy of ten in ten seconds still applies."""
 
 
-def backoff_s(attempt: int, *, first_s: float, max_s: float, jitter: float, random: float) -> float:
+def backoff_s(attempt: int, *, first_s: float, max_s: float, jitter: float = 0.0, random: float = 0.0) -> float:
     """The delay after failed attempt number `attempt`, counting from 0.
 
     It starts at `first_s`, doubles with each attempt, and never exceeds `max_s`. `jitter` is the fraction of it that is
@@ -31,7 +31,7 @@ def pause_before_start_s(failed_starts: int) -> float:
 
     Without it, a policy with unlimited restarts would spin forever within one event-loop iteration.
     """
-    return backoff_s(failed_starts - 1, first_s=START_PAUSE_FIRST_S, max_s=START_PAUSE_MAX_S, jitter=0.0, random=0.0)
+    return backoff_s(failed_starts - 1, first_s=START_PAUSE_FIRST_S, max_s=START_PAUSE_MAX_S)
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,17 +7,19 @@ is thus an activation that ran the code and ended without progress, which is tak
 
 from __future__ import annotations
 
+from math import inf
 from random import Random
 from typing import Final
 
 from msgspec.structs import replace
 
 from dbgrains.reminders.schedule import SECOND_US
+from dbgrains.util.backoff import backoff_s
 from dbgrains.util.visible_text import escape_surrogates
 from dbgrains.workflows.records import Record, Ticket
 
 LOSSES_MAX: Final = 4
-PAUSE_US: Final = 60 * SECOND_US
+PAUSE_S: Final = 60.0
 
 
 def must_pause(record: Record) -> bool:
@@ -27,7 +29,7 @@ def must_pause(record: Record) -> bool:
 
 def paused(record: Record, now_us: int, random: Random) -> Record:
     """Pause for 60 to 90 seconds after four crashes in a row, and twice as long after each further crash."""
-    pause_us = PAUSE_US << (record.losses - LOSSES_MAX)
+    pause_us = backoff_s(record.losses - LOSSES_MAX, first_s=PAUSE_S, max_s=inf) * SECOND_US
     return replace(record, paused_until_us=now_us + round(pause_us * random.uniform(1, 1.5)))
 
 
