@@ -144,7 +144,7 @@ class WorkerProcesses:
             else:
                 uptime_s = asyncio.get_running_loop().time() - began_at
                 failures = 1 if uptime_s > BACKOFF_RESET_S else failures + 1
-                pause_s = backoff_s(failures - 1, first_s=BACKOFF_FIRST_S, max_s=BACKOFF_MAX_S, jitter=0.0, random=0.0)
+                pause_s = backoff_s(failures - 1, first_s=BACKOFF_FIRST_S, max_s=BACKOFF_MAX_S)
                 # One write, because the members log to the same stream.
                 sys.stderr.write(f"A member exited with code {code}. Restarting it in {pause_s:g} s.\n")
                 with suppress(TimeoutError):

@@ -42,7 +42,7 @@ class FlappingMembers:
         losses = self._losses(member, now)
         if losses < LOSSES_MIN:
             return 0.0
-        probation_s = backoff_s(losses - LOSSES_MIN, first_s=PROBATION_S, max_s=PROBATION_MAX_S, jitter=0.0, random=0.0)
+        probation_s = backoff_s(losses - LOSSES_MIN, first_s=PROBATION_S, max_s=PROBATION_MAX_S)
         self._probation_until[member.id] = now + probation_s
         return probation_s
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 
+from dbgrains.util.backoff import backoff_s
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BreakerConfig:
@@ -55,5 +57,4 @@ class Breaker:
 
     def _pause_s(self, failures: int) -> float:
         failures_while_open = max(failures - self.config.failures_max, 0)
-        doublings = min(failures_while_open, 16)  # keeps the power from overflowing in a long outage
-        return min(self.config.pause_min_s * 2.0**doublings, self.config.pause_max_s)
+        return backoff_s(failures_while_open, first_s=self.config.pause_min_s, max_s=self.config.pause_max_s)

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, TypeAlias
 
+from dbgrains.util.backoff import backoff_s
 from dbgrains.util.bugs import RecentBugs, is_bug
 from dbgrains.util.failure_text import failure_fields, headline_of
 
@@ -35,8 +36,9 @@ class _Occurrences:
     level: str
     event: str
     same: Mapping[str, object]
-    interval_s: float
     timer: asyncio.TimerHandle
+    summaries: int = 0
+    """The summary lines logged so far. Each doubles the interval."""
     count: int = 0
     examples: list[Mapping[str, object]] = field(default_factory=list)
 
@@ -120,9 +122,10 @@ class LogSummary:
     def _count_repeats(self, level: str, event: str, same: Mapping[str, object]) -> None:
         key = (level, event, *same.values())
         if key not in self._repeats:
-            self._repeats[key] = _Occurrences(level, event, same, INTERVAL_MIN_S, self._timer(key, INTERVAL_MIN_S))
+            self._repeats[key] = _Occurrences(level, event, same, self._timer(key, summaries=0))
 
-    def _timer(self, key: _Key, interval_s: float) -> asyncio.TimerHandle:
+    def _timer(self, key: _Key, summaries: int) -> asyncio.TimerHandle:
+        interval_s = backoff_s(summaries, first_s=INTERVAL_MIN_S, max_s=INTERVAL_MAX_S)
         return asyncio.get_running_loop().call_later(interval_s, self._interval_over, key)
 
     def _interval_over(self, key: _Key) -> None:
@@ -132,8 +135,8 @@ class LogSummary:
             return
         self._log_repeats(repeats)
         repeats.count, repeats.examples = 0, []
-        repeats.interval_s = min(INTERVAL_MAX_S, 2 * repeats.interval_s)
-        repeats.timer = self._timer(key, repeats.interval_s)
+        repeats.summaries += 1
+        repeats.timer = self._timer(key, repeats.summaries)
 
     def _log_repeats(self, repeats: _Occurrences) -> None:
         if repeats.count:

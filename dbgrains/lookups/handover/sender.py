@@ -25,6 +25,7 @@ from dbgrains.lookups.handover.rules import (
 )
 from dbgrains.model.identity import NAME_BYTES_MAX
 from dbgrains.model.topology import Member, View, ViewTag
+from dbgrains.util.backoff import backoff_s
 from dbgrains.util.tasks import TaskSet
 from dbgrains.util.time_slice import paced
 from dbgrains.wire.lookup_pb2 import ChunkReply
@@ -113,7 +114,7 @@ class ReportSender:
             held = await self._full_report(member, tenure)
         session = next(self._session_numbers)
         chunk_number = 0
-        backoff_s = BACKOFF_MIN_S
+        resends = 0
         while True:
             start = chunk_number * chunk_size
             end = start + chunk_size
@@ -125,7 +126,7 @@ class ReportSender:
                     return
                 case SendChunk(next_number):
                     chunk_number = next_number
-                    backoff_s = BACKOFF_MIN_S
+                    resends = 0
                 case SendAll():
                     since = None
                     held = await self._full_report(member, tenure)
@@ -134,8 +135,9 @@ class ReportSender:
                 case Resend(refresh):
                     if refresh:
                         self._services.refresh_view()
-                    await asyncio.sleep(jittered(self._services, backoff_s))
-                    backoff_s = min(BACKOFF_MAX_S, backoff_s * 2)
+                    delay_s = backoff_s(resends, first_s=BACKOFF_MIN_S, max_s=BACKOFF_MAX_S)
+                    await asyncio.sleep(jittered(self._services, delay_s))
+                    resends += 1
 
     async def _full_report(self, member: Member, tenure: Tenure) -> Sequence[Activation]:
         if self._is_ordered:
