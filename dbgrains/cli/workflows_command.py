@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import sys
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import cache, partial
 from typing import Annotated, Final, NamedTuple, TypeAlias, TypeVar
@@ -15,11 +17,13 @@ import typer
 from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.options import AsJson, inspects_cluster, who_asks
 from dbgrains.cli.output import (
+    EXIT_COULD_NOT_RUN,
     EXIT_GOOD,
     EXIT_PROBLEM_FOUND,
     FittingTable,
     carry_out,
     console,
+    could_not_run,
     counted,
     say,
     show_json,
@@ -27,12 +31,11 @@ from dbgrains.cli.output import (
 )
 from dbgrains.cli.past_time import parse_past_time
 from dbgrains.cli.workflows_check import check_runs
-from dbgrains.cli.workflows_repair import DEFAULT_STATES, change_all, confirm
-from dbgrains.errors import ClusterStateError, ConfigError
+from dbgrains.errors import ActivationFailedError, ClusterStateError, ConfigError, DbgrainsError, GrainError
 from dbgrains.workflows.operations.client import ALARMS, RunInspector
 from dbgrains.workflows.operations.messages import PAGE_RUNS, Command, RunRow, Timeline
 from dbgrains.workflows.operations.selection import Selection
-from dbgrains.workflows.search import CAUSES, FILTERS, STATES, state_named
+from dbgrains.workflows.search import CAUSES, FILTERS, STATES, Filter, state_named
 
 T = TypeVar("T")
 
@@ -46,6 +49,18 @@ _REPLIES: Final[dict[Command, tuple[str, str]]] = {
 """For each command, the text if it has changed the run, and the text if it has not."""
 
 _DUE: Final = {"waiting": "Next timer", "paused": "Resumes"}
+
+DEFAULT_STATES: Final[dict[Command, tuple[Filter, ...]]] = {
+    "retry": ("blocked", "paused", "failing"),
+    "cancel": ("running", "waiting", "paused", "blocked"),
+    "delete": ("done", "failed", "cancelled"),
+}
+"""The commands that take a selection, and the states that they select without --state."""
+
+CHANGES_MAX: Final = 20
+"""Concurrent changes: well below the number of operators' requests that one member serves."""
+
+PROGRESS_RUNS: Final = 50 * CHANGES_MAX
 
 
 class _Report(NamedTuple):
@@ -289,6 +304,56 @@ async def _change_selected(
     run_ids = [row.id for row in await select(runs) if confirmed is None or row.id in confirmed]
     repair = await change_all(runs, run_ids, command)
     return _Report(repair, [*repair.lines()], has_problem=bool(repair.problems))
+
+
+@dataclass(slots=True)
+class Repair:
+    """The outcome for each selected run."""
+
+    changed: list[str] = field(default_factory=list)
+    problems: dict[str, str] = field(default_factory=dict)
+    untried: list[str] = field(default_factory=list)
+
+    def lines(self) -> list[str]:
+        total = len(self.changed) + len(self.problems) + len(self.untried)
+        lines = [f"{run_id}: {problem}" for run_id, problem in self.problems.items()]
+        lines.append(f"Changed {len(self.changed):,} of {counted(total, 'run')}.")
+        if self.untried:
+            lines.append(f"Stopped before the last {len(self.untried):,}. Fix the error above, and repeat the command.")
+        return lines
+
+
+def confirm(action: str, *, as_json: bool) -> None:
+    """Exit unless the operator agrees."""
+    if as_json or not sys.stdin.isatty():
+        could_not_run(f"This would {action}. Add --yes to confirm.", "UsageError", as_json=as_json)
+    if not typer.confirm(f"This will {action}. Continue?"):
+        sys.exit(EXIT_COULD_NOT_RUN)
+
+
+async def change_all(runs: RunInspector, run_ids: list[str], command: Command) -> Repair:
+    """Continue after the error of a single run. Stop after any other, such as an outage, which would affect all."""
+    repair, asked_by = Repair(), who_asks()
+
+    async def change(run_id: str) -> bool:
+        """False to stop."""
+        try:
+            if await runs.change(run_id, command, asked_by=asked_by):
+                repair.changed.append(run_id)
+            else:
+                repair.problems[run_id] = "the command does not apply to its state"
+        except DbgrainsError as error:
+            repair.problems[run_id] = str(error)
+            return isinstance(error, GrainError | ActivationFailedError)
+        return True
+
+    for first in range(0, len(run_ids), CHANGES_MAX):
+        if first and first % PROGRESS_RUNS == 0:
+            say(f"{first:,} of {len(run_ids):,} runs...", stderr=True)
+        if not all(await asyncio.gather(*map(change, run_ids[first : first + CHANGES_MAX]))):
+            repair.untried = run_ids[first + CHANGES_MAX :]
+            break
+    return repair
 
 
 async def _signal(runs: RunInspector, *, run_id: str, name: str, value: object, key: str | None) -> _Report:

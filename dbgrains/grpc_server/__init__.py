@@ -5,8 +5,8 @@
 A Go or Java client uses stubs generated from the same .proto, and selects the grain with the `grain-identity` metadata.
 Needs the `grpc` extra.
 
-Start with `server`. `service` loads service descriptors, `calls` forwards RPCs to grains, `metadata` parses request
-metadata, and `status` maps errors to gRPC statuses. `reflection` serves the descriptors to tools such as grpcurl.
+Start with `server`. `service` loads service descriptors, `calls` parses request metadata and forwards RPCs to grains,
+and `status` maps errors to gRPC statuses.
 
 Listening, certificate renewal and the health service are shared with the grpcio transport, in
 `dbgrains.remote.transport.grpcio`.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import aclosing, contextmanager
 from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
@@ -20,24 +20,26 @@ from dbgrains.api.cluster import Cluster
 from dbgrains.config import REQUEST_TIMEOUT_S_MAX, Action, Names
 from dbgrains.config.access import listed
 from dbgrains.errors import (
+    ConfigError,
     ConnectionLostError,
     DbgrainsError,
     GrainError,
+    InvalidIdentityError,
     Outcome,
     OverloadedError,
     RequestError,
     RequestTimeoutError,
 )
-from dbgrains.grains.idempotency_key import key_of_caller
+from dbgrains.grains.idempotency_key import check_key, key_of_caller
 from dbgrains.grains.method import CallMessage
 from dbgrains.grains.streams import StreamReader
-from dbgrains.grpc_server.metadata import Metadata, headers_in, idempotency_key_in, identity_in
 from dbgrains.grpc_server.service import ServedMethod, ServedService
 from dbgrains.grpc_server.status import status_of
 from dbgrains.json_api.authentication import is_unauthenticated
 from dbgrains.json_api.method import ArgumentsError
 from dbgrains.json_api.public_text import is_only_for_the_log
 from dbgrains.logger import get_logger
+from dbgrains.model.identity import check_name
 from dbgrains.remote.authorization import RejectionLog
 from dbgrains.remote.transport.grpcio.listening import names_of_peer
 from dbgrains.serialization.protobuf_errors import PARSE_ERRORS
@@ -55,6 +57,17 @@ Authenticate: TypeAlias = Callable[[Mapping[str, str]], Names | Awaitable[Names]
 
 RETRY_AFTER_S: Final = 0.1
 """Retry delay suggested to clients when `calls_max` is reached."""
+
+Metadata: TypeAlias = Iterable[tuple[str, str | bytes]]
+"""Pairs of lower-case key and value. Values are bytes if the key ends in `-bin`."""
+
+IDENTITY: Final = "grain-identity"
+"""Key of the grain identity. Metadata values must be ASCII without leading or trailing spaces, so clients send any
+other identity as UTF-8 in `grain-identity-bin`.
+"""
+
+IDEMPOTENCY_KEY: Final = "grain-idempotency-key"
+"""Calls to the same method of a grain are deduplicated by this key."""
 
 log = get_logger(__name__)
 
@@ -197,6 +210,41 @@ def _drop_tracebacks_when_done(*errors: BaseException) -> None:
 
 def _metadata_of(context: Context) -> Metadata:
     return tuple(context.invocation_metadata() or ())
+
+
+def identity_in(metadata: Metadata) -> str:
+    """Return the target grain's identity. Raises InvalidIdentityError unless there is exactly one and it is valid."""
+    found = [value for name, value in metadata if name in (IDENTITY, f"{IDENTITY}-bin")]
+    if not found:
+        raise InvalidIdentityError(
+            f"the call has no metadata {IDENTITY!r}; expected the identity of the grain that it is for, such as 'ada'"
+        )
+    if len(found) > 1:
+        raise InvalidIdentityError(f"the call has metadata {IDENTITY!r} {len(found)} times; expected one identity")
+    (identity,) = found
+    if isinstance(identity, bytes):
+        try:
+            identity = identity.decode()
+        except UnicodeDecodeError as error:
+            raise InvalidIdentityError(f"metadata '{IDENTITY}-bin': got {identity!r:.80}; not UTF-8: {error}") from None
+    elif not identity.isascii():
+        raise InvalidIdentityError(
+            f"metadata {IDENTITY!r}: got {identity!r:.80}; expected ASCII. Send other text as UTF-8 in '{IDENTITY}-bin'"
+        )
+    return check_name(f"metadata {IDENTITY!r}", identity)
+
+
+def idempotency_key_in(metadata: Metadata) -> str | None:
+    """Return the idempotency key, or None if there is none. Raises InvalidIdentityError if it is invalid."""
+    key = next((str(value) for name, value in metadata if name == IDEMPOTENCY_KEY), None)
+    try:
+        return None if key is None else check_key(key)
+    except ConfigError as error:
+        raise InvalidIdentityError(f"metadata {IDEMPOTENCY_KEY!r}: {error}") from None
+
+
+def headers_in(metadata: Metadata) -> dict[str, str]:
+    return {name: value for name, value in metadata if isinstance(value, str)}
 
 
 def _message(method: ServedMethod, payload: bytes) -> CallMessage:

@@ -6,15 +6,16 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
+import grpc
 import grpc.aio as aio
+from grpc_reflection.v1alpha import reflection, reflection_pb2
 
 from dbgrains.api.cluster import Cluster
 from dbgrains.cluster.extensions import EXTENSION_SHARE
 from dbgrains.config import GrpcServerConfig, check_function, check_list, check_settings
 from dbgrains.errors import ConfigError
 from dbgrains.grpc_server.calls import Authenticate, Calls
-from dbgrains.grpc_server.reflection import reflection_handlers
-from dbgrains.grpc_server.service import services_of
+from dbgrains.grpc_server.service import ServedService, descriptions, services_of
 from dbgrains.logger import get_logger
 from dbgrains.remote.transport.addresses import is_open, join
 from dbgrains.remote.transport.certificates import CertificateFiles
@@ -39,6 +40,9 @@ By default, a server disconnects clients that ping more often than every five mi
 
 PING_INTERVAL_MS: Final = 60_000
 """Keepalive interval for idle connections, so that the calls of a dead client are cancelled."""
+
+NAMES: Final = ("grpc.reflection.v1.ServerReflection", reflection.SERVICE_NAME)
+"""Both names of the reflection service, with the same messages. New tools request v1, and old tools only v1alpha."""
 
 log = get_logger(__name__)
 
@@ -166,3 +170,18 @@ def _options(config: GrpcServerConfig, *, shared: bool) -> list[tuple[str, int]]
         # Reject compressed requests: older gRPC versions decompress a message before they check its size.
         ("grpc.compression_enabled_algorithms_bitset", 1),
     ]
+
+
+def reflection_handlers(services: Iterable[ServedService]) -> list[grpc.GenericRpcHandler[Any, Any]]:
+    """Return reflection handlers that expose only these services, not others loaded in the process."""
+    services = tuple(services)
+    pool = descriptions([*(service.file for service in services), reflection_pb2.DESCRIPTOR])
+    servicer = reflection.aio.ReflectionServicer(  # type: ignore[attr-defined]  # assigned in a branch
+        [*(service.name for service in services), reflection.SERVICE_NAME], pool=pool
+    )
+    method = grpc.stream_stream_rpc_method_handler(
+        servicer.ServerReflectionInfo,
+        reflection_pb2.ServerReflectionRequest.FromString,
+        reflection_pb2.ServerReflectionResponse.SerializeToString,
+    )
+    return [grpc.method_handlers_generic_handler(name, {"ServerReflectionInfo": method}) for name in NAMES]

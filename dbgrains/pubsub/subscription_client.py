@@ -1,11 +1,12 @@
 """SubscriptionClient: subscribes and unsubscribes for this process, and renews the subscriptions of its actors.
 
-`change_order` serializes the changes of each subscription. The topic's side is `subscription_writer`.
+`ChangeOrder` serializes the changes of each subscription. The topic's side is `subscription_writer`.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -13,10 +14,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from dbgrains.actor.callback import Callback
 from dbgrains.actor.fence import with_header
 from dbgrains.actor.pid import PID
-from dbgrains.errors import ConfigError, DbgrainsError, RequestCancelledError
+from dbgrains.errors import ConfigError, DbgrainsError, Outcome, RequestCancelledError, RequestTimeoutError
 from dbgrains.grains.idempotency_key import with_key
 from dbgrains.messaging.grain_client import GrainRequests
-from dbgrains.pubsub.change_order import ChangeOrder, Ticket
 from dbgrains.pubsub.messages import FORMER_HEADER, TOPIC_KIND, ChangeSubscription, SubscribeFrom, SubscriptionChanged
 from dbgrains.pubsub.service import find_missing
 from dbgrains.pubsub.subscription import Guarantee, TopicHandler, TopicSubscription
@@ -33,6 +33,7 @@ from dbgrains.pubsub.subscriptions import (
 
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers
+    from dbgrains.actor.scheduler.budget import Slices
     from dbgrains.messaging.client import Requests
     from dbgrains.model.identity import ClusterIdentity
     from dbgrains.pubsub.rules import TopicGap
@@ -54,6 +55,8 @@ STORE_BACKOFF_S: Final = 1.0
 
 TOPIC_WAIT_S: Final = 0.1
 """Time that a starting grain that is already subscribed waits for its topic."""
+
+LEFT_MIN_S: Final = 0.001
 
 
 class SubscriptionClient:
@@ -376,3 +379,68 @@ def _is_starting(requests: Requests, subscriber: PID | ClusterIdentity) -> bool:
 
 def _subscribing(subscription: TopicSubscription, start: str) -> ChangeSubscription:
     return SubscribeFrom(subscription, start=start) if start else ChangeSubscription(subscription)
+
+
+class ChangeOrder:
+    """Makes the changes of one subscription run one at a time, in the order of the calls.
+
+    Two requests in flight could reach the topic in either order, and an old unsubscribe could undo a new subscribe. So
+    each change takes a ticket before its first `await`, and holds it until its request has ended. A change that
+    outlives its caller takes the ticket into a background task.
+    """
+
+    def __init__(self, slices: Slices) -> None:
+        self.slices = slices
+        self.queues: dict[tuple[str, Hashable], deque[Ticket]] = {}
+
+    def ticket(self, topic: str, subscriber: Hashable, timeout_s: float) -> Ticket:
+        """Join the queue of a subscription. Use the ticket in a `with` block, and await its `turn` there."""
+        ticket = Ticket(self, (topic, subscriber), timeout_s)
+        queue = self.queues.setdefault((topic, subscriber), deque())
+        queue.append(ticket)
+        queue[0].is_first.set()
+        return ticket
+
+
+class Ticket:
+    """A place in the queue of changes to one subscription. Leaving its `with` block lets the next change start."""
+
+    def __init__(self, order: ChangeOrder, name: tuple[str, Hashable], timeout_s: float) -> None:
+        self.is_first = asyncio.Event()
+        self._order, self._name, self._timeout_s = order, name, timeout_s
+        self._deadline = asyncio.get_running_loop().time() + timeout_s
+
+    @property
+    def left_s(self) -> float:
+        """The rest of the change's timeout."""
+        return max(LEFT_MIN_S, self._deadline - asyncio.get_running_loop().time())
+
+    async def turn(self) -> None:
+        """Wait until all earlier changes have ended."""
+        loop = asyncio.get_running_loop()
+        if not self._order.slices.has_capacity():
+            waited_from = loop.time()
+            await self._order.slices.wait_for_capacity()
+            self._deadline += loop.time() - waited_from  # thousands of concurrent callers must not time out here
+        if self.is_first.is_set():
+            return
+        try:
+            async with asyncio.timeout_at(self._deadline):
+                await self.is_first.wait()
+        except TimeoutError:
+            raise RequestTimeoutError(
+                f"topic {self._name[0]!r}: an earlier change of this subscription took longer than "
+                f"{self._timeout_s:g} s; nothing was changed",
+                outcome=Outcome.NOT_STARTED,
+            ) from None
+
+    def __enter__(self) -> Ticket:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        queue = self._order.queues[self._name]
+        queue.remove(self)
+        if queue:
+            queue[0].is_first.set()
+        else:
+            del self._order.queues[self._name]

@@ -1,6 +1,7 @@
 """The database-backed identity lookup: leases, activation records and fencing tokens.
 
-Start with `lookup`, which explains the protocol. `incarnation` connects the modules below.
+Start with `lookup`, which explains the protocol. `incarnation` connects the modules below, and gossips the highest
+fencing tokens.
 
 Where fencing happens:
 
@@ -23,7 +24,6 @@ I/O:
     audit         periodically compares activations with records
     grant_status  reports whether new activations can start
     cleanup       deletes the records of dead members and revokes the leases of blocked members
-    token_floor   gossips the highest fencing tokens, so that they keep increasing after data loss
     storage       the protocol that a database implements
 """
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from dbgrains.cluster.health import HardFence
 from dbgrains.errors import (
@@ -24,9 +24,10 @@ from dbgrains.lookups.db.orphans import Orphans
 from dbgrains.lookups.db.reconcile import Reconciler
 from dbgrains.lookups.db.shard import Shard
 from dbgrains.lookups.db.storage import IdentityStorage, batches
-from dbgrains.lookups.db.token_floor import TokenExchange
 from dbgrains.lookups.process_lock import ProcessLock, lock_process
+from dbgrains.membership.heartbeat import GossipKeys
 from dbgrains.model.identity import shard_of
+from dbgrains.model.token_floor import floors_to_publish, merge_floors
 from dbgrains.util.periodic import StopSignal
 from dbgrains.util.tasks import TaskSet
 
@@ -270,3 +271,29 @@ class ShardSession:
         self._incarnation.on_renewed(self.shard)
         self.releases.retry()
         self.reconciler.start_pass()
+
+
+class TokenExchange:
+    """Gossips the highest fencing tokens that members have seen, so that tokens keep increasing after data loss.
+
+    Each renewal sends the highest token to the database, which grants none below it. See `model/token_floor.py`.
+    """
+
+    def __init__(self, shards: Sequence[Shard], services: ClusterServices) -> None:
+        self._shards = shards
+        self._services = services
+        self._interval_s = services.config.lease.renew_interval_s
+        self._due = 0.0
+
+    def exchange(self) -> None:
+        """Exchange tokens, at most once per renewal interval. Called after a renewal on any shard."""
+        now = self._services.clock.now()
+        if now < self._due:
+            return
+        self._due = now + self._interval_s / 2  # renewals come a little early now and then
+        told = merge_floors(self._services.said(GossipKeys.TOKENS), len(self._shards))
+        for shard, token in zip(self._shards, told, strict=True):
+            shard.observe(token)
+        floors = floors_to_publish([shard.lease.token_seen for shard in self._shards], told)
+        if floors is not None:
+            self._services.say(GossipKeys.TOKENS, floors)

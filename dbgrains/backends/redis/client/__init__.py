@@ -7,7 +7,6 @@ cluster      routes by slot in a Redis Cluster
 refresher    background discovery for `sentinel` and `cluster`
 connection   redis-py connections that do not use asyncio's default executor
 url          parses URLs, with `url_options`
-replicas     compares the replicas with the number that must confirm a write
 errors       translates redis-py exceptions
 acl          the permissions that a cluster needs
 scan         lists keys across servers
