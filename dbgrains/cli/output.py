@@ -23,9 +23,9 @@ from rich.table import Table
 from rich.text import Text
 
 from dbgrains.errors import AccessDeniedError, DbgrainsError
-from dbgrains.member_process import loop_factory
 from dbgrains.testing.member_process import ProcessFailedError
 from dbgrains.testing.redis_server import RedisServerError
+from dbgrains.util.event_loop import loop_factory
 from dbgrains.util.visible_text import one_line, one_line_of_json
 
 EXIT_GOOD: Final = 0

@@ -21,8 +21,9 @@ from dbgrains.api.cluster import Cluster
 from dbgrains.config import RemoteConfig
 from dbgrains.demo.members import CLUSTER, LOOKUPS, member_cluster
 from dbgrains.errors import DbgrainsError
-from dbgrains.member_process import code_of_failed_start, loop_factory, serve
+from dbgrains.member_process import code_of_failed_start, serve
 from dbgrains.testing.member_process import announce, parent_gone
+from dbgrains.util.event_loop import loop_factory
 
 READY_INTERVAL_S: Final = 1.0
 

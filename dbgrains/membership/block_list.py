@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from dbgrains.config import check_text
 from dbgrains.errors import ClusterNotRunningError
 from dbgrains.model.identity import check_name
-from dbgrains.remote.handshake import BlockedMember
+from dbgrains.remote.block_list import BlockedMember
 
 if TYPE_CHECKING:
     from dbgrains.membership.blocks import Blocks

@@ -14,10 +14,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.errors import ConfigError, DbgrainsError, NotHereError, UnreachableError
 from dbgrains.logger import get_logger
+from dbgrains.remote.block_list import BlockList
 from dbgrains.remote.endpoint import ClientEndpoint, DialingEndpoint, Endpoint, RemoteParts
 from dbgrains.remote.events import EndpointConnected, EndpointTerminated
 from dbgrains.remote.gone_peers import GonePeers
-from dbgrains.remote.handshake import CLIENT_PREFIX, BlockList, Hello, Lane
+from dbgrains.remote.handshake import CLIENT_PREFIX, Hello, Lane
 from dbgrains.remote.probes import greet_blocked, successor_of
 from dbgrains.remote.transport.addresses import split
 from dbgrains.util.failure_text import failure_fields

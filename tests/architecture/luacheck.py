@@ -14,7 +14,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from dbgrains.backends.redis.client.client import _INCLUDE
+from dbgrains.backends.redis.client.script import _INCLUDE
 from tests.architecture.source import ROOT
 
 UNUSED_LOCAL = "(W211)"

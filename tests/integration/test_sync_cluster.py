@@ -39,7 +39,7 @@ from dbgrains import (
     Topics,
     WrongLoopError,
 )
-from dbgrains.sync_cluster import ClusterThread
+from dbgrains.api.cluster_thread import ClusterThread
 
 
 class Counter(Grain):

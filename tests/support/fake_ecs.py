@@ -18,7 +18,7 @@ from unittest import mock
 
 import botocore.session
 
-from dbgrains.backends.discovery.ecs import METADATA_VARIABLE
+from dbgrains.backends.discovery.ecs_api import METADATA_VARIABLE
 
 REGION: Final = "eu-west-1"
 

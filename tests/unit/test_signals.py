@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from dbgrains import signals
-from dbgrains.member_process import loop_factory
 from dbgrains.signals import FirstHandler
+from dbgrains.util.event_loop import loop_factory
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="signals of Unix")

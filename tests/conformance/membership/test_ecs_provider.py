@@ -54,7 +54,7 @@ def ecs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeEcs]:
 def provider_factory(ecs: FakeEcs, monkeypatch: pytest.MonkeyPatch) -> Tasks:
     """moto shares one interpreter with all members, and twenty of them would overload it without a quota."""
     monkeypatch.setattr("dbgrains.backends.discovery.ecs.CALLS_PER_S", 20)
-    monkeypatch.setattr("dbgrains.backends.discovery.ecs.READ_TIMEOUT_S", 60)
+    monkeypatch.setattr("dbgrains.backends.discovery.ecs_api.READ_TIMEOUT_S", 60)
     ecs.stop_tasks()  # those of earlier tests would count toward the quota
     return Tasks(ecs)
 

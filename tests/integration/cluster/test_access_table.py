@@ -52,8 +52,8 @@ from dbgrains.pubsub import messages as topics
 from dbgrains.pubsub.subscription import TopicSubscription
 from dbgrains.reminders import messages as jobs
 from dbgrains.reminders.rules import JobOptions, StoredCall
-from dbgrains.remote.remote import SpawnRequest
 from dbgrains.remote.serializer import split_wire_type
+from dbgrains.remote.spawn import SpawnRequest
 from dbgrains.state.search.find import AddToIndexes, FindTyped
 from dbgrains.wire import gossip_pb2, lookup_pb2
 from dbgrains.workflows.cluster_limit.grain import LimitGrain

@@ -22,7 +22,7 @@ from dbgrains import (
     PartitionIdentityLookup,
     StorageUnavailableError,
 )
-from dbgrains.backends.discovery.ecs import Ecs
+from dbgrains.backends.discovery.ecs_api import Ecs
 from dbgrains.lookups.handover.codec import identities_from_wire
 from dbgrains.lookups.handover.exchange import Handover
 from dbgrains.testing.simulation.checkers import one_at_a_time

@@ -16,7 +16,7 @@ import pytest
 from dbgrains.actor.cell import Cell
 from dbgrains.backends.memory.database import MemoryShard, Moment, Terms
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
-from dbgrains.backends.redis.client.client import Script
+from dbgrains.backends.redis.client.script import Script
 from dbgrains.config import LeaseConfig
 from dbgrains.interfaces.state_store import Write
 from dbgrains.lookups.db import lease as decide

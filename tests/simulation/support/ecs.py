@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from dbgrains import EcsProvider, LeaseConfig
-from dbgrains.backends.discovery.ecs import Ecs
+from dbgrains.backends.discovery.ecs_api import Ecs
 from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation, simulated_config
 from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
 from tests.simulation.support.scenarios import ACT, KIND, STAGE

@@ -15,7 +15,7 @@ from functools import cache
 from typing import Any
 
 from dbgrains.backends.memory.database import MemoryShard
-from dbgrains.backends.redis.client.client import Script
+from dbgrains.backends.redis.client.script import Script
 from dbgrains.backends.redis.membership import RedisProvider
 from dbgrains.errors import StorageUnavailableError
 from dbgrains.testing.simulation.database import SimulatedDatabase

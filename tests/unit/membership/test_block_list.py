@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dbgrains.remote.handshake import BLOCKED_MAX, BlockedMember, BlockList
+from dbgrains.remote.block_list import BLOCKED_MAX, BlockedMember, BlockList
 
 
 def test_block_list_dedupes_and_evicts_oldest():

@@ -30,8 +30,7 @@ from dbgrains.errors import (
     UnreachableError,
     WrongLoopError,
 )
-from dbgrains.pubsub import producer as producer_queue
-from dbgrains.pubsub import publisher
+from dbgrains.pubsub import producer_queue, publisher
 from dbgrains.pubsub.messages import Content, PublishResult
 from dbgrains.pubsub.producer import BatchingProducer, PubSubBatch
 from dbgrains.pubsub.publisher import Publisher

@@ -1,7 +1,8 @@
 """A Redis client that runs scripts with deadlines and follows the current primary. It is unaware of leases and members.
 
 opening      creates the client for a URL and checks each server; start here
-client       command queues, pipelining and scripts for one server
+client       command queues and pipelining for one server
+script       loads the Lua scripts
 sentinel     follows the primary that Sentinels report
 cluster      routes by slot in a Redis Cluster
 refresher    background discovery for `sentinel` and `cluster`

@@ -21,18 +21,9 @@ from typing import Any, Final, TypeAlias
 from redis import exceptions as redis_errors
 from redis.crc import key_slot
 
-from dbgrains.backends.redis.client.client import (
-    START_ATTEMPTS,
-    Check,
-    Command,
-    RedisClient,
-    Script,
-    as_text,
-    ignoring_last_key,
-    own_reply,
-    with_marker,
-)
+from dbgrains.backends.redis.client.client import START_ATTEMPTS, Check, Command, RedisClient, as_text, own_reply
 from dbgrains.backends.redis.client.refresher import AGREED_FOR_S, Refresher
+from dbgrains.backends.redis.client.script import Script, ignoring_last_key, with_marker
 from dbgrains.backends.redis.client.url import ClusterNodes
 from dbgrains.errors import StorageConfigError, StorageError, StorageUnavailableError
 from dbgrains.logger import get_logger

@@ -16,7 +16,8 @@ from botocore.stub import Stubber
 
 from dbgrains import ConfigError, EcsProvider, ecs_address
 from dbgrains.backends.discovery import ecs as ecs_provider
-from dbgrains.backends.discovery.ecs import METADATA_VARIABLE, Ecs, data_of, look_interval_s, tags_of
+from dbgrains.backends.discovery.ecs import data_of, look_interval_s, tags_of
+from dbgrains.backends.discovery.ecs_api import METADATA_VARIABLE, Ecs
 from dbgrains.backends.discovery.kv_rules import describe
 from dbgrains.errors import StorageAuthError, StorageConfigError, StorageError, StorageUnavailableError
 from dbgrains.model.topology import Member

@@ -296,7 +296,7 @@ async def test_unidentified_peers_time_out_and_block_no_others(
     peers: Peers, said: bytes, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr("dbgrains.remote.transport.http2.transport.WITHOUT_STREAM_MAX", 20)
-    monkeypatch.setattr("dbgrains.remote.remote.HANDSHAKES_MAX", 20)
+    monkeypatch.setattr("dbgrains.remote.acceptor.HANDSHAKES_MAX", 20)
     a, b = await peers.start("a"), await peers.start("b", handshake_timeout_s=1.0)
     silent = []
     for _ in range(60):

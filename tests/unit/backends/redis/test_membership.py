@@ -15,7 +15,7 @@ from fakeredis._commands import Signature
 from fakeredis._socket import FakeSocket
 from fakeredis.commands_mixins import server_mixin
 
-from dbgrains.backends.redis.client.client import load_scripts
+from dbgrains.backends.redis.client.script import load_scripts
 from dbgrains.config import LeaseConfig
 from tests.released.packages import unpack
 from tests.support.lua import require_lua

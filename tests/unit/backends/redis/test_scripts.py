@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from dbgrains.backends.redis.client.client import Script, load_scripts
+from dbgrains.backends.redis.client.script import Script, load_scripts
 
 PACKAGE = Path(__file__).parents[4] / "dbgrains"
 FOLDERS = [PACKAGE / "backends/redis/lua/identity", PACKAGE / "backends/redis/lua/membership"]
