@@ -1,4 +1,4 @@
-"""`run`, the entry point of a dedicated member process. The implementation is in `member_process`.
+"""`run`, the entry point of a dedicated member process. The implementation is in `dedicated_member`.
 
 `dbgrains` imports this module eagerly, so it defers its own imports until `run` is called.
 """
@@ -22,15 +22,15 @@ def run(cluster: Cluster, *, until: Callable[[Cluster], Awaitable[object]] | Non
     Uses uvloop where available, and excludes long-lived objects from garbage collection (`gc.freeze`). If a turn keeps
     ignoring cancellation, this function terminates the process instead of returning.
     """
-    from dbgrains.member_process import run_member
+    from dbgrains.dedicated_member import run_member
 
     return run_member(cluster, until=until)
 
 
 def __getattr__(name: str) -> Any:
-    """Forward the names that have moved to `member_process`."""
+    """Forward the names that have moved to `dedicated_member`."""
     if name.startswith("__"):  # the import system probes for `__path__`
         raise AttributeError(f"module 'dbgrains.run' has no attribute {name!r}")
-    from dbgrains import member_process
+    from dbgrains import dedicated_member
 
-    return getattr(member_process, name)
+    return getattr(dedicated_member, name)

@@ -15,10 +15,10 @@ import time
 from collections import Counter
 
 from dbgrains.api.cluster import Cluster
+from dbgrains.dedicated_member import Signals
 from dbgrains.demo.load import Ledger, Load
 from dbgrains.demo.members import CLUSTER, EXIT_COULD_NOT_RUN, client_cluster, read_counters
 from dbgrains.errors import DbgrainsError
-from dbgrains.member_process import Signals
 from dbgrains.util.event_loop import loop_factory
 
 REPORT_INTERVAL_S = 1.0

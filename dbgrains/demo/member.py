@@ -19,9 +19,9 @@ import structlog
 
 from dbgrains.api.cluster import Cluster
 from dbgrains.config import RemoteConfig
+from dbgrains.dedicated_member import code_of_failed_start, serve
 from dbgrains.demo.members import CLUSTER, LOOKUPS, member_cluster
 from dbgrains.errors import DbgrainsError
-from dbgrains.member_process import code_of_failed_start, serve
 from dbgrains.testing.member_process import announce, parent_gone
 from dbgrains.util.event_loop import loop_factory
 

@@ -22,7 +22,7 @@ from dbgrains import (
     DbgrainsError,
     SingleNodeIdentityLookup,
     StorageUnavailableError,
-    member_process,
+    dedicated_member,
     signals,
 )
 from dbgrains.cluster import debuggers
@@ -163,7 +163,7 @@ async def test_until_error_is_raised_after_leaving(cluster: Cluster):
 
 
 async def test_until_ignoring_cancel_does_not_block_exit(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(member_process, "LAST_TASKS_S", 0.05)
+    monkeypatch.setattr(dedicated_member, "LAST_TASKS_S", 0.05)
     may_end = asyncio.Event()
 
     async def deaf(_: Cluster) -> None:

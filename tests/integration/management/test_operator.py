@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 
 from dbgrains import ClusterConfig, ClusterKind, ClusterState, ClusterStateError, Props
+from dbgrains.dedicated_member import EXIT_LEFT, serve
 from dbgrains.management.member.operator import (
     ActivationDetails,
     ActivationList,
@@ -22,7 +23,6 @@ from dbgrains.management.member.operator import (
     MemberDescription,
     ask_member,
 )
-from dbgrains.member_process import EXIT_LEFT, serve
 from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
 from tests.integration.support.actor_grains import MESSAGES, Diary, Say, kinds
 from tests.integration.support.clusters import LEASE

@@ -20,6 +20,7 @@ from structlog.testing import capture_logs
 
 from dbgrains import Cluster, ClusterConfig, PartitionIdentityLookup, RemoteConfig
 from dbgrains.backends.discovery.consul import ConsulProvider, ConsulTls
+from dbgrains.dedicated_member import code_of_failed_start, serve
 from dbgrains.errors import (
     AlreadyStartedError,
     ConfigError,
@@ -28,7 +29,6 @@ from dbgrains.errors import (
     StorageError,
     StorageUnavailableError,
 )
-from dbgrains.member_process import code_of_failed_start, serve
 from dbgrains.testing.conformance.cluster_provider import LEASE, ProviderScene, RecordingServices
 from dbgrains.testing.conformance.ordered_provider import ids
 from dbgrains.testing.fake_consul import FakeConsul

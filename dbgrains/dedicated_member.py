@@ -32,7 +32,7 @@ from dbgrains.util.event_loop import loop_factory
 from dbgrains.util.failure_text import failure_fields, summary_of
 from dbgrains.util.tasks import new_task
 
-log = get_logger(__name__)
+log = get_logger("dbgrains.member_process")  # applications configure loggers by name
 
 _MISCONFIGURED = (ConfigError, HandshakeError)
 
