@@ -161,7 +161,12 @@ def _log(find: Callable[[], LogMethod], event: str, /, **fields: object) -> None
 
 
 _log_safely: Final = FunctionType(_log.__code__, {**globals(), "__name__": "structlog.dbgrains"})
-"""`_log` disguised as a structlog function, because structlog reports the first frame outside itself as the caller."""
+"""`_log` under a module name that structlog skips when it looks for an event's call site.
+
+Catching errors takes a frame between the caller and structlog, and structlog reports the first frame outside itself.
+Only the application can make it skip another module (`additional_ignores`), and its `CallsiteParameterAdder` takes no
+`stacklevel`. With plain `_log`, every event would appear to come from this file.
+"""
 
 
 def _discard(event: str, /, **fields: object) -> None:

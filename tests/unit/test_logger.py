@@ -77,6 +77,21 @@ def test_structlog_record_has_call_site(caplog: pytest.LogCaptureFixture):
     assert record.__dict__["member"] == "a.1"
 
 
+@pytest.mark.parametrize("text", ["plain", "half an emoji, which is retried: \ud83d"], ids=["logged", "retried"])
+def test_structlog_processor_finds_call_site(text: str):
+    def encode(_logger: object, _level: str, event: dict[str, Any]) -> dict[str, Any]:
+        event["text"].encode()
+        return event
+
+    call_site = structlog.processors.CallsiteParameterAdder([structlog.processors.CallsiteParameter.FUNC_NAME])
+    capture = structlog.testing.LogCapture()
+    structlog.configure(processors=[call_site, encode, capture])
+
+    log.warning("joined", text=text)
+
+    assert [line["func_name"] for line in capture.entries] == ["test_structlog_processor_finds_call_site"]
+
+
 def test_package_level_applies_to_structlog():
     with structlog.testing.capture_logs() as lines:
         log.info("wanted: the root's level is for logging")
