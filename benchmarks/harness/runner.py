@@ -14,6 +14,8 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+import psutil
+
 from benchmarks.harness.figure import Figure, Ratio
 
 
@@ -30,6 +32,9 @@ class Sample:
     """CPU time of the process at the other end, where there is one."""
 
     latencies_s: Sequence[float] = ()
+
+    machine_cpu_s: float = 0.0
+    """CPU time of all processes, for a case that runs `with_machine_cpu`."""
 
     @property
     def rate(self) -> float:
@@ -67,6 +72,11 @@ class Result:
         """Microseconds of CPU time per operation, the process at the other end."""
         return Figure(1e6 * sample.peer_cpu_s / sample.operations for sample in self.samples)
 
+    @property
+    def machine_cpu_us(self) -> Figure:
+        """Microseconds of CPU time per operation, all processes."""
+        return Figure(1e6 * sample.machine_cpu_s / sample.operations for sample in self.samples)
+
     def latency_s(self, fraction: float) -> Figure:
         """The latency that `fraction` of the operations stayed below."""
         rounds = [sorted(sample.latencies_s) for sample in self.samples if sample.latencies_s]
@@ -95,6 +105,18 @@ async def measured(
     seconds, cpu_s = time.perf_counter() - start, time.process_time() - cpu
     peer_after = await peer_cpu_s() if peer_cpu_s else 0.0
     return Sample(operations, seconds, cpu_s, peer_after - peer_before)
+
+
+async def with_machine_cpu(run: Callable[[], Awaitable[Sample]]) -> Sample:
+    """Run one round, and add the CPU time of the whole machine. That needs a machine with no other work."""
+    before = _busy_s()
+    sample = await run()
+    return replace(sample, machine_cpu_s=_busy_s() - before)
+
+
+def _busy_s() -> float:
+    times = psutil.cpu_times()
+    return sum(getattr(times, part, 0.0) for part in ("user", "nice", "system", "irq", "softirq"))
 
 
 def one_by_one(name: str, operations: int, operation: Callable[[int], Awaitable[object]]) -> Case:

@@ -25,7 +25,7 @@ from typing import Final
 from benchmarks.harness.catalog import Effort
 from benchmarks.harness.figure import Figure
 from benchmarks.harness.report import Row, quantity
-from benchmarks.harness.runner import Case, Sample, interleave
+from benchmarks.harness.runner import Case, Sample, interleave, with_machine_cpu
 from benchmarks.http.durable_http.comparison import compare
 from benchmarks.http.durable_http.service import LIFETIME_S, READY_S, STEPS, WORKFLOW_PATH, Service
 from benchmarks.http.durable_http.systems import ASYNCPG, DBOS, RESTATE, available, running
@@ -49,7 +49,7 @@ class Churn:
     async def run(self, scale: float) -> Sample:
         """Run one round. Every request has a key, because Restate retains nothing without one."""
         await self.load.run(CONNECTIONS, seconds=self.lifetime_s * scale, keyed=True)
-        sample = await self.load.run(CONNECTIONS, seconds=ROUND_S * scale, keyed=True)
+        sample = await with_machine_cpu(partial(self.load.run, CONNECTIONS, seconds=ROUND_S * scale, keyed=True))
         ended = time.monotonic()
         async with asyncio.timeout(READY_S):
             while await self.service.has_retained():

@@ -16,7 +16,7 @@ from typing import Final
 
 from benchmarks.harness.catalog import Effort
 from benchmarks.harness.report import Row
-from benchmarks.harness.runner import Case, Sample, interleave, measured
+from benchmarks.harness.runner import Case, Sample, interleave, measured, with_machine_cpu
 from benchmarks.http.durable_http.comparison import compare
 from benchmarks.http.durable_http.service import READY_S, STEPS, WORKFLOW_PATH, Service
 from benchmarks.http.durable_http.systems import RESTATE, available, running
@@ -35,7 +35,7 @@ async def rows(effort: Effort) -> list[Row]:
         loads = {name: Load(one.port, WORKFLOW_PATH, expected_body=str(STEPS)) for name, one in services.items()}
         for title, connections in CONNECTIONS.items():
             results = await alternate(loads, effort, connections)
-            found += compare(title, results, RESTATE, connections=connections, ratio_target=0.7)
+            found += compare(title, results, RESTATE, connections=connections, ratio_target=0.75)
         runs = effort.operations(WAITING_RUNS)
         cases = [Case(name, partial(_signal_round, _phases(one), runs)) for name, one in services.items()]
         results = await interleave(cases, rounds=effort.rounds)
@@ -55,4 +55,4 @@ async def _signal_round(phases: list[Load], runs: int) -> Sample:
         for load in phases:  # each numbers its requests alike, so they address the same runs
             await load.run(64, seconds=READY_S, requests_max=runs)
 
-    return await measured(run_all(), runs)
+    return await with_machine_cpu(lambda: measured(run_all(), runs))

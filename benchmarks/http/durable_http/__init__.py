@@ -4,7 +4,8 @@ wrk sends requests that each increment one of 1,000 counters. A *keyed* request 
 stored with its result. The run fails unless the stored counters add up to the number of responses, with a retried key
 counted once. Each application is one Python process on uvloop, with FastAPI, uvicorn and httptools unless noted.
 The others run with raised garbage collection thresholds, because a member postpones collections too. No key expires
-during the run; `steady_state` measures that.
+during the run; `steady_state` measures that. *CPU per request* covers all processes on the machine, including wrk and
+the database, because the systems differ in how much of their work runs on a second core.
 
 - **dbgrains:** a `@transaction` method behind the gateway, with default settings and keys retained for a day. The
   gateway is a mounted ASGI app, so it skips FastAPI's parameter handling.

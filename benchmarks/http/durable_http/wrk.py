@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks.harness.catalog import Effort
-from benchmarks.harness.runner import Case, Result, Sample, interleave
+from benchmarks.harness.runner import Case, Result, Sample, interleave, with_machine_cpu
 from benchmarks.http.durable_http.service import COUNTERS
 
 SCRIPT: Final = Path(__file__).with_name("load.lua")
@@ -68,5 +68,8 @@ async def alternate(
     seconds = ROUND_S * effort.scale
     for load in loads.values():
         await load.run(connections, seconds=seconds / 4, keyed=keyed)
-    cases = [Case(name, partial(load.run, connections, seconds=seconds, keyed=keyed)) for name, load in loads.items()]
+    cases = [
+        Case(name, partial(with_machine_cpu, partial(load.run, connections, seconds=seconds, keyed=keyed)))
+        for name, load in loads.items()
+    ]
     return await interleave(cases, rounds=effort.rounds, warm_up=False)
