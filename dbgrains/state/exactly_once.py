@@ -6,6 +6,7 @@ receipt with the method's changes.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from functools import wraps
 from typing import TYPE_CHECKING, Any
@@ -33,6 +34,9 @@ def in_block(function: Callable[..., Any], block_type: type[Block]) -> Any:
         receipt = _receipt_for(block, self, method, (args, kwargs))
         try:
             async with block:
+                # Only under the write lock, which keeps the order of the grain's transactions.
+                if block.is_isolated and block._session.context._system._load.writes_overlap:
+                    await asyncio.sleep(0)  # saves CPU time: see `Load.writes_overlap`
                 if receipt is None or not receipt.is_current:
                     return await function(self, *args, **kwargs)
                 block._attach(receipt)

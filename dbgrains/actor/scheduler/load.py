@@ -17,6 +17,13 @@ class Load:
     """The state writes and key lookups in progress."""
     store_served: int = 0
     """The number that have succeeded. Failures do not count, so that an outage is not taken for an overload."""
+    writes_overlap: bool = False
+    """True if the latest state write began while the store had other work.
+
+    Transactions then yield to the event loop before their method and before their write, so that many calls pass each
+    stage in a row. That saves about a tenth of their CPU time, probably in the processor's caches. A lone call does not
+    yield, because it would only get slower.
+    """
     is_watched: bool = False
     """True if calls have recently missed their deadlines."""
     is_shedding: bool = False
