@@ -284,8 +284,10 @@ class KeyedRun(ReplyTo):
         """True if the grain should skip this run: all its callers have stopped waiting, or a retry has replaced it."""
         if self._has_ended:
             return self._is_dropped
-        now = self._cache.now()
-        return all(sender.abandoned or (deadline is not None and deadline <= now) for sender, deadline in self._callers)
+        for sender, deadline in self._callers:
+            if not sender.abandoned and (deadline is None or deadline > self._cache.now()):
+                return False
+        return True
 
     @property
     def has_response(self) -> bool:
