@@ -101,7 +101,7 @@ def _wrap(
 def _around_method(invoke: Callable[[Any, Any], Any], around: Around, is_for_all: bool) -> Callable[[Any, Any], Any]:
     def run(grain: Any, call: Any) -> Any:
         context = grain.context
-        is_only_turn = context._running_turns is None and context._mailbox_method is None
+        is_only_turn = context._running_turns is None and context._mailbox_turn is None
         headers = context._headers if is_only_turn else context.headers
         if headers or is_for_all:
             manager = around(context, headers or NO_HEADERS)

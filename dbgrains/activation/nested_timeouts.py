@@ -184,7 +184,7 @@ def record_returned_turn(turn: Turn) -> None:
 
 
 def _start_of(turn: Turn) -> float:
-    return turn.cell.last_used if turn is turn.cell._mailbox_method else turn.began_at
+    return turn.cell.last_used if turn is turn.cell._mailbox_turn else turn.began_at
 
 
 def _current_limit(turn: Turn, now: float) -> TurnLimit | None:

@@ -169,7 +169,7 @@ def _priority_of(turn: Turn) -> int:
 
 def _inherited_priority_of(turn: Turn) -> int:
     """A turn that blocks a mailbox inherits the priority of the nested calls in it, whose callers may hold slots."""
-    blocks_mailbox = turn is turn.cell._mailbox_method or not turn.is_method
+    blocks_mailbox = turn is turn.cell._mailbox_turn or not turn.is_method
     queued = (turn.cell.box or ()) if blocks_mailbox else ()
     chains = [headers[CHAIN_HEADER] for _, _, headers, _ in queued if headers and CHAIN_HEADER in headers]
     return max([_priority_of(turn), *map(_priority_of_call, chains)])

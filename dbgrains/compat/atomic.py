@@ -10,7 +10,7 @@ import inspect
 from collections.abc import Callable
 from typing import Any, TypeVar, overload
 
-from dbgrains.activation.turn import mailbox_turn
+from dbgrains.actor.status import RUNNING
 from dbgrains.errors import ReminderOutdatedError
 from dbgrains.grains.context import GrainBase
 from dbgrains.grains.reentrancy import TurnMode
@@ -110,7 +110,8 @@ class AtomicBlock(Block):
         context = self._session.context
         # The rollback of a failed save runs in a mailbox turn. A retry of a `@reentrant` method does not wait for it.
         is_reentrant = self._turn is not None and self._turn.mode is TurnMode.FREE
-        is_late = is_retried and is_reentrant and mailbox_turn(context) not in (None, self._turn)
+        is_in_other_turn = bool(context._status & RUNNING) and context._mailbox_turn is not self._turn
+        is_late = is_retried and is_reentrant and is_in_other_turn
         mutated: list[ValueInMemory[Any]] = [
             value
             for value in values_used(self._session)

@@ -25,8 +25,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from dbgrains.activation.turn import Turn, mailbox_turn, method_turn, own_or_mailbox_turn
+from dbgrains.activation.turn import Turn, method_turn, responsible_turns
 from dbgrains.actor.messages import Stopping
+from dbgrains.actor.status import RUNNING
 from dbgrains.errors import (
     Outcome,
     StateConflictError,
@@ -70,11 +71,16 @@ class LostReplyGuard:
     def _grain(self) -> str:
         return str(self._context.cluster_identity)
 
+    @property
+    def saving_turn(self) -> Turn | None:
+        """The turn that the running code saves for. A background task may work for the one that holds the mailbox."""
+        return next((turn for turn in responsible_turns(self._context) if isinstance(turn, Turn)), None)
+
     # --- stale reads --------------------------------------------------------------------------------------
 
     def check_no_stale_read(self, changes: Changes | None) -> None:
         """Reject the save of a turn that has a stale read. `changes` is None if they are not known yet."""
-        record = self._record_of(own_or_mailbox_turn(self._context))
+        record = self._record_of(self.saving_turn)
         if record is not None and record.has_stale_read and not self.is_safe_while_stopping(changes):
             raise StateConflictError(
                 f"Cannot save {self._grain}: this turn read the state before an earlier write with an unknown outcome "
@@ -83,13 +89,14 @@ class LostReplyGuard:
 
     def mark_stale_reads(self) -> None:
         """Reject all further saves of the running turn, and of the turn that holds the mailbox."""
-        for turn in (own_or_mailbox_turn(self._context), mailbox_turn(self._context)):
-            if turn is not None:
-                self._ensure_record(turn).has_stale_read = True
+        if (turn := self.saving_turn) is not None:
+            self._ensure_record(turn).has_stale_read = True
+        if self._context._status & RUNNING:
+            self._ensure_record(self._context._record_mailbox_turn()).has_stale_read = True
 
     def clear_stale_read(self) -> None:
         """Let the running turn save again: it has reloaded the state."""
-        if (record := self._record_of(own_or_mailbox_turn(self._context))) is not None:
+        if (record := self._record_of(self.saving_turn)) is not None:
             record.has_stale_read = False
 
     def reject_stale_read(self) -> StorageUnavailableError:

@@ -113,8 +113,7 @@ def last_awaited(calls: dict[int, object] | None) -> AwaitedRow | None:
 
 
 def _mailbox_calls(cell: GrainCell) -> dict[int, object] | None:
-    turn = getattr(cell, "_mailbox_method", None) or cell._message_turn
-    return None if turn is None else turn.calls
+    return None if cell._mailbox_turn is None else cell._mailbox_turn.calls
 
 
 def _state_of(cell: GrainCell, pending: PendingActivation | None) -> str:

@@ -113,8 +113,8 @@ class Series(Generic[SenderT]):
                 self.last_turn_needs_ack = True
                 return result
             self._count += 1
-            if cell._message_turn is not None:
-                cell._close_message_turn()
+            if cell._mailbox_turn is not None:
+                cell._close_mailbox_turn()
             if cell.box is not None or (cell._rare is not None and cell._rare.urgent):
                 break  # other turns wait
             if context or (task is not None and is_cancelled(task)):

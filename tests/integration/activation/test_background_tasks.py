@@ -6,7 +6,9 @@ import asyncio
 
 import pytest
 
-from dbgrains import Cluster, ConfigError, Grain, readonly
+from dbgrains import Cluster, ConfigError, Grain, State, readonly
+from dbgrains.grains.context import ForgetGrain
+from dbgrains.state.memory import MemoryStateStore
 from tests.support.waiting import until
 
 
@@ -168,3 +170,49 @@ async def test_middleware_task_sees_turn_headers():
         await cluster.request("1", "desk", "own task", headers={"user": "a"})
 
         assert users[-1] == "a"
+
+
+async def test_task_of_replaced_on_receive_responds_to_caller():
+    class Changing(Grain):
+        async def on_started(self) -> None:
+            await asyncio.sleep(0)
+            self.on_receive = self._in_task
+
+        async def _in_task(self, message: str) -> None:
+            async def respond() -> None:
+                self.context.respond("of the task")
+
+            await asyncio.create_task(respond())
+
+    async with Cluster("office", kinds=[Changing]) as cluster:
+        assert await cluster.request("1", "changing", "ask") == "of the task"
+
+
+async def test_old_task_cannot_see_sender_of_deletion(monkeypatch):
+    is_deleting, has_looked = asyncio.Event(), asyncio.Event()
+    senders = []
+
+    async def write_slowly(*arguments, write=MemoryStateStore.write):
+        is_deleting.set()
+        await has_looked.wait()
+        return await write(*arguments)
+
+    class Note(Grain):
+        text = State(str, default="")
+
+        async def leave_task(self) -> None:
+            await self.text.save("old")
+            self.task = asyncio.create_task(self._look())
+
+        async def _look(self) -> None:
+            await is_deleting.wait()
+            senders.append(self.context.sender)
+            has_looked.set()
+
+    async with Cluster("office", kinds=[Note]) as cluster:
+        await cluster.grain(Note, "1").leave_task()
+        monkeypatch.setattr(MemoryStateStore, "write", write_slowly)
+
+        await cluster.request("1", "note", ForgetGrain("note", "1"))
+
+    assert senders == [None]
