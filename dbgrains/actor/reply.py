@@ -1,12 +1,14 @@
-"""Wrappers around a `ReplyTo`, for requests whose response is not simply the result of one local turn."""
+"""Requests whose response is not simply the result of one local turn: their continuations, and `ReplyTo` wrappers."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Protocol
 
 from dbgrains.actor.pid import PID
-from dbgrains.actor.process import Headers, Keeper, ReplyTo, has_changed_nothing, passed_on
+from dbgrains.actor.process import Headers, Keeper, ReplyTo, Sender, has_changed_nothing, passed_on
 from dbgrains.errors import ActorFailedError, DbgrainsError, GrainError, NoReplyError, Outcome
 from dbgrains.serialization.message_copy import copied
 from dbgrains.util.failure_text import text_of
@@ -26,6 +28,23 @@ class SharedRequest:
         """True if one of the turns has taken the sender, so the response may come after the last turn."""
         self.continuations = 0
         """The number of `reenter_after` callbacks that have not started."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Continuation:
+    """A pending `reenter_after` callback, with the message that it continues."""
+
+    callback: Any
+    done: asyncio.Future[Any]
+    message: object = None
+    sender: Sender = None
+    headers: Headers | None = None
+    owns_task: bool = False
+    """True if `done` is a task that the cell has created, and must cancel when the actor stops."""
+    is_dependent: bool = True
+    """False if nothing is lost when the actor stops before the callback runs."""
+    request: SharedRequest | None = None
+    """None if the message has no sender."""
 
 
 class FencedCell(Protocol):

@@ -26,7 +26,7 @@ from dbgrains.model.topology import is_older
 from dbgrains.versioning.rerouting import Rerouting, rejected_by
 
 if TYPE_CHECKING:
-    from dbgrains.activation.hosted_kind import PendingActivation
+    from dbgrains.activation.pending_activation import PendingActivation
     from dbgrains.actor.process import Headers
     from dbgrains.cluster.node import Node
     from dbgrains.interfaces.plugins import IdentityLookup

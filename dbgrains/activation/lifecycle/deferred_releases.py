@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from dbgrains.activation.hosted_kind import PendingActivation, Phase
+from dbgrains.activation.pending_activation import PendingActivation, Phase
 from dbgrains.interfaces.capabilities import release_on_leave_of
 from dbgrains.logger import get_logger
 from dbgrains.model.identity import ClusterIdentity

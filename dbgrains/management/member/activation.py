@@ -16,7 +16,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.activation.call_chain import calls_in
-from dbgrains.activation.hosted_kind import Phase
+from dbgrains.activation.pending_activation import Phase
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import ABANDONED, ReplyTo
 from dbgrains.actor.status import ENDED, PARKED, RUNNING, SCHEDULED, SUSPENDED, UNSTARTED
@@ -39,8 +39,9 @@ if TYPE_CHECKING:
     from collections.abc import Collection
 
     from dbgrains.activation.activation import GrainCell
-    from dbgrains.activation.hosted_kind import HostedKind, PendingActivation
-    from dbgrains.activation.turn import RunningTurns
+    from dbgrains.activation.hosted_kind import HostedKind
+    from dbgrains.activation.pending_activation import PendingActivation
+    from dbgrains.activation.running_turns import RunningTurns
     from dbgrains.actor.mailbox import Queued
 
 TURNS_MAX: Final = 20
