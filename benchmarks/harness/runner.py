@@ -116,7 +116,7 @@ async def with_machine_cpu(run: Callable[[], Awaitable[Sample]]) -> Sample:
 
 def _busy_s() -> float:
     times = psutil.cpu_times()
-    return sum(getattr(times, part, 0.0) for part in ("user", "nice", "system", "irq", "softirq"))
+    return sum(float(getattr(times, part, 0.0)) for part in ("user", "nice", "system", "irq", "softirq"))
 
 
 def one_by_one(name: str, operations: int, operation: Callable[[int], Awaitable[object]]) -> Case:
