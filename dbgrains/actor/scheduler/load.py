@@ -20,9 +20,9 @@ class Load:
     writes_overlap: bool = False
     """True if the latest state write began while the store had other work.
 
-    Transactions then yield to the event loop before their method and before their write, so that many calls pass each
-    stage in a row. That saves about a tenth of their CPU time, probably in the processor's caches. A lone call does not
-    yield, because it would only get slower.
+    Each write then yields to the event loop first, and so does each transaction before its method, so that many calls
+    pass one stage in a row. That adds function calls, but saves about a tenth of the CPU time, probably in the
+    processor's caches. A lone call does not yield, because it would only get slower.
     """
     is_watched: bool = False
     """True if calls have recently missed their deadlines."""
