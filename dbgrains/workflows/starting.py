@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 from dbgrains.model.identity import check_name
@@ -9,6 +10,7 @@ from dbgrains.reminders.calls import names_of_parameters
 from dbgrains.workflows.matching import digest_of
 from dbgrains.workflows.names import RunName
 from dbgrains.workflows.records import StartRequest
+from dbgrains.workflows.resent_start import send_start
 from dbgrains.workflows.run import check_size
 from dbgrains.workflows.run_grain import run_class
 
@@ -42,5 +44,6 @@ async def start_run(
     """See `StartRun`."""
     name = checked_run_name(message.method, identity, key)
     start = run_class(name.kind).contract().methods["start"].call((start_request(message.method, message),))
-    await cluster._send_request(name.identity, name.kind, start, timeout_s, headers)
+    send = partial(cluster._send_request, name.identity, name.kind, start, timeout_s, headers)
+    await send_start(send, cluster.system.now)
     return name.id

@@ -199,3 +199,48 @@ def test_cancelled_caller_leaves_run_going(is_local):
         assert SEEN == ["pay", "ship"]
 
     simulate(scenario)
+
+
+@pytest.mark.parametrize("is_awaited", [True, False])
+def test_lost_request_is_resent_within_a_short_keep(is_awaited):
+    async def scenario(sim, host, client, order):
+        sim.network.block("client", "host")
+        task = client.spawn(order.briefly(0) if is_awaited else order.briefly.start(0))
+        await sim.sleep(0.1)
+        sim.network.break_streams("client")
+        sim.network.heal_everything()
+
+        await outcome_of(sim, task)
+        await sim.sleep(3)
+        assert SEEN == ["pay", "ship"]
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("timeout", [1, 30], ids=["timed out", "fenced"])
+def test_outage_before_run_is_stored_fails_the_call(timeout):
+    async def scenario(sim, host, client, order):
+        host.link.losing.add("write")
+        host.link.calls.clear()
+        task = client.spawn(order.fulfil(0))
+        await sim.until(lambda: any(verb == "write" for _, verb in host.link.calls))
+        host.link.is_cut = True
+
+        await sim.until(task.done, timeout_s=timeout + 1)
+        assert task.exception().outcome is Outcome.MAY_HAVE_RUN
+
+    simulate(scenario, timeout=timeout)
+
+
+@pytest.mark.parametrize("timeout", [1, 30])
+def test_caller_waits_through_outage_after_run_is_stored(timeout):
+    async def scenario(sim, host, client, order):
+        task = client.spawn(order.fulfil(1.5))
+        await sim.sleep(0.3)
+        host.link.is_cut = True
+        await sim.sleep(12)
+        host.link.heal()
+
+        assert await outcome_of(sim, task) == "ship"
+
+    simulate(scenario, timeout=timeout)
