@@ -12,27 +12,29 @@ from typing import Final, TypeVar
 
 from dbgrains.activation.turn import CURRENT_TURN
 from dbgrains.errors import GrainError, Outcome, RequestError
-from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER, unsure_since
+from dbgrains.grains.idempotency_key import unsure_since
+from dbgrains.grains.method import InvalidValue
+from dbgrains.reminders.calls import job_of
 
 T = TypeVar("T")
 
 _MAY_HAVE_EXPIRED: Final = "run_may_have_expired"
 
 
-def check_cannot_have_expired(run_id: str, keep_s: float, now: float) -> None:
-    """Called by the host if a start finds no run. Raises the GrainError that `send_start` handles.
-
-    Jobs and parents send an idempotency key. They do not use `send_start`, and are never rejected.
-    """
+def check_cannot_have_expired(run_id: str, keep_s: float, now: float, *, is_child: bool) -> None:
+    """Called by the host if a start finds no run. A job is never rejected, because its queue would retry it anyway."""
     turn = CURRENT_TURN.get()
-    if turn is None or not turn.headers or IDEMPOTENCY_HEADER in turn.headers:
+    if turn is None or not turn.headers or job_of(turn.headers) is not None:
         return
-    if unsure_since(turn.headers, turn.waits_until) + keep_s <= now:
-        text = (
-            f"run {run_id} may have ended and expired before its start was retried, so it was not started again. "
-            f"The workflow keeps its runs for only {keep_s:g} s: raise `keep` or `keep_failed`"
-        )
-        raise GrainError(text, code=_MAY_HAVE_EXPIRED, details={"keep_s": keep_s})
+    if unsure_since(turn.headers, turn.waits_until) + keep_s > now:
+        return
+    text = (
+        f"run {run_id} may have ended and expired before its start was retried, so it was not started again. "
+        f"The workflow keeps its runs for only {keep_s:g} s: raise `keep` or `keep_failed`"
+    )
+    if is_child:  # after an unknown outcome, a parent checks the time itself: see `CallStep.doubt_max`
+        raise InvalidValue(RequestError(text, outcome=Outcome.MAY_HAVE_RUN))
+    raise GrainError(text, code=_MAY_HAVE_EXPIRED, details={"keep_s": keep_s})
 
 
 async def send_start(send: Callable[[], Awaitable[T]], now: Callable[[], float]) -> T:

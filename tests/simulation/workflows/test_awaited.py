@@ -44,6 +44,13 @@ class Order(Grain):
         raise GrainError("declined")
 
 
+class Batch(Grain):
+    @workflow
+    async def send(self) -> str:
+        await workflow.wait("go")
+        return await self.context.grain(Order, "17").briefly(0)
+
+
 def simulate(scenario, *, timeout=30):
     """`scenario` gets an order on a client, and the member that hosts its runs."""
 
@@ -244,3 +251,34 @@ def test_caller_waits_through_outage_after_run_is_stored(timeout):
         assert await outcome_of(sim, task) == "ship"
 
     simulate(scenario, timeout=timeout)
+
+
+@pytest.mark.parametrize(
+    ("lost", "outage_s", "state"), [(("parent", "host"), 0, "done"), (("host", "parent"), 4, "blocked")]
+)
+def test_parent_resends_start_only_within_keep(lost, outage_s, state):
+    async def scenario(sim):
+        await sim.open_database()
+        host = await sim.add_member("host")
+        kinds[:] = [Batch]
+        parent = await sim.add_member("parent")
+        await parent.process.run(parent.cluster.grain(Order, "17").fulfil(0))  # connects
+        run = await parent.process.run(parent.cluster.grain(Batch, "1").send.start())
+        SEEN.clear()
+
+        sim.network.block(*lost)
+        await parent.process.run(run.signal("go"))
+        await sim.sleep(0.2)
+        if outage_s:
+            sim.network.reject("parent", "host")
+        sim.network.break_streams("parent")
+        await sim.sleep(outage_s)
+        sim.network.heal_everything()
+        await sim.sleep(4)
+
+        assert host.is_running
+        assert (await parent.process.run(run.status())).state == state
+        assert SEEN == ["pay", "ship"]
+
+    kinds = [Order]
+    Simulation(Stage(kinds=lambda _: list(kinds), extensions=lambda _: [Reminders()])).run(scenario)
