@@ -53,7 +53,7 @@ $(OPTIMIZED)/bin/python:
 peers-env: $(filter $(OPTIMIZED)/%,$(PEERS_PYTHON))
 	@test -x $(PEERS_ENV)/bin/python || $(PEERS_PYTHON) -m venv $(PEERS_ENV)
 	@$(PEERS_ENV)/bin/python -m pip install --quiet --upgrade --editable ".[cli,embedded,hiredis,postgres,web]" \
-	    rich psutil grpcio opentelemetry-sdk trustme casty celery lapinbeam thespian xoscar dbos restate-sdk granian
+	    rich psutil grpcio opentelemetry-sdk trustme casty celery lapinbeam thespian xoscar dbos restate-sdk "granian>=3"
 	-@npm install --silent --ignore-scripts --prefix $(PEERS_ENV) @restatedev/restate-server && \
 	    ln -sf $(abspath $(PEERS_ENV))/node_modules/@restatedev/restate-server-*/bin/restate-server $(PEERS_ENV)/bin/
 	-@command -v wrk >/dev/null || apt-get install --yes --quiet wrk

@@ -19,7 +19,7 @@ from typing import Final
 import restate
 import uvloop
 from granian.constants import Interfaces
-from granian.server.embed import Server
+from granian.server.embed.asyncio import Server
 
 from benchmarks.fixtures.counter import add_one
 from benchmarks.http.durable_http.service import (
