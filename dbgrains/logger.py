@@ -129,7 +129,10 @@ class Logger:
 
 
 def get_logger(module: str) -> Logger:
-    """Return the logger of a module: `log = get_logger(__name__)`."""
+    """Return the logger of a module: `log = get_logger(__name__)`.
+
+    Applications configure loggers by name, so a module that has moved passes the name that it had before.
+    """
     return Logger(logging.getLogger(module), {})
 
 

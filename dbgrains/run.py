@@ -22,7 +22,7 @@ def run(cluster: Cluster, *, until: Callable[[Cluster], Awaitable[object]] | Non
     Uses uvloop where available, and excludes long-lived objects from garbage collection (`gc.freeze`). If a turn keeps
     ignoring cancellation, this function terminates the process instead of returning.
     """
-    from dbgrains.dedicated_member import run_member
+    from dbgrains.api.dedicated_member import run_member
 
     return run_member(cluster, until=until)
 
@@ -31,6 +31,6 @@ def __getattr__(name: str) -> Any:
     """Forward the names that have moved to `dedicated_member`."""
     if name.startswith("__"):  # the import system probes for `__path__`
         raise AttributeError(f"module 'dbgrains.run' has no attribute {name!r}")
-    from dbgrains import dedicated_member
+    from dbgrains.api import dedicated_member
 
     return getattr(dedicated_member, name)

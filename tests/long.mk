@@ -71,11 +71,11 @@ reminders: $(VENV)/.dev  ## run 100,000 reminders through a killed member, a Red
 	$(BIN)/python -m tests.multiprocess.reminders.campaign $(ARGS)
 
 rolling: $(VENV)/.dev  ## count failed calls in 20 rolling restarts under load; ARGS="--runs 2 --released 0.5.0 --contracts"
-	$(BIN)/python -m tests.multiprocess.cluster.rolling_restart $(ARGS)
+	$(BIN)/python -m tests.multiprocess.core.cluster.rolling_restart $(ARGS)
 
 sim: $(VENV)/.dev  ## simulate 142,000 fault schedules and 15,000 workflows; ARGS="--first 20000 --seeds 1000"
-	nice $(BIN)/python -m tests.simulation.cluster.campaign $(ARGS)
-	nice $(BIN)/python -m tests.simulation.membership.campaign $(ARGS)
+	nice $(BIN)/python -m tests.simulation.core.cluster.campaign $(ARGS)
+	nice $(BIN)/python -m tests.simulation.core.membership.campaign $(ARGS)
 	nice $(BIN)/python -m tests.simulation.lookups.campaign $(ARGS)
 	nice $(BIN)/python -m tests.simulation.workflows.generated $(ARGS)
 	nice $(BIN)/python -m tests.simulation.workflows.edits $(ARGS)

@@ -20,7 +20,7 @@ from benchmarks.harness.runner import Case, Result, Sample, interleave, measured
 from dbgrains.api import generated
 from dbgrains.api.cluster import Cluster
 from dbgrains.api.grain import Grain, GrainContext
-from dbgrains.grains.kind import HasClusterKind
+from dbgrains.core.grains.kind import HasClusterKind
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 
 TIMEOUT_S: Final = 30.0

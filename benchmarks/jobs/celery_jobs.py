@@ -16,7 +16,7 @@ from functools import partial
 from celery import Celery
 
 from benchmarks.jobs.outbox import JobQueue
-from dbgrains.cluster.garbage_collection import THRESHOLD
+from dbgrains.core.cluster.garbage_collection import THRESHOLD
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
 
 gc.set_threshold(*THRESHOLD)  # for the worker, because a member postpones collections too

@@ -20,10 +20,10 @@ from benchmarks.harness.report import Row, Target
 from dbgrains import Cluster, Grain
 from dbgrains.backends.memory.membership import InMemoryAgent, InMemoryProvider
 from dbgrains.backends.memory.transport import MemoryNetwork
+from dbgrains.core.membership.member_list import TopologyChanged
 from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
 from dbgrains.management.client.inspector import Inspector
 from dbgrains.management.client.survey import FRESH_S, Survey
-from dbgrains.membership.member_list import TopologyChanged
 from dbgrains.model.topology import Member
 
 MEMBERS: Final = 100

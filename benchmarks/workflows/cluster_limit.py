@@ -16,7 +16,7 @@ from benchmarks.harness.catalog import Effort
 from benchmarks.harness.report import Row, Target, quantity
 from benchmarks.harness.runner import Case, Sample, interleave, measured
 from dbgrains import Cluster, Grain, workflow
-from dbgrains.activation.hosted_grain import grain_in
+from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.model.identity import LIMIT_KIND
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, get_args
 
 from dbgrains.actor.callback import QUEUE_MAX, Callback
-from dbgrains.actor.cell import Cell
+from dbgrains.actor.cells.cell import Cell
 from dbgrains.actor.dead_letter import DeadLetterProcess
 from dbgrains.actor.pid import PID
 from dbgrains.config import check_count, check_function

@@ -18,7 +18,7 @@ from dbgrains.errors import ActorFailedError, DbgrainsError, Outcome, RequestTim
 Headers: TypeAlias = Mapping[str, str]
 
 CHAIN_HEADER: Final = "dbgrains-chain"
-"""Carries the call chain for deadlock detection. See `activation/call_chain.py`."""
+"""Carries the call chain for deadlock detection. See `activation/turns/call_chain.py`."""
 
 
 OWN_MESSAGE_HEADER: Final = "dbgrains-own-message"

@@ -1,7 +1,7 @@
 """Context propagation: carries the trace and the application's request context from a sender to the work that it
 causes.
 
-The context is a set of headers. Method calls carry it through `activation/interceptor.py`. This module covers
+The context is a set of headers. Method calls carry it through `activation/methods/interceptor.py`. This module covers
 everything else: plain messages, topic messages, timers, callbacks, reminders and activation.
 
     carried    collects the headers of the running code from the propagators

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, runtime_checkable
 from dbgrains.actor.mailbox import SeesAll
 from dbgrains.config import check_function, check_part
 from dbgrains.errors import ConfigError
-from dbgrains.introspection import signature
 from dbgrains.util.can_wait import MARKS, Handling, handling_of
+from dbgrains.util.introspection import signature
 
 if TYPE_CHECKING:
-    from dbgrains.actor.actor_cell import ActorCell
+    from dbgrains.actor.cells.actor_cell import ActorCell
     from dbgrains.actor.context import Context
     from dbgrains.actor.mailbox import Envelope, MailboxFactory
     from dbgrains.actor.pid import PID

@@ -12,17 +12,17 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final, Protocol
 
+from dbgrains.actor.cells.status import Phase
 from dbgrains.actor.fence import FencedHeaders
 from dbgrains.actor.mailbox import Mailbox, Overflow
 from dbgrains.actor.mailbox.batching import MessageBatch
 from dbgrains.actor.pid import PID
-from dbgrains.actor.status import Phase
 from dbgrains.config import check_flag, check_positive
 from dbgrains.errors import ConfigError, FencedError, MessageError, StoppedError
 from dbgrains.serialization.message_copy import copied
 
 if TYPE_CHECKING:
-    from dbgrains.actor.actor_cell import ActorCell
+    from dbgrains.actor.cells.actor_cell import ActorCell
     from dbgrains.actor.process import Headers, ReplyTo
     from dbgrains.actor.system import ActorSystem
 

@@ -1,4 +1,7 @@
 """The public classes that join the core with its capabilities: topics, reminders, state and search.
 
 The core imports no capability, so methods such as `cluster.subscribe` are added here. Start with `cluster`.
+
+`defaults` chooses the components of a cluster, and `database_guard` checks that its members share their databases.
+`dedicated_member` runs a cluster as a dedicated process, and `sync_cluster` runs one for synchronous code.
 """

@@ -10,10 +10,10 @@ import msgspec
 
 from dbgrains.errors import ClusterStateError, ConfigError
 from dbgrains.management.client.shared_response import SharedResponse
+from dbgrains.workflows.listing.search import state_named
 from dbgrains.workflows.names import RunName
 from dbgrains.workflows.operations.client import PROBLEM_STATES, RunInspector
 from dbgrains.workflows.operations.messages import Command, ListRuns
-from dbgrains.workflows.search import state_named
 
 if TYPE_CHECKING:
     from dbgrains.api.cluster import Cluster

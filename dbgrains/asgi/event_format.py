@@ -9,15 +9,15 @@ from urllib.parse import quote, unquote
 from dbgrains.asgi.event_stream import EventStream
 from dbgrains.asgi.grains import http_body
 from dbgrains.errors import SerializationError
-from dbgrains.json_api.large_values import write_response
-from dbgrains.json_api.method import JsonMethod, to_json
+from dbgrains.extensions.json_api.large_values import write_response
+from dbgrains.extensions.json_api.method import JsonMethod, to_json
 from dbgrains.logger import get_logger
 from dbgrains.pubsub.messages import Unreadable
 from dbgrains.pubsub.rules import Position, TopicGap
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.lifecycle import OneTimeEvent
-    from dbgrains.pubsub.replay import KeptMessage, MessageReader
+    from dbgrains.core.cluster.lifecycle import OneTimeEvent
+    from dbgrains.pubsub.persistence.replay import KeptMessage, MessageReader
 
 _UNESCAPED: Final = string.punctuation.replace("%", "")
 

@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar
 from dbgrains.api.generated import ServiceClient
 from dbgrains.api.grain import Grain
 from dbgrains.asgi.lifespan import cluster_of
+from dbgrains.core.grains.reference import contract_of
 from dbgrains.errors import (
     AccessDeniedError,
     ActorFailedError,
@@ -30,9 +31,8 @@ from dbgrains.errors import (
     StorageUnavailableError,
     UnreachableError,
 )
-from dbgrains.grains.reference import contract_of
-from dbgrains.json_api.method import ArgumentsError, to_json
-from dbgrains.json_api.public_text import encodable, is_for_callers, public_text
+from dbgrains.extensions.json_api.method import ArgumentsError, to_json
+from dbgrains.extensions.json_api.public_text import encodable, is_for_callers, public_text
 
 G = TypeVar("G", bound=Grain | ServiceClient)
 

@@ -12,9 +12,9 @@ from dbgrains.api.cluster import Cluster
 from dbgrains.asgi.lifespan import cluster_of
 from dbgrains.asgi.paths import route_path
 from dbgrains.asgi.protocols import Receive, Scope, Send, is_http
-from dbgrains.cluster.lifecycle import ClusterState
 from dbgrains.config import described
 from dbgrains.config.checks import check_installed
+from dbgrains.core.cluster.lifecycle import ClusterState
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.plugins import StoredLookup, StoredProvider
 from dbgrains.management.member.databases import DATABASES

@@ -12,12 +12,12 @@ from dbgrains.asgi.event_stream import HEADERS, EventStream
 from dbgrains.asgi.grains import http_body, http_headers, http_status
 from dbgrains.asgi.lifespan import cluster_of
 from dbgrains.config import described
+from dbgrains.core.grains.streams import StreamReader
 from dbgrains.errors import ConfigError, DbgrainsError
-from dbgrains.grains.streams import StreamReader
-from dbgrains.json_api.method import json_method
-from dbgrains.json_api.public_text import is_only_for_the_log
+from dbgrains.extensions.json_api.method import json_method
+from dbgrains.extensions.json_api.public_text import is_only_for_the_log
 from dbgrains.logger import get_logger
-from dbgrains.pubsub.replay import MessageReader
+from dbgrains.pubsub.persistence.replay import MessageReader
 from dbgrains.serialization.plain import as_shown
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from dbgrains.api.cluster import Cluster
     from dbgrains.asgi.protocols import Receive, Scope, Send
-    from dbgrains.cluster.lifecycle import OneTimeEvent
+    from dbgrains.core.cluster.lifecycle import OneTimeEvent
 
 T = TypeVar("T")
 

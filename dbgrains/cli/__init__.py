@@ -1,8 +1,8 @@
 """The `dbgrains` command-line interface. Needs the `cli` extra.
 
-To add a command, write its function in a module here and list it in `COMMANDS` in `application`. `demo_command` is a
-short example, and `cluster_commands` shows how to query a running cluster. Members handle such queries in
-`management/member/operator`.
+To add a command, write its function in a module of `commands/` and list it in `COMMANDS` in `application`.
+`demo_command` is a short example, and `cluster_commands` shows how to query a running cluster. Members handle such
+queries in `management/member/operator`.
 
 Then document the command in docs/reference/cli.md. `tests/multiprocess/cli/test_commands.py` runs each line there that
 starts with `$ dbgrains`, with `--timeout 30`, and expects exit code 0. It exempts the commands that need no cluster,
@@ -10,8 +10,9 @@ which are tested in `tests/unit/cli` and `tests/multiprocess`.
 
     options, output               shared options; exit codes and `--json`
     observer                      the cluster client that commands use
-    program, worker_processes     load an application's cluster, and supervise its worker processes
-    cpu_limits, worker_health     choose the number of workers, and serve their probes and metrics
+    program                       loads an application's cluster
+    workers/                      the worker processes of `dbgrains run`
+    backup/                       the work of `dbgrains export` and `dbgrains import`
     doctor/                       the checks of `dbgrains doctor`
 """
 

@@ -1,4 +1,4 @@
-"""The Typer application. Each command is a function in a sibling module, listed in `COMMANDS`."""
+"""The Typer application. Each command is a function in a module of `commands/`, listed in `COMMANDS`."""
 
 from __future__ import annotations
 
@@ -18,28 +18,28 @@ from dbgrains.cli.output import could_not_run, escape_unencodable_output
 from dbgrains.version import __version__
 
 COMMANDS: Final = {
-    "run": "run_command:run",
-    "demo": "demo_command:demo",
-    "members": "cluster_commands:members",
-    "where": "cluster_commands:where",
-    "why": "why_command:why",
-    "top": "top_command:top",
-    "events": "events_command:events",
-    "dashboard": "dashboard_command:dashboard",
-    "activations": "cluster_commands:activations",
-    "find": "find_command:find",
-    "call": "call_command:call",
-    "reminders": "reminder_commands:reminders",
-    "workflows": "workflows_command:workflows",
-    "topics": "topics_command:topics",
-    "end": "end_command:end",
-    "forget": "forget_command:forget",
-    "export": "export_commands:export",
-    "import": "export_commands:import_",
-    "drain": "drain_command:drain",
-    "index": "find_command:index",
-    "schema": "schema_command:schema",
-    "bench": "bench_command:bench",
+    "run": "commands.run_command:run",
+    "demo": "commands.demo_command:demo",
+    "members": "commands.cluster_commands:members",
+    "where": "commands.cluster_commands:where",
+    "why": "commands.why_command:why",
+    "top": "commands.top_command:top",
+    "events": "commands.events_command:events",
+    "dashboard": "commands.dashboard_command:dashboard",
+    "activations": "commands.cluster_commands:activations",
+    "find": "commands.find_command:find",
+    "call": "commands.call_command:call",
+    "reminders": "commands.reminder_commands:reminders",
+    "workflows": "commands.workflows_command:workflows",
+    "topics": "commands.topics_command:topics",
+    "end": "commands.end_command:end",
+    "forget": "commands.forget_command:forget",
+    "export": "commands.export_commands:export",
+    "import": "commands.export_commands:import_",
+    "drain": "commands.drain_command:drain",
+    "index": "commands.find_command:index",
+    "schema": "commands.schema_command:schema",
+    "bench": "commands.bench_command:bench",
     "doctor": "doctor.command:doctor",
 }
 """The module and function of each command, in help order."""

@@ -11,10 +11,10 @@ from pathlib import Path
 from types import ModuleType
 
 from dbgrains.api.cluster import Cluster
+from dbgrains.api.sync_cluster import SyncCluster
 from dbgrains.config import described
 from dbgrains.errors import ConfigError
 from dbgrains.logger import get_logger
-from dbgrains.sync_cluster import SyncCluster
 
 log = get_logger(__name__)
 

@@ -10,17 +10,17 @@ import inspect
 from collections.abc import Callable
 from typing import Any, TypeVar, overload
 
-from dbgrains.actor.status import RUNNING
+from dbgrains.actor.cells.status import RUNNING
+from dbgrains.core.grains.context import GrainBase
+from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import ReminderOutdatedError
-from dbgrains.grains.context import GrainBase
-from dbgrains.grains.reentrancy import TurnMode
 from dbgrains.reminders.calls import is_queue_call
-from dbgrains.state.block import Block, BlockState
-from dbgrains.state.changes import Changes
-from dbgrains.state.exactly_once import in_block
-from dbgrains.state.message_dedup import MessageReceipt
-from dbgrains.state.sql_transaction import SqlTransaction
-from dbgrains.state.value_in_memory import ValueInMemory, ValueSave, values_used
+from dbgrains.state.commit.block import Block, BlockState
+from dbgrains.state.commit.changes import Changes
+from dbgrains.state.commit.sql_transaction import SqlTransaction
+from dbgrains.state.commit.value_in_memory import ValueInMemory, ValueSave, values_used
+from dbgrains.state.receipts.exactly_once import in_block
+from dbgrains.state.receipts.message_dedup import MessageReceipt
 
 F = TypeVar("F", bound=Callable[..., Any])
 

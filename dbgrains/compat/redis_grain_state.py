@@ -23,11 +23,11 @@ from dbgrains.errors import ConfigError, StateError, StorageUnavailableError
 from dbgrains.interfaces.capabilities import capabilities_of
 from dbgrains.interfaces.state_store import UNNAMED, FencedContext, SaveCode, SaveReply
 from dbgrains.lookups.db.storage import IdentityStorage
+from dbgrains.state.commit.value_in_memory import ValueInMemory, ValueSpec
 from dbgrains.state.encoding.versioned import TypeHistory, VersionedCodec
 from dbgrains.state.saved_value import SavedValue
 from dbgrains.state.session import StateSession, session_of
 from dbgrains.state.store_selection import Durability, store_with_records
-from dbgrains.state.value_in_memory import ValueInMemory, ValueSpec
 
 T = TypeVar("T")
 V = TypeVar("V")

@@ -15,7 +15,7 @@ import time
 from collections import Counter
 
 from dbgrains.api.cluster import Cluster
-from dbgrains.dedicated_member import Signals
+from dbgrains.api.dedicated_member import Signals
 from dbgrains.demo.load import Ledger, Load
 from dbgrains.demo.members import CLUSTER, EXIT_COULD_NOT_RUN, client_cluster, read_counters
 from dbgrains.errors import DbgrainsError

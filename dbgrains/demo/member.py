@@ -18,8 +18,8 @@ from typing import Final
 import structlog
 
 from dbgrains.api.cluster import Cluster
+from dbgrains.api.dedicated_member import code_of_failed_start, serve
 from dbgrains.config import RemoteConfig
-from dbgrains.dedicated_member import code_of_failed_start, serve
 from dbgrains.demo.members import CLUSTER, LOOKUPS, member_cluster
 from dbgrains.errors import DbgrainsError
 from dbgrains.testing.member_process import announce, parent_gone

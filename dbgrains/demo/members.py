@@ -16,6 +16,7 @@ from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.backends.redis.membership import RedisProvider
 from dbgrains.backends.redis.subscribers import RedisSubscriberStore
 from dbgrains.config import ClusterConfig, LeaseConfig, RemoteConfig
+from dbgrains.core.membership.heartbeat import GossipKeys
 from dbgrains.demo.counter import Counter, TokenCounter, TokenStates
 from dbgrains.demo.databases import Databases
 from dbgrains.errors import ConfigError, DbgrainsError
@@ -23,7 +24,6 @@ from dbgrains.interfaces.plugins import IdentityLookup
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
 from dbgrains.lookups.db.lookup import DbIdentityLookup
 from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
-from dbgrains.membership.heartbeat import GossipKeys
 from dbgrains.pubsub.topics import Topics
 from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.redis_server import free_port

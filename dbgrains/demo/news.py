@@ -14,7 +14,7 @@ from dbgrains.api.cluster import Cluster
 from dbgrains.config import BatchingProducerConfig
 from dbgrains.errors import DbgrainsError
 from dbgrains.pubsub.messages import TopicMessage
-from dbgrains.pubsub.producer import PubSubBatch
+from dbgrains.pubsub.publishing.producer import PubSubBatch
 from dbgrains.pubsub.rules import PublishingErrorDecision
 
 TOPIC: Final = "news"

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from dbgrains.api.cluster import Cluster
+from dbgrains.core.membership.member_list import TopologyChanged
 from dbgrains.demo.counter import Counter
 from dbgrains.demo.databases import Databases, borrowed
 from dbgrains.demo.load import DemoReport, Latencies, Ledger, Load
@@ -32,7 +33,6 @@ from dbgrains.demo.members import (
 from dbgrains.demo.news import NewsFeed
 from dbgrains.demo.screen import MemberLine, Screen, ScreenView
 from dbgrains.errors import ConfigError
-from dbgrains.membership.member_list import TopologyChanged
 
 KILL_AFTER: Final = 0.4
 """Fraction of the run after which a member is killed. The remainder shows the recovery."""

@@ -19,6 +19,9 @@ import grpc.aio as aio
 from dbgrains.api.cluster import Cluster
 from dbgrains.config import REQUEST_TIMEOUT_S_MAX, Action, Names
 from dbgrains.config.access import listed
+from dbgrains.core.grains.idempotency_key import check_key, key_of_caller
+from dbgrains.core.grains.method import CallMessage
+from dbgrains.core.grains.streams import StreamReader
 from dbgrains.errors import (
     ConfigError,
     ConnectionLostError,
@@ -30,14 +33,11 @@ from dbgrains.errors import (
     RequestError,
     RequestTimeoutError,
 )
-from dbgrains.grains.idempotency_key import check_key, key_of_caller
-from dbgrains.grains.method import CallMessage
-from dbgrains.grains.streams import StreamReader
+from dbgrains.extensions.json_api.authentication import is_unauthenticated
+from dbgrains.extensions.json_api.method import ArgumentsError
+from dbgrains.extensions.json_api.public_text import is_only_for_the_log
 from dbgrains.grpc_server.service import ServedMethod, ServedService
 from dbgrains.grpc_server.status import status_of
-from dbgrains.json_api.authentication import is_unauthenticated
-from dbgrains.json_api.method import ArgumentsError
-from dbgrains.json_api.public_text import is_only_for_the_log
 from dbgrains.logger import get_logger
 from dbgrains.model.identity import check_name
 from dbgrains.remote.authorization import RejectionLog

@@ -11,8 +11,8 @@ import grpc.aio as aio
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
 from dbgrains.api.cluster import Cluster
-from dbgrains.cluster.extensions import EXTENSION_SHARE
 from dbgrains.config import GrpcServerConfig, check_function, check_list, check_settings
+from dbgrains.core.cluster.extensions import EXTENSION_SHARE
 from dbgrains.errors import ConfigError
 from dbgrains.grpc_server.calls import Authenticate, Calls
 from dbgrains.grpc_server.service import ServedService, descriptions, services_of

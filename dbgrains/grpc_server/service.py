@@ -12,9 +12,9 @@ from google.protobuf.message_factory import GetMessageClass
 
 from dbgrains.api.generated import ServiceActor, ServiceBase
 from dbgrains.config import check_list, described
+from dbgrains.core.grains.contract import GrainContract
+from dbgrains.core.grains.method import GrainMethod
 from dbgrains.errors import ConfigError
-from dbgrains.grains.contract import GrainContract
-from dbgrains.grains.method import GrainMethod
 
 
 class ServedMethod(NamedTuple):

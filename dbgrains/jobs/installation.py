@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, cast
 
-from dbgrains.cluster.extensions import Slot
+from dbgrains.core.cluster.extensions import Slot
 from dbgrains.reminders.slot import REMINDERS
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import CoreCluster
+    from dbgrains.core.cluster.cluster import CoreCluster
     from dbgrains.jobs.extension import Reminders
     from dbgrains.jobs.runtime import JobRuntime
 

@@ -14,8 +14,8 @@ from dbgrains.reminders.job_entries import ended_jobs
 from dbgrains.reminders.runtime import ReminderRuntime
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import CoreCluster
-    from dbgrains.grains.context import ActivationContext
+    from dbgrains.core.cluster.cluster import CoreCluster
+    from dbgrains.core.grains.context import ActivationContext
     from dbgrains.reminders.store import ReminderStore
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from dbgrains.config import BatchingProducerConfig
 from dbgrains.errors import DbgrainsError, Outcome, ProducerQueueFullError
 from dbgrains.pubsub.messages import size_of_headers
-from dbgrains.pubsub.publisher import MESSAGE_OVERHEAD_BYTES
+from dbgrains.pubsub.publishing.publisher import MESSAGE_OVERHEAD_BYTES
 from dbgrains.pubsub.rules import batch_length
 
 if TYPE_CHECKING:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.cluster.extensions import Slot
+from dbgrains.core.cluster.extensions import Slot
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import CoreCluster
+    from dbgrains.core.cluster.cluster import CoreCluster
     from dbgrains.interfaces.plugins import PubSub
 
 PUBSUB: Final[Slot[PubSub]] = Slot(

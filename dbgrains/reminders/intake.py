@@ -32,7 +32,7 @@ ROUND_TRIP_MAX_S: Final = 1.0
 
 RUNNING_MAX: Final = 1000
 """The runs of one workflow that have a step in flight on a member, unless its `steps_max` is larger.
-`workflows/member_limits` enforces it.
+`workflows/runs/member_limits` enforces it.
 """
 
 

@@ -15,11 +15,15 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from dbgrains.activation.job_attempt import OUTBOX_HEADER, PUBLISHER_HEADER, REMINDER_HEADER
-from dbgrains.activation.keyed_run import WHILE_RUNNING
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import passed_on
-from dbgrains.cluster.service import ask_in_turn
+from dbgrains.core.activation.idempotency.keyed_run import WHILE_RUNNING
+from dbgrains.core.activation.turns.job_attempt import OUTBOX_HEADER, PUBLISHER_HEADER, REMINDER_HEADER
+from dbgrains.core.cluster.service import ask_in_turn
+from dbgrains.core.grains.codec import TypedArguments
+from dbgrains.core.grains.context import ForgetGrain
+from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER, with_key
+from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import (
     ActivationFailedError,
     ActorFailedError,
@@ -31,10 +35,6 @@ from dbgrains.errors import (
     RequestTimeoutError,
     SerializationError,
 )
-from dbgrains.grains.codec import TypedArguments
-from dbgrains.grains.context import ForgetGrain
-from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER, with_key
-from dbgrains.grains.reentrancy import TurnMode
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.reminders.calls import (
     FORGET,
@@ -51,9 +51,9 @@ from dbgrains.reminders.slot import REMINDERS
 from dbgrains.util.full_database import is_database_full
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import CoreCluster
-    from dbgrains.grains.contract import GrainContract
-    from dbgrains.grains.method import CallMessage, GrainMethod
+    from dbgrains.core.cluster.cluster import CoreCluster
+    from dbgrains.core.grains.contract import GrainContract
+    from dbgrains.core.grains.method import CallMessage, GrainMethod
     from dbgrains.model.topology import Member
     from dbgrains.reminders.rules import StoredCall
 

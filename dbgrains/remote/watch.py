@@ -14,10 +14,10 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import TypeAlias
 
+from dbgrains.actor.cells.watching import may_be_of_one_process
 from dbgrains.actor.messages import Terminated, TerminatedWhy, Unwatch
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Process
-from dbgrains.actor.watching import may_be_of_one_process
 
 PeerKey: TypeAlias = tuple[str, str]
 """(address, member ID). An empty ID means whichever incarnation is at the address."""

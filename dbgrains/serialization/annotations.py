@@ -8,8 +8,8 @@ import typing
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from dbgrains.introspection import annotations_of, type_hints
 from dbgrains.serialization.pydantic_api import generic_parameters, is_model
+from dbgrains.util.introspection import annotations_of, type_hints
 
 UNIONS: Final = (typing.Union, types.UnionType)
 

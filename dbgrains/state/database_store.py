@@ -8,8 +8,8 @@ from dataclasses import replace
 from itertools import chain
 from typing import Any, Final, Protocol, TypeAlias, cast
 
-from dbgrains.cluster.extensions import core_cluster
 from dbgrains.config.durability import Durability
+from dbgrains.core.cluster.extensions import core_cluster
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.capabilities import capabilities_of
 from dbgrains.interfaces.past_activation import PastActivation

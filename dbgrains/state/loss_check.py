@@ -6,15 +6,15 @@ import asyncio
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.activation.hosted_grain import grain_in
-from dbgrains.cluster.data_loss import on_possible_data_loss
-from dbgrains.cluster.extensions import NodePlugin
+from dbgrains.core.activation.hosted_grain import grain_in
+from dbgrains.core.cluster.data_loss import on_possible_data_loss
+from dbgrains.core.cluster.extensions import NodePlugin
 from dbgrains.errors import DbgrainsError
 from dbgrains.state.session import session_of
 
 if TYPE_CHECKING:
-    from dbgrains.activation.activation import GrainCell
-    from dbgrains.cluster.node import Node
+    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.cluster.node import Node
 
 CONCURRENCY: Final = 4
 """Reads at a time. They share the connections with the calls that an outage has delayed."""

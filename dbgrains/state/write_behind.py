@@ -14,13 +14,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
 from dbgrains.errors import StateFencedError, StorageUnavailableError
-from dbgrains.state.changes import Changes
-from dbgrains.state.value_in_memory import UNCHANGED
-from dbgrains.state.writer import Ended
+from dbgrains.state.commit.changes import Changes
+from dbgrains.state.commit.value_in_memory import UNCHANGED
+from dbgrains.state.commit.writer import Ended
 from dbgrains.util.time_slice import TURNS_PER_STEP, paced
 
 if TYPE_CHECKING:
-    from dbgrains.activation.protocols import ActivationHost
+    from dbgrains.core.activation.protocols import ActivationHost
     from dbgrains.state.session import StateSession
 
 WITHIN_MAX_S: Final = 86_400

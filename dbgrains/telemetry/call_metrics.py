@@ -16,16 +16,16 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
-from dbgrains.activation.job_attempt import JobSuspended
-from dbgrains.grains.method import InvalidValue
+from dbgrains.core.activation.turns.job_attempt import JobSuspended
+from dbgrains.core.grains.method import InvalidValue
 from dbgrains.management.member.call_meter import Measured
 
 if TYPE_CHECKING:
-    from dbgrains.activation.interceptor import Around, Request
-    from dbgrains.activation.typed_cell import TypedCell
     from dbgrains.actor.process import Headers
     from dbgrains.api.cluster import Cluster
-    from dbgrains.grains.method import GrainMethod
+    from dbgrains.core.activation.methods.interceptor import Around, Request
+    from dbgrains.core.activation.typed_cell import TypedCell
+    from dbgrains.core.grains.method import GrainMethod
 
 Outcome: TypeAlias = Literal["ok", "error", "cancelled"]
 

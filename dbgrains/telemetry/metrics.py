@@ -13,21 +13,21 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final, TypeAlias
 
-from dbgrains.activation.hosted_kind import HostedKind
 from dbgrains.api.cluster import Cluster
 from dbgrains.backends.redis.client.operations import OperationCounts
-from dbgrains.cluster.lifecycle import ClusterState
+from dbgrains.core.activation.hosted_kind import HostedKind
+from dbgrains.core.cluster.lifecycle import ClusterState
+from dbgrains.core.membership.heartbeat import GossipKeys, MemberHeartbeat
 from dbgrains.interfaces.capabilities import capabilities_of, gauge_of, renewal_latency_of, storage_of
 from dbgrains.interfaces.plugins import StoredLookup
 from dbgrains.jobs.extension import Reminders
 from dbgrains.management.member.activity import longest_turns
 from dbgrains.management.member.databases import DATABASES
 from dbgrains.management.member.messages import TurnRow
-from dbgrains.membership.heartbeat import GossipKeys, MemberHeartbeat
 from dbgrains.pubsub.topics import Topics
 from dbgrains.reminders.messages import JobProblem, JobProblems
 from dbgrains.telemetry.call_metrics import CallMetrics, DurationHistogram
-from dbgrains.workflows.hosting import Workflows
+from dbgrains.workflows.runs.hosting import Workflows
 
 READ_S: Final = 2.0
 """Timeout for reading the metrics on the event loop from another thread."""

@@ -26,11 +26,11 @@ from dbgrains.config import check_text
 from dbgrains.errors import ConfigError
 
 if TYPE_CHECKING:
-    from dbgrains.activation.interceptor import Around, Request
-    from dbgrains.activation.typed_cell import TypedCell
     from dbgrains.actor.process import Headers
     from dbgrains.api.cluster import Cluster
-    from dbgrains.grains.method import GrainMethod
+    from dbgrains.core.activation.methods.interceptor import Around, Request
+    from dbgrains.core.activation.typed_cell import TypedCell
+    from dbgrains.core.grains.method import GrainMethod
 
 VALUES_BYTES_MAX: Final = 8_192
 """Limit on the total size of names and values, which every call carries. W3C baggage has the same limit."""

@@ -13,7 +13,7 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from dbgrains.api.cluster import Cluster
-from dbgrains.cluster.lifecycle import ClusterState
+from dbgrains.core.cluster.lifecycle import ClusterState
 from dbgrains.management.client.inspector import Inspector
 from dbgrains.management.member.messages import MetricsReport, ReportMetrics
 from dbgrains.management.member.operator import EXTRA_HANDLERS

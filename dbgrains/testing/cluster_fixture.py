@@ -26,8 +26,8 @@ from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.backends.memory.membership import InMemoryAgent, InMemoryProvider
 from dbgrains.backends.memory.transport import MemoryNetwork
 from dbgrains.config import ActorSystemConfig, ClusterConfig, RemoteConfig, check_function
+from dbgrains.core.grains.kind import HasClusterKind
 from dbgrains.errors import StorageUnavailableError
-from dbgrains.grains.kind import HasClusterKind
 from dbgrains.interfaces.plugins import ClusterProvider, IdentityLookup
 from dbgrains.lookups.db.lookup import DbIdentityLookup
 from dbgrains.lookups.db.storage import IdentityStorage, LeaseTerms

@@ -15,14 +15,14 @@ from dbgrains.reminders.calls import CallId, MethodMissingError, job_of
 from dbgrains.reminders.job_entries import find_job
 from dbgrains.reminders.sending import job_call
 from dbgrains.reminders.slot import REMINDERS
-from dbgrains.state.job_journal import DONE, PREFIX, parse_name
 from dbgrains.state.reader import StateReader
+from dbgrains.state.receipts.job_journal import DONE, PREFIX, parse_name
 from dbgrains.state.store_selection import declared_state_store
 from dbgrains.workflows.starting import start_run
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import CoreCluster
-    from dbgrains.grains.method import GrainMethod
+    from dbgrains.core.cluster.cluster import CoreCluster
+    from dbgrains.core.grains.method import GrainMethod
     from dbgrains.reminders.messages import CallReminded
 
 

@@ -5,17 +5,17 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from dbgrains.cluster.extensions import core_cluster
+from dbgrains.core.cluster.extensions import core_cluster
+from dbgrains.core.grains.codec import TypedValue
 from dbgrains.errors import InvalidIdentityError, NoMemberForKindError
-from dbgrains.grains.codec import TypedValue
 from dbgrains.model.identity import check_name
+from dbgrains.workflows.listing.search import is_workflow
 from dbgrains.workflows.names import RunName
 from dbgrains.workflows.run import Caller, WorkflowRun, result_decoder
-from dbgrains.workflows.search import is_workflow
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import CoreCluster
-    from dbgrains.workflows.run_grain import RunGrain
+    from dbgrains.core.cluster.cluster import CoreCluster
+    from dbgrains.workflows.runs.run_grain import RunGrain
 
 R = TypeVar("R")
 

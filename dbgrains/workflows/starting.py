@@ -7,17 +7,17 @@ from typing import TYPE_CHECKING
 
 from dbgrains.model.identity import check_name
 from dbgrains.reminders.calls import names_of_parameters
-from dbgrains.workflows.matching import digest_of
 from dbgrains.workflows.names import RunName
 from dbgrains.workflows.records import StartRequest
-from dbgrains.workflows.resent_start import send_start
+from dbgrains.workflows.replay.matching import digest_of
 from dbgrains.workflows.run import check_size
-from dbgrains.workflows.run_grain import run_class
+from dbgrains.workflows.runs.resent_start import send_start
+from dbgrains.workflows.runs.run_grain import run_class
 
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers
-    from dbgrains.cluster.cluster import CoreCluster
-    from dbgrains.grains.method import CallMessage, GrainMethod
+    from dbgrains.core.cluster.cluster import CoreCluster
+    from dbgrains.core.grains.method import CallMessage, GrainMethod
 
 
 def start_request(method: GrainMethod, message: CallMessage) -> StartRequest:

@@ -22,6 +22,7 @@ PERSON = re.compile(r"\b((some|no|any|every)(body|one)|who(so)?ever)\b", re.IGNO
 ELSEWHERE = re.compile(r"\b(likewise|for the same reason|as above)\b", re.IGNORECASE)
 """Words that lean on another docstring, which an editor doesn't show."""
 
+CORE = PACKAGE / "core"
 FILE = re.compile(r"`([a-z_]+(?:/[a-z_0-9]+)+(?:\.[a-z]+)?)[`:]")
 """A file in backticks, such as `messaging/retry`, with or without its ending."""
 
@@ -82,7 +83,9 @@ def test_one_liner_is_self_contained():
 def test_mentioned_files_exist():
     pages = [ROOT / "ARCHITECTURE.md", ROOT / "CONTRIBUTING.md", *(ROOT / "docs" / "design").glob("*.md")]
     texts = [*pages, *PACKAGE.rglob("*.py")]
-    folders = {path.name for path in (*ROOT.iterdir(), *PACKAGE.iterdir()) if path.is_dir()} - {"build"}
+    folders = {path.name for path in (*ROOT.iterdir(), *PACKAGE.glob("*"), *CORE.glob("*")) if path.is_dir()} - {
+        "build"
+    }
 
     lost = [
         f"{text.relative_to(ROOT)}: {name}"
@@ -95,7 +98,7 @@ def test_mentioned_files_exist():
 
 
 def _exists(name: str) -> bool:
-    places = (PACKAGE, ROOT, ROOT / "protos")
+    places = (PACKAGE, CORE, ROOT, ROOT / "protos")
     return any((place / name).exists() or (place / f"{name}.py").exists() for place in places)
 
 

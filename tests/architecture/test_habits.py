@@ -45,7 +45,7 @@ def test_nothing_forbidden_is_used():
         if SUSPECT.search(source.path.read_text(encoding="utf-8"))  # much faster than to parse each file
         for line, name, why in _forbidden(source.tree)
         # Tests and probes wait as users do.
-        if name != "asyncio.wait_for" or not source.name.startswith(("tests/", "dbgrains/workflows/probe.py"))
+        if name != "asyncio.wait_for" or not source.name.startswith(("tests/", "dbgrains/workflows/replay/probe.py"))
     ]
 
     assert not used, listed("use something else:", used)
@@ -89,7 +89,7 @@ def test_tasks_ignore_task_factory():
         f"{source.name}:{node.lineno} {ast.unparse(node)[:80]}"
         for source in sources(PACKAGE)
         if not re.search("/(cli|demo|testing)/|/util/tasks.py", source.name)
-        if source.name != "dbgrains/workflows/probe.py"  # a WorkflowLoop has no task factory
+        if source.name != "dbgrains/workflows/replay/probe.py"  # a WorkflowLoop has no task factory
         for node in source.nodes
         if isinstance(node, ast.Call) and ast.unparse(node.func).endswith(".create_task")
     ]

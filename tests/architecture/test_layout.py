@@ -29,6 +29,13 @@ def test_folders_follow_the_package(level):
     assert not unknown, listed("move these tests to a folder that is named after a package of dbgrains:", unknown)
 
 
+def test_diagram_names_every_package():
+    diagram = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8").partition("```mermaid")[2].partition("```")[0]
+    named = {name for row in re.findall(r'<br>(.*)"', diagram) for name in re.findall(r"\w+", row)}
+
+    assert named == {path.parent.name for path in PACKAGE.glob("*/__init__.py")}
+
+
 def test_nothing_imports_a_test_module():
     imports = [
         f"{source.name}: {statement.strip()}"

@@ -74,8 +74,8 @@ def test_only_public_names_are_used():
 @pytest.mark.parametrize(
     ("text", "name"),
     [
-        ("from dbgrains.workflows.store import (\n    Change as C,\n)", "dbgrains.workflows.store.Change"),
-        ("See `dbgrains.workflows.store.Change`.", "dbgrains.workflows.store.Change"),
+        ("from dbgrains.workflows.runs.store import (\n    Change as C,\n)", "dbgrains.workflows.runs.store.Change"),
+        ("See `dbgrains.workflows.runs.store.Change`.", "dbgrains.workflows.runs.store.Change"),
         ("A `Cluster` has a `RunStore`.", "RunStore"),
         ("await sim.sleep(sim.timeline.now)", "sim.timeline"),
         ("`Topics.busiest`", "Topics.busiest"),

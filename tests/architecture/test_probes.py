@@ -6,13 +6,13 @@ A probe is a `hasattr`, or a `getattr` with a default. A typo in one silently tu
 import ast
 import re
 
-from dbgrains.grains.kind import GrainOptions
+from dbgrains.core.grains.kind import GrainOptions
 from tests.architecture.source import PACKAGE, Source, listed, sources
 
 BACKEND = re.compile(r"(store|storage|lookup|provider|registry|backend|reminders|states|part)\)*(\(\))?$")
 
 NOT_BACKENDS = {
-    "dbgrains/grains/factory.py",  # a dependency provider
+    "dbgrains/core/grains/factory.py",  # a dependency provider
     "dbgrains/state/encoding/unknown_fields.py",  # a part of a value
 }
 

@@ -9,7 +9,8 @@ import warnings
 import pytest
 
 import dbgrains
-from dbgrains.renamed import MODULES
+from dbgrains.logger import Logger
+from dbgrains.renamed import MODULES, PACKAGES
 from tests.released.packages import VERSIONS, modules_of
 
 ENDED = {
@@ -44,6 +45,41 @@ def test_old_name_is_alias_and_warns():
 
     assert module is importlib.import_module(MODULES[old])
     assert len(warned) == 1
+
+
+def test_module_moves_with_its_package():
+    old = "dbgrains.activation.lifecycle.collector"
+    sys.modules.pop(old, None)
+
+    with pytest.warns(DeprecationWarning, match=r"is dbgrains\.core\.activation\.lifecycle\.collector now"):
+        module = importlib.import_module(old)
+
+    assert module is importlib.import_module("dbgrains.core.activation.lifecycle.collector")
+
+
+def test_moved_package_invents_no_module():
+    with pytest.raises(ModuleNotFoundError, match=r"dbgrains\.cluster\.missing"):
+        importlib.import_module("dbgrains.cluster.missing")
+    assert not hasattr(importlib.import_module("dbgrains.cluster"), "missing")
+
+
+@pytest.mark.parametrize(("module", "name"), [("cluster.access", "Access"), ("grains.contract", "GrainContract")])
+def test_path_in_the_released_reference_does_not_warn(module, name):
+    sys.modules.pop(f"dbgrains.{module}", None)
+
+    with warnings.catch_warnings(action="error"):
+        found = getattr(importlib.import_module(f"dbgrains.{module}"), name)
+
+    assert found is getattr(importlib.import_module(f"dbgrains.core.{module}"), name)
+
+
+def test_moved_modules_keep_their_logger_names():
+    with warnings.catch_warnings(action="ignore"):
+        modules = {old: importlib.import_module(old) for old in set(modules_of(VERSIONS[-1])) - ENDED}
+    loggers = {one.log._standard.name for one in modules.values() if isinstance(vars(one).get("log"), Logger)}
+
+    assert {name for name in loggers if name.startswith(tuple(PACKAGES.values()))} == set()
+    assert {"dbgrains.state.writer", "dbgrains.workflows.driver", "dbgrains.cluster.lifecycle"} <= loggers
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,8 @@ import pytest
 
 from dbgrains import Reminders, StorageUnavailableError, WorkflowRun
 from dbgrains.pubsub.message_log import MemoryMessageLog
-from dbgrains.pubsub.stored_publish import publish_stored
-from dbgrains.state.keyed_call import KeyReceipt
+from dbgrains.pubsub.publishing.stored_publish import publish_stored
+from dbgrains.state.receipts.keyed_call import KeyReceipt
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
 from tests.chaos import bank
@@ -85,6 +85,6 @@ def test_audit_fails_on_unretryable_outage(monkeypatch):
         return await find(call)
 
     monkeypatch.setattr(KeyReceipt, "find", find_after_an_outage)
-    monkeypatch.setattr("dbgrains.activation.failures.has_effects", lambda _: True)
+    monkeypatch.setattr("dbgrains.core.activation.methods.failures.has_effects", lambda _: True)
 
     assert "fault reported as final" in failed_checks()

@@ -13,8 +13,9 @@ from pathlib import Path
 import atheris
 
 PARSERS = (
-    "dbgrains.backends.postgres.url", "dbgrains.backends.redis.client.url", "dbgrains.backup.file_format",
-    "dbgrains.json_api.method", "dbgrains.model.identity", "dbgrains.reminders.rules", "dbgrains.reminders.schedule",
+    "dbgrains.backends.postgres.url", "dbgrains.backends.redis.client.url", "dbgrains.cli.backup.file_format",
+    "dbgrains.extensions.json_api.method", "dbgrains.model.identity", "dbgrains.reminders.rules",
+    "dbgrains.reminders.schedule",
     "dbgrains.reminders.store", "dbgrains.remote.frame", "dbgrains.remote.transport.http2.connection",
     "dbgrains.serialization", "dbgrains.state.encoding", "dbgrains.jobs.step_failure", "dbgrains.jobs.failure_copy",
 )  # fmt: skip

@@ -20,11 +20,11 @@ import msgspec
 from dbgrains.actor.pid import PID
 from dbgrains.backends.postgres.url import parse_url
 from dbgrains.backends.redis.client.url import parse_deployment
-from dbgrains.backup.file_format import End, check_export, read_export, read_topics
+from dbgrains.cli.backup.file_format import End, check_export, read_export, read_topics
 from dbgrains.errors import ConfigError, GrainError, StorageConfigError, StorageCorruptError, StorageUnavailableError
+from dbgrains.extensions.json_api.method import ArgumentsError, json_method, to_json
 from dbgrains.jobs.failure_copy import decode_failure
 from dbgrains.jobs.step_failure import encode_failure
-from dbgrains.json_api.method import ArgumentsError, json_method, to_json
 from dbgrains.reminders import rules
 from dbgrains.reminders.store import StoredReminder
 from dbgrains.remote.frame import Delivery, FrameDecoder, FrameEncoder, MalformedFrameError
@@ -33,7 +33,7 @@ from dbgrains.state.encoding.versioned import TypeHistory, VersionedCodec
 from dbgrains.state.job_steps.records import OpenWait
 from dbgrains.state.job_steps.signal_inbox import Signal
 from dbgrains.workflows import records
-from dbgrains.workflows.store import decode_entry
+from dbgrains.workflows.runs.store import decode_entry
 from tests.fuzz.shop import Cart, Customer, Line, Order
 from tests.unit.remote.transport.http2.sides import GREETING, REQUEST, Side, headers, listen
 

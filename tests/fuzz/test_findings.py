@@ -6,7 +6,7 @@ import pytest
 
 from dbgrains.backends.redis.client.url import parse_deployment
 from dbgrains.errors import ConfigError, StorageCorruptError
-from dbgrains.json_api.method import ArgumentsError, to_json
+from dbgrains.extensions.json_api.method import ArgumentsError, to_json
 from dbgrains.reminders.store import StoredReminder
 from tests.fuzz.targets import METHODS, ORDER, RUNS
 

@@ -16,11 +16,11 @@ PYTHON_SENSITIVE = [
     "tests/simulation/workflows/test_cancellation.py",
     "tests/simulation/testing/test_timeline.py",
     "tests/simulation/workflows/test_faults.py",
-    "tests/unit/test_introspection.py",
+    "tests/unit/util/test_introspection.py",
     "tests/unit/test_private_apis.py",
     "tests/unit/util/test_can_wait.py",
     "tests/unit/actor/scheduler/test_workers.py",
-    "tests/unit/grains",
+    "tests/unit/core/grains",
     "tests/unit/serialization/test_codec.py",
     "tests/unit/serialization/test_forward_references.py",
     "tests/unit/serialization/test_type_aliases.py",
@@ -29,7 +29,7 @@ PYTHON_SENSITIVE = [
 ]
 """The tests of what changes between Python versions: annotations, bytecode and asyncio's internals."""
 DEPENDENCY_SENSITIVE = [
-    "tests/conformance/membership/test_registry_providers.py",
+    "tests/conformance/core/membership/test_registry_providers.py",
     "tests/conformance/state/test_store.py::TestStatesInValkey",
     "tests/integration/backends/postgres/test_cluster.py",
     "tests/integration/codegen",
@@ -52,13 +52,13 @@ DEPENDENCY_SENSITIVE = [
 ]
 """The tests of the code that calls each dependency and extra."""
 LOOP_SENSITIVE = [
-    "tests/integration/activation/test_cancellation.py",
-    "tests/integration/activation/test_deadlines.py",
+    "tests/integration/core/activation/test_cancellation.py",
+    "tests/integration/core/activation/test_deadlines.py",
     "tests/integration/backends/postgres/test_cluster.py",
     "tests/integration/backends/postgres/test_outages.py",
-    "tests/integration/cluster/test_lifecycle.py",
+    "tests/integration/core/cluster/test_lifecycle.py",
     "tests/integration/grpc_server",
-    "tests/integration/messaging/test_requests.py",
+    "tests/integration/core/messaging/test_requests.py",
     "tests/integration/remote",
     "tests/integration/workflows",
     "tests/unit/actor/scheduler",
@@ -66,7 +66,7 @@ LOOP_SENSITIVE = [
 ]
 """The tests of what differs between event loops: sockets, TLS, timers and the order of callbacks."""
 DEPLOYMENTS = [
-    "tests/conformance/membership/test_ecs_provider.py::TestEcs::test_a_member_sees_itself_as_soon_as_it_has_started",
+    "tests/conformance/core/membership/test_ecs_provider.py::TestEcs::test_a_member_sees_itself_as_soon_as_it_has_started",
     "tests/integration/backends/redis/test_deployments.py::TestCluster::test_migrating_slot_is_redirected",
     "tests/integration/backends/redis/test_deployments.py::TestCluster::test_moved_slot_is_followed_as_possible_loss",
     "tests/integration/backends/redis/test_deployments.py::TestSentinel::test_one_sentinel_is_enough_to_start",

@@ -10,7 +10,7 @@ ALSO_TESTED_BY = {
         "simulation/state",
         "conformance/backends/postgres/test_state.py",
         "conformance/backends/test_group_commit.py",
-        "integration/grains/test_values.py",
+        "integration/core/grains/test_values.py",
         "unit/reminders",
         "*/jobs",
         "*/pubsub/test_stored_publish.py",
@@ -28,9 +28,15 @@ ALSO_TESTED_BY = {
 """Patterns below `tests` for the tests of a package outside its unit, conformance and integration folders."""
 
 
+def _part_of(root: Path, source: Path) -> str:
+    """The package of a source, such as `state` or `core/cluster`, or the file name of a module at the top."""
+    parts = source.relative_to(root).parts[1:]
+    return "/".join(parts[:2]) if parts[0] in ("core", "extensions") else parts[0]
+
+
 def unit_tests_of(root: Path, source: Path) -> list[str]:
     """The folder of `tests/unit` that mirrors the one of the source, or the file for a module at the top."""
-    part = source.relative_to(root).parts[1]
+    part = _part_of(root, source)
     mirror = root / "tests" / "unit" / part
     found = mirror if mirror.is_dir() else mirror.with_name(f"test_{Path(part).stem}.py")
     return [str(found.relative_to(root))] if found.exists() else []
@@ -38,9 +44,9 @@ def unit_tests_of(root: Path, source: Path) -> list[str]:
 
 def wider_tests_of(root: Path, source: Path) -> list[str]:
     """The conformance and integration folders of the source's package; without any, the tests there that import it."""
-    part = Path(source.relative_to(root).parts[1]).stem
+    part = _part_of(root, source).removesuffix(".py")
     tiers = [root / "tests" / "conformance", root / "tests" / "integration"]
-    imports = re.compile(rf"^(from|import) dbgrains\.{part}\b", re.MULTILINE)
+    imports = re.compile(rf"^(from|import) dbgrains\.{part.replace('/', '.')}\b", re.MULTILINE)
     found = [path for tier in tiers for pattern in (part, f"test_{part}*.py") for path in tier.glob(pattern)] or [
         path for tier in tiers for path in tier.rglob("test_*.py") if imports.search(path.read_text(encoding="utf-8"))
     ]

@@ -26,7 +26,7 @@ from tests.registries.servers import REGISTRIES, build_api_server, build_consul,
 from tests.registries.storm import ROUNDS
 from tests.registries.tables import SEEDS, print_costs, print_storms, print_times, running
 
-TESTS = ("tests/conformance/membership/test_registry_providers.py", "tests/registries")
+TESTS = ("tests/conformance/core/membership/test_registry_providers.py", "tests/registries")
 
 BUILDS = {"consul": (build_consul,), "kubernetes": (build_etcd, build_api_server)}
 

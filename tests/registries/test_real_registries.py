@@ -1,6 +1,7 @@
 """Real registries reject wrong tokens, and members survive random faults on them.
 
-`make registries` runs these tests and the provider suites of `tests/conformance/membership/test_registry_providers.py`.
+`make registries` runs these tests and the provider suites of
+`tests/conformance/core/membership/test_registry_providers.py`.
 """
 
 from __future__ import annotations

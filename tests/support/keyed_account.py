@@ -9,8 +9,8 @@ from dbgrains import (
     transaction,
 )
 from dbgrains.interfaces.state_store import KeyRange
+from dbgrains.state.receipts.stored_keys import KEYS
 from dbgrains.state.session import session_of
-from dbgrains.state.stored_keys import KEYS
 
 
 class Account(Grain):

@@ -11,7 +11,7 @@ import pytest
 import uvicorn
 
 from dbgrains.serialization import pydantic_api
-from dbgrains.state.sharing import shares_objects
+from dbgrains.state.commit.sharing import shares_objects
 from dbgrains.util.failure import is_failure
 from dbgrains.util.request_scope import _HANDLERS
 

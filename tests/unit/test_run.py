@@ -22,10 +22,9 @@ from dbgrains import (
     DbgrainsError,
     SingleNodeIdentityLookup,
     StorageUnavailableError,
-    dedicated_member,
-    signals,
 )
-from dbgrains.cluster import debuggers
+from dbgrains.api import dedicated_member
+from dbgrains.core.cluster import debuggers
 from dbgrains.interfaces.plugins import ClusterServices
 from dbgrains.run import (
     EXIT_GAVE_UP,
@@ -37,6 +36,7 @@ from dbgrains.run import (
     run,
     serve,
 )
+from dbgrains.util import signals
 from tests.support.waiting import until
 
 NUMBERS = (signal.SIGTERM, signal.SIGINT)

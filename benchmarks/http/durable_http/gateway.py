@@ -28,8 +28,8 @@ from benchmarks.http.durable_http.service import (
 )
 from dbgrains import Cluster, ClusterConfig, Grain, workflow
 from dbgrains.asgi import cluster_lifespan, gateway
-from dbgrains.grains.idempotency_key import TRAVEL_TIME_MAX_S
-from dbgrains.state.stored_keys import BUCKETS_PER_RETENTION
+from dbgrains.core.grains.idempotency_key import TRAVEL_TIME_MAX_S
+from dbgrains.state.receipts.stored_keys import BUCKETS_PER_RETENTION
 from dbgrains.testing.member_process import MemberProcess
 
 EXPIRING_TIMEOUT_S: Final = 2.0

@@ -32,7 +32,7 @@ from benchmarks.http.durable_http.service import (
     Service,
     post,
 )
-from dbgrains.cluster.garbage_collection import THRESHOLD
+from dbgrains.core.cluster.garbage_collection import THRESHOLD
 from dbgrains.testing.member_process import MemberProcess, announce, parent_gone
 from dbgrains.testing.redis_server import DIES_WITH_US, free_port
 

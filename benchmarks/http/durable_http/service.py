@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import structlog
 import uvicorn
 
-from dbgrains.cluster.garbage_collection import THRESHOLD
+from dbgrains.core.cluster.garbage_collection import THRESHOLD
 from dbgrains.testing.member_process import announce, parent_gone
 
 COUNTERS: Final = 1000

@@ -8,7 +8,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from dbgrains.actor.actor_cell import ActorCell
+from dbgrains.actor.cells.actor_cell import ActorCell
+from dbgrains.actor.cells.status import ALWAYS_BOX, ENDED, SCHEDULED, SUSPENDED, SYSTEM, UNSTARTED
+from dbgrains.actor.cells.turns import TurnCell
+from dbgrains.actor.cells.watching import may_be_of_one_process
 from dbgrains.actor.dead_letter import DeadLetterProcess
 from dbgrains.actor.future import Future
 from dbgrains.actor.mailbox import Queued
@@ -18,9 +21,6 @@ from dbgrains.actor.process import Headers, Keeper, Process, ReplyTo, Sender
 from dbgrains.actor.props import SpawnCall
 from dbgrains.actor.router.strategies import Broadcast, Routees, Strategy
 from dbgrains.actor.scheduler.workers import Waiting
-from dbgrains.actor.status import ALWAYS_BOX, ENDED, SCHEDULED, SUSPENDED, SYSTEM, UNSTARTED
-from dbgrains.actor.turns import TurnCell
-from dbgrains.actor.watching import may_be_of_one_process
 from dbgrains.errors import (
     DbgrainsError,
     MessageError,

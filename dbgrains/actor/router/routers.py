@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from dbgrains.actor.actor_cell import start_cell
+from dbgrains.actor.cells.actor_cell import start_cell
 from dbgrains.actor.mailbox import Mailbox
 from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping, Terminated
 from dbgrains.actor.pid import PID

@@ -1,4 +1,4 @@
-"""Decides where and when turns run. A cell enters the scheduler in `TurnCell._schedule` (`actor/turns.py`).
+"""Decides where and when turns run. A cell enters the scheduler in `TurnCell._schedule` (`actor/cells/turns.py`).
 
 workers.py         the ready queue, and the reusable tasks that run turns. Start here
 inline.py          the fast path: a message to an idle actor runs in the code that posts it

@@ -34,7 +34,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from dbgrains.membership.protocol import is_majority
+from dbgrains.core.membership.protocol import is_majority
 from dbgrains.model.topology import Member
 
 UNREAD_TTLS: Final = 4

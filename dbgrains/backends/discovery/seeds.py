@@ -35,11 +35,11 @@ import msgspec
 from dbgrains.backends.discovery.kv_rules import describe, read_members
 from dbgrains.backends.discovery.refresh_loop import RefreshLoop, log_fields
 from dbgrains.config.checks import check_positive
+from dbgrains.core.membership.failure_detector import Contact
+from dbgrains.core.membership.gossiper import contact_of
 from dbgrains.errors import AlreadyStartedError, ConfigError, DbgrainsError, HandshakeError
 from dbgrains.interfaces.plugins import ClusterServices
 from dbgrains.logger import get_logger
-from dbgrains.membership.failure_detector import Contact
-from dbgrains.membership.gossiper import contact_of
 from dbgrains.model.topology import Member
 from dbgrains.remote.handshake import HandshakeRefusedError, RejectionCode
 from dbgrains.remote.transport.addresses import join, split

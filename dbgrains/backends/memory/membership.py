@@ -11,9 +11,9 @@ import time
 from dataclasses import dataclass, field
 from typing import Final
 
+from dbgrains.core.membership.protocol import is_majority
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.plugins import ClusterServices
-from dbgrains.membership.protocol import is_majority
 from dbgrains.model.topology import Member
 from dbgrains.state.memory import MemoryStateStore
 

@@ -7,7 +7,7 @@ from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from dbgrains.backends.postgres.url import PostgresUrl
-from dbgrains.cluster.timeline import Timeline
+from dbgrains.core.cluster.timeline import Timeline
 
 _START_TIME: Final = "SELECT pg_postmaster_start_time()"
 

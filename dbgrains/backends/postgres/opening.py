@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from dbgrains.backends.group_commit import Batch, GroupCommit
 from dbgrains.backends.postgres.write_statement import IS_UNCHANGED
-from dbgrains.cluster.timeline import pinned_epoch
+from dbgrains.core.cluster.timeline import pinned_epoch
 from dbgrains.interfaces.state_index import split_write_id
 from dbgrains.interfaces.state_store import StoredValues
 

@@ -6,15 +6,15 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.cluster.data_loss import POSSIBLE_DATA_LOSS
-from dbgrains.cluster.health import MemberNotice
+from dbgrains.core.cluster.data_loss import POSSIBLE_DATA_LOSS
+from dbgrains.core.cluster.health import MemberNotice
 from dbgrains.errors import DbgrainsError
 from dbgrains.logger import get_logger
 from dbgrains.util.tasks import TaskSet
 
 if TYPE_CHECKING:
     from dbgrains.backends.postgres.pool import PostgresPool
-    from dbgrains.cluster.cluster import CoreCluster
+    from dbgrains.core.cluster.cluster import CoreCluster
 
 POLL_S: Final = 1.0
 

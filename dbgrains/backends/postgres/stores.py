@@ -20,7 +20,7 @@ from dbgrains.jobs.extension import Reminders
 from dbgrains.pubsub.topics import Topics
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import CoreCluster
+    from dbgrains.core.cluster.cluster import CoreCluster
 
 
 class PostgresStores:

@@ -21,8 +21,8 @@ from dbgrains.config.checks import check_installed
 from dbgrains.errors import ConfigError, StorageCorruptError, StorageUnavailableError
 from dbgrains.interfaces.database_check import DatabaseCheck
 from dbgrains.model.identity import check_cluster_name, check_topic
-from dbgrains.pubsub.expiry import UnusedLog
 from dbgrains.pubsub.message_log import Changed, LogSummary, StoredBatch
+from dbgrains.pubsub.persistence.expiry import UnusedLog
 from dbgrains.pubsub.rules import Position
 from dbgrains.pubsub.subscriber_store import OpenedTopic
 from dbgrains.pubsub.subscription import TopicSubscription, subscription_of

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, NoReturn, TypeVar
 
-from dbgrains.activation.job_attempt import IN_STEP
+from dbgrains.core.activation.turns.job_attempt import IN_STEP
 from dbgrains.errors import GrainError, NonRetryableError
 from dbgrains.jobs.failure_copy import decode_failure
 from dbgrains.jobs.step_failure import encode_failure

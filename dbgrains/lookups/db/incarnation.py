@@ -6,7 +6,8 @@ import asyncio
 import itertools
 from collections.abc import Mapping, Sequence
 
-from dbgrains.cluster.health import HardFence
+from dbgrains.core.cluster.health import HardFence
+from dbgrains.core.membership.heartbeat import GossipKeys
 from dbgrains.errors import (
     HandshakeError,
     StorageError,
@@ -25,7 +26,6 @@ from dbgrains.lookups.db.reconcile import Reconciler
 from dbgrains.lookups.db.shard import Shard
 from dbgrains.lookups.db.storage import IdentityStorage, batches
 from dbgrains.lookups.process_lock import ProcessLock, lock_process
-from dbgrains.membership.heartbeat import GossipKeys
 from dbgrains.model.identity import shard_of
 from dbgrains.model.token_floor import floors_to_publish, merge_floors
 from dbgrains.util.periodic import StopSignal

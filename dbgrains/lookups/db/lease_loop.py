@@ -9,7 +9,7 @@ import asyncio
 import math
 from collections.abc import Callable
 
-from dbgrains.cluster.data_loss import POSSIBLE_DATA_LOSS
+from dbgrains.core.cluster.data_loss import POSSIBLE_DATA_LOSS
 from dbgrains.errors import HandshakeError, StorageError, StorageUnavailableError
 from dbgrains.interfaces.plugins import ClusterServices
 from dbgrains.logger import Logger, get_logger

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from typing import TypeAlias
 
-from dbgrains.actor.cell import Cell
+from dbgrains.actor.cells.cell import Cell
 from dbgrains.actor.fence import Fence
 from dbgrains.interfaces.plugins import Activation, ClusterServices
 from dbgrains.util.tasks import TaskSet

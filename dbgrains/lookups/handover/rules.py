@@ -41,7 +41,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from dbgrains.membership.withdrawal import owners_of_kind
+from dbgrains.core.membership.withdrawal import owners_of_kind
 from dbgrains.model.placement import SLOTS, Rendezvous, weights_of
 from dbgrains.model.topology import NO_VIEW, Age, Member, View, ViewTag, age
 

@@ -10,7 +10,7 @@ from dbgrains.errors import ClusterStateError, DbgrainsError
 from dbgrains.management.member.operator import ask_member
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import CoreCluster
+    from dbgrains.core.cluster.cluster import CoreCluster
     from dbgrains.model.topology import Member
 
 T = TypeVar("T")

@@ -27,12 +27,12 @@ from dbgrains.pubsub.messages import (
     TopicDeadLetter,
     TopicView,
 )
-from dbgrains.pubsub.replay import KeptMessage
+from dbgrains.pubsub.persistence.replay import KeptMessage
 from dbgrains.pubsub.rules import Position
 from dbgrains.remote.serializer import JSON, MSGPACK, split_wire_type
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import CoreCluster
+    from dbgrains.core.cluster.cluster import CoreCluster
 
 WAIT_S: Final = 5.0
 

@@ -15,15 +15,15 @@ from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final
 
-from dbgrains.activation.call_chain import calls_in
-from dbgrains.activation.pending_activation import Phase
+from dbgrains.actor.cells.status import ENDED, PARKED, RUNNING, SCHEDULED, SUSPENDED, UNSTARTED
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import ABANDONED, ReplyTo
-from dbgrains.actor.status import ENDED, PARKED, RUNNING, SCHEDULED, SUSPENDED, UNSTARTED
+from dbgrains.core.activation.pending_activation import Phase
+from dbgrains.core.activation.turns.call_chain import calls_in
+from dbgrains.core.grains.method import CallMessage
+from dbgrains.core.grains.reentrancy import TurnMode
+from dbgrains.core.grains.reference import GENERATED_FILE
 from dbgrains.errors import MovedError
-from dbgrains.grains.method import CallMessage
-from dbgrains.grains.reentrancy import TurnMode
-from dbgrains.grains.reference import GENERATED_FILE
 from dbgrains.management.member.messages import (
     ROWS_MAX,
     ActivationReport,
@@ -38,11 +38,11 @@ from dbgrains.util.failure_text import text_of
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-    from dbgrains.activation.activation import GrainCell
-    from dbgrains.activation.hosted_kind import HostedKind
-    from dbgrains.activation.pending_activation import PendingActivation
-    from dbgrains.activation.running_turns import RunningTurns
     from dbgrains.actor.mailbox import Queued
+    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.hosted_kind import HostedKind
+    from dbgrains.core.activation.pending_activation import PendingActivation
+    from dbgrains.core.activation.turns.running_turns import RunningTurns
 
 TURNS_MAX: Final = 20
 AWAITED_MAX: Final = 20

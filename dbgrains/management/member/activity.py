@@ -11,20 +11,20 @@ from heapq import nlargest
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
-from dbgrains.activation.activation import GrainCell
-from dbgrains.activation.turn import Turn
-from dbgrains.grains.reentrancy import TurnMode
+from dbgrains.core.activation.activation import GrainCell
+from dbgrains.core.activation.turns.turn import Turn
+from dbgrains.core.grains.reentrancy import TurnMode
+from dbgrains.extensions.versioning.plugin import Versioning
 from dbgrains.interfaces.capabilities import renewal_latency_of, trouble_of
 from dbgrains.management.member.activation import awaited_by, last_awaited, turn_name, waiting_count
 from dbgrains.management.member.messages import KINDS_MAX, ROWS_MAX, ActivityReport, KindRow, TopicRow, TurnRow
 from dbgrains.util.process_memory import resident_bytes
 from dbgrains.version import __version__
-from dbgrains.versioning.plugin import Versioning
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
-    from dbgrains.cluster.cluster import CoreCluster
-    from dbgrains.cluster.node import Node
+    from dbgrains.core.cluster.cluster import CoreCluster
+    from dbgrains.core.cluster.node import Node
     from dbgrains.management.member.call_meter import CallMeter
     from dbgrains.management.member.event_log import EventLog
     from dbgrains.management.member.messages import ReportActivity

@@ -15,21 +15,21 @@ from functools import partial
 from heapq import nlargest
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from dbgrains.activation.interceptor import begin_around, end_around
-from dbgrains.activation.job_attempt import JobSuspended
-from dbgrains.activation.producer import GrainProducer
+from dbgrains.core.activation.methods.interceptor import begin_around, end_around
+from dbgrains.core.activation.methods.producer import GrainProducer
+from dbgrains.core.activation.turns.job_attempt import JobSuspended
+from dbgrains.core.grains.kind import ClusterKind
 from dbgrains.errors import GrainError
-from dbgrains.grains.kind import ClusterKind
 from dbgrains.management.member.messages import METHODS_MAX, ROWS_MAX, GrainRow, MethodRow
 
 if TYPE_CHECKING:
     from types import TracebackType
 
-    from dbgrains.activation.interceptor import Around
-    from dbgrains.activation.method_handler import MethodHandler
-    from dbgrains.activation.typed_cell import TypedCell
     from dbgrains.actor.process import Headers
     from dbgrains.actor.system import ActorSystem
+    from dbgrains.core.activation.methods.interceptor import Around
+    from dbgrains.core.activation.methods.method_handler import MethodHandler
+    from dbgrains.core.activation.typed_cell import TypedCell
 
 SECOND_S: Final = 1.0
 

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.cluster.extensions import Slot
-from dbgrains.cluster.lifecycle import ClusterState
+from dbgrains.core.cluster.extensions import Slot
+from dbgrains.core.cluster.lifecycle import ClusterState
 from dbgrains.errors import DbgrainsError
 from dbgrains.interfaces.capabilities import storage_of
 from dbgrains.interfaces.database_check import CheckedStore, DatabaseCheck
@@ -25,7 +25,7 @@ from dbgrains.util.reading_timeout import ReadingTimeout
 from dbgrains.util.tasks import TaskSet
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import CoreCluster
+    from dbgrains.core.cluster.cluster import CoreCluster
 
 CACHE_S: Final = 3.0
 

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from dbgrains.cluster.health import LoopStalled, MemberNotice, describe_stall
+from dbgrains.core.cluster.health import LoopStalled, MemberNotice, describe_stall
+from dbgrains.core.membership.block_list import MemberBlocked, MemberCleared
+from dbgrains.core.membership.member_list import TopologyChanged
 from dbgrains.management.member.messages import EventRow
-from dbgrains.membership.block_list import MemberBlocked, MemberCleared
-from dbgrains.membership.member_list import TopologyChanged
 
 if TYPE_CHECKING:
     from dbgrains.actor.event_stream import Subscription

@@ -12,9 +12,9 @@ from dbgrains.management.member.messages import StateReport, StateRow
 from dbgrains.model.identity import ClusterIdentity
 
 if TYPE_CHECKING:
-    from dbgrains.activation.hosted_kind import HostedKind
     from dbgrains.actor.system import ActorSystem
-    from dbgrains.grains.context import StateSeen
+    from dbgrains.core.activation.hosted_kind import HostedKind
+    from dbgrains.core.grains.context import StateSeen
 
 CHARACTERS_MAX: Final = 60_000
 """The size limit of a report, divided equally among the grain's state fields."""

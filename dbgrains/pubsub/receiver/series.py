@@ -12,11 +12,11 @@ from contextvars import Context
 from types import CoroutineType
 from typing import Any, Final, Generic, TypeVar
 
+from dbgrains.actor.cells.status import MAY_WAIT, RUNNING
+from dbgrains.actor.cells.turns import TurnCell
 from dbgrains.actor.process import Headers, ReplyTo
 from dbgrains.actor.scheduler import inline
 from dbgrains.actor.scheduler.workers import WAITS
-from dbgrains.actor.status import MAY_WAIT, RUNNING
-from dbgrains.actor.turns import TurnCell
 from dbgrains.util.awaitables import is_awaitable, returned_awaitable
 from dbgrains.util.tasks import is_cancelled
 

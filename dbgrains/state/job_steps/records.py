@@ -22,10 +22,10 @@ import msgspec
 from dbgrains.model.identity import encoded
 from dbgrains.reminders.calls import CallId, job_of
 from dbgrains.serialization.stored import decode_stored
-from dbgrains.state.job_journal import DONE, PREFIX, Journal, parse_name
+from dbgrains.state.receipts.job_journal import DONE, PREFIX, Journal, parse_name
 
 if TYPE_CHECKING:
-    from dbgrains.activation.turn import Turn
+    from dbgrains.core.activation.turns.turn import Turn
 
 WAIT_MARK: Final = "@"
 """Starts the keys of waits and sleeps. Step names are percent-encoded, so they cannot start with it."""

@@ -8,9 +8,9 @@ from collections.abc import Mapping
 from dbgrains.reminders.calls import CallId
 from dbgrains.reminders.job_entries import find_job
 from dbgrains.reminders.slot import REMINDERS
-from dbgrains.state.job_journal import DONE, Journal, record_name
 from dbgrains.state.job_steps import signal_inbox
 from dbgrains.state.job_steps.records import OpenWait, StepKey, is_open_wait, waits_of
+from dbgrains.state.receipts.job_journal import DONE, Journal, record_name
 
 
 class StepState:

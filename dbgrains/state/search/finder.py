@@ -36,7 +36,7 @@ from dbgrains.state.search.index_build import IndexBuild, check_hosts, not_ready
 from dbgrains.util.tasks import TaskSet
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import CoreCluster
+    from dbgrains.core.cluster.cluster import CoreCluster
     from dbgrains.model.topology import Topology
 
 BUILD_WAIT_S: Final = 3.0

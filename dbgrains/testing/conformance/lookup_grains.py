@@ -6,10 +6,10 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import Any
 
-from dbgrains.activation.activation import GrainCell
 from dbgrains.actor.messages import Started, Stopped
 from dbgrains.actor.props import Props
-from dbgrains.grains.kind import ClusterKind
+from dbgrains.core.activation.activation import GrainCell
+from dbgrains.core.grains.kind import ClusterKind
 from dbgrains.model.identity import ClusterIdentity
 
 

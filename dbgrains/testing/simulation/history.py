@@ -19,8 +19,8 @@ from dbgrains.testing.simulation.table import States
 from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
 
 if TYPE_CHECKING:
-    from dbgrains.activation.activation import GrainCell
     from dbgrains.api.cluster import Cluster
+    from dbgrains.core.activation.activation import GrainCell
 
 FOREVER = float("inf")
 

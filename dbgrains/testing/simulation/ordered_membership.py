@@ -12,8 +12,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from dbgrains.core.membership.protocol import is_majority
 from dbgrains.interfaces.plugins import ClusterServices
-from dbgrains.membership.protocol import is_majority
 from dbgrains.model.topology import Member
 from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
 from dbgrains.testing.virtual_clock import EPOCH_S

@@ -27,9 +27,9 @@ from dbgrains.actor.system import ActorSystem
 from dbgrains.api.cluster import Cluster, Extension
 from dbgrains.backends.memory.database import MemoryShard
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
-from dbgrains.cluster.lifecycle import ClusterState
 from dbgrains.config import ActorSystemConfig, ClusterConfig, LeaseConfig, RemoteConfig, check_function
-from dbgrains.grains.kind import HasClusterKind
+from dbgrains.core.cluster.lifecycle import ClusterState
+from dbgrains.core.grains.kind import HasClusterKind
 from dbgrains.interfaces.plugins import IdentityLookup
 from dbgrains.lookups.db.lookup import DbIdentityLookup
 from dbgrains.model.identity import ulid

@@ -8,10 +8,10 @@ from typing import Final
 from dbgrains.config import check_count, check_positive
 from dbgrains.errors import ConfigError
 from dbgrains.model.identity import check_name
-from dbgrains.workflows.cluster_limit.claims import ENCLOSING, SIGNAL_PREFIX, Claim
-from dbgrains.workflows.execution import Execution
+from dbgrains.workflows.replay.claims import ENCLOSING, SIGNAL_PREFIX, Claim
+from dbgrains.workflows.replay.execution import Execution
+from dbgrains.workflows.replay.task import current_task
 from dbgrains.workflows.run import NAME_BYTES_MAX
-from dbgrains.workflows.task import current_task
 
 NUMBER_MAX: Final = 1_000_000
 PER_SECOND_MIN: Final = 1 / (366 * 86_400)

@@ -11,11 +11,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dbgrains.api.grain import Grain
-from dbgrains.grains.grain import idempotent, internal
+from dbgrains.core.grains.grain import idempotent, internal
 from dbgrains.model.identity import LIMIT_KIND, key_form
 from dbgrains.reminders.schedule import NEVER_US, SECOND_US, from_us
 from dbgrains.reminders.slot import REMINDERS
-from dbgrains.state.changes import Changes
+from dbgrains.state.commit.changes import Changes
 from dbgrains.state.map import StateMap
 from dbgrains.state.session import session_of
 from dbgrains.state.transaction import transaction
@@ -25,7 +25,7 @@ from dbgrains.workflows.names import RunName
 from dbgrains.workflows.records import Ticket
 
 if TYPE_CHECKING:
-    from dbgrains.workflows.run_grain import RunGrain
+    from dbgrains.workflows.runs.run_grain import RunGrain
 
 GRANTS_MAX: Final = 100
 """The grants that one transaction sends."""

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Final, Literal, TypeAlias, get_args
 
 import msgspec
 
+from dbgrains.workflows.listing.search import Counts, Filter
 from dbgrains.workflows.records import EndState, RunState
-from dbgrains.workflows.search import Counts, Filter
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import CoreCluster
+    from dbgrains.core.cluster.cluster import CoreCluster
 
 PAGE_RUNS: Final = 50
 """The most runs in one reply. Reading a run's status activates its grain."""

@@ -9,9 +9,9 @@ from datetime import datetime
 
 from msgspec.structs import replace
 
+from dbgrains.workflows.listing.search import Filter
 from dbgrains.workflows.operations.client import RunInspector
 from dbgrains.workflows.operations.messages import ListRuns, RunRow
-from dbgrains.workflows.search import Filter
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -6,18 +6,20 @@ import asyncio
 from typing import TYPE_CHECKING, Any
 
 from dbgrains.config import Action
+from dbgrains.core.grains.search import Page
 from dbgrains.errors import ClusterStateError, DbgrainsError, GrainError, StorageUnavailableError
-from dbgrains.grains.search import Page
+from dbgrains.extensions.json_api.host_service import HOST_SERVICE, HostService
 from dbgrains.interfaces.capabilities import capabilities_of
-from dbgrains.json_api.host_service import HOST_SERVICE, HostService
 from dbgrains.logger import get_logger
 from dbgrains.management.member.operator import NAME_LENGTH_MAX
 from dbgrains.reminders.schedule import from_us, to_us
 from dbgrains.reminders.slot import REMINDERS
 from dbgrains.state.store_selection import declared_state_store
 from dbgrains.util.full_database import is_database_full
-from dbgrains.workflows.history import read_history
-from dbgrains.workflows.latest import CURSOR_MARK, LatestRuns
+from dbgrains.workflows.listing.latest import CURSOR_MARK, LatestRuns
+from dbgrains.workflows.listing.search import CAUSES, count_runs, find_runs
+from dbgrains.workflows.listing.unhosted import UNHOSTED, unhosted_workflows
+from dbgrains.workflows.operations.history import read_history
 from dbgrains.workflows.operations.messages import (
     PAGE_RUNS,
     ChangeRun,
@@ -37,11 +39,9 @@ from dbgrains.workflows.operations.messages import (
 from dbgrains.workflows.operations.timeline import row_of, timeline_of
 from dbgrains.workflows.run import WorkflowRun, status_of
 from dbgrains.workflows.run_by_id import run_with_id
-from dbgrains.workflows.search import CAUSES, count_runs, find_runs
-from dbgrains.workflows.unhosted import UNHOSTED, unhosted_workflows
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import CoreCluster
+    from dbgrains.core.cluster.cluster import CoreCluster
 
 log = get_logger(__name__)
 

@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import Final, get_args
 
 from dbgrains.management.member.json_form import JsonForm
-from dbgrains.workflows.history import History
+from dbgrains.workflows.operations.history import History
 from dbgrains.workflows.operations.messages import Period, RunRow, Timeline, TimelineRow
 from dbgrains.workflows.records import EndState
 from dbgrains.workflows.run import WorkflowStatus

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from itertools import chain
 from random import Random
 
-from dbgrains.state.stored_keys import BUCKETS_PER_RETENTION
+from dbgrains.state.receipts.stored_keys import BUCKETS_PER_RETENTION
 from tests.chaos.drawn_faults import BANK_FAILOVERS
 from tests.chaos.faults_of_copies import STAGING_COPY
 from tests.chaos.member import now

@@ -24,7 +24,7 @@ from dbgrains import (
     StateMap,
     atomic,
 )
-from dbgrains.grains.context import ForgetGrain
+from dbgrains.core.grains.context import ForgetGrain
 from dbgrains.testing.postgres_server import PostgresServer
 from dbgrains.testing.redis_deployments import ClusterServers
 from dbgrains.testing.redis_server import RedisServer

@@ -10,7 +10,7 @@ from typing import Any
 from dbgrains.actor.messages import Started
 from dbgrains.actor.props import Props
 from dbgrains.compat.redis_grain_state import RedisGrainState
-from dbgrains.grains.kind import ClusterKind
+from dbgrains.core.grains.kind import ClusterKind
 from dbgrains.testing.cluster_fixture import cluster_of
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.support.redis_site import RedisSite

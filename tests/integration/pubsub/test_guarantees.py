@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from dbgrains import Cluster, ClusterIdentity, ClusterKind, Props
-from dbgrains.activation.activation import GrainCell
 from dbgrains.config import TopicsConfig
+from dbgrains.core.activation.activation import GrainCell
 from dbgrains.errors import RequestError, StorageUnavailableError
 from dbgrains.pubsub.messages import TOPIC_KIND
-from dbgrains.pubsub.publisher import WaitFor
+from dbgrains.pubsub.publishing.publisher import WaitFor
 from dbgrains.pubsub.subscriber_store import Changed, MemorySubscriberStore
 from dbgrains.pubsub.subscription import Guarantee, TopicSubscription
 from dbgrains.testing.cluster_fixture import ClusterFixture

@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from dbgrains import Cluster, ClusterConfig, ClusterIdentity, Grain, NoMemberForKindError, Reminders, Topics, oneway
-from dbgrains.activation.lifecycle.drain import STOPPING_MAX
+from dbgrains.core.activation.lifecycle.drain import STOPPING_MAX
 from dbgrains.pubsub.message_log import MemoryMessageLog
 from dbgrains.testing.cluster_fixture import cluster_of
 from dbgrains.testing.redis_server import RedisServer

@@ -19,8 +19,8 @@ import msgspec
 import pydantic
 
 from dbgrains import Cluster, ClusterConfig, Grain, GrainContext, GrainError, oneway, readonly, reentrant
-from dbgrains.activation.typed_cell import TypedCell
-from dbgrains.grains.kind import HasClusterKind
+from dbgrains.core.activation.typed_cell import TypedCell
+from dbgrains.core.grains.kind import HasClusterKind
 from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
 from tests.integration.support.clusters import LEASE, AloneSite
 

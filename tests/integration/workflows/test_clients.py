@@ -18,7 +18,7 @@ from dbgrains import (
     workflow,
 )
 from dbgrains.testing.redis_server import EmbeddedRedis
-from dbgrains.workflows.history import read_history
+from dbgrains.workflows.operations.history import read_history
 from tests.support import orders_workflow
 from tests.support.certificates import tls, write
 from tests.support.waiting import until

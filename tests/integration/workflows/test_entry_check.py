@@ -6,14 +6,14 @@ import pytest
 
 from dbgrains import Cluster, Grain, NonRetryableError, State, workflow
 from dbgrains.backends.redis.identity import RedisIdentityStorage
-from dbgrains.backup.databases import RedisExportBackend
-from dbgrains.backup.export import export_grains
-from dbgrains.backup.file_format import ExportWriter, Head
-from dbgrains.backup.queue_entries import EntriesInDatabase, EntriesInExport
+from dbgrains.cli.backup.databases import RedisExportBackend
+from dbgrains.cli.backup.export import export_grains
+from dbgrains.cli.backup.file_format import ExportWriter, Head
+from dbgrains.cli.backup.queue_entries import EntriesInDatabase, EntriesInExport
 from dbgrains.testing import EmbeddedRedis
 from dbgrains.testing.waiting import until
-from dbgrains.workflows.check import RunChecker
-from dbgrains.workflows.entry_check import EntryChecker
+from dbgrains.workflows.checks.check import RunChecker
+from dbgrains.workflows.checks.entry_check import EntryChecker
 
 DAY = timedelta(days=1)
 

@@ -17,7 +17,7 @@ from dbgrains.state.memory import MemoryStateStore
 from dbgrains.state.store_selection import declared_state_store
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
-from dbgrains.workflows.retention import Retention
+from dbgrains.workflows.runs.retention import Retention
 from tests.support.backup import exported, imported, postgres_place, redis_place
 from tests.support.postgres_standby import PostgresPair
 from tests.support.waiting import until

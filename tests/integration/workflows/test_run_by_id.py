@@ -18,7 +18,7 @@ from dbgrains import (
 )
 from dbgrains.asgi import http_status
 from dbgrains.testing.redis_server import EmbeddedRedis
-from dbgrains.workflows.history import read_history
+from dbgrains.workflows.operations.history import read_history
 from tests.support.waiting import until
 
 IMPATIENT = ClusterConfig(request_timeout_s=0.05)

@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(180)]
 
 COMMAND = """
 import fcntl, os, runpy, termios
-from dbgrains.cli import run_command
+from dbgrains.cli.commands import run_command
 
 fcntl.ioctl(0, termios.TIOCSCTTY, 0)
 run_command.DEFAULT_REDIS_URL = os.environ["DBGRAINS_REDIS"]  # --dev must not use the machine's port 6379

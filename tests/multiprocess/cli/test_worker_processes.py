@@ -9,7 +9,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from dbgrains.cli.worker_processes import EXIT_DRAINED, WorkerProcesses
+from dbgrains.cli.workers.worker_processes import EXIT_DRAINED, WorkerProcesses
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(120)]
@@ -62,7 +62,9 @@ async def test_only_crash_ends_process_group(tmp_path, ending, survives):
 
 
 async def test_crash_leaks_no_shared_memory(tmp_path, monkeypatch):
-    monkeypatch.setattr("dbgrains.cli.worker_processes.GROUP_EXIT_S", 5.0)  # the resource tracker is still starting
+    monkeypatch.setattr(
+        "dbgrains.cli.workers.worker_processes.GROUP_EXIT_S", 5.0
+    )  # the resource tracker is still starting
 
     name = await supervise(tmp_path, "SharedMemory(create=True, size=1).name", KILLED)
 

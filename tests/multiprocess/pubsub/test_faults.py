@@ -17,7 +17,7 @@ from dbgrains import Cluster, ClusterIdentity, PublishingErrorDecision
 from dbgrains.config import BatchingProducerConfig
 from dbgrains.errors import RequestError
 from dbgrains.pubsub.messages import TOPIC_KIND
-from dbgrains.pubsub.producer import PubSubBatch
+from dbgrains.pubsub.publishing.producer import PubSubBatch
 from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess.pubsub.topic_member import LISTENER, Got, Numbered, WhatDidYouGet, topic_cluster

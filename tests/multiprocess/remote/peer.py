@@ -10,7 +10,7 @@ import sys
 import structlog
 import uvloop
 
-from dbgrains.actor.actor_cell import ActorCell
+from dbgrains.actor.cells.actor_cell import ActorCell
 from dbgrains.actor.props import Props
 from dbgrains.actor.system import ActorSystem
 from dbgrains.config import RemoteConfig, TlsConfig

@@ -16,11 +16,11 @@ from typing import Any
 import pytest
 import structlog
 
+from dbgrains.core.messaging.relay import MemberRequests
 from dbgrains.interfaces.plugins import IdentityLookup
 from dbgrains.lookups.handover import exchange
 from dbgrains.lookups.handover.exchange import Handover
 from dbgrains.lookups.handover.rules import ChunkHeader, Receipt, SourceProgress, Tenure, receive_chunk
-from dbgrains.messaging.relay import MemberRequests
 from dbgrains.model.topology import ViewTag
 from dbgrains.testing import virtual_clock
 from tests.simulation.lookups.random_faults import NAMES, storm

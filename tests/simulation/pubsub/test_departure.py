@@ -60,7 +60,7 @@ def dead_letters_of_a_leave(seed, topics, *, start_s=0.0):
 
 @pytest.mark.slow
 def test_topics_drain_concurrently(seed, monkeypatch, caplog):
-    monkeypatch.setattr("dbgrains.activation.lifecycle.drain.STOPPING_MAX", 2)
+    monkeypatch.setattr("dbgrains.core.activation.lifecycle.drain.STOPPING_MAX", 2)
     topics = [f"t{number:02}" for number in range(20)]
 
     assert dead_letters_of_a_leave(seed, topics) == topics
@@ -69,10 +69,10 @@ def test_topics_drain_concurrently(seed, monkeypatch, caplog):
 
 def test_interrupted_topics_leave_dead_letters(seed, monkeypatch, caplog):
     # No topic starts to stop, and the time budget expires once the first topic has been cut off.
-    monkeypatch.setattr("dbgrains.activation.lifecycle.drain.STOPPING_MAX", 0)
-    monkeypatch.setattr("dbgrains.activation.lifecycle.drain.CUT_OFF_SHARE", 0)
-    monkeypatch.setattr("dbgrains.activation.lifecycle.drain.CUT_OFF_MIN_S", -0.001)
-    monkeypatch.setattr("dbgrains.activation.lifecycle.drain.TURNS_PER_STEP", 1)
+    monkeypatch.setattr("dbgrains.core.activation.lifecycle.drain.STOPPING_MAX", 0)
+    monkeypatch.setattr("dbgrains.core.activation.lifecycle.drain.CUT_OFF_SHARE", 0)
+    monkeypatch.setattr("dbgrains.core.activation.lifecycle.drain.CUT_OFF_MIN_S", -0.001)
+    monkeypatch.setattr("dbgrains.core.activation.lifecycle.drain.TURNS_PER_STEP", 1)
 
     assert dead_letters_of_a_leave(seed, ["t0", "t1", "t2"]) == ["t0", "t1", "t2"]
     assert "grains did not stop" in caplog.text

@@ -13,8 +13,8 @@ import pytest
 from dbgrains import BatchingProducerConfig, ClusterConfig, ClusterIdentity, Grain, RemoteConfig, TopicMessage, Topics
 from dbgrains.errors import DeliveryFailedError
 from dbgrains.pubsub.messages import TOPIC_KIND
+from dbgrains.pubsub.subscriber.subscription_client import SubscriptionClient
 from dbgrains.pubsub.subscription import Guarantee
-from dbgrains.pubsub.subscription_client import SubscriptionClient
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.parameters import thorough_after_first
 from tests.support.simulation import start_members, start_with_client

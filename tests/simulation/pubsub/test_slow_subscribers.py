@@ -138,7 +138,7 @@ def test_delivery_wait_includes_others_backlog(seed: int):
 @pytest.mark.parametrize("is_killed", [True, False], ids=["no member", "hanging"])
 def test_delivery_wait_times_out(seed: int, monkeypatch: pytest.MonkeyPatch, *, is_killed: bool):
     if not is_killed:
-        monkeypatch.setattr("dbgrains.pubsub.producer.DELIVERED_TIMEOUT_S", 150.0)
+        monkeypatch.setattr("dbgrains.pubsub.publishing.producer.DELIVERED_TIMEOUT_S", 150.0)
 
     async def handler(_: Any) -> None:
         await asyncio.sleep(10_000)

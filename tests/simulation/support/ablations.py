@@ -13,11 +13,12 @@ from typing import Any
 
 import pytest
 
-from dbgrains.actor.cell import Cell
+from dbgrains.actor.cells.cell import Cell
 from dbgrains.backends.memory.database import MemoryShard, Moment, Terms
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.backends.redis.client.script import Script
 from dbgrains.config import LeaseConfig
+from dbgrains.core.messaging import dispatcher, route
 from dbgrains.interfaces.state_store import Write
 from dbgrains.lookups.db import lease as decide
 from dbgrains.lookups.db import reconcile
@@ -38,7 +39,6 @@ from dbgrains.lookups.db.lease import (
 )
 from dbgrains.lookups.db.orphans import Orphans, PageResult
 from dbgrains.lookups.db.storage import LeaseTerms, SaveCode, SaveReply
-from dbgrains.messaging import dispatcher, route
 from dbgrains.model import token_floor
 from dbgrains.remote import send_queue as outbox
 from dbgrains.remote.verified_peers import VerifiedPeers

@@ -21,11 +21,11 @@ from typing import Any
 
 from dbgrains.actor.fence import Fence
 from dbgrains.config import ClusterConfig, LeaseConfig
+from dbgrains.core.messaging.relay import MemberRequests
 from dbgrains.errors import NotHereError, RequestError, RequestTimeoutError, UnreachableError
 from dbgrains.interfaces.plugins import Admission, Answer, BulkLookup, Elsewhere, Granted, IdentityLookup, Later
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
 from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
-from dbgrains.messaging.relay import MemberRequests
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.placement import Rendezvous
 from dbgrains.model.topology import NO_VIEW, Member, Topology, View

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 from structlog.testing import capture_logs
 
-from dbgrains.cluster.health import MemberNotice
+from dbgrains.core.cluster.health import MemberNotice
 from dbgrains.testing.simulation.simulation import SimulatedMember
 
 

@@ -22,10 +22,10 @@ from itertools import count
 from typing import Final
 
 from dbgrains.config import ClusterConfig
-from dbgrains.membership import codec as gossip_codec
-from dbgrains.membership.failure_detector import Contact
-from dbgrains.membership.heartbeat import GossipKeys, MemberHeartbeat, MemberState
-from dbgrains.membership.protocol import (
+from dbgrains.core.membership import codec as gossip_codec
+from dbgrains.core.membership.failure_detector import Contact
+from dbgrains.core.membership.heartbeat import GossipKeys, MemberHeartbeat, MemberState
+from dbgrains.core.membership.protocol import (
     BlockChanged,
     BlockedByOthers,
     Exchange,

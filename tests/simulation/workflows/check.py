@@ -11,12 +11,12 @@ from copy import deepcopy
 from random import Random
 
 from dbgrains import Cluster, Grain, GrainError, Reminders, workflow
-from dbgrains.activation.hosted_grain import grain_in
-from dbgrains.backup.runs import read_run
+from dbgrains.cli.backup.runs import read_run
+from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.state.store_selection import declared_state_store
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
-from dbgrains.workflows.check import RunChecker
+from dbgrains.workflows.checks.check import RunChecker
 from dbgrains.workflows.names import RunName
 from dbgrains.workflows.records import Timer
 from tests.simulation.support.campaign import Block, campaign, measured

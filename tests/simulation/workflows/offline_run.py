@@ -16,11 +16,11 @@ from msgspec.structs import replace
 
 from dbgrains import workflow
 from dbgrains.workflows.children import await_child
-from dbgrains.workflows.context import CONTEXT
-from dbgrains.workflows.execution import Execution
-from dbgrains.workflows.matching import Signature
 from dbgrains.workflows.records import AttemptEnded, Cancel, ChildEnded, Entry, Signal, Start, Timer
-from dbgrains.workflows.step import run_step
+from dbgrains.workflows.replay.execution import Execution
+from dbgrains.workflows.replay.matching import Signature
+from dbgrains.workflows.steps.context import CONTEXT
+from dbgrains.workflows.steps.step import run_step
 
 GLOBALS = {
     "asyncio": asyncio,

@@ -6,8 +6,8 @@ from datetime import timedelta
 import pytest
 
 from dbgrains import Grain, GrainError, Outcome, Reminders, RequestError, workflow
-from dbgrains.membership import releases
-from dbgrains.messaging.call import ClusterCall
+from dbgrains.core.membership import releases
+from dbgrains.core.messaging.call import ClusterCall
 from dbgrains.testing import Simulation, Stage
 
 SEEN = []

@@ -8,8 +8,8 @@ from random import Random
 import msgspec
 import pytest
 
-from dbgrains.workflows.loop import WorkflowLoop
-from dbgrains.workflows.waits import WaitMatcher
+from dbgrains.workflows.replay.loop import WorkflowLoop
+from dbgrains.workflows.replay.waits import WaitMatcher
 from tests.released.packages import environment_of, unpack
 from tests.simulation.workflows.editable_programs import add_required_field, change_all_durations
 from tests.simulation.workflows.edits import BLOCKING, SAFE, violation_of

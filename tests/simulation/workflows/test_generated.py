@@ -5,12 +5,12 @@ from contextlib import nullcontext
 
 import pytest
 
-from dbgrains.state.block import Block
-from dbgrains.workflows.execution import Execution
-from dbgrains.workflows.matching import StepMatcher
+from dbgrains.state.commit.block import Block
 from dbgrains.workflows.records import ChildEnded
-from dbgrains.workflows.shields import Shield
-from dbgrains.workflows.step import _Step
+from dbgrains.workflows.replay.execution import Execution
+from dbgrains.workflows.replay.matching import StepMatcher
+from dbgrains.workflows.replay.shields import Shield
+from dbgrains.workflows.steps.step import _Step
 from tests.simulation.workflows.generated import violations_of
 from tests.simulation.workflows.scripted import violations_in
 from tests.support.parameters import thorough_after_first
@@ -120,7 +120,7 @@ def test_check_fails_without_its_mechanism(violation, monkeypatch):
 
     mechanism, replacement = ABLATIONS[violation]
     monkeypatch.setattr(f"dbgrains.{mechanism}", replacement)
-    monkeypatch.setattr("dbgrains.workflows.probe.failed_probes", list)  # or members would notice, and not start
+    monkeypatch.setattr("dbgrains.workflows.replay.probe.failed_probes", list)  # or members would notice, and not start
     monkeypatch.setattr(StepMatcher, "_count", count_despite_other_arguments)  # or it would block most faulty runs
 
     assert violation in [found.partition(":")[0] for found in violations_in(PROGRAMS[violation])]
@@ -130,7 +130,7 @@ def test_check_fails_without_its_mechanism(violation, monkeypatch):
 def test_retry_after_compensation_is_noticed(monkeypatch):
     assert violations_in(COMPENSATED) == []
 
-    monkeypatch.setattr("dbgrains.workflows.rewind._irreversible_event", lambda _: "")
+    monkeypatch.setattr("dbgrains.workflows.runs.rewind._irreversible_event", lambda _: "")
     monkeypatch.setattr(Execution, "awaits_attempt", lambda *_: True)
 
     assert violations_in(COMPENSATED)

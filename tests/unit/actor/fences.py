@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from dbgrains.actor.actor_cell import ActorCell
+from dbgrains.actor.cells.actor_cell import ActorCell
 from dbgrains.actor.context import Context
 from dbgrains.actor.fence import Fence
 from dbgrains.actor.props import Props

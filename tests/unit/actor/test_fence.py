@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from dbgrains.actor.actor_cell import ActorCell
+from dbgrains.actor.cells.actor_cell import ActorCell
 from dbgrains.actor.context import Context
 from dbgrains.actor.fence import NEVER
 from dbgrains.actor.mailbox import bounded

@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from dbgrains.actor.actor_cell import ActorCell
 from dbgrains.actor.behavior import Behavior
+from dbgrains.actor.cells.actor_cell import ActorCell
+from dbgrains.actor.cells.status import MAY_WAIT
 from dbgrains.actor.context import Context
 from dbgrains.actor.mailbox import Envelope
 from dbgrains.actor.messages import Lifecycle, Started
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props, SpawnCall
-from dbgrains.actor.status import MAY_WAIT
 from dbgrains.actor.system import ActorSystem
 from dbgrains.errors import ActorFailedError, ConfigError, NoReplyError
 from tests.support.waiting import until

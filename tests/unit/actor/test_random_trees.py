@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from dbgrains.actor.actor_cell import ActorCell, start_cell
+from dbgrains.actor.cells.actor_cell import ActorCell, start_cell
 from dbgrains.actor.context import Context
 from dbgrains.actor.fence import Fence
 from dbgrains.actor.mailbox import Overflow, bounded

@@ -20,7 +20,7 @@ from google.protobuf.duration_pb2 import Duration
 from dbgrains import AccessPolicy, Cluster, ClusterConfig, Grain, Topics
 from dbgrains.asgi import gateway
 from dbgrains.errors import ConfigError
-from dbgrains.pubsub import replay
+from dbgrains.pubsub.persistence import replay
 from dbgrains.remote.serializer import EncodedMessage
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.unit.asgi.server import a_server

@@ -10,7 +10,7 @@ import pytest
 
 from dbgrains import Cluster, ClusterConfig, SingleNodeIdentityLookup
 from dbgrains.asgi import health_app
-from dbgrains.cluster.lifecycle import LeaveHandler
+from dbgrains.core.cluster.lifecycle import LeaveHandler
 
 OK = {"loop": "ok", "cluster": "ok"}
 READY = {"joined": "ok", "draining": "ok", "members": "ok", "storage": "ok"}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dbgrains.cli.bench_command import timed
+from dbgrains.cli.commands.bench_command import timed
 from dbgrains.errors import ConnectionLostError, Outcome
 
 

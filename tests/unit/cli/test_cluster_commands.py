@@ -6,7 +6,7 @@ import pytest
 from rich.console import Console
 
 from dbgrains import Cluster, ClusterStateError
-from dbgrains.cli.cluster_commands import _differences, _member_table
+from dbgrains.cli.commands.cluster_commands import _differences, _member_table
 from dbgrains.cli.observer import Observer
 from dbgrains.model.topology import Member
 

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from dbgrains.cli.cpu_limits import usable_cpus
+from dbgrains.cli.workers.cpu_limits import usable_cpus
 
 
 @pytest.mark.parametrize(

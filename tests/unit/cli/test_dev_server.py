@@ -3,7 +3,7 @@
 import pytest
 from redis.asyncio import Redis
 
-from dbgrains.cli.run_command import dev_server
+from dbgrains.cli.commands.run_command import dev_server
 from dbgrains.errors import ConfigError
 from dbgrains.testing.redis_server import free_port
 

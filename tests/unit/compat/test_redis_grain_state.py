@@ -19,6 +19,7 @@ from dbgrains.api.cluster import Cluster
 from dbgrains.backends.memory.database import MemoryDatabase
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.compat.redis_grain_state import RedisGrainState
+from dbgrains.core.grains.kind import ClusterKind
 from dbgrains.errors import (
     ActivationFailedError,
     ConfigError,
@@ -28,7 +29,6 @@ from dbgrains.errors import (
     StorageCorruptError,
     StorageUnavailableError,
 )
-from dbgrains.grains.kind import ClusterKind
 from dbgrains.interfaces.state_store import Write
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
 from dbgrains.lookups.db.storage import Claimed, LeaseTerms, SaveReply

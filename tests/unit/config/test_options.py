@@ -10,7 +10,7 @@ from pydantic import PostgresDsn, RedisDsn
 
 from dbgrains import Cluster, ClusterKind, ConfigError, Grain, GrainError, RequestTimeoutError, workflow
 from dbgrains.config.checks import check_url, described
-from dbgrains.grains.kind import ActivationOptions, GrainKind, GrainOptions
+from dbgrains.core.grains.kind import ActivationOptions, GrainKind, GrainOptions
 
 SHORT = timedelta(milliseconds=20)
 LONG = timedelta(minutes=1)

@@ -16,6 +16,7 @@ from pydantic import SecretStr
 from dbgrains.api.cluster import Cluster
 from dbgrains.api.grain import Grain
 from dbgrains.compat.atomic import atomic
+from dbgrains.core.grains.grain import oneway, reentrant
 from dbgrains.errors import (
     ClusterNotRunningError,
     ConfigError,
@@ -26,13 +27,12 @@ from dbgrains.errors import (
     SerializationError,
     StorageUnavailableError,
 )
-from dbgrains.grains.grain import oneway, reentrant
 from dbgrains.reminders import runtime
 from dbgrains.reminders.calls import headers_for
 from dbgrains.reminders.messages import REMINDERS_ID, CallReminded, GiveUpReminder
 from dbgrains.reminders.rules import Progress
 from dbgrains.reminders.service import ReminderService
-from dbgrains.state import job_journal
+from dbgrains.state.receipts import job_journal
 from dbgrains.state.value import State
 from tests.support.waiting import until
 

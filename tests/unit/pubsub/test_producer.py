@@ -30,10 +30,11 @@ from dbgrains.errors import (
     UnreachableError,
     WrongLoopError,
 )
-from dbgrains.pubsub import producer_queue, publisher
+from dbgrains.pubsub import producer_queue
 from dbgrains.pubsub.messages import Content, PublishResult
-from dbgrains.pubsub.producer import BatchingProducer, PubSubBatch
-from dbgrains.pubsub.publisher import Publisher
+from dbgrains.pubsub.publishing import publisher
+from dbgrains.pubsub.publishing.producer import BatchingProducer, PubSubBatch
+from dbgrains.pubsub.publishing.publisher import Publisher
 from dbgrains.pubsub.rules import PublishingErrorDecision
 from dbgrains.serialization.message_copy import copied
 from dbgrains.testing.cluster_fixture import cluster_of

@@ -20,7 +20,7 @@ from dbgrains.pubsub.messages import (
     KeptMessages,
     ReadKept,
 )
-from dbgrains.pubsub.replay import replay
+from dbgrains.pubsub.persistence.replay import replay
 from dbgrains.pubsub.rules import Position
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.testing.simulation.simulation import Simulation, Stage
@@ -68,7 +68,7 @@ async def test_reader_continues_after_timeout():
 
 
 async def test_tailing_reader_survives_topic_crash(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("dbgrains.pubsub.replay.RETRY_S", 0)
+    monkeypatch.setattr("dbgrains.pubsub.persistence.replay.RETRY_S", 0)
     answers = [KeptMessages([], "7-3"), ConnectionLostError("the member was killed"), AccessDeniedError("enough")]
     starts: list[str] = []
 

@@ -37,9 +37,9 @@ from dbgrains.pubsub.messages import (
     SubscriberRemoved,
 )
 from dbgrains.pubsub.rules import TopicGap
+from dbgrains.pubsub.subscriber.subscription_client import SubscriptionClient
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.pubsub.subscription import TopicSubscription
-from dbgrains.pubsub.subscription_client import SubscriptionClient
 from dbgrains.pubsub.topics import TICK_S, Topics
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.support.topics import (
@@ -402,7 +402,7 @@ async def test_remote_unsubscribe_spares_local_namesake():
 
 
 async def test_leaving_unsubscribes_all_actors(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("dbgrains.pubsub.subscription_client.LEAVE_CONCURRENCY", 3)
+    monkeypatch.setattr("dbgrains.pubsub.subscriber.subscription_client.LEAVE_CONCURRENCY", 3)
     collectors = [Collector() for _ in range(50)]
     async with several(2, client=True) as cluster:
         await asyncio.gather(*(cluster.client.subscribe(f"topic-{n % 5}", one) for n, one in enumerate(collectors)))

@@ -11,8 +11,8 @@ import pytest
 
 from dbgrains.api.cluster import Cluster
 from dbgrains.api.grain import Grain
+from dbgrains.core.grains.grain import oneway, reentrant
 from dbgrains.errors import ConfigError, GrainError
-from dbgrains.grains.grain import oneway, reentrant
 from dbgrains.jobs.extension import Reminders
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 from dbgrains.reminders.memory import MemoryReminderStore

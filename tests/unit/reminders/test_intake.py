@@ -6,9 +6,9 @@ from datetime import timedelta
 import pytest
 
 from dbgrains import Cluster, Grain, Reminders
-from dbgrains.cluster.data_loss import POSSIBLE_DATA_LOSS
-from dbgrains.cluster.health import MemberNotice
-from dbgrains.cluster.timeline import Timeline, TracksTimeline
+from dbgrains.core.cluster.data_loss import POSSIBLE_DATA_LOSS
+from dbgrains.core.cluster.health import MemberNotice
+from dbgrains.core.cluster.timeline import Timeline, TracksTimeline
 from dbgrains.reminders.intake import BATCH_MIN
 from dbgrains.reminders.memory import MemoryReminderStore
 from dbgrains.testing import virtual_clock

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Sequence
 
-from dbgrains.actor.actor_cell import ActorCell
+from dbgrains.actor.cells.actor_cell import ActorCell
 from dbgrains.actor.process import ReplyTo
 from tests.support.peers import Call, Peer, Peers
 from tests.support.waiting import until

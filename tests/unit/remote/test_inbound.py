@@ -13,7 +13,7 @@ from dbgrains.actor.props import Props
 from dbgrains.api.cluster import Cluster
 from dbgrains.backends.memory.membership import InMemoryAgent, InMemoryProvider
 from dbgrains.config import RemoteConfig
-from dbgrains.grains.kind import ClusterKind
+from dbgrains.core.grains.kind import ClusterKind
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
 from dbgrains.remote.inbound import FRAME_S
 from dbgrains.util.time_slice import SLICE_S

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import pytest
 from structlog.testing import capture_logs
 
-from dbgrains.actor.actor_cell import ActorCell
+from dbgrains.actor.cells.actor_cell import ActorCell
 from dbgrains.actor.dead_letter import DeadLetter, DeadLetterResponse
 from dbgrains.actor.fence import Fence
 from dbgrains.actor.messages import Terminated

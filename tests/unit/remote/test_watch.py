@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from structlog.testing import capture_logs
 
-from dbgrains.actor.actor_cell import ActorCell
+from dbgrains.actor.cells.actor_cell import ActorCell
 from dbgrains.actor.messages import Started, Terminated, TerminatedWhy
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props

@@ -23,7 +23,7 @@ from pydantic import (
 )
 from typing_extensions import TypeAliasType
 
-from dbgrains.json_api.method import to_json
+from dbgrains.extensions.json_api.method import to_json
 from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.serialization.plain import as_shown
 from tests.unit.serialization.nested_types import as_message, as_result, seen

@@ -18,7 +18,7 @@ from pydantic import BaseModel, Field, computed_field
 from structlog.testing import capture_logs
 from typing_extensions import TypedDict
 
-from dbgrains.grains.codec import Parameter, TypedArguments
+from dbgrains.core.grains.codec import Parameter, TypedArguments
 from dbgrains.remote.serializer import Serializers
 from dbgrains.serialization import changes as read_back
 from dbgrains.serialization.codec import AnnotationCodec

@@ -12,7 +12,7 @@ import msgspec
 import pydantic
 import pytest
 
-from dbgrains.json_api.method import to_json
+from dbgrains.extensions.json_api.method import to_json
 from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.serialization.plain import as_shown
 

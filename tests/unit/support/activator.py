@@ -8,10 +8,10 @@ from types import SimpleNamespace
 from typing import Any
 
 from dbgrains import ActorSystem, ClusterConfig, ClusterKind, Props
-from dbgrains.activation.activator import Activator
 from dbgrains.actor.future import Future
+from dbgrains.core.activation.activator import Activator
+from dbgrains.core.messaging.grain_client import GrainMessaging
 from dbgrains.interfaces.plugins import Granted
-from dbgrains.messaging.grain_client import GrainMessaging
 from dbgrains.model.identity import ClusterIdentity
 
 

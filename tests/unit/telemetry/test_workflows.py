@@ -10,7 +10,7 @@ from dbgrains import Cluster, Grain, workflow
 from dbgrains.telemetry.metrics import read
 from dbgrains.telemetry.request_context import RequestContext, current_request, request_values
 from dbgrains.telemetry.tracing import Tracing
-from dbgrains.workflows import hosting
+from dbgrains.workflows.runs import hosting
 from tests.support.orders_workflow import Order, run_in
 from tests.support.waiting import until
 

@@ -151,7 +151,7 @@ async def test_long_resent_call_is_failing(monkeypatch):
     async def is_failing():
         return await counts(cluster, "ledger.book") == {"running": 1, "failing": 1}
 
-    monkeypatch.setattr("dbgrains.workflows.call_step.FAILING_AFTER", timedelta(0))
+    monkeypatch.setattr("dbgrains.workflows.steps.call_step.FAILING_AFTER", timedelta(0))
     rates.clear()
     async with Cluster("shop", kinds=[Ledger]) as cluster:
         run = await cluster.grain(Ledger, "1").book.start()

@@ -10,10 +10,10 @@ from functools import wraps
 import pytest
 
 from dbgrains import Cluster, ConfigError, Grain, reentrant, workflow
-from dbgrains.activation.hosted_grain import grain_in
+from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.reminders import intake
 from dbgrains.testing import virtual_clock
-from dbgrains.workflows import host, member_limits
+from dbgrains.workflows.runs import host, member_limits
 from tests.unit.workflows.shop import code_of, crash, deployed, effects, gates, note
 
 LIMIT = 4

@@ -177,7 +177,7 @@ async def returns_no_data(_: Order) -> Any:
     ],
 )
 async def test_misuse_blocks_without_effect(cluster, script, monkeypatch):
-    monkeypatch.setattr("dbgrains.workflows.loop.CALLBACKS_MAX", 1000)
+    monkeypatch.setattr("dbgrains.workflows.replay.loop.CALLBACKS_MAX", 1000)
     deployed["cluster"] = cluster
     await cluster.grain(Account, "ada").get()
 

@@ -15,7 +15,7 @@ from dbgrains import (
 )
 from dbgrains.testing import virtual_clock
 from dbgrains.testing.waiting import until
-from dbgrains.workflows.history import read_history
+from dbgrains.workflows.operations.history import read_history
 from tests.unit.workflows.shop import (
     DAY,
     Account,

@@ -7,7 +7,7 @@ from structlog.testing import capture_logs
 
 from dbgrains import Cluster, workflow
 from dbgrains.testing import virtual_clock
-from dbgrains.workflows.hosting import Workflows
+from dbgrains.workflows.runs.hosting import Workflows
 from tests.unit.workflows.shop import DAY, Order, code_of, deployed, effects, evict, note, reaches, unreadable
 
 
@@ -236,7 +236,7 @@ async def test_deleted_parent_retains_no_result(cluster):
 
 
 async def test_parent_beyond_watcher_limit_gets_result(cluster, monkeypatch):
-    monkeypatch.setattr("dbgrains.workflows.run_grain.WATCHERS_MAX", 1)
+    monkeypatch.setattr("dbgrains.workflows.runs.run_grain.WATCHERS_MAX", 1)
     parents = [await start_parent(cluster, lambda self: child_of(self.context)(1), name) for name in "ab"]
 
     await cluster.reminders.pass_time(DAY)

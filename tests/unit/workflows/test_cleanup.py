@@ -10,7 +10,7 @@ from types import CodeType
 import pytest
 
 import dbgrains
-from dbgrains.workflows.cleanup import depths_in
+from dbgrains.workflows.replay.cleanup import depths_in
 from tests.simulation.workflows.cancellation import generate
 
 pytestmark = pytest.mark.slow

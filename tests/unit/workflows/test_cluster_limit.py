@@ -8,12 +8,12 @@ import pytest
 from msgspec.structs import replace
 
 from dbgrains import ConfigError, GrainError, workflow
-from dbgrains.activation.hosted_grain import grain_in
+from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.reminders.slot import REMINDERS
-from dbgrains.workflows.cluster_limit.claims import QUEUED_MAX
 from dbgrains.workflows.records import Ending
-from dbgrains.workflows.store import Change
-from dbgrains.workflows.transitions import LOSSES_MAX
+from dbgrains.workflows.replay.claims import QUEUED_MAX
+from dbgrains.workflows.runs.store import Change
+from dbgrains.workflows.runs.transitions import LOSSES_MAX
 from tests.support.waiting import until
 from tests.unit.workflows.shop import DAY, Order, crash, deployed, effects, evict, note, reaches, start
 

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from dbgrains import workflow
-from dbgrains.workflows.store import Change
+from dbgrains.workflows.runs.store import Change
 from tests.unit.workflows.shop import DAY, deployed, effects, evict, note, reaches, start
 
 

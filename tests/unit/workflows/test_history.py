@@ -3,7 +3,7 @@
 import pytest
 
 from dbgrains import workflow
-from dbgrains.workflows.history import read_history
+from dbgrains.workflows.operations.history import read_history
 from tests.unit.workflows.shop import start
 
 

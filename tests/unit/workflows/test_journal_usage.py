@@ -5,8 +5,9 @@ import asyncio
 import pytest
 
 from dbgrains import WorkflowBlockedError, workflow
-from dbgrains.workflows import journal_usage, records
+from dbgrains.workflows import records
 from dbgrains.workflows.operations.client import RunInspector
+from dbgrains.workflows.replay import journal_usage
 from tests.unit.workflows.shop import DAY, effects, evict, gates, note, reaches, start
 
 pytestmark = pytest.mark.slow

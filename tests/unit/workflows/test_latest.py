@@ -7,14 +7,15 @@ from datetime import timedelta
 import pytest
 
 from dbgrains import Cluster, Grain, GrainError, workflow
+from dbgrains.core.grains import search
 from dbgrains.errors import StorageUnavailableError
-from dbgrains.grains import search
 from dbgrains.state.store_selection import declared_state_store
 from dbgrains.util.full_database import MEMORY_IS_FULL
-from dbgrains.workflows import latest, run_search, store
+from dbgrains.workflows.listing import latest, run_search
 from dbgrains.workflows.operations.client import RunInspector
 from dbgrains.workflows.operations.messages import ListRuns
 from dbgrains.workflows.operations.selection import Selection
+from dbgrains.workflows.runs import store
 
 
 class Parcel(Grain):

@@ -13,7 +13,8 @@ from dbgrains import (
     workflow,
 )
 from dbgrains.testing import virtual_clock
-from dbgrains.workflows import member_limits, records
+from dbgrains.workflows import records
+from dbgrains.workflows.runs import member_limits
 from tests.unit.workflows.shop import (
     DAY,
     Order,

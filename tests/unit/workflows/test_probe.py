@@ -6,9 +6,9 @@ import sys
 import pytest
 
 from dbgrains import Cluster, ConfigError, Grain, workflow
-from dbgrains.workflows import cpython, legacy_cleanup
-from dbgrains.workflows.cleanup import depths_in
-from dbgrains.workflows.probe import failed_probes
+from dbgrains.workflows.replay import cpython, legacy_cleanup
+from dbgrains.workflows.replay.cleanup import depths_in
+from dbgrains.workflows.replay.probe import failed_probes
 from tests.unit.workflows.shop import Account, Order
 
 

@@ -6,10 +6,10 @@ from uuid import uuid4
 import pytest
 
 from dbgrains import Cluster, workflow
-from dbgrains.membership import releases
+from dbgrains.core.membership import releases
 from dbgrains.testing.waiting import until
-from dbgrains.workflows import signals
-from dbgrains.workflows.history import read_history
+from dbgrains.workflows.operations.history import read_history
+from dbgrains.workflows.replay import signals
 from tests.unit.workflows.shop import DAY, Account, Order, deployed, effects, evict, note, reaches, start
 
 

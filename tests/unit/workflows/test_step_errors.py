@@ -9,9 +9,9 @@ from urllib.error import HTTPError, URLError
 import pytest
 
 from dbgrains import GrainError, workflow
+from dbgrains.core.membership.releases import RELEASE_LABEL
 from dbgrains.jobs.failure_copy import decode_failure, has_recorded_class
 from dbgrains.jobs.step_failure import encode_failure
-from dbgrains.membership.releases import RELEASE_LABEL
 from tests.unit.workflows.shop import Account, effects, evict, note, reaches, start
 
 

@@ -16,7 +16,7 @@ from dbgrains import (
     workflow,
 )
 from dbgrains.testing.waiting import until
-from dbgrains.workflows.history import read_history
+from dbgrains.workflows.operations.history import read_history
 from tests.unit.workflows.shop import (
     DAY,
     Account,

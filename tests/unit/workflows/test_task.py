@@ -3,7 +3,7 @@
 import asyncio
 
 from dbgrains import workflow
-from dbgrains.workflows.task import WorkflowTask
+from dbgrains.workflows.replay.task import WorkflowTask
 from tests.unit.workflows.shop import start
 
 

@@ -7,7 +7,7 @@ from uuid import uuid4
 import pytest
 
 from dbgrains import Cluster, workflow
-from dbgrains.membership import releases
+from dbgrains.core.membership import releases
 from dbgrains.testing.waiting import until
 from tests.unit.workflows.shop import DAY, Account, Order, effects, evict, gates, note, reaches, start
 

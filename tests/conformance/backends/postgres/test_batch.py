@@ -14,7 +14,7 @@ from dbgrains.backends.postgres.opening import BATCHED_BYTES_MAX
 from dbgrains.backends.postgres.reminders import queue_lock, queue_of
 from dbgrains.backends.postgres.transaction import PostgresTransaction
 from dbgrains.backends.postgres.write_statement import FORGOTTEN_ENTRIES_MAX
-from dbgrains.cluster.timeline import pinned
+from dbgrains.core.cluster.timeline import pinned
 from dbgrains.interfaces.state_index import IndexWrite
 from dbgrains.interfaces.state_store import MapWrite, ReminderWrite, SaveCode, StoredValues, Write
 from dbgrains.model.identity import ClusterIdentity

@@ -23,7 +23,7 @@ from dbgrains import (
 from dbgrains.backends.discovery import seeds
 from dbgrains.backends.memory.database import MemoryDatabase
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
-from dbgrains.cluster.lifecycle import ClusterState
+from dbgrains.core.cluster.lifecycle import ClusterState
 from dbgrains.remote.events import EndpointRejected
 from dbgrains.remote.transport.dialing import Address
 from dbgrains.testing.waiting import until

@@ -25,7 +25,7 @@ import pytest
 import structlog
 import trustme
 
-from dbgrains.actor.actor_cell import ActorCell
+from dbgrains.actor.cells.actor_cell import ActorCell
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import ReplyTo
 from dbgrains.config import RemoteConfig

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from dbgrains import ConsistentHashIdentityLookup, HandshakeError, LeaseConfig, PartitionIdentityLookup, SeedProvider
-from dbgrains.cluster.lifecycle import ClusterState
+from dbgrains.core.cluster.lifecycle import ClusterState
 from dbgrains.testing.simulation.checkers import one_at_a_time
 from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation, simulated_config
 from dbgrains.testing.simulation.storm import quiet

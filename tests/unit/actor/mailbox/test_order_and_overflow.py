@@ -62,7 +62,7 @@ async def test_full_mailbox_rejects_requests(system: ActorSystem) -> None:
 
 
 async def test_abandoned_messages_are_purged(system: ActorSystem, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dbgrains.actor.turns.PURGE_INTERVAL_S", 0.01)
+    monkeypatch.setattr("dbgrains.actor.cells.turns.PURGE_INTERVAL_S", 0.01)
     actor, pid = await blocked(system, "wait", 10)
     cell = cell_of(system, pid)
 

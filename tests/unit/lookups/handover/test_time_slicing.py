@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from dbgrains.activation.lifecycle.deactivate import ActivationStopper
 from dbgrains.config import ClusterConfig, LeaseConfig
+from dbgrains.core.activation.lifecycle.deactivate import ActivationStopper
 from dbgrains.errors import RequestError
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
 from dbgrains.lookups.handover.rules import CHUNK_COUNT_MAX, Ownership

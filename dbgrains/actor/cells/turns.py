@@ -1,0 +1,616 @@
+"""TurnCell: accepts an actor's messages, schedules its turns, and runs them one at a time.
+
+A turn is one call of the actor's `receive`. Its result (a value, None or an exception) becomes exactly one response.
+
+1. `post_user` runs the turn inline if the actor is idle (`scheduler/inline.py`). Otherwise it queues the message.
+2. `_schedule` puts the cell into the ready queue of the worker pool (`scheduler/workers.py`).
+3. A worker calls `drain`, which runs lifecycle steps first, then urgent turns, then mailbox messages.
+4. If a turn has to wait, its worker awaits it, and then calls `resume`.
+5. `_release` makes the cell idle, or schedules it again if it has more work.
+
+A cell is in the ready queue at most once, and never while it is running. This is what keeps its turns sequential.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Coroutine
+from typing import Any, ClassVar, Final
+
+from dbgrains.actor.cells.cell import Cell, RareState
+from dbgrains.actor.cells.status import (
+    ALWAYS_BOX,
+    APPLIED,
+    APPLIED_IN_METHOD,
+    ASYNC,
+    BLOCKED,
+    BUSY,
+    ENDED,
+    KEPT,
+    MAY_WAIT,
+    OF_ONE_TURN,
+    PARKED,
+    RESPONDED,
+    RUNNING,
+    SCHEDULED,
+    SHARED,
+    SYSTEM,
+    SYSTEM_TURN,
+    UNSTARTED,
+    Phase,
+)
+from dbgrains.actor.cells.watching import Watched
+from dbgrains.actor.fence import Fence, FencedHeaders
+from dbgrains.actor.mailbox import Overflow, Queued
+from dbgrains.actor.mailbox.batching import BatchReply, MessageBatch
+from dbgrains.actor.messages import NotInfluenceReceiveTimeout, PoisonPill, Stop, Terminated
+from dbgrains.actor.pid import PID
+from dbgrains.actor.process import Headers, ReplyTo, Sender, is_abandoned, turn_not_reached
+from dbgrains.actor.reply import Continuation, FencedReply, SharedRequest
+from dbgrains.actor.scheduler.inline import NOT_INLINE, run_inline
+from dbgrains.actor.scheduler.workers import Waiting
+from dbgrains.errors import NoReplyError, Outcome, RequestCancelledError, RequestError
+from dbgrains.logger import get_logger
+from dbgrains.serialization.message_copy import FIXED, copied
+from dbgrains.util.awaitables import is_awaitable, returned_awaitable
+from dbgrains.util.failure_text import failure_fields
+
+PURGE_LENGTH_MIN: Final = 2
+"""The mailbox length at which purging of abandoned requests starts."""
+
+PURGE_INTERVAL_S: Final = 0.5
+
+PURGE_LENGTH_MAX: Final = 10_000
+"""The longest mailbox to scan, which takes a few milliseconds. In a longer one, requests are dropped when popped."""
+
+_log = get_logger("dbgrains.actor.turns")
+
+_STOP: Final = Stop()
+
+
+class TurnCell(Cell):
+    """Runs one actor's messages, one *turn* at a time. `_message`, `_sender` and `_headers` belong to the current turn,
+    and bits of `_status` record what has happened in it. A `ReplyTo` sender is a caller that awaits a response.
+
+    The turn of a user message takes these steps, in this order:
+
+    1. Check the lease, and set `RUNNING`, so that messages which the handler causes are queued.
+    2. Call `_track_activity`, which reads the old `last_used`. Then set `last_used` and the current message.
+    3. Call the handler, with its own context variables.
+    4. Respond, with `_settle` or `_turn_failed`. Both need the current message.
+    5. Clear the turn's state. Only then may the next turn start.
+
+    `drain` with `_run_message` is the general form. `scheduler/inline.py` explains why faster copies exist.
+    """
+
+    __slots__ = ()
+    _has_methods: ClassVar[bool] = False
+    """True for a typed grain. Its methods copy their own arguments and results, so the cell does not copy them."""
+    _paces_ticks: ClassVar[bool] = False
+    """True for a grain. Each of its recurring timers has at most one tick in its mailbox."""
+
+    # --- provided by `LifecycleCell` -------------------------------------------------------------------------
+
+    def _run_lifecycle_step(self) -> Waiting | None:
+        """Run the next lifecycle step. Returns an awaitable if the step has to wait."""
+        raise NotImplementedError
+
+    def _lifecycle_step_failed(self, error: BaseException) -> None:
+        """Handle the cancellation of a waiting lifecycle step."""
+        raise NotImplementedError
+
+    def _keep_sender(self) -> Sender:
+        """Return the current sender in a form that stays valid after this turn."""
+        raise NotImplementedError
+
+    def _failed(self, error: BaseException) -> RequestError:
+        """Report the current turn's error to the supervisor, and return the error for the caller."""
+        raise NotImplementedError
+
+    # --- posting ------------------------------------------------------------------------------------------
+
+    def post_user(
+        self,
+        message: object,
+        sender: Sender = None,
+        headers: Headers | None = None,
+        deadline: float | None = None,
+    ) -> None:
+        if self._status > ASYNC or run_inline(self, message, sender, headers) is NOT_INLINE:
+            self._queue((message, sender, headers, deadline))
+
+    def _queue(self, item: Queued) -> None:
+        """Put a message into the mailbox, and schedule the cell unless it is busy or blocked."""
+        message, sender, headers, _ = item
+        status = self._status
+        if status & ENDED:
+            self._reject_stopping(item)
+            return
+        if headers is not None and self._reject_if_deadlock(item):
+            return
+        if isinstance(sender, ReplyTo):
+            rejection = None if self.fence is None else self.fence.rejection
+            if rejection is not None:  # no lease is expected soon
+                self._reject(item, rejection())
+                return
+            sender.queued()
+        box = self._make_box()
+        refused = None
+        if type(message) is PoisonPill:
+            box.force(item)
+        else:
+            refused = box.push(item)
+        if not status & (BUSY | BLOCKED):
+            self._schedule()
+        if refused is not None:
+            self._overflow(refused, box)
+        if len(box) == PURGE_LENGTH_MIN:  # not `>=`: the purge repeats itself until the mailbox is empty
+            self._system.caller_sweep.add(self._purge_abandoned, PURGE_INTERVAL_S)
+
+    def _schedule(self) -> None:
+        """Put this cell into the worker pool's ready queue. Every turn that does not run inline is scheduled here."""
+        self._status |= SCHEDULED
+        self._system.workers.schedule(self)
+
+    def _reject_if_deadlock(self, item: Queued) -> bool:
+        """Fail the request and return True if the current turn is itself waiting for it."""
+        return False
+
+    async def post_user_waiting(
+        self,
+        message: object,
+        sender: Sender = None,
+        headers: Headers | None = None,
+        deadline: float | None = None,
+    ) -> None:
+        """Post a message with backpressure: if the mailbox is full and has `Overflow.WAIT`, wait until `deadline`.
+
+        Raises `QueueTimeoutError` at the deadline, and `OverloadedError` if too many messages are waiting. For a
+        request this returns immediately, because its caller waits for the response anyway.
+        """
+        status = self._status
+        box = None
+        if status > MAY_WAIT and not status & ENDED and self.props.mailbox is not None:
+            box = self._make_box()
+        if box is None or box.overflow is not Overflow.WAIT or not box.is_full or isinstance(sender, ReplyTo):
+            self.post_user(message, sender, headers, deadline)
+            return
+        item = (message, sender, headers, deadline)
+        admitted: asyncio.Future[None] = self._system.loop.create_future()
+        box.waits(item)
+        self._wait_for_capacity(item, box, admitted)
+        try:
+            await admitted
+        except BaseException:
+            box.gave_up(item)
+            raise
+
+    def stop_cell(self) -> None:
+        """Stop this actor after its current turn, ahead of its queued messages."""
+        self.post_system(_STOP)
+
+    # --- responses ------------------------------------------------------------------------------------------
+
+    def _settle(self, result: Any) -> None:
+        """Respond to the sender of a successful turn, unless it already has a response or will get one later."""
+        status = self._status
+        if status & APPLIED:
+            # `context.apply` has replaced the turn's original sender. A method's result still belongs to that caller.
+            # Any other result is for the applied message, and the original caller may get its response later.
+            replaced = self._take_replaced_sender()
+            if status & APPLIED_IN_METHOD and result is not None:
+                self._send_response(replaced, result)
+                result = None
+            elif replaced is not None:
+                replaced.kept(self)
+        sender = self._sender
+        if sender is None or status & RESPONDED:
+            return
+        if result is not None:
+            if status & SHARED:
+                self._mark_responded()
+            self._send_response(sender, result)
+        elif isinstance(sender, ReplyTo):
+            may_respond_later = bool(status & KEPT)
+            if status & SHARED:  # other turns handle this request too, through `capture` or `reenter_after`
+                request = self._shared_request()
+                request.is_kept |= may_respond_later
+                may_respond_later = request.is_kept or request.continuations > 0
+            if may_respond_later:
+                self._on_response_deferred(sender)
+            else:
+                sender.no_reply(self._no_reply_to_message)
+
+    def _take_replaced_sender(self) -> ReplyTo | None:
+        """Take the sender that `apply` has replaced in this turn. It still needs the turn's outcome."""
+        if self._rare is None:
+            return None
+        replaced, self._rare.replaced_sender = self._rare.replaced_sender, None
+        return replaced
+
+    def _fenced_sender(self, sender: Sender) -> Sender:
+        return FencedReply(self, sender) if self.fence is not None and isinstance(sender, ReplyTo) else sender
+
+    def _mark_responded(self) -> None:
+        """Record that the current message has a response, also for the other turns that handle it."""
+        self._status |= RESPONDED
+        if self._status & SHARED:
+            self._shared_request().has_response = True
+
+    def _shared_request(self) -> SharedRequest:
+        """Return the current request's state, so that other turns can respond to it."""
+        rare = self._rare_state()
+        if rare.request is None or not self._status & SHARED:
+            rare.request = SharedRequest(has_response=bool(self._status & RESPONDED))
+            self._status |= SHARED
+        return rare.request
+
+    def _continue_request(self, request: SharedRequest | None) -> None:
+        """Make the current turn continue the request of an earlier turn."""
+        self._status &= ~(RESPONDED | SHARED)
+        if request is not None:
+            self._rare_state().request = request
+            self._status |= SHARED
+            if request.has_response:
+                self._status |= RESPONDED
+
+    def _on_response_deferred(self, sender: ReplyTo) -> None:
+        """Called after a successful turn whose handler has kept the sender."""
+        sender.kept(self)
+
+    @property
+    def cancellation(self) -> asyncio.Event:
+        rare = self._rare_state()
+        if rare.cancellation is None:
+            rare.cancellation = asyncio.Event()
+            if self._status & ENDED:
+                rare.cancellation.set()
+        return rare.cancellation
+
+    @property
+    def _copy_response(self) -> Callable[[object], object]:
+        return copied
+
+    def _send_response(self, sender: Sender, message: object, headers: Headers | None = None) -> None:
+        """Send a copy of a response. Without a valid lease it is withheld, as another activation may be running."""
+        # A typed grain has copied its method's result, but not an argument of `respond` or a callback's result.
+        if type(message) not in FIXED and (not self._has_methods or self._status & RESPONDED):
+            message = self._copy_response(message)
+        if isinstance(sender, PID):
+            if self.fence is not None and self._is_fenced():  # an actor cannot be sent an error
+                self._system.dead_letters.add(sender, message, None, headers)
+                return
+            if sender is self._pid:
+                headers = FencedHeaders.of(self, headers)
+            try:
+                self._system.registry.resolve(sender).post_user(message, None, headers)
+            except Exception as error:  # noqa: BLE001 - the response is not serializable, or its receiver raised
+                _log.warning("response lost", actor=self.describe(), asker=str(sender), **failure_fields(error))
+                self._system.dead_letters.add(sender, message, None, headers)
+        elif sender is not None:
+            if self.fence is not None and self._is_fenced():
+                sender.fail(self._fenced_error())
+            else:
+                sender.reply(message, headers)
+
+    def _turn_failed(self, error: BaseException) -> None:
+        senders = self._sender, self._take_replaced_sender()
+        failed = self._failed(error)
+        for sender in senders:
+            if isinstance(sender, ReplyTo):
+                sender.fail(self._fenced_error() if self._is_fenced() else failed)
+
+    def _no_reply_to_message(self) -> RequestError:
+        return self._no_reply(self._message)
+
+    def _no_reply(self, message: object) -> RequestError:
+        if self._is_fenced():
+            return self._fenced_error()
+        return NoReplyError(
+            f"{self.describe()} finished {type(message).__name__} without a response, and without taking its sender. "
+            "Return a value, or call context.respond."
+        )
+
+    def _track_activity(self, message: object, headers: Headers | None) -> None:
+        """Update the idle time and the receive timeout before a turn, and notify the timers that owe ticks.
+
+        Hot paths skip this call unless `_rare` is set or the actor may have sent the message to itself.
+        """
+        if type(headers) is FencedHeaders and headers.cell is self:
+            self._stay_idle()
+        elif self._rare is not None:
+            self._rare.idle_since = None
+        self._restart_receive_timeout(message)
+        if self._rare is not None and self._rare.timers is not None:
+            for timer in self._rare.timers._owing:
+                timer._turn_begins(message, headers)
+
+    def _stay_idle(self) -> None:
+        """Keep the starting turn from resetting the idle time, because the actor has caused that turn itself."""
+        rare = self._rare_state()
+        if rare.idle_since is None:
+            rare.idle_since = self.last_used
+
+    def _restart_receive_timeout(self, message: object) -> None:
+        rare = self._rare
+        if rare is not None and rare.receive_timeout_s and _restarts_receive_timeout(message):
+            rare.receive_timeout_from = self._system.clock.now()
+
+    # --- after a turn -------------------------------------------------------------------------------------
+
+    def _end_turn(self) -> None:
+        """Clear the turn's state, and release the cell."""
+        self._message = self._sender = self._headers = None
+        if self._mailbox_turn is not None:
+            self._close_mailbox_turn()
+        if self._rare is not None and self._rare.urgent is not None:
+            self._shrink_after_urgent_turns(self._rare)
+        self._release(self._status & ~(RUNNING | OF_ONE_TURN))
+
+    def _shrink_after_urgent_turns(self, rare: RareState) -> None:
+        """Drop `_rare` if only callbacks have needed it, such as the one that prunes a grain's records of jobs."""
+        if rare.urgent:
+            return
+        rare.urgent = None
+        if rare.is_unused and not self._needs_activity_hook:
+            self.last_used, self._rare = self.idle_since, None
+
+    @property
+    def _needs_activity_hook(self) -> bool:
+        """True if `_track_activity` must run before each turn. Hot paths call it only while `_rare` is set."""
+        return False
+
+    def _close_mailbox_turn(self) -> None:
+        if (turn := self._mailbox_turn) is not None:
+            (turn.outer or turn).is_over = True  # a method that middleware has left running ends its own record
+            self._mailbox_turn = None
+
+    def _release(self, status: int) -> None:
+        """Set `status` now that nothing runs this cell, and schedule the cell if it has work."""
+        self._status = status
+        if self.box is None and self._rare is None:
+            return
+        if status & SYSTEM or (not status & BLOCKED and self._has_turns()):
+            self._schedule()
+        elif self.box is not None and not status & ALWAYS_BOX and not self.box:
+            self.box = None
+
+    def _has_turns(self) -> bool:
+        box = self.box
+        return bool(box) or (self._rare is not None and bool(self._rare.urgent))
+
+    # --- turns on a worker ----------------------------------------------------------------------------------
+
+    def drain(self) -> Waiting | None:
+        """Run queued work on a worker: lifecycle steps first, then at most `throughput` turns.
+
+        Returns an awaitable if a turn has to wait. The worker awaits it, and then calls `resume`. Returns None if
+        nothing is left to do, or if the cell has used its share and is scheduled again.
+        """
+        workers = self._system.workers
+        self._status = self._status & ~SCHEDULED | RUNNING
+        left = share = self._system.throughput
+        waiting: Waiting | None = None
+        while waiting is None:
+            if self._status & (SYSTEM | BLOCKED):
+                if not self._may_run_lifecycle_step():
+                    break
+                # Drop our references to the last sender. Deferred senders are tracked weakly, so one that the handler
+                # has only read, and not stored, must be freed before a stop looks for pending replies.
+                item = self._message = self._sender = self._headers = None
+                waiting = self._run_lifecycle_step()
+            elif left <= 0 or (left < share and workers.must_yield):
+                break  # yield to other actors and to the event loop
+            elif self._is_fenced():
+                if self._has_turns():
+                    self._park()
+                break
+            elif self._rare is not None and self._rare.urgent:
+                left -= 1
+                waiting = self._run_urgent(self._rare.urgent.popleft())
+            elif self.box is not None and (item := self.box.pop()) is not None:
+                left -= 1
+                waiting = self._run_message(item)
+            else:
+                break
+            if waiting is None:
+                self._status &= ~OF_ONE_TURN
+                if self._mailbox_turn is not None:
+                    self._close_mailbox_turn()
+        workers.turns += share - left
+        if waiting is None:
+            self._end_turn()
+        return waiting
+
+    def _run_message(self, item: Queued) -> Waiting | None:
+        """Run the turn of a queued message, unless its caller has gone. Returns the rest of a turn that waits."""
+        message, sender, headers, deadline = item
+        if (
+            isinstance(sender, ReplyTo)
+            and (sender.abandoned or (deadline is not None and deadline <= self._system.now()))
+            and not sender.has_response
+        ):  # inlined `is_abandoned`
+            self._expired(message, sender)
+            return None
+        if type(message) is PoisonPill:
+            self.stop_cell()
+            self.fail_pill_request(sender)
+            return None
+        if isinstance(sender, ReplyTo):
+            if self._system._load.is_shedding and self._try_shed(item):
+                return None
+            if type(sender) is BatchReply:
+                sender.respond = self._send_response
+                if self.fence is not None and isinstance(message, MessageBatch):
+                    fenced = (one._replace(sender=self._fenced_sender(one.sender)) for one in message.envelopes)
+                    message = MessageBatch(tuple(fenced))
+            sender.begins()
+        if self._rare is not None or type(headers) is FencedHeaders:
+            self._track_activity(message, headers)
+        self._message = message
+        self._sender = sender
+        self._headers = headers
+        self.last_used = self._system.coarse.now
+        return self._first_step(self._actor.receive if self._status & (ASYNC | MAY_WAIT) else self._receive_plain)
+
+    def _may_shed(self, message: object) -> bool:
+        """True if `_try_shed` may reject `message`, so that its turn must not start inline."""
+        return False
+
+    def _may_run_lifecycle_step(self) -> bool:
+        """True if a lifecycle step can run now. Only the start needs a valid lease."""
+        status = self._status
+        if status & SYSTEM:
+            return True
+        is_otherwise_blocked = status & (BLOCKED & ~UNSTARTED)
+        if not status & UNSTARTED or is_otherwise_blocked:
+            return False
+        if self._is_fenced():
+            self._park()
+            return False
+        return True
+
+    def resume(self, result: Any, error: BaseException | None) -> None:
+        """Finish a turn that had to wait. `error` is None if it succeeded."""
+        if self._status & SYSTEM_TURN:
+            if error is not None:
+                self._lifecycle_step_failed(error)
+        elif error is not None:
+            self._turn_failed(error)
+        else:
+            self._settle(result)
+        self.last_used = self._system.coarse.now
+        if self._rare is not None:
+            self._restart_receive_timeout(self._message)
+            self._rare.abort = None  # the turn may have ended well although it was cancelled
+        self._end_turn()
+
+    def _first_step(self, handler: Callable[[Any], Any]) -> Waiting | None:
+        """Run a turn until it first waits, and return the rest of it. If it finishes, respond and return None."""
+        runner = self._system.workers.runner
+        try:
+            result = runner.first_step(handler, self)
+        except BaseException as error:  # noqa: BLE001 - every failure is reported and supervised
+            self._turn_failed(error)
+            return None
+        if runner.waits:
+            return runner.finish(result)
+        if runner.context:  # the next turn must not see this turn's context variables
+            runner.renew()
+        self._settle(result)
+        return None
+
+    def _receive_plain(self, _: object) -> Any:
+        """Run a plain `def` handler, which must not return an awaitable."""
+        result = self._actor.receive(self)
+        if result is not None and is_awaitable(result):
+            raise returned_awaitable(self._actor, result)
+        return result
+
+    def _first_lifecycle_step(self, coroutine: Callable[[], Coroutine[Any, Any, Any]]) -> Waiting | None:
+        """Run a lifecycle coroutine until it first waits. Returns the rest of it, or None if it has finished."""
+        runner = self._system.workers.runner
+        yielded = runner.first_step(lambda _: coroutine(), None)
+        if runner.waits:
+            return runner.finish(yielded)
+        if runner.context:
+            runner.renew()
+        return None
+
+    def _purge_abandoned(self) -> None:
+        """Fail the queued requests whose callers were cancelled or have timed out. Repeats until the mailbox is empty.
+
+        A turn can take minutes, or hang. The requests behind it would hold memory and mailbox capacity all that time.
+        """
+        if self.box is not None and len(self.box) <= PURGE_LENGTH_MAX:
+            now = self._system.now()
+            for message, sender, _, _ in self.box.drop(lambda item: is_abandoned(item[1], item[3], now)):
+                self._expired(message, sender)
+        if self.box:
+            self._system.caller_sweep.add(self._purge_abandoned, PURGE_INTERVAL_S)
+
+    def _expired(self, message: object, sender: Sender) -> None:
+        if isinstance(sender, ReplyTo):  # even if nobody waits: the sender may track which messages ran
+            sender.fail(turn_not_reached(type(message).__name__, self.describe()))
+
+    # --- urgent turns -------------------------------------------------------------------------------------
+    #
+    # These run ahead of queued user messages. Like user messages, they wait while the actor is suspended or fenced.
+
+    def _push_urgent(self, turn: Continuation | Watched) -> None:
+        rare = self._rare_state()
+        if rare.urgent is None:
+            rare.urgent = deque()
+        rare.urgent.append(turn)
+        if not self._status & BUSY:
+            self._release(self._status)
+
+    def _run_urgent(self, turn: Continuation | Watched) -> Waiting | None:
+        """Run a `reenter_after` callback with its original message, or deliver a watched actor's `Terminated`."""
+        if isinstance(turn, Continuation):
+            if turn.sender is None:
+                self._stay_idle()
+            self._message = turn.message
+            self._sender = turn.sender
+            self._headers = turn.headers
+            if turn.request is not None:
+                turn.request.continuations -= 1
+                self._continue_request(turn.request)
+            return self._first_step(lambda _: turn.callback(turn.done))
+        assert turn.why is not None
+        watching = self._rare.watching if self._rare is not None else None
+        if not watching or not watching.take(turn):  # unwatched after this turn had been queued
+            return None
+        self._message = Terminated(turn.pid, turn.why)
+        self._sender = self._headers = None  # the previous sender may be waiting for a deferred reply
+        return self._first_step(self._actor.receive)
+
+    def _cancel_continuation(self, continuation: Continuation) -> None:
+        if isinstance(continuation.sender, ReplyTo):
+            continuation.sender.fail(
+                RequestCancelledError(
+                    f"{self.describe()} stopped before it responded to {type(continuation.message).__name__}",
+                    outcome=Outcome.MAY_HAVE_RUN,
+                )
+            )
+
+    # --- fencing --------------------------------------------------------------------------------------------
+
+    def change_fence(self, fence: Fence | None) -> None:
+        """Move this actor and its descendants to another lease. If that lease is valid, parked work resumes."""
+        if self.fence is not None:
+            self.fence.forget(self)
+        self.fence = fence
+        rare = self._rare
+        if rare is not None and rare.children:
+            for child in rare.children.values():
+                child.change_fence(fence)
+        if self._status & PARKED:
+            if fence is None or fence.is_open:
+                self.fence_opened()
+            else:
+                fence.park(self)
+
+    def fence_opened(self) -> None:
+        """Resume the work that was waiting for a valid lease."""
+        status = self._status & ~PARKED
+        if status & BUSY:
+            self._status = status
+        elif self._phase is Phase.STARTING:
+            self._status = status
+            self._schedule()
+        else:
+            self._release(status)
+
+    def _park(self) -> None:
+        self._status |= PARKED
+        assert self.fence is not None
+        self.fence.park(self)
+        self.reject_requests()
+
+
+def _restarts_receive_timeout(message: object) -> bool:
+    if isinstance(message, MessageBatch):
+        return any(_restarts_receive_timeout(one) for one in message.messages)
+    return not isinstance(message, NotInfluenceReceiveTimeout)

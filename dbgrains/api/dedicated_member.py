@@ -1,0 +1,288 @@
+"""Run a dedicated member process: join, serve until a signal arrives, then shut down gracefully.
+
+The first SIGTERM or SIGINT starts `Cluster.shutdown`, which drains within `ClusterConfig.shutdown_timeout_s`. A second
+signal exits immediately, with code 128 + the signal number. A service manager should wait a little longer than that
+timeout before it sends SIGKILL (`stop_grace_period`, `terminationGracePeriodSeconds`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import os
+import signal
+import sys
+import threading
+import traceback
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
+from dataclasses import replace
+from types import FrameType
+from typing import Any, Final, NoReturn
+
+from dbgrains.api.cluster import Cluster
+from dbgrains.config import described
+from dbgrains.core.cluster.garbage_collection import THRESHOLD as GC_THRESHOLD  # noqa: F401  old name, in released docs
+from dbgrains.core.cluster.garbage_collection.freezer import freezing
+from dbgrains.core.cluster.lifecycle import StopReason
+from dbgrains.errors import ConfigError, DbgrainsError, HandshakeError
+from dbgrains.logger import get_logger
+from dbgrains.util.event_loop import loop_factory
+from dbgrains.util.failure_text import failure_fields, summary_of
+from dbgrains.util.signals import FirstHandler
+from dbgrains.util.tasks import new_task
+
+log = get_logger("dbgrains.member_process")  # applications configure loggers by name
+
+_MISCONFIGURED = (ConfigError, HandshakeError)
+
+EXIT_LEFT = 0
+"""The member shut down on request."""
+
+EXIT_STOPPED = 1
+"""The member stopped unexpectedly: its incarnation died and `ClusterConfig.rejoin` is off. Restart the process."""
+
+EXIT_UNAVAILABLE = 69
+"""The member could not join because a dependency such as Redis was unavailable. A later restart may succeed."""
+
+EXIT_WORK_LOST = 74
+"""The member shut down after a signal, but lost pending saves or `on_stopping` hooks. Its log has the cause."""
+
+EXIT_GAVE_UP = 75
+"""The member lost too many incarnations (`ClusterConfig.rejoins_max`), or failed to rejoin."""
+
+EXIT_MISCONFIGURED = 78
+"""The member cannot join or stay with its configuration, and a restart will not help. Examples: a port in use, a wrong
+password, settings that are incompatible with other members.
+"""
+
+FRAMES_MAX: Final = 4
+"""Number of stack frames logged for a thread that does not exit."""
+
+LAST_TASKS_S: Final = 1.0
+"""Time that remaining tasks get to finish after the member has left."""
+
+
+def run_member(
+    cluster: Cluster, *, until: Callable[[Cluster], Awaitable[object]] | None = None, is_worker: bool = False
+) -> int:
+    """Run a member until it shuts down, and return the exit code. Implements `dbgrains.run`.
+
+    `is_worker` means that `dbgrains run` supervises this process; see `Signals`.
+    """
+    _check_arguments(cluster, until)
+    manages_gc = cluster.config.manage_gc and not cluster.is_client
+    with freezing() if manages_gc else nullcontext() as freezer, asyncio.Runner(loop_factory=loop_factory()) as runner:
+        cluster._lifecycle.freezer = freezer
+        failure: Exception | None = None
+        try:
+            code = runner.run(serve(cluster, until=until, is_worker=is_worker))
+        except Exception as error:  # noqa: BLE001  re-raised below, or logged as the reason for the failed join
+            has_failed_to_join = isinstance(error, DbgrainsError) and not cluster.joined.is_reached
+            failure = None if has_failed_to_join else error
+            code = EXIT_STOPPED if failure else _report_failed_start(cluster, error)
+        if stuck := runner.run(_cancel_remaining_tasks()):
+            _force_exit("ending the process, tasks ignore their cancellation", code, failure, tasks=stuck)
+        if busy := runner.run(_busy_threads(cluster)):
+            _force_exit("ending the process, worker threads still run", code, failure, threads=busy)
+        if failure is not None:
+            raise failure
+        return code
+
+
+def _check_arguments(cluster: object, until: object) -> None:
+    if not isinstance(cluster, Cluster):
+        call = f": call it, run({cluster.__name__}())" if inspect.isfunction(cluster) else ""
+        raise ConfigError(f"run: got {described(cluster)}; expected a Cluster{call}")
+    if until is not None and not callable(until):
+        raise ConfigError(f"run: until is {described(until)}; expected the function itself, which gets the cluster")
+
+
+def _force_exit(event: str, code: int, failure: Exception | None, **fields: object) -> NoReturn:
+    """Exit immediately. The runner and the interpreter would wait forever for stuck tasks and threads."""
+    log.error(event, exit_code=code, **fields, **(failure_fields(failure) if failure else {}))
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(code)
+
+
+def _report_failed_start(cluster: Cluster, error: Exception) -> int:
+    log.error("member could not join", cluster=cluster.name, error=summary_of(error))
+    return code_of_failed_start(error)
+
+
+def code_of_failed_start(error: Exception) -> int:
+    """Return the exit code for a failed join, which indicates whether a restart can help."""
+    return EXIT_MISCONFIGURED if isinstance(error, _MISCONFIGURED) else EXIT_UNAVAILABLE
+
+
+async def _cancel_remaining_tasks() -> list[str]:
+    """Cancel the remaining tasks, and return the names of those that do not finish."""
+    left = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in left:
+        task.cancel()
+    if not left:
+        return []
+    _, running = await asyncio.wait(left, timeout=LAST_TASKS_S)
+    return sorted(task.get_name() for task in running)
+
+
+def _remaining_s(cluster: Cluster) -> float:
+    """Return how much of the shutdown timeout remains for application code that is still running."""
+    now = cluster.system.clock.now()
+    lifecycle = cluster._lifecycle
+    began_at = now if lifecycle.shutdown_began_at is None else lifecycle.shutdown_began_at
+    # Reserve the end of the timeout for `_cancel_remaining_tasks`, but allow a short wait even after the deadline.
+    deadline = began_at + cluster.config.shutdown_timeout_s - LAST_TASKS_S
+    return max(LAST_TASKS_S, deadline - now)
+
+
+async def _busy_threads(cluster: Cluster) -> list[str]:
+    """Shut down the default executor, and return the stacks of threads that do not exit in time."""
+    loop = asyncio.get_running_loop()
+    await loop.shutdown_asyncgens()  # first, like `asyncio.Runner`: their cleanup may need a thread
+    threads = [thread for thread in threading.enumerate() if thread is not threading.main_thread()]
+    ending = asyncio.ensure_future(loop.shutdown_default_executor())
+    # Do not cancel this on timeout: it would then block the event loop while it joins the threads.
+    done, _ = await asyncio.wait((ending,), timeout=_remaining_s(cluster))
+    if done:
+        return []
+    frames = sys._current_frames()
+    return [
+        f"{thread.name}: {_format_stack(frames[thread.ident])}"
+        for thread in threads
+        if not thread.daemon and thread.ident in frames
+    ]
+
+
+def _format_stack(frame: FrameType) -> str:
+    """Format the innermost frames of a thread, most recent first."""
+    calls = traceback.extract_stack(frame, limit=FRAMES_MAX)
+    return ", called by ".join(f"{call.name} ({call.filename}:{call.lineno})" for call in reversed(calls))
+
+
+async def serve(
+    cluster: Cluster, *, until: Callable[[Cluster], Awaitable[object]] | None = None, is_worker: bool = False
+) -> int:
+    """Like `run`, but on the running event loop. A failure to join is raised instead of logged.
+
+    Installs signal handlers while it runs, so call it from the main thread.
+    """
+    _check_arguments(cluster, until)
+    asked = asyncio.Event()
+    _decide_hard_fence(cluster)
+    signals = Signals(asked, 0.0 if until is None else cluster.config.shutdown_timeout_s, is_worker=is_worker)
+    with signals:
+        signalled = new_task(asked.wait())
+        if not await _joined_before(cluster, signalled):
+            return EXIT_LEFT
+        system_stopped = new_task(cluster.system.shutdown_event.wait())
+        reasons: list[asyncio.Future[Any]] = [signalled, system_stopped]
+        if until is not None:
+            reasons.append(asyncio.ensure_future(until(cluster)))
+        try:
+            await asyncio.wait(reasons, return_when=asyncio.FIRST_COMPLETED)
+            stopped_itself = system_stopped.done()  # read it now, because the cleanup below ends this task too
+        finally:
+            for reason in reasons:
+                reason.cancel()
+            await cluster.shutdown()
+            await asyncio.wait(reasons, timeout=_remaining_s(cluster))
+    for reason in reasons:
+        if not reason.done() or reason.cancelled():
+            continue
+        error = reason.exception()
+        if isinstance(error, Exception):
+            raise error
+    code = _exit_code_for(cluster._lifecycle.stop_reason) if stopped_itself else EXIT_LEFT
+    if code == EXIT_LEFT and signals.has_received and cluster._node is not None and cluster._node.leaving.has_lost_work:
+        return EXIT_WORK_LOST
+    return code
+
+
+def _exit_code_for(reason: StopReason | None) -> int:
+    match reason:
+        case StopReason.OPERATOR:
+            return EXIT_LEFT
+        case StopReason.INCOMPATIBLE:
+            return EXIT_MISCONFIGURED
+        case StopReason.REJOIN_FAILED:
+            return EXIT_GAVE_UP
+        case None:
+            return EXIT_STOPPED
+
+
+async def _joined_before(cluster: Cluster, signalled: asyncio.Task[Any]) -> bool:
+    """Join the cluster. Return False if a signal or an operator requests shutdown first."""
+    starting = new_task(cluster.start_member())
+    try:
+        await asyncio.wait((starting, signalled), return_when=asyncio.FIRST_COMPLETED)
+        # A join that fails after an operator's drain is no error. `result` raises any other failure.
+        if starting.done() and (starting.exception() is None or not cluster.asked_to_leave):
+            starting.result()
+            return True
+    finally:
+        if not starting.done() or starting.cancelled() or starting.exception() is not None:
+            signalled.cancel()
+            await cluster.shutdown()
+            await asyncio.gather(starting, signalled, return_exceptions=True)
+    return False
+
+
+def _decide_hard_fence(cluster: Cluster) -> None:
+    """Enable the hard fence if the member hosts strict grains, unless the application has configured it.
+
+    A dedicated process can be killed without harming anything else. The short leases used in tests are exempt, because
+    a busy machine would kill healthy members.
+    """
+    config = cluster.config
+    if config.hard_fence is None and not config.lease.tight and hasattr(signal, "setitimer"):
+        is_strict = any(kind.guarantee == "strict" for kind in cluster.kinds.values())
+        cluster.config = replace(config, hard_fence="kill" if is_strict else "off")
+
+
+class Signals:
+    """Context manager in which the first SIGTERM or SIGINT sets `asked`, and the second exits immediately.
+
+    If the application installs its own handler, such as a web server started by `until`, that handler gets the first
+    signal. `asked` is then set after `application_s` seconds, or by the next signal.
+
+    A worker ignores the second signal. systemd signals every process of a service, and the supervisor forwards its own
+    signal, so one request arrives twice. To stop a worker immediately, the supervisor kills it.
+    """
+
+    NUMBERS = (signal.SIGTERM, signal.SIGINT)
+
+    def __init__(self, asked: asyncio.Event, application_s: float = 0.0, *, is_worker: bool = False) -> None:
+        self.has_received = False
+        self._is_worker = is_worker
+        self._asked = asked
+        self._application_s = application_s
+        self._limit: asyncio.TimerHandle | None = None
+        self._first = FirstHandler(self.NUMBERS, self._received)
+
+    def __enter__(self) -> None:
+        self._first.__enter__()
+
+    def __exit__(self, *exception: object) -> None:
+        if self._limit is not None:
+            self._limit.cancel()
+        self._first.__exit__(*exception)
+        if self._is_worker:  # it is already exiting, which its supervisor does not know
+            signal.signal(signal.SIGTERM, signal.SIG_IGN)
+
+    def _received(self, number: int) -> None:
+        name = signal.Signals(number).name
+        self.has_received = True
+        if self._asked.is_set():
+            if self._is_worker:
+                return
+            log.warning("second signal, exiting immediately", signal=name)
+            os._exit(128 + number)
+        if self._limit is None and self._first.is_replaced(number):
+            log.info("signal, waiting for the application to stop", signal=name, limit_s=self._application_s)
+            self._limit = asyncio.get_running_loop().call_later(self._application_s, self._asked.set)
+            self._first.pass_on(number)
+            return
+        log.info("signal, leaving the cluster", signal=name)
+        self._asked.set()

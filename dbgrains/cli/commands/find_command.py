@@ -1,0 +1,120 @@
+"""`dbgrains find` and `dbgrains index`: query grains by their stored state, whether or not they are active."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import sys
+from typing import Annotated
+
+import typer
+
+from dbgrains.cli.observer import Address, observing
+from dbgrains.cli.options import AsJson, inspects_cluster
+from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, say, show_json
+from dbgrains.extensions.json_api.host_service import ask_host
+from dbgrains.interfaces.state_index import IndexProgress
+from dbgrains.state.search.find import AddToIndexes, FindTyped, find_entries, find_identities
+
+SHOWN: int = 100
+
+PAGE: int = 500
+
+POLL_INTERVAL_S: float = 0.5
+
+Kind = Annotated[str, typer.Argument(metavar="KIND", help="A grain kind, such as order.")]
+
+
+@inspects_cluster()
+def find(
+    kind: Kind,
+    address: Address,
+    conditions: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[STATE=VALUE]...", help="Conditions with =, <, <=, > or >=. VALUE* is a prefix."),
+    ] = None,
+    limit: Annotated[int, typer.Option("--limit", min=0, help="Maximum number of grains; 0 for all.")] = SHOWN,
+    after: Annotated[str, typer.Option("--after", metavar="CURSOR", help="Continue after an earlier page.")] = "",
+    descending: Annotated[bool, typer.Option("--descending", help="Largest value first.")] = False,
+    count: Annotated[bool, typer.Option("--count", help="Print only the number of matching grains.")] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Find grains by their indexed state, as in `find order status=open`. Does not activate them.
+
+    All conditions must refer to the same state field. Write a datetime as 2026-12-24T18:00:00Z. Without conditions,
+    lists all grains of a kind that has `listed=True`.
+    """
+    try:
+        last = base64.urlsafe_b64decode(after)
+    except ValueError:
+        raise typer.BadParameter(f"--after: got {after!r:.80}; expected the cursor of an earlier page") from None
+    search = FindTyped(kind, conditions or [], count=0, after=last, descending=descending, counts=count)
+    if count:
+        total = carry_out(lambda: _count(address, search), as_json=as_json)
+        if as_json:
+            show_json({"count": total})
+        else:
+            say(str(total))
+        sys.exit(EXIT_GOOD)
+    grains, more = carry_out(lambda: _find(address, search, limit), as_json=as_json)
+    if as_json:
+        show_json({"grains": grains, "after": more or None})
+    else:
+        for name in grains:
+            say(f"{kind}/{name}")
+        if more:
+            say(f"More grains match: run this command with --after {more}, or with --limit 0.", stderr=True)
+    sys.exit(EXIT_GOOD)
+
+
+async def _count(address: Address, search: FindTyped) -> int:
+    async with observing(address) as observer:
+        return (await find_entries(observer.cluster, search, address.timeout_s)).total
+
+
+async def _find(address: Address, asked: FindTyped, limit: int) -> tuple[list[str], str]:
+    """Return the matching identities, and a cursor if there are more."""
+    found: list[str] = []
+    after = asked.after
+    async with observing(address) as observer:
+        while True:
+            count = min(limit - len(found), PAGE) if limit else PAGE
+            page = FindTyped(asked.kind, asked.conditions, count, after, asked.descending)
+            names, after = await find_identities(observer.cluster, page, address.timeout_s)
+            found += names
+            has_reached_limit = limit != 0 and len(found) >= limit
+            if not names or not after or has_reached_limit:
+                break
+    return found, base64.urlsafe_b64encode(after).decode()
+
+
+@inspects_cluster()
+def index(kind: Kind, address: Address, as_json: AsJson = False) -> None:
+    """Build the indexes of a kind now, and wait until they are complete. Otherwise the first search starts the build.
+
+    Grains keep running. The build continues if this command is stopped; run it again to see the progress. Exits with 1
+    if the build fails.
+    """
+    done = carry_out(lambda: _index(address, kind, shows=not as_json), as_json=as_json)
+    if as_json:
+        show_json({"looked_at": done.looked_at, "added": done.added, "problem": done.problem or None})
+    elif done.problem:
+        say(f"The indexes are not complete: {done.problem}", stderr=True)
+    else:
+        say(f"The indexes of {kind} are complete: {done.added:,} of {done.looked_at:,} grains were added.")
+    sys.exit(EXIT_PROBLEM_FOUND if done.problem else EXIT_GOOD)
+
+
+async def _index(address: Address, kind: str, *, shows: bool) -> IndexProgress:
+    async with observing(address) as observer:
+        asked = AddToIndexes(kind)
+        shown: int | None = None
+        while True:
+            progress = await ask_host(observer.cluster, asked, IndexProgress, address.timeout_s, oldest=True)
+            if not progress.is_running:
+                return progress
+            asked = AddToIndexes(kind, begins=False)
+            if shows and progress.looked_at != shown:
+                shown = progress.looked_at
+                say(f"{progress.looked_at:,} grains scanned, {progress.added:,} added", stderr=True)
+            await asyncio.sleep(POLL_INTERVAL_S)

@@ -1,0 +1,230 @@
+"""`dbgrains run`: run an application's cluster in one or more member processes."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import json
+import logging
+import os
+import socket
+import sys
+import traceback
+from collections.abc import AsyncGenerator
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, closing, nullcontext, suppress
+from pathlib import Path
+from types import TracebackType
+from typing import Annotated, Final
+from urllib.parse import urlsplit
+
+import typer
+
+from dbgrains.api.cluster import Cluster
+from dbgrains.api.dedicated_member import EXIT_LEFT, EXIT_MISCONFIGURED, EXIT_STOPPED, run_member
+from dbgrains.cli.observer import DEFAULT_REDIS_URL, REDIS_VARIABLE
+from dbgrains.cli.options import TransportName, use_transport
+from dbgrains.cli.program import load_cluster
+from dbgrains.cli.workers.cpu_limits import usable_cpus
+from dbgrains.cli.workers.worker_health import WorkersHealthApp, serve_queries, serving_health
+from dbgrains.cli.workers.worker_processes import (
+    EXIT_DRAINED,
+    EXIT_NOT_LOADED,
+    LOOPBACK,
+    QUERY_SOCKET_VARIABLE,
+    SUPERVISOR_PIPE_VARIABLE,
+    WorkerProcesses,
+)
+from dbgrains.config.checks import check_installed
+from dbgrains.errors import ConfigError, DbgrainsError
+from dbgrains.lookups.process_lock import PROCESSES_MAX
+from dbgrains.testing.redis_server import EmbeddedRedis, Options, RedisServerError
+
+WORKER_VARIABLE: Final = "DBGRAINS_WORKER"
+"""Set to the worker count in the children of a supervising `dbgrains run`. They exit with their parent."""
+
+LOG_FORMAT: Final = "%(asctime)s %(levelname)-7s %(message)s"
+
+_NOT_OF_PROGRAM: Final = frozenset(("dbgrains", "importlib", "_frozen_importlib", "_frozen_importlib_external"))
+
+
+def run(
+    program: Annotated[str, typer.Argument(metavar="MODULE:CLUSTER", help="A Cluster or factory: shop:cluster.")],
+    workers: Annotated[str, typer.Option(metavar="N|auto", help="Member processes; auto is one per CPU.")] = "1",
+    reload: Annotated[bool, typer.Option("--reload", help="Restart when a Python file changes.")] = False,
+    dev: Annotated[bool, typer.Option("--dev", help="Start an embedded Redis if port 6379 is free.")] = False,
+    log_level: Annotated[str, typer.Option(help="debug, info, warning or error.")] = "info",
+    transport: TransportName = None,
+    health_port: Annotated[
+        int | None, typer.Option(min=1, max=65535, help="Serve the health probes and metrics of all workers.")
+    ] = None,
+    health_host: Annotated[str, typer.Option(help="Address of --health-port; 0.0.0.0 in a container.")] = LOOPBACK,
+    data_dir: Annotated[
+        Path | None, typer.Option(metavar="DIR", help="Persist the data of --dev in this directory.")
+    ] = None,
+) -> None:
+    """Run an application's cluster in one or more member processes.
+
+    Ctrl-C or SIGTERM starts a graceful shutdown, and a second signal exits immediately. Exits with 0 after a graceful
+    shutdown, 74 if that lost pending saves or on_stopping hooks, 69 if Redis or another server is unavailable at
+    startup, and 78 for a configuration error.
+    """
+    level = logging.getLevelNamesMapping().get(log_level.upper())
+    if level is None:
+        raise typer.BadParameter(f"--log-level: got {log_level!r}; expected debug, info, warning or error")
+    count = _worker_count(workers)
+    health_address = None if health_port is None else (health_host, health_port)
+    if data_dir is not None and not dev:
+        raise typer.BadParameter("--data-dir holds the data of the embedded Redis; add --dev")
+    try:
+        use_transport(transport)
+        needs_supervisor = count > 1 or workers == "auto" or reload or dev or health_address is not None
+        if WORKER_VARIABLE not in os.environ and needs_supervisor:
+            redis = dev_server(DEFAULT_REDIS_URL, data_dir) if dev else None
+            code = asyncio.run(_supervise(program, count, log_level, health_address, reload=reload, redis=redis))
+        else:
+            logging.basicConfig(level=level, format=LOG_FORMAT, datefmt="%H:%M:%S")
+            code = _run_worker(program) if WORKER_VARIABLE in os.environ else run_member(_load(program))
+    except (DbgrainsError, RedisServerError) as error:
+        print(f"dbgrains run {program}: {error}", file=sys.stderr)
+        code = EXIT_MISCONFIGURED
+    sys.exit(code)
+
+
+def _worker_count(option: str) -> int:
+    if option == "auto":
+        return min(usable_cpus(), PROCESSES_MAX)
+    with suppress(ValueError):
+        if 1 <= int(option) <= PROCESSES_MAX:
+            return int(option)
+    raise typer.BadParameter(f"--workers: got {option!r}; expected auto, or a number from 1 to {PROCESSES_MAX}")
+
+
+def _load(program: str) -> Cluster:
+    """Load the application's cluster. Exits if the application raises."""
+    gc.unfreeze()  # the CLI has frozen its imports, and the member would take that for the application's decision
+    try:
+        return load_cluster(program)
+    except DbgrainsError:
+        raise
+    except Exception as error:  # noqa: BLE001  raised by the program: shown without our own frames
+        traceback.print_exception(type(error), error, _frames_of_program(error.__traceback__))
+        sys.exit(EXIT_STOPPED)
+
+
+def _frames_of_program(frames: TracebackType | None) -> TracebackType | None:
+    """Skip the CLI and importlib frames that precede the application's first frame."""
+    while frames is not None and frames.tb_frame.f_globals.get("__name__", "").partition(".")[0] in _NOT_OF_PROGRAM:
+        frames = frames.tb_next
+    return frames
+
+
+def _run_worker(program: str) -> int:
+    """Run a supervised member. The exit code lets the supervisor decide whether to replace it."""
+    listener, pipe = _inherited_listener(), _inherited_pipe()
+    try:
+        cluster = _load(program)
+    except SystemExit as ending:  # also the application's own, as in sys.exit("REDIS_URL is not set")
+        if isinstance(ending.code, str):
+            print(ending.code, file=sys.stderr)
+        return EXIT_NOT_LOADED
+    processes = int(os.environ[WORKER_VARIABLE])
+    if processes > 1 and cluster.provider is None:
+        raise ConfigError(
+            f"--workers {processes}: cluster {cluster.name!r} has one process, so each would have grains of its own; "
+            f"add redis={DEFAULT_REDIS_URL!r} or postgres=URL to Cluster(...)"
+        )
+    if cluster.remote is not None:
+        cluster.remote._spare_ports = processes - 1
+    code = run_member(cluster, until=lambda _: _serve_supervisor(cluster, listener, pipe), is_worker=True)
+    return EXIT_DRAINED if code == EXIT_LEFT and cluster.asked_to_leave else code
+
+
+def _inherited_listener() -> socket.socket | None:
+    """Take the socket for health queries, if there is one, so that the application's subprocesses do not get it."""
+    if QUERY_SOCKET_VARIABLE not in os.environ:
+        return None
+    listener = socket.socket(fileno=int(os.environ.pop(QUERY_SOCKET_VARIABLE)))
+    listener.set_inheritable(False)
+    return listener
+
+
+def _inherited_pipe() -> int:
+    """Take the pipe that closes when the supervisor exits."""
+    if SUPERVISOR_PIPE_VARIABLE not in os.environ:  # a supervisor of 0.5.0, still running after an upgrade, uses stdin
+        return sys.stdin.fileno()
+    pipe = int(os.environ.pop(SUPERVISOR_PIPE_VARIABLE))
+    os.set_inheritable(pipe, False)
+    return pipe
+
+
+async def _serve_supervisor(cluster: Cluster, listener: socket.socket | None, pipe: int) -> None:
+    """Reply to health queries until the supervisor exits."""
+    loop, is_closed = asyncio.get_running_loop(), asyncio.Event()
+    with nullcontext() if listener is None else closing(await serve_queries(cluster, listener)):
+        loop.add_reader(pipe, is_closed.set)
+        try:
+            await is_closed.wait()
+        finally:
+            loop.remove_reader(pipe)
+
+
+async def _supervise(
+    program: str,
+    workers: int,
+    log_level: str,
+    health_address: tuple[str, int] | None,
+    *,
+    reload: bool,
+    redis: AbstractAsyncContextManager[None] | None,
+) -> int:
+    """Run and supervise the members as child processes."""
+    if reload:
+        check_installed("--reload", "watchfiles", extra="cli")
+    os.environ[WORKER_VARIABLE] = str(workers)
+    command = [sys.executable, "-m", "dbgrains", "run", program, "--log-level", log_level]
+    processes = WorkerProcesses(command, workers, reports_health=health_address is not None)
+    async with AsyncExitStack() as stack:
+        if health_address is not None:
+            await stack.enter_async_context(serving_health(WorkersHealthApp(processes.query_ports), *health_address))
+        if redis is not None:
+            await stack.enter_async_context(redis)
+            os.environ.setdefault(REDIS_VARIABLE, DEFAULT_REDIS_URL)
+        return await processes.run(Path.cwd() if reload else None)
+
+
+@asynccontextmanager
+async def dev_server(url: str, data_dir: Path | None) -> AsyncGenerator[None]:
+    """Run a Redis at the local `url`, unless one is already running there."""
+    if _is_listening(url):
+        if data_dir is not None:
+            raise ConfigError(
+                f"--data-dir {data_dir}: a server is already running at {url}; stop it, or omit --data-dir to use it"
+            )
+        print(f"Using the server at {url}.", file=sys.stderr)
+        yield
+        return
+    options = None if data_dir is None else _persistence(data_dir)
+    # A cluster that finds its data from an earlier server still gets the quarantine: its members may have survived.
+    async with EmbeddedRedis(port=urlsplit(url).port, options=options, skip_quarantine=True):
+        data = "lost when this command exits; --data-dir persists it" if data_dir is None else f"in {data_dir}"
+        print(f"Started a server at {url}. Its data is {data}.", file=sys.stderr)
+        yield
+
+
+def _persistence(data_dir: Path) -> Options:
+    """Create the directory, and return the settings that persist each write in it before the reply."""
+    try:
+        data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+    except OSError as error:
+        raise ConfigError(f"--data-dir {data_dir}: {error.strerror}; choose a writable directory") from error
+    quoted = json.dumps(str(data_dir.resolve()), ensure_ascii=False)  # Redis accepts JSON quoting
+    return {"dir": quoted, "appendonly": "yes", "appendfsync": "always"}
+
+
+def _is_listening(url: str) -> bool:
+    parts = urlsplit(url)
+    try:
+        socket.create_connection((parts.hostname, parts.port), timeout=1.0).close()
+    except OSError:
+        return False
+    return True

@@ -1,0 +1,220 @@
+"""Supervise several worker processes until a signal arrives.
+
+A worker that exits is restarted with exponential backoff, unless an operator drained it. An application that fails to
+load or is misconfigured stops all workers, unless that occurs in a replacement while others are serving: the code or a
+password may be changing, so that worker is retried. Workers exit when a pipe from the supervisor closes, so they never
+outlive it. The processes that a crashed worker has started end with it, unless they left its process group.
+
+A single worker inherits stdin, so that `pdb` can read the terminal.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import socket
+import sys
+from asyncio.subprocess import DEVNULL, Process
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from dbgrains.api.dedicated_member import EXIT_LEFT, EXIT_MISCONFIGURED, EXIT_STOPPED, EXIT_WORK_LOST
+from dbgrains.util.backoff import backoff_s
+
+EXIT_NOT_LOADED: Final = 80
+"""A worker's exit code if the application raised while it was loaded."""
+
+EXIT_DRAINED: Final = 81
+"""A worker's exit code if it left on an operator's request, and not because of a signal."""
+
+QUERY_SOCKET_VARIABLE: Final = "DBGRAINS_WORKER_SOCKET"
+"""The descriptor of the listening socket on which a worker serves the queries of `worker_health`."""
+
+SUPERVISOR_PIPE_VARIABLE: Final = "DBGRAINS_WORKER_PIPE"
+"""The descriptor of a pipe that closes when the supervisor exits. Nothing is written to it."""
+
+LOOPBACK: Final = "127.0.0.1"
+
+BACKOFF_FIRST_S: Final = 0.5
+BACKOFF_MAX_S: Final = 10.0
+
+BACKOFF_RESET_S: Final = 30.0
+"""Uptime after which a worker's restart backoff is reset."""
+
+GROUP_EXIT_S: Final = 0.5
+"""Time for the processes of a crashed worker to exit after each signal."""
+
+
+class WorkerProcesses:
+    def __init__(self, command: Sequence[str], count: int, *, reports_health: bool) -> None:
+        self.query_ports: dict[int, int | None] = dict.fromkeys(range(1, count + 1))
+        """By worker number, the port for health queries, or None while it has none. Omits drained workers."""
+        self._reports_health = reports_health
+        self._command = list(command)
+        self._stdin = None if count == 1 else DEVNULL
+        self._running: set[Process] = set()
+        self._reloading: set[Process] = set()
+        """Workers that were stopped for a reload."""
+        self._stopping = asyncio.Event()
+        self._changed = asyncio.Event()
+        self._exit_code = EXIT_LEFT
+
+    async def run(self, reload_folder: Path | None = None) -> int:
+        """Supervise the workers until SIGTERM or SIGINT, and return the exit code. A second signal kills them.
+
+        With `reload_folder`, the workers restart when a Python file in that directory tree changes.
+        """
+        loop = asyncio.get_running_loop()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(number, self._signalled)
+        watching = None if reload_folder is None else asyncio.create_task(self._watch(reload_folder))
+        pipe, our_end = os.pipe()
+        try:
+            with _restoring_terminal() if self._stdin is None else nullcontext():
+                reloads = watching is not None
+                await asyncio.gather(*(self._keep_running(one, pipe, reloads=reloads) for one in self.query_ports))
+        finally:
+            os.close(pipe)
+            os.close(our_end)
+            if watching is not None:
+                watching.cancel()
+                with suppress(asyncio.CancelledError):
+                    await watching
+        return self._exit_code
+
+    def _signalled(self) -> None:
+        if self._stopping.is_set():
+            self._signal_all(signal.SIGKILL)
+        else:
+            self._stop()
+
+    def _stop(self) -> None:
+        self._stopping.set()
+        self._signal_all(signal.SIGTERM)
+
+    def _signal_all(self, number: signal.Signals) -> None:
+        for process in self._running:
+            _send(process, number)
+
+    async def _spawn(self, number: int, pipe: int) -> Process:
+        # Use a new session, so that Ctrl-C reaches only the supervisor, which forwards it.
+        spawn = partial(asyncio.create_subprocess_exec, *self._command, stdin=self._stdin, start_new_session=True)
+        environment = os.environ | {SUPERVISOR_PIPE_VARIABLE: str(pipe)}
+        if not self._reports_health:
+            return await spawn(pass_fds=[pipe], env=environment)
+        with socket.create_server((LOOPBACK, 0)) as listener:
+            self.query_ports[number] = listener.getsockname()[1]
+            descriptor = listener.fileno()
+            return await spawn(pass_fds=[pipe, descriptor], env=environment | {QUERY_SOCKET_VARIABLE: str(descriptor)})
+
+    async def _keep_running(self, number: int, pipe: int, *, reloads: bool) -> None:
+        """Run one worker, and restart it as needed."""
+        failures = 0
+        is_replacement = False
+        while not self._stopping.is_set():
+            began_at = asyncio.get_running_loop().time()
+            process = await self._spawn(number, pipe)
+            self._running.add(process)
+            if self._stopping.is_set():  # `_stop` ran during the spawn, so it has missed this process
+                _send(process, signal.SIGTERM)
+            code = await process.wait()
+            self._running.discard(process)
+            self.query_ports[number] = None
+            self._changed.clear()
+            if code not in (EXIT_LEFT, EXIT_DRAINED, EXIT_WORK_LOST):
+                await _end_process_group(process.pid)
+            if self._stopping.is_set():
+                self._exit_code = self._exit_code or _code_of_command(code)
+            elif process in self._reloading:
+                self._reloading.discard(process)
+            elif reloads:
+                print("The member exited. It restarts when a file changes.", file=sys.stderr)
+                await self._wait_unless_stopping(self._changed)
+            elif code in (EXIT_NOT_LOADED, EXIT_MISCONFIGURED) and not (is_replacement and self._running):
+                self._exit_code = _code_of_command(code)
+                self._stop()
+            elif code == EXIT_DRAINED:
+                sys.stderr.write("A member was drained. It is not replaced.\n")
+                del self.query_ports[number]
+                return
+            else:
+                uptime_s = asyncio.get_running_loop().time() - began_at
+                failures = 1 if uptime_s > BACKOFF_RESET_S else failures + 1
+                pause_s = backoff_s(failures - 1, first_s=BACKOFF_FIRST_S, max_s=BACKOFF_MAX_S)
+                # One write, because the members log to the same stream.
+                sys.stderr.write(f"A member exited with code {code}. Restarting it in {pause_s:g} s.\n")
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(pause_s):
+                        await self._stopping.wait()
+            is_replacement = True
+
+    async def _wait_unless_stopping(self, event: asyncio.Event) -> None:
+        waiting = [asyncio.create_task(event.wait()), asyncio.create_task(self._stopping.wait())]
+        await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+        for task in waiting:
+            task.cancel()
+
+    async def _watch(self, folder: Path) -> None:
+        from watchfiles import PythonFilter, awatch
+
+        async for changes in awatch(folder, watch_filter=PythonFilter()):
+            names = sorted({str(Path(path).relative_to(folder)) for _, path in changes})
+            print(f"{', '.join(names[:3])} changed: restarting.", file=sys.stderr)
+            self._reloading |= self._running
+            self._signal_all(signal.SIGTERM)
+            self._changed.set()
+
+
+@contextmanager
+def _restoring_terminal() -> Generator[None]:
+    """A worker that is killed at a debugger's prompt leaves the terminal without echo."""
+    import termios  # Windows lacks it, and imports this module for the other commands
+
+    def is_in_foreground() -> bool:  # a background job that changes the terminal is suspended
+        with suppress(OSError):
+            return os.tcgetpgrp(0) == os.getpgrp()
+        return False
+
+    settings = termios.tcgetattr(0) if is_in_foreground() else None
+    try:
+        yield
+    finally:
+        if settings is not None and is_in_foreground():
+            termios.tcsetattr(0, termios.TCSANOW, settings)
+
+
+def _code_of_command(worker_code: int) -> int:
+    """The exit code that a shell would report if the member had run without a supervisor."""
+    if worker_code < 0:  # killed by signal N: asyncio reports -N, and a shell 128 + N
+        return 128 - worker_code
+    return {EXIT_NOT_LOADED: EXIT_STOPPED, EXIT_DRAINED: EXIT_LEFT}.get(worker_code, worker_code)
+
+
+async def _end_process_group(group: int) -> None:
+    """End what a crashed worker has left behind, such as a process pool, which may hold its port and its lock file.
+
+    SIGTERM comes first, because the resource tracker of `multiprocessing` survives it, and frees shared memory.
+    """
+    with suppress(ProcessLookupError, PermissionError):  # no process is left that we may signal
+        for number in (signal.SIGTERM, signal.SIGKILL):
+            os.killpg(group, number)
+            await asyncio.sleep(GROUP_EXIT_S)
+            _reap(group)
+
+
+def _reap(group: int) -> None:
+    """Remove the group's zombies. The supervisor inherits them if it is a container's PID 1."""
+    with suppress(ChildProcessError):
+        while os.waitpid(-group, os.WNOHANG) != (0, 0):
+            pass
+
+
+def _send(process: Process, number: signal.Signals) -> None:
+    """Signal a process. Avoids `process.terminate`, which can reap a dead child and lose its exit code."""
+    if process.returncode is None:
+        with suppress(ProcessLookupError):
+            os.kill(process.pid, number)

@@ -1,0 +1,22 @@
+"""Typed access from an activation to the application's grain, for the capabilities that work with it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.grains.context import GrainBase
+    from dbgrains.core.grains.contract import GrainContract
+
+
+def grain_in(cell: GrainCell) -> GrainBase | None:
+    """The grain object. None if it is not constructed yet, or if the kind is a plain actor."""
+    return getattr(cell.actor, "grain", None)
+
+
+def contract_in(cell: GrainCell) -> GrainContract:
+    """The contract of the grain's class. The kind must not be a plain actor."""
+    contract = cell.hosted.kind.contract
+    assert contract is not None
+    return contract

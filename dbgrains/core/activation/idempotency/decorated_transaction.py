@@ -1,0 +1,78 @@
+"""Keeps a keyed duplicate out of the decorators around a `@transaction`, which may have side effects or reject it.
+
+The state store has only the transaction's result, from which the decorators make the reply. So the activation caches
+that reply. A duplicate gets it once the store has confirmed the key, because a database failover may have undone the
+commit. Without a cached reply, as after a reactivation, the decorators run around the stored result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from dbgrains.core.activation.idempotency.keyed_run import KeyedRun, keyed_run_in
+from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
+from dbgrains.core.grains.codec import PASSES_ARGUMENTS_ON
+from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER
+from dbgrains.core.grains.method import TRANSACTION_TYPE
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.methods.method_handler import MethodHandler
+    from dbgrains.core.grains.context import GrainBase
+    from dbgrains.core.grains.method import GrainMethod
+
+
+def is_decorated_transaction(function: object) -> bool:
+    """True if another decorator wraps a `@transaction`. `functools.wraps` has then copied the transaction's markers."""
+    return hasattr(function, TRANSACTION_TYPE) and getattr(function, PASSES_ARGUMENTS_ON, None) is not function
+
+
+def add_cached_replies(handlers: Mapping[type, MethodHandler], cls: type[GrainBase]) -> None:
+    """Wrap the handlers of decorated transactions. Interceptors are added afterwards, so they see every duplicate."""
+    for handler in handlers.values():
+        if not handler.responds_later and is_decorated_transaction(getattr(cls, handler.method.attribute)):
+            handler.invoke = handler.own_invoke = _unless_duplicate(handler.method, handler.invoke)
+
+
+def receive_unless_duplicate(grain: GrainBase, message: object) -> Awaitable[Any]:
+    """Call the grain's `on_receive`, or respond with the cached reply to an earlier message with this key."""
+    turn = CURRENT_TURN.get()
+    if turn is None or (first := _first_run(turn)) is None:
+        return grain.on_receive(message)
+
+    async def confirm() -> Any:
+        if not await _has_key(grain, None):
+            return await grain.on_receive(message)
+        turn.cell.respond(first.sent_reply, first.sent_headers)
+        return None
+
+    return confirm()
+
+
+def _unless_duplicate(method: GrainMethod, invoke: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
+    async def confirm(grain: GrainBase, call: object, turn: Turn, reply: object) -> Any:
+        if not await _has_key(grain, method):
+            return await invoke(grain, call)
+        turn.replayed_reply = lambda _: reply
+        return None
+
+    def run(grain: GrainBase, call: object) -> Any:
+        turn = CURRENT_TURN.get()
+        if turn is None or (first := _first_run(turn)) is None:
+            return invoke(grain, call)
+        return confirm(grain, call, turn, first.sent_reply)
+
+    return run
+
+
+def _first_run(turn: Turn) -> KeyedRun | None:
+    """The earlier run with this turn's idempotency key, if its reply is cached."""
+    if turn.headers is None or (key := turn.headers.get(IDEMPOTENCY_HEADER)) is None:
+        return None
+    run = keyed_run_in(turn.cell, key)
+    return None if run is None else run.run_to_confirm
+
+
+async def _has_key(grain: GrainBase, method: GrainMethod | None) -> bool:
+    states = grain.__dbgrains_states__
+    return states is not None and await states.has_stored_key(grain, method)

@@ -1,0 +1,347 @@
+"""One execution of a call with an idempotency key. `deduplication.py` finds it by that key, and caches it."""
+
+from __future__ import annotations
+
+import asyncio
+from enum import Enum, auto
+from math import inf
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from dbgrains.actor.future import Future
+from dbgrains.actor.pid import PID
+from dbgrains.actor.process import Headers, ReplyTo, comes_from_a_turn, has_changed_nothing
+from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER
+from dbgrains.errors import (
+    DbgrainsError,
+    FencedError,
+    GrainError,
+    NoReplyError,
+    Outcome,
+    RequestError,
+    StorageUnavailableError,
+)
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.idempotency.deduplication import IdempotencyCache
+
+WHILE_RUNNING: Final = "dbgrains-while-running "
+"""Prefix of the keys of jobs and reminders. Their outcome is not cached: only duplicates during the run share it."""
+
+Digest: TypeAlias = tuple[bytes | str, ...] | str | None
+"""A method call has several digests, of which one must match: see `CallMessage.digest`. None matches anything."""
+
+
+class _Progress(Enum):
+    """What the receiver has last reported about a run. An inline turn may report nothing."""
+
+    UNREPORTED = auto()
+    QUEUED = auto()
+    STARTED = auto()
+
+
+class Stored(Enum):
+    """What the state store has for the key of a run."""
+
+    UNKNOWN = auto()
+    NOTHING = auto()
+    REPLY = auto()
+    RESULT = auto()
+    """The result of a decorated transaction. Only the cache has the reply that the decorators made of it."""
+
+
+class KeyedRun(ReplyTo):
+    """One execution of a call with an idempotency key. The grain sees it as the call's sender. It passes the first
+    reply or error to all callers that have sent the key, and stays in the cache to replay that outcome to later
+    duplicates.
+    """
+
+    __slots__ = (
+        "_cache",
+        "_callers",
+        "_earlier",
+        "_error",
+        "_has_ended",
+        "_headers",
+        "_is_dropped",
+        "_pid_future",
+        "_progress",
+        "_receiver_deduplicates",
+        "_reply",
+        "digest",
+        "ended_at",
+        "key",
+        "last_deadline",
+        "reply_bytes",
+        "sent_at",
+        "stored",
+    )
+
+    def __init__(
+        self,
+        cache: IdempotencyCache,
+        key: str,
+        sender: ReplyTo,
+        deadline: float | None,
+        digest: Digest,
+        earlier: KeyedRun | None,
+    ) -> None:
+        self._cache = cache
+        self.key = key
+        self.digest = digest
+        """Identifies the arguments, to detect a key that is reused for another call."""
+        self._callers = [(sender, deadline)]
+        self.sent_at = cache.now()
+        """When the call arrived, or when it was first sent if it may already have run."""
+        self.last_deadline = deadline or self.sent_at
+        """The latest deadline of any caller. For a caller without one, its arrival time."""
+        self._progress = _Progress.UNREPORTED
+        self._pid_future: Future | None = None
+        """Receives a reply that is sent to `pid()`."""
+
+        # The outcome, which is set when the run ends.
+        self._has_ended = False
+        self.ended_at = inf
+        self._reply: object = None
+        self._headers: Headers | None = None
+        self.reply_bytes = 0
+        self._error: DbgrainsError | None = None
+        self._is_dropped = False
+        """True if a new run has replaced this one. It may still be in the mailbox, and must not start."""
+
+        # For receivers that also detect duplicates themselves, as a `@transaction` does by storing its key.
+        self.stored = Stored.UNKNOWN
+        self._receiver_deduplicates = False
+        """True if the receiver has reported that a retry is safe, so that an error need not be cached."""
+        self._earlier = earlier
+        """An earlier run whose outcome is cached. If set, this run checks that outcome against the state store."""
+
+    def try_move_to(self, cache: IdempotencyCache, key: str) -> bool:
+        """Move to the cache of the next activation, if the previous one left this run of `key` queued."""
+        if self.key != key or self._has_ended or not self._cache.is_closed:
+            return False
+        self._cache = cache
+        return True
+
+    def drop_if_abandoned(self) -> bool:
+        """Fail this run if it is still queued and all its callers have gone. Returns whether it did."""
+        if self._progress is not _Progress.QUEUED or not self.abandoned:
+            return False
+        self._is_dropped = True
+        self.fail(RequestError("the call was cancelled, and a retry has replaced it", outcome=Outcome.NOT_STARTED))
+        return True
+
+    def join(self, sender: ReplyTo, deadline: float | None, *, has_lease: bool) -> None:
+        """Add the caller of a duplicate. It waits for this run, or gets the outcome now if the run has ended."""
+        if self._has_ended:
+            self._replay_outcome(sender, has_lease=has_lease)
+            return
+        self._callers.append((sender, deadline))
+        self.last_deadline = max(self.last_deadline, deadline or self._cache.now())
+        # A caller that times out must know whether its call may have run. Assume so unless it is known to be queued.
+        if self._progress is _Progress.QUEUED:
+            sender.queued()
+        else:
+            sender.begins()
+
+    def _replay_outcome(self, sender: ReplyTo, *, has_lease: bool) -> None:
+        """Send a copy of the cached reply or error. `has_lease` is True if the activation's lease is valid now."""
+        if self._error is None:
+            sender.reply(self._cache.copy(self._reply), self._headers)
+        elif has_lease and isinstance(self._error, FencedError):
+            # A FencedError makes the caller retry, in order to reach the next activation. But the lease was renewed, so
+            # each retry would get the same error from this cache. Send a final error instead.
+            text = "this call ran while its grain had no valid lease, so its reply was withheld; it was not run again"
+            sender.fail(RequestError(text, outcome=Outcome.MAY_HAVE_RUN))
+        else:
+            sender.fail(self._error.again())
+
+    def reply(self, message: object, headers: Headers | None = None) -> None:
+        """End the run, and send each caller its own copy of `message`. Does nothing if the run has already ended."""
+        if self._has_ended:
+            return
+        may_cache = self.stored is not Stored.REPLY and not self.key.startswith(WHILE_RUNNING)
+        if may_cache:
+            self._reply, self._headers, self.reply_bytes = self._cache.copy(message), headers, _size_of(message)
+        for sender in self._end(may_cache=may_cache):
+            sender.reply(self._cache.copy(message), headers)
+
+    def fail(self, error: DbgrainsError) -> None:
+        """End the run, and send each caller its own copy of `error`. Does nothing if the run has already ended."""
+        if self._has_ended:
+            return
+        self._error = error
+        # Cache the error unless a second run is known to be safe. After a lost lease, for example, the effects of this
+        # run are unknown, and the caller's automatic retry would apply them twice.
+        may_run_again = has_changed_nothing(error) or self._receiver_deduplicates
+        is_job = self.key.startswith(WHILE_RUNNING)
+        for sender in self._end(may_cache=not (may_run_again or is_job)):
+            sender.fail(error.again())
+        if is_job:
+            # The outcome of such a key is never replayed, so keep a copy without the cause. The cause's traceback
+            # refers to this run, and that cycle would stay in memory until the next garbage collection.
+            self._error = error.again()
+            self._error.__cause__ = None
+
+    def knows_key(self) -> None:
+        self._receiver_deduplicates = True
+
+    def found_no_key(self, *, settles_outcome: bool) -> bool:
+        """Called by a transaction that has not found this key in the state store. Returns whether its method may run.
+
+        It may not if an earlier run with the key has failed. This run then only had to check whether that run committed
+        despite its error. It did not, so the callers get the cached error. The cached reply of an earlier run is
+        dropped instead: its key has expired, or the database has lost its commit.
+
+        With `settles_outcome`, a storage error also changes from "may have run" to a definite failure. A workflow would
+        otherwise retry until the cached error expires, and then repeat the side effects of the failed run.
+        """
+        self.stored = Stored.NOTHING
+        if self._earlier is not None and self._earlier.stored is Stored.RESULT:
+            self._cache.forget(self.key)
+            self._earlier = None
+        failed_run = self._earlier
+        if failed_run is None:
+            return True
+        failed_run.stored = Stored.NOTHING  # later duplicates need not check the store again
+        error = failed_run._error
+        if settles_outcome and isinstance(error, GrainError) and error.raised is StorageUnavailableError:
+            error.outcome = Outcome.RAN
+        failed_run._replay_outcome(sender=self, has_lease=True)  # fails this run, and with it all its callers
+        return False
+
+    def queued(self) -> None:
+        if self._progress is _Progress.UNREPORTED:
+            self._progress = _Progress.QUEUED
+            for sender, _ in self._callers:
+                sender.queued()
+
+    def begins(self) -> None:
+        self._progress = _Progress.STARTED
+        for sender, _ in self._callers:
+            sender.begins()
+
+    def waits_again(self) -> None:
+        self._progress = _Progress.QUEUED
+        for sender, _ in self._callers:
+            sender.waits_again()
+
+    def discard_reply(self) -> None:
+        """Free the reply, and record only that the call ran."""
+        if self.reply_bytes:
+            self._reply, self.reply_bytes = None, 0
+            self._error = NoReplyError("the call has run, but its reply was too large to be cached")
+
+    def pid(self) -> PID:
+        """Return an address to which another actor can send this run's reply, if the grain forwards the request.
+
+        A run has no address of its own, so the first call creates a future that has one and passes its outcome on.
+        """
+        if self._pid_future is None:
+            callers_wait_s = (self.waits_until or 0.0) - self._cache.now()  # negative if there is no deadline
+            self._pid_future = self._cache.new_future()
+            # A reply is useful even after the callers have timed out, because a retry can get it from the cache.
+            self._pid_future.expire_after(max(callers_wait_s, self._cache.ttl_s))
+            self._pid_future.begins()  # if it expires, the error must report that the call may have run
+            self._pid_future.asyncio_future.add_done_callback(self._on_pid_response)
+            if self._has_ended:
+                self._pid_future.cancel()
+        return self._pid_future.pid()
+
+    def _on_pid_response(self, response: asyncio.Future[Any]) -> None:
+        if self._pid_future is None or response.cancelled():
+            return
+        if isinstance(error := response.exception(), DbgrainsError):
+            self.fail(error)
+        else:
+            self.reply(response.result(), self._pid_future.headers)
+
+    @property
+    def may_have_committed_despite_error(self) -> bool:
+        """True if the run has failed, and the store has not been checked for its key since."""
+        return self._error is not None and self.stored is Stored.UNKNOWN
+
+    @property
+    def awaits_confirmation(self) -> bool:
+        """True if the cached reply is valid only while the state store has this run's key."""
+        return self._has_ended and self.stored is Stored.RESULT
+
+    @property
+    def run_to_confirm(self) -> KeyedRun | None:
+        """The earlier run whose reply this one sends if the state store has their key."""
+        return self._earlier if self._earlier is not None and self._earlier._error is None else None
+
+    @property
+    def sent_reply(self) -> object:
+        return self._reply
+
+    @property
+    def sent_headers(self) -> Headers | None:
+        return self._headers
+
+    @property
+    def abandoned(self) -> bool:
+        """True if the grain should skip this run: all its callers have stopped waiting, or a retry has replaced it."""
+        if self._has_ended:
+            return self._is_dropped
+        for sender, deadline in self._callers:
+            if not sender.abandoned and (deadline is None or deadline > self._cache.now()):
+                return False
+        return True
+
+    @property
+    def has_response(self) -> bool:
+        return self._has_ended and (self._error is None or comes_from_a_turn(self._error))
+
+    @property
+    def waits_until(self) -> float | None:
+        """The latest deadline of the callers. None if a caller has no deadline, or the run has ended."""
+        if self._has_ended:
+            return None
+        deadlines = [sender.waits_until for sender, _ in self._callers]
+        return None if None in deadlines else max(deadline for deadline in deadlines if deadline is not None)
+
+    def _end(self, *, may_cache: bool) -> list[ReplyTo]:
+        """Mark the run as ended, and return its callers. The cache is updated first, in case one of them retries."""
+        self._has_ended = True
+        self.ended_at = self._cache.now()
+        if self.stored in (Stored.REPLY, Stored.RESULT):
+            # Duplicates must go to the state store, because a database failover may undo the commit.
+            is_cached = self.stored is Stored.RESULT and self._error is None
+            self._cache.forget(self.key)  # the error of an earlier run, which has committed after all
+        elif self._earlier is not None:
+            is_cached = False  # this run has only checked the store, and the earlier run's outcome remains cached
+        else:
+            is_cached = may_cache
+        if is_cached:
+            self._earlier = None  # or the cache would hold a chain of runs
+        self._cache.ended(self, is_cached=is_cached)
+
+        if self._pid_future is not None:
+            self._pid_future.cancel()  # stop listening for a reply to `pid()`
+        callers, self._callers = self._callers, []
+        return [sender for sender, _ in callers]
+
+
+def keyed_run_in(cell: GrainCell, key: str) -> KeyedRun | None:
+    """The run with this idempotency key, if the activation is executing it or has cached it."""
+    cache = cell.hosted.idempotency_caches.get(cell.identity)
+    return None if cache is None else cache.run_of(key)
+
+
+def cache_no_reply(cell: GrainCell) -> None:
+    """Let duplicates of the current request reach a built-in kind that finds them in its own store.
+
+    A cached reply could confirm a write that was lost.
+    """
+    if (run := keyed_run_in(cell, cell.headers.get(IDEMPOTENCY_HEADER, ""))) is not None:
+        run.stored = Stored.REPLY
+
+
+def _size_of(reply: Any) -> int:
+    """The size of an encoded or string reply, in bytes. Other replies count as 0."""
+    try:
+        payload = getattr(reply, "payload", reply)
+    except Exception:  # noqa: BLE001  a property of a custom reply class
+        return 0
+    return len(payload) if isinstance(payload, bytes | str) else 0

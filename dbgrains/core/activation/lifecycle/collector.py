@@ -1,0 +1,40 @@
+"""Deactivation of idle grains, for kinds with `idle_timeout_s`.
+
+One task per kind scans its activations; there is no timer per grain. An activation reads the system's coarse clock when
+a turn starts, and again after a turn that was suspended. That clock lags by at most one scan, so a grain is deactivated
+between 1 and about 1.25 timeouts after its last turn. A grain's messages to itself do not reset its idle time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from dbgrains.util.time_slice import SCANS_PER_STEP, paced
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.activator import Activator
+    from dbgrains.core.activation.hosted_kind import HostedKind
+
+SCANS_PER_TIMEOUT: Final = 8
+
+SCAN_INTERVAL_MIN_S: Final = 0.01
+
+SCAN_INTERVAL_MAX_S: Final = 60.0
+
+
+async def collect_idle(activator: Activator, hosted: HostedKind, idle_timeout_s: float) -> None:
+    """Deactivate the idle grains of one kind. Runs until cancelled."""
+    coarse = activator.system.coarse
+    interval_s = min(SCAN_INTERVAL_MAX_S, max(SCAN_INTERVAL_MIN_S, idle_timeout_s / SCANS_PER_TIMEOUT))
+    coarse.refresh()
+    while True:
+        # Without jitter, a grain with a periodic timer could be busy during every scan.
+        await asyncio.sleep(interval_s * activator.system.random.uniform(0.5, 1.0))
+        # A grain's last use was read from a clock that lags by up to `interval_s`. Allow for that, or it stops early.
+        used_before = coarse.refresh() - idle_timeout_s - interval_s
+        async for cell in paced(list(hosted.active.values()), SCANS_PER_STEP):
+            is_idle = cell.idle_since < used_before and cell.is_idle and not cell.has_pending_replies
+            # A grain without a valid lease stays, because it could not save in `on_stopping`.
+            if is_idle and cell.may_act and cell.identity not in hosted.kind.always:
+                activator.passivate(cell)

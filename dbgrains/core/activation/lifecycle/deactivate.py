@@ -1,0 +1,486 @@
+"""Deactivation of one grain, from the decision to the release of its grant. `pending_activation` has the phases.
+
+A grain is deactivated when it is idle (`collector`), evicted for `max_active`, migrated, or when its member leaves
+(`drain`). The grain itself, the lookup and operators can deactivate it too. All of these call `passivate`, after which
+new requests queue for the next activation. The cell reports its progress through `cell_stopping` and `cell_stopped`.
+Each step of a stop has `activation_timeout_s`, after which whatever the grain awaits is cancelled.
+
+A grain that has lost its lease is dropped instead (`drop`): its effects are blocked immediately, and `on_stopping` is
+skipped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from math import inf
+from typing import TYPE_CHECKING, Final
+
+from dbgrains.actor.fence import Fence
+from dbgrains.actor.messages import POISON_PILL, PoisonPill, Stopping
+from dbgrains.actor.process import ReplyTo, is_abandoned
+from dbgrains.actor.scheduler.budget import Slices
+from dbgrains.core.activation.activation import GrainCell
+from dbgrains.core.activation.delivery import deliver, reject
+from dbgrains.core.activation.lifecycle.deferred_releases import DeferredReleases
+from dbgrains.core.activation.lifecycle.lost_work import LostWork
+from dbgrains.core.activation.pending_activation import ACTIVATING, PendingActivation, Phase
+from dbgrains.core.grains.context import GrainBase
+from dbgrains.errors import ActivationFailedError, DbgrainsError, FencedError, Outcome, RequestCancelledError
+from dbgrains.interfaces.plugins import BulkRelease
+from dbgrains.logger import get_logger
+from dbgrains.util.awaitables import step_to_end
+from dbgrains.util.backoff import backoff_s
+from dbgrains.util.can_wait import Handling, handling_of
+from dbgrains.util.log_summary import LogSummary
+
+if TYPE_CHECKING:
+    from dbgrains.actor.mailbox import Queued
+    from dbgrains.core.activation.activator import Activator
+    from dbgrains.interfaces.plugins import Activation, IdentityLookup
+
+DRAIN_POLL_MIN_S: Final = 0.01
+
+DRAIN_POLL_MAX_S: Final = 0.1
+"""The interval between checks of a draining activation doubles up to this."""
+
+CUT_OFF_AFTER_S: Final = 1.0
+"""The longest time that the next activation waits for a fenced one to clean up."""
+
+LEASE_POLL_S: Final = 0.05
+
+CALLERS_POLL_S: Final = 0.05
+"""How often a grain that waits for its interleaved methods checks whether they delay a call."""
+
+log = get_logger("dbgrains.activation.lifecycle.deactivate")
+
+
+def _earliest_deadline(items: Iterable[Queued], now: float) -> float | None:
+    """When the first caller that still waits for one of these messages times out. None if no caller waits."""
+    deadlines = (
+        deadline or sender.waits_until or inf
+        for _, sender, _, deadline in items
+        if isinstance(sender, ReplyTo) and not sender.has_response and not is_abandoned(sender, deadline, now)
+    )
+    return min(deadlines, default=None)
+
+
+class ActivationStopper:
+    """Deactivates this member's grains. While a grain stops, its `PendingActivation` has its phase, and *parks*
+    (queues) new requests. They proceed once the *grant*, this member's right to host the grain, is released.
+    """
+
+    def __init__(self, activator: Activator, lookup: IdentityLookup) -> None:
+        self._activator = activator
+        self._system = activator.system
+        self._timeout_s = activator.config.activation_timeout_s
+        self._lookup = lookup
+        self._give_back = lookup.give_back if isinstance(lookup, BulkRelease) else None
+        self._releases_inline = handling_of(lookup.release) is Handling.ASYNC_CANNOT_WAIT
+        self.deferred = DeferredReleases(activator, lookup)
+        self.lost_work = LostWork(activator)
+        self.summary = LogSummary(log)
+        self._slices = Slices(activator.system)
+        """Spreads the timeouts of thousands of activations, which expire together, over event-loop iterations."""
+        self._hooks_logged: set[str] = set()
+        self._outage_began_at = self._outage_seen_at = -inf
+        """When `wait_for_lease` first and last saw the lease in doubt."""
+        self.follow_ups_until = -inf
+        """Until when the grains of a leaving member still run their messages to themselves."""
+        self.count = 0
+        """Activations between the start of their deactivation and their release."""
+        self._draining: dict[PendingActivation, float] = {}
+        """The draining activations that have postponed their stop, and since when."""
+        self._waiting_count = 0
+
+    @property
+    def working_count(self) -> int:
+        """Stopping activations, without those that only wait."""
+        return self.count - len(self._draining) - self._waiting_count
+
+    @contextmanager
+    def only_waiting(self) -> Iterator[None]:
+        """Leave a stopping activation out of `working_count` in this block, so that a drain can stop others."""
+        self._waiting_count += 1
+        self._activator.tasks.made_progress()
+        try:
+            yield
+        finally:
+            self._waiting_count -= 1
+
+    # --- starting a deactivation --------------------------------------------------------------------------
+
+    def passivate(self, cell: GrainCell, drain_until: float | None = None) -> None:
+        """Deactivate a grain after its current turn, or let it finish accepted work until `drain_until`."""
+        if cell.try_stop_inline():
+            return
+        was_active = cell.hosted.active.get(cell.identity) is cell
+        pending = self._make_pending(cell, Phase.STOPPING if drain_until is None else Phase.DRAINING)
+        if pending is not None and pending.phase is Phase.DRAINING:
+            if drain_until is None:
+                self._advance(pending, Phase.STOPPING)
+            elif was_active:
+                pending.drain_until = drain_until
+            else:  # it was already draining, and a second request can only shorten that
+                pending.drain_until = min(pending.drain_until, drain_until)
+        cell.stop_cell()
+
+    def deactivate_for_capacity(self, cell: GrainCell) -> None:
+        """Deactivate a grain for `max_active`, after the calls in its mailbox. Later calls go to the next activation.
+
+        If the queued calls were handed over too, they would reactivate the grain and evict another one. The grains of a
+        burst would then evict each other without running a call.
+        """
+        if not cell.box:
+            self.passivate(cell)
+        elif self._make_pending(cell) is not None:
+            cell.post_user(POISON_PILL)
+
+    def drop(self, activation: Activation, reason: str) -> None:
+        """Stop an activation that this member no longer owns.
+
+        It is fenced before its turns are cancelled, so that their cleanup code can neither reply nor save.
+        """
+        if not isinstance(activation, GrainCell) or activation.is_stopped:
+            return
+        cell = activation
+        pending = self._make_pending(cell)
+        if pending is None or pending.phase in (Phase.FENCED, Phase.RELEASING):
+            return
+        self._advance(pending, Phase.FENCED)
+        about = {"identity": cell.identity}
+        self.summary.warning("activation dropped", about, member=self._system.id, kind=cell.kind, reason=reason)
+        self._warn_of_skipped_hook(cell)
+        self.lost_work.record_hook(cell)
+        pending.set_timer(self._system.loop.call_later(CUT_OFF_AFTER_S, self._slices.add, partial(self._cut_off, cell)))
+        cell.change_fence(Fence(self._system.clock.boottime))  # a lease that is never valid
+        cell.stop_cell()
+        cell.abort(
+            FencedError(f"{cell.describe()} was deactivated: member {self._system.id} no longer owns it ({reason})")
+        )
+
+    def _make_pending(self, cell: GrainCell, phase: Phase = Phase.STOPPING) -> PendingActivation | None:
+        """Make requests queue for the next activation. Returns None if another cell has already replaced `cell`.
+
+        An active grain enters `phase`, a starting one STOPPING, and any other keeps its phase.
+        """
+        hosted, identity = cell.hosted, cell.identity
+        if hosted.active.get(identity) is cell:
+            del hosted.active[identity]
+            self.count += 1
+            hosted.pending[identity] = PendingActivation(hosted, identity, phase, cell)
+        pending = hosted.pending_of(cell)
+        if pending is not None and pending.phase in ACTIVATING:
+            pending.advance(Phase.STOPPING)
+            self.count += 1
+        return pending
+
+    def _advance(self, pending: PendingActivation, phase: Phase) -> None:
+        self._draining.pop(pending, None)
+        pending.advance(phase)
+
+    # --- DRAINING -----------------------------------------------------------------------------------------
+    #
+    # A draining grain runs its mailbox, continuations and timers, and messages to its PID. New calls queue for the
+    # next activation, so its work runs out. It keeps draining, until `drain_until` at the latest, while:
+    #
+    #   it migrates          it has one-way calls, which later calls must not overtake, or interleaved methods
+    #   its member leaves    callers wait for its replies; or, until `follow_ups_until`, it has messages to itself or
+    #                        interleaved methods
+    #
+    # These conditions are polled: a caller that times out or a sender that is garbage collected raises no event.
+
+    def keeps_draining(self, cell: GrainCell) -> bool:
+        """Called by a cell that is about to stop. True postpones the stop."""
+        pending = cell.hosted.pending_of(cell)
+        if pending is None or not self._has_work(pending, cell):
+            return False
+        if pending not in self._draining:
+            self._draining[pending] = self._system.clock.now()
+            self._activator.tasks.made_progress()
+            self._poll_drain(pending, cell, poll_count=0, parked_since=None)
+        return True
+
+    def _has_work(self, pending: PendingActivation, cell: GrainCell) -> bool:
+        now = self._system.clock.now()
+        if pending.phase is not Phase.DRAINING or now >= pending.drain_until:
+            return False
+        if self._activator.closed is None:  # the member stays, so the grain is migrating
+            return cell.has_oneway_calls or cell.has_interleaved_methods
+        if cell.has_pending_replies:
+            return True
+        return now < self.follow_ups_until and (cell.has_follow_ups or cell.has_interleaved_methods)
+
+    def _poll_drain(
+        self, pending: PendingActivation, cell: GrainCell, poll_count: int, parked_since: float | None
+    ) -> None:
+        """Stop `cell` once it is drained.
+
+        A pending reply may depend on a new call, or take longer than that call can wait. So the parked calls are
+        delivered after all when one of them has used half of its time.
+        """
+        if pending not in self._draining:
+            return
+        now = self._system.clock.now()
+        if not self._has_work(pending, cell):
+            used_s = now - self._draining.pop(pending)
+            if self._activator.closed is None and cell.has_interleaved_methods:
+                # New calls have already waited for these methods, so the drain counts toward the stop timeout.
+                # The methods still get at least half of it.
+                left_s = max(self._timeout_s - used_s, self._timeout_s / 2)
+                self._system.loop.call_later(left_s, self._methods_timed_out, cell)
+            cell.stop_cell()
+            return
+        if not pending.parked:
+            parked_since = None
+        elif parked_since is None:
+            parked_since = now
+        elif any(deadline is not None and deadline - now <= now - parked_since for *_, deadline in pending.parked):
+            parked_since = None
+            for item in pending.take_unexpired(now):
+                deliver(item, cell)
+        interval_s = backoff_s(poll_count, first_s=DRAIN_POLL_MIN_S, max_s=DRAIN_POLL_MAX_S, jitter=0.0, random=0.0)
+        poll = partial(self._poll_drain, pending, cell, poll_count + 1, parked_since)
+        self._system.caller_sweep.add(poll, interval_s)
+
+    # --- STOPPING and FENCED ------------------------------------------------------------------------------
+
+    def cell_stopping(self, cell: GrainCell) -> None:
+        """Called by the cell before its Stopping turn. Starts the stop timeout."""
+        pending = self._make_pending(cell)
+        if pending is not None and pending.phase is Phase.DRAINING:
+            self._advance(pending, Phase.STOPPING)
+        if pending is not None and pending.timer is None:
+            pending.timer = self._system.loop.call_later(self._timeout_s, self._timed_out, cell)
+            if pending.methods_delay_max_s is not None and cell.has_interleaved_methods:
+                self._system.loop.call_soon(self._poll_callers, pending, cell, pending.methods_delay_max_s, None)
+
+    def limit_methods(self, cell: GrainCell, delay_max_s: float = inf) -> None:
+        """Keep the interleaved methods of a stopping grain from making a call to its next activation time out.
+
+        They are cancelled once a call has waited for half of its time, or for `delay_max_s`. While no call waits, they
+        have the usual stop timeout.
+        """
+        pending = cell.hosted.pending_of(cell)
+        if pending is not None:
+            pending.methods_delay_max_s = min(delay_max_s, pending.methods_delay_max_s or inf)
+
+    def _poll_callers(
+        self, pending: PendingActivation, cell: GrainCell, delay_max_s: float, waiting_since: float | None
+    ) -> None:
+        """Apply `limit_methods`. `waiting_since` is the time since which every poll has found a waiting call."""
+        if pending.phase is not Phase.STOPPING or not cell.is_draining_methods:
+            return
+        now = self._system.clock.now()
+        deadline = _earliest_deadline((*(cell.box or ()), *pending.parked), now)
+        if deadline is None:
+            waiting_since = None
+        elif waiting_since is None:
+            waiting_since = now
+        elif now - waiting_since >= min(deadline - now, delay_max_s):
+            self.restart_stop_timeout(cell)
+            event = "interleaved methods cancelled, because a call waits for the next activation"
+            self.summary.warning(event, {"identity": cell.identity}, member=self._system.id, kind=cell.kind)
+            text = f"{cell.describe()} was deactivated, and another call was waiting for this method to end"
+            cell.cancel_awaited(RequestCancelledError(text, outcome=Outcome.MAY_HAVE_RUN))
+            return
+        self._system.loop.call_later(CALLERS_POLL_S, self._poll_callers, pending, cell, delay_max_s, waiting_since)
+
+    def restart_stop_timeout(self, cell: GrainCell) -> None:
+        """Restart the stop timeout, if it is running, so that the next step of the stop has the full time."""
+        pending = cell.hosted.pending_of(cell)
+        if pending is not None and pending.phase is Phase.STOPPING and pending.timer is not None:
+            pending.set_timer(self._system.loop.call_later(self._timeout_s, self._timed_out, cell))
+
+    def limit_restart(self, cell: GrainCell) -> asyncio.TimerHandle:
+        """Start the timer that deactivates `cell` if its restart takes too long."""
+        return self._system.loop.call_later(self._timeout_s, self._restart_timed_out, cell)
+
+    def is_dropped(self, cell: GrainCell) -> bool:
+        """True if a stopping grain has lost its grant, so that no lease renewal lets it act again."""
+        pending = cell.hosted.pending_of(cell)
+        return pending is None or pending.phase is Phase.FENCED
+
+    async def wait_for_lease(self, cell: GrainCell) -> None:
+        """Wait for the next lease renewal, so that `on_stopping` is not skipped because of a brief outage.
+
+        One renewal decides for all stopping activations, so they share one deadline instead of each waiting in turn.
+        A grain with pending saves has no deadline: it waits until it is dropped, or its member's shutdown times out.
+        """
+        now = self._system.clock.now
+        lease = self._activator.config.lease
+        timeout_s = lease.renew_interval_s + lease.storage_timeout_s
+        if now() > self._outage_seen_at + timeout_s:  # the previous outage is over
+            self._outage_began_at = self._outage_seen_at = now()
+        while not self.is_dropped(cell):
+            self._outage_seen_at = now()
+            if cell.may_act:
+                return
+            if cell._has_unsaved_state:
+                self.restart_stop_timeout(cell)
+            elif now() >= self._outage_began_at + timeout_s:
+                self.lost_work.record_hook(cell)
+                return
+            await asyncio.sleep(LEASE_POLL_S)
+
+    def requeue(self, cell: GrainCell, items: list[Queued], *, first: bool) -> None:
+        """Park messages that `cell` will not run, for the next activation. `first` puts them ahead of parked ones."""
+        for message, sender, _, _ in items:
+            if type(message) is PoisonPill:
+                cell.fail_pill_request(sender)
+        items = [item for item in items if type(item[0]) is not PoisonPill]
+        pending = cell.hosted.pending_of(cell)
+        if pending is None:  # the cell was released long ago
+            for item in items:
+                reject(item, cell.rejection(), self._system)
+        elif items:
+            pending.has_leftovers = True
+            if first:
+                pending.park_first(items)
+            else:
+                for item in items:
+                    pending.park(item)
+
+    def _restart_timed_out(self, cell: GrainCell) -> None:
+        self._warn("restart timed out, deactivating the grain", cell)
+        self.passivate(cell)
+        self.cell_stopping(cell)  # the cell itself would call this only after its restart
+
+    def _methods_timed_out(self, cell: GrainCell) -> None:
+        """Cancel only interleaved methods. Other turns and `on_stopping` keep their usual timeout."""
+        if cell.is_draining_methods:
+            self._timed_out(cell)
+
+    def _timed_out(self, cell: GrainCell) -> None:
+        if cell.actor is None:
+            return  # the cell was cut off, and has finished its cleanup
+        self.restart_stop_timeout(cell)
+        self._warn("grain does not stop, its turn is cancelled", cell)
+        if isinstance(cell.message, Stopping):
+            self.lost_work.record_hook(cell)
+        text = f"{cell.describe()} did not stop within {self._timeout_s:g} s"
+        cell.cancel_awaited(RequestCancelledError(text, outcome=Outcome.MAY_HAVE_RUN))
+
+    def _cut_off(self, cell: GrainCell) -> None:
+        """Let the next activation start. The fenced one may continue its cleanup for the usual stop timeout."""
+        cell.cut_off()
+        self._system.loop.call_later(self._timeout_s, self._slices.add, partial(self._timed_out, cell))
+
+    def _warn(self, event: str, cell: GrainCell) -> None:
+        about = {"identity": cell.identity}
+        self.summary.warning(event, about, member=self._system.id, kind=cell.kind, after_s=self._timeout_s)
+
+    def _warn_of_skipped_hook(self, cell: GrainCell) -> None:
+        """Warn once per kind if a fenced grain has `on_stopping` but no `on_stopped`: it may leak connections."""
+        grain = getattr(cell.actor, "grain", None)
+        if cell.kind in self._hooks_logged or not isinstance(grain, GrainBase):
+            return
+        cls = type(grain)
+        if cls.on_stopping is not GrainBase.on_stopping and cls.on_stopped is GrainBase.on_stopped:
+            self._hooks_logged.add(cell.kind)
+            log.warning(
+                "on_stopping is left out", member=self._system.id, kind=cell.kind, identity=cell.identity,
+                help="the grain lost its lease and must not save; close connections and files in on_stopped",
+            )  # fmt: skip
+
+    # --- RELEASING ----------------------------------------------------------------------------------------
+
+    def cell_stopped(self, cell: GrainCell) -> None:
+        """Called by the cell after its Stopped turn. Releases the grant."""
+        if self._activator.closed and self.deferred.is_supported and cell.hosted.active.get(cell.identity) is cell:
+            self.remove_active(cell)  # it has stopped inline, so no request waits for it
+            return
+        pending = self._make_pending(cell)
+        if pending is None or pending.phase is Phase.RELEASING:
+            return
+        hosted = cell.hosted
+        is_fenced = pending.phase is Phase.FENCED
+        if pending.was_active:
+            if is_fenced:
+                reason = "lease lost"
+            elif self._activator.closed is not None:
+                reason = "member left"
+            elif cell.identity in hosted.failures:  # `hand_over` has stored its redirect there
+                reason = "handed over"
+            else:
+                reason = "released"
+            hosted.ended[reason] += 1
+        hosted.idempotency_caches.close(cell.identity)
+        if is_fenced:
+            pending.set_timer(None)
+            self._reject_ordered(pending, cell)
+            self._released(pending)
+            return
+        self._advance(pending, Phase.RELEASING)
+        if self._give_back is not None:
+            self._give_back(cell.cluster_identity, cell.token, partial(self._released, pending))
+        elif self._releases_inline:
+            step_to_end(self._lookup.release(cell.cluster_identity, cell.token))
+            self._released(pending)
+        else:
+            self._activator.tasks.spawn(self._release(pending, cell), f"dbgrains release {cell.kind}")
+
+    def remove_active(self, cell: GrainCell) -> None:
+        """Remove a stopped or fenced grain from a leaving member, and defer the release of its grant."""
+        hosted = cell.hosted
+        del hosted.active[cell.identity]
+        hosted.ended["member left"] += 1
+        hosted.idempotency_caches.close(cell.identity)
+        self._activator.count -= 1
+        self._activator.tasks.made_progress()
+        self.deferred.add(cell)
+
+    def _reject_ordered(self, pending: PendingActivation, cell: GrainCell) -> None:
+        """Return topic messages to their senders: an activation on another member may have handled later ones."""
+        for item in pending.take_parked():
+            _, sender, _, _ = item
+            if isinstance(sender, ReplyTo) and sender.keeps_order:
+                sender.fail(cell.rejection())
+            else:
+                pending.park(item)
+
+    async def _release(self, pending: PendingActivation, cell: GrainCell) -> None:
+        try:
+            await self._lookup.release(cell.cluster_identity, cell.token)
+        except Exception as error:  # noqa: BLE001  a bug in the lookup; the grain has stopped regardless
+            about = {"identity": cell.identity}
+            self.summary.error("release failed", about, error, member=self._system.id, kind=cell.kind)
+        finally:
+            self._released(pending)
+
+    def _released(self, pending: PendingActivation) -> None:
+        """Redirect or fail the parked requests, or reactivate the grain for them.
+
+        Callers are redirected only now. Before the release, their next member would have found the grant taken.
+        """
+        activator, hosted, identity = self._activator, pending.hosted, pending.identity
+        activator.count -= 1
+        self.count -= 1
+        activator.tasks.made_progress()
+        error = pending.error or (self._redirect(pending) if pending.parked else None)
+        if error is not None:
+            activator.starting.fail(pending, error)
+            return
+        pending.purge_expired(self._system.clock.now())
+        if not pending.parked:
+            del hosted.pending[identity]
+        elif not hosted.may_reactivate(identity, next(iter(pending.parked)), self._system.loop):
+            text = f"grain {hosted.name}/{identity:.80} was deactivated repeatedly before it could run this call"
+            activator.starting.fail(pending, ActivationFailedError(text))
+        else:
+            following = hosted.pending[identity] = PendingActivation(hosted, identity, Phase.CLAIMING)
+            following.park_first(pending.take_parked())
+            following.has_leftovers = pending.has_leftovers
+            activator.starting.claim(following)
+
+    def _redirect(self, pending: PendingActivation) -> DbgrainsError | None:
+        """The error that sends the parked callers to another member, if this one leaves or the grain migrates."""
+        hosted, identity = pending.hosted, pending.identity
+        if self._activator.closed is not None:
+            return self._activator.not_started(hosted, identity)
+        if all(isinstance(sender, ReplyTo) for _, sender, _, _ in pending.parked):
+            return hosted.recent_failure(identity, self._system.clock.now())
+        hosted.failures.pop(identity, None)  # a message without a sender cannot be redirected, so reactivate here
+        return None

@@ -1,0 +1,301 @@
+"""Deactivation of all grains of a member: `drain` for a graceful shutdown, `fence_all` and `drop` after an eviction.
+
+A drain activates nothing new. It stops grains in the order of `DrainQueue`: those that need a turn `STOPPING_MAX` at a
+time, and then the idle ones in bulk. Queued callers get an error that says that their call did not start, and which
+member to try. `Schedule` divides the time.
+
+On the last member of a cluster, a stopping grain may call a grain that has already stopped. That grain is reactivated
+(`Activator.starts_during_drain`) and stopped again in a later round, after its caller.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, KeysView
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from dbgrains.actor.fence import Fence
+from dbgrains.actor.messages import Stopped, Stopping
+from dbgrains.core.activation.lifecycle.drain_queue import DrainQueue, has_nothing_to_lose
+from dbgrains.errors import Outcome, RequestCancelledError
+from dbgrains.logger import get_logger
+from dbgrains.util.time_slice import SCANS_PER_STEP, TURNS_PER_STEP, paced
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.activator import Activator
+    from dbgrains.model.topology import Member
+
+STOPPING_MAX: Final = 256
+"""Concurrent deactivations, to spread out their last writes and releases. After `FOLLOW_UPS_S`, busy grains are exempt.
+"""
+
+FOLLOW_UPS_S: Final = 1.0
+"""The time for which grains still run their messages to themselves, which cannot be redirected. Short, because topics
+that leave with the member must still reach these grains at their next location."""
+
+SCAN_SHARE: Final = 0.05
+"""The fraction of the time for rescanning the queued grains. The limit keeps the cost per grain constant."""
+
+REPLIES_SHARE: Final = 0.5
+
+CANCEL_SHARE: Final = 0.25
+
+CUT_OFF_SHARE: Final = 0.1
+
+CUT_OFF_MIN_S: Final = 0.25
+
+CUT_OFF_MAX_S: Final = 1.0
+
+ROUNDS_MAX: Final = 4
+"""Rounds of stopping reactivated grains, each of which may reactivate others."""
+
+WAIT_MIN_S: Final = 0.01
+"""A shorter wait might not advance a coarse clock."""
+
+LOGGED_IDENTITIES_MAX: Final = 3
+
+log = get_logger("dbgrains.activation.lifecycle.drain")
+
+
+class Schedule(NamedTuple):
+    """The deadlines of a drain, in order. A turn is *stuck* if its grain was stopping at the previous deadline."""
+
+    replies_until: float
+    """Until then, grains keep running while callers wait for their replies."""
+    cancel_methods_at: float
+    """Stuck methods are cancelled, so that their grains can still save and run `on_stopping`."""
+    cancel_hooks_at: float
+    """Stuck hooks are cancelled, so that their cleanup runs under a valid lease."""
+    cut_off_at: float
+    """The remaining activations are fenced and discarded."""
+    until: float
+
+    @classmethod
+    def between(cls, now: float, until: float) -> Schedule:
+        budget_s = until - now
+        reserved_s = min(max(CUT_OFF_SHARE * budget_s, CUT_OFF_MIN_S), CUT_OFF_MAX_S, budget_s / 2)
+        graceful_s = budget_s - reserved_s
+        return cls(
+            replies_until=now + graceful_s * REPLIES_SHARE,
+            cancel_methods_at=now + graceful_s * (1 - CANCEL_SHARE),
+            cancel_hooks_at=now + graceful_s,
+            cut_off_at=until - reserved_s / 2,
+            until=until,
+        )
+
+
+async def drain(
+    activator: Activator, reason: str, until: float, successor: Callable[[str, str], Member | None] | None = None
+) -> None:
+    """Deactivate all grains by `until`, and cut off those that take longer.
+
+    `successor` returns the next member of a kind and identity, to which its callers are redirected.
+    """
+    now = activator.system.clock.now
+    activator.stopping.follow_ups_until = now() + FOLLOW_UPS_S
+    activator.close(reason, successor)
+    activator.starts_during_drain = True
+    await _Drain(activator, reason, Schedule.between(now(), until)).run()
+    await activator.cancel_tasks()
+    with suppress(TimeoutError):  # the remaining grants end with the membership
+        async with asyncio.timeout(until - now()):
+            await activator.stopping.deferred.release_all()
+    activator.stopping.summary.close()
+
+
+class _Drain:
+    def __init__(self, activator: Activator, reason: str, schedule: Schedule) -> None:
+        self._activator = activator
+        self._stopping = activator.stopping
+        self._reason = reason
+        self._schedule = schedule
+        self._now = activator.system.clock.now
+        self._queue = DrainQueue()
+        self._stopping_max = STOPPING_MAX
+        self._rescan_at = self._stopping.follow_ups_until
+        self._rounds = 0
+        self._discarded: list[GrainCell] = []
+        """Idle grains for which no time was left. They are fenced, and no longer among the activations."""
+
+    async def run(self) -> None:
+        activator, schedule = self._activator, self._schedule
+        await self._stop_grains(schedule.replies_until)
+
+        stuck = self._pending_cells()
+        await self._stop_grains(schedule.cancel_methods_at)
+        self._cancel_turns(
+            cell for cell in self._pending_cells()
+            if cell.hosted.kind.drains_itself or (cell in stuck and not (_is_in_hook(cell) or _waits_to_save(cell)))
+        )  # fmt: skip
+        self._stopping_max += self._stopping.working_count  # slow hooks must not keep the other grains from stopping
+
+        stuck = self._pending_cells()
+        await self._stop_grains(schedule.cancel_hooks_at)
+        self._cancel_turns(cell for cell in stuck if not cell.hosted.kind.drains_itself)
+        await self._discard_idle()
+
+        await self._stop_grains(schedule.cut_off_at)
+        _log_cut_off(activator, self._discarded)
+        await self._cut_off_all()
+
+    async def _stop_grains(self, until: float) -> None:
+        """Stop grains until none is left, or until the given time."""
+        activator, queue, now = self._activator, self._queue, self._now
+        while (not activator.is_empty or activator.has_calls_left) and now() < until:
+            if not queue:  # grains that were still starting may have become active
+                await self._refill()
+            elif now() >= self._rescan_at:
+                await self._scan(self._active_cells())
+            for cell in queue.take(min(self._free_slots, TURNS_PER_STEP)):
+                self._passivate(cell)
+            # Idle grains leave the CPU to the urgent ones, but not for so long that their own callers would suffer.
+            stops_idle = queue.has_idle and (not queue.has_urgent or now() >= self._schedule.replies_until)
+            if stops_idle:
+                queue.stop_idle_batch()
+            if stops_idle or (queue and self._free_slots > 0):
+                await asyncio.sleep(0)
+            elif not activator.is_empty:
+                wake_at = min(until, self._rescan_at) if queue else until
+                await activator.tasks.progress(max(wake_at - now(), WAIT_MIN_S))
+            elif activator.has_calls_left:
+                await asyncio.sleep(WAIT_MIN_S)
+
+    @property
+    def _free_slots(self) -> int:
+        return self._stopping_max - self._stopping.working_count
+
+    def _passivate(self, cell: GrainCell) -> None:
+        if cell.hosted.active.get(cell.identity) is cell:  # otherwise it has begun to stop since it was queued
+            self._activator.passivate(cell, self._schedule.replies_until)
+
+    def _active_cells(self) -> list[GrainCell]:
+        """The active grains of this round."""
+        kinds, reactivated = self._activator.kinds.values(), self._activator.reactivated
+        return [cell for hosted in kinds if hosted.active for cell in hosted.active.values() if cell not in reactivated]
+
+    def _pending_cells(self) -> KeysView[GrainCell]:
+        """The grains that are starting or stopping, as an ordered set."""
+        pending = (one for hosted in self._activator.kinds.values() for one in hosted.pending.values())
+        return dict.fromkeys(one.cell for one in pending if one.cell is not None).keys()
+
+    async def _refill(self) -> None:
+        """Queue the active grains. Start the next round if only reactivated grains remain, without their callers."""
+        activator = self._activator
+        cells = self._active_cells()
+        if not cells and not self._stopping.count and any(hosted.active for hosted in activator.kinds.values()):
+            self._rounds += 1
+            activator.starts_during_drain = self._rounds < ROUNDS_MAX
+            activator.reactivated.clear()
+            cells = self._active_cells()
+        await self._scan(cells)
+
+    async def _scan(self, cells: list[GrainCell]) -> None:
+        """Sort `cells` into the queue. After `FOLLOW_UPS_S`, also stop the busy ones regardless of `STOPPING_MAX`.
+
+        Otherwise a busy grain would keep starting calls while it is queued, and have no time left to finish them. A
+        large member stops them in its first scan, because it cannot afford another one so soon.
+        """
+        began_at = self._now()
+        busy = await self._queue.fill(cells)
+        pause_s = (self._now() - began_at) / SCAN_SHARE
+        if began_at >= self._rescan_at or pause_s > FOLLOW_UPS_S:
+            self._rescan_at = self._now() + max(FOLLOW_UPS_S, pause_s)
+            async for cell in paced(busy, TURNS_PER_STEP):
+                self._passivate(cell)
+
+    def _cancel_turns(self, cells: Iterable[GrainCell]) -> None:
+        system = self._activator.system
+        for cell in cells:
+            if cell.is_idle or cell.is_stopped:
+                continue
+            if _is_in_hook(cell):
+                hook = "on_stopping" if isinstance(cell.message, Stopping) else "on_stopped"
+                if cell._has_unsaved_state and not cell._has_stopping_hook:
+                    hook = "save_later"
+                event = f"{hook} cancelled, because it took too long"  # logged, because no caller gets the error
+                system.summary.warning(event, {"identity": cell.identity}, member=system.id, kind=cell.kind)
+                self._stopping.lost_work.record_hook(cell)
+            text = f"member {system.id} leaves ({self._reason}) and the turn of {cell.describe()} took too long"
+            cell.cancel_awaited(RequestCancelledError(text, outcome=Outcome.MAY_HAVE_RUN))
+
+    async def _discard_idle(self) -> None:
+        """Redirect the callers of the remaining idle grains and stop the busy ones, so that a cut-off fails no call."""
+        closed = Fence(self._activator.system.clock.boottime)
+        async for cell in paced(self._active_cells(), SCANS_PER_STEP):
+            if self._now() > self._schedule.cut_off_at:
+                return
+            if cell.hosted.active.get(cell.identity) is cell and has_nothing_to_lose(cell):
+                cell.change_fence(closed)
+                self._stopping.remove_active(cell)
+                self._discarded.append(cell)
+            elif not cell.is_idle:
+                self._passivate(cell)
+
+    async def _cut_off_all(self) -> None:
+        """Fence the activations that did not stop in time, and finalize as many as time allows."""
+        activator = self._activator
+        closed = Fence(activator.system.clock.boottime)
+        busy: list[GrainCell] = []
+        idle: list[GrainCell] = []
+        async for cell in paced(activator.cells(), SCANS_PER_STEP):
+            cell.change_fence(closed)  # all of them first, because the loop below may run out of time
+            if cell.is_idle:
+                idle.append(cell)
+            else:
+                busy.append(cell)
+        for number, cell in enumerate(busy + idle + self._discarded, 1):
+            activator.drop(cell, self._reason)
+            cell.cut_off()
+            if number % TURNS_PER_STEP == 0:
+                await asyncio.sleep(0)
+                if self._now() > self._schedule.until:
+                    break
+
+
+def _is_in_hook(cell: GrainCell) -> bool:
+    """True during the Stopping or Stopped turn of an application's grain. Built-in kinds expect to be cancelled."""
+    return isinstance(cell.message, Stopping | Stopped) and not cell.hosted.kind.drains_itself
+
+
+def _waits_to_save(cell: GrainCell) -> bool:
+    """True if a grain needs a lease renewal for its pending saves. Cancelling that wait would lose them."""
+    return cell._has_unsaved_state and not cell.may_act
+
+
+def _log_cut_off(activator: Activator, discarded: list[GrainCell]) -> None:
+    """Log the grains that did not stop in time: as an error, unless they had nothing to lose."""
+    about = {
+        "member": activator.system.id,
+        "shutdown_timeout_s": activator.config.shutdown_timeout_s,
+        "help": "raise ClusterConfig.shutdown_timeout_s, and the time that your supervisor waits before SIGKILL",
+    }
+    if discarded:
+        log.warning("idle grains were cut off, without losing data", count=len(discarded), **about)
+    for hosted in activator.kinds.values():
+        if cells := hosted.cells():
+            log.error(
+                "grains did not stop", kind=hosted.name, count=len(cells),
+                unsaved=sum(cell._has_unsaved_state for cell in cells),
+                waiting_messages=sum(len(cell.box or ()) for cell in cells),
+                identities=[cell.identity for cell in cells[:LOGGED_IDENTITIES_MAX]], **about,
+            )  # fmt: skip
+
+
+def fence_all(activator: Activator, reason: str) -> int:
+    """Activate nothing more, and block the effects of all activations without yielding. Returns their number."""
+    activator.close(reason)
+    closed = Fence(activator.system.clock.boottime)
+    cells = activator.cells()
+    for cell in cells:
+        cell.change_fence(closed)
+    return len(cells)
+
+
+async def drop(activator: Activator, reason: str) -> None:
+    """Fence all activations, then stop them in batches without releasing their grants."""
+    fence_all(activator, reason)
+    async for cell in paced(activator.cells(), TURNS_PER_STEP):
+        activator.drop(cell, reason)
+    activator.stopping.summary.close()

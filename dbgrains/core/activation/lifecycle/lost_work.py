@@ -1,0 +1,44 @@
+"""LostWork: the pending saves and `on_stopping` hooks that a member could not finish.
+
+`dbgrains run` chooses its exit code by it, so only what is lost after the member has begun to leave counts.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from dbgrains.actor.messages import Stopped
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.activator import Activator
+
+
+class LostWork:
+    def __init__(self, activator: Activator) -> None:
+        self._activator = activator
+        self._is_recorded = False
+
+    @property
+    def exists(self) -> bool:
+        """After a drain: True if a loss was recorded, or a grain that did not stop has a pending save or a hook."""
+        if self._is_recorded:
+            return True
+        return any(cell._has_unsaved_state or _awaits_hook(cell) for cell in self._activator.cells())
+
+    def record_saves(self) -> None:
+        """Record that a grain has stopped with a pending `save_later`."""
+        if self._activator.closed is not None:
+            self._is_recorded = True
+
+    def record_hook(self, cell: GrainCell) -> None:
+        """Record that a grain cannot finish its `on_stopping`, if it has one that is still due."""
+        if self._activator.closed is not None and _awaits_hook(cell):
+            self._is_recorded = True
+
+
+def _awaits_hook(cell: GrainCell) -> bool:
+    """True if an application's grain has an `on_stopping` that has not finished."""
+    if not cell._has_stopping_hook or isinstance(cell.message, Stopped):
+        return False
+    return not getattr(cell.actor.grain, "_can_skip_stopping", False)

@@ -1,0 +1,88 @@
+"""Cancels a running method: after its kind's `turn_timeout_s`, or when the caller of a `@cancellable` method has gone.
+
+Both cases use one `asyncio.timeout` around the method, which gets a CancelledError at its current await. When the
+`CallerSweep` finds that the caller has gone, it expires that timeout early, but never inside a transaction.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+from dbgrains.core.activation.turns.effects import has_effects
+from dbgrains.core.activation.turns.turn import CURRENT_TURN
+from dbgrains.errors import CallAbandonedError, GrainError
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.methods.method_handler import MethodHandler
+
+CHECK_INTERVAL_S: Final = 0.05
+"""How often the caller is checked at first. The interval grows by this much per second, so long methods cost little."""
+
+CHECK_INTERVAL_MAX_S: Final = 0.5
+
+
+def add_cancellation(handlers: Mapping[type, MethodHandler], turn_timeout_s: float | None) -> None:
+    """Wrap the handlers that need cancellation: `@cancellable` methods, and all methods if there is a turn timeout."""
+    for handler in handlers.values():
+        is_one_turn = not (handler.responds_later or handler.method.is_stream)
+        if handler.waits and is_one_turn and (handler.is_cancellable or turn_timeout_s is not None):
+            handler.invoke = handler.own_invoke = _cancellable(handler, turn_timeout_s)
+
+
+async def limited(work: Awaitable[Any], turn_timeout_s: float | None) -> Any:
+    """Await `work` for at most `turn_timeout_s`."""
+    limit = asyncio.timeout(turn_timeout_s)
+    try:
+        async with limit:
+            return await work
+    except TimeoutError:
+        if limit.expired():
+            raise _turn_timed_out(turn_timeout_s) from None
+        raise
+
+
+def _cancellable(handler: MethodHandler, turn_timeout_s: float | None) -> Callable[[Any, Any], Awaitable[Any]]:
+    invoke, name = handler.invoke, handler.method.full_name
+    if not handler.is_cancellable:
+        return lambda grain, call: limited(invoke(grain, call), turn_timeout_s)
+
+    async def run(grain: Any, call: Any) -> Any:
+        turn = CURRENT_TURN.get()
+        assert turn is not None
+        limit = asyncio.timeout(turn_timeout_s)
+        system = turn.cell.system
+        began_at = system.now()
+        has_gone = False
+
+        def check_caller() -> None:
+            nonlocal has_gone
+            if turn is None or limit.expired():
+                return
+            has_gone = turn.has_lost_caller and not turn.cancel_shields
+            if has_gone:
+                limit.reschedule(system.loop.time())  # expire now, which cancels the method
+            else:
+                interval_s = CHECK_INTERVAL_S * max(1, int(system.now() - began_at))
+                system.caller_sweep.add(check_caller, min(interval_s, CHECK_INTERVAL_MAX_S))
+
+        system.caller_sweep.add(check_caller, CHECK_INTERVAL_S)
+        try:
+            async with limit:
+                return await invoke(grain, call)
+        except TimeoutError as cause:
+            if has_gone:
+                error = GrainError if has_effects(turn) else CallAbandonedError
+                raise error(f"{name} was cancelled: its caller no longer waits") from cause
+            if limit.expired():
+                raise _turn_timed_out(turn_timeout_s) from None
+            raise
+        finally:
+            turn = None  # ends the checks
+
+    return run
+
+
+def _turn_timed_out(turn_timeout_s: float | None) -> TimeoutError:
+    return TimeoutError(f"the turn was cancelled after {turn_timeout_s:g} s, the turn_timeout_s of its kind")

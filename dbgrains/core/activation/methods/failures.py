@@ -1,0 +1,132 @@
+"""Turns a failure of grain code into the error that the caller gets, and logs it.
+
+An exception in a method fails the call, not the grain. The exceptions are a cancellation by the system and a signal
+that ends the process: `check_failed` raises those again, so that the cell handles them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, cast
+
+from dbgrains.actor.pid import PID
+from dbgrains.actor.process import ReplyTo
+from dbgrains.core.activation.turns.effects import has_effects
+from dbgrains.core.activation.turns.job_attempt import current_attempt, is_suspension
+from dbgrains.core.activation.turns.outage import reported_error
+from dbgrains.core.activation.turns.turn import CURRENT_TURN
+from dbgrains.core.grains.method import GrainMethod, InvalidValue
+from dbgrains.errors import DbgrainsError, FencedError, GrainError, Outcome, StorageUnavailableError
+from dbgrains.remote.failure import plain_error
+from dbgrains.serialization.web import dump_shown
+from dbgrains.util.failure import is_exit_by_signal, is_failure
+from dbgrains.util.failure_text import text_of, traceback_of
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.typed_cell import TypedCell
+    from dbgrains.core.grains.kind import GrainKind
+
+
+def fail_call(cell: TypedCell, error: DbgrainsError) -> None:
+    """Fail the call that holds the mailbox, and the one that `apply` has replaced in this turn, if any."""
+    for sender in (cell.kept_sender, cell._fenced_sender(cell._take_replaced_sender())):
+        if isinstance(sender, ReplyTo):
+            sender.fail(error)
+
+
+def fenced_before_start(cell: TypedCell) -> DbgrainsError:
+    """The error for a call that could not start because the activation has no valid lease."""
+    if cell.fence is not None and cell.fence.rejection is not None:
+        return cell.fence.rejection()
+    return FencedError(
+        f"{cell.describe()} is fenced: it has no valid lease; nothing was run", outcome=Outcome.NOT_STARTED
+    )
+
+
+def method_error(
+    cell: TypedCell, method: GrainMethod, error: BaseException, *, has_response: bool = False
+) -> DbgrainsError:
+    """The error for the caller of a method that has raised `error`."""
+    if isinstance(error, InvalidValue) and not method.oneway:
+        if error.error.outcome is Outcome.RAN:  # an invalid result is the grain's bug, unlike invalid arguments
+            about = {"identity": cell.identity}
+            cell.system.summary.report_bug(
+                "grain method failed", about, error.error, kind=cell.kind, method=method.name
+            )
+        return error.error
+    if method.oneway and (_is_cancelled_by_system(cell, error) or is_exit_by_signal(error)):
+        warn_of_cancelled(cell, method)
+    has_caller = not (method.oneway or has_response)
+    return grain_error(cell, method.name, error, has_caller=has_caller, is_repeatable=method.repeatable)
+
+
+def message_error(cell: TypedCell, error: BaseException) -> DbgrainsError:
+    """The error for the sender of a message for which `on_receive` has raised `error`."""
+    if isinstance(error, InvalidValue):
+        return error.error
+    return grain_error(cell, f"on_receive({type(cell._message).__name__})", error, has_caller=cell._sender is not None)
+
+
+def grain_error(
+    cell: TypedCell, what: str, error: BaseException, *, has_caller: bool, is_repeatable: bool = False
+) -> GrainError:
+    """Wrap `error` for the caller, and log it. Suspensions, and `GrainError`s that reach a caller, are not logged."""
+    check_failed(cell, error)
+    traceback = traceback_of(error) if cast("GrainKind", cell.hosted.kind).tracebacks else None
+    caller = cell._caller
+    if isinstance(caller, PID) or (caller is not None and (caller.has_response or caller.abandoned)):
+        has_caller = False  # errors are not sent to actors, and the other callers no longer wait
+    is_expected = isinstance(error, GrainError) and (has_caller or is_suspension(error))
+    if not is_expected:
+        cell.system.summary.failure(
+            "grain method failed",
+            {"identity": cell.identity},
+            error,
+            cluster=cell.system.name,
+            member=cell.system.id,
+            kind=cell.kind,
+            method=what,
+            type=type(error).__name__,
+        )
+    reported = reported_error(error)
+    if isinstance(error, GrainError):
+        wrapped = plain_error(error, traceback, dump_shown)
+    else:
+        type_name, text = type(reported).__name__, text_of(reported)
+        if isinstance(error, asyncio.CancelledError) and not text:
+            text = "a task or future that it awaited was cancelled"
+        wrapped = GrainError(
+            f"{cell.kind}/{cell.identity:.80}.{what} failed: {type_name}: {text}",
+            type_name=type_name,
+            text=text,
+            traceback=traceback,
+        )
+        if isinstance(reported, StorageUnavailableError):
+            wrapped._name_driver_error(reported._driver_type_name)
+    attempt = current_attempt(cell)
+    steps = attempt.replay.describe() if attempt and attempt.replay else ""
+    if steps:
+        wrapped.args = (f"[{steps}] {wrapped}",)  # in front, because the queue truncates the message
+    wrapped.__cause__ = error
+    wrapped.follow(reported)
+    if wrapped.retryable and not is_repeatable and has_effects(CURRENT_TURN.get() or cell._mailbox_turn):
+        wrapped.forbid_retry()
+    return wrapped
+
+
+def warn_of_cancelled(cell: TypedCell, method: GrainMethod) -> None:
+    """Log that a one-way call did not finish. It has no caller to report that to."""
+    about = {"identity": cell.identity}
+    cell.system.summary.warning(
+        "one-way call cancelled while it ran", about, member=cell.system.id, kind=cell.kind, method=method.name
+    )
+
+
+def check_failed(cell: TypedCell, error: BaseException) -> None:
+    """Raise `error` again unless it is a failure of the grain's own code."""
+    if not is_failure(error) or _is_cancelled_by_system(cell, error):
+        raise error
+
+
+def _is_cancelled_by_system(cell: TypedCell, error: BaseException) -> bool:
+    return isinstance(error, asyncio.CancelledError) and cell.system.workers.cancels(asyncio.current_task())

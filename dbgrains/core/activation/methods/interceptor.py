@@ -1,0 +1,147 @@
+"""Interceptors: extensions that run code around calls.
+
+An `Interceptor` wraps both sides of a call: the caller's request, and the method on the grain's member. Nothing is
+wrapped in a cluster without interceptors, so it pays nothing.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from contextlib import AbstractContextManager, aclosing, nullcontext
+from functools import partial, reduce
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, runtime_checkable
+
+from dbgrains.actor.mailbox import NO_HEADERS
+from dbgrains.actor.process import Headers
+from dbgrains.core.activation.methods.method_handler import MethodHandler
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.typed_cell import TypedCell
+    from dbgrains.core.grains.method import GrainMethod
+
+
+class Request(Protocol):
+    """Sends a request: the cluster's own function, or a wrapper around it. The message must not be mutated."""
+
+    def __call__(
+        self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
+    ) -> Any:
+        """Return an awaitable for the reply."""
+
+
+Around: TypeAlias = Callable[["TypedCell", Headers], AbstractContextManager[object] | None]
+"""`around(context, headers)` returns a context manager to run the method in, or None if it needs none. Filter the
+headers with `passed_on` before giving them to other calls, which would otherwise inherit the idempotency key.
+"""
+
+
+@runtime_checkable
+class Interceptor(Protocol):
+    """An `Extension` that also runs code around calls. The first one in `extensions` is the outermost.
+
+    If its attribute `needs_headers` is true, it may be skipped for calls without headers.
+    """
+
+    def around_request(self, request: Request) -> Request:
+        """Return a wrapper that calls `request`. Called once, when the cluster is constructed."""
+
+    def around_method(self, method: GrainMethod) -> Around:
+        """Return the `Around` for calls of `method` on this member. Called once per method of a grain class.
+
+        The `Around` runs in the method's turn, with its context variables, and must not await. If it raises, the call
+        fails.
+        """
+
+
+def intercepted(
+    handlers: Mapping[type, MethodHandler], interceptors: Iterable[Interceptor]
+) -> Mapping[type, MethodHandler]:
+    """Return copies of `handlers` that run inside the interceptors."""
+    methods = {handler.method: handler.method for handler in handlers.values()}
+    found = dict(handlers)
+    for interceptor in reversed(list(interceptors)):
+        around = {method: interceptor.around_method(method) for method in methods}
+        is_for_all = not getattr(interceptor, "needs_headers", False)
+        found = {
+            call: _wrapped(handler, around[handler.method], is_for_all=is_for_all) for call, handler in found.items()
+        }
+    return found
+
+
+def begin_around(handler: MethodHandler, around: Around) -> None:
+    """Wrap the method's future calls in `around`, until `end_around`. Costs nothing before or after.
+
+    Clusters in one process may share the handler, and `around` then sees the calls of all of them.
+    """
+    handler.temporary = (*handler.temporary, around)
+    handler.invoke = _wrap(handler, handler.invoke, around)
+
+
+def end_around(handler: MethodHandler, around: Around) -> None:
+    handler.temporary = tuple(one for one in handler.temporary if one is not around)
+    handler.invoke = reduce(partial(_wrap, handler), handler.temporary, handler.own_invoke)
+
+
+def _wrapped(handler: MethodHandler, around: Around, *, is_for_all: bool) -> MethodHandler:
+    invoke = _wrap(handler, handler.invoke, around, is_for_all=is_for_all)
+    return MethodHandler(handler.method, invoke, responds_later=handler.responds_later, waits=handler.waits)
+
+
+def _wrap(
+    handler: MethodHandler, invoke: Callable[[Any, Any], Any], around: Around, *, is_for_all: bool = True
+) -> Callable[[Any, Any], Any]:
+    if handler.method.is_stream:
+        return _around_stream(invoke, around)
+    if handler.responds_later:
+        return _around_later(invoke, around)
+    return _around_method(invoke, around, is_for_all)
+
+
+def _around_method(invoke: Callable[[Any, Any], Any], around: Around, is_for_all: bool) -> Callable[[Any, Any], Any]:
+    def run(grain: Any, call: Any) -> Any:
+        context = grain.context
+        is_only_turn = context._running_turns is None and context._mailbox_turn is None
+        headers = context._headers if is_only_turn else context.headers
+        if headers or is_for_all:
+            manager = around(context, headers or NO_HEADERS)
+            if manager is not None:
+                return _within(manager, invoke, grain, call)
+        return invoke(grain, call)
+
+    return run
+
+
+async def _within(
+    manager: AbstractContextManager[object], invoke: Callable[[Any, Any], Any], grain: Any, call: Any
+) -> Any:
+    with manager:
+        return await invoke(grain, call)
+
+
+def _around_stream(invoke: Callable[[Any, Any], Any], around: Around) -> Callable[[Any, Any], Any]:
+    async def run(context: TypedCell, items: Any) -> AsyncIterator[Any]:
+        with around(context, context.headers) or nullcontext():
+            async with aclosing(items):
+                async for item in items:
+                    yield item
+
+    return lambda grain, call: run(grain.context, invoke(grain, call))
+
+
+def _around_later(invoke: Callable[[Any, Any], Any], around: Around) -> Callable[[Any, Any], Any]:
+    """Wrap a `_reenter` method. Whatever it does after its turn, such as replying, is not covered."""
+
+    def bind(grain: Any, call: Any) -> Callable[..., Any]:
+        begin = invoke(grain, call)
+
+        async def run(**responses: Any) -> None:
+            context = grain.context
+            with around(context, context.headers) or nullcontext():
+                result = begin(**responses)
+                if inspect.isawaitable(result):
+                    await result
+
+        return run
+
+    return bind

@@ -1,0 +1,226 @@
+"""The actor that wraps a grain object, and turns messages into calls of its methods and hooks.
+
+The cell passes each message to `receive`. The class of a call message selects a `MethodHandler`, and the method's
+return value becomes the reply. An exception fails the call but not the grain (`failures.py`).
+
+If no method or hook of a class can wait, `InlineGrainActor` runs its turns inline, and they never interleave. All other
+classes use the actor in `waiting_invoker.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from dbgrains.actor.cells.status import APPLIED
+from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping
+from dbgrains.core.activation.idempotency.decorated_transaction import receive_unless_duplicate
+from dbgrains.core.activation.methods.failures import fail_call, message_error, method_error
+from dbgrains.core.activation.methods.streams import stream_message
+from dbgrains.core.grains.context import ForgetGrain, GrainBase, GrainForgotten
+from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER
+from dbgrains.core.grains.method import CallMessage, InvalidValue
+from dbgrains.core.grains.streams import StreamCancel, StreamNext
+from dbgrains.renamed import moved_to_sibling
+from dbgrains.util.awaitables import step_to_end
+from dbgrains.util.can_wait import Handling, cannot_wait
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.methods.method_handler import MethodHandler
+    from dbgrains.core.activation.typed_cell import TypedCell
+    from dbgrains.core.grains.kind import GrainKind
+    from dbgrains.core.grains.method import GrainMethod
+
+
+class GrainActor:
+    """Turns messages into calls of the user's grain object. `context` is always the grain's activation."""
+
+    __slots__ = ("_grain", "_handlers", "_kind")
+
+    def __init__(self, kind: GrainKind, grain: GrainBase | None, handlers: Mapping[type, MethodHandler]) -> None:
+        self._kind = kind
+        self._grain = grain
+        self._handlers = handlers
+
+    @property
+    def grain(self) -> GrainBase | None:
+        """The user's grain object, or None until it is created."""
+        return self._grain
+
+    @property
+    def starts_without_work(self) -> bool:
+        """True if the grain exists and has nothing to do at activation."""
+        if self._grain is None:
+            return False
+        cls = type(self._grain)
+        return cls.on_started is GrainBase.on_started and not cls.__dbgrains_participants__
+
+    @property
+    def stops_without_work(self) -> bool:
+        """True if the grain has nothing to do or close at deactivation."""
+        if self._grain is None:
+            return False
+        cls = type(self._grain)
+        has_hooks = cls.on_stopping is not GrainBase.on_stopping or cls.on_stopped is not GrainBase.on_stopped
+        return not has_hooks and not self.has_pending_saves
+
+    @property
+    def has_stopping_hook(self) -> bool:
+        grain = self._grain
+        if grain is None or grain.__dbgrains_is_forgotten__:
+            return False
+        return type(grain).on_stopping is not GrainBase.on_stopping
+
+    @property
+    def has_pending_saves(self) -> bool:
+        """True if the grain has called `save_later`, and the changes are not stored yet."""
+        grain = self._grain
+        for participant in () if grain is None else grain.__dbgrains_participants__:
+            if participant.has_pending_saves(grain):
+                return True
+        return False
+
+    def notify_deactivated(self) -> None:
+        """Notify the components that take part in the grain's lifecycle, such as its declared state."""
+        grain = self._grain
+        for participant in () if grain is None else grain.__dbgrains_participants__:
+            participant.deactivated(grain)
+
+    def dispose_participants(self) -> None:
+        """Let those components free their memory, after the last of the grain's code has run."""
+        grain = self._grain
+        for participant in () if grain is None else grain.__dbgrains_participants__:
+            participant.dispose(grain)
+
+    def receive(self, context: TypedCell) -> Any:
+        raise NotImplementedError
+
+    async def _run_without_waiting(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> Any:
+        """Run a method that cannot wait. It needs no `Turn`, because nothing can interleave with it."""
+        method = handler.method
+        try:
+            value = await handler.invoke(self._grain, message)
+            return oneway_reply(context, method) if method.oneway else method.reply(value)
+        except BaseException as error:  # noqa: BLE001 - the caller gets whatever the method raises
+            return self._fail_call(context, method, error)
+
+    def _reply(self, context: TypedCell, method: GrainMethod, value: Any) -> Any:
+        try:
+            return method.reply(value)
+        except InvalidValue as invalid:
+            return self._fail_call(context, method, invalid)
+
+    def _fail_call(self, context: TypedCell, method: GrainMethod, error: BaseException) -> Any:
+        """Send a method's exception to its caller, and return None as the turn's reply.
+
+        The exception of a one-way method is only logged, and the reply is the usual acknowledgement.
+        """
+        error_for_caller = method_error(context, method, error)
+        is_sender_replaced = context._status & APPLIED  # by `context.apply`, with the sender of an earlier message
+        if method.oneway and not is_sender_replaced:
+            return method.accepted
+        fail_call(context, error_for_caller)
+        return None
+
+    def _fail_message(self, context: TypedCell, error: BaseException) -> None:
+        fail_call(context, message_error(context, error))
+
+    def _on_receive(self, context: TypedCell, message: Any) -> Awaitable[Any]:
+        """Call the grain's `on_receive` in the message's trace context."""
+        grain = self._grain
+        assert grain is not None
+        has_key = context._headers is not None and IDEMPOTENCY_HEADER in context._headers
+        receive = partial(receive_unless_duplicate, grain) if has_key else grain.on_receive
+        propagation = context._system.propagation
+        if propagation is None:
+            return receive(message)
+        name, headers = type(message).__name__, context.headers
+        return propagation.run(context, name, headers, lambda: receive(message))  # type: ignore[no-any-return]
+
+    def _start_traced(self, context: TypedCell, start: Callable[[], Awaitable[None]]) -> Awaitable[None]:
+        """Call `start` in the trace context of the oldest call that waits for the activation."""
+        propagation = context._system.propagation
+        if propagation is None:
+            return start()
+        pending = context.transition
+        headers = None
+        if pending is not None and pending.oldest is not None:
+            _, _, headers, _ = pending.oldest
+        return propagation.run(context, "on_started", headers, start)  # type: ignore[no-any-return]
+
+    def _hook(self, message: object) -> Callable[[], Awaitable[None]] | None:
+        """The grain's hook for a lifecycle message. None if there is nothing to run."""
+        grain = self._grain
+        if grain is None:  # its async factory has failed, or has not run
+            return None
+        if isinstance(message, Started):
+            return None if self.starts_without_work else grain.on_started
+        if isinstance(message, Stopping):  # a deleted grain must not save anything
+            return None if grain.__dbgrains_is_forgotten__ else grain.on_stopping
+        if isinstance(message, Stopped | Restarting):  # a restart discards this grain object too
+            return grain.on_stopped
+        return None
+
+
+class InlineGrainActor(GrainActor):
+    """Turns messages into calls of a grain object whose methods and hooks never suspend, so that they need no task.
+    `context` is the grain's activation, which has the current message and its sender.
+    """
+
+    __slots__ = ()
+    __dbgrains_handling__: ClassVar = Handling.ASYNC_CANNOT_WAIT
+
+    @cannot_wait
+    async def receive(self, context: TypedCell) -> Any:
+        """Handle the current message, and return its reply. An exception in a method fails only that call."""
+        message = context._message
+        handler = self._handlers.get(message.__class__)
+        if handler is None:
+            return self._receive_other(context, message)
+        if handler.oneway:
+            return await self._run_without_waiting(context, handler, message)
+
+        # The rest repeats `_run_without_waiting`, to save two function calls on the hottest path.
+        try:
+            value = await handler.invoke(self._grain, message)
+        except BaseException as error:  # noqa: BLE001 - the caller gets whatever the method raises
+            return self._fail_call(context, handler.method, error)
+        # A simple immutable result needs no encoding or copy, unless it is an integer that is too large for msgpack.
+        if value.__class__ in handler.bare_results and (value.__class__ is not int or value.bit_length() < 64):
+            return value
+        return self._reply(context, handler.method, value)
+
+    def _receive_other(self, context: TypedCell, message: Any) -> Any:
+        """Handle a message that is not a method call, and return its reply, if any.
+
+        `step_to_end` runs a coroutine synchronously, which works because this grain never suspends.
+        """
+        if isinstance(message, StreamNext | StreamCancel):
+            stream_message(context, message, context.kept_sender)  # sends the response itself
+            return None
+        if isinstance(message, ForgetGrain):
+            context.deactivate()  # there is nothing to delete: a grain with stored state would suspend to load it
+            return GrainForgotten()
+        if isinstance(message, Started | Stopping | Stopped | Restarting):
+            hook = self._hook(message)
+            if hook is not None:
+                step_to_end(self._start_traced(context, hook) if isinstance(message, Started) else hook())
+            return None
+        try:
+            response = step_to_end(self._on_receive(context, message))
+            return context.system.copy_for_wire(response)  # a local caller must not share the grain's objects
+        except BaseException as error:  # noqa: BLE001 - the sender gets whatever `on_receive` raises
+            self._fail_message(context, error)
+            return None
+
+
+def oneway_reply(context: TypedCell, method: GrainMethod) -> object:
+    """The reply of a one-way method. None after `apply`, because the applied message's sender must not get it."""
+    return None if context._status & APPLIED else method.accepted
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_to_sibling(
+        __name__, WaitingGrainActor="waiting_invoker", MethodHandler="method_handler", handlers_of="method_handler"
+    )

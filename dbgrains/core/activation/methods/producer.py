@@ -1,0 +1,102 @@
+"""Prepare the kinds of a cluster for hosting.
+
+A `GrainKind` only declares a grain class and its options. `prepare_kind` gives it the producer that creates the actor
+around each grain. Several clusters may share a kind, so a cluster with interceptors works on a copy.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping, Sequence
+from copy import copy
+from typing import TYPE_CHECKING
+
+from dbgrains.actor.propagation import Propagation, Propagator
+from dbgrains.core.activation.idempotency.decorated_transaction import add_cached_replies
+from dbgrains.core.activation.methods.cancellation import add_cancellation
+from dbgrains.core.activation.methods.interceptor import Interceptor, intercepted
+from dbgrains.core.activation.methods.invoker import GrainActor, InlineGrainActor
+from dbgrains.core.activation.methods.method_handler import MethodHandler, handlers_of
+from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
+from dbgrains.core.grains.context import GrainBase
+from dbgrains.core.grains.factory import MakeLater, ResourceStack
+from dbgrains.core.grains.hooks import HOOKS
+from dbgrains.core.grains.kind import ClusterKind, GrainKind
+from dbgrains.util.can_wait import Handling, handling_of
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.typed_cell import TypedCell
+
+
+def prepare_kind(kind: ClusterKind, interceptors: Sequence[Interceptor]) -> ClusterKind:
+    """Return `kind` itself, ready to be hosted, or a copy that applies the interceptors."""
+    if isinstance(kind, GrainKind) and not interceptors:
+        if not isinstance(kind.props.producer, GrainProducer):
+            kind.props = kind.props.with_producer(GrainProducer(kind, ()))
+        return kind
+    propagators = [interceptor for interceptor in interceptors if isinstance(interceptor, Propagator)]
+    if isinstance(kind, GrainKind):
+        props = kind.props.with_producer(GrainProducer(kind, interceptors))
+    elif propagators and kind.propagates_context:
+        props = kind.props.with_receive_middleware(Propagation(propagators).middleware())
+    else:
+        return kind
+    prepared = copy(kind)
+    prepared.props = props
+    return prepared
+
+
+class GrainProducer:
+    """Creates the grain of an activation and the actor around it. Caches the method handlers of each grain class."""
+
+    def __init__(self, kind: GrainKind, interceptors: Sequence[Interceptor]) -> None:
+        self.kind = kind
+        self._interceptors = interceptors
+        self._handlers: dict[type[GrainBase], tuple[Mapping[type, MethodHandler], bool]] = {}
+        for cls in kind.classes:
+            self.handlers_for(cls)
+
+    def __call__(self, context: TypedCell) -> GrainActor:
+        made = self.kind.make(context)
+        if callable(made):
+            return self._produce_later(made)
+        handlers, waits = self._handlers.get(type(made)) or self.handlers_for(type(made))
+        made.context = context
+        for participant in made.__dbgrains_participants__:
+            participant.created(made)
+        return (WaitingGrainActor if waits else InlineGrainActor)(self.kind, made, handlers)
+
+    def _produce_later(self, make: MakeLater) -> GrainActor:
+        """The actor for an asynchronous factory. It gets its handlers once the class of the grain is known."""
+        handlers: dict[type, MethodHandler] = {}
+
+        async def make_later(resources: ResourceStack) -> GrainBase:
+            grain = await make(resources)
+            handlers.update(self.handlers_for(type(grain))[0])
+            return grain
+
+        return WaitingGrainActor(self.kind, make_later, handlers)
+
+    def handlers_for(self, cls: type[GrainBase]) -> tuple[Mapping[type, MethodHandler], bool]:
+        """Return the handlers of `cls` by call message class, and whether any of its turns can suspend."""
+        found = self._handlers.get(cls)
+        if found is None:
+            assert self.kind.contract is not None
+            handlers = handlers_of(self.kind.contract.methods.values(), cls)
+            waits = (
+                bool(cls.__dbgrains_participants__)  # loading suspends
+                or any(handler.waits for handler in handlers.values())
+                or any(
+                    handling_of(inspect.unwrap(getattr(cls, hook))) is not Handling.ASYNC_CANNOT_WAIT for hook in HOOKS
+                )
+            )
+            add_cached_replies(handlers, cls)
+            add_cancellation(handlers, self.kind.turn_timeout_s)
+            found = self._handlers[cls] = intercepted(handlers, self._interceptors), waits
+            if cls not in self.kind.classes:
+                self.kind.classes.append(cls)
+        return found
+
+    def handlers(self) -> list[MethodHandler]:
+        """The handlers of all grain classes seen so far."""
+        return [handler for handlers, _ in self._handlers.values() for handler in handlers.values()]

@@ -1,0 +1,124 @@
+"""The context managers that an activation enters when it starts, and exits when it stops.
+
+Each async context manager gets its own task. A task group or cancel scope inside it cancels the task that entered it.
+If that were a turn's worker task, the cancellation would hit the turns of other actors later.
+
+`asyncio.run` cancels all tasks when it finishes, and the member may shut down only after that. This cancellation must
+not close a resource before `on_stopping`. So the task exits without closing it, and the grain's last turn closes it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from contextvars import copy_context
+from types import TracebackType
+from typing import TYPE_CHECKING, Any
+
+from dbgrains.core.activation.turns.turn import CURRENT_TURN
+from dbgrains.util.tasks import ends_task, new_task
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.activation import GrainCell
+
+
+class Resources(AsyncExitStack):
+    """The resources of one activation."""
+
+    def __init__(self, cell: GrainCell) -> None:
+        super().__init__()
+        self._cell = cell
+
+    async def enter_in_own_task(self, manager: AbstractAsyncContextManager[Any]) -> Any:
+        return await self.enter_async_context(_InOwnTask(manager, self._cell))
+
+
+class _InOwnTask:
+    """Enters and exits a context manager in a new task, which belongs to the turn that awaits it."""
+
+    def __init__(self, manager: AbstractAsyncContextManager[Any], cell: GrainCell) -> None:
+        loop = asyncio.get_running_loop()
+        self._manager = manager
+        self._cell = cell
+        self._entered: asyncio.Future[Any] = loop.create_future()
+        self._exit_requested: asyncio.Future[BaseException | None] = loop.create_future()
+        """Completes when the block should exit, with the error to raise in it."""
+        self._left_open: AsyncExitStack | None = None
+        """The entered manager, after its task was cancelled with all others. A turn must then exit it."""
+        self._is_lost = False
+        """True if the manager exits on its own, for example because its task group failed."""
+        cell.current_turn()  # sets `CURRENT_TURN`, so that the task inherits it
+        self._context = copy_context()
+        self._task = new_task(self._hold(), name="dbgrains resource", context=self._context, loop=loop)
+        self._sentinel = new_task(asyncio.wait((self._task,)), name="dbgrains resource sentinel", loop=loop)
+        """Cancelled only when all tasks are, which distinguishes that case."""
+
+    async def _hold(self) -> BaseException | None:
+        """Run the manager. Its error is returned, because a task that raises SystemExit would stop the event loop."""
+        try:
+            async with AsyncExitStack() as stack:
+                self._entered.set_result(await stack.enter_async_context(self._manager))
+                try:
+                    block_error = await asyncio.shield(self._exit_requested)
+                except asyncio.CancelledError:
+                    if not self._sentinel.cancelling():  # only this task was cancelled, as by the manager's task group
+                        self._deactivate_grain()
+                        raise
+                    # All tasks were cancelled. Leave the manager open, because `on_stopping` may still need it.
+                    self._left_open = stack.pop_all()
+                    block_error = None
+                if block_error is not None:
+                    raise block_error
+        except BaseException as error:
+            if ends_task(error):
+                raise
+            return error
+        return None
+
+    async def __aenter__(self) -> Any:
+        try:
+            await asyncio.wait((self._entered, self._task), return_when=asyncio.FIRST_COMPLETED)
+        except asyncio.CancelledError as cancelled:
+            self._exit_requested.set_result(cancelled)  # in case the manager suppresses the cancellation
+            if not self._sentinel.cancelling():  # a second cancellation would interrupt the manager's cleanup
+                self._task.cancel()
+            await self._task
+            if self._left_open is not None:
+                await self._left_open.__aexit__(type(cancelled), cancelled, cancelled.__traceback__)
+            raise
+        error = self._task.result() if self._task.done() else None
+        if error is not None:
+            raise error
+        for variable, value in self._context.items():  # the rest of the start sees what the manager has set
+            variable.set(value)
+        return self._entered.result()
+
+    def _deactivate_grain(self) -> None:
+        """Deactivate the grain before it runs more calls without its resource. The next activation reopens it."""
+        if not self._exit_requested.done():
+            self._is_lost = True
+            self._task.add_done_callback(self._warn)
+            self._cell.deactivate()
+
+    def _warn(self, task: asyncio.Task[BaseException | None]) -> None:
+        cell = self._cell
+        error = None
+        if not task.cancelled():
+            error = task.exception() or task.result()  # `_hold` returns most errors instead of raising them
+        about = {"identity": cell.identity}
+        cell.system.summary.warning("a resource of a grain has ended", about, error, kind=cell.kind)
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> bool | None:
+        """Returns True if the manager has suppressed `error`."""
+        is_held = not self._task.done()
+        if is_held:
+            self._context.run(CURRENT_TURN.set, self._cell.current_turn())
+            self._exit_requested.set_result(error)
+            raised = await self._task
+            if raised is not None and not self._is_lost:  # `_warn` logs the error of a lost resource
+                raise raised
+        if self._left_open is not None:
+            return await self._left_open.__aexit__(kind, error, traceback)
+        return is_held and not self._is_lost

@@ -1,0 +1,221 @@
+"""The grain's side of a stream: runs the async generator and buffers its items until the reader fetches them.
+
+`dbgrains.core.grains.streams` describes the protocol. The generator runs interleaved with the turns of its grain, like
+a `@reentrant` method, so the grain's attributes can change at each of its awaits and yields.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Any, Final
+
+from dbgrains.actor.process import ReplyTo, Sender
+from dbgrains.actor.reply import FencedReply
+from dbgrains.core.activation.methods.failures import method_error
+from dbgrains.core.activation.turns.open_transaction import transaction_of
+from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
+from dbgrains.core.grains.streams import READER_TIMEOUT_S, StreamCancel, StreamItems, StreamNext, StreamOpened
+from dbgrains.errors import DbgrainsError, Outcome, OverloadedError, SerializationError, StateError, StreamLostError
+from dbgrains.util.tasks import new_task
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.typed_cell import TypedCell
+    from dbgrains.core.grains.method import GrainMethod
+
+ITEMS_MAX: Final = 64
+"""Buffered items at which the generator is suspended; also the size of a batch."""
+
+BYTES_MAX: Final = 256 * 1024
+"""Buffered bytes at which the generator is suspended; also the size of a batch, unless one item is larger."""
+
+STREAMS_MAX: Final = 1_000
+
+
+class StreamSource:
+    """One open stream of a grain."""
+
+    def __init__(self, context: TypedCell, method: GrainMethod, generator: AsyncGenerator[Any, None], turn: Turn):
+        # Random, because the next activation has the same PID: a reader must not get the items of another stream.
+        self.id = context.system.random.getrandbits(62)
+        self.is_over = False
+        """True once the generator has finished."""
+        self._is_closed = False
+        self._context = context
+        self._method = method
+        self.turn = turn
+        self._items: deque[bytes] = deque()
+        self._bytes = 0
+        self._error: DbgrainsError | None = None
+        self._reader: ReplyTo | None = None
+        self._fetch_timeout: asyncio.TimerHandle | None = None
+        loop = context.system.loop
+        self._resumed: asyncio.Future[None] = loop.create_future()
+        """Completes when the generator may start or resume."""
+        self._idle_timeout: asyncio.TimerHandle | None = loop.call_later(READER_TIMEOUT_S, self.close)
+        self._task = new_task(self._run(generator), name=f"dbgrains stream {turn.method}", loop=loop)
+        self._task.add_done_callback(self._ended)
+        context.running_turns.add_stream(self)
+
+    @property
+    def is_running(self) -> bool:
+        return not self._task.done()
+
+    def next(self, reader: ReplyTo, wait_s: float) -> None:
+        """Reply with the next batch, or with an empty one after `wait_s`."""
+        self._respond([])  # the previous fetch has timed out
+        if self._idle_timeout is not None:
+            self._idle_timeout.cancel()
+            self._idle_timeout = None
+        self._reader = reader
+        if not self._items:
+            self._resume()
+        self._serve()
+        if self._reader is not None:
+            self._fetch_timeout = self._context.system.loop.call_later(wait_s, self._respond, [])
+
+    def reader_is_there(self) -> None:
+        """Handle a keepalive."""
+        if self._idle_timeout is not None:
+            self._idle_timeout.cancel()
+            self._idle_timeout = self._context.system.loop.call_later(READER_TIMEOUT_S, self.close)
+
+    def close(self) -> None:
+        """Cancel the generator, because its reader has gone or its grain is stopping."""
+        self._is_closed = True
+        self._task.cancel()
+        reader = self._take_reader()
+        if reader is not None:
+            reader.fail(_lost(self._context))
+        self._remove()
+
+    async def _run(self, generator: AsyncGenerator[Any, None]) -> None:
+        CURRENT_TURN.set(self.turn)
+        result = self._method.result
+        assert result is not None
+        try:
+            async with aclosing(generator):
+                await self._resumed
+                async for item in generator:
+                    # Not `cancelling()`: before Python 3.13 a TaskGroup with a failed task leaves that set.
+                    if self._is_closed:  # the generator has swallowed the cancellation
+                        break
+                    block = transaction_of(self._context)
+                    if block is not None and block.is_isolated:
+                        raise StateError(
+                            f"{self._method.full_name} yields inside a transaction, so a slow reader would block all "
+                            "writes of the grain. The transaction was rolled back. Yield after the block"
+                        )
+                    try:
+                        payload = result.pack(item)
+                    except SerializationError as error:
+                        error.outcome = Outcome.RAN
+                        self._error = error
+                        break
+                    self._items.append(payload)
+                    self._bytes += len(payload)
+                    self._serve()
+                    while len(self._items) >= ITEMS_MAX or self._bytes >= BYTES_MAX:
+                        self._resumed = self._context.system.loop.create_future()
+                        await self._resumed
+        except BaseException as error:
+            if isinstance(error, asyncio.CancelledError) and self._task.cancelling():
+                raise
+            self._error = method_error(self._context, self._method, error, has_response=self._is_closed)
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        if task.cancelled():
+            self._error = _lost(self._context)
+        elif (error := task.exception()) is not None:
+            self._error = _lost(self._context)
+            self._context.stop_after(error)
+        self.is_over = True
+        self._context.running_turns.end_interleaved(self.turn)
+        self._serve()
+
+    def _serve(self) -> None:
+        """Reply to the waiting reader, if there are items or the stream has finished."""
+        if self._reader is None or not (self._items or self.is_over):
+            return
+        taken: list[bytes] = []
+        size_bytes = 0
+        while self._items and len(taken) < ITEMS_MAX:
+            if taken and size_bytes + len(self._items[0]) > BYTES_MAX:  # the first item is sent whatever its size
+                break
+            taken.append(self._items.popleft())
+            size_bytes += len(taken[-1])
+        self._bytes -= size_bytes
+        self._resume()
+        if not taken and self._error is not None:  # the reader gets the error only after all earlier items
+            reader = self._take_reader()
+            if reader is not None:
+                reader.fail(self._error)
+            self._remove()
+        else:
+            self._respond(taken)
+
+    def _resume(self) -> None:
+        if not self._resumed.done():
+            self._resumed.set_result(None)
+
+    def _respond(self, payloads: list[bytes]) -> None:
+        reader = self._take_reader()
+        if reader is None:
+            return
+        is_last = self.is_over and not self._items and self._error is None
+        reader.reply(StreamItems(payloads, is_last))
+        if is_last:
+            self._remove()
+        else:
+            self._idle_timeout = self._context.system.loop.call_later(READER_TIMEOUT_S, self.close)
+
+    def _take_reader(self) -> ReplyTo | None:
+        reader, self._reader = self._reader, None
+        if self._fetch_timeout is not None:
+            self._fetch_timeout.cancel()
+            self._fetch_timeout = None
+        return reader
+
+    def _remove(self) -> None:
+        if self._idle_timeout is not None:
+            self._idle_timeout.cancel()
+            self._idle_timeout = None
+        self._context.running_turns.end_stream(self)
+
+
+def open_stream(context: TypedCell, method: GrainMethod, generator: AsyncGenerator[Any, None], turn: Turn) -> Any:
+    source = StreamSource(context, method, generator, turn)
+    pid = context.self
+    return StreamOpened(source.id, pid.address, pid.id, pid.member_id)
+
+
+def check_stream_count(context: TypedCell) -> None:
+    if len(context.running_turns.streams) >= STREAMS_MAX:
+        raise OverloadedError(f"{context.describe()} has {STREAMS_MAX} open streams")
+
+
+def stream_message(context: TypedCell, message: StreamNext | StreamCancel, sender: Sender) -> None:
+    """Handle a fetch, a keepalive or a cancellation."""
+    source = context.running_turns.streams.get(message.stream)
+    if isinstance(message, StreamCancel):
+        if source is not None:
+            source.close()
+    elif isinstance(sender, ReplyTo):
+        sender.begins()
+        if context.fence is not None and not isinstance(sender, FencedReply):
+            sender = FencedReply(context, sender)
+        if source is None:
+            sender.fail(_lost(context))
+        else:
+            source.next(sender, max(0, message.wait_ms) / 1000)
+    elif source is not None:
+        source.reader_is_there()
+
+
+def _lost(context: TypedCell) -> StreamLostError:
+    return StreamLostError(
+        f"{context.describe()} has closed the stream: the grain was deactivated, its task was cancelled, or no "
+        "reader fetched items for too long"
+    )

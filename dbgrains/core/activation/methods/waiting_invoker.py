@@ -1,0 +1,530 @@
+"""The actor for grains whose code can suspend, so that their calls may overlap. `invoker.py` has its base class.
+
+A call takes these steps. A plain call to an otherwise idle grain skips to the last one:
+
+    _admit, _admit_later          apply the reentrancy rules, and wait for conflicting turns
+    _dispatch                     open a stream, or choose whether the method holds the mailbox
+    _run, _run_without_waiting    call the method
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable, Mapping
+from functools import lru_cache, partial
+from types import MethodType
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from dbgrains.actor.cells.status import ENDED
+from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping
+from dbgrains.actor.process import Headers, ReplyTo, is_abandoned, turn_not_reached
+from dbgrains.actor.scheduler.load import SAMPLE_PERIOD
+from dbgrains.actor.scheduler.workers import WAITS
+from dbgrains.core.activation.methods.cancellation import limited
+from dbgrains.core.activation.methods.deferred_reply import DeferredReply
+from dbgrains.core.activation.methods.failures import (
+    check_failed,
+    fail_call,
+    fenced_before_start,
+    grain_error,
+    method_error,
+)
+from dbgrains.core.activation.methods.interleaving import cycle_error, decide
+from dbgrains.core.activation.methods.invoker import GrainActor, oneway_reply
+from dbgrains.core.activation.methods.resources import Resources
+from dbgrains.core.activation.methods.streams import check_stream_count, open_stream, stream_message
+from dbgrains.core.activation.nested_timeouts import admit_turn, record_failed_turn, record_returned_turn
+from dbgrains.core.activation.one_way import OnewaySender
+from dbgrains.core.activation.turns.job_attempt import OUTBOX_HEADER, run_attempt
+from dbgrains.core.activation.turns.turn import CURRENT_TURN, HOOK_TURN, Turn
+from dbgrains.core.grains.context import ForgetGrain, GrainBase, GrainForgotten
+from dbgrains.core.grains.method import CallMessage
+from dbgrains.core.grains.reentrancy import TurnDecision, TurnMode
+from dbgrains.core.grains.streams import StreamCancel, StreamNext
+from dbgrains.errors import DbgrainsError, Outcome, RequestCancelledError
+from dbgrains.util.awaitables import is_awaitable
+from dbgrains.util.can_wait import Handling, handling_of, may_wait
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.methods.method_handler import MethodHandler
+    from dbgrains.core.activation.typed_cell import TypedCell
+    from dbgrains.core.grains.factory import MakeLater
+    from dbgrains.core.grains.kind import GrainKind
+    from dbgrains.core.grains.method import GrainMethod
+
+
+class WaitingGrainActor(GrainActor):
+    """Turns messages into calls of a grain object whose methods, hooks or factory can suspend. Each call is a *turn*,
+    which either *holds the mailbox*, so that queued calls wait for it, or is *interleaved* with them. `context` is the
+    grain's activation. It has the message and sender of the turn that holds the mailbox, and sends that turn's reply.
+    """
+
+    __slots__ = ("_async_factory", "_resources", "is_loading")
+    __dbgrains_handling__: ClassVar = Handling.MAY_WAIT
+
+    def __init__(self, kind: GrainKind, made: GrainBase | MakeLater, handlers: Mapping[type, MethodHandler]) -> None:
+        super().__init__(kind, None if callable(made) else made, handlers)
+        self._async_factory: MakeLater | None = made if callable(made) else None
+        self._resources: Resources | None = None
+        self.is_loading = False
+
+    @classmethod
+    def take_over(cls, context: GrainCell, inline: GrainActor) -> None:
+        """Replace the inline actor of an activation. A job's turn waits for the database even if its method cannot."""
+        assert inline._grain is not None
+        context._create_actor((cls(inline._kind, inline._grain, inline._handlers), Handling.MAY_WAIT))
+
+    @may_wait
+    def receive(self, context: TypedCell) -> Any:
+        """Handle the current message. Returns its reply, or an awaitable of it."""
+        message = context._message
+        handler = self._handlers.get(message.__class__)
+        if handler is None:
+            return self._receive_other(context, message)
+        turns = context._running_turns
+        # The call may have to wait for interleaved methods, or for an earlier write whose outcome is unknown.
+        may_have_to_wait = turns is not None and (turns.interleaved or turns.pending_commit)
+        if may_have_to_wait or not handler.is_simple:
+            return self._admit(context, handler, message)
+
+        # Fast path: a plain call to an otherwise idle grain conflicts with nothing, so skip the reentrancy rules.
+        # A job (a durable call from an outbox) waits for the database even if its method never does.
+        if handler.waits or OUTBOX_HEADER in (context._headers or ()):
+            return self._run(context, handler, message)
+        return self._run_without_waiting(context, handler, message)
+
+    @property
+    def stops_without_work(self) -> bool:
+        return self._resources is None and super().stops_without_work
+
+    # --- methods ------------------------------------------------------------------------------------------
+
+    async def _run(
+        self, context: TypedCell, handler: MethodHandler, message: CallMessage, interleaved: Turn | None = None
+    ) -> Any:
+        """Run a method that can suspend, and return its reply. This is a hot path, so its steps are inlined.
+
+        Without `interleaved`, the method holds the mailbox, and its turn starts and ends here. Otherwise it runs as
+        that turn, which the caller must end, and an error is returned like a reply.
+        """
+        method = handler.method
+        turn = interleaved
+        if turn is None:
+            turn = Turn(context, method.name, method.mode, context._headers)
+            if (recorded := context._mailbox_turn) is not None:  # as by middleware, which may call a method twice
+                turn.outer = recorded.outer or recorded
+            context._mailbox_turn = turn
+        CURRENT_TURN.set(turn)
+        has_failed = False
+        try:
+            if context.hosted.turn_limits and (rejection := await admit_turn(turn, method)) is not None:
+                has_failed = True
+                if interleaved is not None:
+                    return rejection
+                fail_call(context, rejection)
+                return None
+            turns = context._running_turns
+            if turns is not None and turns.pending_commit is not None:
+                await turns.pending_commit(turn.headers)  # first settle an earlier write whose outcome is unknown
+            if handler.responds_later:
+                await self._start_deferred(context, handler, message, turn)
+                return None
+            if turn.headers is not None and OUTBOX_HEADER in turn.headers:
+                value = await self._run_job(turn, handler, message)
+            else:
+                value = await handler.invoke(self._grain, message)
+
+            if turn.replayed_reply is not None:  # the call is a duplicate of a stored idempotency key
+                return turn.replayed_reply(value)
+            # A simple immutable result needs no encoding or copy, unless it is an integer too large for msgpack.
+            if value.__class__ in handler.bare_results and (value.__class__ is not int or value.bit_length() < 64):
+                return value
+            return oneway_reply(context, method) if method.oneway else method.reply(value)
+        except BaseException as error:  # noqa: BLE001 - the caller gets whatever the method raises
+            has_failed = True
+            record_failed_turn(turn)
+            if turn.deferred_reply is not None:
+                check_failed(context, error)  # re-raises a cancellation by the system, or a process exit
+                turn.deferred_reply.on_error(error)
+                return None
+            if interleaved is not None:  # the context's sender may belong to another call by now
+                return method_error(context, method, error)
+            return self._fail_call(context, method, error)
+        finally:
+            # Report a missed deadline, so that an overloaded member starts to reject calls early. `is_late` reads the
+            # clock, so only a sample of turns checks it until a first miss sets `is_watched`.
+            load = context._system._load
+            is_sampled = load.store_pending and load.store_served % SAMPLE_PERIOD == 0
+            if (load.is_watched or is_sampled) and turn.is_late:
+                context.hosted.activator.shedder.missed(context.identity, message)
+            if context.hosted.turn_limits and not has_failed:
+                record_returned_turn(turn)
+
+            if interleaved is None:
+                turn.is_over = True
+                if context._mailbox_turn is turn:  # unless middleware has left the method running
+                    context._mailbox_turn = turn.outer
+                if turn.outer is not None:  # middleware continues after the method
+                    CURRENT_TURN.set(turn.outer)
+                if context._running_turns is not None:
+                    context._running_turns.notify()
+
+    async def _start_deferred(
+        self, context: TypedCell, handler: MethodHandler, message: CallMessage, turn: Turn
+    ) -> None:
+        """Call a method such as `add_reenter`, which replies through `respond` and `on_error` callbacks.
+
+        The method may keep the callbacks and call them after its turn, so a `DeferredReply` holds on to the caller.
+        """
+        caller = turn.caller  # only set for an interleaved turn
+        if turn is context._mailbox_turn and not handler.oneway:
+            caller = context.kept_sender  # reading this allows the turn to end without a reply
+        reply = turn.deferred_reply = DeferredReply(context, handler.method, caller, turn.headers)
+        method_with_arguments = handler.invoke(self._grain, message)
+        started = method_with_arguments(respond=reply.respond, on_error=reply.on_error)
+        if inspect.isawaitable(started):
+            await started
+
+    def _run_job(self, turn: Turn, handler: MethodHandler, message: CallMessage) -> Awaitable[Any]:
+        """Run the method as one attempt of a job: a durable call from an outbox, which is retried if it fails.
+
+        If the member has an `around_job` hook, the hook is responsible for starting the attempt.
+        """
+
+        def attempt() -> Awaitable[Any]:
+            assert self._grain is not None
+            return run_attempt(self._grain, turn, handler.invoke(self._grain, message))
+
+        assert self._grain is not None
+        around = turn.cell.hosted.activator.around_job
+        return attempt() if around is None else around(self._grain, turn, attempt)
+
+    def _admit(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> Any:
+        """Start, delay or reject the current call, by the reentrancy rules. Returns its reply, or an awaitable."""
+        method = handler.method
+        if method.oneway:
+            context.respond(method.accepted)  # its caller does not wait for the method
+        # The call has reached the head of the mailbox, so no earlier call is waiting.
+        match decide(context, method, context.headers, others_wait=False):
+            case TurnDecision.START:
+                return self._dispatch(context, handler, message, holds_mailbox=method.mode is TurnMode.EXCLUSIVE)
+            case TurnDecision.WAIT:  # for example, an exclusive method while `@readonly` methods are running
+                return self._admit_later(context, handler, message)
+            case TurnDecision.CYCLE:  # a turn that blocks this call also awaits it, so waiting would deadlock
+                fail_call(context, cycle_error(context, method, context.headers))
+                return None
+
+    def _dispatch(
+        self, context: TypedCell, handler: MethodHandler, message: CallMessage, *, holds_mailbox: bool
+    ) -> Any:
+        """Start a call that the reentrancy rules allow to run now. Returns its reply, or an awaitable of it.
+
+        With `holds_mailbox`, queued calls wait until the method returns. Otherwise they may start once it suspends.
+        """
+        if handler.method.is_stream:
+            return self._open_stream(context, handler, message, context.headers, on_error=partial(fail_call, context))
+        # Even a method that never suspends waits for the database if an earlier write has an unknown outcome, or if the
+        # call is a job: a durable call, whose completion is stored.
+        is_job = OUTBOX_HEADER in (context._headers or ())
+        turns = context._running_turns
+        can_suspend = handler.waits or is_job or (turns is not None and turns.pending_commit)
+        if not can_suspend:
+            return self._run_without_waiting(context, handler, message)
+        if holds_mailbox or handler.responds_later:
+            return self._run(context, handler, message)
+        if context.system.workers.is_closed:  # at shutdown, no worker task could finish an interleaved method
+            return self._run(context, handler, message)
+        return self._run_releasing_mailbox(context, handler, message)
+
+    async def _admit_later(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> Any:
+        """Hold the mailbox until the conflicting turns have ended. Then run the current call, and return its reply."""
+        method, caller, headers = handler.method, context._sender, context.headers
+        if isinstance(caller, ReplyTo):
+            caller.waits_again()  # if it times out before `begins`, the call is known not to have run
+        try:
+            decision = await self._wait_until_unblocked(context, method, headers)
+        except asyncio.CancelledError:
+            _reject_unstarted(context)
+            context._sender = None  # or the context would also report that the call may have run
+            raise
+        if isinstance(caller, ReplyTo):
+            caller.begins()
+
+        if decision is TurnDecision.CYCLE:
+            fail_call(context, cycle_error(context, method, headers))
+            return None
+        if not context.may_act:  # the activation has lost its lease, or has stopped
+            _reject_unstarted(context)
+            return None
+        if not method.oneway and is_abandoned(caller, getattr(caller, "deadline", None), context.system.now()):
+            # The caller no longer waits. Fail the call anyway, so that the idempotency cache lets a retry run.
+            fail_call(context, turn_not_reached(type(message).__name__, context.describe()))
+            return None
+        result = self._dispatch(context, handler, message, holds_mailbox=True)
+        return await result if is_awaitable(result) else result
+
+    async def _wait_until_unblocked(self, context: TypedCell, method: GrainMethod, headers: Headers) -> TurnDecision:
+        """Wait until no running turn blocks a call, and the lease is valid. Returns the last reentrancy decision.
+
+        A brief gap in the lease does not fail the call, because its retry would run after the calls that are queued
+        behind it. But the wait ends if no renewal can be expected, so check `context.may_act` afterwards.
+        """
+        turns = context.running_turns
+        turns.waiting_count += 1
+        try:
+            while True:
+                decision = decide(context, method, headers, others_wait=False)
+                is_long_outage = context.fence is not None and context.fence.rejection is not None
+                if is_long_outage and not method.oneway:  # a one-way call has no caller left to retry it
+                    return decision
+                if decision is not TurnDecision.WAIT:
+                    has_lease = not context._is_fenced()
+                    is_stopping = context._status & ENDED
+                    if has_lease or is_stopping:
+                        return decision
+                    context._park()  # makes the next lease renewal end the wait below
+                await turns.wait_for_change()
+        finally:
+            turns.waiting_count -= 1
+            turns.drop_if_unused()
+
+    def _run_releasing_mailbox(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> Any:
+        """Start a `@reentrant` or `@readonly` method, which holds the mailbox only until it first suspends.
+
+        Returns the reply if the method succeeds without suspending, and otherwise None.
+        """
+        turns = context.running_turns
+        method = handler.method
+        caller = None if method.oneway else context._sender  # a one-way call is already acknowledged
+        turn = turns.begin_interleaved(method, context.headers, method.mode, caller)
+        run_method = partial(self._run, context, handler, message)
+        try:
+            result = context.system.workers.begin(turn, run_method, argument=turn)
+        except BaseException:
+            turns.end_interleaved(turn)
+            raise
+
+        if result is WAITS:
+            # The method has suspended. A worker task finishes it, and `turn` then replies. Reading `kept_sender` takes
+            # the sender from the context, which would otherwise fail the call for returning without a reply.
+            if not method.oneway:
+                turn.caller = context.kept_sender
+            turns.add_method(turn)  # so that deactivation can cancel it
+            return None
+
+        turns.end_interleaved(turn)
+        if isinstance(result, DbgrainsError):  # `_run` returns the error of an interleaved method
+            fail_call(context, result)
+            return None
+        return result
+
+    def run_interleaved(self, context: TypedCell, turn: Turn, message: CallMessage) -> None:
+        """Start a call that has bypassed the mailbox. Its reply or error goes to the caller of `turn`."""
+        handler = self._handlers[message.__class__]
+        if handler.method.is_stream:
+            reply = self._open_stream(context, handler, message, turn.headers, on_error=turn.respond)
+            if reply is not None:
+                turn.respond(reply)
+            context.running_turns.end_interleaved(turn)  # an open stream has a turn of its own
+            return
+
+        # `turn.resume` responds and ends the turn. If the method suspends (WAITS), a worker task calls it later.
+        run_method = partial(self._run, context, handler, message)
+        try:
+            result = context.system.workers.begin(turn, run_method, argument=turn)
+        except BaseException as error:  # noqa: BLE001 - an interruption; the method's own errors are in `result`
+            turn.resume(result=None, error=error)
+        else:
+            if result is not WAITS:
+                turn.resume(result, error=None)
+
+    def _open_stream(
+        self,
+        context: TypedCell,
+        handler: MethodHandler,
+        message: CallMessage,
+        headers: Headers | None,
+        *,
+        on_error: Callable[[DbgrainsError], None],
+    ) -> Any:
+        """Call an async generator method, and return the reply with which its caller can request the items.
+
+        On failure, pass the error to `on_error` and return None.
+        """
+        method = handler.method
+        try:
+            check_stream_count(context)
+            generator = handler.invoke(self._grain, message)
+        except DbgrainsError as error:  # such as too many open streams
+            on_error(error)
+            return None
+        except BaseException as error:  # noqa: BLE001 - the caller gets whatever the method raises
+            on_error(method_error(context, method, error))
+            return None
+        # A stream may stay open for a long time, so its turn is FREE: it blocks no other call.
+        stream_turn = context.running_turns.begin_interleaved(method, headers, TurnMode.FREE)
+        return open_stream(context, method, generator, stream_turn)
+
+    # --- other messages ----------------------------------------------------------------------------------
+
+    def _receive_other(self, context: TypedCell, message: Any) -> Any:
+        """Handle a message that is not a method call. Returns an awaitable for the work, or None if it is done."""
+        if isinstance(message, StreamNext | StreamCancel):
+            stream_message(context, message, context.kept_sender)  # sends the response itself
+            return None
+        if isinstance(message, Started):
+            return self._start_traced(context, lambda: self._start(context))
+        if isinstance(message, Stopped | Restarting):
+            HOOK_TURN.set(context._record_mailbox_turn())
+            return self._dispose(message)
+        if isinstance(message, ForgetGrain):
+            return self._delete_data(context, message)
+        if isinstance(message, Stopping):
+            HOOK_TURN.set(context._record_mailbox_turn())
+            hook = self._hook(message)
+            return None if hook is None else self._stop(hook)
+        return self._run_on_receive(context, message)
+
+    async def _start(self, context: TypedCell) -> None:
+        """Construct the grain if its factory can wait, load its state, and run `on_started`."""
+        # If the grain is only activated in order to be deleted, skip all of that.
+        pending = context.transition  # has the requests that wait for this activation; None in a restart
+        forget_request = None if pending is None else pending.take_forget_request(context.system.clock.now())
+        if forget_request is not None:
+            await self._delete_instead_of_starting(context, *forget_request)
+            return
+
+        if self._async_factory is not None:
+            self._resources = Resources(context)  # `_dispose` closes them, even if the start fails
+            created = await self._async_factory(self._resources)
+            created.context = context
+            for participant in created.__dbgrains_participants__:
+                participant.created(created)
+            self._grain = created
+        grain = self._grain
+        assert grain is not None
+
+        self.is_loading = True  # extends the activation timeout while callers wait: a slow database is not a hung grain
+        for participant in grain.__dbgrains_participants__:  # such as its declared state
+            await participant.load(grain)
+        self.is_loading = False
+        if grain.__class__.on_started is not GrainBase.on_started:
+            HOOK_TURN.set(context._record_mailbox_turn())
+        await grain.on_started()
+
+    async def _delete_instead_of_starting(
+        self, context: TypedCell, message: ForgetGrain, sender: ReplyTo, headers: Headers | None
+    ) -> None:
+        """Delete the grain instead of starting it. This also works for a grain whose activation always fails."""
+        # The grain's class declares which stored data there is to delete.
+        if self._grain is None:  # its async factory has not run
+            cls = self._kind.class_with_states
+        else:
+            cls = type(self._grain)
+            self._grain.__dbgrains_is_forgotten__ = True  # `on_started` does not run, so `on_stopping` must not
+        try:
+            cluster = context._activator.requests_of(context)
+            await cluster._forget_inactive(cls, headers, if_unused=message.if_unused)
+        except asyncio.CancelledError:
+            sender.fail(
+                RequestCancelledError(f"forget of {context.describe()} was cancelled", outcome=Outcome.MAY_HAVE_RUN)
+            )
+            raise
+        except Exception as error:  # noqa: BLE001 - the sender gets the error
+            sender.fail(grain_error(context, "forget", error, has_caller=True))
+        else:
+            sender.reply(GrainForgotten())
+        finally:
+            context.deactivate()  # this grain has not loaded its state, so other requests need a new activation
+
+    async def _stop(self, on_stopping: Callable[[], Awaitable[None]]) -> None:
+        """Run `on_stopping`. Pending saves are stored before it, in case it hangs, and after it, even if it fails."""
+        if self.has_stopping_hook:
+            await self._save_pending(is_last_chance=False)
+        try:
+            await on_stopping()
+        except (Exception, asyncio.CancelledError):
+            await self._save_pending(is_last_chance=True)
+            raise
+        await self._save_pending(is_last_chance=True)
+
+    async def _save_pending(self, *, is_last_chance: bool) -> None:
+        grain = self._grain
+        for participant in () if grain is None else grain.__dbgrains_participants__:
+            if participant.has_pending_saves(grain):
+                await participant.save_pending(grain, is_last_chance=is_last_chance)
+
+    async def _dispose(self, message: Stopped | Restarting) -> None:
+        """Run `on_stopped`, and then close the resources that the grain's factory has opened."""
+        if isinstance(message, Restarting):  # a restart has no Stopping turn
+            await self._save_pending(is_last_chance=False)
+        self.notify_deactivated()
+        hook = self._hook(message)
+        try:
+            if hook is not None:
+                await hook()
+        finally:
+            resources, self._resources = self._resources, None
+            if resources is not None:
+                await resources.aclose()
+            if isinstance(message, Stopped):
+                self.dispose_participants()
+
+    async def _delete_data(self, context: TypedCell, message: ForgetGrain) -> GrainForgotten | None:
+        """Delete the stored data of an active grain. Returns the confirmation, or None after sending an error.
+
+        With `if_unused`, the grain is not deleted, because an active grain is in use. Its participants, such as its
+        declared state, only delete the data that they no longer need.
+        """
+        assert self._grain is not None
+        try:
+            if message.if_unused:
+                for participant in self._grain.__dbgrains_participants__:
+                    await participant.clean_up(self._grain, context.headers)
+            else:
+                await self._grain.__dbgrains_forget__()
+        except BaseException as error:  # noqa: BLE001 - the sender gets the error
+            self._fail_message(context, error)
+            return None
+        return GrainForgotten()
+
+    async def _run_on_receive(self, context: TypedCell, message: Any) -> Any:
+        """Run `on_receive` within the turn timeout. An exception fails the message, not the grain."""
+        on_receive = None if self._grain is None else self._grain.on_receive  # the grain may have replaced it
+        if type(on_receive) is not MethodType or _may_wait(on_receive.__func__):
+            # Tasks that `on_receive` starts inherit the turn. That distinguishes them from older background tasks,
+            # which may run while it is suspended, and must not respond to its sender.
+            CURRENT_TURN.set(context._record_mailbox_turn())
+        try:
+            work = self._on_receive(context, message)
+            timeout_s = self._kind.turn_timeout_s
+            response = await (work if timeout_s is None else limited(work, timeout_s))
+            return context.system.copy_for_wire(response)  # a local caller must not share the grain's objects
+        except BaseException as error:  # noqa: BLE001 - the sender gets whatever `on_receive` raises
+            self._fail_message(context, error)
+            return None
+
+
+@lru_cache(maxsize=1024)
+def _may_wait(on_receive: Callable[..., Any]) -> bool:
+    """True if other tasks can run during this `on_receive`. Otherwise its turn needs no record.
+
+    That matters for topics: a turn that sets `CURRENT_TURN` needs a new `Context`, which interrupts a `Series`.
+    """
+    return handling_of(on_receive) is not Handling.ASYNC_CANNOT_WAIT
+
+
+def _reject_unstarted(context: TypedCell) -> None:
+    """Reject the current call before its method has started, because the activation can no longer run it.
+
+    A waiting caller gets an error that allows a retry. A one-way call is already acknowledged, so it is resent to the
+    next activation: by its `OnewaySender` when that is failed, or here if it has none.
+    """
+    message = context._message
+    sender = context._keep_sender()  # without the fence: it is safe to report "not started" with an expired lease
+    if isinstance(message, CallMessage) and message.method.oneway and type(sender) is not OnewaySender:
+        context._activator.resend_oneway(context.kind, context.identity, message, context._headers)
+    elif isinstance(sender, ReplyTo):
+        sender.fail(fenced_before_start(context))

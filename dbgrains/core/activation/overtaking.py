@@ -1,0 +1,61 @@
+"""Overtaking: a grain's callers do not wait behind its backlog of jobs.
+
+Every queue sends a grain dozens of jobs at once, and every run its call step. These may wait for minutes, and a caller
+only for seconds. So the other messages of a mailbox move ahead of the *stored calls*: jobs, reminders and call steps.
+Both groups keep their own order. For a stored call, that is the same as if it had arrived later.
+
+Callers could then keep a grain busy for good. So they overtake only while the stored calls get half of the grain's
+time. That share is sampled at each purge of the mailbox, so that no turn has to be timed.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from dbgrains.actor.cells.status import RUNNING
+from dbgrains.actor.mailbox import Queued, WaitingMailbox
+from dbgrains.actor.messages import PoisonPill
+from dbgrains.core.activation.turns.job_attempt import OUTBOX_HEADER, REMINDER_HEADER
+from dbgrains.core.grains.context import ForgetGrain
+from dbgrains.core.grains.idempotency_key import KEEP_HEADER
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.activation import GrainCell
+
+STORED_CALL_HEADERS: Final = frozenset({OUTBOX_HEADER, REMINDER_HEADER, KEEP_HEADER})
+"""A job, a reminder or a call step has one of these."""
+
+DEBT_MAX: Final = 6
+"""In samples. After a long turn of one caller, the next must not wait for as long again."""
+
+
+class Overtaking:
+    """Reorders the mailboxes of one kind. A mailbox with another policy than `Overflow.WAIT` is left alone."""
+
+    def __init__(self) -> None:
+        self._debts: dict[GrainCell, int] = {}
+        """By how many samples the callers of a grain have had more of its time than its waiting stored calls."""
+
+    def sample(self, cell: GrainCell) -> None:
+        """Record who has the grain. Call this periodically, and once more when its mailbox has become empty."""
+        debt, box = self._debts.pop(cell, 0), cell.box
+        if box is None or not any(map(_is_stored_call, box)):
+            return
+        headers = cell._headers if cell._status & RUNNING else next(iter(box))[2]
+        debt += 1 if STORED_CALL_HEADERS.isdisjoint(headers or ()) else -1
+        if debt > 0:
+            self._debts[cell] = min(debt, DEBT_MAX)
+        self.let_callers_pass(cell)
+
+    def let_callers_pass(self, cell: GrainCell) -> None:
+        box = cell.box
+        if type(box) is not WaitingMailbox or cell in self._debts:
+            return
+        # These end the activation, so the jobs behind them would be rejected, and could lose their order.
+        if not any(type(item[0]) in (PoisonPill, ForgetGrain) for item in (*box, *(box.line or ()))):
+            box._move_back(_is_stored_call)
+
+
+def _is_stored_call(item: Queued) -> bool:
+    headers = item[2]
+    return headers is not None and not STORED_CALL_HEADERS.isdisjoint(headers)

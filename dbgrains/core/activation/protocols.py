@@ -1,0 +1,130 @@
+"""The interfaces through which an activation uses the rest of its member.
+
+`activation.activator` and `activation.lifecycle` implement `ActivationHost`, `Starter` and `Stopper`, and document
+their methods. `messaging.grain_client` implements the interfaces for sending calls.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+
+if TYPE_CHECKING:
+    from asyncio import TimerHandle
+    from contextlib import AbstractContextManager
+
+    from dbgrains.actor.mailbox import Queued
+    from dbgrains.actor.process import Headers, Sender
+    from dbgrains.actor.system import ActorSystem
+    from dbgrains.config import ClusterConfig
+    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.lifecycle.lost_work import LostWork
+    from dbgrains.core.activation.shedding import LoadShedder
+    from dbgrains.core.activation.turns.turn import Turn
+    from dbgrains.core.grains.context import GrainBase, TypedGrain
+
+G = TypeVar("G", bound="TypedGrain")
+
+
+class AroundJob(Protocol):
+    def __call__(self, grain: GrainBase, turn: Turn, attempt: Callable[[], Awaitable[object]], /) -> Awaitable[object]:
+        """Run one attempt of a job, in the job's turn."""
+
+
+class ActivationHost(Protocol):
+    system: ActorSystem
+    config: ClusterConfig
+    outbound: Outbound
+    shedder: LoadShedder
+    chain_id: str
+    next_call_number: Callable[[], int]
+    around_job: AroundJob | None
+    may_be_last: Callable[[str], bool]
+    closed: str | None
+    write_behind: object
+
+    @property
+    def starting(self) -> Starter: ...
+    @property
+    def stopping(self) -> Stopper: ...
+    def find(self, kind: str, identity: str) -> GrainCell | None: ...
+    def run_until_closed(self, loop: Coroutine[Any, Any, None], name: str) -> None: ...
+    def passivate(self, cell: GrainCell) -> None: ...
+    def requests_of(self, cell: GrainCell) -> ActivationClient: ...
+    def resend_oneway(self, kind: str, identity: str, message: object, headers: Headers | None) -> None: ...
+    def post_request(
+        self, kind: str, identity: str, message: object, sender: Sender, headers: Headers | None, deadline: float | None
+    ) -> None: ...
+
+
+class Starter(Protocol):
+    def cell_started(self, cell: GrainCell) -> None: ...
+    def cell_failed(self, cell: GrainCell, reason: BaseException) -> None: ...
+    def cell_deactivates_itself(self, cell: GrainCell) -> None: ...
+
+
+class Stopper(Protocol):
+    lost_work: LostWork
+
+    def is_dropped(self, cell: GrainCell) -> bool: ...
+    def keeps_draining(self, cell: GrainCell) -> bool: ...
+    def cell_stopping(self, cell: GrainCell) -> None: ...
+    def cell_stopped(self, cell: GrainCell) -> None: ...
+    def requeue(self, cell: GrainCell, items: list[Queued], *, first: bool) -> None: ...
+    def restart_stop_timeout(self, cell: GrainCell) -> None: ...
+    def limit_methods(self, cell: GrainCell, delay_max_s: float = ...) -> None: ...
+    def limit_restart(self, cell: GrainCell) -> TimerHandle: ...
+    def only_waiting(self) -> AbstractContextManager[None]: ...
+    async def wait_for_lease(self, cell: GrainCell) -> None: ...
+
+
+class ActivationClient(Protocol):
+    """The part of `context.cluster` that the activation itself uses."""
+
+    def grain(
+        self,
+        cls: type[G],
+        identity: str,
+        *,
+        timeout: float | timedelta | None = None,
+        idempotency_key: str | None = None,
+    ) -> G: ...
+
+    def request(
+        self, identity: str, kind: str, message: object, timeout: float | timedelta | None = None
+    ) -> Coroutine[Any, Any, Any]: ...
+
+    def _own_outbox(self) -> object: ...
+
+    async def _forget_inactive(self, cls: type | None, headers: Headers | None, *, if_unused: bool) -> None:
+        """Delete the grain's stored data without running its code."""
+
+
+class OnewayBuffer(Protocol):
+    """The one-way calls that this member buffers for receivers that are unreachable or full."""
+
+    def holds_back(self, caller: tuple[str, str]) -> bool: ...
+
+    def has_no_caller(self, name: tuple[str, str], headers: Headers, /) -> bool: ...
+
+    async def close(self, timeout_s: float, /) -> None: ...
+
+
+class Outbound(Protocol):
+    """The sending side of a member."""
+
+    @property
+    def one_way_calls(self) -> OnewayBuffer: ...
+
+    def client_of(self, cell: GrainCell, activator: ActivationHost, /) -> ActivationClient:
+        """Return `context.cluster` for an activation."""
+
+    def resend(self, kind: str, identity: str, message: object, headers: Headers) -> None:
+        """Send an accepted one-way call to the grain's next activation."""
+
+    def buffered_kinds(self) -> set[str]:
+        """The kinds of the grains for which one-way calls are buffered."""
+
+    def is_from_draining_turn(self, sender: Sender) -> bool:
+        """True if a turn on this member made the request while the member was draining."""

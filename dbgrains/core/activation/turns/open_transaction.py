@@ -1,0 +1,56 @@
+"""The `transaction` or `atomic` block that the running code is in.
+
+`state/commit/block.py` implements it. This interface lets reminders, topics and streams find the block without
+importing state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from contextvars import ContextVar
+from typing import Any, ClassVar, Final, Protocol
+
+from dbgrains.interfaces.state_store import ReminderWrite, StateTransaction
+
+
+class OpenTransaction(Protocol):
+    """A block whose writes are committed together when it ends."""
+
+    is_isolated: ClassVar[bool]
+    """True for a transaction."""
+
+    acknowledges: bool
+    """True if the block also records the completion of the reminder or job that is running."""
+
+    @property
+    def reminders(self) -> Mapping[str, ReminderWrite]:
+        """The block's reminder changes so far."""
+
+    @property
+    def reminders_in_doubt(self) -> Collection[str]:
+        """The reminders that were changed by an earlier write with an unknown outcome."""
+
+    @property
+    def transaction(self) -> StateTransaction | None:
+        """The database transaction for the application's own tables, once the block has started one."""
+
+    def belongs_to(self, context: Any) -> bool:
+        """True if the block collects the writes of this activation. A block that has failed rejects them."""
+
+    def keeps(self, reminders: Any) -> bool:
+        """True if the reminders in this `ReminderStore` can be written atomically with the state."""
+
+    def change_reminder(self, name: str, change: ReminderWrite, saved: Callable[[], None]) -> None:
+        """Add a reminder change to the block. `saved` is called after the commit."""
+
+    def _require_write(self) -> None:
+        """Make the commit write to the database, even if the block changes nothing."""
+
+
+OPEN_TRANSACTION: Final[ContextVar[OpenTransaction | None]] = ContextVar("dbgrains_atomic", default=None)
+
+
+def transaction_of(context: Any) -> OpenTransaction | None:
+    """The block of this activation that the running code is in, if any."""
+    block = OPEN_TRANSACTION.get()
+    return block if block is not None and block.belongs_to(context) else None

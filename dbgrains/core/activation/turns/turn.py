@@ -1,0 +1,205 @@
+"""Turn: the record of one running turn, and how the running code finds it.
+
+`actor/cells/turns.py` schedules turns. This module tracks what grains need on top of that: outgoing calls for deadlock
+detection and deadlines (`call_chain.py`), and side effects for retry safety (`effects.py`).
+
+The turn that holds the mailbox is the cell's `_mailbox_turn`, whether it runs a method, a hook or any other message.
+Turns that run concurrently with it are in `RunningTurns.interleaved`. A method or `on_receive` that can wait has its
+record from the start. Most other turns never need one, so they get it on first use.
+
+`CURRENT_TURN` is the turn of the running code. Tasks inherit it, and may outlive their turn, so always check `is_over`.
+A task that has inherited no running turn is a *background task*. There are three lookups:
+
+    to find                                   use                        a background task gets
+    the turn that awaits an outgoing call     `GrainCell.current_turn`   None
+    the method call that this code serves     `method_turn`              None, as do hooks and `on_receive`
+    the turns that a side effect counts for   `responsible_turns`        all running turns
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from dbgrains.actor.cells.status import RUNNING
+from dbgrains.actor.process import CHAIN_HEADER, Headers, ReplyTo, Sender
+from dbgrains.core.activation.turns.call_chain import calls_made_by, waits_for_any
+from dbgrains.core.activation.turns.effects import SharedEffects
+from dbgrains.core.grains.reentrancy import TurnMode
+from dbgrains.errors import DbgrainsError, Outcome, RequestCancelledError, RequestError
+from dbgrains.renamed import moved_to_sibling
+from dbgrains.util.clock import SWEEP_S
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.methods.deferred_reply import DeferredReply
+    from dbgrains.core.activation.turns.job_attempt import JobAttempt
+    from dbgrains.core.activation.turns.running_turns import RunningTurns
+
+
+class Turn(msgspec.Struct, eq=False):
+    """The record of one turn. It is a Struct because every call that can wait creates one."""
+
+    cell: GrainCell
+    method: str
+    """The name of the method or hook, or the type of the message."""
+    mode: TurnMode | None
+    """How the method may interleave. None for a message turn."""
+    headers: Headers | None
+    caller: Sender = None
+    """The caller of an interleaved turn. For a turn that holds the mailbox, the cell has the sender."""
+    calls: dict[int, object] | None = None
+    """The receivers of the turn's outgoing calls that are in flight, by call number."""
+    is_over: bool = False
+    began_at: float = 0.0
+    """When an interleaved turn started, on the coarse clock. For other turns, see the cell's `last_used`."""
+    effects: int = 0
+    """The number of side effects so far. `effects.py` explains this field and the next two."""
+    failed_in: object = None
+    shared_before: int | None = None
+    cancel_shields: int = 0
+    """While this is above zero, `@cancellable` does not cancel the method. An open transaction raises it."""
+    cancel_error: RequestError | None = None
+    """The error for the caller if the system has cancelled this interleaved turn."""
+    deferred_reply: DeferredReply | None = None
+    """The pending reply of a method in `_reenter` form."""
+    grace_until: float | None = None
+    """See `call_chain.grace_deadline`."""
+    timed_out_on: object = None
+    """The receiver of the turn's last call that has timed out: a PID, or a tuple of kind and identity."""
+    job: JobAttempt | None = None
+    """Set if the call is a job."""
+    extensions: dict[object, Any] | None = None
+    """Per-turn data of capabilities such as state and reminders, under keys of their own."""
+    replayed_reply: Callable[[object], object] | None = None
+    """For a duplicate of a stored idempotency key: turns the method's return value into the reply."""
+    outer: Turn | None = None
+    """For a method that holds the mailbox: the record that it has replaced until it returns, such as middleware's."""
+
+    @property
+    def is_method(self) -> bool:
+        return self.mode is not None
+
+    @property
+    def cause(self) -> str | None:
+        """The call chain that waits for this turn. Activation and deactivation inherit those of the queued calls."""
+        if self.mode is None and (transition := self.cell.transition) is not None:
+            return transition.call_chains
+        return None if self.headers is None else self.headers.get(CHAIN_HEADER)
+
+    @property
+    def shares_effects(self) -> bool:
+        turns = self.cell._running_turns
+        shared = None if turns is None else turns.shared_effects
+        return shared is not None and self.shared_before is not None and shared.effects > self.shared_before
+
+    @property
+    def waits_until(self) -> float | None:
+        """The deadline of the turn's last caller, as in `ReplyTo.waits_until`. A job has none."""
+        if self.mode is None and (transition := self.cell.transition) is not None:
+            return transition.waits_until
+        return deadline_of(self._sender) if self.job is None else None
+
+    @property
+    def is_late(self) -> bool:
+        until = self.waits_until
+        return until is not None and until <= self.cell._system.now()
+
+    @property
+    def has_lost_caller(self) -> bool:
+        """True if the caller was cancelled, timed out or disconnected before it had a response."""
+        until = self.waits_until
+        if until is None:
+            return False
+        now = self.cell._system.now()
+        if until <= now:  # let the caller's own timeout fire first; the timer wheel can be two ticks late
+            return until + 2 * SWEEP_S <= now
+        return getattr(self._sender, "abandoned", False)
+
+    @property
+    def _sender(self) -> Sender:
+        return self.cell._sender if self is self.cell._mailbox_turn or self.mode is None else self.caller
+
+    def waits_for(self, headers: Headers | None) -> bool:
+        """True if the call with these headers was caused by a call that this turn still awaits."""
+        return bool(self.calls) and waits_for_any(self, calls_made_by(self.cell, headers))
+
+    # --- an interleaved method is a `Runnable` of its own, so the cell can continue while a worker awaits it ---
+
+    def drain(self) -> None:
+        """Do nothing: an interleaved turn has no mailbox."""
+
+    def resume(self, result: Any, error: BaseException | None) -> None:
+        """Finish the turn. `result` is the reply or the method's own error; `error` is an outside interruption."""
+        if error is None:
+            self.respond(result)
+        elif isinstance(error, asyncio.CancelledError):
+            cancelled = f"{self.method} of {self.cell.describe()} was cancelled while it ran"
+            self.respond(self.cancel_error or RequestCancelledError(cancelled, outcome=Outcome.MAY_HAVE_RUN))
+        else:
+            interrupted = f"{self.method} of {self.cell.describe()} was interrupted by {type(error).__name__}"
+            self.respond(RequestCancelledError(interrupted, outcome=Outcome.MAY_HAVE_RUN))
+            self.cell.stop_after(error)
+        self.cell.running_turns.end_interleaved(self)
+
+    def respond(self, result: Any) -> None:
+        """Send a reply or an error to the caller, unless a `DeferredReply` has taken over."""
+        if self.deferred_reply is None and isinstance(self.caller, ReplyTo):
+            if isinstance(result, DbgrainsError):
+                self.caller.fail(result)
+            else:
+                self.caller.reply(result)
+
+    def cancel(self, error: RequestError) -> None:
+        """Cancel the method at its current await. The caller gets `error`."""
+        self.cancel_error = error
+        self.cell.system.workers.cancel_turn(self)
+
+
+CURRENT_TURN: ContextVar[Turn | None] = ContextVar("dbgrains_turn", default=None)
+
+HOOK_TURN: ContextVar[Turn | None] = ContextVar("dbgrains_hook_turn", default=None)
+"""The turn of a lifecycle hook, whose tasks share its Django connections. `CURRENT_TURN` would also make their calls
+count as awaited by the hook."""
+
+
+def deadline_of(sender: Sender) -> float | None:
+    """The caller's deadline, as in `ReplyTo.waits_until`."""
+    return sender.waits_until if isinstance(sender, ReplyTo) else None
+
+
+def responsible_turns(context: Any) -> Collection[Turn | SharedEffects]:
+    """The turns that the running code's side effects count against.
+
+    A background task may be working for any turn. Its effects count against the turn that holds the mailbox, and
+    through `SharedEffects` against all interleaved turns. So never choose the receiver of a reply from the result.
+    `context` need not be an activation.
+    """
+    turn = CURRENT_TURN.get()
+    if turn is not None and not turn.is_over:
+        return (turn,)
+    is_mailbox_held = hasattr(context, "_running_turns") and context._status & RUNNING
+    if is_mailbox_held:
+        turn = context._record_mailbox_turn()
+    found = () if turn is None else (turn,)
+    turns: RunningTurns | None = getattr(context, "_running_turns", None)
+    if turns is None or not turns.interleaved:
+        return found
+    if is_mailbox_held and not context._is_background_task:  # the running code is the mailbox's own turn
+        return found
+    turns.shared_effects = turns.shared_effects or SharedEffects()
+    return (*found, turns.shared_effects)
+
+
+def method_turn(context: object) -> Turn | None:
+    """The turn of the running code, if that is an unfinished method of this activation."""
+    turn = CURRENT_TURN.get()
+    return turn if turn is not None and turn.mode is not None and turn.cell is context and not turn.is_over else None
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_to_sibling(__name__, RunningTurns="running_turns")

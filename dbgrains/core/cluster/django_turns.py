@@ -1,0 +1,180 @@
+"""Gives each turn that uses Django's async queries or `sync_to_async` its own thread, and so its own connections.
+
+`turn_context` directs these calls to `_TurnExecutor`, which learns from each call which turn has made it. So turns that
+do not query are not wrapped, and hooks, timers and async steps are covered too. `query_threads` has the limits, and
+`django_connections` closes the connections.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import Executor, Future
+from contextlib import suppress
+from contextvars import Context, ContextVar, copy_context
+from functools import partial
+from importlib import import_module
+from typing import Any, Final, TypeAlias, TypeVar
+
+from dbgrains.actor.process import CHAIN_HEADER, Headers
+from dbgrains.actor.system import ActorSystem
+from dbgrains.core.activation.turns.call_chain import CALLS_MAX
+from dbgrains.core.activation.turns.job_attempt import REMINDER_HEADER
+from dbgrains.core.activation.turns.turn import CURRENT_TURN, HOOK_TURN, Turn
+from dbgrains.core.cluster.django_connections import TurnConnections, is_configured
+from dbgrains.core.cluster.query_threads import BACKGROUND, QueryThreads, Session, session_of_this_thread
+
+CHECK_S: Final = 0.05
+"""How often the queue is checked while turns wait for a connection."""
+
+WARN_AFTER_S: Final = 5.0
+
+_INHERITED: Final = ContextVar[Session | None]("dbgrains_query_session", default=None)
+"""Passes a session on to new tasks in code without a `Turn`, such as a plain actor."""
+
+STEP_TASK: Final = ContextVar[weakref.ref[asyncio.Task[Any]] | None]("dbgrains_step_task", default=None)
+"""The task of an async step, which has no `Turn` either. The tasks that it starts share its session.
+
+The reference is weak, because it is in that task's own context: each step would leave a cycle for the collector.
+"""
+
+_Task: TypeAlias = asyncio.Task[Any]
+
+T = TypeVar("T")
+
+
+def turn_context(system: ActorSystem, connections_max: int) -> Context:
+    """A copy of the current context, in which `sync_to_async` uses the thread of its turn."""
+    context = copy_context()
+    if is_configured():
+        # This is what `async with ThreadSensitiveContext()` does for each request of Django's ASGI handler.
+        sync = import_module("asgiref.sync")
+        scope = sync.ThreadSensitiveContext()
+        sync.SyncToAsync.context_to_thread_executor[scope] = _TurnExecutor(system, connections_max)
+        context.run(sync.SyncToAsync.thread_sensitive_context.set, scope)
+    return context
+
+
+def headers_of_blocking_call() -> Headers | None:
+    """Marks a call of a `SyncCluster` as nested if it blocks the thread of a turn, as in a `post_save` receiver."""
+    session = session_of_this_thread()
+    if session is None:
+        return None
+    # A call chain of this length ranks the call above the session. Its entries name no member, so they close no cycle.
+    return {CHAIN_HEADER: "\n".join(["sync_to_async\t"] * max(1, session.priority))}
+
+
+class _TurnExecutor(Executor):
+    """Passes each call of one cluster to the session of its turn.
+
+    A turn shares its session with the tasks that it starts. The session ends when the turn has ended, and so have those
+    of its tasks that have queried: one of them may have an open cursor or a lock.
+    """
+
+    def __init__(self, system: ActorSystem, connections_max: int) -> None:
+        self._system = weakref.ref(system)  # its contexts hold the weak key under which asgiref stores `self`
+        self._threads = QueryThreads(connections_max, TurnConnections, self._start_checks)
+        self._sessions: dict[_Task, Session] = {}
+        """The key of a turn is the worker task that runs it."""
+        self._task_counts = Counter[Session]()
+        self._is_checking = False
+
+    def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        task = asyncio.current_task()
+        assert task is not None
+        session = self._sessions.get(task) or self._find_session(task)
+        return self._threads.submit(session, partial(function, *args, **kwargs))
+
+    def _find_session(self, task: _Task) -> Session:
+        """Choose the session for the first query of a task, or of a worker's current turn."""
+        system, turn = self._system(), CURRENT_TURN.get() or HOOK_TURN.get()
+        if system is None or system.loop is not task.get_loop():  # such as `asyncio.run` in a synchronous step
+            return self._join(task, Session(), None)
+        if turn is not None and not turn.is_over:
+            owner = task if system.workers.is_worker(task) else _task_of(turn) or task
+            session = Session(_priority_of(turn), partial(_inherited_priority_of, turn))
+        elif (step := STEP_TASK.get()) is not None and (step_task := step()) is not None and not step_task.done():
+            owner, session = step_task, Session()
+        else:
+            inherited = _INHERITED.get()
+            owner, session = task, Session() if inherited is None or inherited.is_over else inherited
+            _INHERITED.set(session)
+        return self._join(task, self._join(owner, session, system), system)
+
+    def _join(self, task: _Task, session: Session, system: ActorSystem | None) -> Session:
+        """Give `task` this session unless it has one, and return the task's session."""
+        if task not in self._sessions:
+            self._sessions[task] = session
+            self._task_counts[session] += 1
+            if system is not None and system.workers.is_worker(task):
+                system.workers.call_after_turn(task, partial(self._end_turn, task))
+            else:
+                task.add_done_callback(self._leave)
+        return self._sessions[task]
+
+    def _end_turn(self, task: _Task) -> None:
+        session = self._sessions[task]
+        self._leave(task)
+        self._threads.move_to_background(session)  # tasks of the turn may still use it
+
+    def _leave(self, task: _Task) -> None:
+        session = self._sessions.pop(task)
+        self._task_counts[session] -= 1
+        if not self._task_counts[session]:
+            del self._task_counts[session]
+            self._threads.end(session)
+
+    def _start_checks(self) -> None:
+        """Called in any thread."""
+        system = self._system()
+        if system is not None and not self._is_checking:
+            self._is_checking = True
+            with suppress(RuntimeError):  # the event loop is closed
+                system.loop.call_soon_threadsafe(self._check, system, context=Context())
+
+    def _check(self, system: ActorSystem) -> None:
+        self._is_checking = False  # first, so that a session which is queued from now on starts its own checks
+        stall_s = self._threads.relieve_stall(CHECK_S)
+        if stall_s is None or self._is_checking:
+            return
+        self._is_checking = True
+        system.loop.call_later(CHECK_S, self._check, system)
+        if stall_s >= WARN_AFTER_S:
+            system.summary.warning(
+                "Django queries are waiting for a connection",
+                {},
+                help="long queries or sync_to_async functions hold all of them. Raise postgres_connections",
+            )
+
+
+def _task_of(turn: Turn) -> _Task | None:
+    workers = turn.cell.system.workers
+    return _stream_task_of(turn) or workers.task_of(turn) or workers.task_of(turn.cell)
+
+
+def _stream_task_of(turn: Turn) -> _Task | None:
+    turns = turn.cell._running_turns
+    if turns is None or turn in turns.interleaved_methods:
+        return None
+    return next((stream._task for stream in turns.streams.values() if stream.turn is turn), None)
+
+
+def _priority_of(turn: Turn) -> int:
+    """Jobs, reminders and streams are background work. A call has priority 1, and each level of nesting adds 1."""
+    is_background = turn.job is not None or REMINDER_HEADER in (turn.headers or ()) or _stream_task_of(turn)
+    return BACKGROUND if is_background and turn.cause is None else _priority_of_call(turn.cause)
+
+
+def _inherited_priority_of(turn: Turn) -> int:
+    """A turn that blocks a mailbox inherits the priority of the nested calls in it, whose callers may hold slots."""
+    blocks_mailbox = turn is turn.cell._mailbox_turn or not turn.is_method
+    queued = (turn.cell.box or ()) if blocks_mailbox else ()
+    chains = [headers[CHAIN_HEADER] for _, _, headers, _ in queued if headers and CHAIN_HEADER in headers]
+    return max([_priority_of(turn), *map(_priority_of_call, chains)])
+
+
+def _priority_of_call(chain: str | None) -> int:
+    depth = 0 if chain is None else chain.count("\n") + 1
+    return 1 + min(depth, CALLS_MAX)

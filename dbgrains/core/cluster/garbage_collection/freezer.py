@@ -1,0 +1,132 @@
+"""Freezer: keeps full garbage collections short in a process that `dbgrains.run` owns.
+
+The survivors of a slow collection are *frozen* (`gc.freeze`), so later collections skip them. Reference counting still
+frees a frozen object, unless it is part of a cycle. To free such cycles, everything is *thawed* and collected when the
+process has grown more than its activations explain. That is one long pause, because Python cannot thaw a part.
+
+For the same reason, nothing is frozen or thawed once the application has called `gc.freeze` itself.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from dbgrains.core.cluster.garbage_collection.rules import THAW_GROWTH, Baseline, Heap
+from dbgrains.core.cluster.garbage_collection.throttle import throttle
+from dbgrains.util.process_memory import resident_bytes
+
+COLLECT_INTERVAL_S: Final = 2.5
+"""The CPU time between full collections. It limits the number of new objects that one has to traverse."""
+
+FREEZE_AFTER_S: Final = 0.03
+"""The survivors of a collection that took this much CPU time are frozen. A small member never gets there."""
+
+GARBAGE_COST: Final = 2.0
+"""A collection that frees much garbage takes about this many times as long as one that only visits the objects."""
+
+FROZEN_BY_PYTHON_MAX: Final = 1_000
+"""CPython 3.12 starts with a few hundred frozen objects. An application's `gc.freeze` leaves several thousand."""
+
+
+class Freezer:
+    """Collects, freezes and thaws when its member's `GcManager` calls it."""
+
+    def __init__(self) -> None:
+        """Freeze the existing objects, which are mostly modules."""
+        self._baseline: Baseline | None = None
+        """None until activations are frozen."""
+        self._seconds_per_block = 0.0
+        """Predicts a thaw. It is measured at the first freeze of activations, and again at each thaw."""
+        self._marker = [object()]
+        """Created after each freeze. If it is frozen nevertheless, the application has called `gc.freeze`."""
+        self._is_overruled = False
+        gc.collect()
+        self._freeze()
+        self._collected_at = time.process_time()
+        self._fixed = _measure_heap()
+
+    @property
+    def is_due(self) -> bool:
+        """True if it is time for `collect`."""
+        return time.process_time() - self._collected_at >= COLLECT_INTERVAL_S
+
+    def collect(self, activations: int) -> float:
+        """Collect the objects that are not frozen, and freeze them if that was slow. Returns `Baseline.growth`."""
+        self._collected_at = time.process_time()
+        if not self._may_act():
+            return 1.0
+        _, took_s = _timed_collection()
+        heap = _measure_heap()
+        if took_s >= FREEZE_AFTER_S:
+            self._freeze()
+            if self._baseline is None:
+                self._baseline = Baseline.of(self._fixed, heap, activations)
+                self._seconds_per_block = GARBAGE_COST * took_s / max(1.0, heap.blocks - self._fixed.blocks)
+        if self._baseline is None:
+            return 1.0
+        self._baseline = self._baseline.tightened(heap, activations)
+        return self._baseline.growth(heap, activations)
+
+    def thaw_s(self, growth: float) -> float:
+        """Estimate the pause of the thaw that follows if the process keeps growing."""
+        return self._seconds_per_block * _measure_heap().blocks * max(1.0, THAW_GROWTH / growth)
+
+    def try_thaw(self, activations: int) -> int | None:
+        """Free the frozen garbage, and return the number of its objects. None if the application's settings forbid."""
+        if not self._may_act():
+            return None
+        gc.unfreeze()
+        blocks = _measure_heap().blocks
+        freed, took_s = _timed_collection()
+        self._seconds_per_block = took_s / max(1.0, blocks)
+        self._freeze()
+        self._baseline = Baseline.of(self._fixed, _measure_heap(), activations)
+        return freed
+
+    def close(self) -> None:
+        """Unfreeze everything, unless that would include what the application has frozen."""
+        if not self._has_application_frozen():
+            gc.unfreeze()
+
+    def _may_act(self) -> bool:
+        return not throttle.has_application_settings() and not self._has_application_frozen()
+
+    def _has_application_frozen(self) -> bool:
+        """`gc.get_referrers` visits only the objects that are not frozen, and those are few."""
+        if not self._is_overruled:
+            self._is_overruled = not any(found is self._marker for found in gc.get_referrers(self._marker[0]))
+        return self._is_overruled
+
+    def _freeze(self) -> None:
+        gc.freeze()
+        self._marker = [object()]
+
+
+def _timed_collection() -> tuple[int, float]:
+    """Run a full collection. Returns the number of objects that it has freed, and its CPU time."""
+    started_at = time.thread_time()
+    freed = gc.collect()
+    return freed, time.thread_time() - started_at
+
+
+def _measure_heap() -> Heap:
+    """`gc.get_freeze_count` visits every frozen object, so it is used only if Python's own allocator is turned off."""
+    return Heap(sys.getallocatedblocks() or gc.get_freeze_count(), resident_bytes())
+
+
+@contextmanager
+def freezing() -> Iterator[Freezer | None]:
+    """A freezer for the duration of the block. None if the application has disabled the collector or frozen objects."""
+    if not gc.isenabled() or gc.get_freeze_count() > FROZEN_BY_PYTHON_MAX:
+        yield None
+        return
+    freezer = Freezer()
+    try:
+        yield freezer
+    finally:
+        freezer.close()

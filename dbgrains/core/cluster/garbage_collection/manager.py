@@ -1,0 +1,98 @@
+"""GcManager: manages the garbage collector for one incarnation of a member."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Final
+
+from dbgrains.core.cluster.garbage_collection import rules
+from dbgrains.core.cluster.garbage_collection.throttle import throttle
+from dbgrains.core.cluster.phase import Phase
+from dbgrains.interfaces.capabilities import gauge_of, renew_leases_of
+from dbgrains.logger import get_logger
+from dbgrains.util.rate_limit import LogThrottle
+
+if TYPE_CHECKING:
+    from dbgrains.core.cluster.garbage_collection.freezer import Freezer
+    from dbgrains.core.cluster.node import Node
+
+WARNING_INTERVAL_S: Final = 600.0
+
+_REMEDY: Final = "add members, deactivate idle grains sooner (idle_timeout_s), or raise LeaseConfig.ttl_s"
+_REMEDY_EMBEDDED: Final = f"start the member with `dbgrains run`, which freezes long-lived objects; or {_REMEDY}"
+_REMEDY_FROZEN: Final = f"{_REMEDY}; if grains leave reference cycles, break them in on_stopped"
+
+log = get_logger("dbgrains.cluster.garbage_collection.manager")
+
+
+class GcManager:
+    """Has no timer of its own: the member's `Heartbeat` calls `tick` ten times a second."""
+
+    def __init__(self, node: Node, freezer: Freezer | None) -> None:
+        """`freezer` is None unless the member owns its process."""
+        self._node = node
+        self._freezer = freezer
+        self._collecting_s = throttle.collecting_s()
+        """The total duration of collections at the last tick."""
+        self._warnings = LogThrottle(1, WARNING_INTERVAL_S)
+        self._thaw_due_at: float | None = None
+        """Set while a thaw waits for the renewal of the lease."""
+
+    def start(self) -> None:
+        throttle.add(self)
+
+    def stop(self) -> None:
+        throttle.remove(self)
+
+    def tick(self) -> None:
+        throttle.tick()
+        before_s, self._collecting_s = self._collecting_s, throttle.collecting_s()
+        if self._collecting_s > before_s:
+            self._check_pause(self._collecting_s - before_s, is_estimate=False)
+        freezer = self._freezer
+        if freezer is None or self._node.phase is not Phase.JOINED:
+            return
+        if self._thaw_due_at is not None:
+            waited_s = self._node.clock.boottime() - self._thaw_due_at
+            if rules.is_renewed_within(waited_s, self._lease_left_s(), self._node.config.lease):
+                self._thaw(freezer)
+        elif freezer.is_due:
+            self._collect(freezer)
+
+    def _collect(self, freezer: Freezer) -> None:
+        growth = freezer.collect(self._node.activator.count)
+        if growth >= rules.WARN_GROWTH:
+            self._check_pause(freezer.thaw_s(growth), is_estimate=True)
+        if growth >= rules.THAW_GROWTH:
+            self._thaw_due_at = self._node.clock.boottime()
+            renew_leases_of(self._node.cluster.lookup)
+
+    def _thaw(self, freezer: Freezer) -> None:
+        self._thaw_due_at = None
+        activations, started_at = self._node.activator.count, time.monotonic()
+        if (freed := freezer.try_thaw(activations)) is not None:
+            pause_s = round(time.monotonic() - started_at, 2)
+            fields = self._node.log_fields
+            log.info("frozen objects collected", **fields, pause_s=pause_s, activations=activations, freed=freed)
+
+    def _check_pause(self, pause_s: float, *, is_estimate: bool) -> None:
+        node, lease = self._node, self._node.config.lease
+        if not rules.threatens_lease(pause_s, lease) or self._lease_left_s() is None:
+            return
+        if self._warnings.admit(node.clock.now()) is not None:
+            log.warning(
+                "garbage collection threatens the lease",
+                **node.log_fields,
+                **{"expected_pause_s" if is_estimate else "pause_s": round(pause_s, 2)},
+                tolerated_s=round(rules.tolerated_pause_s(lease), 2),
+                activations=node.activator.count,
+                remedy=_REMEDY_EMBEDDED if self._freezer is None else _REMEDY_FROZEN,
+            )
+
+    def _lease_left_s(self) -> float | None:
+        """The time until the first lease expires: the lookup's, or else the registration. None if there is neither."""
+        left_s: float | None = gauge_of(self._node.cluster.lookup, "lease_left_s")
+        registration = self._node.registration
+        if left_s is None and registration is not None:
+            return max(0.0, registration.valid_until - registration.boottime())
+        return left_s

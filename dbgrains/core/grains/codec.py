@@ -1,0 +1,458 @@
+"""Encoding of the arguments and results of grain methods, driven by their annotations.
+
+Start with `TypedArguments` and `TypedValue`; `dbgrains.serialization` encodes the values themselves. On the wire, a
+call is a msgpack array of its arguments, and a reply is the bare value. Omitted trailing arguments are not sent, so the
+grain's defaults apply. An older caller can therefore call a method that has gained parameters, and a newer caller can
+call an older method as long as it omits them.
+
+A local call skips encoding for values that are immutable and certainly match their annotation: scalars, enums, and
+frozen dataclasses and Structs of such values. Everything else is encoded even locally, so a call behaves the same
+wherever the grain runs. `sharing_test` returns that check as Python source, because compiling it into the calling
+function is several times faster than calling a predicate.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime
+import decimal
+import enum
+import inspect
+import json
+import re
+import types
+import typing
+import uuid
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from copy import deepcopy
+from typing import Any, Final
+
+import msgspec
+
+from dbgrains.core.grains.method import BytesCall, InvalidValue
+from dbgrains.errors import SerializationError
+from dbgrains.model.contract import Shape
+from dbgrains.serialization.after_decode import BrokenConstraintError
+from dbgrains.serialization.annotations import name_of
+from dbgrains.serialization.codec import AnnotationCodec
+from dbgrains.serialization.plain import SCALARS
+from dbgrains.serialization.pydantic_api import is_model
+from dbgrains.serialization.references import NO_CALLER, in_name_of
+from dbgrains.serialization.stable_digest import NORMALIZED_BYTES_MAX, stable_digest
+from dbgrains.serialization.tree import dump
+from dbgrains.util.failure_text import summary_of
+from dbgrains.util.introspection import type_hints
+
+BARE: Final = frozenset(
+    {int, str, bytes, bool, float, decimal.Decimal, uuid.UUID, datetime.date, datetime.timedelta}
+)  # fmt: skip
+"""Types that are sent as a reply without a wrapping message."""
+
+_PLAIN: Final = BARE | {type(None)}
+
+_ZONED: Final = (datetime.datetime, datetime.time)
+"""Shared only if naive or in UTC: any other time zone does not round-trip to the same object."""
+
+_SHARED_ZONES: Final = (None, datetime.UTC)
+
+_PROSE: Final = frozenset({"title", "description", "default", "examples"})
+"""JSON schema keywords that do not affect the encoding."""
+
+_SHORT_ARRAY: Final = 0x90
+"""A msgpack array of n < 16 elements starts with this byte + n."""
+
+_WITHIN: Final = re.compile(r" - at `\$(.+)`$")
+"""The path within an argument, at the end of msgspec's error messages."""
+
+
+class TypedArguments:
+    """Encodes and decodes the arguments of one method."""
+
+    def __init__(self, method: str, parameters: Sequence[Parameter]) -> None:
+        self._method = method
+        self.parameters: Final = tuple(parameters)
+        """Parameters in the order in which they are sent: keyword-only ones last."""
+        self.required_count: Final = max((n for n, p in enumerate(parameters, start=1) if p.required), default=0)
+        """Arguments that are always sent. A keyword-only one without a default may follow others with one."""
+        self._codecs = tuple(AnnotationCodec(parameter.annotation) for parameter in parameters)
+        self.refers: Final = any(codec.refers for codec in self._codecs)
+        """True if an argument may hold references to grains."""
+        self._together = {
+            count: AnnotationCodec(tuple[tuple(p.annotation for p in parameters[:count])])  # type: ignore[misc]
+            for count in range(max(self.required_count, 1), len(parameters) + 1)
+        }
+        """Codecs of all arguments as one tuple, by the number of arguments that a call passes."""
+        self._decoders = {_SHORT_ARRAY + n: codec.unpack_quickly for n, codec in self._together.items() if n < 16}
+        """Decoders of all arguments together, by the first byte of the payload."""
+        self._has_gaps = any(not parameter.required for parameter in parameters[:-1])
+        self._are_scalars = all(_is_scalar(parameter.annotation) for parameter in parameters)
+
+    def shared_counts(self) -> Sequence[int]:
+        """The argument counts with which a local call may skip encoding."""
+        return [
+            count
+            for count in range(self.required_count, len(self.parameters) + 1)
+            if all(parameter.may_be_shared for parameter in self.parameters[:count])
+        ]
+
+    def pack(self, args: tuple[Any, ...]) -> bytes:
+        if not args:
+            return b""
+        if self._has_gaps and Parameter in map(type, args):  # an omitted argument precedes a given one
+            args = tuple(arg.default if arg.__class__ is Parameter else arg for arg in args)
+        codec = self._together[len(args)]
+        try:
+            return codec.pack_quickly(args)
+        except Exception:  # noqa: BLE001  the slow path handles more values, and has better errors
+            try:
+                return codec.pack_exactly(args)
+            except Exception as error:
+                # The path starts with the argument's index in the tuple, as in `[1].items`.
+                index_text, _, path = codec.unencodable_path(codec.node, args).partition("]")
+                name = self.parameters[int(index_text[1:] or 0)].name
+                where = f" at `{path}`" if path else ""
+                text = f"{self._method}: argument {name!r}{where} cannot be encoded: {summary_of(error)}"
+                raise SerializationError(text) from error
+
+    def check(self, payload: bytes) -> None:
+        with suppress(Exception):  # decoded again, for a better error
+            in_name_of(NO_CALLER, self._decoders[payload[0]], payload)
+            return
+        try:
+            in_name_of(NO_CALLER, self._unpack, payload)
+        except InvalidValue as invalid:
+            raise invalid.error from None
+
+    def in_order(self, payload: bytes) -> bytes:
+        if self.refers or len(payload) > NORMALIZED_BYTES_MAX:
+            return payload
+        try:
+            args = in_name_of(NO_CALLER, self._unpack, payload)
+            return _ORDERED.encode([codec.comparable(arg) for codec, arg in zip(self._codecs, args, strict=False)])
+        except Exception:  # noqa: BLE001  unsortable values are compared as sent
+            return payload
+
+    def stable_digest(self, payload: bytes, *, ignores_generated: bool = False) -> bytes:
+        if self._are_scalars or len(payload) > NORMALIZED_BYTES_MAX:
+            return b""
+        try:
+            args = in_name_of(NO_CALLER, self._unpack, payload)
+        except Exception:  # noqa: BLE001  the turn reports invalid arguments
+            return b""
+        annotations = [parameter.annotation for parameter in self.parameters]
+        return stable_digest(args, annotations, ignores_generated=ignores_generated)
+
+    def by_position(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        """For `def f(self, a, *, b=1)`, this generates the like of `lambda grain, a, b=1: f(grain, a, b=b)`."""
+        if not any(parameter.keyword_only for parameter in self.parameters):
+            return with_own_defaults(function)
+        names: dict[str, Any] = {"dbgrains_function": function}
+        taken, given = "", ""
+        for count, parameter in enumerate(self.parameters):
+            name = parameter.name
+            names[f"dbgrains_default_{name}"] = parameter.default
+            taken += f", {name}" if count < self.required_count else f", {name}=dbgrains_default_{name}"
+            value = name
+            if _is_mutable(parameter.default):
+                names["dbgrains_copy"] = deepcopy
+                value = f"{name} if {name} is not dbgrains_default_{name} else dbgrains_copy({name})"
+            given += f", {name}={value}" if parameter.keyword_only else f", {value}"
+        positional: Callable[..., Any] = eval(
+            f"lambda dbgrains_grain{taken}: dbgrains_function(dbgrains_grain{given})", names
+        )
+        return positional
+
+    def invoker(self, function: Callable[..., Any]) -> Callable[[object, BytesCall], Any]:
+        decoders, required_count = self._decoders, self.required_count
+
+        def invoke(grain: object, call: BytesCall) -> Any:
+            payload = call.payload
+            if not payload and not required_count:
+                return function(grain)
+            try:
+                args = decoders[payload[0]](payload)
+            except Exception:  # noqa: BLE001  decoded again, for a better error
+                args = self._unpack(payload)
+            return function(grain, *args)
+
+        return _in_name_of_the_grain(invoke) if self.refers else invoke
+
+    @property
+    def decode_in_parts(self) -> Callable[[bytes], Awaitable[tuple[Any, ...]]] | None:
+        has_parts = any(codec.has_parts for codec in self._codecs) and not self.refers
+        return self._decode_in_parts if has_parts else None
+
+    async def _decode_in_parts(self, payload: bytes) -> tuple[Any, ...]:
+        arguments = msgspec.msgpack.decode(payload, type=list[msgspec.Raw])
+        if not self.required_count <= len(arguments) <= len(self.parameters):
+            raise ValueError("wrong number of arguments")
+        return tuple(
+            [await codec.decode_in_parts(argument) for codec, argument in zip(self._codecs, arguments, strict=False)]
+        )
+
+    def _unpack(self, payload: bytes) -> tuple[Any, ...]:
+        """Decode the arguments one by one. Slow, but the error names the argument."""
+        try:
+            parts = msgspec.msgpack.decode(payload, type=list[msgspec.Raw]) if payload else []
+        except msgspec.DecodeError as error:
+            raise self._invalid(f"its arguments cannot be read: {error}") from error
+        if not self.required_count <= len(parts) <= len(self.parameters):
+            expected = ", ".join(p.name if p.required else f"{p.name}=" for p in self.parameters)
+            raise self._invalid(f"a call came with {len(parts)} arguments; it takes ({expected}) here")
+        values = []
+        for parameter, codec, part in zip(self.parameters, self._codecs, parts, strict=False):
+            try:
+                values.append(codec.decode(part))
+            except ValueError as error:
+                text = str(error)
+                where = ""
+                if within := _WITHIN.search(text):  # move the path from the end of the text to the argument's name
+                    where = f" at `{within[1]}`"
+                    text = text[: within.start()]
+                raise self._invalid(f"argument {parameter.name!r}{where}: {text}") from error
+        return tuple(values)
+
+    def _invalid(self, what: str) -> InvalidValue:
+        return InvalidValue(SerializationError(f"{self._method}: {what}"))
+
+
+def _is_scalar(annotation: Any) -> bool:
+    if typing.get_origin(annotation) in (typing.Union, types.UnionType):
+        return all(map(_is_scalar, typing.get_args(annotation)))
+    return annotation in (*_PLAIN, *_ZONED)
+
+
+def _in_name_of_the_grain(invoke: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
+    """Wrap `invoke`, so that grain references in the arguments call on behalf of the receiving grain."""
+    return lambda grain, call: in_name_of(grain.context, invoke, grain, call)
+
+
+class TypedValue:
+    """Encodes and decodes the result of one method, or one item of its stream."""
+
+    def __init__(self, method: str, annotation: Any) -> None:
+        """Raises TypeError if the annotation is not serializable."""
+        self.annotation = annotation
+        self._method = method
+        self._codec = AnnotationCodec(annotation, hides=True)
+        self._pack = self._codec.pack_quickly
+        self._unpack = self._codec.unpack_quickly
+        self.refers: Final = self._codec.refers
+        """True if it may hold references to grains: then unpack it within `in_name_of`."""
+
+    @property
+    def decode_in_parts(self) -> Callable[[bytes], Awaitable[Any]] | None:
+        return self._codec.decode_in_parts if self._codec.has_parts else None
+
+    def pack(self, value: Any) -> bytes:
+        try:
+            return self._pack(value)
+        except Exception:  # noqa: BLE001  the slow path handles more values, and has better errors
+            try:
+                return self._codec.pack(value)
+            except ValueError as error:
+                raise SerializationError(f"{self._method}: its result {error}") from error
+
+    def unpack(self, payload: bytes) -> Any:
+        try:
+            return self._unpack(payload)
+        except Exception:  # noqa: BLE001  the slow path handles more values, and has better errors
+            try:
+                return self._codec.decode(payload)
+            except ValueError as error:
+                raise SerializationError(f"{self._method}: its result: {error}") from error
+
+
+PASSES_ARGUMENTS_ON: Final = "__dbgrains_passes_arguments_on__"
+"""Marks a decorator's wrapper that forwards its arguments unchanged. The value is the wrapper itself, because
+`functools.wraps` copies the attribute to outer wrappers.
+"""
+
+
+def with_own_defaults(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Copy mutable defaults for each call. Otherwise all grains in this process would share one default list."""
+    # An application's decorator may supply the omitted arguments itself, so it must not receive the defaults.
+    written = inspect.unwrap(function, stop=lambda one: getattr(one, PASSES_ARGUMENTS_ON, None) is not one)
+    defaults: tuple[Any, ...] = getattr(written, "__defaults__", None) or ()
+    if not any(map(_is_mutable, defaults)):
+        return function
+    required_count = written.__code__.co_argcount - len(defaults)
+
+    def call(*args: Any) -> Any:
+        optional_given = max(0, len(args) - required_count)
+        return function(*args, *map(deepcopy, defaults[optional_given:]))
+
+    return call
+
+
+def _is_mutable(value: object) -> bool:
+    """True if a default is mutable and can be copied."""
+    try:
+        return deepcopy(value) is not value
+    except Exception:  # noqa: BLE001  an uncopyable default, such as a lock, stays shared
+        return False
+
+
+class Parameter:
+    """A parameter of a method. In a call, it also represents an omitted argument."""
+
+    __slots__ = ("annotation", "default", "keyword_only", "name")
+
+    def __init__(self, name: str, annotation: Any, *, default: Any, keyword_only: bool) -> None:
+        self.name = name
+        self.annotation = annotation
+        self.default = default
+        self.keyword_only = keyword_only
+
+    @property
+    def required(self) -> bool:
+        return self.default is inspect.Parameter.empty
+
+    @property
+    def may_be_shared(self) -> bool:
+        """True if a local call may pass some of its values without encoding."""
+        return bool(sharing_test(self.annotation, self.name, {}))
+
+    def check(self) -> str:
+        """Return a warning about a mistake that 0.1.0 accepted, or an empty string.
+
+        Raises TypeError if the annotation is not serializable, or the default does not match it.
+        """
+        codec = AnnotationCodec(self.annotation)
+        if self.required or codec.unchecked:
+            return codec.unchecked
+        try:
+            codec.decode(codec.pack(self.default))
+        except BrokenConstraintError as error:
+            if typing.get_origin(self.annotation) is typing.Annotated:  # otherwise every call that omits it would fail
+                self.annotation = typing.get_args(self.annotation)[0]
+            return f"its default {self.default!r} breaks its constraint ({error}), which is therefore not checked"
+        except ValueError as error:
+            raise TypeError(f"its default {self.default!r} does not match its annotation ({error})") from None
+        return ""
+
+    def __repr__(self) -> str:
+        return "..."  # what `help` shows as the default of a caller's function
+
+
+_ORDERED: Final = msgspec.msgpack.Encoder(enc_hook=dump, order="deterministic")
+
+
+# --- shapes ---------------------------------------------------------------------------------------------------
+
+
+def shape_of(annotation: Any) -> Shape:
+    """The JSON schema of `annotation`, without titles, descriptions and defaults."""
+    try:
+        schema = msgspec.json.schema(annotation, schema_hook=_schema_of_class)
+    except (TypeError, ValueError, RecursionError):  # serializable, but without a JSON schema
+        return json.dumps({"type": name_of(annotation)})
+    return json.dumps(_without_prose(schema), sort_keys=True, separators=(",", ":"))
+
+
+def _without_prose(schema: Any) -> Any:
+    if isinstance(schema, list):
+        return [_without_prose(item) for item in schema]
+    if not isinstance(schema, dict):
+        return schema
+    stripped = {}
+    for key, content in schema.items():
+        if key in ("properties", "$defs"):  # their keys are users' names, so a field called "title" must stay
+            stripped[key] = {name: _without_prose(value) for name, value in content.items()}
+        elif key not in _PROSE:
+            stripped[key] = _without_prose(content)
+    return stripped
+
+
+def _schema_of_class(cls: Any) -> dict[str, Any]:
+    if is_model(cls):
+        try:
+            schema: dict[str, Any] = cls.model_json_schema()
+        except Exception:  # noqa: BLE001  pydantic has no schema for some models that it can read and write
+            return {"type": "object"}
+        return schema
+    if isinstance(cls, type) and issubclass(cls, SCALARS):
+        return msgspec.json.schema(next(base for base in SCALARS if issubclass(cls, base)))
+    return {"type": name_of(cls)}
+
+
+# --- values that caller and grain share -----------------------------------------------------------------------
+
+
+def bare_classes(annotation: Any) -> frozenset[type]:
+    """The types in `annotation` that are sent as a reply without a wrapping message."""
+    return frozenset(cls for cls in _members(annotation) if cls in BARE)
+
+
+def may_be_shared(annotation: Any) -> Callable[[Any], bool]:
+    """`sharing_test` as a function."""
+    names: dict[str, Any] = {}
+    function: Callable[[Any], bool] = eval(f"lambda value: {sharing_test(annotation, 'value', names) or False}", names)
+    return function
+
+
+def sharing_test(annotation: Any, value: str, names: dict[str, Any], within: tuple[type, ...] = ()) -> str:
+    """Source code that tests whether the expression `value` can be shared. Empty if no value of `annotation` can.
+
+    Objects that the source needs are added to `names`. `within` lists the enclosing classes; recursive classes are
+    never shared.
+    """
+    plain, tests = [], []
+    for cls in _members(annotation):
+        if cls in _PLAIN or (isinstance(cls, type) and issubclass(cls, enum.Enum)):
+            plain.append(cls)
+        elif cls in _ZONED:
+            tests.append(f"({_is_one_of([cls], value, names)} and {value}.tzinfo in {_named(_SHARED_ZONES, names)})")
+        elif isinstance(cls, type) and cls not in within and _is_frozen(cls):
+            fields = _fields_test(cls, value, names, (*within, cls))
+            if fields is not None:
+                tests.append(f"({' and '.join([_is_one_of([cls], value, names), *fields])})")
+    if plain:
+        tests.insert(0, _is_one_of(plain, value, names))
+    if not tests:
+        return ""
+    return tests[0] if len(tests) == 1 else f"({' or '.join(tests)})"
+
+
+def _members(annotation: Any) -> tuple[Any, ...]:
+    if typing.get_origin(annotation) in (typing.Union, types.UnionType):
+        return tuple(member for one in typing.get_args(annotation) for member in _members(one))
+    if isinstance(annotation, typing.NewType):
+        return _members(annotation.__supertype__)
+    return (type(None) if annotation is None else annotation,)
+
+
+def _is_one_of(classes: list[type], value: str, names: dict[str, Any]) -> str:
+    if len(classes) == 1:
+        return f"{value}.__class__ is {_named(classes[0], names)}"
+    return f"{value}.__class__ in {_named(frozenset(classes), names)}"
+
+
+def _named(thing: object, names: dict[str, Any]) -> str:
+    """Add `thing` to `names`, under a name that no parameter can have."""
+    name = f"dbgrains_{len(names)}"
+    names[name] = thing
+    return name
+
+
+def _is_frozen(cls: type) -> bool:
+    if issubclass(cls, msgspec.Struct):
+        return cls.__struct_config__.frozen
+    return dataclasses.is_dataclass(cls) and cls.__dataclass_params__.frozen  # type: ignore[attr-defined]
+
+
+def _fields_test(cls: Any, value: str, names: dict[str, Any], within: tuple[type, ...]) -> list[str] | None:
+    """A sharing test for each field. None if a field must always be encoded, or may be unset."""
+    if issubclass(cls, msgspec.Struct):
+        fields = cls.__struct_fields__
+    elif all(field.init for field in dataclasses.fields(cls)):
+        fields = tuple(field.name for field in dataclasses.fields(cls))
+    else:
+        return None
+    try:
+        hints = type_hints(cls)
+    except (NameError, TypeError):
+        return None
+    tests = [sharing_test(hints[name], f"{value}.{name}", names, within) for name in fields]
+    return tests if all(tests) else None

@@ -1,0 +1,307 @@
+"""The base of every grain class, and the context through which a grain sees its activation.
+
+`dbgrains.api.grain` extends both with reminders, the outbox and topics. The object behind the context is an
+`activation.typed_cell.TypedCell`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol, TypeVar
+
+import msgspec
+
+from dbgrains.actor.context import Context
+from dbgrains.actor.messages import Lifecycle, Terminated
+from dbgrains.config import check_flag
+from dbgrains.core.grains.hooks import read_hooks
+from dbgrains.core.grains.method import CallMessage, InvalidValue
+from dbgrains.errors import GrainError, UnknownMessageTypeError
+from dbgrains.renamed import moved_to_top_level
+
+if TYPE_CHECKING:
+    from dbgrains.actor.fence import Fence
+    from dbgrains.actor.system import ActorSystem
+    from dbgrains.core.grains.contract import GrainContract
+    from dbgrains.core.grains.method import GrainMethod
+    from dbgrains.interfaces.state_index import FindGrains, FoundGrains, IndexProgress
+    from dbgrains.model.identity import ClusterIdentity
+
+
+G = TypeVar("G", bound="TypedGrain")
+
+
+class StateSeen(NamedTuple):
+    """One state field, or the first part of a large one, for display to an operator."""
+
+    name: str
+    value: Any = None
+    note: str = ""
+    """A remark on which part of the value this is, or why it is missing."""
+
+
+class StatesSeen(NamedTuple):
+    """The state of one grain, for display to an operator."""
+
+    are_in_memory: bool
+    """True if it was read from the activation, False if from the store."""
+    states: list[StateSeen]
+
+
+class LifecycleParticipant(Protocol):
+    """A capability that takes part in the lifecycle of a grain's activations, as declared state does."""
+
+    def created(self, grain: Any) -> None:
+        """Called as soon as the grain object exists."""
+
+    async def load(self, grain: Any) -> None:
+        """Called before `on_started`. If it raises, the activation fails."""
+
+    def job_returned(self, grain: Any, turn: Any) -> None:
+        """Called when a method that runs as a job has returned."""
+
+    async def clean_up(self, grain: GrainBase, headers: Mapping[str, str] | None) -> None:
+        """Called when a queue asks an active grain to delete unused data. `headers` identify the queue's entry."""
+
+    def has_pending_saves(self, grain: Any) -> bool:
+        """True if the grain would lose data if it stopped without `save_pending`."""
+
+    async def save_pending(self, grain: Any, *, is_last_chance: bool) -> None:
+        """Called while the grain stops. It logs errors. With `is_last_chance`, it waits for the end of an outage."""
+
+    def deactivated(self, grain: Any) -> None:
+        """Called before `on_stopped`, and before a restart."""
+
+    def dispose(self, grain: Any) -> None:
+        """Called last, to break reference cycles. Not called in a restart, which interleaved methods can outlive."""
+
+
+class CommittedJobs(Protocol):
+    """The jobs whose transactions a grain has committed. Implemented in `dbgrains.state.receipts.job_journal`."""
+
+    async def is_done(self, job: tuple[str, str]) -> bool: ...
+
+    async def record_done(self, job: tuple[str, str]) -> None: ...
+
+
+class StateLoader(Protocol):
+    """Loads and inspects the declared state of grains. Implemented in `dbgrains.state.declaration`."""
+
+    def check_class(self, cls: type) -> None:
+        """Validate a class that was just defined. Raises ConfigError."""
+
+    def check_cluster(self, cls: type, cluster: Any) -> None:
+        """Raise ConfigError if `cluster` has no store for the state of `cls`."""
+
+    def index_versions(self, cls: type) -> str:
+        """The versions of the class's indexes; empty if it has none."""
+
+    def search_for(self, cls: type, kind: str, conditions: Sequence[Any]) -> FindGrains:
+        """The query for the grains that match all conditions. Raises TypeError if no index supports it."""
+
+    async def find(self, cls: type, cluster: Any, search: FindGrains) -> FoundGrains:
+        """Run one page of a query for a class that this member hosts."""
+
+    def typed_search(self, cls: type, kind: str, conditions: Sequence[str]) -> FindGrains:
+        """Parse conditions from the command line, such as `status=open`, into a query."""
+
+    def add_to_indexes(self, cls: type, cluster: Any, kind: str, *, begins: bool) -> IndexProgress:
+        """Return the progress of backfilling the class's indexes. `begins` starts it if it is not running."""
+
+    async def note_topic(self, grain: Any, topic: str, *, is_subscribed: bool) -> None:
+        """Record that a grain has subscribed itself to a topic, or unsubscribed."""
+
+    async def settle_reminder(self, grain: Any, name: str) -> None:
+        """Resolve an uncertain transaction that may have changed a reminder, before a direct change to it."""
+
+    def keeps_reminders(self, cluster: Any, reminders: Any) -> bool:
+        """True if a grain's state and its reminders in this ReminderStore can be written atomically."""
+
+    def stores_keys(self, grain: GrainBase, method: GrainMethod | None) -> bool:
+        """True if `method` stores idempotency keys with the state. None means `on_receive`."""
+
+    async def has_stored_key(self, grain: GrainBase, method: GrainMethod | None) -> bool:
+        """True if the state has the key of the running call. Raises if it was stored with other arguments."""
+
+    def journal_of(self, grain: GrainBase) -> CommittedJobs:
+        """The `Journal` of a grain whose state is loaded."""
+
+    async def jobs_with_steps(self, identity: ClusterIdentity, system: ActorSystem) -> Sequence[tuple[str, str]]:
+        """Read the ids of such jobs from a grain's stored journal, without activating the grain."""
+
+    async def look(self, cls: type, grain: Any, identity: ClusterIdentity, system: ActorSystem) -> StatesSeen:
+        """Read a grain's state for an operator, without side effects. `grain` is None if it is not active."""
+
+
+class ForgetGrain(msgspec.Struct, frozen=True):
+    """Asks a grain to delete itself, as `Grain.forget` does. Sent by operators; the reply is `GrainForgotten`."""
+
+    kind: str
+    identity: str
+    asked_by: str = ""
+    if_unused: bool = False
+    """True if sent because `forget_after` has expired. An active grain then ignores it."""
+
+
+class GrainForgotten(msgspec.Struct, frozen=True):
+    """The reply to `ForgetGrain`: everything stored for the grain was deleted."""
+
+
+class GrainBase:
+    """The lifecycle hooks of every grain class. One instance is one activation."""
+
+    __dbgrains_participants__: ClassVar[tuple[LifecycleParticipant, ...]] = ()
+
+    __dbgrains_states__: ClassVar[StateLoader | None] = None
+    """Set when the class declares state."""
+
+    __dbgrains_session__: object = None
+    """The grain's `StateSession`, once its declared state is loaded."""
+
+    __dbgrains_is_forgotten__: bool = False
+    """True after `forget`."""
+
+    __dbgrains_listed__: ClassVar[bool] = False
+    """True if `cluster.find(cls)` without conditions lists every grain that has saved state."""
+
+    context: ActivationContext
+
+    def __init_subclass__(cls, *, listed: bool | None = None, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        if listed is not None:
+            check_flag(f"{cls.__qualname__}: listed", listed)
+            cls.__dbgrains_listed__ = bool(listed)
+        read_hooks(cls)
+        if cls.__dbgrains_states__ is not None:
+            cls.__dbgrains_states__.check_class(cls)
+
+    def __init__(self, context: ActivationContext) -> None:
+        self.context = context
+
+    async def __dbgrains_forget__(self) -> None:
+        """Delete the grain's stored data and deactivate it. `forget` cannot be used: a class may redefine that name."""
+        raise NotImplementedError
+
+    @property
+    def cluster_identity(self) -> ClusterIdentity:
+        """The grain's kind and ID. References to the grain have this attribute too."""
+        return self.context.cluster_identity
+
+    async def on_started(self) -> None:
+        """Called after the grain's state is loaded, before its first call.
+
+        If it raises or calls `context.deactivate()`, the activation fails and the waiting callers get
+        `ActivationFailedError`. A `StorageUnavailableError` reaches them unchanged. Calls that it makes inherit the
+        latest deadline of the waiting callers, so give calls to a slowly starting grain a longer timeout.
+        """
+
+    async def on_stopping(self) -> None:
+        """Called when the grain is deactivated gracefully. This is the last chance to save state.
+
+        It is skipped if the grain has lost its lease, and after `forget`.
+
+        It may call other grains, even while the last member shuts down. Use `self.context` for that: in a task, as
+        under `asyncio.gather`, calls through the application's `Cluster` would wait for another member.
+        """
+
+    async def on_stopped(self) -> None:
+        """Called last, even if the lease was lost. Close connections and files here; do not write state.
+
+        An object that is replaced after a state conflict gets this hook too, but no `on_stopping`.
+        """
+
+    async def on_receive(self, message: Any) -> object | None:
+        """Handle a message that is not a method call, such as a topic message or `ReceiveTimeout`.
+
+        The return value is the reply. The sender and headers are in `self.context`.
+
+        A message that the grain sends to `context.self` arrives here, if necessary in its next activation on the same
+        member. It becomes a dead letter if the grain was already stopping, or its member leaves. A one-way call to
+        itself follows the grain to another member instead.
+        """
+        if isinstance(message, Lifecycle | Terminated):
+            return None
+        if isinstance(message, CallMessage):
+            raise InvalidValue(
+                UnknownMessageTypeError(
+                    f"{self.cluster_identity} has no method {message.method.name!r}: its class was changed after the "
+                    "cluster was created. Create a new Cluster with the new class"
+                )
+            )
+        raise GrainError(
+            f"{type(self).__qualname__} takes no {type(message).__qualname__}; override on_receive for it",
+            code="not_implemented",
+        )
+
+
+class TypedGrain(GrainBase):
+    """A grain class that is its own interface, so `cluster.grain` accepts it. Users subclass `Grain`."""
+
+    @classmethod
+    def contract(cls) -> GrainContract:
+        raise NotImplementedError
+
+
+class ActivationContext(Context, Protocol):
+    """The part of `GrainContext` that does not depend on topics or reminders."""
+
+    @property
+    def kind(self) -> str:
+        """The name of the grain's kind."""
+
+    @property
+    def identity(self) -> str:
+        """The grain's ID within its kind."""
+
+    @property
+    def cluster_identity(self) -> ClusterIdentity:
+        """The grain's kind and ID."""
+
+    @property
+    def token(self) -> int:
+        """The fencing token of this activation. It is larger than the token of every earlier activation of the grain.
+
+        Store it with data that you write to other systems, and have them reject writes with a smaller token.
+        """
+
+    @property
+    def fence(self) -> Fence | None:
+        """The fence that blocks this activation's effects when its lease expires. None if there is no lease."""
+
+    @property
+    def fence_deadline(self) -> float:
+        """The expiry time of the lease, in `clock.boottime` seconds. Infinite if there is no lease.
+
+        Each renewal extends the deadline, so read it again before each side effect.
+        """
+
+    def grain(
+        self,
+        cls: type[G],
+        identity: str,
+        *,
+        timeout: float | timedelta | None = None,
+        idempotency_key: str | None = None,
+    ) -> G:
+        """Return a reference to another grain, as `Cluster.grain` does. Calls through it are fenced."""
+
+    def cluster_request_reenter(
+        self,
+        identity: str,
+        kind: str,
+        message: object,
+        callback: Callable[[Awaitable[Any]], Any],
+        timeout: float | timedelta | None = None,
+    ) -> None:
+        """Send a request to another grain, and keep handling messages until it replies.
+
+        `callback` then runs in a turn of its own. Await its argument to get the reply or the error.
+        """
+
+    def deactivate(self) -> None:
+        """Deactivate the grain after the current turn. Queued calls go to its next activation."""
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_to_top_level(__name__, "GrainContext")

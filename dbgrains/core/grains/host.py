@@ -1,0 +1,24 @@
+"""The type of `ActorSystem.cluster` for the packages below `dbgrains.core.cluster`, which cannot import its class."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from dbgrains.config import ClusterConfig
+    from dbgrains.core.grains.contract import GrainContract
+    from dbgrains.core.grains.method import GrainMethod
+    from dbgrains.remote.remote import Remote
+
+
+class HostCluster(Protocol):
+    """The part of a `CoreCluster` that grains and their references use."""
+
+    config: ClusterConfig
+
+    @property
+    def remote(self) -> Remote | None: ...
+    def _stores_reminders(self) -> bool: ...
+    def _use_contract(self, contract: GrainContract) -> Mapping[GrainMethod, GrainMethod]: ...

@@ -1,0 +1,397 @@
+"""Kinds: what a member registers in order to host grains.
+
+A `ClusterKind` is a name, an actor and the options of its activations. A `GrainKind` is one for a grain class;
+`Grain.kind` and generated code create it. `activation.methods.producer` prepares kinds for hosting.
+"""
+
+from __future__ import annotations
+
+import inspect
+import warnings
+from collections.abc import Awaitable, Callable, Iterable
+from datetime import timedelta
+from types import MethodType, UnionType
+from typing import (
+    TYPE_CHECKING,
+    Annotated,
+    Any,
+    ClassVar,
+    Literal,
+    NoReturn,
+    Protocol,
+    TypeAlias,
+    TypedDict,
+    Union,
+    Unpack,
+    get_args,
+    get_origin,
+    runtime_checkable,
+)
+
+from dbgrains.actor.props import Props
+from dbgrains.config import check_count, check_flag, check_list, check_part, check_positive, described
+from dbgrains.core.grains.context import GrainBase
+from dbgrains.core.grains.factory import maker
+from dbgrains.core.grains.method import TRANSACTION_TYPE
+from dbgrains.errors import ConfigError
+from dbgrains.logger import get_logger
+from dbgrains.model.identity import check_name
+from dbgrains.model.placement import (
+    LeastActivationsStrategy,
+    LocalAffinityStrategy,
+    MemberStrategy,
+    RendezvousStrategy,
+)
+from dbgrains.util.introspection import signature, type_hints
+
+if TYPE_CHECKING:
+    from dbgrains.core.grains.contract import GrainContract
+    from dbgrains.core.grains.host import HostCluster
+
+Guarantee: TypeAlias = Literal["strict", "available"]
+"""The behavior of an activation while its lease cannot be confirmed. `"strict"` suspends it, so an identity never has
+two activations. `"available"` keeps it running, so there may be two.
+"""
+
+SpawnPredicate: TypeAlias = Callable[[str], bool | Awaitable[bool]]
+"""Returns False for an identity that must not exist. Called before the identity is claimed."""
+
+log = get_logger("dbgrains.grains.kind")
+
+
+class ActivationOptions(TypedDict, total=False):
+    """The keyword arguments of `ClusterKind`."""
+
+    can_spawn: SpawnPredicate | None
+    member_strategy: MemberStrategy | None
+    idle_timeout_s: float | None
+    max_active: int | None
+    local_affinity: bool
+    mailbox_count_max: int | None
+    guarantee: Guarantee
+    stays: bool | None
+    always: Iterable[str]
+
+
+class GrainOptions(ActivationOptions, total=False):
+    """The keyword arguments that the `kind` of a generated class passes on to `GrainKind`."""
+
+    call_chain_reentrancy: bool
+    turn_timeout_s: float | None
+    forget_after: timedelta | None
+    jobs_max: int | None
+    keep_keys: timedelta | None
+
+
+class ClusterKind:
+    """A kind of grain: a name, the actor that runs each identity, and the options of its activations.
+
+    For a `Grain` subclass, pass these options to its `kind()` method.
+
+    * `can_spawn` validates an identity before it is activated. If it returns False, callers get `IdentityRefusedError`,
+      which is not retried.
+    * `member_strategy` chooses the member for a new activation. The default is rendezvous hashing of the identity.
+    * `local_affinity` activates a grain on the member that first calls it, if that member hosts the kind.
+    * `idle_timeout_s` deactivates a grain that has received no message from others for that long. Topic messages and
+      messages from its children reset the time; its own timers do not. By default, grains are never deactivated for
+      being idle.
+    * `max_active` limits the activations per member. Beyond it, the least recently used grain is deactivated.
+    * `mailbox_count_max` limits the queued messages of one activation. None uses the cluster's setting.
+    * `guarantee` applies while the database is unreachable and the lease cannot be confirmed. `"strict"` (default)
+      suspends the grain, so it never has two activations. `"available"` keeps it running for up to
+      `LeaseConfig.available_s`, although another member may own it by then. The partition and consistent-hash lookups
+      support only `"strict"`. In a single process there is no difference.
+    * `always` lists identities that run without being called, such as pollers. They are spread over the members, and
+      reactivated elsewhere after a crash. `idle_timeout_s` and `max_active` do not apply to them, and rebalancing may
+      migrate them even if they hold data only in memory. During a rolling upgrade, the newest member's list applies.
+    * `stays` controls rebalancing. True never migrates an activation, and False migrates it while it is idle, even if
+      it has timers that `on_started` created. None (default) migrates it only if that loses nothing: it has no timers,
+      and its class declares state or `on_stopping`, or the object has no attributes.
+    """
+
+    copies_messages: ClassVar[bool] = True
+    """True if a local activation gets a copy of a message that may be retried, because it might mutate the message."""
+
+    drains_itself: ClassVar[bool] = False
+    """True if the actor tracks its own pending replies, and finishes or fails them while it stops."""
+
+    propagates_context: ClassVar[bool] = True
+    """True if the handlers run in the trace and request context of their messages."""
+
+    # Options that only `Grain.kind` can set. They are off for a kind that is a plain actor.
+    forget_after: timedelta | None = None
+    keep_keys: timedelta | None = None
+    jobs_max: int | None = None
+
+    def __init__(
+        self,
+        name: str,
+        props: Props,
+        *,
+        can_spawn: SpawnPredicate | None = None,
+        member_strategy: MemberStrategy | None = None,
+        idle_timeout_s: float | None = None,
+        max_active: int | None = None,
+        local_affinity: bool = False,
+        mailbox_count_max: int | None = None,
+        guarantee: Guarantee = "strict",
+        stays: bool | None = None,
+        always: Iterable[str] = (),
+    ) -> None:
+        self.name = check_name("kind", name)
+        if not isinstance(props, Props):
+            raise ConfigError(
+                f"kind {name!r}: got {props!r:.80}; expected Props, which describe how its actors are created: "
+                "Props.from_producer(...) takes their class"
+            )
+        if guarantee not in ("strict", "available"):
+            raise ConfigError(f"kind {name!r}: guarantee is {guarantee!r}; expected 'strict' or 'available'")
+        self.guarantee: Guarantee = guarantee
+        if can_spawn is not None and not callable(can_spawn):
+            raise ConfigError(f"kind {name!r}: can_spawn is {can_spawn!r}; expected a function that takes the identity")
+        if member_strategy is not None:
+            check_part(f"kind {name!r}: member_strategy", member_strategy, "choose", "RoundRobinStrategy()")
+        check_flag(f"kind {name!r}: local_affinity", local_affinity)
+        if stays is not None:
+            check_flag(f"kind {name!r}: stays", stays)
+        self.stays = stays
+        self.props = props
+        self.contract: GrainContract | None = None
+        """The callable methods; None for a kind that is a plain actor."""
+        self.can_spawn = can_spawn
+        self.local_affinity = local_affinity
+        identities = check_list(f"kind {name!r}: always", always, '"0", "1"')
+        self.always = dict.fromkeys(check_name(f"kind {name!r}: always: an identity", one) for one in identities)
+        """An ordered set."""
+        strategy = member_strategy or (LeastActivationsStrategy() if self.always else RendezvousStrategy())
+        self.member_strategy: MemberStrategy = LocalAffinityStrategy(strategy) if local_affinity else strategy
+        self.idle_timeout_s = (
+            None if idle_timeout_s is None else check_positive(f"kind {name!r}: idle_timeout_s", idle_timeout_s)
+        )
+        self.max_active = None if max_active is None else check_count(f"kind {name!r}: max_active", max_active)
+        self.mailbox_count_max = (
+            None if mailbox_count_max is None else check_count(f"kind {name!r}: mailbox_count_max", mailbox_count_max)
+        )
+
+    def cluster_kind(self) -> ClusterKind:
+        """Return this object, which implements `HasClusterKind`."""
+        return self
+
+    def check_states(self, cluster: HostCluster) -> None:
+        """Raise ConfigError if `cluster` has no store for what the grains persist."""
+
+    @property
+    def index_versions(self) -> str:
+        """The versions of the kind's state indexes; empty if it has none."""
+        return ""
+
+    @property
+    def class_with_states(self) -> type[GrainBase] | None:
+        """The grain class, if it declares state."""
+        return None
+
+    def may_move(self, grain: object) -> bool:
+        """True if rebalancing may migrate an idle activation, given its grain object if it has one. See `stays`."""
+        return self.stays is False
+
+    def deduplicates(self, actor: Any) -> bool:
+        """True if `actor` persists idempotency keys itself, so that a retry is safe after the cache evicted its key."""
+        return False
+
+    def __repr__(self) -> str:
+        return f"ClusterKind({self.name!r}, {self.props!r})"
+
+
+class SystemKind(ClusterKind):
+    """A kind that an extension of dbgrains registers for its own use, such as topics and reminder queues."""
+
+    copies_messages = False
+    drains_itself = True
+    propagates_context = False
+
+
+class GrainKind(ClusterKind):
+    """The kind of a grain class. Created by `Grain.kind` and by the `kind` of generated actor classes."""
+
+    def __init__(
+        self,
+        contract: GrainContract,
+        factory: Callable[..., Any],
+        *,
+        base: type[GrainBase],
+        provider: Any = None,
+        tracebacks: bool = False,
+        call_chain_reentrancy: bool = False,
+        turn_timeout_s: float | None = None,
+        forget_after: timedelta | None = None,
+        jobs_max: int | None = None,
+        keep_keys: timedelta | None = None,
+        **options: Unpack[ActivationOptions],
+    ) -> None:
+        """`factory` must return instances of `base`. `options` are those of `ClusterKind`."""
+        try:
+            super().__init__(contract.kind, Props.from_producer(_unhosted), **options)
+        except TypeError as error:
+            raise ConfigError(f"kind {contract.kind!r}: {error}") from None
+        check_flag(f"kind {contract.kind!r}: tracebacks", tracebacks)
+        check_flag(f"kind {contract.kind!r}: call_chain_reentrancy", call_chain_reentrancy)
+        self.contract = contract
+        self.tracebacks = tracebacks
+        self.call_chain_reentrancy = call_chain_reentrancy
+        self.turn_timeout_s = (
+            None
+            if turn_timeout_s is None
+            else check_positive(f"kind {contract.kind!r}: turn_timeout_s", turn_timeout_s)
+        )
+        self.forget_after = _check_duration(f"kind {contract.kind!r}: forget_after", forget_after)
+        self.keep_keys = _check_duration(f"kind {contract.kind!r}: keep_keys", keep_keys)
+        self.jobs_max = None if jobs_max is None else check_count(f"kind {contract.kind!r}: jobs_max", jobs_max)
+        self._base: type[GrainBase] = factory if isinstance(factory, type) else base
+        self.make = maker(contract.kind, factory, base, provider)
+        self.classes: list[type[GrainBase]] = [factory] if isinstance(factory, type) else []
+        """The grain classes seen so far. A factory function reveals its classes only when it returns instances."""
+
+    def check_states(self, cluster: HostCluster) -> None:
+        if self._base.__dbgrains_states__ is not None:
+            self._base.__dbgrains_states__.check_cluster(self._base, cluster)
+        elif self._base in self.classes:  # a factory function may return a subclass that has state
+            _warn_of_transactions(self._base)
+        if self.forget_after is not None and not cluster._stores_reminders():
+            raise ConfigError(f"kind {self.name!r}: forget_after needs reminders")
+        if self.forget_after is not None and self.keep_keys is not None and self.forget_after < self.keep_keys:
+            log.warning(
+                "forget_after deletes idempotency keys before keep_keys expires, so a late retry is applied again",
+                kind=self.name,
+                help="make forget_after at least as long as keep_keys",
+            )
+
+    def may_move(self, grain: object) -> bool:
+        if self.stays is not None or not isinstance(grain, GrainBase):
+            return self.stays is False
+        cls = type(grain)
+        return (
+            cls.__dbgrains_states__ is not None
+            or cls.on_stopping is not GrainBase.on_stopping
+            or vars(grain).keys() <= {"context"}
+        )
+
+    @property
+    def index_versions(self) -> str:
+        cls = self.class_with_states
+        return "" if cls is None or cls.__dbgrains_states__ is None else cls.__dbgrains_states__.index_versions(cls)
+
+    @property
+    def class_with_states(self) -> type[GrainBase] | None:
+        """The grain class, if it declares state. With a factory function, it is known after the first activation."""
+        return next((cls for cls in (self._base, *self.classes) if cls.__dbgrains_states__ is not None), None)
+
+
+def _warn_of_transactions(stateless: type[GrainBase]) -> None:
+    """Report methods that would fail at their first call, which may be the last step of a saga."""
+    for name, method in inspect.getmembers_static(stateless, inspect.isfunction):
+        if hasattr(method, TRANSACTION_TYPE):
+            log.warning(
+                "a @transaction method will fail, because its class declares no state",
+                method=f"{stateless.__qualname__}.{name}",
+                help="add a State, StateMap or StateList attribute",
+            )
+
+
+def _check_duration(what: str, given: object) -> timedelta | None:
+    if given is None or (isinstance(given, timedelta) and given > timedelta(0)):
+        return given
+    raise ConfigError(f"{what} is {given!r:.80}; expected a duration such as timedelta(days=30)")
+
+
+def _unhosted() -> NoReturn:
+    """Placeholder: a cluster replaces it with a `GrainProducer` when it registers the kind."""
+    raise ConfigError("a grain class cannot be spawned as an actor; pass it to Cluster(kinds=[...])")
+
+
+@runtime_checkable
+class HasClusterKind(Protocol):
+    """An item of `Cluster(kinds=[...])`: a grain class, a `ClusterKind`, or an object that returns one."""
+
+    def cluster_kind(self) -> ClusterKind:
+        """Return the kind to register."""
+
+
+def kinds_by_name(kinds: Iterable[HasClusterKind]) -> dict[str, ClusterKind]:
+    """Index kinds by name. Raises ConfigError for a duplicate name, or for an object that is not a kind."""
+    found: dict[str, ClusterKind] = {}
+    for given in check_list("kinds", kinds, "Cart"):
+        kind = _kind_of(given)
+        registered = found.setdefault(kind.name, kind)
+        if registered is not kind:
+            raise ConfigError(
+                f"kind {kind.name!r} is registered twice: {_source(registered)} and {_source(kind)}; give one of them "
+                f"another name, {_rename(kind)}"
+            )
+    return found
+
+
+def _kind_of(given: Any) -> ClusterKind:
+    """The kind that `given` describes. Raises a ConfigError that says what to pass instead."""
+    if isinstance(given, GrainBase):
+        cls = type(given)
+        if signature(cls).parameters.keys() - {"context"}:
+            raise ConfigError(
+                f"kinds: got an instance of {cls.__qualname__}; expected the class, because each grain is a new "
+                "object: attributes set on this one are lost. For arguments of its constructor: "
+                f"{cls.__qualname__}.kind(lambda: {cls.__qualname__}(...))"
+            )
+        text = f"kinds: got an instance of {cls.__qualname__}, which a later version will reject; pass the class"
+        warnings.warn(text, stacklevel=5)  # the call of Cluster(...)
+        given = cls
+    kind = given.cluster_kind() if isinstance(given, HasClusterKind) and given is not ClusterKind else None
+    if not isinstance(kind, ClusterKind):
+        raise ConfigError(f"kinds: got {described(given)}; expected {_what_was_meant(given)}")
+    return kind
+
+
+def _what_was_meant(given: Any) -> str:
+    name = getattr(given, "__qualname__", "")
+    if isinstance(given, Props):
+        return 'a kind with a name, ClusterKind("cart", props)'
+    if isinstance(given, MethodType) and given.__name__ == "kind":
+        return f"{getattr(given.__self__, '__qualname__', 'Cart')}.kind(), with parentheses"
+    if isinstance(given, type) and callable(getattr(given, "kind", None)):
+        return f"{name}.kind(...), with your class in the parentheses"
+    if isinstance(given, type) and callable(getattr(given, "receive", None)):
+        return f'ClusterKind("{name.lower()}", Props.from_producer({name}))'
+    return "a subclass of Grain, or a ClusterKind"
+
+
+def _source(kind: ClusterKind) -> str:
+    """The name of the kind's class, service or actor producer."""
+    if kind.contract is not None:
+        return kind.contract.owner
+    producer = kind.props.producer
+    return str(getattr(producer, "__qualname__", None) or repr(producer))
+
+
+def _rename(kind: ClusterKind) -> str:
+    if kind.contract is None:
+        return "the first argument of ClusterKind"
+    return 'as in `class Cart(Grain, kind="cart")` or `option (dbgrains.grain) = {kind: "cart"}`'
+
+
+def message_classes(kind: ClusterKind) -> list[type]:
+    """The message classes that the annotation of a grain's `on_receive` names."""
+    if not isinstance(kind, GrainKind):
+        return []
+    try:
+        hints = type_hints(inspect.unwrap(kind._base.on_receive))
+        return [cls for name, hint in hints.items() if name != "return" for cls in _classes_in(hint)]
+    except Exception:  # noqa: BLE001 - the annotation may be meant only for type checkers
+        return []
+
+
+def _classes_in(hint: object) -> list[type]:
+    hint = getattr(hint, "__value__", hint)  # the alias of a `type` statement
+    origin = get_origin(hint)
+    if origin is Annotated:
+        return _classes_in(get_args(hint)[0])
+    if origin in (Union, UnionType):
+        return [cls for one in get_args(hint) for cls in _classes_in(one)]
+    return [hint] if isinstance(hint, type) and hint not in (object, Any) else []

@@ -1,0 +1,136 @@
+"""Search: the result of `cluster.find`, which can be iterated, read page by page, or counted.
+
+A search is a range of index entries. A cursor is the last entry of a page, so the next page is the rest of the range
+(keyset pagination). It needs no state on any member, and insertions or deletions do not shift later pages.
+"""
+
+from __future__ import annotations
+
+import sys
+from base64 import b64decode, urlsafe_b64encode
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, Generic, TypeVar
+from urllib.parse import unquote
+
+from msgspec.structs import replace
+
+from dbgrains.compat.search_restart import SearchRestart
+from dbgrains.config import check_count
+from dbgrains.core.grains.page_reader import PageReader
+from dbgrains.errors import ConfigError
+from dbgrains.interfaces.state_index import END_OF_VALUE, FindGrains, FoundGrains, identity_in
+
+G = TypeVar("G")
+
+BATCH: Final = 200
+"""Entries that one request reads."""
+
+PAGE_SIZE_MAX: Final = 1000
+
+CURSOR_LENGTH_MAX: Final = 16_384
+"""Longer than the cursor of the largest indexed value with the longest identity."""
+
+
+@dataclass(frozen=True)
+class Page(Generic[G]):
+    """One page of the results of `cluster.find`."""
+
+    items: list[G]
+    """References to the grains, in the order of the search."""
+    next: str | None
+    """A URL-safe cursor to pass as `after` for the next page; None on the last page."""
+
+
+class Search(AsyncIterator[G]):
+    """The grains that `cluster.find` matches. Iterate with `async for`, or call `page` or `count`.
+
+    A search is an iterator, so loops share one position: they resume after a `break` or a timeout, and concurrent loops
+    divide the results. To read the results again, call `find` again.
+    """
+
+    def __init__(
+        self,
+        query: FindGrains,
+        limit: int | None,
+        run: Callable[[FindGrains], Awaitable[FoundGrains]],
+        grain: Callable[[str], G],
+    ) -> None:
+        self._query = query
+        self._limit = limit
+        self._run = run
+        self._grain_at = partial(_grain_at, grain)
+        self._reader = self._new_reader()
+        self._restart = SearchRestart()
+
+    def __aiter__(self) -> AsyncIterator[G]:
+        if self._restart.begin_loop(sys._getframe(1), is_finished=self._reader._is_exhausted):
+            self._reader = self._new_reader()
+        return self._reader
+
+    async def __anext__(self) -> G:
+        self._restart.record_anext()
+        return await anext(self._reader)
+
+    async def aclose(self) -> None:
+        """Stop reading. `anext` then returns no more items."""
+        await self._reader.aclose()
+
+    def _new_reader(self) -> PageReader[G]:
+        batches = read_batches(self._run, self._query, self._limit, self._grain_at)
+        return PageReader(f"search for {self._query.kind}", batches)
+
+    async def page(self, size: int, *, after: str | None = None) -> Page[G]:
+        """Return up to `size` grains, at most 1,000. `after` is the `next` cursor of the previous page.
+
+        Raises ValueError for a cursor that is malformed or belongs to another index.
+        """
+        check_count("page: size", size, maximum=PAGE_SIZE_MAX)
+        if self._limit is not None:
+            raise ConfigError("page: this search has a limit; remove limit= from find(...), the page size replaces it")
+        query = self._query if after is None or after == "" else self._query.after(self._entry_in(after))
+        # One extra entry shows whether there is a next page.
+        entries = [entry async for batch in read_batches(self._run, query, size + 1, bytes) for entry in batch]
+        cursor = urlsafe_b64encode(entries[size - 1]).decode().rstrip("=") if len(entries) > size else None
+        return Page([self._grain_at(entry) for entry in entries[:size]], cursor)
+
+    async def count(self) -> int:
+        """Return the number of matching grains, up to the `limit` of the search. The database counts them."""
+        total = (await self._run(replace(self._query, counts=True))).total
+        return total if self._limit is None else min(total, self._limit)
+
+    def _entry_in(self, cursor: object) -> bytes:
+        """Decode a cursor, which may come from an untrusted client."""
+        if isinstance(cursor, str) and len(cursor) <= CURSOR_LENGTH_MAX:
+            with suppress(ValueError):
+                padding = "=" * (-len(cursor) % 4)  # `page` has stripped it
+                entry = b64decode(cursor + padding, altchars=b"-_", validate=True)
+                if entry.startswith(self._query.index.beginning) and END_OF_VALUE in entry:
+                    return entry
+        raise ConfigError(f"page: after is {cursor!r:.80}; expected the `next` cursor of a page of the same search")
+
+
+def _grain_at(grain: Callable[[str], G], entry: bytes) -> G:
+    return grain(unquote(identity_in(entry)))
+
+
+async def read_batches(
+    run: Callable[[FindGrains], Awaitable[FoundGrains]],
+    query: FindGrains,
+    left: int | None,
+    item: Callable[[bytes], G],
+    *,
+    batch_size: int | None = None,
+) -> AsyncGenerator[list[G], None]:
+    """Read up to `left` entries. A method would form a reference cycle, and keep a dropped search running."""
+    batch_size = batch_size or BATCH
+    while left is None or left > 0:
+        query = replace(query, count=batch_size if left is None else min(left, batch_size))
+        entries = (await run(query)).entries
+        yield [item(entry) for entry in entries]
+        if len(entries) < query.count:
+            return
+        left = None if left is None else left - len(entries)
+        query = query.after(entries[-1])

@@ -1,0 +1,275 @@
+"""The entry point of every grain call: `MessagingClient._send_request`.
+
+A call to an idle grain on this member takes the fast path (`actor.scheduler.inline`): its turn starts inline, and if
+the turn suspends, the caller awaits a plain `Future`. Every other call, and every call with an idempotency key, becomes
+a `ClusterCall`, which the `Dispatcher` sends and retries.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Mapping
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, Final
+
+from dbgrains.actor.fence import with_header
+from dbgrains.actor.future import Future
+from dbgrains.actor.pid import PID
+from dbgrains.actor.process import Headers, passed_on
+from dbgrains.actor.scheduler.inline import INLINE_BUDGET, NOT_INLINE, call_inline, call_inline_and_yield
+from dbgrains.actor.sending import response_of
+from dbgrains.config import REQUEST_TIMEOUT_S_MAX
+from dbgrains.config.timeouts import check_timeout, in_seconds
+from dbgrains.core.activation.delivery import Activate
+from dbgrains.core.activation.idempotency.deduplication import DIGEST_HEADER
+from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER, with_key
+from dbgrains.core.grains.method import CallMessage
+from dbgrains.core.grains.streams import StreamChannel
+from dbgrains.core.messaging.call import ClusterCall
+from dbgrains.core.messaging.digest import digest_of
+from dbgrains.errors import (
+    ActorFailedError,
+    ClusterNotRunningError,
+    DbgrainsError,
+    NoReplyError,
+    RequestTimeoutError,
+    UnknownMessageTypeError,
+)
+from dbgrains.model.identity import check_name
+from dbgrains.util.clock import SWEEP_S
+
+if TYPE_CHECKING:
+    from dbgrains.actor.system import ActorSystem
+    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.hosted_kind import HostedKind
+    from dbgrains.core.grains.host import HostCluster
+    from dbgrains.core.messaging.dispatcher import Dispatcher
+
+_NOTHING_CACHED: Final[Mapping[str, Mapping[str, object]]] = {}
+
+
+class Requests:
+    """Untyped calls to a grain, by kind and identity. Available on `Cluster` and on a grain's `context.cluster`."""
+
+    __slots__ = ()
+
+    system: ActorSystem
+
+    def request(
+        self,
+        identity: str,
+        kind: str,
+        message: object,
+        timeout: float | timedelta | None = None,
+        *,
+        headers: Headers | None = None,
+        idempotency_key: str | None = None,
+    ) -> Coroutine[Any, Any, Any]:
+        """Call a grain and return its response. The grain is activated if necessary.
+
+        On failure, raises a RequestError whose `outcome` reports whether the call may have run. `timeout`, in seconds
+        or as a timedelta, defaults to `request_timeout_s`. With an `idempotency_key`, the call is retried even if it
+        may have run: the activation runs each key once, and returns the stored response to duplicates. Duplicates are
+        recognized by their public attributes, so an object in a keyed message should define `__eq__`.
+
+        Cancelling the caller cancels a running turn only if its method is `@cancellable`.
+        """
+        sent = self.system.copy_for_wire(message)
+        own = _headers_for(self.system, sent, headers, idempotency_key)
+        timeout = None if timeout is None else in_seconds(timeout)
+        return self._send_request(identity, kind, sent, timeout, own)
+
+    def request_or_none(
+        self,
+        identity: str,
+        kind: str,
+        message: object,
+        timeout: float | timedelta | None = None,
+        *,
+        headers: Headers | None = None,
+        idempotency_key: str | None = None,
+    ) -> Coroutine[Any, Any, Any | None]:
+        """Like `request`, but return None if the call times out or the handler does not respond. The call may have run,
+        or may still run.
+        """
+        sent = self.system.copy_for_wire(message)
+        own = _headers_for(self.system, sent, headers, idempotency_key)
+        timeout = None if timeout is None else in_seconds(timeout)
+        return _or_none(self._send_request, identity, kind, sent, timeout, own)
+
+    def _send_request(
+        self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
+    ) -> Coroutine[Any, Any, Any]:
+        """Like `request`, but without copying `message`, which must not be mutated afterwards. Any idempotency key is
+        in `headers`.
+        """
+        raise NotImplementedError
+
+    def _stream_channel(self) -> StreamChannel:
+        """Return the channel through which a `StreamReader` fetches items."""
+        return StreamChannel(self.system)
+
+
+class MessagingClient(Requests):
+    """The caller's side of a cluster. `Cluster` extends it, and connects it to each new incarnation."""
+
+    # Every call reads these, and slots keep that fast on a wide class: see `ActorSystem.__slots__`.
+    __slots__ = ("_dispatcher", "_hosted", "_hosting_hints", "_inline_left", "_request_timeout_s", "_routes")
+
+    def __init__(self, request_timeout_s: float) -> None:
+        self._request_timeout_s = request_timeout_s
+        self._hosted: Mapping[str, HostedKind] = {}
+        self._dispatcher: Dispatcher | None = None
+        """The current incarnation's dispatcher. During a rejoin, the previous one, which holds the calls."""
+        self._routes: Mapping[tuple[str, str], object] = {}
+        """The dispatcher's routes: grains with calls that a new call must not overtake."""
+        self._inline_left = INLINE_BUDGET
+        """Inline calls until one yields to the event loop, so that a loop of calls cannot starve other tasks."""
+        self._hosting_hints: dict[str, str] = {}
+        """By kind: how to fix a NoMemberForKindError. For kinds that an extension provides."""
+
+    async def _send_request(
+        self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
+    ) -> Any:
+        """Call a grain and await its response. Extensions may wrap this method."""
+        try:
+            if timeout is not None and not (type(timeout) is float and 0.0 < timeout <= REQUEST_TIMEOUT_S_MAX):
+                timeout = check_timeout(timeout)
+            has_key = headers is not None and IDEMPOTENCY_HEADER in headers
+            cell = None if has_key else self._cell_here(kind, identity)
+            failed: DbgrainsError | None = None
+            if cell is not None:
+                timeout_s = self._request_timeout_s if timeout is None else timeout
+                self._inline_left -= 1
+                response: Any = None
+                try:
+                    if self._inline_left > 0:
+                        response = call_inline(cell, message, headers, timeout_s)
+                    else:
+                        self._inline_left = INLINE_BUDGET
+                        response = await call_inline_and_yield(cell, message, headers, timeout_s)
+                    if type(response) is Future:  # the turn is suspended, or the handler responds later
+                        return await response_of(response)
+                    if response is not NOT_INLINE:
+                        return response
+                except DbgrainsError as error:
+                    if not error.retryable or isinstance(error, ActorFailedError | RequestTimeoutError):
+                        raise
+                    failed = error  # for example a lost grant: the dispatcher decides whether to retry
+                    if type(response) is Future and response.deadline is not None:
+                        # The retry gets only the rest of the caller's time.
+                        timeout = max(SWEEP_S, response.deadline - cell.system.now())
+            call = self._begin_request(identity, kind, message, timeout, headers, failed=failed)
+            try:
+                return await call.asyncio_future  # `call.response()`, inlined
+            except asyncio.CancelledError:
+                call.withdraw()
+                raise
+        except DbgrainsError as error:
+            if isinstance(message, CallMessage):
+                message.method.name_in(error, identity)
+            raise
+
+    def _cell_here(self, kind: str, identity: str) -> GrainCell | None:
+        """The local activation, if the fast path may use it. Activates the grain if that can be done inline."""
+        if type(kind) is not str or type(identity) is not str or kind not in self._hosted:
+            return None
+        if self._routes and (kind, identity) in self._routes:
+            return None  # the call must not overtake earlier ones
+        hosted = self._hosted[kind]
+        if hosted.has_max_active:
+            return None  # the activator must record the use, for LRU eviction
+        if identity in hosted.active:
+            return hosted.active[identity]
+        dispatcher = self._dispatcher
+        if dispatcher is None or identity in dispatcher.cache.locations.get(kind, ()):
+            return None
+        return dispatcher.start_here(hosted, identity)
+
+    def _is_away(self, kind: str, identity: str) -> bool:
+        """True if calls to the grain are backing off, for example because its member has crashed."""
+        return self._dispatcher is not None and self._dispatcher.is_backing_off(kind, identity)
+
+    async def get(
+        self, identity: str, kind: str, timeout: float | timedelta | None = None, *, headers: Headers | None = None
+    ) -> PID:
+        """Activate the grain if necessary, and return the PID of its activation. Rarely needed.
+
+        The PID refers to this activation only: messages to it are rejected after the grain has moved.
+        """
+        if timeout is not None:
+            timeout = check_timeout(timeout)
+        pid: PID = await self._begin_request(identity, kind, Activate(), timeout, headers).response()
+        return pid
+
+    async def _move_to_newer(self, identity: str, kind: str, rejected_by: tuple[str, ...], timeout: float) -> None:
+        """Activate the grain on a newer member, because the members in `rejected_by` could not decode a message for it.
+
+        For messages that are not sent as calls. A member is listed once for each time that it rejected the message.
+        """
+        dispatcher = self._dispatcher
+        if dispatcher is None:
+            raise self._not_running(f"request to {kind}/{identity:.80}")
+        call = ClusterCall(dispatcher, kind, identity, Activate(), timeout, None)
+        error = UnknownMessageTypeError(f"a message for {kind}/{identity:.80} is of an unknown type")
+        error.by_receiver = True
+        if not (rejected_by and dispatcher.try_reroute(call, error, rejected_by)):
+            call.fail_without_retry(error)
+        await call.response()
+
+    def _begin_request(
+        self,
+        identity: str,
+        kind: str,
+        message: object,
+        timeout: float | None,
+        headers: Headers | None,
+        *,
+        failed: DbgrainsError | None = None,
+    ) -> ClusterCall:
+        """Start a call and return it. Await its `response()`. `message` must not be mutated afterwards.
+
+        A component that starts thousands of calls can use each call's `asyncio_future` instead of a task. `failed` is
+        the error of a first attempt on the fast path.
+        """
+        # Hosted kinds, and the names in the location cache, have been validated before.
+        cached = _NOTHING_CACHED if self._dispatcher is None else self._dispatcher.cache.locations
+        if type(kind) is not str or not (kind in self._hosted or kind in cached):
+            check_name("kind", kind)
+        if type(identity) is not str or kind not in cached or identity not in cached[kind]:
+            check_name("identity", identity)
+        dispatcher = self._dispatcher or self._dispatcher_while_joining()
+        if dispatcher is None:
+            raise self._not_running(f"request to {kind}/{identity:.80}")
+        self.system.check_loop()
+        timeout_s = self._request_timeout_s if timeout is None else timeout
+        call = ClusterCall(dispatcher, kind, identity, message, timeout_s, headers)
+        if failed is None:
+            dispatcher.dispatch(call)
+        else:
+            call.fail(failed)
+        return call
+
+    def _dispatcher_while_joining(self) -> Dispatcher | None:
+        """The dispatcher of a member that is still joining but already hosts grains, which may call other grains."""
+        return None
+
+    def _not_running(self, what: str) -> ClusterNotRunningError:
+        raise NotImplementedError
+
+
+def _headers_for(system: ActorSystem, message: object, headers: Headers | None, key: str | None) -> Headers | None:
+    own = with_key(passed_on(headers), key)
+    if key is not None and not isinstance(message, CallMessage):
+        cluster: HostCluster = system.cluster
+        remote = cluster.remote
+        if (digest := digest_of([message], None if remote is None else remote.serializers)) is not None:
+            own = with_header(own, DIGEST_HEADER, digest)
+    return own
+
+
+async def _or_none(send: Callable[..., Coroutine[Any, Any, Any]], *request: Any) -> Any | None:
+    try:
+        return await send(*request)
+    except (RequestTimeoutError, NoReplyError):
+        return None

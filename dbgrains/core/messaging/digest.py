@@ -1,0 +1,146 @@
+"""Digests of untyped messages, which detect an idempotency key that is reused for a different message.
+
+The wire encoding cannot serve as the digest. Equal sets and dicts may encode differently in another process, a custom
+codec may encrypt, and a local message may have no encoding. So a message is reduced to a canonical tree of plain
+values. Persistent topics store these digests, so the canonical form must not change.
+"""
+
+from __future__ import annotations
+
+import re
+from array import array
+from collections import OrderedDict, deque
+from collections.abc import Callable, Collection, Sequence
+from enum import Enum
+from functools import lru_cache, partial
+from hashlib import sha256
+from types import BuiltinMethodType, MappingProxyType, MethodType
+from typing import Any
+
+import msgspec
+
+from dbgrains.logger import get_logger
+from dbgrains.remote.serializer import Serializers
+from dbgrains.serialization.annotations import field_names
+from dbgrains.serialization.message_copy import FIXED
+from dbgrains.serialization.plain import exact
+from dbgrains.serialization.pydantic_api import is_model
+from dbgrains.serialization.tree import dump
+
+log = get_logger("dbgrains.messaging.digest")
+
+
+def digest_of(messages: Sequence[Any], serializers: Serializers | None = None) -> str | None:
+    """A digest that is the same for equal messages in every process. None if a message cannot be compared."""
+
+    def comparable(message: Any) -> Any:
+        unknown: list[object] = []
+        wire_type = None if serializers is None else serializers.wire_type_of(message.__class__)
+        name_of = _name_here if wire_type is None else _name_everywhere
+        content = [wire_type, _comparable(message, unknown, name_of, is_message=True)]
+        if unknown and serializers is not None and serializers.has_own_codec(message.__class__):
+            encoded = serializers.encode(message)  # only the codec can see into these objects
+            if encoded == serializers.encode(message):
+                return encoded
+        for value in unknown:
+            _warn_not_compared(type(value).__module__, type(value).__qualname__)
+        return content
+
+    try:
+        return sha256(_encoded(list(map(comparable, messages)))).hexdigest()
+    except Exception:  # noqa: BLE001  a cyclic message, or an error in its class
+        for cls in set(map(type, messages)):
+            _warn_not_compared(cls.__module__, cls.__qualname__)
+        return None
+
+
+def _name_here(cls: type) -> str:
+    return f"{cls.__module__}.{cls.__qualname__}"
+
+
+def _name_everywhere(cls: type) -> str:
+    """The name of a registered message's class. Its module may differ between processes, as `__main__` does."""
+    return f"{cls.__qualname__} {cls.__struct_config__.tag}" if issubclass(cls, msgspec.Struct) else cls.__qualname__
+
+
+@lru_cache(maxsize=4096)  # warns once per class
+def _warn_not_compared(module: str, name: str) -> None:
+    log.warning(
+        "objects of this class are not compared: if two messages with one idempotency key differ only in them, the "
+        "second is treated as a duplicate. Use a dataclass of plain data without reference cycles",
+        type=f"{module}.{name}",
+    )
+
+
+def _comparable(value: Any, unknown: list[object], name_of: Callable[[type], str], *, is_message: bool = False) -> Any:
+    """The canonical form of `value`: nested lists of class names and plain values.
+
+    An object that is not data, such as an event or a connection, contributes only its class and is added to `unknown`.
+    """
+    cls: Any = type(value)
+    content: Any
+    if value is None or cls in (str, int, float, bool, bytes):
+        return value
+    part = partial(_comparable, unknown=unknown, name_of=name_of)
+    if isinstance(value, list | tuple | deque | dict | set | frozenset) and _has_other_attributes(value, ()):
+        unknown.append(value)
+    if isinstance(value, complex | range | type):
+        content = repr(value)
+    elif isinstance(value, re.Pattern):
+        content = [value.pattern, value.flags]
+    elif isinstance(value, MappingProxyType):
+        content = part(dict(value))
+    elif cls in FIXED:  # msgpack encodes most of these as strings
+        content = value
+    elif isinstance(value, OrderedDict):
+        content = [part(item) for item in value.items()]
+    elif isinstance(value, dict | set | frozenset):
+        items = value.items() if isinstance(value, dict) else value
+        content = sorted(_encoded(part(item)) for item in items)  # as bytes, because the items may not be sortable
+    elif isinstance(value, list | tuple | deque | array):
+        content = [part(item) for item in value]
+    elif isinstance(value, Enum):
+        content = part(value.value)
+    elif isinstance(value, bytearray | memoryview):
+        content = bytes(value)
+    elif hasattr(value, "SerializeToString"):
+        content = [value.DESCRIPTOR.full_name, value.SerializeToString(deterministic=True)]
+    elif not is_model(cls) and (names := field_names(cls)):
+        content = [[name, part(getattr(value, name))] for name in names]
+        if _has_other_attributes(value, names):
+            unknown.append(value)
+    else:
+        try:
+            content = part(dump(value))
+        except TypeError:
+            is_data = is_message or cls.__eq__ is not object.__eq__ or isinstance(value, BaseException)
+            state = _state_of(value) if is_data and not isinstance(value, MethodType | BuiltinMethodType) else None
+            if state is None:
+                unknown.append(value)
+            content = part(state)
+    return [name_of(cls), content]
+
+
+def _has_other_attributes(value: Any, fields: Collection[str]) -> bool:
+    """True if `value` has public attributes other than its fields. They may be caches, so they are not compared."""
+    attributes = getattr(value, "__dict__", ())
+    return attributes is not value and any(name not in fields and not name.startswith("_") for name in attributes)
+
+
+def _state_of(value: Any) -> Any:
+    """The state of an object as `pickle` would store it, or None."""
+    try:
+        state = value.__getstate__()
+        if state is not None and not isinstance(value, BaseException):
+            return state
+        _, arguments, *rest = value.__reduce_ex__(2)  # classes that are written in C have their data here
+    except Exception:  # noqa: BLE001  unpicklable classes raise various errors
+        return None
+    return [[one for one in arguments if one is not type(value)], rest[:1], state]
+
+
+def _encoded(plain: Any) -> bytes:
+    try:
+        return msgspec.msgpack.encode(plain)
+    except (OverflowError, UnicodeEncodeError):
+        return msgspec.msgpack.encode(exact(plain, dump))

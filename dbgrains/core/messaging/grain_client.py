@@ -1,0 +1,224 @@
+"""Calls that grains make: the core of `context.cluster`, which `dbgrains.api.grain` extends with topics and search.
+
+An activation without a valid lease must not act through other grains either. So each call checks the activation's fence
+first, and carries headers that let the link check it again just before sending.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine, Mapping
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, Final
+
+from dbgrains.actor.fence import FencedHeaders
+from dbgrains.actor.pid import PID
+from dbgrains.actor.process import Headers, Sender
+from dbgrains.core.activation.one_way import TOLD_BY_HEADER
+from dbgrains.core.activation.turns.call_chain import begin_call, end_reading, grace_deadline
+from dbgrains.core.activation.turns.effects import Operation
+from dbgrains.core.activation.turns.turn import responsible_turns
+from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER
+from dbgrains.core.grains.method import CallMessage
+from dbgrains.core.grains.reference import GrainCalls
+from dbgrains.core.grains.streams import StreamChannel, StreamNext, StreamOpened
+from dbgrains.core.messaging.call import ClusterCall
+from dbgrains.core.messaging.client import Requests
+from dbgrains.core.messaging.store_and_forward import OnewayCall, StoreAndForward, mark_of
+
+if TYPE_CHECKING:
+    from dbgrains.actor.system import ActorSystem
+    from dbgrains.config import ClusterConfig
+    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.protocols import ActivationHost
+    from dbgrains.core.grains.contract import GrainContract
+    from dbgrains.core.grains.host import HostCluster
+    from dbgrains.core.grains.method import GrainMethod
+    from dbgrains.core.messaging.client import MessagingClient
+
+_POLL_MIN_S: Final = 0.02
+"""Shortest wait for stream items, so that a reader does not busy-poll just before the deadline of its turn."""
+
+
+class GrainRequests(Requests, GrainCalls):
+    """Sends requests on behalf of one activation. Raises FencedError while it has no valid lease."""
+
+    __slots__ = ("_activator", "_cell", "_cluster", "_one_way_calls")
+
+    def __init__(
+        self, cell: GrainCell, cluster: MessagingClient, activator: ActivationHost, one_way_calls: StoreAndForward
+    ) -> None:
+        self._one_way_calls = one_way_calls
+        self._cell = cell
+        self._cluster = cluster
+        self._activator = activator
+
+    @property
+    def context(self) -> GrainCell:
+        return self._cell
+
+    @property
+    def system(self) -> ActorSystem:  # type: ignore[override]  # pyright: ignore[reportIncompatibleVariableOverride]
+        return self._cell.system
+
+    def _use_contract(self, contract: GrainContract) -> Mapping[GrainMethod, GrainMethod]:
+        cluster: HostCluster = self._cell.system.cluster
+        return cluster._use_contract(contract)
+
+    def _stream_channel(self) -> StreamChannel:
+        return _TurnStreamChannel(self._cell)
+
+    def _own_outbox(self) -> object:
+        raise NotImplementedError
+
+    async def _forget_inactive(self, cls: type | None, headers: Headers | None, *, if_unused: bool) -> None:
+        raise NotImplementedError
+
+    async def _send_request(
+        self,
+        identity: str,
+        kind: str,
+        message: object,
+        timeout: float | None = None,
+        headers: Headers | None = None,
+        *,
+        has_own_time: bool = False,
+    ) -> Any:
+        """Send a request. It joins the call chain of the current turn, and inherits its deadline unless `has_own_time`.
+
+        A one-way call does not wait for an unreachable receiver.
+        """
+        if isinstance(message, CallMessage) and message.method.oneway:
+            response = await self._send_oneway(identity, kind, message, timeout, headers)
+            return message.method.accepted if response is None else response
+        cell = self._cell
+        if cell.fence is not None:
+            cell.check_fence()
+        turn = cell.current_turn()
+        is_repeatable = isinstance(message, CallMessage) and message.method.repeatable
+        if turn is None:
+            with Operation(responsible_turns(cell), is_repeatable=is_repeatable):
+                return await self._cluster._send_request(
+                    identity, kind, message, timeout, FencedHeaders.of(cell, headers)
+                )
+        receiver = (kind, identity, message)
+        with begin_call(
+            turn, timeout, headers, receiver, is_repeatable=is_repeatable, has_own_time=has_own_time
+        ) as call:
+            if call.is_late:
+                raise await call.rejection(f"{kind}/{identity}")
+            response = await self._cluster._send_request(identity, kind, message, call.timeout, call.headers)
+            if type(response) is StreamOpened:
+                call.stream = response
+            return response
+
+    async def _send_oneway(
+        self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
+    ) -> Any | None:
+        """Send a request whose reply is only an acknowledgement. It has its own deadline, and joins no call chain.
+
+        Returns None if the receiver is unreachable or full, and the request was buffered (see `store_and_forward`).
+        """
+        own = self._detached_headers(headers)
+        with Operation(responsible_turns(self._cell)):
+            here = self._activator.find(kind, identity)
+            if here is not None and _accepts_immediately(here, message, own):
+                return await self._cluster._send_request(identity, kind, message, timeout, own)
+            own[TOLD_BY_HEADER] = mark_of(self._cell)
+            timeout_s = self._activator.config.request_timeout_s if timeout is None else timeout
+            told = OnewayCall(self._cell, (kind, identity), message, self.system.loop.time(), timeout_s)
+            call = self._cluster._send_request(identity, kind, message, timeout, own)
+            return await self._one_way_calls.send(told, call)
+
+    def _request_detached(
+        self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
+    ) -> Coroutine[Any, Any, Any]:
+        """Send a request that belongs to no turn, so it continues after the turn's caller has timed out."""
+        return self._cluster._send_request(identity, kind, message, timeout, self._detached_headers(headers))
+
+    def _detached_headers(self, headers: Headers | None) -> FencedHeaders:
+        cell = self._cell
+        if cell.fence is not None:
+            cell.check_fence()
+        return FencedHeaders.of(cell, headers)
+
+    async def get(
+        self, identity: str, kind: str, timeout: float | timedelta | None = None, *, headers: Headers | None = None
+    ) -> PID:
+        """Activate a grain and return its PID, as `Cluster.get` does."""
+        self._cell.check_fence()
+        turn = self._cell.current_turn()
+        if turn is None:
+            return await self._cluster.get(identity, kind, timeout, headers=FencedHeaders.of(self._cell, headers))
+        with begin_call(turn, timeout, headers, (kind, identity, None), is_repeatable=True) as call:
+            if call.is_late:
+                raise await call.rejection(f"{kind}/{identity}")
+            return await self._cluster.get(identity, kind, call.timeout, headers=call.headers)
+
+
+class GrainMessaging:
+    """Sends the calls of one incarnation's grains. Implements `activation.protocols.Outbound`."""
+
+    def __init__(
+        self,
+        system: ActorSystem,
+        config: ClusterConfig,
+        requests: MessagingClient,
+        client: type[GrainRequests] = GrainRequests,
+    ) -> None:
+        self._requests = requests
+        self._client = client
+        self.one_way_calls = StoreAndForward(system, requests, config.mailbox_count_max)
+
+    def client_of(self, cell: GrainCell, activator: ActivationHost) -> GrainRequests:
+        return self._client(cell, self._requests, activator, self.one_way_calls)
+
+    def resend(self, kind: str, identity: str, message: object, headers: Headers) -> None:
+        call = self._requests._send_request(identity, kind, message, headers=headers)
+        self.one_way_calls.store((kind, identity), message, call)
+
+    def buffered_kinds(self) -> set[str]:
+        return set(self.one_way_calls.buffered.values())
+
+    def is_from_draining_turn(self, sender: Sender) -> bool:
+        return isinstance(sender, ClusterCall) and sender.is_from_draining_turn
+
+
+class _TurnStreamChannel(StreamChannel):
+    """Fetches items on behalf of a grain's turn, so that the grain stops reading when its own caller times out."""
+
+    __slots__ = ("_cell", "_opened_in")
+
+    def __init__(self, cell: GrainCell) -> None:
+        super().__init__(cell.system)
+        self._cell = cell
+        self._opened_in = cell.current_turn()
+
+    def fetch(self, source: PID, stream: int, timeout_s: float) -> Coroutine[Any, Any, Any]:
+        cell = self._cell
+        wait_s = timeout_s
+        turn = cell.current_turn()
+        until = None if turn is None else turn.waits_until
+        if turn is not None and until is not None:
+            now = self._system.now()
+            deadline = until if until > now else grace_deadline(turn)
+            left_s = max(deadline - now, _POLL_MIN_S)
+            wait_s = min(timeout_s, left_s)
+        if source == cell.self:
+            source = cell.self  # the identical PID marks a request to itself, which does not reset the idle timeout
+        half_wait_ms = int(wait_s * 500)  # the other half is for the reply to arrive
+        return cell.request_async(source, StreamNext(stream, half_wait_ms), timeout_s)
+
+    def closed(self, opened: StreamOpened) -> None:
+        if self._opened_in is not None:
+            end_reading(self._opened_in, opened)
+
+
+def _accepts_immediately(receiver: GrainCell, message: object, headers: Headers) -> bool:
+    """True if a local grain accepts the message without waiting.
+
+    A one-way call is accepted once it is in the mailbox. A publish needs a turn, and could be stuck in the mailbox of a
+    stopping topic. A publish with an idempotency key always goes through the mailbox.
+    """
+    if isinstance(message, CallMessage):
+        return not receiver.is_full
+    return receiver.is_idle and IDEMPOTENCY_HEADER not in headers

@@ -1,0 +1,6 @@
+"""The small capabilities that `api/defaults` plugs into every cluster. They do not import each other.
+
+rebalancing   moves grains to members with less load
+versioning    keeps calls working while members run different versions of a grain class
+json_api      calls with JSON arguments, for callers that do not have the grain classes
+"""

@@ -1,0 +1,29 @@
+"""Versioning: connects the contract check and the migration of grains to each incarnation."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from dbgrains.core.cluster.extensions import NodePlugin
+from dbgrains.extensions.versioning.contract_check import ContractCheck
+from dbgrains.extensions.versioning.version_moves import VersionMoves
+
+if TYPE_CHECKING:
+    from dbgrains.core.cluster.node import Node
+    from dbgrains.core.messaging.dispatcher import Dispatcher
+
+
+class Versioning(NodePlugin):
+    def __init__(self, node: Node) -> None:
+        self.contracts = ContractCheck(node, node.cluster._contracts.by_kind.values)
+        self._moves = VersionMoves(node)
+
+    def start(self, dispatcher: Dispatcher) -> None:
+        self.contracts.start()
+        self._moves.start(dispatcher, self.contracts)
+
+    def contracts_changed(self) -> None:
+        self.contracts.recheck()
+
+    async def stop(self) -> None:
+        await self.contracts.stop()

@@ -1,0 +1,90 @@
+"""Retention: which topics are persistent, and for how long.
+
+A topic can be activated on any host, and during a deployment only some of them have a new entry in `keep`. So each
+member advertises its `keep` in a label, and a topic that any member lists is persistent on every host.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from datetime import timedelta
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from dbgrains.config import described
+from dbgrains.errors import ConfigError
+from dbgrains.logger import get_logger
+from dbgrains.model.identity import check_topic
+from dbgrains.pubsub.messages import REDELIVERED_TOPIC
+
+if TYPE_CHECKING:
+    from dbgrains.model.topology import Member
+
+KEEP_LABEL: Final = "dbgrains:keep"
+
+LABEL_BYTES_MAX: Final = 2048
+"""Heartbeats and cluster providers have little space for labels."""
+
+log = get_logger("dbgrains.pubsub.retention")
+
+
+class Retention:
+    """The `keep` of this process and of the members, in seconds."""
+
+    def __init__(self, keep: object, dead_letter_topic: str) -> None:
+        self.own = _checked(keep)
+        self.others: list[dict[str, float]] = []
+        """The members' versions of `keep` that differ from `own`."""
+        self._dead_letter_topic = dead_letter_topic
+
+    def labels(self) -> dict[str, str]:
+        """The label that advertises `own`, if there is anything to advertise and it fits."""
+        encoded = msgspec.json.encode(self.own)
+        if len(encoded) > LABEL_BYTES_MAX:
+            log.warning(
+                "`keep` is too long to share with other members, so they must list its topics themselves",
+                size_bytes=len(encoded), bytes_max=LABEL_BYTES_MAX, help="use prefixes such as 'orders/*'",
+            )  # fmt: skip
+            return {}
+        return {KEEP_LABEL: encoded.decode()} if self.own else {}
+
+    def read_labels(self, members: Iterable[Member]) -> None:
+        self.others = []
+        for label in {member.labels[KEEP_LABEL] for member in members if KEEP_LABEL in member.labels}:
+            with suppress(msgspec.DecodeError):  # applications can set any label
+                if (keep := msgspec.json.decode(label, type=dict[str, float])) != self.own:
+                    self.others.append(keep)
+
+    def keep_s(self, topic: str) -> float | None:
+        """The retention in `own`, or else the longest of any member. None for a non-persistent topic."""
+        advertised = filter(None, (self._lookup(keep, topic) for keep in self.others))
+        return self._lookup(self.own, topic) or max(advertised, default=None)
+
+    def _lookup(self, keep: Mapping[str, float], topic: str) -> float | None:
+        """By default dead letters are retained as long as the messages of any topic."""
+        if topic == REDELIVERED_TOPIC:
+            topic = self._dead_letter_topic
+        matching = [name for name in keep if name == topic or (name[-1:] == "*" and topic.startswith(name[:-1]))]
+        if matching:
+            most_specific = max(matching, key=lambda name: (name == topic, len(name)))  # exact, then the longest prefix
+            return keep[most_specific]
+        return max(keep.values(), default=None) if topic == self._dead_letter_topic else None
+
+
+def _checked(keep: object) -> dict[str, float]:
+    """Validate `keep`, and convert its retentions to seconds."""
+    if not isinstance(keep, Mapping):
+        raise ConfigError(
+            f'Topics: keep: got {described(keep)}; expected names and times: {{"orders": timedelta(days=7)}}'
+        )
+    found = {}
+    for name, time in keep.items():
+        check_topic(name)
+        if "*" in name[:-1]:
+            raise ConfigError(f"Topics: keep: got {name!r}; expected the name of a topic, or a prefix followed by *")
+        if not isinstance(time, timedelta) or time <= timedelta():
+            raise ConfigError(f"Topics: keep: {name!r}: got {time!r:.80}; expected a time such as timedelta(days=7)")
+        found[name] = time.total_seconds()
+    return found

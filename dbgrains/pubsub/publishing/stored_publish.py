@@ -1,0 +1,47 @@
+"""The topic's side of `outbox.publish`: the stored form of a message, and the request with which its job publishes it.
+
+Every attempt of the job has the same idempotency key. A topic caches keys only briefly, but a persistent one also
+stores them with its messages. So an attempt that may not be the first sends the job's age, and the topic searches that
+part of its log for the key.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from dbgrains.core.grains.idempotency_key import UNSURE_HEADER
+from dbgrains.pubsub.messages import CONTROL_MESSAGES, TOPIC_KIND, Content, Publish, not_publishable
+from dbgrains.pubsub.publishing.publisher import Publisher
+from dbgrains.pubsub.slot import PUBSUB
+
+if TYPE_CHECKING:
+    from dbgrains.actor.process import Headers
+    from dbgrains.core.cluster.cluster import CoreCluster
+    from dbgrains.pubsub.runtime import TopicRuntime
+
+
+def stored_message(cluster: CoreCluster, topic: str, message: object) -> bytes:
+    """Encode a message with its type. Raises MessageError if it could never be published."""
+    publisher: Publisher = PUBSUB.require(cluster).publisher(cluster)
+    if isinstance(message, CONTROL_MESSAGES):
+        raise not_publishable(message)
+    payload = cluster._serializers.encode(message)
+    publisher.content(topic, [message], [payload])  # checks the size
+    return msgspec.msgpack.encode(payload)
+
+
+async def publish_stored(
+    runtime: TopicRuntime, topic: str, stored: bytes, *, headers: Headers, timeout_s: float, search_s: float | None
+) -> None:
+    """See `PublishJob`. A member forwards the bytes, so it need not have the class of the message."""
+    cluster = runtime.cluster
+    wire, data = msgspec.msgpack.decode(stored, type=tuple[str, bytes])
+    if runtime.serializers is None:
+        content = Content([cluster._serializers.decoder(wire)(data)], None)
+    else:
+        content = Content(None, [(wire, data)])
+    if search_s is not None and runtime.keep_s(topic) is not None:
+        headers = {**headers, UNSURE_HEADER: str(timeout_s + search_s)}  # the topic counts back from the deadline
+    await cluster._send_request(topic, TOPIC_KIND, Publish(content, wait_delivered=False), timeout_s, headers)

@@ -1,0 +1,446 @@
+"""SubscriptionClient: subscribes and unsubscribes for this process, and renews the subscriptions of its actors.
+
+`ChangeOrder` serializes the changes of each subscription. The topic's side is `subscription_writer`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from dbgrains.actor.callback import Callback
+from dbgrains.actor.fence import with_header
+from dbgrains.actor.pid import PID
+from dbgrains.core.grains.idempotency_key import with_key
+from dbgrains.core.messaging.grain_client import GrainRequests
+from dbgrains.errors import ConfigError, DbgrainsError, Outcome, RequestCancelledError, RequestTimeoutError
+from dbgrains.pubsub.messages import FORMER_HEADER, TOPIC_KIND, ChangeSubscription, SubscribeFrom, SubscriptionChanged
+from dbgrains.pubsub.service import find_missing
+from dbgrains.pubsub.subscriber.subscriptions import (
+    OwnSubscription,
+    check_reachable,
+    handler_key,
+    is_handler,
+    is_own,
+    plain_actor,
+    subscriber_of,
+    wait_for_host,
+)
+from dbgrains.pubsub.subscription import Guarantee, TopicHandler, TopicSubscription
+
+if TYPE_CHECKING:
+    from dbgrains.actor.process import Headers
+    from dbgrains.actor.scheduler.budget import Slices
+    from dbgrains.core.messaging.client import Requests
+    from dbgrains.model.identity import ClusterIdentity
+    from dbgrains.pubsub.rules import TopicGap
+    from dbgrains.pubsub.runtime import TopicRuntime
+    from dbgrains.pubsub.subscriber_store import SubscriberStore
+
+T = TypeVar("T")
+
+LEAVE_TIMEOUT_S: Final = 1.0
+"""Timeout of each unsubscribe during a shutdown. Topics remove the remaining actors later."""
+
+LEAVE_CONCURRENCY: Final = 1_000
+
+STORE_WAIT_S: Final = 0.5
+"""Timeout of the query whether a starting grain is already subscribed."""
+
+STORE_BACKOFF_S: Final = 1.0
+"""After that query has failed, it is skipped for this long. A grain with many topics would time out once for each."""
+
+TOPIC_WAIT_S: Final = 0.1
+"""Time that a starting grain that is already subscribed waits for its topic."""
+
+LEFT_MIN_S: Final = 0.001
+
+
+class SubscriptionClient:
+    """`requests` is the cluster, or the cluster as a grain sees it."""
+
+    def __init__(self, runtime: TopicRuntime) -> None:
+        self.store: SubscriberStore | None = None
+        """Set while this process hosts topics."""
+        self.order = ChangeOrder(runtime.slices)
+        self._runtime, self._cluster, self._own = runtime, runtime.cluster, runtime.own
+        self._queries_store_at = 0.0
+
+    def _ticket(self, topic: str, subscriber: Any, timeout_s: float | None = None) -> Ticket:
+        """A function and its actor share a queue. An actor keeps its queue when its process rejoins the cluster."""
+        key: Hashable
+        if is_handler(subscriber):
+            key = handler_key(subscriber)
+        else:
+            key = subscriber_of(subscriber, self._cluster)
+            if is_own(key, self._cluster):
+                key = self._runtime.handlers.key_of(topic, key.id)
+        return self.order.ticket(topic, key, timeout_s or self._cluster.config.request_timeout_s)
+
+    # --- subscribe ---
+
+    async def subscribe(
+        self,
+        requests: Requests,
+        topic: str,
+        subscriber: Any,
+        guarantee: Guarantee,
+        start: str,
+        on_gap: Callable[[TopicGap], object] | None,
+        timeout_s: float,
+    ) -> PID | ClusterIdentity:
+        """Subscribe a function, an actor or a grain, after this process's earlier changes of that subscription.
+
+        A function runs in an actor of this process. This process tracks and renews the subscriptions of its own actors.
+        For any other subscriber, it only sends the request.
+        """
+        who = None if is_handler(subscriber) else subscriber_of(subscriber, self._cluster)
+        if who is None or is_own(who, self._cluster):
+            with self._ticket(topic, subscriber, timeout_s) as ticket:
+                await ticket.turn()
+                pid = who if isinstance(who, PID) else await self._actor_of(requests, topic, subscriber, ticket)
+                return await self._subscribe_own(requests, topic, pid.id, guarantee, start, on_gap, ticket)
+        check_reachable(who, self._cluster)
+        if on_gap is not None:
+            raise ConfigError(
+                f"on_gap: {who} is not an actor of this process; listen to TopicGap on its own event stream"
+            )
+        change = _subscribing(TopicSubscription(who, guarantee), start)
+        ticket = self._ticket(topic, who, timeout_s)
+        if _is_starting(requests, who):
+            await self._subscribe_starting(requests, topic, change, ticket)
+            return who
+        with ticket:
+            await ticket.turn()
+            await wait_for_host(who, self._cluster, ticket.left_s)
+            await self.send(requests, topic, change, ticket.left_s)
+        return who
+
+    async def _actor_of(self, requests: Requests, topic: str, handler: TopicHandler, ticket: Ticket) -> PID:
+        """The actor of a handler. If it is stopping, it is unsubscribed and replaced."""
+        handlers = self._runtime.handlers
+        if (pid := handlers.find(topic, handler)) is not None:
+            if not handlers.is_stopping(pid):
+                return pid
+            await self._unsubscribe_own(requests, topic, pid, ticket)
+        return handlers.spawn(topic, handler, requests.context if isinstance(requests, GrainRequests) else None)
+
+    async def _subscribe_own(
+        self,
+        requests: Requests,
+        topic: str,
+        local_id: str,
+        guarantee: Guarantee,
+        start: str,
+        on_gap: Callable[[TopicGap], object] | None,
+        ticket: Ticket,
+    ) -> PID:
+        system = self._runtime.system
+        await self._unsubscribe_stopped(topic, local_id, ticket)
+        with self._own.edit(topic, local_id) as own:
+            own.cell = plain_actor(system, local_id)
+            if on_gap is not None:
+                own.on_gap = Callback(on_gap, system.event_stream.tasks)
+            while True:  # the actor gets a new PID if this process rejoins the cluster during the request
+                pid = system.pid_of(local_id)
+                await self._send_own(requests, topic, own, TopicSubscription(pid, guarantee), start, ticket)
+                if pid == system.pid_of(local_id):
+                    return pid
+
+    async def _send_own(
+        self,
+        requests: Requests,
+        topic: str,
+        own: OwnSubscription,
+        wanted: TopicSubscription,
+        start: str,
+        ticket: Ticket,
+    ) -> None:
+        """Subscribe an actor of this process. If it was subscribed before, it resumes, even under a new PID."""
+        position = ""
+        if own.subscription is not None:
+            position = self._runtime.delivery.position(topic, wanted.local_id) or own.position
+            former = own.subscription.subscriber
+            if isinstance(former, PID) and former != wanted.subscriber:
+                own.former_id = former.member_id
+        headers = with_header(None, FORMER_HEADER, own.former_id) if own.former_id else None
+        own.subscription, own.resumes = wanted, bool(position)
+        try:
+            changed = await self.send(requests, topic, _subscribing(wanted, position or start), ticket.left_s, headers)
+        except ConfigError as error:  # the topic may no longer be persistent
+            if not position or error.retryable:
+                raise
+            changed = await self.send(requests, topic, _subscribing(wanted, start), ticket.left_s, headers)
+        own.position, own.former_id = changed.position, ""
+
+    async def _subscribe_starting(
+        self, requests: Requests, topic: str, change: ChangeSubscription, ticket: Ticket
+    ) -> None:
+        """Subscribe a grain during its activation. If the store has the subscription, do not wait for a slow topic.
+
+        A draining topic takes no requests while it waits for its subscribers, so the two would deadlock. The request
+        is still sent: after a write with an unknown outcome, the store may have a subscription that the topic lacks.
+        """
+        may_return = asyncio.Event()
+
+        async def change_in_order() -> None:
+            with ticket:
+                # Query first. Later it could find this request's write before the topic delivers to the grain.
+                if await self._is_stored(topic, change.subscription, min(STORE_WAIT_S, ticket.left_s / 2)):
+                    asyncio.get_running_loop().call_later(TOPIC_WAIT_S, may_return.set)
+                await ticket.turn()
+                await self.send(requests, topic, change, ticket.left_s)
+
+        await self._shielded(change_in_order(), topic, "subscriptions not renewed", may_return)
+
+    async def _is_stored(self, topic: str, subscription: TopicSubscription, timeout_s: float) -> bool:
+        now = self._runtime.system.now
+        if now() < self._queries_store_at:
+            return False
+        try:
+            async with asyncio.timeout(timeout_s):
+                return not await self._find_missing(topic, [subscription])
+        except (DbgrainsError, TimeoutError):
+            self._queries_store_at = now() + STORE_BACKOFF_S
+            return False
+
+    # --- unsubscribe ---
+
+    async def unsubscribe(self, requests: Requests, topic: str, subscriber: Any, timeout_s: float) -> bool:
+        """Completes even if the caller is cancelled: a closed WebSocket, for example, unsubscribes in that state."""
+        runtime = self._runtime
+        ticket = self._ticket(topic, subscriber, timeout_s)  # taken before the task starts, to keep the order of calls
+
+        async def change_in_order() -> bool:
+            with ticket:
+                await ticket.turn()
+                is_function = is_handler(subscriber)
+                who = (
+                    runtime.handlers.find(topic, subscriber)
+                    if is_function
+                    else subscriber_of(subscriber, runtime.cluster)
+                )
+                if who is None:
+                    return False
+                if is_own(who, runtime.cluster):
+                    return await self._unsubscribe_own(requests, topic, who, ticket)
+                subscription = TopicSubscription(who)
+                changed = await self.send(requests, topic, ChangeSubscription(subscription, remove=True), ticket.left_s)
+                if not isinstance(who, PID) and not changed.position:  # the topic's notification may be late, or lost
+                    runtime.delivery.forget(topic, subscription.local_id)
+                return changed.changed
+
+        return bool(await self._shielded(change_in_order(), topic, "unsubscribe failed", asyncio.Event()))
+
+    async def _unsubscribe_own(
+        self, requests: Requests, topic: str, pid: PID, ticket: Ticket, *, gone: bool = False
+    ) -> bool:
+        with self._own.edit(topic, pid.id) as own:
+            change = ChangeSubscription(own.subscription or TopicSubscription(pid), remove=True, gone=gone)
+            changed = await self.send(requests, topic, change, ticket.left_s)
+            own.forget()
+        return changed.changed
+
+    async def _unsubscribe_stopped(self, topic: str, local_id: str, ticket: Ticket) -> None:
+        """Unsubscribe an actor if it has stopped, so that a new actor with its name does not get its messages."""
+        if self._own.has_stopped(topic, local_id):
+            await self._unsubscribe_own(self._cluster, topic, self._runtime.system.pid_of(local_id), ticket, gone=True)
+
+    async def leave(self, until: float) -> None:
+        """Unsubscribe all actors of this process, and let them finish their inboxes until a deadline."""
+        runtime = self._runtime
+        by_topic = await self._own.by_topic(runtime.slices)
+        own = [(topic, one) for topic, subscriptions in by_topic.items() for one in subscriptions]
+        queued = iter(own)
+        await asyncio.gather(*(self._leave_each(queued, until) for _ in own[:LEAVE_CONCURRENCY]))
+        # Topics of this process wait for their subscribers themselves, when they drain.
+        remote = [(topic, one.local_id) for topic, one in own if topic not in runtime.dispatchers]
+        await runtime.wait_while(lambda: bool(runtime.delivery.busy_inboxes(remote)), until)
+        for inbox in runtime.delivery.busy_inboxes(remote):
+            inbox.abort()
+
+    async def _leave_each(self, queued: Iterator[tuple[str, TopicSubscription]], until: float) -> None:
+        for topic, one in queued:
+            if (timeout_s := min(LEAVE_TIMEOUT_S, until - self._runtime.system.now())) <= 0:
+                return
+            with suppress(DbgrainsError):
+                await self.send(self._cluster, topic, ChangeSubscription(one, remove=True, gone=True), timeout_s)
+
+    # --- reconciliation with the store ---
+
+    async def renew(self) -> bool:
+        """Resubscribe the actors that the store lacks, and forget the stopped ones. False if some may be missing."""
+        is_complete = True
+        for topic, subscriptions in (await self._own.by_topic(self._runtime.slices)).items():
+            try:
+                await self._renew(topic, subscriptions)
+            except DbgrainsError as error:
+                is_complete = False
+                self._warn("subscriptions not renewed", topic, error)
+        return is_complete
+
+    async def _renew(self, topic: str, subscriptions: Iterable[TopicSubscription]) -> None:
+        """Unsubscribe the actors that have stopped, and resubscribe the live ones that the store lacks.
+
+        The application may change a subscription meanwhile, so each change here waits its turn, and checks again.
+        """
+        runtime = self._runtime
+        alive: list[TopicSubscription] = []
+        for one in subscriptions:
+            if not runtime.slices.has_capacity():
+                await runtime.slices.wait_for_capacity()
+            if runtime.system.registry.get(one.local_id) is not None and not self._own.has_stopped(topic, one.local_id):
+                alive.append(one)
+                continue
+            with self._ticket(topic, runtime.system.pid_of(one.local_id)) as ticket:
+                await ticket.turn()
+                await self._unsubscribe_stopped(topic, one.local_id, ticket)
+                if runtime.system.registry.get(one.local_id) is None:
+                    with self._own.edit(topic, one.local_id) as own:
+                        own.forget()
+        for one in await self._find_missing(topic, alive):
+            with self._ticket(topic, runtime.system.pid_of(one.local_id)) as ticket:
+                await ticket.turn()
+                with self._own.edit(topic, one.local_id) as own:
+                    if own.subscription is not None and own.subscription.guarantee == one.guarantee:  # still wanted
+                        await self._send_own(self._cluster, topic, own, one, "", ticket)
+
+    async def check_unsubscribed(self, topic: str, local_id: str) -> None:
+        """Handle the notification that an actor was unsubscribed. It may be outdated, so the store decides."""
+        try:
+            with self._ticket(topic, self._runtime.system.pid_of(local_id)) as ticket:
+                await ticket.turn()
+                with self._own.edit(topic, local_id) as own:
+                    if own.subscription is not None and await self._find_missing(topic, [own.subscription]):
+                        own.forget()
+        except DbgrainsError as error:
+            self._warn("subscription not looked up", topic, error)
+
+    async def _find_missing(self, topic: str, subscriptions: Sequence[TopicSubscription]) -> list[TopicSubscription]:
+        return await find_missing(self._runtime, self.store, topic, subscriptions)
+
+    # --- requests ---
+
+    async def send(
+        self,
+        requests: Requests,
+        topic: str,
+        change: ChangeSubscription,
+        timeout_s: float,
+        headers: Headers | None = None,
+    ) -> SubscriptionChanged:
+        key = f"subscription.{self._runtime.system.draw_ulid()}"  # a change is idempotent, so it may be retried
+        request = requests._send_request
+        if change.remove:  # a method may clean up after the deadline of its caller
+            request = getattr(requests, "_request_detached", request)
+        changed: SubscriptionChanged = await request(topic, TOPIC_KIND, change, timeout_s, with_key(headers, key))
+        return changed
+
+    async def _shielded(
+        self, change: Coroutine[Any, Any, T], topic: str, failure_event: str, may_return: asyncio.Event
+    ) -> T | None:
+        """Run a change in a task, until it ends or `may_return` is set. If no caller is left, its error is logged."""
+
+        async def run() -> T | Exception:
+            try:
+                return await change
+            except Exception as error:  # noqa: BLE001  raised below, or logged
+                if may_return.is_set():
+                    self._warn(failure_event, topic, error)
+                return error
+
+        task = self._runtime.run(run(), "subscription")
+        task.add_done_callback(lambda _: change.close())  # it may be cancelled before it starts
+        task.add_done_callback(lambda _: may_return.set())
+        try:
+            await may_return.wait()
+        finally:
+            may_return.set()  # if the caller was cancelled, this makes `run` log an error that nobody would see
+        if task.cancelled():
+            raise RequestCancelledError(f"topic {topic!r}: the cluster stopped while a subscription was being changed")
+        result = task.result() if task.done() else None
+        if isinstance(result, Exception):
+            raise result
+        return result
+
+    def _warn(self, event: str, topic: str, error: Exception) -> None:
+        about, member = {"topic": topic, "text": str(error)}, self._runtime.system.id
+        self._runtime.summary.warning(event, about, member=member, error=type(error).__name__)
+
+
+def _is_starting(requests: Requests, subscriber: PID | ClusterIdentity) -> bool:
+    """True if a grain subscribes itself during its activation."""
+    cell = requests.context if isinstance(requests, GrainRequests) else None
+    return cell is not None and cell.cluster_identity == subscriber and cell.hosted.is_activating(cell.identity)
+
+
+def _subscribing(subscription: TopicSubscription, start: str) -> ChangeSubscription:
+    return SubscribeFrom(subscription, start=start) if start else ChangeSubscription(subscription)
+
+
+class ChangeOrder:
+    """Makes the changes of one subscription run one at a time, in the order of the calls.
+
+    Two requests in flight could reach the topic in either order, and an old unsubscribe could undo a new subscribe. So
+    each change takes a ticket before its first `await`, and holds it until its request has ended. A change that
+    outlives its caller takes the ticket into a background task.
+    """
+
+    def __init__(self, slices: Slices) -> None:
+        self.slices = slices
+        self.queues: dict[tuple[str, Hashable], deque[Ticket]] = {}
+
+    def ticket(self, topic: str, subscriber: Hashable, timeout_s: float) -> Ticket:
+        """Join the queue of a subscription. Use the ticket in a `with` block, and await its `turn` there."""
+        ticket = Ticket(self, (topic, subscriber), timeout_s)
+        queue = self.queues.setdefault((topic, subscriber), deque())
+        queue.append(ticket)
+        queue[0].is_first.set()
+        return ticket
+
+
+class Ticket:
+    """A place in the queue of changes to one subscription. Leaving its `with` block lets the next change start."""
+
+    def __init__(self, order: ChangeOrder, name: tuple[str, Hashable], timeout_s: float) -> None:
+        self.is_first = asyncio.Event()
+        self._order, self._name, self._timeout_s = order, name, timeout_s
+        self._deadline = asyncio.get_running_loop().time() + timeout_s
+
+    @property
+    def left_s(self) -> float:
+        """The rest of the change's timeout."""
+        return max(LEFT_MIN_S, self._deadline - asyncio.get_running_loop().time())
+
+    async def turn(self) -> None:
+        """Wait until all earlier changes have ended."""
+        loop = asyncio.get_running_loop()
+        if not self._order.slices.has_capacity():
+            waited_from = loop.time()
+            await self._order.slices.wait_for_capacity()
+            self._deadline += loop.time() - waited_from  # thousands of concurrent callers must not time out here
+        if self.is_first.is_set():
+            return
+        try:
+            async with asyncio.timeout_at(self._deadline):
+                await self.is_first.wait()
+        except TimeoutError:
+            raise RequestTimeoutError(
+                f"topic {self._name[0]!r}: an earlier change of this subscription took longer than "
+                f"{self._timeout_s:g} s; nothing was changed",
+                outcome=Outcome.NOT_STARTED,
+            ) from None
+
+    def __enter__(self) -> Ticket:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        queue = self._order.queues[self._name]
+        queue.remove(self)
+        if queue:
+            queue[0].is_first.set()
+        else:
+            del self._order.queues[self._name]

@@ -1,0 +1,9 @@
+"""Collects the changes of one grain, and sends them as one fenced write. Start with `block`, then `writer`.
+
+block, draft                    several changes in one write, and their rollback
+value_in_memory, value_save     one value on an active grain, and the order of its saves
+changes, writer, write_lock     the content of a write, and how it is sent
+sql_transaction                 the application's own SQL in a block
+lost_reply_guard                the saves that are rejected after a lost reply
+sharing, mutation_watch         detect changes that a write would miss
+"""

@@ -1,0 +1,115 @@
+"""SqlTransaction: the path of a write after `tx.connection()`. `writer` has the path of all other writes."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, cast
+
+from dbgrains.actor.propagation import around_step
+from dbgrains.core.activation.turns.effects import Operation
+from dbgrains.core.activation.turns.turn import responsible_turns
+from dbgrains.errors import ConfigError
+from dbgrains.interfaces.capabilities import capabilities_of
+from dbgrains.interfaces.state_store import SaveCode, StateTransaction, TransactionalStore
+from dbgrains.state.commit import write_lock
+
+if TYPE_CHECKING:
+    from dbgrains.state.commit.changes import Changes
+    from dbgrains.state.commit.writer import StateWriter
+
+
+class SqlTransaction:
+    """A database transaction that commits the application's own SQL together with a grain's state. The grain's write
+    lock is held from `begin` until `commit` or `roll_back`, so no other write can change the state's version.
+    """
+
+    database: StateTransaction
+    """Set by `begin`."""
+
+    def __init__(self, writer: StateWriter, *, is_locked: bool) -> None:
+        """`is_locked`: the caller holds the write lock throughout. Otherwise this object takes and releases it."""
+        if not capabilities_of(writer.store).shares_transactions:
+            raise ConfigError(
+                f"state of {writer.what}: tx.connection() needs a state store that shares its transactions, and "
+                f"{writer.store!r} has no method `begin`. Use postgres= or a PostgresStateStore"
+            )
+        self._writer = writer
+        self._store = cast("TransactionalStore", writer.store)
+        self._manages_lock = not is_locked
+
+    async def begin(self, corrections: int | None) -> None:
+        """Start the transaction, or raise if this activation may not write.
+
+        `corrections` is `writer.corrections` from when the caller read the state; by default, now. That count rises
+        when a write without a reply turns out to be applied, which makes earlier reads stale.
+        """
+        writer = self._writer
+        if corrections is None:
+            corrections = writer.corrections
+        if self._manages_lock:
+            await write_lock.acquire(writer)
+        try:
+            if corrections != writer.corrections:
+                raise writer.guard.reject_stale_read()
+            writer.check_can_write()
+            with writer.reporting_doubt():
+                await writer.settle_before(changes=None)  # raises if an earlier write without a reply was applied
+                self.database = await writer.counting_failure(self._store.begin(writer.context))
+            await self._lock_record()
+        except BaseException:
+            self._release_lock()
+            raise
+
+    async def _lock_record(self) -> None:
+        """Lock the grain's record and check token and version now, so that a fenced activation runs no SQL at all."""
+        writer = self._writer
+        try:
+            reply = await writer.counting_failure(self.database.check(writer.version))
+            if reply.code is not SaveCode.OK:
+                raise writer.handle_rejection(reply)
+        except BaseException:
+            await self.database.end(commits=False)
+            raise
+
+    async def commit(self, changes: Changes) -> None:
+        """Commit `changes` together with the application's statements, and apply them to memory."""
+        with Operation(responsible_turns(self._writer.context)):
+            try:
+                await self._write_and_commit(changes)
+                await self._writer.finish_write(changes)
+            finally:
+                self._release_lock()
+
+    async def _write_and_commit(self, changes: Changes) -> None:
+        """Write the grain's state in the open database transaction, and send COMMIT. Roll back if the write fails."""
+        writer = self._writer
+        # Until COMMIT is sent, a failure has a known outcome: nothing is applied.
+        try:
+            write = writer.build_write(changes)
+            writer.check_can_write()
+            writer.check_no_duplicate(changes)
+            reply = await writer.counting_failure(self.database.write(writer.version, write))
+            if reply.code is not SaveCode.OK:
+                raise writer.handle_rejection(reply)
+        except BaseException:
+            await self.database.end(commits=False)
+            raise
+
+        # A COMMIT that raises may have been applied all the same. The writer finds out before its next write.
+        try:
+            with writer.in_flight(write), around_step(writer.context, "save state"):
+                await self.database.end(commits=True)
+        except BaseException as error:
+            writer.put_in_doubt(write, changes, error, has_sql=True)
+            raise
+        writer.advance_to(reply.version)
+
+    async def roll_back(self) -> None:
+        with Operation(responsible_turns(self._writer.context), is_repeatable=True):
+            try:
+                await self.database.end(commits=False)
+            finally:
+                self._release_lock()
+
+    def _release_lock(self) -> None:
+        if self._manages_lock:
+            write_lock.release(self._writer)

@@ -1,0 +1,88 @@
+"""The records that `value_in_memory` has of the saves of one state value.
+
+They are structs because each write creates them, and a struct is smaller and faster to create than a dataclass.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+import msgspec
+
+if TYPE_CHECKING:
+    from dbgrains.state.commit.value_in_memory import ValueInMemory
+
+T = TypeVar("T")
+
+
+class SaveKind(Enum):
+    """How the saved object relates to the object that the grain sees."""
+
+    MUTATION = auto()
+    """`items.value.append(x)`, then `items.save()`. Other calls already see `x`, and their saves include it."""
+    REPLACEMENT = auto()
+    """`count.save(5)`, or the commit of a transaction. Other calls see 5 only once the write is applied."""
+    SAME_VALUE = auto()
+    """`count.save(0)` while the value is 0. It is the same object, but no later save includes this assignment."""
+
+
+class SaveHistory(msgspec.Struct, gc=False):
+    """The progress of one value's saves. They are numbered from 1 as they start, and can end in any order."""
+
+    last_started: int = 0
+    last_applied: int = 0
+    last_requested: int = 0
+    """The number of the latest `save_later`. It is pending until a save that started after it is applied."""
+    last_failed: int = 0
+    """The latest failed save whose mutations may still be in memory; otherwise 0."""
+    last_in_memory: int = 0
+    """The latest save that has started, or the unfinished one that a rollback has preserved since."""
+    restored_from: int = 0
+    """The save to which the value was last rolled back. 0 after a transaction."""
+    replacements: int = 0
+    """Counts how often a save, load or rollback has replaced the value's object."""
+    invalidations: int = 0
+    """Counts the rollbacks and transactions after which an object that was read earlier is outdated."""
+
+
+class ValueSave(msgspec.Struct, Generic[T], eq=False):
+    """One save of a value, from the `save` call until its outcome is known."""
+
+    of: ValueInMemory[T]
+    value: T
+    kind: SaveKind
+    number: int
+    replacements_at_start: int
+    payload: bytes | None = None
+    """The bytes to write. None deletes the stored value."""
+    index: dict[str, bytes | None] = {}
+    """The value's key by index name. Empty if the state has no index."""
+    is_conflicting: bool = False
+    """True if a transaction changed the value while this save waited. Writing it would undo that change."""
+    is_rolled_back: bool = False
+    """True if its transaction failed after the write was sent. The grain then sees the value from before it."""
+
+    def is_included_in(self, number: int) -> bool:
+        """True if the save with this number started later, and so includes this save's mutation."""
+        return self.kind is SaveKind.MUTATION and self.number < number
+
+    @property
+    def is_overtaken(self) -> bool:
+        """True if a later save with this mutation was applied while this one waited for its block."""
+        return self.is_included_in(self.of.history.last_applied)
+
+    @property
+    def is_in_place(self) -> bool:
+        """True if it writes the current object, which other calls may see and save too."""
+        return self.kind is not SaveKind.REPLACEMENT
+
+    @property
+    def is_replaced(self) -> bool:
+        """True if another save or a rollback has replaced the value's object since this save started."""
+        return self.of.history.replacements != self.replacements_at_start
+
+    def failed(self) -> None:
+        """Record that the write was rejected or got no reply."""
+        history = self.of.history
+        history.last_failed = max(history.last_failed, self.number)

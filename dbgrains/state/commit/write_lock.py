@@ -1,0 +1,115 @@
+"""WriteLock: serializes the writes of one activation in FIFO order.
+
+A plain save holds the lock for one round trip, which the store's timeout bounds. A transaction holds it while the
+application's code runs. So a wait behind a transaction has a deadline, and fails immediately if it would deadlock.
+
+The lock object exists only while it is held: `acquire` sets `StateWriter.lock`, and `release` either passes the lock to
+the next waiter or resets that field to None.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from dbgrains.core.activation.turns.call_chain import calls_in
+from dbgrains.core.activation.turns.open_transaction import transaction_of
+from dbgrains.core.activation.turns.turn import Turn
+from dbgrains.errors import StateError
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.state.commit.writer import StateWriter
+
+WAIT_S: Final = 30.0
+"""Timeout of a wait behind a transaction. It is extended to the caller's deadline if that is later."""
+
+
+class WriteLock(msgspec.Struct, eq=False):
+    """The write lock of one activation, while a write or a transaction holds it."""
+
+    transactions: int = 0
+    """Number of transactions that hold the lock or wait for it."""
+    is_in_transaction: bool = False
+    holder: Turn | None = None
+    """The turn of the transaction that holds the lock."""
+    waiters: deque[asyncio.Future[None]] | None = None
+    """Oldest first. Each future completes when the lock has passed to its waiter."""
+
+
+async def acquire(writer: StateWriter, *, for_transaction: bool = False) -> None:
+    """Take the write lock of `writer`. Raises StateError if a wait behind a transaction times out or would deadlock."""
+    lock = writer.lock
+    if lock is None:
+        lock = writer.lock = WriteLock(transactions=int(for_transaction))
+    else:
+        wait_s = _wait_limit_s(lock, writer.context) if lock.transactions else None
+        lock.transactions += for_transaction
+        try:
+            await _wait(writer, lock, wait_s)
+        except BaseException:
+            lock.transactions -= for_transaction
+            raise
+    if for_transaction:
+        lock.is_in_transaction, lock.holder = True, writer.context.current_turn()
+
+
+def release(writer: StateWriter) -> None:
+    lock = writer.lock
+    assert lock is not None
+    if lock.is_in_transaction:
+        lock.transactions -= 1
+        lock.is_in_transaction, lock.holder = False, None
+    while lock.waiters:
+        if not (waiter := lock.waiters.popleft()).cancelled():
+            waiter.set_result(None)
+            return
+    writer.lock = None
+
+
+@asynccontextmanager
+async def holding(writer: StateWriter) -> AsyncIterator[None]:
+    await acquire(writer)
+    try:
+        yield
+    finally:
+        release(writer)
+
+
+async def _wait(writer: StateWriter, lock: WriteLock, wait_s: float | None) -> None:
+    if lock.waiters is None:
+        lock.waiters = deque()
+    lock.waiters.append(waiter := asyncio.get_running_loop().create_future())
+    try:
+        async with asyncio.timeout(wait_s):
+            await waiter
+    except BaseException as error:
+        waiter.cancel()
+        if not waiter.cancelled():  # the lock was passed to this task before it could react to its cancellation
+            release(writer)
+        if isinstance(error, TimeoutError):
+            raise StateError(
+                f"Cannot write the state of {writer.what}: timed out after {wait_s:.0f} s waiting for "
+                "another transaction of this grain. Nothing was written. Move slow work out of the transaction"
+            ) from None
+        raise
+
+
+def _wait_limit_s(lock: WriteLock, context: GrainCell) -> float:
+    """How long the running code may wait behind a transaction. Raises StateError if that wait would deadlock."""
+    turn, grain = context.current_turn(), context.cluster_identity
+    if lock.is_in_transaction and (block := transaction_of(context)) is not None and block.is_isolated:
+        raise StateError(f"Cannot reload the state of {grain} inside a transaction. Call `load()` before it")
+    if turn is not None and lock.holder is not None and lock.holder.waits_for(turn.headers):
+        raise StateError(
+            f"Cannot write the state of {grain}: its open transaction waits for this call "
+            f"({' -> '.join(calls_in(turn.headers))}), so both would deadlock. Nothing was written. Make the call "
+            "after the transaction, or with `self.outbox.call`"
+        )
+    deadline = None if turn is None else turn.waits_until
+    return WAIT_S if deadline is None else max(WAIT_S, deadline - context.system.now())

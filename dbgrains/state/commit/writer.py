@@ -1,0 +1,636 @@
+"""StateWriter: sends the fenced writes of one activation, one at a time, and handles their failures.
+
+Start with `StateWriter.write`. docs/design/transactions.md explains the protocol, and the races that it prevents.
+
+A write that gets no reply is *in doubt*. The writer *settles* it with a *barrier*: an empty write that expects the same
+version, so that only one of the two can succeed.
+
+    Clean ---- no reply ----> InDoubt ---- barrier sent ----> Settling ---- barrier's reply ----> Clean
+                                 `-------- reply to an identical retry ------------------------> Clean
+    any state ---- fenced, conflict, or grain deleted ----> Ended
+
+If the write in doubt was applied, code that ran in the meantime may have acted on the old state. `lost_reply_guard`
+rejects the saves of that code. `sql_transaction` has the writes that include the application's own SQL.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeAlias, TypeVar, cast
+
+from dbgrains.actor.process import CHAIN_HEADER, Headers
+from dbgrains.actor.propagation import around_step
+from dbgrains.core.activation.turns.effects import Operation, record_effect
+from dbgrains.core.activation.turns.job_attempt import OUTBOX_HEADER, REMINDER_HEADER
+from dbgrains.core.activation.turns.running_turns import RunningTurns
+from dbgrains.core.activation.turns.turn import Turn, method_turn, responsible_turns
+from dbgrains.errors import (
+    ReminderOutdatedError,
+    StateConflictError,
+    StateError,
+    StateFencedError,
+    StateLostError,
+    StorageUnavailableError,
+)
+from dbgrains.interfaces.capabilities import capabilities_of
+from dbgrains.interfaces.state_index import IndexWrite, no_index_changes
+from dbgrains.interfaces.state_store import (
+    ReadableStore,
+    SaveCode,
+    SaveReply,
+    StateStore,
+    StoredValues,
+    Write,
+)
+from dbgrains.logger import get_logger
+from dbgrains.state.commit import write_lock
+from dbgrains.state.commit.changes import Changes, is_retry_of
+from dbgrains.state.commit.lost_reply_guard import LostReplyGuard
+from dbgrains.util.full_database import is_database_full
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.activation import GrainCell
+
+_NO_DELAY: Final = nullcontext()
+
+_NO_DEFAULTS: Final[Mapping[str, bytes]] = MappingProxyType({})
+
+T = TypeVar("T")
+
+log = get_logger("dbgrains.state.writer")
+
+
+class Clean:
+    """The outcome of every write is known."""
+
+
+@dataclass(frozen=True, slots=True)
+class InDoubt:
+    """The last write got no reply."""
+
+    write: Write
+    changes: Changes
+    turn: Turn | None
+    """The turn that made the changes. None if they stay in memory, so that any later turn can retry the write."""
+    replacements: list[int]
+    """`SaveHistory.replacements` of each saved value when the write failed."""
+    has_sql: bool
+    """True if the application's own SQL was part of the commit. No later write is then an identical retry."""
+
+    @property
+    def may_have_stale_reads(self) -> bool:
+        """True if later turns may have read the state from before this write."""
+        saves = self.changes.saves
+        has_turn_ended = self.turn is not None and self.turn.is_over
+        if self.write.maps and has_turn_ended:  # reads of maps and lists are not tracked, so assume one
+            return True
+        # A value shows the old state once it was rolled back: by its transaction, or by replacing its object.
+        was_replaced = self.replacements != [save.of.history.replacements for save in saves]
+        return was_replaced or any(save.is_rolled_back for save in saves)
+
+
+@dataclass(frozen=True, slots=True)
+class Settling:
+    """A barrier was sent for the write in doubt. Until a reply arrives, the same barrier is resent."""
+
+    in_doubt: InDoubt
+    barrier: Write
+
+
+@dataclass(frozen=True, slots=True)
+class Ended:
+    """The activation can never write again."""
+
+    error: StateError
+
+
+WriterState: TypeAlias = Clean | InDoubt | Settling | Ended
+
+CLEAN: Final = Clean()
+
+
+class Settlement(Enum):
+    """What settling has found out about the write in doubt."""
+
+    NOTHING_APPLIED = auto()
+    """No write was in doubt, or the barrier has ruled it out."""
+    APPLIED = auto()
+
+
+class PendingCommit:
+    """Keeps the jobs and reminders that a write stores from overtaking it. Enter it while the write is in flight.
+
+    Once the database has applied a write, any member may start the calls in it, even before the writer has its reply.
+    Such a call, or a grain that it calls, could then read the writer's state from before the write. The mailbox
+    prevents that only between exclusive methods. So the activation's methods wait for the reply if a grain, an outbox
+    or a reminder has called them.
+    """
+
+    def __init__(self, turns: RunningTurns, settle: Callable[[], Awaitable[None]]) -> None:
+        """`settle` determines whether the write was applied, if it got no reply."""
+        self._turns = turns
+        self._settle = settle
+        self._returned = asyncio.Event()
+
+    def __enter__(self) -> None:
+        self._turns.pending_commit = self._wait
+
+    def __exit__(self, *_: object) -> None:
+        self._returned.set()
+
+    def end(self) -> None:
+        """Stop delaying calls: the outcome of the write is known."""
+        self._turns.pending_commit = None
+        self._turns.drop_if_unused()
+
+    async def _wait(self, headers: Headers | None) -> None:
+        if headers is None:
+            return
+        is_stored = OUTBOX_HEADER in headers or REMINDER_HEADER in headers
+        if is_stored or CHAIN_HEADER in headers:
+            await self._returned.wait()
+        if is_stored:  # it fails during an outage, and is retried; other calls may read the old state then
+            await self._settle()
+
+
+class StateWriter:
+    """Sends the state writes of one active grain to its store, one at a time under `lock`. Each is a compare-and-set on
+    `version`. A write without a reply is *in doubt* until it is *settled*: found to be applied, or ruled out. If it was
+    applied, earlier reads may be stale. That counts as a *correction*, and `guard` rejects saves based on such reads.
+
+    At most one write is in doubt, because the next one either resends it or settles it first.
+    """
+
+    __slots__ = (
+        "_guard", "_pending_commit", "context", "corrections", "defaults", "index", "lock", "on_first_save", "state",
+        "store", "version",
+    )  # fmt: skip
+
+    after_conflict: ClassVar[str] = "the grain is recreated from the stored state"
+    """The end of a conflict's error message."""
+
+    def __init__(self, context: GrainCell, store: StateStore) -> None:
+        self.context = context
+        self.store = store
+        self.lock: write_lock.WriteLock | None = None
+        """None unless a write or a transaction is in progress."""
+        self.version = 0
+        """The version of the last write that is known to be applied. 0 if the grain has no record."""
+        self.state: WriterState = CLEAN
+        self.corrections = 0
+        """The number of corrections so far. Changes that were computed before the latest one are stale."""
+        self._guard: LostReplyGuard | None = None
+        self._pending_commit: PendingCommit | None = None
+        self.defaults: Mapping[str, bytes] = _NO_DEFAULTS
+        """Values from a `default_factory` that are not stored yet. The next write includes them."""
+        self.index: IndexWrite | None = None
+        """Index entries that the grain lacks. The next write includes them. None if its class has no index."""
+        self.on_first_save: Callable[[], Awaitable[None]] | None = None
+        """Called once, when the record of a new grain has been created."""
+
+    @property
+    def what(self) -> str:
+        """The grain's name, for error messages."""
+        return str(self.context.cluster_identity)
+
+    @property
+    def guard(self) -> LostReplyGuard:
+        """Created on first use, because most activations never lose a reply."""
+        if self._guard is None:
+            self._guard = LostReplyGuard(self.context)
+        return self._guard
+
+    @property
+    def in_doubt(self) -> InDoubt | None:
+        """The last write, if its outcome is unknown."""
+        state = self.state
+        if type(state) is Settling:
+            return state.in_doubt
+        return state if type(state) is InDoubt else None
+
+    @property
+    def reminders_in_doubt(self) -> Collection[str]:
+        return () if (doubt := self.in_doubt) is None else doubt.write.reminders.keys()
+
+    @property
+    def values_in_doubt(self) -> Collection[str]:
+        return () if (doubt := self.in_doubt) is None else doubt.write.values.keys()
+
+    @property
+    def has_no_record(self) -> bool:
+        """True if nothing is stored for the grain, and no write can still arrive."""
+        return not self.version and self.in_doubt is None
+
+    def enter(self, state: WriterState) -> None:
+        """Change the state. `Ended` is final, even for a write that was in flight."""
+        if type(self.state) is not Ended:
+            self.state = state
+
+    # --- writing ------------------------------------------------------------------------------------------
+
+    async def write(self, changes: Changes, corrections: int | None = None, *, is_locked: bool = False) -> None:
+        """Store `changes`, and then apply them to memory.
+
+        `corrections` is the value of `self.corrections` when the changes were computed; by default, now. If it has
+        risen since, a write that seemed to fail was applied after all. The changes could undo it, so they are rejected.
+
+        `is_locked` means that the caller already holds `lock`, as a transaction does.
+        """
+        load = self.context._system._load
+        if corrections is None:
+            corrections = self.corrections  # before waiting for the lock, whose holder may settle a write
+        with Operation(responsible_turns(self.context)):  # a side effect: the running call is no longer safe to retry
+            if not is_locked:
+                await write_lock.acquire(self)
+            was_overlapping, load.writes_overlap = load.writes_overlap, load.store_pending > 0
+            load.store_pending += 1  # load shedding watches the store's backlog
+            try:
+                if was_overlapping:
+                    await asyncio.sleep(0)  # saves CPU time: see `Load.writes_overlap`
+                is_based_on_stale_read = corrections != self.corrections
+                if is_based_on_stale_read and not self.guard.is_safe_while_stopping(changes):
+                    raise self.guard.reject_stale_read()
+                with around_step(self.context, "save state"):  # a tracing span
+                    await self._send(changes)
+                load.store_served += 1
+                await self.finish_write(changes)
+            except StorageUnavailableError as error:
+                if self._guard is not None:  # even if this attempt was not sent, an earlier one may have been applied
+                    self._guard.report_doubt(error)
+                raise
+            finally:
+                load.store_pending -= 1
+                if not is_locked:
+                    write_lock.release(self)
+
+    async def _send(self, changes: Changes) -> None:
+        """Return once the store has applied `changes`, or raise. The caller holds `lock`."""
+        self.check_can_write(changes)
+        self.check_no_duplicate(changes)
+        write = self.build_write(changes)
+        follows_doubt = self.state is not CLEAN
+        if follows_doubt:
+            remaining = await self._reconcile_with_doubt(write, changes)
+            if remaining is None:  # an earlier attempt has already stored these changes
+                return
+            write = remaining
+
+        try:
+            with self.in_flight(write):
+                reply = await self.store.write(self.context, self.version, write)
+        except BaseException as error:  # a cancelled request may also have reached the store
+            self.put_in_doubt(write, changes, error)
+            raise
+        if follows_doubt:  # if this was a resend of the write in doubt, its outcome is now known
+            self.enter(CLEAN)
+        if reply.code is not SaveCode.OK:
+            raise self.handle_rejection(reply)
+        self.advance_to(reply.version)
+
+    def build_write(self, changes: Changes) -> Write:
+        """Build the request that stores `changes`, and any defaults and index entries that the record still lacks."""
+        for save in changes.saves:
+            if save.is_conflicting:
+                raise StateError(
+                    f"Cannot save {save.of.name} of {self.what}: a concurrent transaction changed it. Nothing was "
+                    "written. Make this change in a `transaction` too"
+                )
+        write = changes.to_write(self.index)
+        return replace(write, values={**self.defaults, **write.values}) if self.defaults else write
+
+    def in_flight(self, write: Write) -> AbstractContextManager[None]:
+        """Return the context manager in which to send `write`. It delays calls if the write has jobs or reminders.
+
+        A stored job can start before the write's reply arrives. If it called this grain then, it would see old state.
+        """
+        if not write.reminders:
+            return _NO_DELAY
+        self._pending_commit = PendingCommit(self.context.running_turns, self._settle_reminders)
+        return self._pending_commit
+
+    def advance_to(self, version: int) -> None:
+        """Record that the store has applied a write or a barrier, which gave the record this `version`."""
+        self.version = version
+        if self._pending_commit is not None:  # stop delaying the calls that `in_flight` has delayed
+            self._pending_commit.end()
+            self._pending_commit = None
+        # Every write includes the missing defaults and index entries, so none are missing now.
+        self.defaults = _NO_DEFAULTS
+        if self.index is not None and self.index.values:
+            self.index = no_index_changes(self.index.versions)
+
+    async def finish_write(self, changes: Changes) -> None:
+        """Show `changes` to the grain, now that they are stored."""
+        if self._guard is not None:
+            self._guard.clear_doubt()
+        changes.apply_to_memory()
+        if self.on_first_save is not None:
+            await self._report_first_save()
+
+    async def _report_first_save(self) -> None:
+        """Call `on_first_save` once the record exists. This is not deferred, as the grain may be about to stop."""
+        if self.version and self.on_first_save is not None:
+            on_first_save, self.on_first_save = self.on_first_save, None
+            await on_first_save()
+
+    async def counting_failure(self, request: Awaitable[T]) -> T:
+        """Await a request that a write depends on. If it fails, count a failed write in the metrics."""
+        try:
+            return await request
+        except Exception:
+            if type(self.state) is not Ended:  # `_end` has counted that
+                self._count_failure("error")
+            raise
+
+    @contextmanager
+    def reporting_doubt(self) -> Iterator[None]:
+        """Make an outage in the block report `MAY_HAVE_RUN` if an earlier write of the running method got no reply."""
+        try:
+            yield
+        except StorageUnavailableError as error:
+            self.guard.report_doubt(error)
+            raise
+
+    def _count_failure(self, reason: Literal["error", "fenced", "conflict", "lost"]) -> None:
+        if hasattr(self.context, "hosted"):  # an application's test may pass a fake context
+            self.context.hosted.failed_writes[reason] += 1
+
+    # --- fencing and conflicts ----------------------------------------------------------------------------
+
+    def check_can_write(self, changes: Changes | None = None) -> None:
+        """Raise if the writer has ended, the lease is not valid, or the running call has read stale state.
+
+        This sends no request. The lease may expire right after the check, so the store fences the write too.
+        """
+        if type(self.state) is Ended:
+            raise self.state.error.again()
+        fence = self.context.fence
+        if fence is not None and not fence.is_open:
+            raise StateFencedError(f"Cannot save {self.what}: this activation has no valid lease. Nothing was written")
+        if self._guard is not None:
+            self._guard.check_no_stale_read(changes)
+
+    def check_no_duplicate(self, changes: Changes) -> None:
+        """Raise if `changes` repeat the appends or jobs of a write that was applied despite its error."""
+        if self._guard is not None:
+            self._guard.check_no_duplicate(changes)
+
+    async def check_stored(self, name: str) -> None:
+        """Confirm that the database still has the value `name`. If it has lost it, handle that as a conflict."""
+        known = self.version  # another turn may write during the read
+        stored = await self._read()
+        if name not in stored.values or stored.version < known:
+            raise self._end(SaveReply(SaveCode.CONFLICT, version=stored.version))
+        await self.confirm_replicated()
+
+    async def check_version(self) -> None:
+        """Recreate the grain if the database has lost one of its writes."""
+        async with write_lock.holding(self):
+            if type(self.state) is Ended:
+                return
+            found = (await self._read()).version
+            has_lost_write = found < self.version
+            # A deletion resets the version, so losing one brings back a higher version. A write in doubt may too.
+            has_lost_deletion = found > self.version and self.in_doubt is None
+            if has_lost_write or has_lost_deletion:
+                self._end(SaveReply(SaveCode.CONFLICT, version=found))
+
+    async def _read(self) -> StoredValues:
+        if capabilities_of(self.store).reads_inactive_grains:
+            return await cast("ReadableStore", self.store).look(self.context)
+        return await self.store.open(self.context)
+
+    async def confirm_replicated(self) -> None:
+        """Wait until a replica has the grain's state, if the store promises replicated writes.
+
+        Call this before acknowledging a duplicate request without a write. An earlier activation may have stored the
+        original on the primary only, where a failover would lose it.
+        """
+        if capabilities_of(self.store).durability == "replicated":
+            await cast("Any", self.store).wait_for_replica(self.context)
+
+    def handle_rejection(self, reply: SaveReply) -> StateError | ReminderOutdatedError:
+        """Handle a rejected write, and return its error. Only an outdated reminder lets the activation continue."""
+        if reply.code is SaveCode.OUTDATED:
+            return ReminderOutdatedError(
+                f"Cannot save {self.what}: the reminder or job that made this call was already acknowledged, replaced "
+                "or cancelled. Nothing was written"
+            )
+        return self._end(reply)
+
+    def _end(self, reply: SaveReply) -> StateError:
+        """Reject all further writes, because memory no longer matches the store. Returns the error to raise.
+
+        If the write was fenced, this member has lost the grain, and deactivates it. After a version conflict it still
+        owns the grain, and recreates it from the stored state.
+        """
+        error = self._error_for(reply)
+        self.enter(Ended(error))
+        if reply.code is SaveCode.FENCED:
+            self._count_failure("fenced")
+            self.context.deactivate()
+            return error
+        grain_log = log.bind(
+            kind=self.context.kind, identity=self.context.identity, found=reply.version, known=self.version
+        )
+        if isinstance(error, StateLostError):
+            self._count_failure("lost")
+            grain_log.error("acknowledged writes were lost", error=type(error).__name__)
+        else:
+            self._count_failure("conflict")
+            grain_log.warning("state version conflict, recreating grain from stored state")
+        self.context.restart(error)
+        return error
+
+    def _error_for(self, reply: SaveReply) -> StateError:
+        """The error for a write that the store has rejected, because of its fencing token or its version."""
+        known, found = self.version, reply.version
+        if reply.code is SaveCode.FENCED:
+            owner = f"{reply.owner!r} owns it" if reply.owner else "no member owns it"
+            return StateFencedError(
+                f"Cannot save {self.what}: fencing token {self.context.token} is no longer valid ({owner}). Nothing "
+                "was written"
+            )
+        if found < known:
+            return StateLostError(
+                f"Cannot save {self.what}: version {found} is stored, but {known} was acknowledged: the database has "
+                f"lost it. Nothing was written; {self.after_conflict}",
+                found=found,
+                known=known,
+            )
+        return StateConflictError(
+            f"Cannot save {self.what}: version {found} is stored, but this activation expects {known}. Nothing was "
+            f"written; {self.after_conflict}"
+        )
+
+    # --- settling a write in doubt ------------------------------------------------------------------------
+
+    def put_in_doubt(self, write: Write, changes: Changes, error: BaseException, *, has_sql: bool = False) -> None:
+        """Remember a `write` that raised `error` instead of getting a reply, so that it can be settled later."""
+        if isinstance(error, Exception):  # a cancellation is not a failure of the store
+            self._count_failure("error")
+        if self.in_doubt is None and is_database_full(error):
+            # The write was not applied. Settling needs another write, which a full database could reject too. That
+            # would block even the deletion of this grain.
+            return
+
+        # The changes of a method or a topic handler belong to its turn. Others, such as a timer's, stay in memory.
+        is_topic_handler = bool(changes.handled)
+        turn = self.guard.saving_turn if is_topic_handler else method_turn(self.context)
+        replacements = [save.of.history.replacements for save in changes.saves]
+        self.enter(InDoubt(write, changes, turn=turn, replacements=replacements, has_sql=has_sql))
+
+        if isinstance(error, StorageUnavailableError):
+            error.mark_as_write()
+            if not error.was_sent:
+                return
+        # The write may have been applied, so no later error of this call may report that a retry is safe.
+        record_effect(responsible_turns(self.context))
+        if turn is not None and turn.is_method:
+            self.guard.record_doubt(turn)
+
+    async def _reconcile_with_doubt(self, write: Write, changes: Changes) -> Write | None:
+        """Decide what to send for `changes` while an earlier write is in doubt. None if they are stored already.
+
+        `write` is what would be sent for them otherwise.
+        """
+        earlier = self.in_doubt
+        assert earlier is not None
+        is_retry = not earlier.has_sql and is_retry_of(earlier.write, write)  # SQL statements cannot be compared
+        if not is_retry:
+            if await self.settle_before(changes) is Settlement.NOTHING_APPLIED:
+                return write
+            self.check_no_duplicate(changes)
+            return self.build_write(changes)  # again, so that new list items go after those of the earlier write
+
+        if type(self.state) is InDoubt:
+            return replace(write, id=earlier.write.id)  # the store applies an id once, so no settling is needed
+
+        # Settling has started, and may have advanced the version. A resend would then be rejected as a conflict.
+        if await self.counting_failure(self.settle(is_retry=True)) is Settlement.NOTHING_APPLIED:
+            return write
+        changes.lists.clear()  # settling has appended these items in memory, and they must not appear twice
+        return None
+
+    async def settle(self, *, is_retry: bool = False) -> Settlement:
+        """Find out whether the write in doubt was applied, and update memory if so. The caller holds `lock`.
+
+        A read cannot decide that, because the write may arrive just after it. So this sends a *barrier*: an empty write
+        that expects the same version. Only one of the two can succeed.
+
+        `is_retry` means that the caller is repeating the write in doubt, so it has not acted on a stale read.
+        """
+        state = self.state
+        if type(state) is InDoubt:
+            # The barrier may create the record, which needs its defaults and index entries.
+            state = Settling(state, barrier=Write(self.defaults, index=self.index))
+            self.enter(state)  # if the barrier gets no reply either, the next attempt resends it with the same id
+        if type(state) is not Settling:  # no write is in doubt
+            return Settlement.NOTHING_APPLIED
+
+        settlement = await self._send_barrier(state)
+        if settlement is Settlement.APPLIED:
+            if not is_retry:
+                self._guard_against_overwrites(state.in_doubt)
+            state.in_doubt.changes.apply_to_memory()
+        await self._report_first_save()
+        return settlement
+
+    async def _send_barrier(self, settling: Settling) -> Settlement:
+        """Race an empty write, the barrier, against the write in doubt for the next version. Raises if neither won."""
+        reply = await self.store.write(self.context, self.version, settling.barrier)
+        if reply.code is SaveCode.CONFLICT and reply.version == self.version + 1:
+            # Exactly one write came before the barrier. Its id shows whether that was the write in doubt.
+            stored = await self.store.open(self.context)
+            if stored.write_id == settling.in_doubt.write.id:
+                self.enter(CLEAN)
+                self.advance_to(stored.version)
+                return Settlement.APPLIED
+
+        self.enter(CLEAN)
+        if reply.code is not SaveCode.OK:  # this activation is fenced, or the record has changed in another way
+            raise self._end(reply)
+        # The barrier has won. If the write in doubt still arrives, the store rejects its version.
+        self.advance_to(reply.version)
+        return Settlement.NOTHING_APPLIED
+
+    def _guard_against_overwrites(self, applied: InDoubt) -> None:
+        """Have `guard` reject the saves that would undo or repeat a write that was applied despite its error."""
+        if applied.may_have_stale_reads:
+            self.corrections += 1
+            self.guard.last_correction = applied.write
+        if applied.turn is not None and applied.turn.is_method:
+            self.guard.record_applied_additions(applied.turn, applied.changes)
+
+    async def settle_before(self, changes: Changes | None) -> Settlement:
+        """Settle the write in doubt. If it was applied, raise unless it is safe to write `changes` after it.
+
+        None stands for changes that are not known yet, which are never safe. The caller holds `lock`.
+        """
+        if (earlier := self.in_doubt) is None:
+            return Settlement.NOTHING_APPLIED
+        may_have_stale_reads = earlier.may_have_stale_reads  # read first, because settling may replace the values
+        if await self.counting_failure(self.settle()) is Settlement.NOTHING_APPLIED:
+            return Settlement.NOTHING_APPLIED
+
+        if may_have_stale_reads:
+            # For example, a call read a balance of 0 while a deposit of 10 was in doubt, and now saves 0 + 5.
+            if not self.guard.is_safe_while_stopping(changes):
+                raise self.guard.reject_stale_read()
+            # A stopping grain cannot retry, so it may save unrelated values. Its further saves must be checked too.
+            self.guard.mark_stale_reads()
+        following = None if changes is None else self.build_write(changes)
+        self.guard.check_no_partial_overwrite(earlier.write, following)
+        return Settlement.APPLIED
+
+    async def settle_for_transaction(self, values: Iterable[object]) -> None:
+        """Settle the write in doubt, so that a transaction starts from the stored state. The caller holds `lock`.
+
+        Raises if the running method has already read any of the grain's state `values`, and that read proves stale.
+        """
+        self.check_can_write()
+        if (earlier := self.in_doubt) is None:
+            return
+        corrections_before, turn = self.corrections, method_turn(self.context)
+        with self.reporting_doubt():
+            await self.counting_failure(self.settle())
+
+        was_corrected = self.corrections != corrections_before
+        # `ValueInMemory.record_use` makes each value that a method reads a key of its turn's `extensions`.
+        values_read = () if turn is None else turn.extensions or ()
+        # The method whose own commit failed has seen the error. Any other method trusts what it has read.
+        has_seen_error = turn is earlier.turn
+        if was_corrected and not has_seen_error and any(value in values_read for value in values):
+            raise self.guard.reject_stale_read()
+
+    async def settle_reminder(self, name: str) -> None:
+        """Settle a write to this reminder, so that it cannot undo a later change in the reminder store."""
+        if name in self.reminders_in_doubt:
+            corrections = self.corrections
+            async with write_lock.holding(self):
+                await self.settle()
+            if corrections != self.corrections:  # the write was applied, so the running call has read old state
+                self.guard.mark_stale_reads()  # its further saves are rejected
+
+    async def settle_value(self, name: str, *, may_have_read: bool = False) -> None:
+        """Settle a write to this stored value, before the value is read.
+
+        `may_have_read`: the running block may have read state already, so it is rejected if the write was applied.
+        """
+        if name in self.values_in_doubt:
+            async with write_lock.holding(self):
+                self.check_can_write()
+                if may_have_read:
+                    await self.settle_before(changes=None)
+                else:
+                    await self.counting_failure(self.settle())
+
+    async def _settle_reminders(self) -> None:
+        if self.reminders_in_doubt:
+            async with write_lock.holding(self):
+                await self.settle()

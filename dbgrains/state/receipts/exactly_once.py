@@ -1,0 +1,100 @@
+"""Runs a `@transaction` or `@atomic` method in its block, once per idempotency key, job, reminder or topic message.
+
+Start with `in_block`. It chooses a `Receipt` from the running turn, skips a duplicate, and lets the block commit the
+receipt with the method's changes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import wraps
+from typing import TYPE_CHECKING, Any
+
+from dbgrains.core.grains.codec import PASSES_ARGUMENTS_ON
+from dbgrains.core.grains.method import TRANSACTION_TYPE
+from dbgrains.pubsub.messages import TOPIC_HEADER
+from dbgrains.reminders.calls import SKIPS_DUPLICATES, is_acknowledged, is_called_by_queue, is_method, is_queue_call
+from dbgrains.reminders.slot import REMINDERS
+from dbgrains.state.receipts.keyed_call import KeyReceipt
+from dbgrains.state.receipts.message_dedup import MessageReceipt, handles_message
+from dbgrains.state.receipts.receipt import Receipt
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.turns.turn import Turn
+    from dbgrains.state.commit.block import Block
+
+
+def in_block(function: Callable[..., Any], block_type: type[Block]) -> Any:
+    """Implement the decorators `@transaction` and `@atomic`: run the method `function` in a block of `block_type`."""
+
+    @wraps(function)
+    async def method(self: Any, *args: Any, **kwargs: Any) -> Any:
+        block = block_type(self)
+        receipt = _receipt_for(block, self, method, (args, kwargs))
+        try:
+            async with block:
+                # Only under the write lock, which keeps the order of the grain's transactions.
+                if block.is_isolated and block._session.context._system._load.writes_overlap:
+                    await asyncio.sleep(0)  # saves CPU time: see `Load.writes_overlap`
+                if receipt is None or not receipt.is_current:
+                    return await function(self, *args, **kwargs)
+                block._attach(receipt)
+                duplicate = await receipt.find()
+                receipt.size = block._changes.size  # the method has not run, so no change is the application's
+                if duplicate is not None:
+                    return duplicate.result
+                result = await function(self, *args, **kwargs)
+                if not block._changes.forgets:
+                    receipt.record(result)
+                return result
+        except BaseException as error:
+            if receipt is not None:
+                receipt.failed(error)
+            raise
+        finally:
+            if receipt is not None:
+                receipt.close()
+
+    # Markers for the code that inspects a grain's class, and cannot import this module.
+    setattr(method, PASSES_ARGUMENTS_ON, method)  # not True, because `wraps` copies it to outer decorators
+    setattr(method, SKIPS_DUPLICATES, True)
+    if block_type.is_isolated:
+        setattr(method, TRANSACTION_TYPE, block_type)
+    return method
+
+
+def _receipt_for(block: Block, grain: object, method: Callable[..., Any], arguments: object) -> Receipt | None:
+    """The receipt for a call of `method`. None for a plain call, and for a helper of the method that the turn runs."""
+    session = block._session
+    context = session.context
+    if TOPIC_HEADER in context.headers and is_method(type(grain), "on_receive", method):
+        outer = session.block
+        if outer is not None and handles_message(outer):  # as in `super().on_receive(...)`: one receipt covers both
+            return None
+        return MessageReceipt(session, arguments, is_nested=outer is not None)
+
+    turn = context.current_turn()
+    if turn is None or not turn.headers:
+        return None
+    if is_queue_call(turn):
+        return JobReceipt(turn) if is_called_by_queue(grain, method) else None
+    if block.is_isolated and session.block is None:  # only an outermost transaction can store a key
+        return KeyReceipt.of(session, turn, grain, method)
+    return None
+
+
+class JobReceipt(Receipt):
+    """Acknowledges the calling job or reminder, as the application can with `reminders.acknowledge()`."""
+
+    def __init__(self, turn: Turn) -> None:
+        self._turn = turn
+
+    @property
+    def is_current(self) -> bool:
+        return not (self._turn.is_over or is_acknowledged(self._turn))
+
+    async def find(self) -> None:
+        """A duplicate raises ReminderOutdatedError, here or at the commit."""
+        context = self._turn.cell
+        await REMINDERS.for_system(context.system).of(context).acknowledge()

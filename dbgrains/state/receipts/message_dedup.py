@@ -1,0 +1,291 @@
+"""Deduplicates topic messages for an `on_receive` that is a `@transaction` or `@atomic`.
+
+A grain stores one record per topic, under the name `@topic <topic>`, which says what messages it has handled. The
+record is saved in the same write as the grain's state. So either the handler's changes and the record are both stored,
+and a redelivery is skipped, or neither is, and a redelivery runs.
+
+Start with `MessageReceipt`. `handled_ranges` has the record, and `call_numbers` tells apart several handler calls for
+one message.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+from dbgrains.actor.reply import PassedOnReply
+from dbgrains.core.activation.methods.invoker import GrainActor
+from dbgrains.errors import Outcome, StateError
+from dbgrains.logger import get_logger
+from dbgrains.model.identity import encoded
+from dbgrains.pubsub.messages import DEAD_LETTER_HEADER, TopicMessage
+from dbgrains.pubsub.receiver.acknowledgement import AckSender, MessageAck
+from dbgrains.pubsub.rules import Position
+from dbgrains.reminders.calls import SKIPS_DUPLICATES
+from dbgrains.state.commit.changes import Changes, HandledCall
+from dbgrains.state.receipts.call_numbers import CallNumbers, MessageCall
+from dbgrains.state.receipts.handled_ranges import HandledRanges
+from dbgrains.state.receipts.receipt import Duplicate, Receipt
+
+if TYPE_CHECKING:
+    from dbgrains.state.commit.block import Block
+    from dbgrains.state.session import StateSession
+
+PREFIX: Final = "@topic "
+"""The prefix of the records' names. They cannot collide with the name of a state, which never contains a space."""
+
+TOPICS_MAX: Final = 1_000
+"""Records that are retained per grain. There is a limit because each activation loads them all."""
+
+_NOTHING_HANDLED: Final = HandledRanges()
+
+log = get_logger("dbgrains.state.message_dedup")
+
+
+class MessageReceipt(Receipt):
+    """Records one call of `on_receive` for the current topic message."""
+
+    _call: MessageCall | None = None
+    _locked: HandledMessages | None = None
+    """Set while this holds their lock. The session drops them if its grain stops before the block ends."""
+
+    def __init__(self, session: StateSession, arguments: object, *, is_nested: bool) -> None:
+        self._session, self._arguments, self._is_nested = session, arguments, is_nested
+        self._headers = session.context.headers
+
+    @property
+    def is_current(self) -> bool:
+        return self._session.context.headers is self._headers
+
+    async def find(self) -> Duplicate | None:
+        messages, message = self._session.messages, TopicMessage.of(self._session.context)
+        assert message is not None
+        # A subclass may call the handler several times for one message. Each call is numbered, and applied once.
+        call = self._call = messages.call_numbers.next_call(self._headers, self._arguments)
+        if not self._is_nested:
+            await messages.lock()
+            self._locked = messages
+        return await messages.record_delivery(message, call.number, is_inner=self._is_nested)
+
+    def failed(self, error: BaseException) -> None:
+        if self._call is not None:
+            self._session.messages.call_numbers.record_failed(self._call)
+
+    def close(self) -> None:
+        if self._locked is not None:
+            self._locked.unlock()
+
+
+def handles_message(block: Block) -> bool:
+    """True if `block`, or one around it, records that a topic message is handled."""
+    return any(isinstance(one._receipt, MessageReceipt) for one in block._open_blocks())
+
+
+class HandledMessages:
+    """The deduplication records of one active grain."""
+
+    __slots__ = ("_last_acks", "_lock", "_lock_users", "_saved", "_session", "_skip_warnings", "call_numbers")
+
+    def __init__(self, session: StateSession, stored: Mapping[str, bytes]) -> None:
+        """Pick the records out of `stored`, the values that the grain has loaded."""
+        self._session = session
+        self._saved = {name: HandledRanges.of(value) for name, value in stored.items() if name.startswith(PREFIX)}
+        """The records by name. One changes only after its write has succeeded, and then moves to the end."""
+        self._last_acks: dict[str, tuple[Position, MessageAck]] = {}
+        """The last delivery for each record, if the handler may make several calls."""
+        self._skip_warnings: _SkipWarnings | None = None
+        self.call_numbers = CallNumbers(TOPICS_MAX)
+        self._lock: asyncio.Lock | None = None
+        self._lock_users = 0
+        """The number of blocks that hold the lock or wait for it. Without any, there is no lock object."""
+
+    @classmethod
+    def load(cls, session: StateSession, stored: Mapping[str, bytes]) -> HandledMessages | None:
+        """The records in a grain's loaded values. None if it has handled no message."""
+        return cls(session, stored) if any(name.startswith(PREFIX) for name in stored) else None
+
+    @property
+    def _warnings(self) -> _SkipWarnings:
+        if self._skip_warnings is None:
+            self._skip_warnings = _SkipWarnings(self._session)
+        return self._skip_warnings
+
+    async def lock(self) -> None:
+        """Wait for other outermost blocks that record a message. Two at a time would overwrite each other's record."""
+        lock = self._lock = self._lock or asyncio.Lock()
+        self._lock_users += 1
+        try:
+            await lock.acquire()
+        except BaseException:
+            self._leave_lock()
+            raise
+
+    def unlock(self) -> None:
+        assert self._lock is not None
+        self._lock.release()
+        self._leave_lock()
+
+    def _leave_lock(self) -> None:
+        self._lock_users -= 1
+        if not self._lock_users:
+            self._lock = None
+
+    async def record_delivery(self, message: TopicMessage, call: int, *, is_inner: bool) -> Duplicate | None:
+        """Record handler call number `call` for `message` in the open block, unless it is a duplicate.
+
+        `is_inner` means that an outer transaction began before this call, and so may have read state already.
+        """
+        name = PREFIX + encoded(message.topic)
+        position = Position(message.epoch, message.sequence)
+        # If the last write of this record got no reply, find out whether it was applied before trusting our copy.
+        await self._session.settle_value(name, may_have_read=is_inner)
+        record = self._saved.get(name, _NOTHING_HANDLED)
+        is_latest_finished = self._makes_one_call() or self._track_ack(name, position) == record.latest
+        if is_latest_finished and name in self._saved:
+            record = self._saved[name] = record.with_latest_finished()
+
+        if DEAD_LETTER_HEADER in self._session.context.headers and record.may_be_partly_handled(position):
+            raise StateError(
+                f"Cannot tell which parts of message {position} of {message.topic!r} {self._session.what} has applied: "
+                "it is older than the grain's deduplication records. Check the grain's state, and publish the missing "
+                "parts again"
+            )
+
+        if record.has(position, call):
+            await self._confirm_before_skipping(name)
+            self._warnings.skipped_duplicate(message)
+            return Duplicate()
+
+        # A message that is too old to tell is skipped, rather than risk applying it twice.
+        uncertain_until = record.uncertain_until(position)
+        if uncertain_until is not None and not self._is_unapplied_dead_letter(message.topic, position):
+            await self._confirm_before_skipping(name)
+            if call == 1:  # one warning per message is enough
+                self._warnings.skipped_uncertain(message, uncertain_until)
+            return Duplicate()
+
+        await self._session.save(self._changes_to_record(name, position, call))
+        return None
+
+    def _makes_one_call(self) -> bool:
+        """True if the transaction is the whole handler. An override or an outer decorator may call it several times."""
+        actor = self._session.context.actor
+        if not isinstance(actor, GrainActor) or actor.grain is None:
+            return False
+        handler: Any = actor.grain.on_receive
+        return hasattr(handler, SKIPS_DUPLICATES) and not hasattr(handler.__wrapped__, SKIPS_DUPLICATES)
+
+    def _track_ack(self, name: str, position: Position) -> Position | None:
+        """Remember the current delivery. Return the position of the previous one, if its handler has succeeded."""
+        sender = self._session.context._sender
+        previous = self._last_acks.pop(name, None)
+        if not isinstance(sender, AckSender):  # the message was forwarded
+            return None
+        if len(self._last_acks) < TOPICS_MAX:
+            self._last_acks[name] = position, sender.ack
+        if previous is None:
+            return None
+        previous_position, ack = previous
+        was_reused = ack is sender.ack and previous_position != position  # a turn that succeeds inline passes it on
+        return previous_position if was_reused or (ack.is_over and ack.error is None) else None
+
+    async def _confirm_before_skipping(self, name: str) -> None:
+        """Raise StateConflictError if the database has lost the record `name`.
+
+        Skipping acknowledges the message without a write, so no write would notice that its effects are lost too.
+        """
+        await self._session.check_stored(name)
+
+    def _is_unapplied_dead_letter(self, topic: str, position: Position) -> bool:
+        """True if the current message is a redelivered dead letter whose failure shows that it was not applied.
+
+        Raises StateError for a dead letter that may have been applied: neither skipping nor running it is safe.
+        """
+        outcome = self._session.context.headers.get(DEAD_LETTER_HEADER)
+        if not outcome:  # an ordinary delivery
+            return False
+        if outcome == Outcome.MAY_HAVE_RUN.name:
+            raise StateError(
+                f"Cannot tell whether {self._session.what} has applied message {position} of {topic!r}: "
+                "its delivery was interrupted, and it is older than the grain's deduplication records. Check the "
+                "grain's state, and publish the message again if it is missing"
+            )
+        return True
+
+    def _changes_to_record(self, name: str, position: Position, call: int) -> Changes:
+        """Build the write that adds a call to the record `name`. Our copy is updated only if that write succeeds."""
+        record = self._saved.get(name, _NOTHING_HANDLED)
+        values: dict[str, bytes | None] = {name: bytes(record.with_done(position, call))}
+        evicted = None
+        if name not in self._saved and len(self._saved) >= TOPICS_MAX:
+            evicted = next(iter(self._saved))
+            values[evicted] = None  # deletes the stored value
+            self._warn_of_eviction()
+
+        def on_saved() -> None:
+            # Look the record up again, because other calls may have been saved since. Reinserting it moves it to the
+            # end of the dict, where it is the last to be evicted.
+            self._saved[name] = self._saved.pop(name, record).with_done(position, call)
+            if evicted is not None:
+                self._saved.pop(evicted, None)
+
+        changes = Changes(values=values, saved=on_saved)
+        changes.handled.append(HandledCall(name, position, call))
+        return changes
+
+    def _warn_of_eviction(self) -> None:
+        context = self._session.context
+        context.system.summary.warning_once(
+            "a grain handles too many topics, so a redelivered message may be applied twice",
+            {"identity": context.identity},
+            kind=context.kind,
+            help=f"only {TOPICS_MAX:,} are deduplicated per grain. Use fewer topics, or more subscribers",
+        )
+
+    def complete(self, changes: Changes) -> None:
+        """Make the records in `changes` include every handler call of their transaction.
+
+        Each call has computed its record from the saved one. Without this, only the last call would be stored.
+        """
+        combined: dict[str, HandledRanges] = {}
+        for name, position, call in changes.handled:
+            if name not in combined:
+                combined[name] = self._saved.get(name, _NOTHING_HANDLED)
+            combined[name] = combined[name].with_done(position, call)
+        for name, record in combined.items():
+            if name in changes.values:
+                changes.values[name] = bytes(record)
+
+
+class _SkipWarnings:
+    """Warns about skipped messages that the application may have wanted, without a line for each of them."""
+
+    def __init__(self, session: StateSession) -> None:
+        self._session = session
+        self._has_warned_of_forwarding = False
+        self._last_uncertain: TopicMessage | None = None
+
+    def skipped_duplicate(self, message: TopicMessage) -> None:
+        """Warn, once, if the duplicate was forwarded. A plain redelivery is normal.
+
+        When two subscribers forward one message to this grain, the second copy looks like a redelivery.
+        """
+        was_forwarded = isinstance(self._session.context._sender, PassedOnReply)
+        if was_forwarded and not self._has_warned_of_forwarding:
+            self._has_warned_of_forwarding = True
+            log.warning(
+                "topic messages skipped", grain=self._session.what, topic=message.topic, first=message.position,
+                reason="a forwarded message was already handled. To apply it once per subscriber, call a method",
+            )  # fmt: skip
+
+    def skipped_uncertain(self, message: TopicMessage, until: Position) -> None:
+        """Warn of a message that is too old to tell. Of consecutive messages, only the first is logged."""
+        last = self._last_uncertain
+        follows_last = last is not None and last.topic == message.topic and last.sequence + 1 == message.sequence
+        if not follows_last:
+            log.warning(
+                "topic messages skipped", grain=self._session.what, topic=message.topic, first=message.position,
+                until=str(until), reason="the grain no longer knows whether it has handled them",
+            )  # fmt: skip
+        self._last_uncertain = message

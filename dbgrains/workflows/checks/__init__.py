@@ -1,0 +1,1 @@
+"""`dbgrains workflows --check`: predicts what new code does to stored runs, reminders and jobs. Start with `check`."""

@@ -1,0 +1,126 @@
+"""Predicts what a deployment does to a stored run, by replaying its journal on a cluster that never starts.
+
+This follows `Driver.resume` up to its write. No attempt is taken from the execution, so no step runs.
+`tests/simulation/workflows/check.py` compares the two.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import closing
+from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias, cast
+
+import msgspec
+
+from dbgrains.workflows.checks.signal_check import SignalCheck
+from dbgrains.workflows.records import Cancel, Entry, Record, Timer
+from dbgrains.workflows.replay.loop import call_outside_task
+from dbgrains.workflows.runs.hosting import Workflows
+
+if TYPE_CHECKING:
+    from dbgrains.actor.system import ActorSystem
+    from dbgrains.api.grain import GrainCell
+    from dbgrains.core.cluster.cluster import CoreCluster
+    from dbgrains.workflows.names import RunName
+    from dbgrains.workflows.replay.execution import Execution
+
+CheckOutcome: TypeAlias = Literal[
+    "blocks", "missing", "unreadable", "stays_blocked", "ends", "fires_timer", "resumes", "continues"
+]
+
+
+class RunCopy(NamedTuple):
+    """The stored data of an unfinished run."""
+
+    name: RunName
+    record: Record
+    journal: Sequence[Entry]
+
+
+class UnreadableRun(NamedTuple):
+    name: RunName
+    reason: str
+
+
+class Prediction(msgspec.Struct, frozen=True):
+    """The result for one run. Its fields are the output of `--json`."""
+
+    id: str
+    outcome: CheckOutcome
+    detail: str = ""
+    warnings: list[str] = []
+    partly_checked: bool = False
+    """True if 0.4.0 has written one of its decisions, which lack the timers that fired."""
+    undecodable_signals: list[str] = []
+    """Describes the unread signals that would be skipped."""
+
+
+class _OfflineCell(NamedTuple):
+    """The part of a run's activation that its method uses. Only steps need the rest."""
+
+    kind: str
+    identity: str
+    cluster: CoreCluster
+    system: ActorSystem
+
+
+class RunChecker:
+    def __init__(self, program: CoreCluster) -> None:
+        self.program = program
+        self.hosts = next((one.hosts for one in program.extensions if isinstance(one, Workflows)), {})
+
+    async def predict(self, run: RunCopy | UnreadableRun, now_us: int) -> Prediction:
+        """The outcome if the run woke at `now_us` with this program's code."""
+        if run.name.kind not in self.hosts:
+            return Prediction(run.name.id, "missing")
+        if isinstance(run, UnreadableRun):
+            return Prediction(run.name.id, "unreadable", run.reason)
+        return await call_outside_task(asyncio.get_running_loop(), lambda: self._replay(run, now_us))
+
+    def _replay(self, run: RunCopy, now_us: int) -> Prediction:
+        cell = cast("GrainCell", _OfflineCell(run.name.kind, run.name.identity, self.program, self.program.system))
+        with closing(self.hosts[run.name.kind].new_execution(cell, run.record)) as execution:
+            execution.has_cancellation = any(isinstance(entry.input, Cancel) for entry in run.journal)
+            for entry in run.journal:
+                if execution.deliver(entry, now_us) is None:
+                    break
+            fires_timer = _has_overdue_timer(execution, run.record, now_us)
+            if fires_timer or (not execution.problem and execution.signals.restorable()):
+                execution.deliver(Entry(max(now_us, run.record.updated_us), Timer()), now_us)
+            outcome, detail = _outcome_of(execution, run.record, fires_timer=fires_timer)
+            warnings = [f"{one.step}: {one.message}" if one.step else one.message for one in execution.findings.all]
+            signals = SignalCheck(self.hosts[run.name.kind], self.program)
+            if not (execution.problem or execution.ending):
+                signals.check(execution, run.journal)
+            return Prediction(
+                run.name.id,
+                outcome,
+                detail,
+                warnings=warnings + sorted(signals.warnings),
+                undecodable_signals=sorted(signals.problems),
+                partly_checked=any(entry.decision and not entry.decision.is_exact for entry in run.journal),
+            )
+
+
+def _has_overdue_timer(execution: Execution, record: Record, now_us: int) -> bool:
+    """False for a timer that the deployed code fires at the same time. An old export has many of those."""
+    timer_us = execution.loop.next_timer_us
+    if execution.problem or timer_us is None or timer_us > now_us:
+        return False
+    return timer_us != record.timer_us or record.state == "blocked"
+
+
+def _outcome_of(execution: Execution, record: Record, *, fires_timer: bool) -> tuple[CheckOutcome, str]:
+    was_blocked = record.state == "blocked"
+    if execution.problem:
+        return "stays_blocked" if was_blocked else "blocks", execution.problem
+    if (ending := execution.ending) is not None:
+        return "ends", f"{ending.state}: {ending.error}" if ending.error else ending.state
+    if execution.restart is not None:
+        return "ends", "it restarts, and its next round is not checked"
+    if execution.usage.problem:
+        return "stays_blocked", execution.usage.problem
+    if fires_timer:
+        return "fires_timer", ""
+    return "resumes" if was_blocked else "continues", ""

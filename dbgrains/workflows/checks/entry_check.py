@@ -1,0 +1,98 @@
+"""Finds the stored reminders and jobs that a program could not call. This follows `sending.call_from_here`."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Collection, Iterator
+from typing import TYPE_CHECKING, Literal, NamedTuple, Protocol, TypeAlias
+
+import msgspec
+
+from dbgrains.model.identity import ClusterIdentity, from_key_form
+from dbgrains.reminders.calls import FORGET, CallId, id_of, is_publish
+from dbgrains.workflows.names import RunName
+
+if TYPE_CHECKING:
+    from dbgrains.core.cluster.cluster import CoreCluster
+    from dbgrains.reminders.rules import Plan
+    from dbgrains.reminders.store import StoredReminder
+
+EntryOutcome: TypeAlias = Literal["missing", "started", "unhosted"]
+Role: TypeAlias = Literal["reminder", "job", "failure handler"]
+
+
+class StoredEntries(Protocol):
+    def __aiter__(self) -> AsyncIterator[StoredReminder]: ...
+
+    async def has_records(self, job: CallId, receiver: ClusterIdentity) -> bool:
+        """True if the job has recorded a step or a wait with its receiver, or has committed there."""
+
+
+class EntryProblem(msgspec.Struct, frozen=True):
+    """The result for one reminder or job. Its fields are the output of `--json`."""
+
+    id: str
+    role: Role
+    calls: str
+    """The method or workflow, such as `order.ship`."""
+    outcome: EntryOutcome
+
+
+class _Call(NamedTuple):
+    role: Role
+    receiver: ClusterIdentity
+    method: str
+    job: CallId | None = None
+    """None for a call that cannot have started."""
+
+    @property
+    def is_for_run(self) -> bool:
+        run = RunName(self.receiver.kind, self.receiver.identity)
+        return self.role == "job" and bool(run.owner_kind and run.owner_identity)
+
+
+class EntryChecker:
+    def __init__(self, program: CoreCluster, workflows: Collection[str], entries: StoredEntries) -> None:
+        self._kinds, self._workflows, self._entries = program.kinds, workflows, entries
+
+    async def problems(self) -> AsyncIterator[EntryProblem]:
+        """Omits the entries that would not be called anyway: those that have failed, or have no due time left."""
+        async for entry in self._entries:
+            plan, progress = entry.read()
+            if progress.failed or progress.over:
+                continue
+            for call in _calls_in(entry, plan):
+                if (found := await self._problem_of(call)) is not None:
+                    yield EntryProblem(str(id_of(entry.grain, entry.name, plan.call)), call.role, *found)
+
+    async def _problem_of(self, call: _Call) -> tuple[str, EntryOutcome] | None:
+        """The name of what is called, and the outcome. None if the call would work."""
+        kind = call.receiver.kind
+        name = f"{kind}.{call.method}"
+        if kind in self._workflows or kind.startswith("dbgrains."):
+            return None
+        if kind not in self._kinds:
+            if call.is_for_run:  # its other jobs belong to a stored run, which is checked itself
+                return (kind, "missing") if call.method == "start" else None
+            return name, "unhosted"
+        contract = self._kinds[kind].contract
+        if contract is not None and call.method in contract.methods:
+            return None
+        if name not in self._workflows:
+            return name, "missing"
+        # The method is a workflow, or has become one. A run would repeat the work that the job has done.
+        has_started = call.job is not None and await self._entries.has_records(call.job, call.receiver)
+        return (name, "started") if has_started else None
+
+
+def _calls_in(entry: StoredReminder, plan: Plan) -> Iterator[_Call]:
+    """The calls of application code that the entry may lead to."""
+    if plan.call is None:
+        if plan.method not in ("", FORGET) and plan.wakes is None:
+            yield _Call("reminder", from_key_form(entry.grain), plan.method)
+        return
+    if not is_publish(plan.call):
+        yield _Call("job", from_key_form(plan.call.grain), plan.call.method, id_of(entry.grain, entry.name, plan.call))
+    if (handler := plan.on_failure) is not None:
+        yield _Call("failure handler", from_key_form(handler.grain), handler.method)
+    if plan.successor is not None:
+        yield from _calls_in(entry, plan.successor.plan)

@@ -1,0 +1,1 @@
+"""Finds runs by workflow and state, in the index that `runs/state_index` writes. Start with `search`."""

@@ -1,0 +1,144 @@
+"""Lists workflows and their runs. Only `runs_of` needs the application's classes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, get_args
+
+from msgspec.structs import replace
+
+from dbgrains.config import described
+from dbgrains.core.grains.codec import TypedValue
+from dbgrains.core.grains.reference import contract_of
+from dbgrains.core.grains.search import Search
+from dbgrains.errors import ConfigError
+from dbgrains.interfaces.state_index import END_OF_VALUE, INDEX_LABEL, FindGrains, FoundGrains
+from dbgrains.model.identity import check_name
+from dbgrains.workflows.listing.run_search import RunSearch, find_in_id_order
+from dbgrains.workflows.method import Workflow
+from dbgrains.workflows.names import RunName
+from dbgrains.workflows.records import Cause, RunState
+from dbgrains.workflows.run import WorkflowRun, result_decoder
+from dbgrains.workflows.runs.run_grain import run_class
+from dbgrains.workflows.runs.state_index import CAUSE_MARK, indexed_state
+from dbgrains.workflows.runs.store import StoredRun, owner_prefix
+
+if TYPE_CHECKING:
+    from dbgrains.core.cluster.cluster import CoreCluster
+    from dbgrains.core.grains.method import ResultCodec
+
+STATES: Final[tuple[RunState, ...]] = get_args(RunState)
+CAUSES: Final[dict[Cause, tuple[RunState, ...]]] = {"failing": ("running", "waiting"), "declined": ("failed",)}
+"""The states in which a run can have each cause, in the order of the index."""
+
+Filter: TypeAlias = RunState | Cause
+FILTERS: Final[tuple[Filter, ...]] = (*STATES, *CAUSES)
+
+Counts: TypeAlias = dict[str, int]
+"""The number of runs by `Filter`. A workflow without a host has only `unhosted`."""
+
+
+_INDEXES: Final = StoredRun.kind().index_versions
+
+
+def is_workflow(cluster: CoreCluster, kind: str) -> bool:
+    """True if this member or a live one hosts the runs of a workflow as `kind`. Their indexes identify them."""
+    if (hosted := cluster.kinds.get(kind)) is not None:
+        return hosted.index_versions == _INDEXES
+    return any(one.labels.get(INDEX_LABEL + kind) == _INDEXES for one in cluster.member_list.topology.members)
+
+
+def workflow_names(cluster: CoreCluster) -> list[str]:
+    """The workflows that live members host, such as `order.fulfil`."""
+    kinds = {kind for one in cluster.member_list.topology.members for kind in one.kinds}
+    return sorted(kind for kind in kinds if is_workflow(cluster, kind))
+
+
+def state_named(text: str) -> Filter | None:
+    """Parse a filter that an operator has typed. None stands for all states."""
+    for state in FILTERS:
+        if state == text:
+            return state
+    if text:
+        raise ConfigError(f"state is {text!r:.80}; expected one of {', '.join(FILTERS)}")
+    return None
+
+
+async def count_runs(cluster: CoreCluster, workflow: str, states: Iterable[Filter], *, via: str = "") -> Counts:
+    """The count of `failed` raises alarms, so it omits declined runs, unlike a search."""
+    counts: Counts = {}
+    for state in states:
+        parts = _queries_for(workflow, state)
+        if state == "failed":
+            parts = [replace(one, until=one.first.removesuffix(END_OF_VALUE) + CAUSE_MARK) for one in parts]
+        query = replace(query_for(workflow, ""), counts=True)
+        counts[state] = (await find_within(cluster, via or workflow, parts, query)).total
+    return counts
+
+
+def runs_of(
+    cluster: CoreCluster, workflow: object, state: RunState | None, identity: str | None
+) -> Search[WorkflowRun[Any]]:
+    """See `Cluster.runs`."""
+    if not isinstance(workflow, Workflow):
+        raise ConfigError(f"runs: got {described(workflow)}; expected a @workflow of a class, such as Order.fulfil")
+    if state is not None and state not in STATES:
+        raise ConfigError(f"runs: state is {state!r:.80}; expected one of {', '.join(STATES)}")
+    method = contract_of(workflow._owner).workflows[workflow._name]
+    return find_runs(cluster, method.full_name, state=state, identity=identity, result=method.result)
+
+
+def find_runs(
+    cluster: CoreCluster,
+    workflow: str,
+    *,
+    state: Filter | None = None,
+    identity: str | None = None,
+    result: ResultCodec | None = None,
+    via: str = "",
+    descending: bool = False,
+) -> Search[WorkflowRun[Any]]:
+    """The runs of a workflow, ordered by state and cause, and then by id, or latest first if there are many.
+
+    None is activated. Without `result`, results are plain data. `via` is another workflow, whose host then runs the
+    search.
+    """
+    decode = result_decoder(result or TypedValue(workflow, Any))
+    whole = replace(query_for(workflow, "", identity), descending=descending)
+    find = partial(find_within, cluster, via or workflow, _queries_for(workflow, state, identity))
+
+    def run_of(found: str) -> WorkflowRun[Any]:
+        return WorkflowRun(cluster, RunName(workflow, found), decode)
+
+    if identity is not None:  # the index of owners has no times
+        return Search(whole, None, find, run_of)
+    return RunSearch(whole, None, partial(find_in_id_order, find, whole), run_of)
+
+
+def query_for(workflow: str, state: str, identity: str | None = None) -> FindGrains:
+    """The range of the runs with an `indexed_state`. An empty one matches every run."""
+    runs = run_class(workflow)
+    if identity is not None:
+        condition = runs.run_owner.startswith(owner_prefix(check_name("identity", identity)) + state)
+    else:
+        condition = runs.run_state == state if state else runs.run_state > ""
+    assert runs.__dbgrains_states__ is not None
+    return runs.__dbgrains_states__.search_for(runs, workflow, [condition])
+
+
+def _queries_for(workflow: str, state: Filter | None, identity: str | None = None) -> list[FindGrains]:
+    values = [indexed_state(one, cause) for cause, states in CAUSES.items() if cause == state for one in states]
+    return [query_for(workflow, value, identity) for value in values or [state or ""]]
+
+
+async def find_within(cluster: CoreCluster, via: str, parts: list[FindGrains], query: FindGrains) -> FoundGrains:
+    """Run `query` on only these parts of its range, which are in ascending order."""
+    found = [
+        await cluster._find_entries(replace(query, kind=via, first=first, until=until))
+        for part in (reversed(parts) if query.descending else parts)
+        if (first := max(query.first, part.first)) < (until := min(query.until, part.until))
+    ]
+    return FoundGrains(
+        [entry for one in found for entry in one.entries][: query.count], sum(one.total for one in found)
+    )

@@ -1,0 +1,36 @@
+"""How 0.4.0 detects a `finally` block. Its results must never change, because recorded decisions depend on them.
+
+It applies to decisions without `is_scoped`. It sees only lines that await, so it misses the tasks of a `TaskGroup`.
+"""
+
+from __future__ import annotations
+
+import dis
+from collections import defaultdict
+from functools import lru_cache
+from types import CodeType
+
+from dbgrains.workflows.replay import cpython
+
+
+def is_in_finally() -> bool:
+    return any(
+        frame.f_code.co_name == "__aexit__" or frame.f_lineno in _awaits_in_finally(frame.f_code)
+        for frame in cpython.task_frames()
+    )
+
+
+@lru_cache(maxsize=4096)
+def _awaits_in_finally(code: CodeType) -> frozenset[int]:
+    """The lines of the `await` expressions in `finally` blocks.
+
+    The compiler emits each `finally` block at least twice, and the copy for exceptions has another exception handler.
+    It also copies the condition of a `while` loop, but those copies have the same handler.
+    """
+    table = cpython.exception_handlers(code)
+    handlers = defaultdict[dis.Positions, set[int | None]](set)
+    for one in dis.Bytecode(code):
+        if one.opname == "GET_AWAITABLE" and not one.arg and one.positions:  # `async with` has an argument
+            handlers[one.positions].add(table.get(one.offset))
+    copied = (where for where, targets in handlers.items() if len(targets) > 1)
+    return frozenset(line for where in copied for line in range(where.lineno or 0, (where.end_lineno or 0) + 1))

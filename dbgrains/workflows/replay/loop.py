@@ -1,0 +1,259 @@
+"""WorkflowLoop: an event loop without I/O, whose clock is the time of the journal.
+
+The same inputs give the same schedule. So `asyncio.sleep`, timeouts, locks and tasks are durable. Only the expiry of
+a timer is recorded. A waiting run is a loop that nothing drives.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import itertools
+import sys
+from collections import deque
+from collections.abc import AsyncGenerator, Callable, Coroutine
+from contextvars import Context, copy_context
+from types import FunctionType, MethodType
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypeVar, cast
+
+from dbgrains.errors import ConfigError
+from dbgrains.logger import get_logger
+from dbgrains.reminders.schedule import NEVER_US, SECOND_US
+from dbgrains.util.failure import is_exit_by_signal
+from dbgrains.util.failure_text import failure_fields
+from dbgrains.workflows.records import Fired
+from dbgrains.workflows.replay import cpython
+from dbgrains.workflows.replay.branches import Branches
+from dbgrains.workflows.replay.cpython import Future
+from dbgrains.workflows.replay.shields import Shield
+from dbgrains.workflows.replay.task import GroupExit, WorkflowTask, current_task
+from dbgrains.workflows.replay.timers import Timers
+from dbgrains.workflows.replay.wait_for import Waiter
+
+T = TypeVar("T")
+
+CALLBACKS_MAX: Final = 200_000
+"""Callbacks after one input: enough for a full journal of concurrent steps. More means a busy loop."""
+
+_PYTHON_CALLABLES: Final = (FunctionType, MethodType)
+"""The callbacks of `gather` and `timeout` are among these. Most others resume a task, and are written in C."""
+
+log = get_logger("dbgrains.workflows.loop")
+
+
+class _IdleCall(NamedTuple):
+    callback: Callable[[], object]
+    is_delayed: Callable[[], bool]
+
+
+if TYPE_CHECKING:
+    _EventLoop = object  # its stub, unlike the class, makes each I/O method abstract
+else:
+    _EventLoop = asyncio.AbstractEventLoop
+
+
+class WorkflowLoop(_EventLoop):
+    """Has the part of `asyncio.AbstractEventLoop` that tasks, futures and timeouts use."""
+
+    def __init__(self) -> None:
+        self.now_us = 0
+        self.outer_error: BaseException | None = None
+        """Set if the member's own event loop was started in an `except` block. All code then appears to handle it."""
+        self.tasks: dict[WorkflowTask, Context] = {}
+        """The unfinished tasks, in order of creation."""
+        self.is_stopped = False
+        """Once it is set, no further callback runs."""
+        self.generators: deque[tuple[AsyncGenerator[object, Any], Context]] = deque()
+        """The async generators that have started. Garbage collection must not close them: it differs in a replay."""
+        self.branches = Branches()
+        self._ready: deque[asyncio.Handle] = deque()
+        self.is_scoped = True
+        """`Decision.is_scoped` for the latest input."""
+        self._canceller: Shield | None = None
+        self._timers = Timers()
+        self._script: deque[Fired] | None = None
+        self._fired: list[Fired] = []
+        self._numbers = itertools.count()
+        self._idle_calls: list[_IdleCall] = []
+
+    @property
+    def next_timer_us(self) -> int | None:
+        return self._timers.next_us
+
+    def set_timers(self, script: list[Fired] | None, fired: list[Fired]) -> None:
+        """Make `run` fire exactly the timers of `script`, or else the due ones, which it lists in `fired`."""
+        self._script, self._fired = None if script is None else deque(script), fired
+
+    def spawn(self, work: Coroutine[Any, Any, Any], **options: Any) -> WorkflowTask:
+        """Create a task, and hold it in `tasks` until it ends."""
+        if options.get("context") is None:
+            options["context"] = copy_context()
+        task = WorkflowTask(self, next(self._numbers), work, **options)
+        self.tasks[task] = options["context"]
+        task.add_done_callback(self.tasks.pop)
+        return task
+
+    def run(self, now_us: int) -> bool:
+        """Run at `now_us` until every task waits. False if that does not happen. Use `call_outside_task`."""
+        self.now_us = now_us
+        if not (self._ready or self._idle_calls or self._script) and self.next_timer_us is None:
+            return True
+        was_gc_enabled = gc.isenabled()
+        self.outer_error = sys.exception()
+        hooks, outer_loop = sys.get_asyncgen_hooks(), cpython.running_loop()
+        sys.set_asyncgen_hooks(firstiter=self._hold_generator, finalizer=lambda _: None)
+        gc.disable()  # the finalizers of unrelated objects would find this loop running
+        try:
+            cpython.set_running_loop(self._as_asyncio)
+            for _ in range(CALLBACKS_MAX):
+                has_run = not self.is_stopped and self._run_next()
+                if not has_run:
+                    return True
+            return False
+        finally:
+            cpython.set_running_loop(outer_loop)
+            sys.set_asyncgen_hooks(*hooks)
+            if was_gc_enabled:
+                gc.enable()
+
+    def _run_next(self) -> bool:
+        """Run one callback. False if there is none."""
+        if self._idle_calls and not self._ready:
+            self._release_idle_calls()
+        if self._ready:
+            handle = self._ready.popleft()
+        elif self._script:
+            handle = self._timers.take(self._script.popleft())
+        elif self._script is None and (due := self._timers.take_due(self.now_us)) is not None:
+            handle, fired = due
+            self._fired.append(fired)
+        else:
+            return False
+        try:
+            if not handle.cancelled():
+                cpython.run_callback(handle)
+        except SystemExit as error:  # its task has it too, as with any other exception
+            if is_exit_by_signal(error):
+                raise
+        return True
+
+    # --- cancellations that wait for cleanup ----------------------------------------------------------------
+
+    def call_when_idle(self, callback: Callable[[], object], *, not_while: Callable[[], bool]) -> None:
+        """Schedule `callback` for the first time that all tasks wait and `not_while` is false."""
+        self._idle_calls.append(_IdleCall(callback, not_while))
+
+    def cancel_from(self, place: Shield, future: Future) -> None:
+        """For a callback: cancel `future` as if the code at `place` did."""
+        self._canceller = place
+        try:
+            future.cancel()
+        finally:
+            self._canceller = None
+
+    def place_of_canceller(self) -> Shield | None:
+        """The place of the code that is calling a task's `cancel`. None for an ordinary callback."""
+        task = asyncio.current_task()
+        return task.shield() if isinstance(task, WorkflowTask) else self._canceller
+
+    def _release_idle_calls(self) -> None:
+        pending, self._idle_calls = self._idle_calls, []
+        for one in pending:
+            if one.is_delayed():
+                self._idle_calls.append(one)
+            else:
+                self.call_soon(one.callback)
+
+    def _watched(self, callback: Callable[..., object]) -> Callable[..., object]:
+        """Let the current task wrap the callback that expires its timeout."""
+        timeout = cpython.timeout_of(callback)
+        if timeout is not None and isinstance(task := asyncio.current_task(), WorkflowTask):
+            return task.watch_timeout(timeout, callback)
+        return callback
+
+    # --- called by asyncio ----------------------------------------------------------------------------------
+
+    def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> asyncio.Handle:
+        if isinstance(callback, _PYTHON_CALLABLES):
+            if (gather := cpython.gather_of(callback)) is not None:
+                callback, args = self.branches.report_end, (gather, callback, *args)
+            callback = self._watched(callback)
+        self._ready.append(handle := asyncio.Handle(callback, args, self._as_asyncio, context))
+        return handle
+
+    def call_later(
+        self, delay: float, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> asyncio.TimerHandle:
+        return self.call_at(self.time() + delay, callback, *args, context=context)
+
+    def call_at(
+        self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> asyncio.TimerHandle:
+        handle = asyncio.TimerHandle(when, self._watched(callback), args, self._as_asyncio, context)
+        due_us = round(max(0, min(when * SECOND_US, NEVER_US)))  # `when` may be infinite
+        next(self._numbers)  # as in 0.4.0: the numbers of later tasks decide their order in sets
+        self._timers.add(handle, due_us)
+        return handle
+
+    def create_task(self, coro: Coroutine[Any, Any, Any], **options: Any) -> WorkflowTask:
+        if cpython.is_called_by_as_completed():  # it starts coroutines in the order of their memory addresses
+            coro.close()
+            raise ConfigError("in a workflow, `as_completed` takes tasks: wrap each item in `asyncio.create_task`")
+        options.pop("eager_start", None)
+        return self.spawn(coro, **options)
+
+    def create_future(self) -> asyncio.Future[Any]:
+        if cpython.is_old_wait_for(caller := cpython.caller()):
+            return Waiter(caller, self, current_task().shield())
+        if (group := cpython.task_group_in(caller)) is not None:
+            return GroupExit(group)
+        return asyncio.Future(loop=self._as_asyncio)
+
+    def time(self) -> float:
+        return self.now_us / SECOND_US
+
+    def get_debug(self) -> bool:
+        return False
+
+    def is_closed(self) -> bool:
+        return False
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        if isinstance(error := context.get("exception"), Exception):
+            log.warning("a task of a workflow has failed, and was never awaited", **failure_fields(error))
+
+    def _hold_generator(self, generator: AsyncGenerator[object, Any]) -> None:
+        self.generators.append((generator, copy_context()))
+
+    def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
+        self._timers.remove(handle)
+
+    def _reject_io(self, *args: object, **kwargs: object) -> NoReturn:
+        raise ConfigError("a workflow cannot use threads or I/O directly. Move this code into a `workflow.step`")
+
+    run_in_executor = getaddrinfo = create_connection = create_unix_connection = sock_connect = _reject_io
+    subprocess_exec = subprocess_shell = add_reader = add_writer = _reject_io
+
+    @property
+    def _as_asyncio(self) -> asyncio.AbstractEventLoop:
+        return cast("asyncio.AbstractEventLoop", self)
+
+
+def call_outside_task(loop: asyncio.AbstractEventLoop, function: Callable[[], T]) -> asyncio.Future[T]:
+    """Schedule `function` as a callback of the real event loop, with an empty context. The future gets its result.
+
+    Code that runs a `WorkflowLoop` needs this, because asyncio cannot enter one task from within another. It also
+    saves CPU time: concurrent runs pass through the same code one after another, probably while it is in the caches.
+    """
+    result: asyncio.Future[T] = loop.create_future()
+
+    def call() -> None:
+        if result.cancelled():
+            return
+        try:
+            result.set_result(function())
+        except Exception as error:  # noqa: BLE001  the caller gets it
+            result.set_exception(error)
+
+    loop.call_soon(call, context=Context())
+    return result

@@ -1,0 +1,130 @@
+"""Timers: the clock fires them for a new input, and the journal fires them in a replay.
+
+So a duration matters only while its timer is pending. Timers have no names, so `Fired` describes one well enough to
+find it again in changed code.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import itertools
+from collections import defaultdict
+from dataclasses import dataclass, field
+from hashlib import blake2b
+from typing import Final
+
+from dbgrains.workflows.records import Fired
+from dbgrains.workflows.replay import cpython
+from dbgrains.workflows.replay.matching import MismatchError
+
+_LIBRARIES: Final = ("asyncio.", "contextlib", "dbgrains.workflows.")
+_KINDS: Final = {"sleep": "sleep", "_back_off": "backoff"}
+
+
+def place_of_caller() -> tuple[str, str]:
+    """The kind of timer that is being set, and the application's function that sets it or has created its task."""
+    kind = "timeout"
+    for frame in cpython.task_frames():
+        is_named = not frame.f_code.co_name.startswith("<")  # from Python 3.12, a comprehension has no frame
+        if is_named and not frame.f_globals.get("__name__", "").startswith(_LIBRARIES):
+            return kind, frame.f_code.co_name
+        kind = _KINDS.get(frame.f_code.co_name, kind)
+        if frame.f_code.co_qualname == "WorkflowFunctions.wait":
+            kind = f"timeout of {frame.f_locals['name']!r}"
+    return kind, getattr(asyncio.current_task(), "place", "")  # the application may create a plain `asyncio.Task`
+
+
+@dataclass(slots=True, eq=False)
+class _Timer:
+    handle: asyncio.TimerHandle
+    place: tuple[str, str]
+    due_us: int
+
+
+@dataclass(slots=True)
+class _Peers:
+    """The pending timers of one place, oldest first."""
+
+    timers: list[_Timer] = field(default_factory=list)
+    checksum: int = 0
+    """The sum of the due times' hashes. Round durations often have equal sums without the hash."""
+    has_new_durations: bool = False
+    """Set once the journal has shown other due times. If the remaining ones match it later, that is by chance."""
+
+    def add(self, timer: _Timer) -> None:
+        self.timers.append(timer)
+        self.checksum += _hash_of(timer.due_us)
+
+    def remove(self, timer: _Timer) -> None:
+        self.timers.remove(timer)
+        self.checksum -= _hash_of(timer.due_us)
+        if not self.timers:
+            self.has_new_durations = False
+
+
+def _hash_of(due_us: int) -> int:
+    return int.from_bytes(blake2b(b"%d" % due_us, digest_size=4).digest())
+
+
+class Timers:
+    """The pending timers of a run. A removed timer stays in the heap until it reaches the top."""
+
+    def __init__(self) -> None:
+        self._heap: list[tuple[int, int, _Timer]] = []
+        self._numbers = itertools.count()
+        self._pending: dict[int, _Timer] = {}
+        """By the `id` of the handle."""
+        self._peers: defaultdict[tuple[str, str], _Peers] = defaultdict(_Peers)
+
+    @property
+    def next_us(self) -> int | None:
+        while self._heap and id(self._heap[0][2].handle) not in self._pending:
+            heapq.heappop(self._heap)
+        return self._heap[0][0] if self._heap else None
+
+    def add(self, handle: asyncio.TimerHandle, due_us: int) -> None:
+        timer = self._pending[id(handle)] = _Timer(handle, place_of_caller(), due_us)
+        heapq.heappush(self._heap, (due_us, next(self._numbers), timer))
+        self._peers[timer.place].add(timer)
+
+    def remove(self, handle: asyncio.TimerHandle) -> None:
+        if (timer := self._pending.pop(id(handle), None)) is not None:
+            self._peers[timer.place].remove(timer)
+
+    def take_due(self, now_us: int) -> tuple[asyncio.TimerHandle, Fired] | None:
+        if (next_us := self.next_us) is None or next_us > now_us:
+            return None
+        timer = self._heap[0][2]
+        fired = self._describe(timer)
+        self.remove(timer.handle)
+        return timer.handle, fired
+
+    def take(self, fired: Fired) -> asyncio.TimerHandle:
+        """The timer that the journal describes, whether or not it is due. Raises MismatchError."""
+        is_unchanged = self.next_us is not None and self._describe(self._heap[0][2]) == fired
+        timer = self._heap[0][2] if is_unchanged else self._find(fired)
+        self.remove(timer.handle)
+        return timer.handle
+
+    def _describe(self, timer: _Timer) -> Fired:
+        peers = self._peers[timer.place]
+        return Fired(*timer.place, timer.due_us, peers.timers.index(timer), len(peers.timers), peers.checksum)
+
+    def _find(self, fired: Fired) -> _Timer:
+        """Identify a timer in changed code: by its position if only durations differ, and otherwise by its due time."""
+        peers = self._peers[fired.kind, fired.function]
+        on_time = [one for one in peers.timers if one.due_us == fired.due_us]
+        if len(peers.timers) == fired.peers:
+            peers.has_new_durations |= not on_time or peers.checksum != fired.checksum
+            return peers.timers[fired.position] if peers.has_new_durations else on_time[0]
+        if not on_time:  # its function may have been renamed, or one kind of timeout replaced by another
+            alike = (one for one in self._pending.values() if (one.place[0] == "sleep") == (fired.kind == "sleep"))
+            on_time = [one for one in alike if one.due_us == fired.due_us]
+        may_be_added = len(peers.timers) > fired.peers and len(on_time) > 1
+        if on_time and not may_be_added:
+            return on_time[0]
+        raise MismatchError(
+            f"the code has changed: a {fired.kind} in `{fired.function}` has expired, but the code has other timers "
+            "there. Restore the old code, or put the change under `if workflow.patched(...)`"
+        )

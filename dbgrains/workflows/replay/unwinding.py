@@ -1,0 +1,118 @@
+"""Ends the tasks of a run that leaves memory, so that the garbage collector never resumes them.
+
+The collector throws GeneratorExit into a suspended coroutine, in any thread and outside the workflow's loop. Each
+`await` fails there without suspending, so a `while True` with a bare `except` would freeze the process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import inspect
+import sys
+from collections.abc import Iterator
+from contextvars import Context
+from threading import Lock
+from types import AsyncGeneratorType, CoroutineType
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from dbgrains.workflows.replay.execution import Execution
+    from dbgrains.workflows.replay.loop import WorkflowLoop
+
+CANCELLATIONS_MAX: Final = 10
+"""A task that has caught this many cancellations is discarded."""
+
+_HOOK_LOCK: Final = Lock()
+
+
+def unwind(loop: WorkflowLoop) -> None:
+    """Cancel all tasks, and discard those that do not end. Call it outside of any task."""
+    for _ in range(CANCELLATIONS_MAX):
+        for task in loop.tasks:
+            task.cancel()
+        if not loop.tasks or not loop.run(loop.now_us):  # another round would not end a busy loop
+            break
+    if loop.tasks:
+        loop.spawn(_discard_tasks(loop))
+        loop.run(loop.now_us)
+
+
+def await_chain(awaitable: object) -> Iterator[CoroutineType[Any, Any, Any]]:
+    """A suspended coroutine, the one that it awaits, and so on."""
+    while isinstance(awaitable, CoroutineType):
+        yield awaitable
+        awaitable = awaitable.cr_await
+
+
+async def _discard_tasks(loop: WorkflowLoop) -> None:
+    """Finalize each coroutine now, in a task of its own loop, where its next `await` suspends it for good."""
+    loop.is_stopped = True
+    for task, context in list(loop.tasks.items()):
+        if task is not asyncio.current_task():
+            context.run(_finalize, task.get_coro())
+    for generator, context in list(loop.generators):
+        if isinstance(generator, AsyncGeneratorType):
+            context.run(_finalize, generator.ag_await)
+    for task in loop.tasks:  # including those that the handlers have just created
+        if _has_not_started(work := task.get_coro()):
+            _finalize(work)
+    loop.tasks.clear()
+
+
+def _finalize(awaitable: object) -> None:
+    """Python finalizes an object only once (PEP 442). `close()` does not count, so this takes the C API."""
+    import ctypes
+
+    with _HOOK_LOCK:
+        hook, sys.unraisablehook = sys.unraisablehook, lambda _: None  # "coroutine ignored GeneratorExit"
+        try:
+            for coroutine in await_chain(awaitable):
+                if _has_not_started(coroutine):
+                    coroutine.close()  # or it would warn that it was never awaited
+                ctypes.pythonapi.PyObject_CallFinalizer(ctypes.py_object(coroutine))
+        finally:
+            sys.unraisablehook = hook
+
+
+def _has_not_started(work: object) -> bool:
+    return isinstance(work, CoroutineType) and inspect.getcoroutinestate(work) == inspect.CORO_CREATED
+
+
+class OpenExecutions:
+    """Keeps each execution reachable until it is closed.
+
+    An event loop may end before its member has stopped, as in a simulated crash. Its executions are then closed by the
+    next event loop that runs a workflow, or when the process exits.
+    """
+
+    def __init__(self) -> None:
+        self._by_loop: dict[asyncio.AbstractEventLoop, dict[Execution, None]] = {}
+
+    def add(self, loop: asyncio.AbstractEventLoop, execution: Execution) -> None:
+        if loop not in self._by_loop:
+            self._by_loop[loop] = {}
+            ended = [one for one in list(self._by_loop) if one.is_closed()]
+            loop.call_soon(self._close_all, ended, context=Context())
+        self._by_loop[loop][execution] = None
+
+    def close(self, loop: asyncio.AbstractEventLoop, execution: Execution) -> None:
+        self._by_loop.get(loop, {}).pop(execution, None)
+        execution.close()
+
+    def close_at_exit(self) -> None:
+        if ended := [one for one, held in list(self._by_loop.items()) if held and not one.is_running()]:
+            loop = asyncio.new_event_loop()
+            loop.call_soon(self._close_all, ended)
+            loop.call_soon(loop.stop)
+            loop.run_forever()
+            loop.close()
+
+    def _close_all(self, loops: list[asyncio.AbstractEventLoop]) -> None:
+        for loop in loops:
+            for execution in self._by_loop.pop(loop, ()):
+                execution.close()
+
+
+OPEN_EXECUTIONS: Final = OpenExecutions()
+atexit.register(OPEN_EXECUTIONS.close_at_exit)

@@ -1,0 +1,87 @@
+"""Compares the waits for signals in a replay with those in the journal."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+
+from dbgrains.workflows.records import Decision, Taken
+from dbgrains.workflows.replay.matching import MismatchError
+from dbgrains.workflows.replay.signals import Received
+
+
+def was_dropped(received: Received, recorded: Decision, wait: int, next_wait: int) -> bool:
+    """True if the wait with the number `wait` dropped this signal under the rule of 0.5.0, because it did not decode.
+
+    That left only one trace: the wait ended without taking the signal, and the very next wait has the same name.
+    """
+    is_repeated = wait in recorded.ended_waits and (next_wait, received.signal.name) in recorded.waits
+    return recorded.is_exact and is_repeated and all(one.entry != received.entry for one in recorded.taken)
+
+
+class WaitMatcher:
+    """The method reports its waits with `note_*`. After each replayed input, `check` compares them with the journal."""
+
+    def __init__(self) -> None:
+        self._functions: defaultdict[str, set[str]] = defaultdict(set)
+        """The functions that have waited for each name."""
+        self._skipped: set[str] = set()
+        """The names of the signals that did not decode since the latest check."""
+        self._in_journal, self._in_code = _OpenWaits(), _OpenWaits()
+
+    def note_wait(self, name: str, function: str) -> None:
+        self._functions[name].add(function)
+
+    def note_skipped(self, name: str) -> None:
+        self._skipped.add(name)
+
+    def check(self, recorded: Decision, replayed: Decision, unconsumed: str | None) -> bool:
+        """Raise MismatchError if a wait ends differently now. Returns False if an entry of 0.4.0 suggests that.
+
+        `unconsumed` is the name of the input, if that is a signal which no wait has returned.
+        """
+        ended = self._in_journal.apply(recorded)
+        missing = ended - self._in_code.apply(replayed)
+        skipped, self._skipped = self._skipped, set()
+        if not recorded.is_exact:
+            # Such an entry does not say whether its signal or a timeout has ended a wait.
+            is_overtaken = unconsumed in ended and bool(replayed.fired_before)
+            return not (missing or is_overtaken or any(map(self._is_left_open, skipped)))
+        changed = self._taken_differently(recorded.taken, replayed.taken)
+        if recorded.ended_waits != replayed.ended_waits:
+            changed += filter(self._is_left_open, missing)
+        if changed:
+            raise MismatchError(
+                f"the code has changed: a wait for the signal {changed[0]!r} does not end as it did in the journal. "
+                "Restore its name, type and place, or put the change under `if workflow.patched(...)`"
+            )
+        return True
+
+    def _taken_differently(self, recorded: list[Taken], replayed: list[Taken]) -> list[str]:
+        """The names of the signals that only one list has, or that another function has taken."""
+        unmatched = {new.entry: new for new in replayed}
+        names = []
+        for old in recorded:
+            new = unmatched.pop(old.entry, None)
+            is_renamed = old.function not in self._functions[old.name]
+            if new is None or not (new.function == old.function or is_renamed):
+                names.append(old.name)
+        return names + [new.name for new in unmatched.values()]
+
+    def _is_left_open(self, name: str) -> bool:
+        return self._in_code.counts[name] > self._in_journal.counts[name]
+
+
+class _OpenWaits:
+    """The waits that a series of decisions has begun and not ended."""
+
+    def __init__(self) -> None:
+        self._names: dict[int, str] = {}
+        self.counts: Counter[str] = Counter()
+
+    def apply(self, decision: Decision) -> Counter[str]:
+        """Returns the names of the waits that have ended. An edit may have renumbered some, which are ignored."""
+        self._names.update(decision.waits)
+        self.counts.update(name for _, name in decision.waits)
+        ended = Counter(self._names.pop(number) for number in decision.ended_waits if number in self._names)
+        self.counts.subtract(ended)
+        return ended

@@ -1,0 +1,541 @@
+"""Driver: advances one run, in the activation of its grain.
+
+`_commit` is the cycle: deliver inputs to the execution, store them with its decisions, and only then run the attempts
+that it has started. So the journal has every attempt that may have had an effect.
+
+The execution is ahead of the journal until that write succeeds. After any error the activation therefore ends, and the
+run's job makes the next one replay the journal. A blocked or paused run has no execution, and only stores its inputs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
+from contextvars import Context
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from dbgrains.core.cluster.extensions import core_cluster
+from dbgrains.core.grains.method import InvalidValue
+from dbgrains.core.membership.releases import all_run
+from dbgrains.errors import DbgrainsError, FencedError, GrainError, Outcome, StateError, StorageUnavailableError
+from dbgrains.jobs.step_failure import without_details
+from dbgrains.reminders.schedule import SECOND_US
+from dbgrains.reminders.store import idle_us_of
+from dbgrains.util.full_database import freeing_memory, is_database_full
+from dbgrains.workflows.names import RunName
+from dbgrains.workflows.records import (
+    AnyInput,
+    AttemptEnded,
+    Cancel,
+    Ending,
+    Entry,
+    Record,
+    RunState,
+    Signal,
+    Start,
+    Ticket,
+    Timer,
+)
+from dbgrains.workflows.replay.execution import STALLED, Execution
+from dbgrains.workflows.replay.journal_usage import FULL
+from dbgrains.workflows.replay.loop import call_outside_task
+from dbgrains.workflows.replay.unwinding import OPEN_EXECUTIONS
+from dbgrains.workflows.runs import transitions
+from dbgrains.workflows.runs.host import WorkflowHost, stay_s
+from dbgrains.workflows.runs.restart import next_round
+from dbgrains.workflows.runs.rewind import Rewind
+from dbgrains.workflows.runs.run_log import log_mistakes, log_new_state
+from dbgrains.workflows.runs.running import NOTHING_FINISHED, Finished, RunningAttempts, is_active
+from dbgrains.workflows.runs.store import Change, RunStore
+
+if TYPE_CHECKING:
+    from dbgrains.api.grain import GrainCell
+
+TIMER_MIN_S: Final = 0.005
+
+_CANCEL_KEY: Final = "cancel"
+"""Deduplicates cancellations, so that a journal has at most one."""
+
+
+class Driver:
+    """Advances one run of a workflow. It passes each input, such as a signal or the outcome of a step's attempt, to the
+    `Execution` that runs the workflow's method. It stores the input and the method's decision in the run's journal, and
+    only then starts further attempts. After a crash, the run's stored job makes a new driver replay that journal.
+    A run is *blocked* by a problem such as code that does not match its journal, and *paused* after repeated crashes.
+
+    The methods that change the run must be called within `locked`.
+    """
+
+    def __init__(self, cell: GrainCell, host: WorkflowHost, store: RunStore) -> None:
+        self._cell, self._host, self._store = cell, host, store
+        self._execution: Execution | None = None
+        """None until the journal is replayed, and while the run is blocked, paused or ended."""
+        self._attempts = RunningAttempts(cell, host.limits, self._flush)
+        self._lock = asyncio.Lock()
+        self._changed = asyncio.Event()
+        """Wakes `wait_while` when the state changes, or the activation is ending."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_stopped = False
+        self._idle_us_at_commit = 0
+        """The value of `idle_us_of` when the run last advanced."""
+
+    @asynccontextmanager
+    async def locked(self) -> AsyncIterator[Record]:
+        """Give one request exclusive access to the run, and yield its record. An unexpected error deactivates the run.
+
+        `InvalidValue(FencedError(...))` reaches the caller as a FencedError, which it retries on the next activation.
+        """
+        async with self._lock:
+            if self._store.leave_us is not None:
+                self.check_not_expiring()
+            if self._is_stopped:
+                raise self._moving()
+            try:
+                yield self._store.record
+            except (GrainError, InvalidValue, GeneratorExit):
+                raise  # the request was rejected, or its coroutine is being closed
+            except BaseException as error:
+                # The execution may have handled an input that the journal lacks. Only a fresh replay can undo that.
+                self.stop()
+                self._cell.deactivate()
+                is_transient = isinstance(error, StateError | FencedError | StorageUnavailableError)
+                if is_transient and not is_database_full(error):
+                    raise InvalidValue(FencedError(str(error))) from error
+                raise
+
+    def check_not_expiring(self) -> None:
+        """Pass the request to the next activation if a queue may delete the run. The timer may be late for that."""
+        if self._store.leave_us is not None and self._store.leave_us <= self._store.now_us:
+            self._cell.deactivate()
+            raise self._moving()
+
+    def _moving(self) -> InvalidValue:
+        return InvalidValue(FencedError(f"run {self._store.name.id} is moving", outcome=Outcome.NOT_STARTED))
+
+    async def start(self, record: Record, arguments: bytes) -> None:
+        """Run the workflow's method for the first time, and store the new run."""
+        self._open_execution(record)
+        # `losses` counts a crash in advance, because a process that the first step kills cannot record that.
+        await self._commit(Change(replace(record, losses=1)), [Start(payload=arguments)])
+
+    async def add(self, received: AnyInput, key: str) -> None:
+        """Handle a new input. `key` is stored with it, so that `RunStore.has_input` recognizes a duplicate."""
+        await self._load()
+        await self._commit(Change(self._store.record, input_key=key), [received])
+
+    async def cancel(self) -> None:
+        if not await self._store.has_input(_CANCEL_KEY):
+            await self.add(Cancel(), _CANCEL_KEY)
+        # A cancellation unblocks the run in two cases. It wakes a method that nothing else can wake (STALLED), and its
+        # cleanup steps get a new allowance in a journal that has reached its size limit (FULL).
+        if self._store.record.problem.startswith((STALLED, FULL)):
+            await self._write(Change(transitions.unblocked(self._store.record)))
+            await self.resume()
+
+    async def grant(self, ticket: Ticket) -> Ticket:
+        """Let the method enter a block of `workflow.limit`, if the run still has this ticket in the limit's queue.
+
+        Returns the ticket with the numbers that the method passes now.
+        """
+        if ticket not in self._store.record.tickets:  # a granted ticket differs in `is_granted`
+            return ticket
+        await self._load()
+        if self._execution is None:
+            await self._write(Change(transitions.without_queued_tickets(self._store.record)))
+            return ticket
+        claims = self._execution.claims
+        current = claims.with_current_numbers(ticket)
+        if claims.is_outdated(ticket):
+            await self._commit(Change(self._store.record))  # which replaces the ticket
+        else:
+            signals = [Signal(ticket.signal)] if claims.is_waiting_for(ticket.signal) else []
+            await self._commit(Change(transitions.granted(self._store.record, ticket)), signals)
+        return current
+
+    async def resume(self) -> None:
+        """Continue after a crash, a timer, a pause or a deployment."""
+        await self._load()
+        await self._commit(Change(self._store.record, rewrites_job=True))
+
+    async def retry(self) -> None:
+        """Replay a blocked or paused run now, at the request of an operator or the application.
+
+        A step whose outcome is stored as "unusable" would block the replay again. Its journal entry is therefore
+        rewritten first, to an outcome that starts another attempt.
+        """
+        change = Change(transitions.unblocked(self._store.record))
+        async for batch in self._store.batches():
+            for number, entry in batch.items():
+                if isinstance(entry.input, AttemptEnded) and entry.input.outcome == "unusable":
+                    # A call that is known to have failed needs a new idempotency key, which a "retry" has. Any other
+                    # call may have taken effect, so its "rerun" keeps the key.
+                    outcome = "retry" if entry.input.has_failed else "rerun"
+                    change.rewrite(number, entry, replace(entry, input=replace(entry.input, outcome=outcome)))
+        await self._write(change)
+        await self.resume()
+
+    async def retry_failed(self) -> None:
+        """Resume a failed run at its failed step. Raises a GrainError with the reason if that is unsafe."""
+        await self._write(await Rewind(self._store, self._open_dry_run, self._run_workflow_code).change())
+        await self.resume()
+
+    async def end_backoffs(self) -> bool:
+        """Start the next attempt of each step that is in a backoff. False if there is none."""
+        if (change := await shortened_backoffs(self._store)) is None:
+            return False
+        await self._write(change)
+        self._unload()  # the execution still has the old timers
+        await self.resume()
+        return True
+
+    async def restore_signals(self) -> bool:
+        """Deliver the rejected signals that this member's code decodes. False if there are none."""
+        record = self._store.record
+        if not record.has_rejected_signals or record.state not in ("running", "waiting"):
+            return False
+        was_loaded = self._execution is not None
+        await self._load()
+        can_restore = self._can_restore_signals
+        if can_restore or not was_loaded:  # a replay must be followed by a commit, which stores its result
+            await self._commit(Change(self._store.record))
+        return can_restore
+
+    async def terminate(self) -> None:
+        """End the run immediately, without running its cleanup steps."""
+        with freeing_memory():  # allow this write on a full database, because a run must end before it can be deleted
+            await self._write(Change(self._ended(self._store.record, Ending("cancelled", error="terminated"))))
+        self._attempts.tasks.cancel()
+        self._unload()
+        self._host.release(self._cell)
+
+    @property
+    def may_be_fixed(self) -> bool:
+        """True if the run was blocked by another deployment, whose code may differ from this member's."""
+        record = self._store.record
+        return record.state == "blocked" and record.blocked_in != self._host.deployment
+
+    @property
+    def has_attempts(self) -> bool:
+        return bool(self._attempts) and self._store.record.ending is None
+
+    @property
+    def delay(self) -> str:
+        """A description of the oldest step call that is being resent. Empty if there is none."""
+        return self._attempts.delay
+
+    async def wait_while(self, *states: RunState) -> None:
+        """Wait until the run has another state, or this activation is ending."""
+        while self._store.record.state in states and self._is_active:
+            self._changed.clear()
+            await self._changed.wait()
+
+    async def hold_job(self) -> None:
+        """Keep the run's job in flight while steps run, unless they wait for other runs."""
+        async with self._attempts.holding_job():
+            await self.wait_while("running")
+
+    async def drain(self) -> None:
+        """Wait until the attempts in flight have their outcomes in the journal."""
+        await self._attempts.drain()
+
+    def stop(self) -> None:
+        self._is_stopped = True
+        self._attempts.close()
+        self._unload()
+        self._host.release(self._cell)
+        self._changed.set()
+
+    # --- replaying ------------------------------------------------------------------------------------------
+
+    async def _load(self) -> None:
+        """Rebuild the execution from the journal if needed. A run that is ended, blocked or paused gets none."""
+        if self._would_have_left_memory:
+            self._unload()
+        record, now_us = self._store.record, self._store.now_us
+        stays_blocked = record.state == "blocked" and not self.may_be_fixed
+        stays_paused = record.paused_until_us is not None and now_us < record.paused_until_us
+        if self._execution is not None or record.ending is not None or stays_blocked or stays_paused:
+            return
+        if transitions.must_pause(record):  # its code may be what keeps crashing its members
+            await self._write(Change(transitions.paused(record, now_us, self._cell.system.random)))
+            return
+        async with self._host.replaying(self._cell, record):
+            # Count a crash before the workflow's code runs. If that code kills the process, it is too late.
+            await self._write(Change(transitions.replaying(record)))
+            await self._replay_journal(self._open_execution(record))
+
+    async def _replay_journal(self, execution: Execution) -> None:
+        """Deliver the stored inputs to a new execution, until the journal ends or an input blocks the run.
+
+        An input that arrived while the run was blocked or paused has no decision yet. Its decision is stored now.
+        """
+        async with aclosing(self._store.batches()) as batches:
+            async for batch in batches:
+                if any(entry.decision is None for entry in batch.values()):
+                    # The execution blocks the run if nothing can wake its method. It must know whether a cancellation
+                    # follows later in the journal, because that would wake the method.
+                    execution.has_cancellation = await self._store.has_input(_CANCEL_KEY)
+                new_decisions = Change(self._store.record)
+                await self._run_workflow_code(partial(self._replay_batch, execution, batch, new_decisions))
+                if new_decisions.entries:
+                    await self._write(new_decisions)
+                if execution.problem:
+                    return
+
+    def _replay_batch(self, execution: Execution, batch: dict[int, Entry], change: Change) -> None:
+        """Deliver stored entries until one blocks the run. Decisions that the journal lacks are added to `change`."""
+        for number, entry in batch.items():
+            if (decision := execution.deliver(entry, self._store.now_us)) is None:
+                return
+            if entry.decision is None:
+                change.rewrite(number, entry, replace(entry, decision=decision))
+
+    # --- advancing ------------------------------------------------------------------------------------------
+
+    async def _commit(self, change: Change, inputs: Sequence[AnyInput] = ()) -> None:
+        """Run the method on finished attempts and `inputs`, store its decisions in `change`, and then act on them.
+
+        The write must come before any attempt starts. Otherwise a crash could leave an effect that the journal lacks.
+        A blocked or paused run has no execution, so its inputs are only stored.
+        """
+        execution = self._execution
+        finished = self._attempts.take()
+        received = [*map(self._accept_outcome, finished.outcomes), *inputs]
+        if not received and (self._is_timer_due or self._can_restore_signals):  # any other input does both too
+            received = [Timer()]
+        await self._run_workflow_code(partial(self._deliver, received, change))
+
+        if execution is not None:
+            change.record = self._next_record(execution, change.record, finished)
+            if execution.restart is not None and not execution.problem:
+                change = next_round(self._store, change, execution, execution.restart)
+            change.abandoned_watches = self._take_abandoned_watches(execution)
+        await self._write(change, finished)
+        self._idle_us_at_commit = idle_us_of(self._store.reminders.store)
+
+        if execution is not None:
+            self._act_on_decisions(execution, change)
+        if not self._is_stopped:  # a `stop` during the write has released the run, and the host must not track it again
+            self._host.update(self._cell, self._store.record, self._attempts)
+
+    def _accept_outcome(self, ended: AttemptEnded) -> AttemptEnded:
+        """Count an outcome for the metrics, and return it as the journal stores it."""
+        self._host.ended_attempts[ended.outcome] += 1
+        return replace(ended, payload=self._failure_for_replays(ended.payload)) if ended.outcome == "failed" else ended
+
+    def _take_abandoned_watches(self, execution: Execution) -> list[tuple[str, str]]:
+        """A blocked run keeps its watchers, because fixed code may decide to go on waiting."""
+        abandoned, execution.abandoned_watches = execution.abandoned_watches, []
+        if execution.problem:
+            return []
+        return [(run_id, token) for run_id, token in abandoned if _is_upgraded(self._cell, RunName.parse(run_id).kind)]
+
+    def _failure_for_replays(self, failure: bytes) -> bytes:
+        """A member of 0.5.0 ignores the details of an error, so it would replay this run or its parent differently."""
+        members = core_cluster(self._cell.system).member_list.topology.members
+        return failure if all_run(members, (0, 6)) else without_details(failure)
+
+    def _deliver(self, inputs: Sequence[AnyInput], change: Change) -> None:
+        """Add a journal entry for each input to `change`, with the method's decision if the method can run."""
+        for received in inputs:
+            entry = change.new_entry(received, self._store.now_us)
+            if self._execution is not None and not self._execution.problem:
+                # After many retries, tracebacks are omitted to keep the journal small.
+                entry = replace(entry, input=self._execution.usage.trimmed(received))
+                entry = replace(entry, decision=self._execution.deliver(entry, entry.at_us))
+            change.append(entry)
+
+    def _next_record(self, execution: Execution, record: Record, finished: Finished) -> Record:
+        """Return the run's record as it is to be stored, now that the method has handled the latest inputs.
+
+        A problem comes first, because the execution's other results are then unreliable. An ending or a restart comes
+        before the journal's size limit, because it needs no further entries.
+        """
+        if execution.problem:
+            # A slot that this write would grant is returned too, because no step has used it.
+            record = transitions.without_queued_tickets(replace(record, tickets=self._store.record.tickets))
+            return transitions.blocked(record, execution.problem, self._host.deployment)
+        if execution.ending is not None:
+            return self._ended(record, execution.ending)
+        if execution.restart is not None:
+            return transitions.waiting(replace(record, failing="", tickets=()))  # `next_round` starts from this record
+
+        if record.tickets or execution.claims.open:
+            tickets = execution.claims.assign_tickets(record.tickets, self._store.reminders.new_number)
+            record = replace(record, tickets=tickets)
+
+        # Store how much of the journal is exempt from its size limit, so that admitting a signal needs no replay.
+        record = replace(record, exempt=execution.usage.exempt)
+        if execution.usage.problem:  # the journal is full
+            return transitions.blocked(record, execution.usage.problem, self._host.deployment)
+
+        # Operators see the oldest step that keeps raising, or else a resent call, or else a rejected signal.
+        failing = next(iter(execution.failing_steps.values()), finished.failing) or execution.signals.problem
+        record = replace(record, timer_us=execution.loop.next_timer_us, failing=failing)
+        record = replace(record, has_rejected_signals=execution.signals.has_rejected)
+        if execution.has_attempts:
+            return transitions.running(record, has_progressed=bool(finished.outcomes))
+        return transitions.waiting(record)
+
+    def _ended(self, record: Record, ending: Ending) -> Record:
+        """Return the record of a run that ends now. Its timer becomes the time at which the run is deleted."""
+        if ending.state == "failed":
+            ending = replace(ending, payload=self._failure_for_replays(ending.payload))
+        now_us = self._store.now_us
+        expires_us = self._host.expiry_us(ending.state, now_us)
+        record = replace(record, ending=ending, has_notified=False, problem="", is_running=False, tickets=())
+        return replace(record, updated_us=now_us, timer_us=expires_us)
+
+    def _act_on_decisions(self, execution: Execution, written: Change) -> None:
+        """Carry out the method's decisions, now that they are in the journal."""
+        record = self._store.record
+        log_mistakes(self._cell.system.summary, self._store.name, record, execution)
+        if written.replaces_journal:  # the method has returned `workflow.restart(...)`
+            self._unload()
+            self._attempts.spawn(self._run_after_restart())
+        elif record.state not in ("running", "waiting"):  # it has ended or is blocked
+            self._unload()
+        elif self._is_active:  # during a deactivation, the attempts are left to the next activation's replay
+            self._attempts.start(execution.take_attempts(), record.headers)
+            self._attempts.withdraw(execution.take_cancelled())
+            self._reset_timer()
+
+    async def _run_after_restart(self) -> None:
+        """Run the method after a restart. Queueing for the lock lets `cancel` reach a method that only restarts."""
+        with suppress(DbgrainsError, InvalidValue):  # the job resumes the run
+            async with self.locked() as record:
+                if self._is_active and self._execution is None and record.state == "running":
+                    await self._load()
+                    await self._commit(Change(self._store.record))
+
+    async def _flush(self) -> None:
+        """Commit what happens between requests: an attempt finishes, a timer expires, or a call keeps failing."""
+        with suppress(DbgrainsError, InvalidValue):  # the driver has stopped, and the run's job will resume the run
+            async with self.locked() as record:
+                # Another commit may have handled the event while this task waited for the lock.
+                has_new_failure = self._attempts.failing and not record.failing
+                needs_commit = self._attempts.has_outcomes or self._is_timer_due or has_new_failure
+                if needs_commit and record.ending is None:
+                    await self._commit(Change(record))
+                else:
+                    self._reset_timer()  # it may have fired before it was due on the database's clock
+
+    def _reset_timer(self) -> None:
+        """Schedule a flush at the method's next timer, such as the end of a sleep, if steps are running.
+
+        The run's job wakes a waiting run. While steps run, that job is already in flight, and cannot fire again.
+        After the run's end, the timer ends the activation instead: see `expiry`.
+        """
+        if self._timer is not None:
+            self._timer.cancel()
+        record = self._store.record
+        if self._execution is not None and record.is_running and record.timer_us is not None:
+            delay_s = max((record.timer_us - self._store.now_us) / SECOND_US, TIMER_MIN_S)
+            loop = self._cell.system.loop
+            self._timer = loop.call_later(delay_s, lambda: self._attempts.spawn(self._flush()), context=Context())
+        elif self._store.leave_us is not None and not self._is_stopped:
+            delay_s = (self._store.leave_us - self._store.now_us) / SECOND_US
+            self._timer = self._cell.system.loop.call_later(delay_s, self._cell.deactivate, context=Context())
+
+    async def _write(self, change: Change, finished: Finished = NOTHING_FINISHED) -> None:
+        """Store `change`, which has the outcomes of `finished`. Wake the waiters, and report a new state of the run."""
+        # Giving up on this write would lose the results of finished and running steps, which would then run again. If
+        # there are any, the store keeps retrying even on a full database.
+        change.has_steps_at_stake = bool(finished.outcomes or self._attempts)
+        old_state = self._store.record.state
+        await self._store.write(change, finished.epoch)
+        has_new_state = change.record.state != old_state
+        if has_new_state or not self._is_active:
+            self._changed.set()
+        if has_new_state:
+            self._report_new_state(change.record)
+
+    def _report_new_state(self, record: Record) -> None:
+        if record.ending is not None:
+            self._host.ended_runs[record.ending.state] += 1
+        error = None if self._execution is None else self._execution.error
+        log_new_state(self._cell.system.summary, self._store.name, record, error)
+
+    # --- the execution --------------------------------------------------------------------------------------
+
+    def _open_execution(self, record: Record) -> Execution:
+        self._execution = self._host.new_execution(self._cell, record)
+        self._execution.signals.may_keep = partial(_is_upgraded, self._cell, self._cell.kind)
+        OPEN_EXECUTIONS.add(self._cell.system.loop, self._execution)
+        return self._execution
+
+    @contextmanager
+    def _open_dry_run(self) -> Iterator[Execution]:
+        """Yield a temporary execution that starts no step. `Rewind` uses it to check if a failed run can resume."""
+        try:
+            yield self._open_execution(self._store.record)
+        finally:
+            self._unload()
+
+    def _unload(self) -> None:
+        """Discard the execution and its timer. Closing it runs the method's `finally` blocks, but starts no step."""
+        execution, self._execution = self._execution, None
+        self._reset_timer()
+        if execution is not None:
+            self._run_workflow_code(partial(OPEN_EXECUTIONS.close, self._cell.system.loop, execution))
+
+    def _run_workflow_code(self, function: Callable[[], None]) -> asyncio.Future[None]:
+        """Schedule `function`, which runs the workflow's method. It runs even if the result is not awaited."""
+        system = self._cell.system
+        # A direct use of the cluster would bypass the journal, so it must raise, as on any other event loop.
+        return call_outside_task(system.loop, partial(system.call_off_loop, function))
+
+    @property
+    def _would_have_left_memory(self) -> bool:
+        """True if a test has skipped so much of the run's wait that real time would have deactivated it.
+
+        Each run checks this before its next input, which is when a replay happens. So it works on every member that
+        shares the clock, and `Cluster.pass_time` need not wait for deactivations, which a pending `result` delays.
+        """
+        record = self._store.record
+        skipped_us = idle_us_of(self._store.reminders.store) - self._idle_us_at_commit
+        return record.state == "waiting" and skipped_us >= stay_s(record) * SECOND_US
+
+    @property
+    def _is_timer_due(self) -> bool:
+        execution = self._execution
+        if execution is None or execution.problem:
+            return False
+        timer_us = execution.loop.next_timer_us
+        return timer_us is not None and timer_us <= self._store.now_us
+
+    @property
+    def _can_restore_signals(self) -> bool:
+        execution = self._execution
+        return execution is not None and not execution.problem and bool(execution.signals.restorable())
+
+    @property
+    def _is_active(self) -> bool:
+        return not self._is_stopped and is_active(self._cell)
+
+
+def _is_upgraded(cell: GrainCell, workflow: str) -> bool:
+    """False while a member of 0.5.0 hosts the workflow. It can neither restore a signal nor remove a watcher."""
+    return all_run(core_cluster(cell.system).member_list.topology.hosting(workflow), (0, 6))
+
+
+async def shortened_backoffs(store: RunStore) -> Change | None:
+    """The change that makes all pending backoffs due now, or None. Any release can replay the shortened journal."""
+    record = store.record
+    if record.ending is not None or record.timer_us is None:
+        return None
+    # The entries of 0.4.0 are replayed by the clock, so their timers must stay due after the latest entry.
+    due_us = max(store.now_us, record.updated_us + 1)
+    change = Change(replace(record, timer_us=min(due_us, record.timer_us), losses=0))
+    async for batch in store.batches():
+        for number, entry in batch.items():
+            if isinstance(entry.input, AttemptEnded) and entry.input.backoff_s:
+                backoff_s = (due_us - entry.at_us) / SECOND_US
+                if backoff_s < entry.input.backoff_s:
+                    shortened = replace(entry.input, backoff_s=backoff_s, is_shortened=True)
+                    change.rewrite(number, entry, replace(entry, input=shortened))
+    return change if change.entries else None

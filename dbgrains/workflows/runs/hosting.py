@@ -1,0 +1,163 @@
+"""Workflows: the extension that hosts runs. A cluster adds it if one of its classes has a `@workflow` method."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from dbgrains.core.grains.kind import ClusterKind, GrainKind
+from dbgrains.errors import ActivationFailedError, DbgrainsError, GrainError
+from dbgrains.interfaces.capabilities import capabilities_of
+from dbgrains.logger import get_logger
+from dbgrains.management.client.shared_response import SharedResponse
+from dbgrains.reminders.slot import REMINDERS
+from dbgrains.state.store_selection import declared_state_store
+from dbgrains.util.tasks import TaskSet
+from dbgrains.workflows.cluster_limit.grain import LimitGrain
+from dbgrains.workflows.job_start import start_run_of_job
+from dbgrains.workflows.listing.search import CAUSES, Counts, Filter, count_runs, find_runs, workflow_names
+from dbgrains.workflows.listing.unhosted import unhosted_workflows
+from dbgrains.workflows.operations.messages import register_messages
+from dbgrains.workflows.operations.service import RunService
+from dbgrains.workflows.replay.probe import check_python
+from dbgrains.workflows.runs.expiry import delete_expired_run
+from dbgrains.workflows.runs.host import IDLE_S, WorkflowHost
+from dbgrains.workflows.runs.member_limits import MemberLimits
+from dbgrains.workflows.runs.run_grain import run_class
+from dbgrains.workflows.starting import start_run
+
+if TYPE_CHECKING:
+    from dbgrains.core.cluster.cluster import CoreCluster
+
+CHECK_S: Final = IDLE_S / 3
+LEAVING_CHECK_S: Final = 0.05
+"""A run's deactivation waits for its job, and so for the check that withdraws its queued steps."""
+
+RESUMED_FIRST: Final = 100
+
+COUNTS_FRESH_S: Final = 10.0
+COUNTED_STATES: Final[tuple[Filter, ...]] = ("running", "waiting", "paused", "blocked", "failed", *CAUSES)
+"""The other states can have millions of runs, which are too slow to count for each scrape."""
+
+log = get_logger("dbgrains.workflows.hosting")
+
+
+class Workflows:
+    def __init__(self) -> None:
+        self.hosts: dict[str, WorkflowHost] = {}
+        self._limits = MemberLimits()
+        self._counts: dict[str, SharedResponse[dict[str, Counts]]] = {}
+        self._tasks = TaskSet(log, "workflow task failed")
+
+    def attach(self, cluster: CoreCluster) -> list[ClusterKind]:
+        """Return one kind for each workflow, and the kind of `workflow.limit`."""
+        if not cluster.is_client:
+            REMINDERS.require(cluster)
+        register_messages(cluster)
+        cluster._hooks.start_run = partial(start_run, cluster)
+        cluster._hooks.start_run_of_job = partial(start_run_of_job, cluster)
+        cluster._hooks.delete_expired_run = partial(delete_expired_run, cluster)
+        self.hosts = dict(_hosts_in(cluster, self._limits))
+        runs = [
+            run_class(name).kind(partial(run_class(name), host), idle_timeout_s=IDLE_S)
+            for name, host in self.hosts.items()
+        ]
+        return [*runs, LimitGrain.kind(partial(LimitGrain, run_class))]
+
+    async def start(self, cluster: CoreCluster) -> None:
+        if not cluster.is_client:
+            if self.hosts:
+                await check_python()
+            RunService(cluster).install()
+            self._tasks.spawn(self._check_runs(CHECK_S), "dbgrains workflows")
+            for name, host in self.hosts.items():
+                intake = REMINDERS.for_system(cluster.system).intake
+                intake.longest_waits[name] = host.limits.longest_wait_s
+                intake.runs_max[name] = host.limits.runs_max
+                self._tasks.spawn(_resume_runs(cluster, name), "dbgrains resumed runs")
+
+    async def stop(self) -> None:
+        await self._tasks.close()
+        self._tasks.spawn(self._check_runs(LEAVING_CHECK_S), "dbgrains workflows")
+
+    async def detach(self) -> None:
+        await self._tasks.close()
+
+    def latest_counts(self, cluster: CoreCluster, workflow: str) -> dict[str, Counts]:
+        """The result of `_count` after an earlier call. Empty on all hosts of the workflow but one."""
+        host_ids = (member.id for member in cluster.member_list.topology.hosting(workflow))
+        if min(host_ids, default="") != cluster.member_id:
+            self._counts.pop(workflow, None)
+            return {}
+        if workflow not in self._counts:
+            count = partial(_count, cluster, workflow)
+            self._counts[workflow] = SharedResponse(count, COUNTS_FRESH_S)
+        return self._counts[workflow].latest or {}
+
+    async def _check_runs(self, interval_s: float) -> None:
+        while True:
+            await asyncio.sleep(interval_s)
+            for host in self.hosts.values():
+                host.check_runs(asyncio.get_running_loop().time())
+            self._limits.has_waiting_grain = False
+
+
+async def _count(cluster: CoreCluster, workflow: str) -> dict[str, Counts]:
+    """The cluster's runs of a workflow. The first workflow also reports those that have no host."""
+    unhosted = await unhosted_workflows(cluster, workflow) if workflow_names(cluster)[:1] == [workflow] else {}
+    return {workflow: await count_runs(cluster, workflow, COUNTED_STATES), **unhosted}
+
+
+def _hosts_in(cluster: CoreCluster, member: MemberLimits) -> Iterator[tuple[str, WorkflowHost]]:
+    deployment = cluster.system.draw_ulid()
+    for kind in cluster.kinds.values():
+        if isinstance(kind, GrainKind) and kind.contract is not None:
+            for name, method in kind.contract.workflows.items():
+                declared = getattr(kind._base, name)
+                host = WorkflowHost(
+                    kind,
+                    method,
+                    declared._function,
+                    keep=declared._keep,
+                    keep_failed=declared._keep_failed,
+                    steps_max=declared._steps_max,
+                    member=member,
+                    deployment=deployment,
+                )
+                yield method.full_name, host
+
+
+async def _resume_runs(cluster: CoreCluster, workflow: str) -> None:
+    """Offer interrupted and stuck runs to their members whenever the workflow's hosts have changed. One does this.
+
+    Doing so only at a member's start would miss the runs that are still placed on the last member of the old version.
+    """
+    offered_to: list[str] = []
+    while True:
+        with suppress(DbgrainsError):
+            hosts = sorted(member.id for member in cluster.member_list.topology.hosting(workflow))
+            if hosts != offered_to and hosts[:1] == [cluster.member_id]:
+                await _resume_interrupted_runs(cluster, workflow)
+                await _resume_fixed_runs(cluster, workflow, "blocked")
+                await _resume_fixed_runs(cluster, workflow, "failing")  # they may have rejected a signal
+            offered_to = hosts
+        await asyncio.sleep(CHECK_S)
+
+
+async def _resume_fixed_runs(cluster: CoreCluster, workflow: str, state: Filter) -> None:
+    async for run in find_runs(cluster, workflow, state=state):
+        with suppress(ActivationFailedError, GrainError):  # one damaged run must not stop the others
+            await run._grain.resume_if_fixed()
+
+
+async def _resume_interrupted_runs(cluster: CoreCluster, workflow: str) -> None:
+    """Resume a few running runs ahead of their jobs, which are at the end of any backlog.
+
+    Otherwise each crash would interrupt other runs, and none would show `WorkflowLimits` that the crashes repeat.
+    """
+    oldest_first = capabilities_of(declared_state_store(cluster)).finds_descending  # new runs displace the latest ones
+    page = await find_runs(cluster, workflow, state="running", descending=oldest_first).page(RESUMED_FIRST)
+    await asyncio.gather(*(run._grain.resume_if_interrupted() for run in page.items), return_exceptions=True)

@@ -1,0 +1,81 @@
+"""Retention: deletes a run, but keeps its result for the parents that have not ended.
+
+A parent may call `result()` long after its child has expired. So the child's grain retains the ending under the child's
+seed, and the key is free for another run. The grain asks the parents for their status until they have ended.
+
+Sending each result to its parent instead would fill the journals of parents that never read their children.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from msgspec.structs import replace
+
+from dbgrains.errors import DbgrainsError, GrainError
+from dbgrains.reminders.schedule import SECOND_US
+from dbgrains.util.full_database import freeing_memory
+from dbgrains.workflows.records import Ending, Record, Retained
+from dbgrains.workflows.runs.store import Change, RunStore
+
+OTHER_PARENTS_MAX: Final = 100
+"""If more runs start one child by its key, the earliest ones are dropped."""
+
+CHECK_US: Final = 7 * 86_400 * SECOND_US
+"""The interval at which a grain without a run checks the parents. Otherwise the run's deletion checks them."""
+
+
+class Retention:
+    """Call the methods within `Driver.locked`. Two runs cannot deadlock, because `status` takes no lock."""
+
+    def __init__(self, store: RunStore, status_of: Callable[[str], Awaitable[Record]]) -> None:
+        self._store, self._status_of = store, status_of
+
+    async def add_parent(self, parent: str) -> None:
+        record = self._store.record
+        others = (*record.other_parents, parent)[-OTHER_PARENTS_MAX:]
+        await self._store.write(Change(replace(record, other_parents=others)))
+
+    async def ending_for(self, parent: str) -> Ending | None:
+        """The ending of the latest run that `parent` has started under this key, if that run has expired."""
+        record = self._store.record
+        if parent in (record.parent, *record.other_parents):
+            return None
+        for retained in (await self._store.retained()).values():
+            if parent in retained.parents and await self._live_seed(parent, retained.parents[parent]) is not None:
+                return retained.ending
+        return None
+
+    async def delete_run(self, *, retains_result: bool) -> None:
+        """Delete the run, if there is one, and the results whose parents have ended."""
+        record = self._store.record
+        results = await self._store.retained()
+        for earlier in results.values():
+            for parent in (record.parent, *record.other_parents):
+                earlier.parents.pop(parent, None)
+        if retains_result and record.ending is not None:
+            results[record.seed] = Retained(record.ending, dict.fromkeys(record.readers, ""))
+        needed = {
+            seed: replace(result, parents=parents)
+            for seed, result in results.items()
+            if (parents := await self._live(result.parents))
+        }
+        if needed:
+            with freeing_memory():
+                await self._store.delete_except(needed, check_us=self._store.now_us + CHECK_US)
+        else:
+            await self._store.delete()
+
+    async def _live(self, parents: dict[str, str]) -> dict[str, str]:
+        seeds = await asyncio.gather(*(self._live_seed(parent, seed) for parent, seed in parents.items()))
+        return {parent: seed for parent, seed in zip(parents, seeds, strict=True) if seed is not None}
+
+    async def _live_seed(self, parent: str, known_seed: str) -> str | None:
+        """The parent's seed, or None if it has ended or restarted. An unreachable parent counts as live."""
+        try:
+            record = await self._status_of(parent)
+        except DbgrainsError as error:
+            return None if isinstance(error, GrainError) and error.code == "run_not_found" else known_seed
+        return record.seed if record.ending is None and known_seed in ("", record.seed) else None

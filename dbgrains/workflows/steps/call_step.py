@@ -1,0 +1,152 @@
+"""CallStep: a grain call as a step. It is resent with one idempotency key until its outcome is known."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple, cast
+
+from dbgrains.core.activation.hosted_grain import grain_in
+from dbgrains.core.cluster.extensions import core_cluster
+from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER, KEEP_HEADER
+from dbgrains.errors import (
+    AccessDeniedError,
+    ActorFailedError,
+    DbgrainsError,
+    FencedError,
+    GrainError,
+    IdentityRefusedError,
+    MessageTooLargeError,
+    Outcome,
+    StateConflictError,
+    StateFencedError,
+    StorageUnavailableError,
+)
+from dbgrains.jobs.step_function import RESULT_BYTES_MAX
+from dbgrains.reminders.calls import skips_duplicates
+from dbgrains.reminders.slot import REMINDERS
+from dbgrains.serialization.references import in_name_of
+from dbgrains.util.backoff import backoff_s
+from dbgrains.util.failure_text import headline_of
+from dbgrains.workflows.replay.attempt import NO_RETRIES, Attempt, RetryPolicy
+
+if TYPE_CHECKING:
+    from dbgrains.api.grain import GrainCell
+    from dbgrains.core.cluster.timeline import Epochs
+    from dbgrains.core.grains.method import CallMessage
+    from dbgrains.workflows.records import AttemptEnded
+    from dbgrains.workflows.replay.matching import Signature
+    from dbgrains.workflows.runs.store import RunStore, StoredRun
+
+KEEP_KEY_S: Final = 7 * 86_400
+
+DOUBT_MAX: Final = timedelta(days=6)
+"""A call that may have run is not resent after this time, because its receiver is about to delete the key."""
+
+RESEND_MIN_S: Final = 0.25
+RESEND_MAX_S: Final = 10.0
+FAILING_AFTER: Final = timedelta(minutes=1)
+"""A call that is still resent after this time counts as a step that keeps failing."""
+
+_OUTAGES: Final = (StateFencedError, StateConflictError, FencedError)
+_LOST_RESULTS: Final = ("idempotency_key_reused", "idempotency_result_lost")
+
+
+class Call(NamedTuple):
+    identity: str
+    message: CallMessage
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CallStep:
+    cell: GrainCell
+    signature: Signature
+    call_for: Callable[[str], Call]
+    """Takes the step's `call_id`."""
+    policy: RetryPolicy = NO_RETRIES
+    key: str | None = None
+    """The application's own idempotency key."""
+    doubt_max: timedelta = DOUBT_MAX
+    is_for_run: ClassVar[bool] = False
+
+    async def run(self, attempt: Attempt) -> AttemptEnded:
+        system = self.cell.system
+        resends = itertools.count()
+        # Once one request may have run, a later `NOT_STARTED` says nothing about the step, so this is never reset.
+        is_in_doubt = attempt.may_have_run
+        store = cast("StoredRun", grain_in(self.cell))._store
+        while not (is_in_doubt and timedelta(microseconds=store.now_us - attempt.started_us) > self.doubt_max):
+            try:
+                return attempt.done(await self._send(attempt, store.epochs))
+            except DbgrainsError as error:
+                if (ended := self._outcome_of(error, attempt)) is not None:
+                    return ended
+                is_in_doubt |= error.outcome is not Outcome.NOT_STARTED
+                if not is_in_doubt:
+                    return attempt.unsent(error)
+                attempt.last_error = headline_of(error)
+                if timedelta(microseconds=store.now_us - attempt.started_us) > FAILING_AFTER:
+                    attempt.report_failing()
+                about = {"identity": self.cell.identity, "step": attempt.id.name, "error": str(error)}
+                system.summary.warning("workflow resends a call with an unknown outcome", about, kind=self.cell.kind)
+            try:
+                await self._wait_for_resend(store, resends)
+            except StateConflictError as error:  # the activation has ended, so this outcome is never stored
+                return attempt.unsent(error)
+        return attempt.unusable(TimeoutError(f"its outcome has been unknown for {self.doubt_max}"))
+
+    async def _wait_for_resend(self, store: RunStore, resends: Iterator[int]) -> None:
+        """Back off until the store confirms the run's version. A failover may have undone the earlier steps."""
+        for resend in resends:
+            draw = self.cell.system.random.random()
+            await asyncio.sleep(backoff_s(resend, first_s=RESEND_MIN_S, max_s=RESEND_MAX_S, jitter=0.25, random=draw))
+            with suppress(StorageUnavailableError):
+                await store.check_stored()
+                return
+
+    async def _send(self, attempt: Attempt, epochs: Epochs) -> bytes:
+        identity, message = self.call_for(attempt.call_id)
+        method, cluster = message.method, core_cluster(self.cell.system)
+        # The key changes after a failure, because the receiver would repeat its cached error.
+        key = self.key or f"{attempt.call_id}.{attempt.failures}"
+        headers = {IDEMPOTENCY_HEADER: key, KEEP_HEADER: str(KEEP_KEY_S)}
+        timeout_s = REMINDERS.require(cluster).call_timeout_s
+        # A failover may undo any call. But if every outage ends an epoch, only a commit is worth a replay of the run.
+        if epochs.are_exact:
+            attempt.epoch = epochs.current
+        reply = await self.cell.cluster._request_detached(identity, method.kind, message, timeout_s, headers)
+        if not epochs.are_exact and (self.is_for_run or skips_duplicates(cluster, method.kind, method.attribute)):
+            attempt.epoch = epochs.current
+        payload = b"" if method.result is None else method.result.pack(in_name_of(self.cell, method.value, reply))
+        return checked_result(payload)
+
+    def _outcome_of(self, error: DbgrainsError, attempt: Attempt) -> AttemptEnded | None:
+        """The end of the attempt, or None if the call must be resent."""
+        if isinstance(error, AccessDeniedError | MessageTooLargeError):
+            return attempt.unusable(error)
+        if isinstance(error, GrainError) and error.code in _LOST_RESULTS:
+            return attempt.unusable(error)
+        if error.retryable or error.outcome in (Outcome.NOT_STARTED, Outcome.MAY_HAVE_RUN):
+            return None
+        if isinstance(error, ActorFailedError) and error.raised is StorageUnavailableError:
+            # It is not retryable, so the method has had a side effect, which a resend would repeat.
+            return attempt.unusable(error, has_failed=True)
+        if isinstance(error, ActorFailedError) and error.raised is not None and issubclass(error.raised, _OUTAGES):
+            return None
+        if isinstance(error, ActorFailedError | IdentityRefusedError):
+            return attempt.failed(error, self.policy)
+        return attempt.unusable(error)
+
+
+def checked_result(payload: bytes) -> bytes:
+    """Apply the size limit to the result of a step or a run."""
+    if len(payload) > RESULT_BYTES_MAX:
+        raise MessageTooLargeError(
+            f"the result has {len(payload):,} bytes; expected at most {RESULT_BYTES_MAX:,}. Store large data "
+            "elsewhere, and return its key"
+        )
+    return payload

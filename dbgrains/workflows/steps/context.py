@@ -1,0 +1,158 @@
+"""`self` and `self.context` in a workflow, which runs outside its grain."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping
+from contextvars import ContextVar
+from types import MethodType
+from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
+
+from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER
+from dbgrains.core.grains.reference import GrainCalls, GrainClient
+from dbgrains.errors import ConfigError, MessageError
+from dbgrains.model.identity import ClusterIdentity
+from dbgrains.serialization.references import in_name_of
+from dbgrains.workflows.names import RunName
+from dbgrains.workflows.replay.attempt import NO_RETRIES
+from dbgrains.workflows.replay.execution import require_execution, running_execution
+from dbgrains.workflows.replay.matching import Signature, digest_of
+from dbgrains.workflows.steps.call_step import Call, CallStep
+from dbgrains.workflows.steps.step import run_step
+
+if TYPE_CHECKING:
+    from dbgrains.actor.process import Headers
+    from dbgrains.api.grain import Grain, GrainCell, GrainCluster
+    from dbgrains.core.grains.contract import GrainContract
+    from dbgrains.core.grains.kind import GrainKind
+    from dbgrains.core.grains.method import CallMessage, GrainMethod
+    from dbgrains.core.grains.streams import StreamChannel
+    from dbgrains.interfaces.state_index import FindGrains, FoundGrains
+    from dbgrains.workflows.records import AttemptEnded
+
+CONTEXT: Final = ContextVar["WorkflowContext"]("dbgrains_workflow")
+"""Set in a workflow's method and in its function steps."""
+
+CALL_ID: Final = ContextVar[str]("dbgrains_call_id")
+"""Set in a function step."""
+
+CALL_POLICY: Final = ContextVar("dbgrains_call_policy", default=NO_RETRIES)
+"""The retry policy of a grain call. `workflow.step` sets it around the method that it is given."""
+
+
+class OutsideGrainError(ConfigError, AttributeError):
+    """A workflow or its step uses something that only the grain has. A retry cannot help, so it blocks the run."""
+
+    def __init__(self, what: str) -> None:
+        super().__init__(
+            f"a workflow runs outside its grain, so it cannot use `{what}`. For state, call a public method. For "
+            "dependencies and `context.cluster`, pass a private method to `workflow.step`"
+        )
+
+
+class WorkflowContext(GrainCalls):
+    """Calls through its references are steps. Inside a function step they are ordinary calls."""
+
+    def __init__(self, cell: GrainCell, kind: GrainKind) -> None:
+        """`cell` is the activation of the run."""
+        self._cell, self._kind = cell, kind
+        self._run = RunName(cell.kind, cell.identity)
+        self.kind, self.identity = self._run.owner_kind, self._run.owner_identity
+        self.cluster_identity = ClusterIdentity(self.kind, self.identity)
+        self.system = cell.system
+
+    @property
+    def cluster(self) -> GrainCluster:
+        if running_execution() is not None:
+            raise OutsideGrainError("self.context.cluster")
+        return self._cell.cluster
+
+    def _own_reference(self) -> GrainClient:
+        return cast("GrainClient", self.grain(cast("type[Grain]", self._kind._base), self.identity))
+
+    def _use_contract(self, contract: GrainContract) -> Mapping[GrainMethod, GrainMethod]:
+        return self._cell.cluster._use_contract(contract)
+
+    def _stream_channel(self) -> StreamChannel:
+        return self.cluster._stream_channel()
+
+    async def _find_entries(self, search: FindGrains) -> FoundGrains:
+        return await self.cluster._find_entries(search)
+
+    async def _send_request(
+        self,
+        identity: str,
+        kind: str,
+        message: CallMessage,
+        timeout: float | None = None,
+        headers: Headers | None = None,
+    ) -> object:
+        """Call a grain: directly inside a step's function, and as a recorded step in the workflow's method."""
+        if CALL_ID.get(None) is not None:
+            return await self.cluster._send_request(identity, kind, message, timeout, headers)
+        execution = require_execution(f"this reference to {kind}/{identity}")
+        method = message.method
+        if method.is_stream:
+            await execution.block(f"{method.full_name} is a stream. Read it inside a `workflow.step`")
+        try:
+            payload = method.payload_of(message)
+            method.arguments.check(payload)
+        except MessageError as error:
+            await execution.block(str(error))
+
+        def reply_in(ended: AttemptEnded) -> object:
+            if method.result is None:
+                return method.accepted
+            return method.reply(in_name_of(self, method.result.unpack, ended.payload))
+
+        step = CallStep(
+            cell=self._cell,
+            signature=Signature(
+                f"{kind}/{identity}.{method.name}",
+                "call",
+                digest_of(method.arguments.in_order(payload)),
+                method.arguments.stable_digest(payload),
+            ),
+            call_for=lambda _: Call(identity, message),
+            policy=CALL_POLICY.get(),
+            key=(headers or {}).get(IDEMPOTENCY_HEADER),
+        )
+        return await run_step(execution, step, reply_in)
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> NoReturn:
+            raise OutsideGrainError(f"self.context.{name}")
+
+
+class WorkflowSelf:
+    """A reference to the grain, which also has the private methods and upper-case constants of its class.
+
+    Any other class attribute might be a default that `__init__` replaces.
+    """
+
+    def __init__(self, context: WorkflowContext) -> None:
+        vars(self).update(
+            context=context, _dbgrains_class=context._kind._base, _dbgrains_grain=context._own_reference()
+        )
+
+    if not TYPE_CHECKING:
+        __class__ = property(lambda self: self._dbgrains_class)  # for `super()` and `isinstance`
+
+    def __getattr__(self, name: str) -> Any:
+        cls, reference = self._dbgrains_class, self._dbgrains_grain
+        if not name.startswith("_") and hasattr(reference, name):
+            member = getattr(reference, name)
+            if name in reference._contract.workflows:
+                member._is_of_self = True  # each access creates a `BoundWorkflow`
+            return member
+        found = inspect.getattr_static(cls, name, None)
+        if name.startswith("_") and inspect.isfunction(found):
+            return MethodType(found, self)
+        is_constant = name.isupper() and hasattr(cls, name) and not hasattr(found, "__get__")
+        if is_constant or isinstance(found, staticmethod | classmethod):
+            return getattr(cls, name)
+        raise OutsideGrainError(f"self.{name}")
+
+    def __setattr__(self, name: str, value: object) -> None:
+        raise OutsideGrainError(f"self.{name}")

@@ -1,0 +1,197 @@
+"""FunctionStep: a function as a step. It runs at least once."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import weakref
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
+from datetime import date
+from decimal import Decimal
+from enum import Enum
+from functools import partial
+from pathlib import PurePath
+from types import FunctionType, MethodType
+from typing import TYPE_CHECKING, Any, Final, cast
+from uuid import UUID
+
+import msgspec
+from msgspec.structs import replace
+
+from dbgrains.core.cluster.django_turns import STEP_TASK
+from dbgrains.core.grains.context import GrainBase
+from dbgrains.core.grains.reference import GrainReference
+from dbgrains.errors import ConfigError, DbgrainsError
+from dbgrains.jobs.step_function import SCALARS, StepFunction
+from dbgrains.serialization.stable_digest import NORMALIZED_BYTES_MAX, stable_digest
+from dbgrains.state.encoding.codec import StateCodec
+from dbgrains.util.failure import is_exit_by_signal
+from dbgrains.util.tasks import is_cancelled
+from dbgrains.workflows.replay.execution import OutsideMethodError
+from dbgrains.workflows.replay.matching import Signature, digest_of
+from dbgrains.workflows.steps.call_step import checked_result
+from dbgrains.workflows.steps.context import CALL_ID, CONTEXT, OutsideGrainError, WorkflowContext, WorkflowSelf
+
+if TYPE_CHECKING:
+    from dbgrains.core.grains.context import ActivationContext
+    from dbgrains.workflows.records import AttemptEnded
+    from dbgrains.workflows.replay.attempt import Attempt, RetryPolicy
+
+TIMEOUT_S: Final = 600.0
+"""The default time limit for an attempt of an async function."""
+
+_IMMUTABLE: Final = (str, bytes, int, float, Decimal, UUID, date, Enum)
+_ATOMS: Final = frozenset({*_IMMUTABLE, bool, type(None)})
+"""A step cannot change an argument of exactly such a type."""
+
+
+class FunctionStep:
+    def __init__(
+        self, context: WorkflowContext, name: str, call: partial[Any], *, policy: RetryPolicy, timeout_s: float | None
+    ) -> None:
+        """Raises ConfigError if the step could never succeed."""
+        self._context, self._call, self._policy = context, call, policy
+        self._what = f"step {name!r}"
+        self._function = StepFunction(call, self._what)
+        if self._function.needs_thread and timeout_s is not None:
+            raise ConfigError(f"{self._what} has a timeout, but a thread cannot be interrupted. Pass an async function")
+        self._timeout_s = timeout_s or TIMEOUT_S
+        self._codec = StateCodec(f"the result of {self._what}", self._function.result_type)
+        self.signature = _signature_of(name, call)
+
+    def decode(self, ended: AttemptEnded) -> Any:
+        codec = StateCodec(self._codec.what(), SCALARS[ended.scalar.encode()]) if ended.scalar else self._codec
+        return codec.decode(ended.payload, self._context)
+
+    async def run(self, attempt: Attempt) -> AttemptEnded:
+        try:
+            self._context._cell.check_fence()
+        except DbgrainsError as error:
+            return attempt.unsent(error)
+        CONTEXT.set(self._context)
+        CALL_ID.set(attempt.call_id)
+        try:
+            result = await self._call_function()
+        except (OutsideGrainError, OutsideMethodError) as error:
+            return attempt.unusable(error)
+        except Exception as error:  # noqa: BLE001  the workflow gets it
+            if isinstance(error, DbgrainsError) and not self._context._cell.may_act:
+                return attempt.unsent(error)
+            cell, about = self._context._cell, {"run": self._context._run.id, "step": self.signature.name}
+            cell.system.summary.report_bug("workflow step failed", about, error, kind=cell.kind)
+            return attempt.failed(error, self._policy)
+        self._warn_of_changed_arguments()
+        try:
+            return self._done(attempt, result)
+        except Exception as error:  # noqa: BLE001  a validator may raise anything
+            return attempt.unusable(error)
+
+    def _warn_of_changed_arguments(self) -> None:
+        if _ATOMS.issuperset(map(type, (*self._call.args, *self._call.keywords.values()))):
+            return
+        cell, name = self._context._cell, self.signature.name
+        if _signature_of(name, self._call).digest != self.signature.digest:
+            cell.system.summary.warning(
+                "arguments changed during a workflow step. A replay restores only its result: return the new value",
+                {"run": self._context._run.id, "step": name},
+                kind=cell.kind,
+            )
+
+    def _done(self, attempt: Attempt, result: object) -> AttemptEnded:
+        if self._function.result_type is Any and type(result) in SCALARS.values():
+            payload = StateCodec(self._codec.what(), type(result)).encode(result)
+            return replace(attempt.done(checked_result(payload)), scalar=type(result).__name__)
+        return attempt.done(checked_result(self._codec.encode(result, self._context)))
+
+    async def _call_function(self) -> object:
+        try:
+            method = self._call.func
+            if not (isinstance(method, MethodType) and type(method.__self__) is WorkflowSelf):
+                return await self._result_of(self._function)
+            async with _Dependencies() as dependencies:
+                return await self._result_of(await self._bound(method, dependencies))
+        except AttributeError as error:  # a state, or an attribute that `on_started` sets
+            if issubclass(type(error.obj), GrainBase) and vars(error.obj).get("context") is self._context:
+                raise OutsideGrainError(f"self.{error.name}") from error
+            raise
+        except (asyncio.CancelledError, SystemExit) as error:
+            if is_cancelled() or is_exit_by_signal(error):
+                raise
+            raise RuntimeError(f"{self._what} raised {error!r}") from error
+
+    async def _result_of(self, function: StepFunction) -> object:
+        pending = await function.call()
+        if not inspect.isawaitable(pending):
+            return pending
+        if (task := asyncio.current_task()) is not None:
+            STEP_TASK.set(weakref.ref(task))
+        limit = asyncio.timeout(self._timeout_s)
+        try:
+            async with limit:
+                return await pending
+        except TimeoutError:
+            if limit.expired():
+                raise TimeoutError(f"{self._what} was cancelled after its timeout of {self._timeout_s:g} s") from None
+            raise
+
+    async def _bound(self, method: MethodType, dependencies: _Dependencies) -> StepFunction:
+        """Bind a private method to a new instance from the factory of its kind."""
+        context = cast("ActivationContext", self._context)
+        made = self._context._kind.make(context)
+        grain = made if isinstance(made, GrainBase) else await made(dependencies)
+        grain.context = context
+        # The factory may return a subclass, whose override applies, unless the method was reached through `super()`.
+        is_named = getattr(method.__self__.__class__, method.__name__, None) is method.__func__
+        bound = getattr(grain, method.__name__) if is_named else MethodType(method.__func__, grain)
+        return StepFunction(partial(bound, *self._call.args, **self._call.keywords), self._what)
+
+
+class _Dependencies(AsyncExitStack):
+    """The context managers of a factory. They are exited when the attempt ends."""
+
+    async def enter_in_own_task(self, manager: AbstractAsyncContextManager[Any]) -> Any:
+        return await self.enter_async_context(manager)  # each attempt already has its own task
+
+
+def _signature_of(name: str, call: partial[Any]) -> Signature:
+    """Hash the arguments that are data. The function and all other arguments are identified by `id`, in `opaque`."""
+    function = call.func
+    opaque = [id(function.__self__), id(function.__func__)] if isinstance(function, MethodType) else [id(function)]
+
+    def as_data(value: Any) -> object:
+        if isinstance(value, GrainReference):
+            return str(value.cluster_identity)
+        if isinstance(value, PurePath):
+            return str(value)
+        if hasattr(type(value), "model_dump"):  # a default, such as a new UUID, may differ in each replay
+            return value.model_dump(exclude_unset=True)
+        opaque.append(id(value))
+        return None
+
+    def encode(value: object) -> bytes:
+        for order in ("deterministic", None):  # only string keys can be sorted
+            with suppress(Exception):  # the application's serializers may raise anything
+                return msgspec.msgpack.encode(value, enc_hook=as_data, order=order)
+        opaque.append(id(value))
+        return b""
+
+    arguments = [*call.args, *(call.keywords[key] for key in sorted(call.keywords))]
+    payload = b"".join(map(encode, arguments))
+    stable = stable_digest(arguments, opaque=set(opaque)) if len(payload) <= NORMALIZED_BYTES_MAX else b""
+    return Signature(name, "function", digest_of(payload), stable, tuple(opaque), _closure_digest(function))
+
+
+def _closure_digest(function: object) -> bytes:
+    """Hash the immutable values that a lambda or a nested function captures. They serve as its arguments."""
+    if not isinstance(function, FunctionType) or "<locals>" not in function.__qualname__:
+        return b""
+    values = list(function.__defaults__ or ())
+    for cell in function.__closure__ or ():
+        with suppress(ValueError):  # the variable has no value yet
+            values.append(cell.cell_contents)
+    encoded = []
+    for value in values:
+        with suppress(Exception):  # a subclass or a huge number may have no encoding
+            if issubclass(type(value), _IMMUTABLE):
+                encoded.append(msgspec.msgpack.encode(value))
+    return digest_of(b"".join(sorted(encoded))) if encoded else b""  # renaming a variable reorders the cells

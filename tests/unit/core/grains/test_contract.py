@@ -1,0 +1,213 @@
+"""Compatibility of a kind's contract between two processes."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+import msgspec
+import pytest
+from google.protobuf.struct_pb2 import Struct
+from google.protobuf.wrappers_pb2 import Int64Value, StringValue
+
+from dbgrains import Grain, oneway
+from dbgrains.core.grains.codec import shape_of
+from dbgrains.core.grains.protobuf import message_shape
+from dbgrains.model.contract import ContractShape, differences, mismatch
+from dbgrains.workflows.runs.run_grain import run_class
+from tests.released.packages import PREVIOUS, environment_of, unpack
+
+
+def shape(*methods: Any) -> ContractShape:
+    """The contract of a class with these methods."""
+    cls = type("Cart", (Grain,), {method.__name__: method for method in methods})
+    return cls.contract().shape  # type: ignore[attr-defined,no-any-return]
+
+
+def old() -> ContractShape:
+    async def add(self: Any, sku: str, count: int = 1) -> int:
+        return 1
+
+    async def clear(self: Any) -> None: ...
+
+    return shape(add, clear)
+
+
+def test_equal_contracts_share_fingerprint():
+    assert old().fingerprint == old().fingerprint
+    assert len(old().fingerprint) == 32
+    assert differences(old(), old()) == ()
+
+
+def test_contract_round_trips():
+    assert ContractShape.from_plain(old().plain()).fingerprint == old().fingerprint
+
+
+def test_additions_are_compatible_but_detected():
+    async def add(self: Any, sku: str, count: int = 1, note: str = "") -> int:
+        return 1
+
+    async def drop(self: Any, sku: str) -> None: ...
+
+    new = shape(add, drop)
+
+    assert new.fingerprint != old().fingerprint
+    assert differences(old(), new) == ()
+    assert differences(new, old()) == ()
+
+
+async def _other_type(self: Any, sku: int, count: int = 1) -> int:
+    return 1
+
+
+async def _other_name(self: Any, name: str, count: int = 1) -> int:
+    return 1
+
+
+async def _other_result(self: Any, sku: str, count: int = 1) -> str:
+    return ""
+
+
+async def _one_more(self: Any, sku: str, count: int, note: str) -> int:
+    return 1
+
+
+async def _stream(self: Any, sku: str, count: int = 1) -> AsyncIterator[int]:
+    yield 1
+
+
+@oneway
+async def _oneway(self: Any, sku: str, count: int = 1) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("method", "text"),
+    [
+        (_other_type, "cart.add: argument 'sku' is string here and integer there"),
+        (_other_name, "cart.add: argument 1 is 'sku' here and 'name' there"),
+        (_other_result, "cart.add: the result is integer here and string there"),
+        (_one_more, "cart.add: argument 'note' is required, and known there only"),
+        (_stream, "cart.add: is a stream there only"),
+        (_oneway, "cart.add: is one-way there only"),
+    ],
+    ids=lambda case: case if isinstance(case, str) else "",
+)
+def test_incompatibility_is_described(method: Any, text: str):
+    method.__name__ = "add"
+
+    assert text in differences(old(), shape(method))
+
+
+def test_optional_fields_may_be_added_or_removed():
+    @dataclass
+    class Item:
+        sku: str
+        count: int = 1
+
+    first = Item
+
+    @dataclass
+    class Item:  # type: ignore[no-redef]
+        sku: str
+        note: str = ""
+
+    second = Item
+
+    @dataclass
+    class Item:  # type: ignore[no-redef]
+        sku: str
+        weight: float
+
+    def contract(item: Any) -> ContractShape:
+        async def put(self: Any, item: Any) -> None: ...
+
+        put.__annotations__["item"] = item
+        return shape(put)
+
+    assert differences(contract(first), contract(second)) == ()
+    assert differences(contract(first), contract(Item)) == (
+        "cart.put: argument 'item' at .weight is required there, and missing here",
+    )
+
+
+@dataclass
+class Item:
+    sku: str
+    parts: list[Item] = field(default_factory=list)
+    colour: Literal["red", "blue"] | None = None
+
+
+@dataclass
+class Line:
+    sku: str
+    parts: list[Line] = field(default_factory=list)
+    colour: Literal["red", "blue"] | None = None
+
+
+@dataclass
+class Other:
+    sku: str
+    parts: list[Part] = field(default_factory=list)
+
+
+@dataclass
+class Part:
+    sku: int
+
+
+@dataclass
+class Painted:
+    sku: str
+    colour: Literal["red"] | None = None
+
+
+@pytest.mark.parametrize(
+    ("theirs", "text"),
+    [
+        (Line, ""),
+        (Line | None, "is Item here and Line or null there"),
+        (Other, "at .parts[...].sku is string here and integer there"),
+        (Painted, "at .colour is one of 'blue', 'red' or null here and one of 'red' or null there"),
+        (int, "is Item here and integer there"),
+    ],
+    ids=str,
+)
+def test_classes_are_compared_structurally(theirs: Any, text: str):
+    assert mismatch(shape_of(Item), shape_of(theirs)) == text
+    assert bool(mismatch(shape_of(theirs), shape_of(Item))) == bool(text)
+
+
+def test_messages_compare_by_field_number_and_type():
+    number, text = message_shape(Int64Value), message_shape(StringValue)
+
+    assert mismatch(number, message_shape(Int64Value)) == ""
+    assert mismatch(number, text) == "at .1 is int64 here and string there"
+    assert mismatch(message_shape(Struct), message_shape(Struct)) == ""
+    assert mismatch("google.protobuf.Empty", "google.protobuf.Any") != ""
+
+
+def test_array_like_struct_may_gain_optional_fields():
+    def row(*added, **options):
+        return shape_of(msgspec.defstruct("Row", [("id", int), *added], array_like=True, **options))
+
+    optional = ("note", str, "")
+
+    assert mismatch(row(), row(optional)) == mismatch(row(optional), row()) == ""
+    assert mismatch(row(), row(("note", str)))
+    assert mismatch(row(forbid_unknown_fields=True), row(optional, forbid_unknown_fields=True))
+    assert mismatch(shape_of(tuple[int]), shape_of(tuple[int, str]))
+
+
+@pytest.mark.thorough
+def test_runs_are_compatible_with_previous_release(tmp_path):
+    program = (
+        "import json; from dbgrains.workflows.run_grain import run_class;"
+        "print(json.dumps(run_class('order.fulfil').contract().shape.plain()))"
+    )
+    printed = subprocess.check_output([sys.executable, "-c", program], env=environment_of(unpack(PREVIOUS, tmp_path)))
+
+    assert differences(run_class("order.fulfil").contract().shape, ContractShape.from_plain(json.loads(printed))) == ()

@@ -1,0 +1,13 @@
+"""The state diagram in docs/explanation/membership.md matches the code."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.unit.core.membership.state_diagram import diagram
+
+PAGE = Path(__file__).parents[4] / "docs" / "explanation" / "membership.md"
+
+
+def test_diagram_matches_state_table():
+    assert diagram() in PAGE.read_text(encoding="utf-8")

@@ -1,0 +1,50 @@
+"""The pace of the balancer: its default rate, and how often it scans activations that it cannot move."""
+
+from __future__ import annotations
+
+import copy
+import json
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any
+
+from dbgrains import ClusterConfig
+from dbgrains.config.cluster import AdaptiveRate
+from dbgrains.extensions.rebalancing.balancer import PASS_MAX_S, PASS_S, UnevenKind
+
+
+def test_default_rate_is_a_number_that_survives_copies():
+    config = ClusterConfig()
+    copies = [
+        replace(config, rejoin=False),
+        copy.deepcopy(config),
+        ClusterConfig(balance_per_s=config.balance_per_s),
+    ]
+
+    assert json.dumps(config.balance_per_s) == "50.0"
+    assert all(isinstance(one.balance_per_s, AdaptiveRate) for one in copies)
+    assert not isinstance(replace(config, balance_per_s=config.balance_per_s / 2).balance_per_s, AdaptiveRate)
+
+
+def test_backs_off_when_nothing_can_move():
+    hosted: Any = SimpleNamespace(name="cart", active={"a": "an activation"})
+    uneven = UnevenKind()
+    told: list[str] = []
+
+    passes = [now for now in range(1_000) if list(uneven.next_cells(hosted, now, lambda: told.append("stuck")))]
+
+    assert passes[1] == PASS_S
+    assert passes[-1] - passes[-2] == PASS_MAX_S
+    assert told == ["stuck"]
+
+
+def test_passes_stay_frequent_during_handover():
+    hosted: Any = SimpleNamespace(name="cart", active={"a": "an activation"})
+    uneven = UnevenKind()
+    passes = []
+    for now in range(60):
+        if list(uneven.next_cells(hosted, now, lambda: None)):
+            uneven.migrated += 1
+            passes.append(now)
+
+    assert len(passes) == 60 / PASS_S
