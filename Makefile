@@ -85,7 +85,7 @@ ifeq ($(filter $(LONG_RUNS),$(NAME)),)
 endif
 
 release: $(VENV)/.dev  ## build and check the packages of a new version in dist/; publishes nothing
-	$(BIN)/python -m tests.matrix.release
+	$(BIN)/python -m tests.long.matrix.release
 
 clean:  ## remove the virtualenvs and caches
 	rm -rf $(VENV) .matrix .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis

@@ -15,33 +15,33 @@ bench-page: peers-env  ## write docs/reference/benchmarks.md and the README's fi
 	$(PEERS_ENV)/bin/python -m benchmarks.harness.readme
 
 chaos: $(VENV)/.dev  ## inject faults into real processes and servers, and print a table; ARGS="--rows 1,11 --lease default"
-	$(BIN)/python -m tests.chaos $(ARGS)
+	$(BIN)/python -m tests.long.chaos $(ARGS)
 
 collector: $(VENV)/.dev  ## test traces with a real OpenTelemetry Collector; building it needs Go and 10 minutes
-	cd tests/collector && CGO_ENABLED=0 go build -o ../../build/collector .
+	cd tests/long/collector && CGO_ENABLED=0 go build -o ../../build/collector .
 	DBGRAINS_COLLECTOR=$(CURDIR)/build/collector $(BIN)/python -m pytest -q tests/multiprocess/telemetry/test_tracing.py $(ARGS)
 
 compose-test: $(VENV)/.dev  ## run compose.yaml in Docker under load, kill a member, restart Redis
-	$(BIN)/python -m tests.compose
+	$(BIN)/python -m tests.long.compose
 
 deposits: $(VENV)/.dev  ## make 10,000 keyed deposits through repeated kill -9, and check the sum; ARGS="--store postgres"
 	$(BIN)/python -m tests.multiprocess.state.deposits $(ARGS)
 
 fuzz: $(VENV)/.dev  ## fuzz each parser and the gateway for 10 minutes; ARGS="--seconds 60 --only http2 gateway"
 	@$(PIP) install --quiet "atheris>=3.0" "schemathesis>=4.32"
-	nice -n 10 $(BIN)/python -m tests.fuzz $(ARGS)
+	nice -n 10 $(BIN)/python -m tests.long.fuzz $(ARGS)
 
 matrix:  ## test on every CPython found, and with the lowest dependency versions; ARGS=3.14, floor, smoke, floor-smoke or asyncio
-	$(PYTHON) -m tests.matrix $(ARGS)
+	$(PYTHON) -m tests.long.matrix $(ARGS)
 
 mutants: $(VENV)/.dev  ## mutation testing: list the mutants that no test kills; ARGS="dbgrains/state --count 100"
-	@$(BIN)/python -m tests.mutants $(ARGS)
+	@$(BIN)/python -m tests.long.mutants $(ARGS)
 
 orders: $(VENV)/.dev  ## check every order of four events around one grain for a double activation; ARGS="--events 5"
 	nice $(BIN)/python -m tests.simulation.lookups.model_check $(ARGS)
 
 packages: $(VENV)/.dev  ## install wheel, sdist and git URL on every CPython found, and run the README's first program
-	$(BIN)/python -m tests.matrix.packages $(ARGS)
+	$(BIN)/python -m tests.long.matrix.packages $(ARGS)
 
 peers: peers-env  ## benchmark against other actor libraries, Celery, Restate and DBOS; PEERS=durable_http PEERS_PYTHON=python3.13
 	$(BENCH_WITH_PEERS) $(PEERS) --peers $(ARGS)
@@ -59,13 +59,13 @@ peers-env: $(filter $(OPTIMIZED)/%,$(PEERS_PYTHON))
 	-@command -v wrk >/dev/null || apt-get install --yes --quiet wrk
 
 proof: $(VENV)/.dev  ## check call histories under random faults for linearizability; ARGS="--minutes 60"
-	@$(BIN)/python -m tests.chaos.proof $(ARGS)
+	@$(BIN)/python -m tests.long.chaos.proof $(ARGS)
 
 registries: $(VENV)/.dev  ## test providers on real Consul and Kubernetes servers; ARGS="test consul", storm, times or costs
-	$(BIN)/python -m tests.registries $(if $(ARGS),$(ARGS),test)
+	$(BIN)/python -m tests.long.registries $(if $(ARGS),$(ARGS),test)
 
 rehearsal: $(VENV)/.dev  ## take the bank from 0.5.0 through a year's events, and audit it; ARGS="--store redis --size 10000"
-	@$(BIN)/python -m tests.chaos.rehearsal $(ARGS)
+	@$(BIN)/python -m tests.long.chaos.rehearsal $(ARGS)
 
 reminders: $(VENV)/.dev  ## run 100,000 reminders through a killed member, a Redis outage and a shutdown; ARGS="--count 1000"
 	$(BIN)/python -m tests.multiprocess.reminders.campaign $(ARGS)
@@ -84,7 +84,7 @@ sim: $(VENV)/.dev  ## simulate 142,000 fault schedules and 15,000 workflows; ARG
 	DBGRAINS_RESTART_ROUNDS=10000 nice $(BIN)/python -m pytest -q tests/unit/workflows/test_restart.py -k storage
 
 soak: $(VENV)/.dev  ## look for leaks in a monitored deployment under load, for 30 minutes; ARGS="--store redis"
-	$(BIN)/python -m tests.soak $(ARGS)
+	$(BIN)/python -m tests.long.soak $(ARGS)
 
 states: $(VENV)/.dev  ## compare each state store with a model in an hour of random programs; MINUTES=5 ARGS="-k redis"
 	DBGRAINS_STATE_MINUTES=$(or $(MINUTES),60) nice $(BIN)/python -m pytest -q -rP --show-capture=stdout --timeout 0 tests/conformance/state/test_random_states.py $(ARGS)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-THOROUGH_FOLDERS = ("examples/", "tests/chaos/", "tests/multiprocess/")
+THOROUGH_FOLDERS = ("examples/", "tests/long/chaos/", "tests/multiprocess/")
 """Tests in these folders are thorough unless they are marked `smoke`."""
 
 THOROUGH_MODULE = re.compile(r"^pytestmark = [^#\n]*pytest\.mark\.(thorough|slow)\b", re.MULTILINE)

@@ -1,8 +1,8 @@
 """The version matrix stays in step with the tests and with pyproject.toml."""
 
-from tests.matrix import suites
-from tests.matrix.environments import PYPROJECT, ROOT, floors
-from tests.matrix.interpreters import VERSIONS
+from tests.long.matrix import suites
+from tests.long.matrix.environments import PYPROJECT, ROOT, floors
+from tests.long.matrix.interpreters import VERSIONS
 
 
 def test_selected_tests_exist():

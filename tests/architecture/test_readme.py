@@ -14,7 +14,7 @@ import pytest
 from dbgrains.testing.redis_server import free_port
 from tests.architecture.pages import REDIS_URL, blocks
 from tests.architecture.source import ROOT
-from tests.matrix.packages import README, first_program, titled_files
+from tests.long.matrix.packages import README, first_program, titled_files
 
 QUICKSTART = ROOT / "docs" / "tutorial" / "quickstart.md"
 SHIPMENT = "await asyncio.sleep(3)"

@@ -113,7 +113,7 @@ def test_only_the_thorough_tier_imports_thorough_files(tmp_path: Path):
         "test_quick.py": "import pytest\ndef test_it(): pass\n@pytest.mark.slow\ndef test_slow(): pass",
         "test_slow.py": f"import pytest\npytestmark = pytest.mark.slow\n{test}",
         "test_marked.py": f"import pytest\npytestmark = pytest.mark.thorough\n{test}",
-        "tests/chaos/test_unmarked.py": test,
+        "tests/long/chaos/test_unmarked.py": test,
     }
 
     assert "1 passed" in run(tmp_path, files, "-x")[1]

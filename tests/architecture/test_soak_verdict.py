@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.soak.growth import Growth
+from tests.long.soak.growth import Growth
 
 
 @pytest.mark.parametrize(

@@ -33,9 +33,9 @@ from dbgrains.model.identity import ClusterIdentity
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_deployments import SentinelServers
 from dbgrains.testing.redis_server import Redis62
-from tests.chaos.proxy import Proxy, Way
 from tests.conformance.support.activation import Activation
 from tests.integration.support.redis_storage import storage_on
+from tests.long.chaos.proxy import Proxy, Way
 from tests.support.claims import claim
 from tests.support.redis_replica import paused, replicated
 from tests.support.redis_servers import ALL_SERVERS

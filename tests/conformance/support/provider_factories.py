@@ -13,7 +13,7 @@ from dbgrains.backends.redis.membership import RedisProvider
 from dbgrains.interfaces.plugins import ClusterProvider
 from dbgrains.testing.fake_server import FakeServer
 from dbgrains.testing.redis_server import RedisServer
-from tests.registries.member import provider_of, registry_of
+from tests.long.registries.member import provider_of, registry_of
 from tests.support.redis_servers import fake_server
 
 

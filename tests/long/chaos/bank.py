@@ -1,0 +1,208 @@
+"""A bank, written as the manual recommends: keyed deposits, transfers through the outbox, sagas and a ledger.
+
+Each request moves an amount that no other request has, so an entry's amount identifies its request. The sagas are the
+sales of `make workflows`. `bank_audit` has the checks, and `bank_deployment` runs the bank on processes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import math
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from datetime import timedelta
+from functools import partial
+from random import Random
+
+from dbgrains import Cluster, Grain, GrainError, RequestError, State, StateMap, Topics, readonly, transaction
+from tests.long.chaos.bank_audit import Audit, Entry
+from tests.long.chaos.judge import Call
+from tests.long.chaos.member import now
+from tests.multiprocess.workflows import workflow_orders
+from tests.multiprocess.workflows.workflow_orders import Sale, Sales, decision_of
+
+ACCOUNTS = 10
+RETENTION = timedelta(days=1)
+TIMEOUT_S = 10.0
+PLAY_MONEY = 10**9
+"""More than any real request moves."""
+
+
+class Book(Grain):
+    length = State(int, default=0)
+    entries = StateMap(int, Entry)
+
+    @readonly
+    async def read(self) -> list[Entry]:
+        return [entry async for _, entry in self.entries.items()]
+
+    async def _append(self, entry: Entry) -> None:
+        self.length.value += 1
+        await self.entries.put(self.length.value, entry)
+
+
+class Ledger(Book):
+    """One per account. A subscriber commits one message at a time, so a single one would lag on a busy machine."""
+
+    @transaction
+    async def on_receive(self, entry: Entry) -> None:
+        await self._append(entry)
+
+
+class Account(Book, workflow_orders.Account):
+    @transaction
+    async def add(self, cents: int) -> None:
+        entry = Entry(self.context.identity, cents)
+        self.balance.value += cents
+        await self._append(entry)
+        await self.outbox.publish(f"entries/{entry.account}", entry)
+
+    @transaction
+    async def deposit(self, cents: int) -> int:
+        await self.add(cents)
+        return self.balance.value
+
+    @transaction
+    async def transfer(self, to: Account, cents: int, *, is_allowed: bool) -> None:
+        await self.add(-cents)
+        await self.outbox.call(to.add, cents)
+        if not is_allowed:
+            raise GrainError("the transfer is not allowed", code="declined")
+
+
+def kinds():
+    return [Account.kind(keep_keys=RETENTION), Ledger, Sale]
+
+
+def topics(**others: timedelta) -> Topics:
+    return Topics(keep={"entries/*": RETENTION, **others})
+
+
+def account_of(number: int) -> str:
+    return str(number % ACCOUNTS)
+
+
+class Customers(Sales):
+    """One customer per account. Each retries a request with the same key until it is acknowledged."""
+
+    def __init__(self, client: Cluster, draw: Random, *, pause_s: float) -> None:
+        super().__init__(client, count=0)
+        self._draw, self._pause_s = draw, pause_s
+        self._audit = Audit()
+        self._is_open = True
+        self._requests = [[] for _ in range(ACCOUNTS)]
+        """For each customer, the requests that it has begun, with their numbers."""
+        self.calls: list[Call] = []
+
+    async def run(self) -> None:
+        """Make requests until `close`."""
+        await self._each(range(ACCOUNTS), self._subscribe)
+        async with asyncio.TaskGroup() as group:
+            for first in range(ACCOUNTS):
+                group.create_task(self._make_requests(first))
+
+    def close(self) -> None:
+        self._is_open = False
+
+    @asynccontextmanager
+    async def repeating_requests(self) -> AsyncIterator[None]:
+        """The database may lose the writes of this block. Afterwards, send its requests again with the same keys.
+
+        That restores a request that was lost entirely, and changes nothing else, so the audit stays exact. It fails if
+        a job or message in flight has outlived its commit, because the repeated request stores another one.
+        """
+        in_flight = [max(0, len(requests) - 1) for requests in self._requests]
+
+        async def repeat(customer: int) -> None:
+            for request, number in self._requests[customer][in_flight[customer] :]:
+                self._audit.deposits.pop(number + 1, None)  # a deposit that runs again returns another balance
+                await self._retried(partial(self._logged, request, number))
+
+        with self._audit.allowing_lost_runs():
+            yield
+            await asyncio.gather(*map(repeat, range(ACCOUNTS)))
+
+    async def deposit_play_money(self) -> None:
+        """Change every account of a staging bank. Production's audit fails if it gets any of this money."""
+        await self._each(range(PLAY_MONEY, PLAY_MONEY + ACCOUNTS), self._deposit)
+
+    async def entries(self) -> list[Entry]:
+        return [entry for number in range(ACCOUNTS) for entry in await self._retried(self._account(number).read)]
+
+    async def check(self, timeout_s: float) -> list[str]:
+        """Return the violations that remain when jobs, runs and messages have made no progress for `timeout_s`."""
+        await self._each([cents - 1 for cents in self._audit.deposits], self._deposit)  # the grains have moved since
+        clock = asyncio.get_running_loop().time
+        fewest, deadline = math.inf, math.inf
+        while True:
+            await self._each([cents - 1 for cents in self._audit.unfinished_sales()], self._read_sale)
+            balances, entries, ledger = {}, await self.entries(), []
+            for number in range(ACCOUNTS):
+                balances[account_of(number)] = await self._retried(self._account(number).get)
+                ledger += await self._retried(self._ledger(number).read)
+            violations = self._audit.violations(balances, entries, ledger=ledger)
+            if len(violations) < fewest:
+                fewest, deadline = len(violations), clock() + timeout_s
+            if not violations or clock() > deadline:
+                return violations
+            await asyncio.sleep(5)
+
+    def __str__(self) -> str:
+        return str(self._audit)
+
+    async def _subscribe(self, number: int) -> None:
+        await self._client.subscribe(f"entries/{account_of(number)}", self._ledger(number), guarantee="at_least_once")
+
+    async def _make_requests(self, first: int) -> None:
+        for number in itertools.takewhile(lambda _: self._is_open, itertools.count(first, ACCOUNTS)):
+            for request in self._draw.choice([[self._deposit], [self._transfer], [self._place, self._decide]]):
+                self._requests[first].append((request, number))
+                await self._retried(partial(self._logged, request, number))
+                if request != self._place or "early" not in decision_of(number):
+                    await asyncio.sleep(self._draw.uniform(0, 2 * self._pause_s))
+
+    async def _logged(self, request, number: int) -> None:
+        begun = now()
+        try:
+            await request(number)
+        except RequestError as error:
+            self.calls.append(Call(begun, now(), account_of(number), f"{type(error).__name__}:{error.outcome.value}"))
+            self._audit.failed(error)
+            raise
+        self.calls.append(Call(begun, now(), account_of(number), "ok"))
+
+    async def _deposit(self, number: int) -> None:
+        credit = Entry(account_of(number), number + 1)
+        self._audit.deposited(credit, result=await self._keyed_account(number).deposit(credit.cents))
+
+    async def _transfer(self, number: int) -> None:
+        payer, payee, cents = self._keyed_account(number), self._account(number + 1), number + 1
+        try:
+            await payer.transfer(payee, cents, is_allowed=number % 7 != 0)
+        except GrainError as error:
+            if error.code != "declined":
+                raise
+            self._audit.transfers[cents] = []
+        else:
+            self._audit.transfers[cents] = _payment(number)
+
+    async def _place(self, number: int) -> None:
+        await super()._place(number)
+        self._audit.sale_started(_payment(number), decision_of(number))
+
+    async def _read_sale(self, number: int) -> None:
+        self._audit.sales[number + 1].state = (await self._run(number).status()).state
+
+    def _ledger(self, number: int) -> Ledger:
+        return self._client.grain(Ledger, account_of(number), timeout=TIMEOUT_S)
+
+    def _account(self, number: int) -> Account:
+        return self._client.grain(Account, account_of(number), timeout=TIMEOUT_S)
+
+    def _keyed_account(self, number: int) -> Account:
+        return self._client.grain(Account, account_of(number), timeout=TIMEOUT_S, idempotency_key=str(number))
+
+
+def _payment(number: int) -> list[Entry]:
+    return [Entry(account_of(number), -number - 1), Entry(account_of(number + 1), number + 1)]

@@ -1,0 +1,81 @@
+"""The bank's savings department, whose grains and runs are the rehearsal's stored data. It also runs on 0.5.0.
+
+The environment selects one of three versions of the code, and the retention of the data that is to expire.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from datetime import timedelta
+
+from dbgrains import Grain, GrainError, State, Topics, transaction, workflow
+from tests.long.chaos import bank
+
+CODE = os.environ.get("REHEARSAL_CODE", "original")
+"""`original`, `edited` or `faulty`."""
+
+RETENTION = timedelta(seconds=float(os.environ.get("REHEARSAL_RETENTION_S", "3600")))
+"""Of statements, notices and the keys of deposits."""
+
+
+async def print_letter(saver: str) -> str:
+    return f"letter {saver}"
+
+
+async def print_contract(saver: str) -> str:
+    if CODE == "faulty":
+        raise FileNotFoundError("the contract's template was not deployed")
+    return await print_letter(saver)
+
+
+def _charges_fee() -> bool:
+    """The faulty code has dropped `patched` before the older runs have ended."""
+    return CODE == "faulty" or (CODE == "edited" and workflow.patched("fee"))
+
+
+class Saver(Grain):
+    """Every workflow returns the saver's letter."""
+
+    bookings = State(tuple[str, ...], default=())
+
+    async def open(self) -> None:
+        await self.bookings.save(("opening",))
+
+    @transaction
+    async def book(self, reason: str) -> None:
+        self.bookings.value += (reason,)
+
+    @workflow
+    async def welcome(self) -> str:
+        return await workflow.step("print", print_letter, self.context.identity)
+
+    @workflow(keep=RETENTION)
+    async def statement(self) -> str:
+        return await workflow.step("print", print_letter, self.context.identity)
+
+    @workflow
+    async def interest(self, midnight: float) -> str:
+        await asyncio.sleep(midnight - workflow.now().timestamp())
+        if workflow.now().timestamp() < midnight - 0.001:
+            raise GrainError("the run woke before midnight")
+        await self.book("interest")
+        return await print_letter(self.context.identity)
+
+    @workflow
+    async def loan(self) -> str:
+        await self.book("application")
+        if _charges_fee():
+            await self.book("fee")
+        await workflow.wait("approval", timeout=timedelta(days=30))
+        contract = await workflow.options(attempts=1).step("print", print_contract, self.context.identity)
+        await self.book("payout")
+        return contract
+
+
+def kinds():
+    return [*bank.kinds(), Saver.kind(keep_keys=RETENTION, idle_timeout_s=10)]
+
+
+def topics() -> Topics:
+    return bank.topics(notices=RETENTION)

@@ -1,0 +1,90 @@
+"""In the simulator, the bank passes its audit, and each check fails without the mechanism that it guards."""
+
+import asyncio
+import gc
+from functools import partial
+from unittest.mock import patch
+
+import pytest
+
+from dbgrains import Reminders, StorageUnavailableError, WorkflowRun
+from dbgrains.pubsub.message_log import MemoryMessageLog
+from dbgrains.pubsub.publishing.stored_publish import publish_stored
+from dbgrains.state.receipts.keyed_call import KeyReceipt
+from dbgrains.testing.simulation.simulation import Simulation, Stage
+from dbgrains.testing.simulation.storm import quiet
+from tests.long.chaos import bank
+
+STAGE = Stage(kinds=lambda _: bank.kinds(), extensions=lambda _: [Reminders(), bank.topics()])
+
+
+async def scenario(sim):
+    """A member crashes before it has recorded which jobs and messages it delivered."""
+    sim.add_member = partial(sim.add_member, offset_s=0)  # `outbox.publish` needs clocks that agree
+    await sim.open_database()
+    member, client = await sim.add_member("one"), await sim.add_client("client")
+    customers = bank.Customers(client.cluster, sim.random("customers"), pause_s=0.3)
+    load = client.spawn(customers.run())
+    await sim.sleep(1)
+    sim.link("one").losing = {"change reminders"}
+    with patch.object(MemoryMessageLog, "move", lambda *_: asyncio.Event().wait()):
+        await sim.sleep(0.5)
+        member.crash()
+    sim.link("one").heal()
+    customers.close()
+    await sim.add_member("two")
+    await sim.until(load.done)
+    load.result()
+    return await client.process.run(customers.check(timeout_s=10))
+
+
+def failed_checks():
+    with quiet():
+        violations = Simulation(STAGE, seed=0).run(scenario)
+        gc.collect()  # unwinds the runs of the crashed member
+    return {violation.partition(":")[0] for violation in violations}
+
+
+def test_bank_survives_crash():
+    assert failed_checks() == set()
+
+
+async def do_nothing(*_, **__):
+    pass
+
+
+async def publish_without_a_key(*arguments, **options):
+    await publish_stored(*arguments, **options | {"headers": {}, "search_s": None})
+
+
+ABLATIONS = {
+    "stored keys": ("state.keyed_call.KeyReceipt.find", do_nothing, {"key not applied once", "money not conserved"}),
+    "deduplication of jobs": ("state.exactly_once.is_called_by_queue", lambda *_: False, {"transfer not applied once"}),
+    "compensation": ("WorkflowRun.cancel", WorkflowRun.terminate, {"saga neither completed nor compensated"}),
+    "signals": ("WorkflowRun.signal", do_nothing, {"saga not finished"}),
+    "publish jobs": ("pubsub.topics.publish_stored", do_nothing, {"missing in the ledger"}),
+    "deduplication of publishes": ("pubsub.topics.publish_stored", publish_without_a_key, {"surplus in the ledger"}),
+    "deduplication of messages": ("state.message_dedup.MessageReceipt.find", do_nothing, {"surplus in the ledger"}),
+}
+
+
+@pytest.mark.parametrize("mechanism", ABLATIONS)
+def test_audit_fails_without_mechanism(mechanism, monkeypatch):
+    target, replacement, expected = ABLATIONS[mechanism]
+    monkeypatch.setattr(f"dbgrains.{target}", replacement)
+
+    assert failed_checks() >= expected
+
+
+def test_audit_fails_on_unretryable_outage(monkeypatch):
+    find, outages = KeyReceipt.find, [StorageUnavailableError("the database is down")] * 5
+
+    async def find_after_an_outage(call):
+        if outages:
+            raise outages.pop()
+        return await find(call)
+
+    monkeypatch.setattr(KeyReceipt, "find", find_after_an_outage)
+    monkeypatch.setattr("dbgrains.core.activation.methods.failures.has_effects", lambda _: True)
+
+    assert "fault reported as final" in failed_checks()
