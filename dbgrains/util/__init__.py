@@ -1,7 +1,9 @@
 """Helpers that do not depend on actors.
 
 time and pacing    clock, time_slice, backoff, rate_limit, circuit_breaker, reading_timeout
-asyncio            tasks, thread_call, daemon_threads, own_loop, awaitables, can_wait
-errors and logs    failure, failure_text, log_summary, visible_text
-processes          web_worker, process_memory
+asyncio            tasks, thread_call, daemon_threads, own_loop, event_loop, periodic, awaitables, can_wait
+errors and logs    failure, failure_text, bugs, log_summary, visible_text
+databases          full_database, refused_login
+processes          signals, web_worker, request_scope, process_memory
+Python             introspection, lazy_exports
 """

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import inspect
 import sys
 import warnings
 
@@ -105,21 +106,21 @@ def test_facade_grain_stays_in_old_module(module, name):
     assert found is getattr(dbgrains, name)
 
 
-@pytest.mark.parametrize(
-    ("module", "name"),
-    [
-        ("activation.activation", "TypedCell"),
-        ("activation.activator", "serve_grain_names"),
-        ("activation.deduplication", "Stored"),
-        ("activation.invoker", "MethodHandler"),
-        ("activation.invoker", "WaitingGrainActor"),
-    ],
-)
-def test_split_module_keeps_definitions(module, name):
-    with pytest.warns(DeprecationWarning, match=rf"\.{name} now"):
-        found = getattr(importlib.import_module(f"dbgrains.{module}"), name)
+def test_split_modules_keep_their_definitions():
+    with warnings.catch_warnings(action="ignore"):
+        modules = {importlib.import_module(old) for old in set(modules_of(VERSIONS[-1])) - ENDED}
+    moved = [(module, name) for module in modules for name in names_moved_out_of(module)]
 
-    assert found.__name__ == name
+    assert {"TypedCell", "in_block", "LINE_MAX"} <= {name for _, name in moved}
+    for module, name in moved:
+        with pytest.warns(DeprecationWarning, match=rf"\.{name} now"):
+            assert hasattr(module, name), f"{module.__name__}.{name}"
+
+
+def names_moved_out_of(module):
+    """The names that a module passes to `moved_to_sibling`."""
+    forward = vars(module).get("__getattr__")
+    return inspect.getclosurevars(forward).nonlocals.get("siblings", ()) if inspect.isfunction(forward) else ()
 
 
 async def test_gate_is_still_alias_of_fence():

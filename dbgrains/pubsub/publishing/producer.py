@@ -43,7 +43,7 @@ from dbgrains.errors import (
 )
 from dbgrains.logger import get_logger
 from dbgrains.model.identity import check_topic
-from dbgrains.pubsub.producer_queue import Produced, ProducerBatch, ProducerQueue
+from dbgrains.pubsub.publishing.producer_queue import Produced, ProducerBatch, ProducerQueue
 from dbgrains.pubsub.publishing.publisher import object_of
 from dbgrains.pubsub.rules import PublishingErrorDecision, RetryBatch, after_error
 from dbgrains.renamed import moved_to_sibling

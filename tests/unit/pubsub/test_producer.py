@@ -30,9 +30,8 @@ from dbgrains.errors import (
     UnreachableError,
     WrongLoopError,
 )
-from dbgrains.pubsub import producer_queue
 from dbgrains.pubsub.messages import Content, PublishResult
-from dbgrains.pubsub.publishing import publisher
+from dbgrains.pubsub.publishing import producer_queue, publisher
 from dbgrains.pubsub.publishing.producer import BatchingProducer, PubSubBatch
 from dbgrains.pubsub.publishing.publisher import Publisher
 from dbgrains.pubsub.rules import PublishingErrorDecision
