@@ -306,7 +306,7 @@ class SyncGrain(GrainReference, Generic[G]):
         headers = headers_of_blocking_call()
         result = thread.run_with(lambda cluster: getattr(self._reference(cluster, headers), name)(*args, **kwargs))
         codec = self._contract.methods[name].result
-        read = self._cluster._to_sync if codec is not None and codec.refers else _unchanged
+        read = self._cluster._to_sync if codec is not None and codec.has_references else _unchanged
         return _Items(thread, result, read) if isinstance(result, AsyncIterator) else read(result)
 
     def _reference(self, cluster: Cluster, headers: Headers | None = None) -> G:

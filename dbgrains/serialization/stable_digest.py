@@ -25,7 +25,7 @@ import msgspec
 from msgspec import NODEFAULT
 
 from dbgrains.serialization.annotations import field_names
-from dbgrains.serialization.message_copy import FIXED, is_row
+from dbgrains.serialization.message_copy import SCALAR_TYPES, is_row
 from dbgrains.serialization.plain import packed
 from dbgrains.serialization.pydantic_api import decorated, is_field_info, is_model, is_secret
 from dbgrains.serialization.references import CheckedReference
@@ -35,7 +35,7 @@ NORMALIZED_BYTES_MAX: Final = 64 * 1024
 """Larger arguments are compared byte by byte, because normalizing them would take too long."""
 
 _PRIMITIVES: Final = frozenset({type(None), bool, int, float, str, bytes})
-_SCALARS: Final = (*FIXED, Enum)
+_SCALARS: Final = (*SCALAR_TYPES, Enum)
 _CONSTANT_FACTORIES: Final = (list, dict, set, frozenset, tuple, deque, OrderedDict, str, bytes, int, float, bool)
 
 
@@ -51,7 +51,7 @@ def stable_digest(
     `ignores_generated` omits the scalars that a pydantic `default_factory` made, such as an ID: a web framework makes
     new ones for each retry of a request. `opaque` has the `id` of each object that is not data.
     """
-    if FIXED.issuperset(map(type, arguments)):
+    if SCALAR_TYPES.issuperset(map(type, arguments)):
         return b""
     form = _CanonicalForm(ignores_generated, opaque)
     try:

@@ -52,7 +52,7 @@ from dbgrains.actor.scheduler.inline import NOT_INLINE, run_inline
 from dbgrains.actor.scheduler.workers import Waiting
 from dbgrains.errors import NoReplyError, Outcome, RequestCancelledError, RequestError
 from dbgrains.logger import get_logger
-from dbgrains.serialization.message_copy import FIXED, copied
+from dbgrains.serialization.message_copy import SCALAR_TYPES, copied
 from dbgrains.util.awaitables import is_awaitable, returned_awaitable
 from dbgrains.util.failure_text import failure_fields
 
@@ -275,7 +275,7 @@ class TurnCell(Cell):
     def _send_response(self, sender: Sender, message: object, headers: Headers | None = None) -> None:
         """Send a copy of a response. Without a valid lease it is withheld, as another activation may be running."""
         # A typed grain has copied its method's result, but not an argument of `respond` or a callback's result.
-        if type(message) not in FIXED and (not self._has_methods or self._status & RESPONDED):
+        if type(message) not in SCALAR_TYPES and (not self._has_methods or self._status & RESPONDED):
             message = self._copy_response(message)
         if isinstance(sender, PID):
             if self.fence is not None and self._is_fenced():  # an actor cannot be sent an error

@@ -76,7 +76,7 @@ class TypedArguments:
         self.required_count: Final = max((n for n, p in enumerate(parameters, start=1) if p.required), default=0)
         """Arguments that are always sent. A keyword-only one without a default may follow others with one."""
         self._codecs = tuple(AnnotationCodec(parameter.annotation) for parameter in parameters)
-        self.refers: Final = any(codec.refers for codec in self._codecs)
+        self.has_references: Final = any(codec.has_references for codec in self._codecs)
         """True if an argument may hold references to grains."""
         self._together = {
             count: AnnotationCodec(tuple[tuple(p.annotation for p in parameters[:count])])  # type: ignore[misc]
@@ -125,7 +125,7 @@ class TypedArguments:
             raise invalid.error from None
 
     def in_order(self, payload: bytes) -> bytes:
-        if self.refers or len(payload) > NORMALIZED_BYTES_MAX:
+        if self.has_references or len(payload) > NORMALIZED_BYTES_MAX:
             return payload
         try:
             args = in_name_of(NO_CALLER, self._unpack, payload)
@@ -176,11 +176,11 @@ class TypedArguments:
                 args = self._unpack(payload)
             return function(grain, *args)
 
-        return _in_name_of_the_grain(invoke) if self.refers else invoke
+        return _in_name_of_the_grain(invoke) if self.has_references else invoke
 
     @property
     def decode_in_parts(self) -> Callable[[bytes], Awaitable[tuple[Any, ...]]] | None:
-        has_parts = any(codec.has_parts for codec in self._codecs) and not self.refers
+        has_parts = any(codec.has_parts for codec in self._codecs) and not self.has_references
         return self._decode_in_parts if has_parts else None
 
     async def _decode_in_parts(self, payload: bytes) -> tuple[Any, ...]:
@@ -235,10 +235,10 @@ class TypedValue:
         """Raises TypeError if the annotation is not serializable."""
         self.annotation = annotation
         self._method = method
-        self._codec = AnnotationCodec(annotation, hides=True)
+        self._codec = AnnotationCodec(annotation, adds_web_form=True)
         self._pack = self._codec.pack_quickly
         self._unpack = self._codec.unpack_quickly
-        self.refers: Final = self._codec.refers
+        self.has_references: Final = self._codec.has_references
         """True if it may hold references to grains: then unpack it within `in_name_of`."""
 
     @property

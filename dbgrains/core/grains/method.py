@@ -178,7 +178,7 @@ class ResultCodec(Protocol):
     """Encodes and decodes one value: a result, or an item of a stream."""
 
     @property
-    def refers(self) -> bool:
+    def has_references(self) -> bool:
         """True if the value may contain grain references. They call on behalf of the code that unpacks it."""
         ...
 

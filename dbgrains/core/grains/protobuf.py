@@ -145,7 +145,7 @@ class _Response:
     """Encodes and decodes the response, or an item of a stream."""
 
     __slots__ = ("_method", "_pack", "_unpack", "cls")
-    refers = False
+    has_references = False
     decode_in_parts = None
 
     def __init__(self, method: str, cls: type[Message]) -> None:

@@ -354,7 +354,7 @@ def compiled_method(method: GrainMethod) -> Callable[..., Any]:
         "dbgrains_refused": rejected,
         "dbgrains_value": method.value,
     }
-    refers = method.result is not None and method.result.refers
+    has_references = method.result is not None and method.result.has_references
     parameters = []
     for parameter in arguments.parameters:
         if parameter.keyword_only and "*" not in parameters:
@@ -366,7 +366,9 @@ def compiled_method(method: GrainMethod) -> Callable[..., Any]:
         parameters=", ".join(parameters),
         kind=method.kind,
         message=_message(method, arguments, scope),
-        value="dbgrains_in_name_of(self._requests, dbgrains_value, reply)" if refers else "dbgrains_value(reply)",
+        value="dbgrains_in_name_of(self._requests, dbgrains_value, reply)"
+        if has_references
+        else "dbgrains_value(reply)",
     )
     exec(compile(source, f"{GENERATED_FILE}{method.full_name}>", "exec"), scope)
     function: Callable[..., Any] = scope[method.attribute]

@@ -137,7 +137,7 @@ class StreamReader:
         self._timeout_s = timeout_s
         result = method.result
         assert result is not None
-        self._unpack = partial(in_name_of, requests, result.unpack) if result.refers else result.unpack
+        self._unpack = partial(in_name_of, requests, result.unpack) if result.has_references else result.unpack
         self._payloads: deque[bytes] = deque()
         self._exchange: asyncio.Task[Any] | None = None
         """The request whose result is not processed yet. It outlives a cancelled `anext`."""

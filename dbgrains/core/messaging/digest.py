@@ -22,7 +22,7 @@ import msgspec
 from dbgrains.logger import get_logger
 from dbgrains.remote.serializer import Serializers
 from dbgrains.serialization.annotations import field_names
-from dbgrains.serialization.message_copy import FIXED
+from dbgrains.serialization.message_copy import SCALAR_TYPES
 from dbgrains.serialization.plain import exact
 from dbgrains.serialization.pydantic_api import is_model
 from dbgrains.serialization.tree import dump
@@ -90,7 +90,7 @@ def _comparable(value: Any, unknown: list[object], name_of: Callable[[type], str
         content = [value.pattern, value.flags]
     elif isinstance(value, MappingProxyType):
         content = part(dict(value))
-    elif cls in FIXED:  # msgpack encodes most of these as strings
+    elif cls in SCALAR_TYPES:  # msgpack encodes most of these as strings
         content = value
     elif isinstance(value, OrderedDict):
         content = [part(item) for item in value.items()]

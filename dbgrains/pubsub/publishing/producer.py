@@ -47,7 +47,7 @@ from dbgrains.pubsub.publishing.producer_queue import Produced, ProducerBatch, P
 from dbgrains.pubsub.publishing.publisher import object_of
 from dbgrains.pubsub.rules import PublishingErrorDecision, RetryBatch, after_error
 from dbgrains.renamed import moved_to_sibling
-from dbgrains.serialization.message_copy import FIXED
+from dbgrains.serialization.message_copy import SCALAR_TYPES
 from dbgrains.util.failure_text import failure_fields
 from dbgrains.util.tasks import ends_task, new_task
 
@@ -181,7 +181,7 @@ class BatchingProducer:
         only its own future. Every failed message is also logged.
         """
         self._check_can_accept()
-        produced = self._new_entry(message if message.__class__ in FIXED else self._publisher.taken(message))
+        produced = self._new_entry(message if message.__class__ in SCALAR_TYPES else self._publisher.taken(message))
         if not produced.done():
             self._put(produced)
         return produced
@@ -233,7 +233,7 @@ class BatchingProducer:
         """The queue entry of a message. It has already failed if the message is not serializable."""
         produced = Produced(loop=self._loop)
         produced.queue = self._queue
-        produced.message = message if message.__class__ in FIXED else object_of(message)
+        produced.message = message if message.__class__ in SCALAR_TYPES else object_of(message)
         propagation = self._publisher.propagation
         produced.context = None if propagation is None else propagation.carried()
         try:

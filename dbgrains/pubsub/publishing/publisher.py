@@ -44,7 +44,7 @@ from dbgrains.pubsub.messages import (
 )
 from dbgrains.pubsub.rules import longest_s
 from dbgrains.remote.serializer import UnreadableMessageError
-from dbgrains.serialization.message_copy import FIXED, copied, copied_and_shared
+from dbgrains.serialization.message_copy import SCALAR_TYPES, copied, copied_and_shared
 from dbgrains.util.failure_text import text_of
 
 if TYPE_CHECKING:
@@ -249,7 +249,7 @@ class Publisher:
 
     def taken(self, message: object) -> object:
         """Snapshot a message, for later calls of `encoded` and `object_of`."""
-        if message.__class__ in FIXED:
+        if message.__class__ in SCALAR_TYPES:
             return message
         copy, is_shared = copied_and_shared(message)
         if self.serializers is None or not (is_shared or self.serializers.has_own_codec(message.__class__)):

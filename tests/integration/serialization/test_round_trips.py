@@ -196,7 +196,7 @@ class MaskedNumber(zoo.Card, Number):
 
 
 def for_grains_and_web(annotation: Any, value: Any) -> tuple[Any, bytes]:
-    codec = AnnotationCodec(annotation, hides=True)
+    codec = AnnotationCodec(annotation, adds_web_form=True)
     payload = codec.pack(value)
     return codec.decode(payload), to_json(as_shown(codec.decode, payload))
 

@@ -29,7 +29,7 @@ from dbgrains.actor.props import Props
 from dbgrains.actor.router import group
 from dbgrains.actor.router.strategies import Broadcast
 from dbgrains.actor.system import ActorSystem
-from dbgrains.serialization.message_copy import copied, is_fixed
+from dbgrains.serialization.message_copy import copied, is_immutable
 from tests.support.waiting import until
 
 
@@ -121,7 +121,7 @@ class TestCopied:
         ids=lambda message: type(message).__name__,
     )
     def test_immutable_data_is_shared(self, message: object):
-        assert is_fixed(message)
+        assert is_immutable(message)
         assert copied(message) is message
 
     @pytest.mark.parametrize(
@@ -136,7 +136,7 @@ class TestCopied:
     def test_mutable_data_is_copied_with_its_type(self, message: object):
         copy = copied(message)
 
-        assert not is_fixed(message)
+        assert not is_immutable(message)
         assert copy == message
         assert copy is not message
         assert type(copy) is type(message)
@@ -585,7 +585,7 @@ def test_extra_frozen_dataclass_attributes_are_copied():
     page = Page(1)
 
     assert copied(page).lines is not page.lines
-    assert is_fixed(Page(0))
+    assert is_immutable(Page(0))
 
 
 @pytest.mark.parametrize("base", [list, dict, set, deque, OrderedDict, defaultdict, UserList, UserDict])

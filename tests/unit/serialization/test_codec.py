@@ -388,7 +388,7 @@ def test_nested_value_round_trips(shape: str):
         outer, whole = SHAPES[shape](annotation, value)
         for codec in (
             AnnotationCodec(outer),
-            AnnotationCodec(outer, hides=True),
+            AnnotationCodec(outer, adds_web_form=True),
             AnnotationCodec(outer, is_stored=True, writes_defaults=True),
         ):
             assert codec.decode(codec.pack(whole)) == whole, annotation

@@ -257,7 +257,7 @@ def test_revealing_annotation_is_rejected(annotation, value, codec):
 
 def test_model_as_dataclass_hides_secret():
     codec = AnnotationCodec(
-        dataclasses.make_dataclass("Login", [("word", str), ("at", datetime | None, None)]), hides=True
+        dataclasses.make_dataclass("Login", [("word", str), ("at", datetime | None, None)]), adds_web_form=True
     )
 
     payload = codec.pack(WAYS["secret"][1])

@@ -146,7 +146,7 @@ def test_generic_class_is_allowed_in_union():
 
 def test_lost_type_argument_reveals_no_secret():
     login = create_model("Login", password=(SecretStr, ...))
-    codec = AnnotationCodec(Book[login], hides=True)
+    codec = AnnotationCodec(Book[login], adds_web_form=True)
 
     payload = codec.pack(Book([Page[login](item=login(password="s3"))]))
 

@@ -204,7 +204,7 @@ class EventTuple(NamedTuple):
         (EventTuple, (TOKYO_NOON,)),
     ],
 )
-@pytest.mark.parametrize("options", [{"is_stored": True}, {"hides": True}])
+@pytest.mark.parametrize("options", [{"is_stored": True}, {"adds_web_form": True}])
 def test_substitute_class_keeps_offset(annotation, value, options):
     codec = AnnotationCodec(annotation, **options)
 

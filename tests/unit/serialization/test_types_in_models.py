@@ -224,7 +224,7 @@ def test_untyped_json_secret_is_hidden_from_web():
         details: Json[dict[str, Any]]
 
     model = model_with(Event, Event({"login": Login(word="open", note="n")}))
-    codec = AnnotationCodec(type(model), hides=True)
+    codec = AnnotationCodec(type(model), adds_web_form=True)
     payload = codec.pack(model)
 
     assert codec.decode(payload).part.details == {"login": {"word": "open", "note": "n"}}
@@ -242,7 +242,7 @@ def test_typed_dict_model_encodes_as_declared_class():
     class Entry(TypedDict):
         user: User
 
-    codec = AnnotationCodec(Entry, hides=True)
+    codec = AnnotationCodec(Entry, adds_web_form=True)
 
     assert codec.decode(codec.pack({"user": Admin(word="open")}))["user"].model_dump() == {"level": 9}
 
@@ -275,7 +275,7 @@ def test_json_subclass_secret_is_hidden_from_web():
 
     result = model_with(Box[Json[Account]], {"content": '{"name": "ann"}'})
     result.part.content = WithKey(name="ann", key="open")
-    codec = AnnotationCodec(type(result), hides=True)
+    codec = AnnotationCodec(type(result), adds_web_form=True)
 
     assert as_shown(codec.decode, codec.pack(result)).part.content.model_dump() == {"name": "ann"}
 

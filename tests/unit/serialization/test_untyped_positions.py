@@ -117,8 +117,8 @@ PLAIN = {"sku": "tea", "count": 1}
     ids=str,
 )
 def test_model_becomes_complete_dict(annotation: Any, value: Any, arrives: Any):
-    for hides in (False, True):
-        codec = AnnotationCodec(annotation, hides=hides)
+    for adds_web_form in (False, True):
+        codec = AnnotationCodec(annotation, adds_web_form=adds_web_form)
 
         came = codec.decode(codec.pack(value))
 
@@ -142,7 +142,7 @@ def test_secrets_reach_only_grains():
         (Taxed, Taxed(Rate.LOW, TEA, ada), Taxed(Rate.LOW, TEA, open_), Taxed(Rate.LOW, TEA, hidden)),
         (User, ada, ada, ada),  # the declared class hides the secrets itself
     ]:
-        codec = AnnotationCodec(annotation, hides=True)
+        codec = AnnotationCodec(annotation, adds_web_form=True)
         payload = codec.pack(value)
 
         assert codec.decode(payload) == for_grains
@@ -150,7 +150,7 @@ def test_secrets_reach_only_grains():
 
 
 async def test_large_secret_result_is_decoded_for_display():
-    codec = AnnotationCodec(list, hides=True)
+    codec = AnnotationCodec(list, adds_web_form=True)
 
     payload = codec.pack([User(name="a" * 200_000)])
 
@@ -197,7 +197,7 @@ NOTICE = LoginNotice(about=LOGIN)
     ],
 )
 def test_model_as_wider_class_hides_secret(annotation, value):
-    codec = AnnotationCodec(annotation, hides=True)
+    codec = AnnotationCodec(annotation, adds_web_form=True)
 
     payload = codec.pack(value)
 
@@ -222,7 +222,7 @@ def test_union_member_is_not_widened_to_base():
         kind: Literal["entered"] = "entered"
         about: Login
 
-    codec = AnnotationCodec(Annotated[Told | Entered, pydantic.Field(discriminator="kind")], hides=True)
+    codec = AnnotationCodec(Annotated[Told | Entered, pydantic.Field(discriminator="kind")], adds_web_form=True)
 
     assert as_shown(codec.decode, codec.pack(Entered(about=LOGIN))) == Entered(about=LOGIN)
 
@@ -237,13 +237,13 @@ def test_subclass_read_via_base_hides_secrets():
     class Chosen(Chooser):
         about: Login
 
-    codec, chosen = AnnotationCodec(tuple[Chooser, Chosen], hides=True), Chosen(about=LOGIN)
+    codec, chosen = AnnotationCodec(tuple[Chooser, Chosen], adds_web_form=True), Chosen(about=LOGIN)
 
     assert as_shown(codec.decode, codec.pack((chosen, chosen))) == (chosen, chosen)
 
 
 def test_found_in_generic_dataclass_with_deque():
-    codec = AnnotationCodec(tuple[Window[Login], Collection[Window[Any]]], hides=True)
+    codec = AnnotationCodec(tuple[Window[Login], Collection[Window[Any]]], adds_web_form=True)
     inner = Window(deque([LOGIN]), deque([LOGIN]))
     window = Window(deque([LOGIN]), deque([TEA]), inner)
 
