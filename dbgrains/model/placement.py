@@ -274,6 +274,11 @@ class Rendezvous:
         return None if owner is None else owner[1]
 
     def _score(self, slot: int) -> tuple[float, Member] | None:
+        """The member with the lowest cost for a slot, and that cost. Every process must compute the same winner.
+
+        A member's cost depends only on its id, its weight and the slot. So if the winner in the previous topology is
+        still here, only the members that have joined or changed their weight since then can beat it.
+        """
         text = b"%d" % slot
         best: tuple[float, Member] | None = None
         scorers = self._scorers

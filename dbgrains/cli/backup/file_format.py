@@ -208,7 +208,11 @@ class ExportWriter:
             ) from error
 
     def _resume(self, head: Head, *, keeps_grains: bool) -> None:
-        """Read an interrupted export, and continue after its last complete grain, or else after its first line."""
+        """Read an interrupted export, and continue after its last complete grain, or else after its first line.
+
+        An export ends with a digest of all its lines. So this hashes the lines that it reads, and a checkpoint has both
+        a position in the file and the digest up to there.
+        """
         first = self._file.readline(_HEAD_BYTES_MAX)
         if msgspec.json.encode(head).startswith(first):  # nothing, or only a part of the first line
             self.roll_back_to((0, self._digest))
@@ -220,16 +224,16 @@ class ExportWriter:
         self._digest.update(_normalized(first.removeprefix(codecs.BOM_UTF8)))
         resume_point = self.checkpoint()
         while (line := self._file.readline()).endswith(b"\n"):
-            if line.startswith(_TOPIC_START):
+            if line.startswith(_TOPIC_START):  # topics are always exported again
                 continue
             if (part := _decoded(line, ExportedGrain)) is None:
                 raise ConfigError(f"{self._path}: this export is complete; expected another file name")
             self._digest.update(_normalized(line))
-            if keeps_grains and not part.more:
+            if keeps_grains and not part.more:  # a large grain has several lines, and this is its last
                 self._names.add(_name_digest(key_form(part.kind, part.identity)))
                 resume_point = self.checkpoint()
         self.roll_back_to(resume_point)
-        if found != head:  # an earlier release has started this file
+        if found != head:  # an earlier release has started this file in its own format, so start over
             self._names.clear()
             self.roll_back_to((0, hashlib.sha256()))
             self._write(head)

@@ -127,6 +127,9 @@ class WorkerProcesses:
             self._changed.clear()
             if code not in (EXIT_LEFT, EXIT_DRAINED, EXIT_WORK_LOST):
                 await _end_process_group(process.pid)
+            is_broken = code in (EXIT_NOT_LOADED, EXIT_MISCONFIGURED)
+            # A broken program ends the command, unless that would stop workers that have been running all along.
+            may_end_command = not (is_replacement and self._running)
             if self._stopping.is_set():
                 self._exit_code = self._exit_code or _code_of_command(code)
             elif process in self._reloading:
@@ -134,7 +137,7 @@ class WorkerProcesses:
             elif reloads:
                 print("The member exited. It restarts when a file changes.", file=sys.stderr)
                 await self._wait_unless_stopping(self._changed)
-            elif code in (EXIT_NOT_LOADED, EXIT_MISCONFIGURED) and not (is_replacement and self._running):
+            elif is_broken and may_end_command:
                 self._exit_code = _code_of_command(code)
                 self._stop()
             elif code == EXIT_DRAINED:

@@ -249,17 +249,19 @@ class Balancer(NodePlugin):
     def _may_move(self, cell: GrainCell, now: float) -> bool:
         """True if the activation can be deactivated without losing anything, and has not just migrated here."""
         kind, config = cell.hosted.kind, self._node.config
-        # Migrations resume at least `JOINED_S` after a membership change, so an activation from well before that has
-        # not just migrated. Any other must outlast its previous host's redirect (`Activator.hand_over`).
+        # After a migration, the previous host redirects calls to this one for a while (`Activator.hand_over`), so the
+        # grain stays until that has ended. Nothing migrates for `JOINED_S` after a membership change, so a grain that
+        # was activated by the middle of that pause need not wait.
         predates_migrations = cell.created_at < self._stability.changed_at + JOINED_S / 2
         is_settled = predates_migrations or cell.created_at < now - config.pid_cache_ttl_s
         if not (is_settled and cell.is_idle and cell.may_act):
             return False
         if cell.identity in kind.always:
             return True
+        may_restart_timers = kind.stays is False  # the application has allowed it; the default is None
         return (
             not cell.has_dependents
-            and (kind.stays is False or not cell._has_timers)  # even a timer from `on_started` would restart its delay
+            and (may_restart_timers or not cell._has_timers)
             and kind.may_move(getattr(cell.actor, "grain", None))
             and not any(pins(cell.id) for pins in self._node.cluster._hooks.pinned)
         )

@@ -73,7 +73,12 @@ class VersionMoves:
     async def on_owned_elsewhere(
         self, pending: PendingActivation, owner: Elsewhere, lookup: IdentityLookup
     ) -> Admission:
-        """Raises ActivationFailedError while grains of this kind fail here, so that they stay where they work."""
+        """Take a grain over from a member whose older version of the application has rejected a call to it.
+
+        This asks the owner to deactivate the grain, waits briefly, and claims it. If it is still busy there, the result
+        tells the activator to try again. Raises ActivationFailedError while grains of this kind fail here, so that they
+        stay where they work.
+        """
         node, grain = self._node, ClusterIdentity(pending.hosted.name, pending.identity)
         failing = self._failing.get(grain.kind)
         if failing is not None and node.clock.now() < failing.until:
@@ -109,7 +114,7 @@ class VersionMoves:
         node, hosted, kind = self._node, pending.hosted, pending.hosted.name
         if hosted.started_count:
             return
-        loads = node.gossiper.machine.loads(kind)
+        loads = node.gossiper.machine.loads(kind)  # by member; any activation proves that the kind works there
         hosts = node.topology.hosting(kind)
         working = {host.id for host in hosts if loads.get(host.id) and is_older(host.id, node.member.id)}
         avoid = frozenset(host.id for host in hosts) - working

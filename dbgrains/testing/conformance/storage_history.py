@@ -206,6 +206,10 @@ class HistoryRules(Rules):
         assert after.token_floor >= round((before.now + 8) * 1e6)
 
     async def test_an_unfinished_reassertion_keeps_the_shard_closed_but_not_for_ever(self, scene: Scene) -> None:
+        """`more=True` says that a member is still restoring its records after data loss.
+
+        That extends the quarantine by one lease, here 100 s, but only during the first three quarantine periods.
+        """
         a = await scene.node("a", ttl_s=100, quarantine_s=0.5)
 
         stretched = await a.renew(more=True)
@@ -218,7 +222,9 @@ class HistoryRules(Rules):
         assert late.open_at == stretched.open_at
 
     async def test_a_silence_closes_the_shard_until_all_have_renewed(self, scene: Scene) -> None:
+        """If no member has renewed for `gap_s`, the database may have been unreachable, and the owners may be alive."""
         a, b, c = [await scene.node(name, quarantine_s=0) for name in "abc"]
+        # Member b again, but with a `gap_s` so short that its next renewal detects a silence.
         strict = await scene.node("b", gap_s=0.05, quarantine_s=LONG_S)
         strict.generation = b.generation
         await scene.factory.advance(0.1)
@@ -264,6 +270,7 @@ class HistoryRules(Rules):
         assert isinstance(await b.claim_one("k/a"), Claimed)
 
     async def test_a_clock_set_forward_is_a_silence(self, scene: Scene) -> None:
+        """The jump makes all leases look expired. No grain may change its owner before that owner could renew."""
         if not scene.factory.can_step_clock:
             pytest.skip("the clock of this database cannot be set")
         a, b = await scene.node("a", ttl_s=10), await scene.node("b", ttl_s=10, gap_s=2, quarantine_s=20)

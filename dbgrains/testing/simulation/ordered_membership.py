@@ -122,6 +122,7 @@ class LeasedProvider:
         """Renew once. Returns False if this member was evicted."""
         lease = services.config.lease
         began = services.clock.boottime()  # read before the request, so that the lease expires here first
+        # `renew` runs later, at the registry. It adds the numbered member list, or None if this member is not listed.
         answers: list[tuple[int, tuple[Member, ...]] | None] = []
 
         def renew() -> None:
@@ -130,7 +131,7 @@ class LeasedProvider:
             )
             answers.append(self._registry.look() if is_listed else None)
 
-        if not await self._ask(renew) or self._services is not services:
+        if not await self._ask(renew) or self._services is not services:  # timed out, or stopped in the meantime
             return True
         if answers[0] is None:
             services.lost("its registration has run out")

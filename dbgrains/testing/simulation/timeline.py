@@ -259,7 +259,11 @@ class SimulatedProcess:
         self.wakes_at = due_at if due_at > self.timeline.now + RESOLUTION_S else 0.0
 
     def _run_until_idle(self) -> bool:
-        """Run everything that is ready at this instant. Return False on a livelock."""
+        """Run everything that is ready at this instant. Return False on a livelock.
+
+        Each simulated process has its own event loop, but all share one thread. asyncio allows a thread one running
+        loop, so this sets the caller's loop and task aside, and restores them afterwards.
+        """
         loop = self.loop
         around = asyncio_events._get_running_loop()  # from an async test or another simulation
         caller = asyncio.current_task(around) if around is not None else None
