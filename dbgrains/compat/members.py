@@ -83,7 +83,7 @@ OLD_MEMBERS: Final[Mapping[str, Mapping[str, OldMember | OldKeywords]]] = {
         "gave_up": OldMember("_lifecycle.has_failed_to_rejoin"),
         "hosted_kinds": OldMember("_hosted_kinds"),
         "hosting_hints": OldMember("_hosting_hints"),
-        "is_away": OldMember("_is_away"),
+        "is_away": OldMember("_is_backing_off"),
         "leaves_within_s": OldMember("_lifecycle.leaves_within_s"),
         "misfit": OldMember("_lifecycle.incompatibility"),
         "on_leave_command": OldMember("_lifecycle.on_leave_command"),

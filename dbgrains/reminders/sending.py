@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import passed_on
-from dbgrains.core.activation.idempotency.keyed_run import WHILE_RUNNING
+from dbgrains.core.activation.idempotency.keyed_run import JOB_KEY_PREFIX
 from dbgrains.core.activation.turns.job_attempt import OUTBOX_HEADER, PUBLISHER_HEADER, REMINDER_HEADER
 from dbgrains.core.cluster.service import ask_in_turn
 from dbgrains.core.grains.codec import TypedArguments
@@ -97,7 +97,7 @@ async def call_from_here(cluster: CoreCluster, request: CallReminded) -> None:
     identity = ClusterIdentity(request.kind, request.identity)
     call, headers, timeout_s = request.call, request.headers, request.timeout_s
     if is_publish(call) and (publish := cluster._hooks.publish_job) is not None:
-        key = key_of(headers).removeprefix(WHILE_RUNNING)  # unlike those of other jobs, it outlives the attempt
+        key = key_of(headers).removeprefix(JOB_KEY_PREFIX)  # unlike those of other jobs, it outlives the attempt
         lasting = {**(passed_on(headers) or {}), IDEMPOTENCY_HEADER: key, PUBLISHER_HEADER: headers[OUTBOX_HEADER]}
         age_s = max(0, REMINDERS.require(cluster).store.now_us - request.due_us) / SECOND_US
         search_s = age_s if TRACKED_HEADER in headers else None
@@ -210,7 +210,7 @@ def key_of(headers: Mapping[str, str]) -> str:
     """
     origin = headers.get(OUTBOX_HEADER) or headers.get(REMINDER_HEADER, "")
     digest = sha256(origin.encode())  # names may be longer than a key
-    return f"{WHILE_RUNNING}{digest.hexdigest()}"
+    return f"{JOB_KEY_PREFIX}{digest.hexdigest()}"
 
 
 def takes_due(method: GrainMethod) -> bool:

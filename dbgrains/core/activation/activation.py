@@ -28,7 +28,7 @@ from dbgrains.actor.messages import STARTED, Lifecycle
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import FOLLOW_UP, OWN_MESSAGE_HEADER, SELF_LOOP, Headers, ReplyTo, Sender
 from dbgrains.compat.members import with_old_members
-from dbgrains.core.activation.one_way import SENT_ON_HEADER, OnewaySender, OwnLine, is_accepted_oneway
+from dbgrains.core.activation.one_way import RESENT_HEADER, OnewaySender, OwnLine, is_accepted_oneway
 from dbgrains.core.activation.turns.call_chain import begin_call, call_name, calls_in
 from dbgrains.core.activation.turns.effects import Operation, has_effects, record_effect
 from dbgrains.core.activation.turns.job_attempt import OUTBOX_HEADER
@@ -180,7 +180,10 @@ class GrainCell(ActorCell):
         self._schedule_callback(awaitable, callback)
 
     def _schedule_callback(self, awaitable: Awaitable[Any], callback: Callable[[asyncio.Future[Any]], Any]) -> None:
-        """Run `callback` in a turn of its own once `awaitable` is done. The grain handles other messages until then."""
+        """Run `callback` in a turn of its own once `awaitable` is done. The grain handles other messages until then.
+
+        The turn that calls this does not wait for `awaitable`, but its caller may get the callback's reply or error.
+        """
         scheduling_turn = CURRENT_TURN.get()
         propagation = self._system.propagation
         if propagation is not None:  # let the callback continue the current trace
@@ -410,7 +413,7 @@ class GrainCell(ActorCell):
         _, sender, headers, _ = item
         if is_accepted_oneway(sender) or (isinstance(sender, ReplyTo) and sender.keeps_order):
             return True
-        return headers is not None and (OUTBOX_HEADER in headers or SENT_ON_HEADER in headers)
+        return headers is not None and (OUTBOX_HEADER in headers or RESENT_HEADER in headers)
 
     def _reject_if_deadlock(self, item: Queued) -> bool:
         """Fail a request that would queue behind the turn that awaits it. Returns whether it was rejected."""

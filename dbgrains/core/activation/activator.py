@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any, Final
 from dbgrains.actor.fence import FencedHeaders
 from dbgrains.actor.process import Headers, ReplyTo, Sender
 from dbgrains.actor.propagation import queued
-from dbgrains.core.activation.delivery import GONE_ON_HEADER, deliver, reject
+from dbgrains.core.activation.delivery import PROBE_HEADER, deliver, reject
 from dbgrains.core.activation.hosted_kind import HostedKind
 from dbgrains.core.activation.lifecycle.activate import ActivationStarter, MigrationHooks
 from dbgrains.core.activation.lifecycle.collector import collect_idle
 from dbgrains.core.activation.lifecycle.deactivate import ActivationStopper
 from dbgrains.core.activation.lifecycle.drain_forecast import warn_of_slow_drain
-from dbgrains.core.activation.one_way import SENT_ON_HEADER
+from dbgrains.core.activation.one_way import RESENT_HEADER
 from dbgrains.core.activation.pending_activation import PendingActivation, Phase
 from dbgrains.core.activation.shedding import LoadShedder
 from dbgrains.core.activation.turns.call_chain import chain_id_of
@@ -233,6 +233,8 @@ class Activator:
             or self.is_needed_by_peer(hosted.name, request)
         )
         if self.closed is not None and not is_needed_for_drain:
+            # This member may still own the identity of a grain that it has stopped. It must then release that first,
+            # or the caller's next member could not claim it. `try_release_for` rejects the request afterwards.
             if not self.stopping.deferred.try_release_for(request, hosted, identity):
                 reject(request, self.not_started(hosted, identity), self.system)
             return
@@ -261,19 +263,21 @@ class Activator:
         """Park a request for a grain that is starting or stopping, unless that would deadlock."""
         _, _, headers, _ = request
         hosted, cell = pending.hosted, pending.cell  # there is no cell until the identity is claimed
-        is_probe = GONE_ON_HEADER in (headers or ())
-        if is_probe and cell is not None:
+        if cell is not None and PROBE_HEADER in (headers or ()):
+            # A *probe* asks the grain to acknowledge the one-way calls that wait at its full mailbox, before they time
+            # out. That cannot wait until the probe itself is delivered.
             self._accept_blocked_oneway_calls(cell)
 
         queue_full_error = hosted.parked.rejection(hosted.name, pending.identity)
         if queue_full_error is not None:
             reject(request, queue_full_error, self.system)
             return
-        if cell is not None and headers is not None and cell.waits_for(headers):
+        if cell is not None and headers is not None and cell.waits_for(headers):  # the grain itself awaits the request
             self._post_awaited_request(request, cell, pending.phase)
         else:
             pending.park(request)
-            if self.starting.pacing.held_count:
+            # After a member has crashed, activations are rate-limited. Those with the most parked requests go first.
+            if self.starting.pacing.delayed_count:
                 self.starting.pacing.promote(pending)
 
     def _accept_blocked_oneway_calls(self, cell: GrainCell) -> None:
@@ -299,7 +303,7 @@ class Activator:
 
     def resend_oneway(self, kind: str, identity: str, message: object, headers: Headers | None) -> None:
         """Send an accepted one-way call to the next activation, because the current one can no longer run it."""
-        headers = {**(headers or {}), SENT_ON_HEADER: "1"}  # even a full mailbox must accept it
+        headers = {**(headers or {}), RESENT_HEADER: "1"}  # even a full mailbox must accept it
         headers.pop(UNSURE_HEADER, None)  # the call is now known not to have run
         key = headers.get(IDEMPOTENCY_HEADER)
         if key is not None:
@@ -325,12 +329,14 @@ class Activator:
 
     def not_started(self, hosted: HostedKind, identity: str) -> RequestError:
         """The error for a call that will not start here. It names the grain's next member, if that is known."""
-        why = self.closed or "no caller waited"
+        why = self.closed or "no caller was waiting any more"
         what = f"{hosted.name}/{identity:.80} was not started on member {self.system.id}: {why}"
         next_host = self._successor(hosted.name, identity) if self._successor is not None else None
         if next_host is None:
             return NotHereError(what)
-        return MovedError(f"{what}; ask {next_host.id}", member_id=next_host.id, address=next_host.address)
+        return MovedError(
+            f"{what}; redirecting to member {next_host.id}", member_id=next_host.id, address=next_host.address
+        )
 
     # --- deactivation ---------------------------------------------------------------------------------------
 
@@ -347,7 +353,7 @@ class Activator:
         The grain first runs the one-way calls that it has accepted, for a limited time. It is not reactivated here for
         `for_s`, unless the membership changes.
         """
-        why = f"{cell.describe()} was deactivated on member {self.system.id}; ask {member.id}"
+        why = f"{cell.describe()} was deactivated on member {self.system.id}; redirecting to member {member.id}"
         moved = MovedError(why, member_id=member.id, address=member.address)
         cell.hosted.reject_until(self.system.clock.now() + for_s, cell.identity, moved)
         if cell.hosted.active.get(cell.identity) is cell:  # otherwise it is already stopping

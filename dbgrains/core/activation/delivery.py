@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.process import Headers, ReplyTo, Sender
 from dbgrains.core.activation.idempotency.deduplication import DIGEST_HEADER
-from dbgrains.core.activation.idempotency.keyed_run import WHILE_RUNNING
+from dbgrains.core.activation.idempotency.keyed_run import JOB_KEY_PREFIX
 from dbgrains.core.activation.methods.invoker import GrainActor, InlineGrainActor
 from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
 from dbgrains.core.activation.one_way import OnewaySender
@@ -20,13 +20,14 @@ from dbgrains.core.activation.turns.job_attempt import OUTBOX_HEADER
 from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER, unsure_since
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.errors import DbgrainsError
+from dbgrains.renamed import renamed_in_module
 
 if TYPE_CHECKING:
     from dbgrains.actor.mailbox import Queued
     from dbgrains.actor.system import ActorSystem
     from dbgrains.core.activation.activation import GrainCell
 
-GONE_ON_HEADER: Final = "dbgrains-gone-on"
+PROBE_HEADER: Final = "dbgrains-gone-on"
 """Makes an `Activate` a probe (see `messaging.store_and_forward`). Lists the senders that have buffered calls."""
 
 IN_LINE_HEADER: Final = "dbgrains-in-line"
@@ -42,49 +43,56 @@ class Activate:
 
 
 def deliver(item: Queued, cell: GrainCell) -> None:
-    """Post a request to its activation. `Activate` and duplicates of an idempotency key are answered here instead."""
+    """Post a request to the mailbox of its activation. Two kinds of request get a reply without running: `Activate`,
+    and the duplicate of a call with an idempotency key, which shares the outcome of the first call.
+    """
     message, sender, headers, deadline = item
     if type(message) is Activate:
         _respond_to_activate(cell, sender, headers)
         return
     if type(sender) is OnewaySender:  # the previous activation may have just stopped, without acknowledging it
         sender.leave_line()
-    if headers is not None and isinstance(sender, ReplyTo) and (key := headers.get(IDEMPOTENCY_HEADER)):
-        caches = cell.hosted.idempotency_caches
-        cache = caches.get(cell.identity)
-        if cache is None:
-            cache = caches.create(cell.identity)
-        as_sent = headers.get(DIGEST_HEADER)
-        is_job = key.startswith(WHILE_RUNNING)  # its key is its id, so it cannot be reused for other arguments
-        digest = message.digest(as_sent) if isinstance(message, CallMessage) and not is_job else as_sent
-        queued_count = len(cell.box or ()) + cell.in_line
-        since = unsure_since(headers, deadline)  # when it was first sent if it may have run, and otherwise infinite
-        if since < inf and cell.hosted.kind.deduplicates(cell.actor):
-            since = inf  # the actor detects a duplicate, so the cache need not reject one
-        has_lease = cell.fence is None or cell.fence.origin.is_open
-        sender = cache.enter(
-            key,
-            sender,
-            deadline,
-            digest,
-            queued_count,
-            since,
-            has_lease=has_lease,
-            stores_key=partial(_stores_key, cell, message),
-        )
-        if sender is None:  # the cache responds, so no turn runs
-            if getattr(headers, "cell", None) is not cell:  # a grain's calls to itself do not reset its idle time
-                cell.note_use()
-            return
-        deadline = None  # a duplicate may have a later deadline
-        if OUTBOX_HEADER in headers and isinstance(cell.actor, InlineGrainActor):
-            WaitingGrainActor.take_over(cell, cell.actor)
-    cell.post_user(message, sender, headers, deadline)
+    if headers is None or not isinstance(sender, ReplyTo) or not (key := headers.get(IDEMPOTENCY_HEADER)):
+        cell.post_user(message, sender, headers, deadline)
+        return
+
+    # The request has an idempotency key. A digest of its arguments reveals a key that is reused for another call. That
+    # cannot happen to a job (a durable call), whose key is its ID.
+    sent_digest = headers.get(DIGEST_HEADER)
+    is_job = key.startswith(JOB_KEY_PREFIX)
+    digest = message.digest(sent_digest) if isinstance(message, CallMessage) and not is_job else sent_digest
+    # The cache rejects a retry whose first attempt it may have evicted, unless the actor detects duplicates itself.
+    first_sent_at = unsure_since(headers, deadline)  # infinite unless an earlier attempt may have run
+    if first_sent_at < inf and cell.hosted.kind.deduplicates(cell.actor):
+        first_sent_at = inf
+
+    caches = cell.hosted.idempotency_caches
+    cache = caches.get(cell.identity)
+    if cache is None:
+        cache = caches.create(cell.identity)
+    new_run = cache.enter(
+        key,
+        sender,
+        deadline,
+        digest,
+        queued_count=len(cell.box or ()) + cell.in_line,
+        unsure_since=first_sent_at,
+        has_lease=cell.fence is None or cell.fence.origin.is_open,
+        stores_key=partial(_stores_key, cell, message),
+    )
+    if new_run is None:  # a duplicate, or rejected: the cache responds, so no turn runs
+        if getattr(headers, "cell", None) is not cell:  # a grain's calls to itself do not reset its idle time
+            cell.note_use()
+        return
+    if OUTBOX_HEADER in headers and isinstance(cell.actor, InlineGrainActor):
+        WaitingGrainActor.replace_inline_actor(cell, cell.actor)  # a job awaits the database, which that actor cannot
+    # The run replaces the sender, and passes the reply to all duplicates. It has no deadline: theirs may be later.
+    cell.post_user(message, new_run, headers, None)
 
 
 def _respond_to_activate(cell: GrainCell, sender: Sender, headers: Headers | None) -> None:
     """Reply with the activation's PID. For a probe, first accept the one-way calls of the senders that it lists."""
-    marks = None if headers is None else headers.get(GONE_ON_HEADER)
+    marks = None if headers is None else headers.get(PROBE_HEADER)
     if marks:
         cell.accept_buffered(frozenset(marks.split()))
     if isinstance(sender, ReplyTo):
@@ -110,3 +118,7 @@ def reject(item: Queued, error: DbgrainsError, system: ActorSystem) -> None:
         sender.fail(error)
     else:
         system.dead_letters.add(system.pid_of("@place"), message, sender, headers, error)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = renamed_in_module(__name__, GONE_ON_HEADER="PROBE_HEADER")

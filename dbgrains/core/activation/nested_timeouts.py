@@ -33,67 +33,98 @@ if TYPE_CHECKING:
 STREAK_S: Final = 2 * INTERVAL_S
 """Failures must continue for this long. Those of one instant may come from a pause of a process."""
 
-SIMILAR: Final = 2.0
+SIMILAR_FACTOR: Final = 2.0
 """Two timeouts within this factor count as alike."""
 
-IN_TIME: Final = 0.75
-"""Between misses, a success must take at most this fraction of their time. A few turns just make it in any overload."""
+CLEAR_SUCCESS_SHARE: Final = 0.75
+"""While other turns time out, a success must take at most this fraction of their duration to count."""
 
 SUCCESSES_MAX: Final = 10_000
 """The successes that are remembered, and so the highest limit on a method's turns."""
 
 
-class Miss(NamedTuple):
+class TimedOutTurn(NamedTuple):
     """A turn that has failed after a nested timeout."""
 
     identity: str
     receiver: object
-    took_s: float
-    had_s: float
-    """The time that its caller had left at its start. It exceeds `took_s` if the nested call has its own timeout."""
+    duration_s: float
+    budget_s: float
+    """The time that its caller had left at its start. More than `duration_s` if the nested call has its own timeout."""
 
 
 class TurnLimit:
-    """Decides whether another turn of one method may start."""
+    """A concurrency limit for one method whose calls to other grains time out. Each *turn* is one execution of it. The
+    running turns are treated as a FIFO *queue* at the grains that they call. After a streak of timeouts the method is
+    *overloaded*, and a new turn may start only if recent throughput shows that the queue will clear in time.
+    """
 
     def __init__(self, now: float) -> None:
-        self.until = now + HOLD_S
+        self.expires_at = now + HOLD_S
         """The limit is discarded at this time, unless the overload continues."""
         self._queue = OrderedDict[object, None]()
-        self._longest = 0
-        """The greatest length of the queue since the last series of misses."""
-        self._succeeded_at = deque[float](maxlen=SUCCESSES_MAX)
-        self._fastest_s = inf
-        self._misses = deque[Miss](maxlen=MISSES_MIN)
-        """The latest since the last success. They differ in both their grains and their receivers."""
-        self._missing_since = self._missed_at = now
-        self._took_s = self._had_s = 0.0
-        """The longest times that a whole series of misses has reached. Zero unless the method is overloaded."""
+        """The running turns, oldest first."""
+        self._peak_length = 0
+        """The greatest length of the queue since the last streak of timeouts."""
+
+        # Successful turns show the throughput.
+        self._success_times = deque[float](maxlen=SUCCESSES_MAX)
+        self._fastest_success_s = inf
+
+        # A *streak* is `MISSES_MIN` timeouts, of different grains and receivers, without a success between them.
+        self._timeouts = deque[TimedOutTurn](maxlen=MISSES_MIN)
+        self._first_timeout_at = self._last_timeout_at = now
+        self._fails_after_s = 0.0
+        """How long the turns of a streak ran before they failed. Zero unless the method is overloaded."""
+        self._failing_budget_s = 0.0
+        """How much time their callers had allowed. Zero unless the method is overloaded."""
+
         self.may_be_outage = True
+        """True until a turn succeeds after a streak. Until then, the called grains may be down, not overloaded."""
         self.waiting: dict[object, asyncio.Event] = {}
         """The turns that wait for the end of a possible outage. Each waits no longer than its caller."""
 
     def try_reject(self, now: float, left_s: float) -> bool:
-        """True if a turn with `left_s` until its deadline must not start."""
-        if len(self._queue) < LENGTH_MIN or not 0 < left_s <= SIMILAR * self._had_s:
+        """True if a turn with `left_s` until its deadline must not start. A rejection keeps the limit from expiring."""
+        if len(self._queue) < LENGTH_MIN:  # keep a few turns running, to notice when the overload ends
             return False
-        # Halfway between the method's own duration and its timeout: a slow method must not limit itself.
-        accepted_s = (min(self._fastest_s, self._took_s) + self._took_s) / 2
-        while self._succeeded_at and self._succeeded_at[0] < now - accepted_s:
-            self._succeeded_at.popleft()
-        if len(self._queue) * max(left_s, self._took_s) < len(self._succeeded_at) * left_s:
+        # The timeouts predict nothing for a caller that has far more time than the failed callers had.
+        is_like_failed_callers = 0 < left_s <= SIMILAR_FACTOR * self._failing_budget_s
+        if not is_like_failed_callers:
             return False
-        if SIMILAR * left_s >= self._took_s:  # an impatient caller must not prolong the limit for the others
-            self.until = now + HOLD_S
+
+        # Little's law: if 50 turns have succeeded in the last second, a queue of 50 clears in a second. A caller that
+        # has only half as much time as the failed turns ran can afford only half of that queue.
+        time_share = left_s / max(left_s, self._fails_after_s)
+        length_max = self._count_recent_successes(now) * time_share
+        if len(self._queue) < length_max:
+            return False
+
+        is_impatient = SIMILAR_FACTOR * left_s < self._fails_after_s
+        if not is_impatient:  # a caller with an unusually short timeout must not prolong the limit for the others
+            self.expires_at = now + HOLD_S
         return True
+
+    def _count_recent_successes(self, now: float) -> int:
+        """Count the turns that have succeeded within the time that a new turn should take, and discard older ones."""
+        # Halfway between the method's own duration and its timeout: a slow method must not limit itself.
+        target_s = (min(self._fastest_success_s, self._fails_after_s) + self._fails_after_s) / 2
+        while self._success_times and self._success_times[0] < now - target_s:
+            self._success_times.popleft()
+        return len(self._success_times)
+
+    @property
+    def _is_overloaded(self) -> bool:
+        return self._failing_budget_s != 0
 
     def started(self, turn: object, now: float) -> None:
         self._queue[turn] = None
-        if self._had_s and len(self._queue) > self._longest:  # a growing queue will soon need the limit again
-            self._longest, self.until = len(self._queue), now + HOLD_S
+        if self._is_overloaded and len(self._queue) > self._peak_length:
+            self._peak_length = len(self._queue)
+            self.expires_at = now + HOLD_S  # a growing queue will soon need the limit again
 
     async def wait_for_start(self, turn: object, left_s: float) -> bool:
-        """True if the turn may start, and False if its time is up."""
+        """Delay a turn during a possible outage. Returns True if it may start, and False if its time is up."""
         may_start = self.waiting[turn] = asyncio.Event()
         try:
             with suppress(TimeoutError):
@@ -103,47 +134,62 @@ class TurnLimit:
             self.waiting.pop(turn, None)
         return may_start.is_set()
 
-    def _start_waiting(self, turn: object) -> None:
+    def _start_delayed(self, turn: object) -> None:
         self._queue[turn] = None
         self.waiting.pop(turn).set()
 
     def _end_outage(self, now: float) -> None:
+        """Start all delayed turns, and lift the limit. If the timeouts return, they are treated as an overload."""
         self.may_be_outage = False
-        self.until = now + SIMILAR * self._had_s + HOLD_S  # long enough for an overload to show again
-        self._took_s = self._had_s = 0.0
-        self._misses.clear()
+        self.expires_at = now + SIMILAR_FACTOR * self._failing_budget_s + HOLD_S  # time for an overload to show again
+        self._fails_after_s = self._failing_budget_s = 0.0
+        self._timeouts.clear()
         for turn in list(self.waiting):
-            self._start_waiting(turn)
+            self._start_delayed(turn)
 
-    def succeeded(self, turn: object, now: float, took_s: float, *, is_fallback: bool) -> None:
-        if self.may_be_outage and self._had_s:
+    def succeeded(self, turn: object, now: float, duration_s: float, *, is_fallback: bool) -> None:
+        """Record a turn that has returned. That raises the limit, and ends the current streak of timeouts.
+
+        `is_fallback` is True if the turn has caught a timeout, and returned a result anyway.
+        """
+        if self.may_be_outage and self._is_overloaded:  # the called grains respond again
             self._end_outage(now)
-        is_between_misses = self._misses and now - self._missed_at < STREAK_S
-        if is_between_misses and not is_fallback and took_s > IN_TIME * max(one.took_s for one in self._misses):
-            self.remove(turn)
+        if not is_fallback and self._has_barely_succeeded(now, duration_s):
+            self.remove(turn)  # a few turns are this lucky in any overload, so it is no sign of recovery
             return
+        # Also remove the turns that started earlier. In a FIFO queue they would have ended first, so they must be
+        # waiting for something else.
         while turn in self._queue:
             self._queue.popitem(last=False)
-        self._succeeded_at.append(now)
-        self._fastest_s = min(self._fastest_s, took_s)
-        self._misses.clear()
+        self._success_times.append(now)
+        self._fastest_success_s = min(self._fastest_success_s, duration_s)
+        self._timeouts.clear()
+
+    def _has_barely_succeeded(self, now: float, duration_s: float) -> bool:
+        """True if other turns have just timed out, and a turn that ran for `duration_s` took nearly as long."""
+        if not self._timeouts or now - self._last_timeout_at >= STREAK_S:
+            return False
+        return duration_s > CLEAR_SUCCESS_SHARE * max(failed.duration_s for failed in self._timeouts)
 
     def remove(self, turn: object) -> None:
         """End a turn without a success. It overtakes nothing: an error may come before it has reached the queue."""
         self._queue.pop(turn, None)
         if self.waiting and len(self._queue) < LENGTH_MIN:
-            self._start_waiting(next(reversed(self.waiting)))  # the newest has the most time to see the outage end
+            self._start_delayed(next(reversed(self.waiting)))  # the newest has the most time to see the outage end
 
-    def missed(self, miss: Miss, now: float) -> None:
-        if not self._misses:
-            self._missing_since = now
-        self._missed_at = now
-        others = [one for one in self._misses if one.identity != miss.identity and one.receiver != miss.receiver]
-        self._misses = deque([*others, miss], maxlen=MISSES_MIN)
-        if len(self._misses) == MISSES_MIN and now - self._missing_since >= STREAK_S:
-            self._took_s = max(self._took_s, min(one.took_s for one in self._misses))
-            self._had_s = max(self._had_s, min(one.had_s for one in self._misses))
-            self._longest, self.until = 0, now + HOLD_S
+    def timed_out(self, turn: TimedOutTurn, now: float) -> None:
+        """Add a failed turn to the streak. Once the streak is long enough, the method counts as overloaded."""
+        if not self._timeouts:
+            self._first_timeout_at = now
+        self._last_timeout_at = now
+        # Keep one timeout per grain and per receiver, so that a single slow or dead grain cannot cause a streak.
+        others = [one for one in self._timeouts if one.identity != turn.identity and one.receiver != turn.receiver]
+        self._timeouts = deque([*others, turn], maxlen=MISSES_MIN)
+        if len(self._timeouts) == MISSES_MIN and now - self._first_timeout_at >= STREAK_S:
+            # Use the times that every turn of the streak has reached, so that one outlier cannot raise them.
+            self._fails_after_s = max(self._fails_after_s, min(one.duration_s for one in self._timeouts))
+            self._failing_budget_s = max(self._failing_budget_s, min(one.budget_s for one in self._timeouts))
+            self._peak_length, self.expires_at = 0, now + HOLD_S
 
 
 async def admit_turn(turn: Turn, method: GrainMethod) -> OverloadedError | None:
@@ -163,7 +209,11 @@ async def admit_turn(turn: Turn, method: GrainMethod) -> OverloadedError | None:
 
 
 def record_failed_turn(turn: Turn) -> None:
-    """Call this before the caller gets the error, because its deadline is unknown afterwards."""
+    """Remove a failed turn from its method's concurrency limit. If a call that it made has timed out, also record that
+    as a sign of overload. The first such failure creates the limit.
+
+    Call this before the caller gets the error, because its deadline is unknown afterwards.
+    """
     now = turn.cell._system.now()
     limit = _current_limit(turn, now)
     if limit is not None:
@@ -173,7 +223,13 @@ def record_failed_turn(turn: Turn) -> None:
     if limit is None:
         limit = turn.cell.hosted.turn_limits[turn.method] = TurnLimit(now)
     began_at = _start_of(turn)
-    limit.missed(Miss(turn.cell.identity, turn.timed_out_on, now - began_at, max(now, deadline) - began_at), now)
+    failed = TimedOutTurn(
+        identity=turn.cell.identity,
+        receiver=turn.timed_out_on,
+        duration_s=now - began_at,
+        budget_s=max(now, deadline) - began_at,  # the turn may have outlived its caller's deadline
+    )
+    limit.timed_out(failed, now)
 
 
 def record_returned_turn(turn: Turn) -> None:
@@ -189,6 +245,6 @@ def _start_of(turn: Turn) -> float:
 
 def _current_limit(turn: Turn, now: float) -> TurnLimit | None:
     limits = turn.cell.hosted.turn_limits
-    for method in [method for method, limit in limits.items() if limit.until <= now and not limit.waiting]:
+    for method in [method for method, limit in limits.items() if limit.expires_at <= now and not limit.waiting]:
         del limits[method]
     return limits.get(turn.method)

@@ -18,17 +18,18 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from dbgrains.actor.mailbox import Mailbox
 from dbgrains.actor.mailbox.backpressure import WaitEntry
 from dbgrains.actor.process import ABANDONED, Headers, ReplyTo, Sender
 from dbgrains.errors import DbgrainsError, Outcome
+from dbgrains.renamed import renamed_in_module
 
-SENT_ON_HEADER: Final = "dbgrains-sent-on"
+RESENT_HEADER: Final = "dbgrains-sent-on"
 """Marks a one-way call that a previous activation had accepted. The next one accepts it even if its mailbox is full."""
 
-TOLD_BY_HEADER: Final = "dbgrains-told-by"
+ONEWAY_CALLER_HEADER: Final = "dbgrains-told-by"
 """Identifies the grain that has made a one-way call, and that may continue before the call is accepted."""
 
 
@@ -61,7 +62,7 @@ class OnewaySender(ReplyTo):
 
     def enter_line(self, headers: Headers | None) -> None:
         """Withhold the acknowledgement, unless this or an earlier activation has already accepted the call."""
-        self.is_in_line = not self.is_accepted and SENT_ON_HEADER not in (headers or ())
+        self.is_in_line = not self.is_accepted and RESENT_HEADER not in (headers or ())
 
     def leave_line(self) -> None:
         """Acknowledge the call even if it is still in the wait queue."""
@@ -107,7 +108,7 @@ class OnewayLine:
     def __init__(self, box: Mailbox) -> None:
         self._box = box
         self._waiting: OrderedDict[OnewaySender, tuple[str | None, WaitEntry[Any]]] = OrderedDict()
-        """Oldest first, each with the *mark* of its calling grain: the value of `TOLD_BY_HEADER`."""
+        """Oldest first, each with the *mark* of its calling grain: the value of `ONEWAY_CALLER_HEADER`."""
         self._passed = 0
         """How many accepted calls have entered the mailbox since a blocked caller was last released early."""
 
@@ -119,7 +120,7 @@ class OnewayLine:
         if sender.is_in_line or was_rejected:
             # A rejection reaches `_left_queue` only in the next iteration. Until then, `accept` must do nothing.
             sender.is_in_line = True
-            self._waiting[sender] = headers.get(TOLD_BY_HEADER), entry
+            self._waiting[sender] = headers.get(ONEWAY_CALLER_HEADER), entry
 
     def accept_buffered(self, marks: Collection[str] | None) -> None:
         """Accept the calls from the grains with these marks, or from all grains if `marks` is None."""
@@ -165,3 +166,7 @@ class OwnLine(NamedTuple):
     """Stored in the context of a grain that has a wait queue outside its mailbox, as a topic does."""
 
     accept_buffered: Callable[[Collection[str]], None]
+
+
+if not TYPE_CHECKING:
+    __getattr__ = renamed_in_module(__name__, SENT_ON_HEADER="RESENT_HEADER", TOLD_BY_HEADER="ONEWAY_CALLER_HEADER")

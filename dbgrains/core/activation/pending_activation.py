@@ -63,7 +63,7 @@ class PendingActivation:
 
     __slots__ = (
         "_capacity", "cell", "drain_until", "during_drain", "error", "has_leftovers", "hosted", "identity",
-        "methods_delay_max_s", "missed_deadline", "only_forgets", "parked", "phase", "timer", "was_active",
+        "methods_delay_max_s", "missed_deadline", "only_deletes", "parked", "phase", "timer", "was_active",
     )  # fmt: skip
 
     def __init__(self, hosted: HostedKind, identity: str, phase: Phase, cell: GrainCell | None = None) -> None:
@@ -87,7 +87,7 @@ class PendingActivation:
         """True if the member is draining, and activates this grain because a stopping grain calls it."""
         self.missed_deadline: float | None = None
         """The callers' deadline, if it made a call from `on_started` time out."""
-        self.only_forgets = False
+        self.only_deletes = False
         """True if the activation only deletes its grain and stops. Other requests then get a new activation."""
         self._capacity: asyncio.Future[None] | None = None
 
@@ -146,7 +146,7 @@ class PendingActivation:
         message, sender, headers, deadline = oldest
         if type(message) is not ForgetGrain or not isinstance(sender, ReplyTo) or is_abandoned(sender, deadline, now):
             return None
-        self.only_forgets = True
+        self.only_deletes = True
         self.unpark(sender)
         sender.begins()
         return message, sender, headers

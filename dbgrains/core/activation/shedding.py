@@ -122,7 +122,10 @@ class QueueGauge:
 
 
 class LoadShedder:
-    """Counts the missed deadlines of one member, and rejects the calls that would miss theirs too."""
+    """Counts the missed deadlines (*misses*) of one member, and *sheds* (rejects) calls that would miss theirs too. An
+    interval with many misses is *late*. Shedding is limited to the *scopes* that have the misses: a method of one
+    grain, or of all grains. `_overloads` has the scopes that are being shed.
+    """
 
     def __init__(self, system: ActorSystem, kinds: Iterable[HostedKind]) -> None:
         self._system = system
@@ -136,7 +139,7 @@ class LoadShedder:
         """The current interval's misses, by method and grain."""
         self._store_served = 0
         """`Load.store_served` at the start of the interval."""
-        self._late_at = -inf
+        self._last_late_at = -inf
         self._timer: asyncio.TimerHandle | None = None
         self._is_closed = False
 
@@ -148,7 +151,7 @@ class LoadShedder:
         if not isinstance(call, CallMessage) or call.method.oneway or not isinstance(sender, ReplyTo):
             return False
         now, deadline = self._system.now(), sender.waits_until
-        if deadline is None or sender.keeps_order:
+        if deadline is None or sender.keeps_order:  # rejecting an ordered request would let later ones overtake it
             return False
         if deadline <= now:
             self.missed(identity, call)
@@ -157,6 +160,7 @@ class LoadShedder:
         overload = self._overloads.get(self._scope_of(call.method.full_name, identity))
         if overload is None or not is_sheddable(call.method, sender, headers):
             return False
+        # Unless the call has measurably waited already, estimate its wait by the slowest queue that it must pass.
         activation_s = self._activations[hosted.name].wait_s if activates else 0.0
         wait_s = waited_s or max(self._store.wait_s, self._turns.wait_s, activation_s)
         if wait_s <= overload.accepted_wait_s(now, deadline):
@@ -208,21 +212,29 @@ class LoadShedder:
         self._timer = self._system.loop.call_later(INTERVAL_S, self._end_interval, now, context=Context())
 
     def _end_interval(self, started_at: float) -> None:
+        """Start or prolong shedding if the interval was late, and end it for the scopes that have recovered."""
         now = self._system.now()
         misses, self._misses = self._misses, Counter()
-        threshold = MISSES_MIN + MISSES_PER_REQUEST * (self._load.store_served - self._store_served)
-        if misses.total() >= threshold:
-            if now - self._late_at <= REPEAT_S or self._overloads:
+        store_requests = self._load.store_served - self._store_served
+        threshold = MISSES_MIN + MISSES_PER_REQUEST * store_requests  # a busy member always has a few misses
+        is_late = misses.total() >= threshold
+        if is_late:
+            # One late interval may be a pause of the process. It takes a second one to start shedding.
+            is_repeated = now - self._last_late_at <= REPEAT_S
+            if is_repeated or self._overloads:
                 for scope in self._late_scopes(misses, threshold):
                     self._overloads[scope] = _Overload(relaxed_since=now, until=now + HOLD_S)
-            self._late_at = now
-        # Not `now`: on an overloaded member, a single iteration of the event loop can outlast `HOLD_S`.
+            self._last_late_at = now
+
+        # Drop the expired scopes. Compare with the interval's start, not with `now`: on an overloaded member, a single
+        # iteration of the event loop can outlast `HOLD_S`.
         self._overloads = {scope: one for scope, one in self._overloads.items() if one.until > started_at}
         self._load.is_shedding = bool(self._overloads)
-        if self._overloads or now - self._late_at <= REPEAT_S:
+        was_late_recently = now - self._last_late_at <= REPEAT_S
+        if self._overloads or was_late_recently:
             self._start_interval()
         else:
-            self._stop_watching()
+            self._stop_watching()  # until the next miss
 
     def _late_scopes(self, misses: Counter[Scope], threshold: float) -> set[Scope]:
         """The current scopes that have misses, and new ones if `threshold` misses lie outside them."""

@@ -157,6 +157,7 @@ class TypedCell(GrainCell):
     def apply(self, captured: CapturedContext) -> None:
         """Replace the current message and sender with those that an earlier turn saved with `capture()`.
 
+        For example, a grain captures a request that it cannot serve yet, and applies it in a later turn to `respond`.
         Only the turn that holds the mailbox may do that. Any other code would replace another caller's message.
         """
         if self._is_background_task:
@@ -173,11 +174,13 @@ class TypedCell(GrainCell):
         if isinstance(self._message, CallMessage):
             # The running method's own caller is about to be replaced, but still needs its response.
             method = self._message.method
-            is_first_apply_of_turn = self._status & RUNNING and not self._status & APPLIED
             if method.oneway:
-                self.respond(method.accepted)
-            elif self._sender is not None and is_first_apply_of_turn:
-                self._status |= APPLIED_IN_METHOD  # sends the method's return value to the replaced caller
+                self.respond(method.accepted)  # acknowledge it now
+            elif self._sender is not None and self._status & RUNNING:
+                # After an earlier `apply` in this turn, `_sender` is no longer the method's own caller.
+                is_own_caller = not self._status & APPLIED
+                if is_own_caller:
+                    self._status |= APPLIED_IN_METHOD  # when the turn ends, that caller gets the return value
         super().apply(captured)
 
     def _schedule_callback(self, awaitable: Awaitable[Any], callback: Callable[[Any], Any]) -> None:
@@ -234,7 +237,8 @@ class TypedCell(GrainCell):
         """Receive a message. Most go to the mailbox, but those that must not wait for the current turn bypass it.
 
         A `try_` function returns True if it has started or rejected the call, which then must not be queued. This is a
-        hot path, so a cheap check comes before each of them.
+        hot path, so a cheap check comes before each of them. The bits of `_status` are ordered for that: it is below
+        `MAY_WAIT` for an idle grain that never suspends, equal for an idle one that can, and above for a busy one.
         """
         if isinstance(message, CallMessage):
             method = message.method
@@ -243,7 +247,7 @@ class TypedCell(GrainCell):
                 return
             if method.mode is TurnMode.FREE:
                 # A `@reentrant` call may start during any other method.
-                is_busy_or_can_wait = self._status >= MAY_WAIT  # `actor/cells/status.py` orders the bits for such tests
+                is_busy_or_can_wait = self._status >= MAY_WAIT
                 if is_busy_or_can_wait and try_start_reentrant(self, message, sender, headers):
                     return
             else:
@@ -260,7 +264,12 @@ class TypedCell(GrainCell):
         is_busy = self._status > MAY_WAIT
         if is_busy and headers is not None and self._system.propagation is not None:
             headers = queued(headers)  # lets a trace show how long the message has waited
-        if is_busy and self._headers is not None and not STORED_CALL_HEADERS.isdisjoint(self._headers):
+        # While a job, reminder or workflow step runs, more of them may be queued. Those can wait for minutes, and an
+        # ordinary caller only for seconds, so it may move ahead of them.
+        is_running_stored_call = (
+            is_busy and self._headers is not None and not STORED_CALL_HEADERS.isdisjoint(self._headers)
+        )
+        if is_running_stored_call:
             self._overtake_soon(headers)
         super().post_user(message, sender, headers, deadline)
 
@@ -301,7 +310,8 @@ class TypedCell(GrainCell):
     ) -> WaitEntry[Queued]:
         """Put a message in the wait queue of a full mailbox. `admitted` completes when it enters the mailbox.
 
-        A one-way call is not acknowledged while it waits, which applies backpressure to its caller.
+        A one-way call is not acknowledged while it waits, which applies backpressure to its caller. It comes from
+        `post_user`, which passes no `admitted`, so it gets a future of its own.
         """
         _, sender, headers, _ = item
         if type(sender) is not OnewaySender:
@@ -390,7 +400,8 @@ class TypedCell(GrainCell):
 
     def try_stop_inline(self) -> bool:
         """Stop an idle activation synchronously if that needs no user code. Returns whether it has stopped."""
-        may_need_cleanup = self._rare is not None or self.box is not None  # such as timers, children or messages
+        # Both are allocated on demand: `_rare` for timers, children and the like, and `box` for queued messages.
+        may_need_cleanup = self._rare is not None or self.box is not None
         if may_need_cleanup or not self.is_idle or self.has_pending_replies:
             return False
         actor = self._actor
@@ -398,6 +409,7 @@ class TypedCell(GrainCell):
             return False
         if not actor.stops_without_work:
             return False
+        # This is all that the Stopping and Stopped turns would do for such a grain.
         actor.notify_deactivated()
         actor.dispose_participants()
         self._finalize()
@@ -431,5 +443,6 @@ class TypedCell(GrainCell):
         """Complete the stop. Calls that are still unfinished fail now, so that their callers need not time out."""
         turns = self._running_turns
         if turns is not None and not self._status & STOPPED:
-            turns.abandon(lambda: RequestCancelledError(f"{self.describe()} was cut off", outcome=Outcome.MAY_HAVE_RUN))
+            text = "was stopped before this call had finished"
+            turns.abandon(lambda: RequestCancelledError(f"{self.describe()} {text}", outcome=Outcome.MAY_HAVE_RUN))
         super()._finalize()

@@ -167,8 +167,9 @@ class ClusterCall(Future):
             return
         if self.unknown_outcome is None and error.outcome is Outcome.MAY_HAVE_RUN:
             self.unknown_outcome = error
-            # Mark the retries, so that a receiver that may have forgotten the first attempt does not run them again.
-            # The value is how far back the receiver must remember. A job may have set a longer time already.
+            # The receiver deduplicates retries with a cache, from which it may have evicted this attempt. The header
+            # tells it how long before the deadline the call was first sent. If its cache does not reach back that far,
+            # it rejects the retry instead of running the call twice. A job may have set a longer time already.
             if self.repeatable and UNSURE_HEADER not in (self.call_headers or ()):
                 self.call_headers = with_header(self.call_headers, UNSURE_HEADER, str(self.timeout_s))
         self.has_begun = None  # unknown, because the next attempt may go to another member
@@ -244,7 +245,10 @@ class ClusterCall(Future):
             self.fail_without_retry(self._deadline_error(outcome))
 
     def _deadline_error(self, outcome: Outcome) -> DbgrainsError:
-        """Build the error that describes how far the call had got at its deadline. `outcome` is the last attempt's."""
+        """Build the error that describes how far the call had got at its deadline.
+
+        `outcome` and the result cover only the last attempt. `fail_without_retry` accounts for the earlier ones.
+        """
         # A member that could not decode the call before cannot have run it this time, even if it has not responded.
         host_cannot_decode = isinstance(self.last_error, MessageError) and self.host_id in self.rejected_by
         if outcome is Outcome.MAY_HAVE_RUN and not host_cannot_decode:
@@ -252,7 +256,7 @@ class ClusterCall(Future):
         is_queued_at_local_grain = self.has_begun is False  # None means unknown
         if is_queued_at_local_grain:
             return turn_not_reached(f"{self._name()}, which had {self.timeout_s:g} s,", "its grain")
-        if self.last_error is not None:
+        if self.last_error is not None:  # the reason why it was delayed
             return self.retry_timeout_error(self.last_error)
         return RequestTimeoutError(
             f"{self._name()} was not delivered within {self.timeout_s:g} s, so it did not start",

@@ -131,13 +131,18 @@ class MessagingClient(Requests):
     async def _send_request(
         self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
     ) -> Any:
-        """Call a grain and await its response. Extensions may wrap this method."""
+        """Call a grain and await its response. Extensions may wrap this method.
+
+        A grain in this process is first called directly, like a function. If it is busy, or fails in a way that allows
+        a retry, the call takes the general path: a `ClusterCall`, which is routed, queued and retried. Both paths are
+        in one function because this is the hottest code of the package.
+        """
         try:
             if timeout is not None and not (type(timeout) is float and 0.0 < timeout <= REQUEST_TIMEOUT_S_MAX):
                 timeout = check_timeout(timeout)
-            has_key = headers is not None and IDEMPOTENCY_HEADER in headers
+            has_key = headers is not None and IDEMPOTENCY_HEADER in headers  # only the general path deduplicates
             cell = None if has_key else self._cell_here(kind, identity)
-            failed: DbgrainsError | None = None
+            direct_error: DbgrainsError | None = None
             if cell is not None:
                 timeout_s = self._request_timeout_s if timeout is None else timeout
                 self._inline_left -= 1
@@ -145,21 +150,22 @@ class MessagingClient(Requests):
                 try:
                     if self._inline_left > 0:
                         response = call_inline(cell, message, headers, timeout_s)
-                    else:
+                    else:  # yield to the event loop now and then, or a loop of direct calls would starve other tasks
                         self._inline_left = INLINE_BUDGET
                         response = await call_inline_and_yield(cell, message, headers, timeout_s)
                     if type(response) is Future:  # the turn is suspended, or the handler responds later
                         return await response_of(response)
-                    if response is not NOT_INLINE:
+                    if response is not NOT_INLINE:  # NOT_INLINE: nothing has run, for example because the grain is busy
                         return response
                 except DbgrainsError as error:
                     if not error.retryable or isinstance(error, ActorFailedError | RequestTimeoutError):
                         raise
-                    failed = error  # for example a lost grant: the dispatcher decides whether to retry
+                    direct_error = error  # for example an expired lease: the dispatcher decides whether to retry
                     if type(response) is Future and response.deadline is not None:
-                        # The retry gets only the rest of the caller's time.
+                        # The retry gets only the rest of the caller's time, but at least one tick of the timers.
                         timeout = max(SWEEP_S, response.deadline - cell.system.now())
-            call = self._begin_request(identity, kind, message, timeout, headers, failed=failed)
+
+            call = self._begin_request(identity, kind, message, timeout, headers, failed=direct_error)
             try:
                 return await call.asyncio_future  # `call.response()`, inlined
             except asyncio.CancelledError:
@@ -175,7 +181,7 @@ class MessagingClient(Requests):
         if type(kind) is not str or type(identity) is not str or kind not in self._hosted:
             return None
         if self._routes and (kind, identity) in self._routes:
-            return None  # the call must not overtake earlier ones
+            return None  # earlier calls to this grain are being routed or retried, and must not be overtaken
         hosted = self._hosted[kind]
         if hosted.has_max_active:
             return None  # the activator must record the use, for LRU eviction
@@ -183,10 +189,10 @@ class MessagingClient(Requests):
             return hosted.active[identity]
         dispatcher = self._dispatcher
         if dispatcher is None or identity in dispatcher.cache.locations.get(kind, ()):
-            return None
+            return None  # the cluster is not running, or the grain was last seen on another member
         return dispatcher.start_here(hosted, identity)
 
-    def _is_away(self, kind: str, identity: str) -> bool:
+    def _is_backing_off(self, kind: str, identity: str) -> bool:
         """True if calls to the grain are backing off, for example because its member has crashed."""
         return self._dispatcher is not None and self._dispatcher.is_backing_off(kind, identity)
 

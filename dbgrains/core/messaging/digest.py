@@ -32,33 +32,37 @@ log = get_logger("dbgrains.messaging.digest")
 
 def digest_of(messages: Sequence[Any], serializers: Serializers | None = None) -> str | None:
     """A digest that is the same for equal messages in every process. None if a message cannot be compared."""
-
-    def comparable(message: Any) -> Any:
-        unknown: list[object] = []
-        wire_type = None if serializers is None else serializers.wire_type_of(message.__class__)
-        name_of = _name_here if wire_type is None else _name_everywhere
-        content = [wire_type, _comparable(message, unknown, name_of, is_message=True)]
-        if unknown and serializers is not None and serializers.has_own_codec(message.__class__):
-            encoded = serializers.encode(message)  # only the codec can see into these objects
-            if encoded == serializers.encode(message):
-                return encoded
-        for value in unknown:
-            _warn_not_compared(type(value).__module__, type(value).__qualname__)
-        return content
-
     try:
-        return sha256(_encoded(list(map(comparable, messages)))).hexdigest()
+        return sha256(_encoded([_comparable_message(message, serializers) for message in messages])).hexdigest()
     except Exception:  # noqa: BLE001  a cyclic message, or an error in its class
         for cls in set(map(type, messages)):
             _warn_not_compared(cls.__module__, cls.__qualname__)
         return None
 
 
-def _name_here(cls: type) -> str:
+def _comparable_message(message: Any, serializers: Serializers | None) -> Any:
+    """The canonical form of a message. Its digests are stored, so the result for a given message must never change."""
+    # A message with a `wire_type` is registered for sending, so another process may compute its digest too.
+    wire_type = None if serializers is None else serializers.wire_type_of(message.__class__)
+    name_of = _name_with_module if wire_type is None else _name_without_module
+    opaque: list[object] = []  # filled with the objects whose contents cannot be compared
+    content = [wire_type, _comparable(message, opaque, name_of, is_message=True)]
+    if opaque and serializers is not None and serializers.has_own_codec(message.__class__):
+        # Only the custom codec can see into these objects. Its output is useless if it varies, as with encryption.
+        encoded = serializers.encode(message)
+        is_deterministic = encoded == serializers.encode(message)
+        if is_deterministic:
+            return encoded
+    for value in opaque:
+        _warn_not_compared(type(value).__module__, type(value).__qualname__)
+    return content
+
+
+def _name_with_module(cls: type) -> str:
     return f"{cls.__module__}.{cls.__qualname__}"
 
 
-def _name_everywhere(cls: type) -> str:
+def _name_without_module(cls: type) -> str:
     """The name of a registered message's class. Its module may differ between processes, as `__main__` does."""
     return f"{cls.__qualname__} {cls.__struct_config__.tag}" if issubclass(cls, msgspec.Struct) else cls.__qualname__
 
@@ -72,18 +76,18 @@ def _warn_not_compared(module: str, name: str) -> None:
     )
 
 
-def _comparable(value: Any, unknown: list[object], name_of: Callable[[type], str], *, is_message: bool = False) -> Any:
+def _comparable(value: Any, opaque: list[object], name_of: Callable[[type], str], *, is_message: bool = False) -> Any:
     """The canonical form of `value`: nested lists of class names and plain values.
 
-    An object that is not data, such as an event or a connection, contributes only its class and is added to `unknown`.
+    An object that is not data, such as an event or a connection, contributes only its class and is added to `opaque`.
     """
     cls: Any = type(value)
     content: Any
     if value is None or cls in (str, int, float, bool, bytes):
         return value
-    part = partial(_comparable, unknown=unknown, name_of=name_of)
+    part = partial(_comparable, opaque=opaque, name_of=name_of)
     if isinstance(value, list | tuple | deque | dict | set | frozenset) and _has_other_attributes(value, ()):
-        unknown.append(value)
+        opaque.append(value)
     if isinstance(value, complex | range | type):
         content = repr(value)
     elif isinstance(value, re.Pattern):
@@ -108,7 +112,7 @@ def _comparable(value: Any, unknown: list[object], name_of: Callable[[type], str
     elif not is_model(cls) and (names := field_names(cls)):
         content = [[name, part(getattr(value, name))] for name in names]
         if _has_other_attributes(value, names):
-            unknown.append(value)
+            opaque.append(value)
     else:
         try:
             content = part(dump(value))
@@ -116,7 +120,7 @@ def _comparable(value: Any, unknown: list[object], name_of: Callable[[type], str
             is_data = is_message or cls.__eq__ is not object.__eq__ or isinstance(value, BaseException)
             state = _state_of(value) if is_data and not isinstance(value, MethodType | BuiltinMethodType) else None
             if state is None:
-                unknown.append(value)
+                opaque.append(value)
             content = part(state)
     return [name_of(cls), content]
 

@@ -141,7 +141,7 @@ class Dispatcher:
         elif was_deferred or self.time_budget.has_capacity():  # a call is deferred only once
             self._locate_and_send(call)
         elif (route := self._open_route_or_fail(call)) is not None:
-            route.start_deferred(call)
+            route.start_deferred(call)  # until then, later calls to the grain queue behind it in this route
 
     def _join_route(self, call: ClusterCall, route: Route) -> None:
         """Add a new call to `route`. Fail it instead if it must wait for a target, and too many calls wait already."""

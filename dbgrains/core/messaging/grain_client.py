@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from dbgrains.actor.fence import FencedHeaders
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Sender
-from dbgrains.core.activation.one_way import TOLD_BY_HEADER
+from dbgrains.core.activation.one_way import ONEWAY_CALLER_HEADER
 from dbgrains.core.activation.turns.call_chain import begin_call, end_reading, grace_deadline
 from dbgrains.core.activation.turns.effects import Operation
 from dbgrains.core.activation.turns.turn import responsible_turns
@@ -40,7 +40,10 @@ _POLL_MIN_S: Final = 0.02
 
 
 class GrainRequests(Requests, GrainCalls):
-    """Sends requests on behalf of one activation. Raises FencedError while it has no valid lease."""
+    """Sends requests on behalf of one activation (`_cell`). Raises FencedError while it has no valid lease, and
+    `FencedHeaders` repeat that check just before a request leaves. A *turn* is the grain's handling of one message. A
+    request counts as a side effect of its turn, after which a failure of that turn is no longer safe to retry.
+    """
 
     __slots__ = ("_activator", "_cell", "_cluster", "_one_way_calls")
 
@@ -95,7 +98,7 @@ class GrainRequests(Requests, GrainCalls):
             cell.check_fence()
         turn = cell.current_turn()
         is_repeatable = isinstance(message, CallMessage) and message.method.repeatable
-        if turn is None:
+        if turn is None:  # as in a background task: there is no chain or deadline, so only record the side effect
             with Operation(responsible_turns(cell), is_repeatable=is_repeatable):
                 return await self._cluster._send_request(
                     identity, kind, message, timeout, FencedHeaders.of(cell, headers)
@@ -108,7 +111,7 @@ class GrainRequests(Requests, GrainCalls):
                 raise await call.rejection(f"{kind}/{identity}")
             response = await self._cluster._send_request(identity, kind, message, call.timeout, call.headers)
             if type(response) is StreamOpened:
-                call.stream = response
+                call.stream = response  # the turn counts as awaiting this call until it closes the stream
             return response
 
     async def _send_oneway(
@@ -118,16 +121,19 @@ class GrainRequests(Requests, GrainCalls):
 
         Returns None if the receiver is unreachable or full, and the request was buffered (see `store_and_forward`).
         """
-        own = self._detached_headers(headers)
-        with Operation(responsible_turns(self._cell)):
-            here = self._activator.find(kind, identity)
-            if here is not None and _accepts_immediately(here, message, own):
-                return await self._cluster._send_request(identity, kind, message, timeout, own)
-            own[TOLD_BY_HEADER] = mark_of(self._cell)
+        fenced_headers = self._detached_headers(headers)
+        with Operation(responsible_turns(self._cell)):  # records the side effect
+            local_receiver = self._activator.find(kind, identity)
+            if local_receiver is not None and _accepts_immediately(local_receiver, message, fenced_headers):
+                return await self._cluster._send_request(identity, kind, message, timeout, fenced_headers)
+
+            # The receiver may be slow to accept the call, so it may get buffered. Add a hash of this grain's identity,
+            # by which this member can later ask a full receiver to accept the calls that the grain no longer awaits.
+            fenced_headers[ONEWAY_CALLER_HEADER] = mark_of(self._cell)
             timeout_s = self._activator.config.request_timeout_s if timeout is None else timeout
-            told = OnewayCall(self._cell, (kind, identity), message, self.system.loop.time(), timeout_s)
-            call = self._cluster._send_request(identity, kind, message, timeout, own)
-            return await self._one_way_calls.send(told, call)
+            oneway = OnewayCall(self._cell, (kind, identity), message, self.system.loop.time(), timeout_s)
+            sending = self._cluster._send_request(identity, kind, message, timeout, fenced_headers)
+            return await self._one_way_calls.send(oneway, sending)
 
     def _request_detached(
         self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None

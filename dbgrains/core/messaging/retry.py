@@ -131,26 +131,37 @@ Step: TypeAlias = Follow | Relay | Relocate | Wait | Raise
 
 
 def next_step(error: DbgrainsError, attempt: Attempt, *, retry_min_s: float, retry_max_s: float) -> Step:
-    """The next step after `error`. Retries always end, because backoffs grow and no step passes the deadline."""
+    """The next step after `error`. Retries always end, because backoffs grow and no step passes the deadline.
+
+    A *hop* is an immediate retry, which is worthwhile while another member may accept the call. Once the hops for an
+    error are used up, the cluster needs time to recover, so the call backs off.
+    """
     if not may_retry(error, repeatable=attempt.repeatable, has_no_caller=attempt.has_no_caller):
         return Raise(out_of_time=False)
     if attempt.now >= attempt.deadline:
         return Raise(out_of_time=True)
-    wait_s = backoff_s(attempt.waits, first_s=retry_min_s, max_s=retry_max_s, jitter=0.5, random=attempt.jitter)
-    fails_callers = attempt.has_no_caller and _is_failed_activation(error)
-    if fails_callers:
-        wait_s = min(wait_s, REACTIVATION_BACKOFF_MAX_S)
+    # If the grain cannot start, a waiting caller should get the error. A buffered one-way call has no caller, and would
+    # be lost, so it is retried while the other calls fail.
+    retries_only_buffered = attempt.has_no_caller and _is_failed_activation(error)
     match error:
         case MovedError() if attempt.hops < HOPS_MAX and error.member_id not in attempt.unreachable:
             return Follow(error.member_id, error.address)
-        case MovedError() if attempt.hops < HOPS_MAX and attempt.relays:
+        case MovedError() if attempt.hops < HOPS_MAX and attempt.relays:  # the owner is unreachable from here
             return Relay()
-        case NotHereError() if attempt.hops < 1:
+        case NotHereError() if attempt.hops < 1:  # the location was stale, so one new lookup should correct it
             return Relocate(avoid_member=False)
-        case UnreachableError() | StorageUnavailableError() if attempt.hops < 2:
+        case UnreachableError() | StorageUnavailableError() if attempt.hops < 2:  # only that member may be affected
             return Relocate(avoid_member=True)
-        case StorageUnavailableError() if not fails_callers:
+        case StorageUnavailableError() if not retries_only_buffered:  # the database itself seems to be down
             return Raise(out_of_time=False)
+    return _back_off(attempt, retry_min_s, retry_max_s, retries_only_buffered=retries_only_buffered)
+
+
+def _back_off(attempt: Attempt, retry_min_s: float, retry_max_s: float, *, retries_only_buffered: bool) -> Wait | Raise:
+    """An exponential backoff that leaves time for another attempt, or `Raise` if the deadline is too close for that."""
+    wait_s = backoff_s(attempt.waits, first_s=retry_min_s, max_s=retry_max_s, jitter=0.5, random=attempt.jitter)
+    if retries_only_buffered:
+        wait_s = min(wait_s, REACTIVATION_BACKOFF_MAX_S)
     if attempt.lease_ends > attempt.now:
         # Retry just after the owner's lease expires: if it has crashed, the grain can be activated from then on.
         margin_s = retry_min_s * (1 + attempt.jitter)
@@ -160,7 +171,7 @@ def next_step(error: DbgrainsError, attempt: Attempt, *, retry_min_s: float, ret
         wait_s = left_s / 2
         if wait_s < retry_min_s:
             return Raise(out_of_time=True)
-    return Wait(attempt.now + wait_s, fails_callers)
+    return Wait(attempt.now + wait_s, fails_callers=retries_only_buffered)
 
 
 def after_step(attempt: Attempt, step: Step, member_id: str) -> Attempt:

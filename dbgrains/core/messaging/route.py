@@ -102,8 +102,9 @@ class Route:
         if call.location is not None:  # it has been sent before
             self._search.failed_member_id = call.location.member_id
             if isinstance(error, WRONG_LOCATION) and (last_call := self._dispatcher.last_sent_after(call)) is not None:
-                # Later calls went to the same stale location, and will be rejected in order. Wait for the last of them,
-                # or new calls could overtake them.
+                # Later calls went to the same stale location before this route existed, and will be rejected in order.
+                # Count the last of them as in flight: nothing is then resent until all have returned, so new calls
+                # cannot overtake them.
                 self.in_flight[last_call] = Target.of(call.location)
 
         if target is not None:
@@ -188,7 +189,7 @@ class Route:
         self._search.reset_backoff()
 
         error = self._search.pending_error
-        if error is not None and self.waiting and is_temporary_overload(error):
+        if error is not None and self.waiting and is_temporary_overload(error):  # keep the error: it causes a backoff
             # The member had no capacity for the waiting calls. Retry them when it has run all that it accepted.
             if not self.in_flight:
                 self._flush_or_close()
@@ -216,7 +217,7 @@ class Route:
         # sent to the next target now would overtake them.
         self.target = None
         self._is_confirmed = False
-        self.add(call)
+        self.add(call)  # without a target, this only queues it
         if not self.in_flight:
             self._flush_or_close()
 
@@ -259,7 +260,10 @@ class Route:
             self._dispatcher.remove_route(self)
 
     async def _flush(self) -> None:
-        """Find a target, and send the waiting calls there. `_is_flushing` is set before this task starts."""
+        """Find a target, and send the waiting calls there.
+
+        `_is_flushing` is set before this task starts, so that only one such task exists. Every exit must clear it.
+        """
         if self.target is None and self.in_flight:
             # A call was rejected after this task was scheduled. The last call to return schedules a new task.
             self._is_flushing = False
@@ -284,7 +288,8 @@ class Route:
     async def _find_target(self) -> Target | None:
         """Set and return the next target, retrying the lookup with backoff. Returns None once no call is waiting.
 
-        During each await, calls can time out, and the response to an earlier call can set `self.target`.
+        During each await, calls can time out, and the response to an earlier call can set `self.target`. The loop ends
+        because a failed lookup sets `pending_error`, and `handle_error` fails the calls once their time is up.
         """
         search, time_budget = self._search, self._dispatcher.time_budget
         while self.waiting:

@@ -37,8 +37,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 from zlib import crc32
 
 from dbgrains.actor.mailbox.backpressure import held_bytes
-from dbgrains.core.activation.delivery import GONE_ON_HEADER, IN_LINE_HEADER, Activate
-from dbgrains.core.activation.one_way import SENT_ON_HEADER, TOLD_BY_HEADER
+from dbgrains.core.activation.delivery import IN_LINE_HEADER, PROBE_HEADER, Activate
+from dbgrains.core.activation.one_way import ONEWAY_CALLER_HEADER, RESENT_HEADER
 from dbgrains.core.grains.method import CallMessage, SharedCall
 from dbgrains.core.messaging.location_cache import target_name
 from dbgrains.errors import DbgrainsError, RequestCancelledError, RequestError
@@ -113,7 +113,10 @@ class _Receiver:
 
 
 class StoreAndForward:
-    """The buffered one-way calls of one member's grains."""
+    """Keeps an unavailable receiver from blocking the grains that send it one-way calls. A caller normally waits until
+    its call is accepted. If that takes too long, the call is *buffered*: it continues in a background task, and the
+    caller moves on. But a receiver that responds to *probes* is merely full, so its callers wait, as backpressure.
+    """
 
     def __init__(self, system: ActorSystem, requests: MessagingClient, count_max: int) -> None:
         """`count_max` limits the buffered messages per receiver."""
@@ -121,7 +124,7 @@ class StoreAndForward:
         self._requests = requests
         self._count_max = count_max
         self._receivers: dict[_Grain, _Receiver] = {}
-        self._late: set[_Grain] = set()
+        self._slow_receivers: set[_Grain] = set()
         """Receivers with a caller that had waited for `PROBE_INTERVAL_S` at the last check."""
         self._probes = TaskSet(log)
         self._tasks = TaskSet(log)
@@ -147,26 +150,22 @@ class StoreAndForward:
         """Run `call`, which sends `oneway`. Returns its response, or None if it was buffered."""
         name = oneway.receiver
         # If earlier calls to this receiver are buffered, waiting for it again is only useful as backpressure.
-        follows_others = (
-            name in self._receivers and self._receivers[name].count > 0 and not self._has_backpressure(oneway)
-        )
+        has_buffered_calls = name in self._receivers and self._receivers[name].count > 0
+        buffers_immediately = has_buffered_calls and not self._has_backpressure(oneway)
         task = self._start(name, call)
         try:
-            if follows_others:
+            if buffers_immediately:
                 await asyncio.sleep(0)  # a turn that makes thousands of calls must not block the event loop
             else:
-                await self._wait(oneway, task)
-            while not task.done() and not self._can_buffer(oneway):  # others may have filled the buffer
+                await self._wait(oneway, task)  # until the call ends, or `_check_waiting` decides to buffer it
+            while not task.done() and not self._can_buffer(oneway):  # other callers may have filled the buffer
                 await self._wait(oneway, task)
         except asyncio.CancelledError:
             task.cancel()
             raise
         if not task.done():
             self._buffer(name, mark_of(oneway.caller), oneway.message, task)
-            self.buffered[task] = name[0]
-            caller = (oneway.caller.kind, oneway.caller.identity)
-            self._buffered_by.setdefault(caller, Counter())[name] += 1
-            task.add_done_callback(partial(self._untrack, caller, name))
+            self._track(oneway, task)
             return None
         response, error = task.result()
         if error is not None:
@@ -180,7 +179,9 @@ class StoreAndForward:
     def has_no_caller(self, name: _Grain, headers: Headers) -> bool:
         """True if the call with these headers is buffered, or its caller has another buffered call to this receiver."""
         receiver = self._receivers.get(name)
-        return SENT_ON_HEADER in headers or (receiver is not None and headers.get(TOLD_BY_HEADER) in receiver.callers)
+        return RESENT_HEADER in headers or (
+            receiver is not None and headers.get(ONEWAY_CALLER_HEADER) in receiver.callers
+        )
 
     def _start(self, name: _Grain, call: Coroutine[Any, Any, Any]) -> asyncio.Task[_Outcome]:
         return self._tasks.begin(_outcome_of(call), f"dbgrains one-way call to {name[0]}")
@@ -193,32 +194,37 @@ class StoreAndForward:
         waiting: asyncio.Future[None] = loop.create_future()
         self._waiting[waiting] = oneway
         waiting.add_done_callback(self._waiting.pop)
-        task.add_done_callback(partial(_release, waiting))
+        task.add_done_callback(partial(_wake, waiting))
         if not self._is_check_scheduled:
             self._is_check_scheduled = True
             loop.call_later(CHECK_INTERVAL_S, self._check_waiting)
         return waiting
 
     def _check_waiting(self) -> None:
-        """Release the callers whose calls should be buffered."""
+        """Wake the waiting callers whose calls should now be buffered, and probe the receivers that are slow."""
         now = self._system.loop.time()
-        self._late.clear()
+        self._slow_receivers.clear()
         for waiting, oneway in list(self._waiting.items()):
-            name = oneway.receiver
             waited_s = now - oneway.made_at
-            # Only a response to a probe, or a long silence, shows whether the receiver is full or has crashed.
-            is_known = waited_s >= UNRESPONSIVE_AFTER_S or self._is_responsive(name)
-            may_continue = (is_known and not self._has_backpressure(oneway)) or self._requests._is_away(*name)
-            has_time = waited_s < max(oneway.timeout_s - TIME_LEFT_MIN_S, oneway.timeout_s / 2)
-            if may_continue and has_time and self._can_buffer(oneway):
-                _release(waiting)
+            if self._should_buffer(oneway, waited_s):
+                _wake(waiting)  # `send` then buffers the call
             elif waited_s >= PROBE_INTERVAL_S:
-                self._late.add(name)
-                self._start_probing(name)
+                self._slow_receivers.add(oneway.receiver)  # the probes continue while it is in this set
+                self._start_probing(oneway.receiver)
         self._is_check_scheduled = bool(self._waiting)
-        if self._is_check_scheduled:
+        if self._is_check_scheduled:  # with many waiting callers, check less often, to limit the CPU cost
             interval_s = max(CHECK_INTERVAL_S, CHECK_INTERVAL_PER_CALLER_S * len(self._waiting))
             self._system.loop.call_later(interval_s, self._check_waiting)
+
+    def _should_buffer(self, oneway: OnewayCall, waited_s: float) -> bool:
+        """True if a caller that has waited for `waited_s` should continue without an acknowledgement."""
+        name = oneway.receiver
+        # Only a response to a probe, or a long silence, shows whether the receiver is full or has crashed.
+        is_cause_known = waited_s >= UNRESPONSIVE_AFTER_S or self._is_responsive(name)
+        may_continue = (is_cause_known and not self._has_backpressure(oneway)) or self._requests._is_backing_off(*name)
+        # A call that is about to time out stays with its caller, which then gets the error.
+        has_time = waited_s < max(oneway.timeout_s - TIME_LEFT_MIN_S, oneway.timeout_s / 2)
+        return may_continue and has_time and self._can_buffer(oneway)
 
     def _has_backpressure(self, oneway: OnewayCall) -> bool:
         """True if the caller must wait for a receiver that is full but responsive."""
@@ -239,7 +245,7 @@ class StoreAndForward:
             return True
         is_small = receiver.size_bytes < UNRESPONSIVE_BYTES_MAX
         return receiver.count < self._count_max and (
-            is_small or self._is_responsive(name) or self._requests._is_away(*name)
+            is_small or self._is_responsive(name) or self._requests._is_backing_off(*name)
         )
 
     # --- probes -------------------------------------------------------------------------------------------
@@ -259,8 +265,8 @@ class StoreAndForward:
         """Probe a receiver for as long as calls are waiting for it."""
         kind, identity = name
         try:
-            while name in self._late or receiver.callers:
-                headers = {GONE_ON_HEADER: " ".join(islice(receiver.callers, PROBE_CALLERS_MAX))}
+            while name in self._slow_receivers or receiver.callers:
+                headers = {PROBE_HEADER: " ".join(islice(receiver.callers, PROBE_CALLERS_MAX))}
                 with suppress(DbgrainsError):
                     probe = self._requests._begin_request(identity, kind, Activate(), None, headers)
                     await probe.response()
@@ -292,6 +298,14 @@ class StoreAndForward:
 
         task.add_done_callback(ended)
 
+    def _track(self, oneway: OnewayCall, task: asyncio.Task[_Outcome]) -> None:
+        """Record a buffered call until it ends, so that its caller's deactivation and a shutdown can wait for it."""
+        receiver_kind, _ = oneway.receiver
+        self.buffered[task] = receiver_kind
+        caller = (oneway.caller.kind, oneway.caller.identity)
+        self._buffered_by.setdefault(caller, Counter())[oneway.receiver] += 1
+        task.add_done_callback(partial(self._untrack, caller, oneway.receiver))
+
     def _untrack(self, caller: _Grain, receiver: _Grain, task: asyncio.Task[_Outcome]) -> None:
         del self.buffered[task]
         counts = self._buffered_by[caller]
@@ -306,8 +320,9 @@ class StoreAndForward:
             error = RequestError(summary_of(error))
         about = {"identity": name[1], "error": str(error)}
         self._system.summary.warning(
-            "call failed after its caller went on", about, kind=name[0], type=type(error).__name__
-        )
+            "call failed after its caller went on", about, kind=name[0], type=type(error).__name__,
+            help="a buffered one-way call has failed, and was sent to dead letters",
+        )  # fmt: skip
         self._system.dead_letters.add(self._system.pid_of(target_name(*name)), message, error=error)
 
     async def close(self, timeout_s: float) -> None:
@@ -320,7 +335,7 @@ class StoreAndForward:
 def _has_parked_one_way_calls(caller: GrainCell) -> bool:
     """True if the grain is activating or deactivating, and other grains' one-way calls are waiting for that."""
     pending = caller.hosted.pending.get(caller.identity)
-    return pending is not None and any(TOLD_BY_HEADER in (headers or ()) for _, _, headers, _ in pending.parked)
+    return pending is not None and any(ONEWAY_CALLER_HEADER in (headers or ()) for _, _, headers, _ in pending.parked)
 
 
 def _size_of(message: object) -> tuple[int, int]:
@@ -332,7 +347,7 @@ def _size_of(message: object) -> tuple[int, int]:
     return room
 
 
-def _release(waiting: asyncio.Future[None], _: object = None) -> None:
+def _wake(waiting: asyncio.Future[None], _: object = None) -> None:
     if not waiting.done():
         waiting.set_result(None)
 

@@ -46,7 +46,7 @@ class GrainHost:
         self.on_call: Callable[[object], object] = lambda _: None
         self.loop = asyncio.get_running_loop()
         kinds = [ClusterKind(name, Props.from_function(self._receive)) for name in ("user", "order")]
-        requests: Any = SimpleNamespace(_is_away=lambda kind, identity: False)
+        requests: Any = SimpleNamespace(_is_backing_off=lambda kind, identity: False)
         self.activator = Activator(system, config, kinds, lookup, GrainMessaging(system, config, requests))
 
     def call(self, identity: str, message: int | None = None, *, kind: str = "user", timeout: float = 60.0) -> Future:

@@ -35,37 +35,48 @@ def add_cached_replies(handlers: Mapping[type, MethodHandler], cls: type[GrainBa
 
 
 def receive_unless_duplicate(grain: GrainBase, message: object) -> Awaitable[Any]:
-    """Call the grain's `on_receive`, or respond with the cached reply to an earlier message with this key."""
+    """Call the grain's `on_receive`, or respond with the cached reply to an earlier message with this idempotency key.
+
+    A cached reply alone does not prove a duplicate: a database failover may have undone the earlier transaction. That
+    transaction has also stored the key, so the reply is used only if the state store still has it.
+    """
     turn = CURRENT_TURN.get()
-    if turn is None or (first := _first_run(turn)) is None:
+    if turn is None or (earlier := _earlier_run(turn)) is None:
         return grain.on_receive(message)
 
-    async def confirm() -> Any:
-        if not await _has_key(grain, None):
+    async def replay_if_committed() -> Any:
+        if not await _is_key_stored(grain, method=None):  # None selects `on_receive`
             return await grain.on_receive(message)
-        turn.cell.respond(first.sent_reply, first.sent_headers)
+        turn.cell.respond(earlier.sent_reply, earlier.sent_headers)
         return None
 
-    return confirm()
+    return replay_if_committed()
 
 
 def _unless_duplicate(method: GrainMethod, invoke: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
-    async def confirm(grain: GrainBase, call: object, turn: Turn, reply: object) -> Any:
-        if not await _has_key(grain, method):
+    """Wrap `invoke` so that a call with a known idempotency key gets the cached reply, and skips the method.
+
+    The state store must still have the key. Otherwise a database failover has undone the earlier transaction, or the
+    key has expired, and the method runs again.
+    """
+
+    async def replay_if_committed(grain: GrainBase, call: object, turn: Turn, cached_reply: object) -> Any:
+        if not await _is_key_stored(grain, method):
             return await invoke(grain, call)
-        turn.replayed_reply = lambda _: reply
+        # A returned value would be encoded as the method's result. This hook makes the turn send a finished reply.
+        turn.replayed_reply = lambda _result: cached_reply
         return None
 
     def run(grain: GrainBase, call: object) -> Any:
         turn = CURRENT_TURN.get()
-        if turn is None or (first := _first_run(turn)) is None:
+        if turn is None or (earlier := _earlier_run(turn)) is None:
             return invoke(grain, call)
-        return confirm(grain, call, turn, first.sent_reply)
+        return replay_if_committed(grain, call, turn, earlier.sent_reply)
 
     return run
 
 
-def _first_run(turn: Turn) -> KeyedRun | None:
+def _earlier_run(turn: Turn) -> KeyedRun | None:
     """The earlier run with this turn's idempotency key, if its reply is cached."""
     if turn.headers is None or (key := turn.headers.get(IDEMPOTENCY_HEADER)) is None:
         return None
@@ -73,6 +84,7 @@ def _first_run(turn: Turn) -> KeyedRun | None:
     return None if run is None else run.run_to_confirm
 
 
-async def _has_key(grain: GrainBase, method: GrainMethod | None) -> bool:
+async def _is_key_stored(grain: GrainBase, method: GrainMethod | None) -> bool:
+    """True if the state store has the idempotency key of the running call to `method`, or to `on_receive` if None."""
     states = grain.__dbgrains_states__
     return states is not None and await states.has_stored_key(grain, method)

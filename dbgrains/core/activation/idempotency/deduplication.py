@@ -26,7 +26,7 @@ from weakref import WeakValueDictionary
 
 from dbgrains.actor.future import Future
 from dbgrains.actor.process import ReplyTo
-from dbgrains.core.activation.idempotency.keyed_run import WHILE_RUNNING, Digest, KeyedRun
+from dbgrains.core.activation.idempotency.keyed_run import JOB_KEY_PREFIX, Digest, KeyedRun
 from dbgrains.errors import GrainError, Outcome, OverloadedError, RequestError
 from dbgrains.renamed import moved_to_sibling
 from dbgrains.serialization.message_copy import copied
@@ -122,7 +122,7 @@ class IdempotencyCache:
         earlier = self.run_of(key)
         # The retry of a job or reminder replaces a queued attempt that has no caller left. Joining that attempt would
         # take its position in the mailbox, ahead of earlier calls that were retried too.
-        if earlier is not None and key.startswith(WHILE_RUNNING) and earlier.drop_if_abandoned():
+        if earlier is not None and key.startswith(JOB_KEY_PREFIX) and earlier.drop_if_abandoned():
             earlier = None
 
         if earlier is None:

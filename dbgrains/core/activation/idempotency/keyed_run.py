@@ -20,12 +20,13 @@ from dbgrains.errors import (
     RequestError,
     StorageUnavailableError,
 )
+from dbgrains.renamed import renamed_in_module
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell
     from dbgrains.core.activation.idempotency.deduplication import IdempotencyCache
 
-WHILE_RUNNING: Final = "dbgrains-while-running "
+JOB_KEY_PREFIX: Final = "dbgrains-while-running "
 """Prefix of the keys of jobs and reminders. Their outcome is not cached: only duplicates during the run share it."""
 
 Digest: TypeAlias = tuple[bytes | str, ...] | str | None
@@ -53,7 +54,8 @@ class Stored(Enum):
 class KeyedRun(ReplyTo):
     """One execution of a call with an idempotency key. The grain sees it as the call's sender. It passes the first
     reply or error to all callers that have sent the key, and stays in the cache to replay that outcome to later
-    duplicates.
+    duplicates. A `@transaction` method also writes the key to the state store, which then has the last word: a
+    duplicate may get a new run, which only checks the store before the outcome of the `_earlier` run is replayed.
     """
 
     __slots__ = (
@@ -160,7 +162,7 @@ class KeyedRun(ReplyTo):
         """End the run, and send each caller its own copy of `message`. Does nothing if the run has already ended."""
         if self._has_ended:
             return
-        may_cache = self.stored is not Stored.REPLY and not self.key.startswith(WHILE_RUNNING)
+        may_cache = self.stored is not Stored.REPLY and not self.key.startswith(JOB_KEY_PREFIX)
         if may_cache:
             self._reply, self._headers, self.reply_bytes = self._cache.copy(message), headers, _size_of(message)
         for sender in self._end(may_cache=may_cache):
@@ -174,7 +176,7 @@ class KeyedRun(ReplyTo):
         # Cache the error unless a second run is known to be safe. After a lost lease, for example, the effects of this
         # run are unknown, and the caller's automatic retry would apply them twice.
         may_run_again = has_changed_nothing(error) or self._receiver_deduplicates
-        is_job = self.key.startswith(WHILE_RUNNING)
+        is_job = self.key.startswith(JOB_KEY_PREFIX)  # a failed job is retried with the same key, and must run again
         for sender in self._end(may_cache=not (may_run_again or is_job)):
             sender.fail(error.again())
         if is_job:
@@ -189,26 +191,34 @@ class KeyedRun(ReplyTo):
     def found_no_key(self, *, settles_outcome: bool) -> bool:
         """Called by a transaction that has not found this key in the state store. Returns whether its method may run.
 
-        It may not if an earlier run with the key has failed. This run then only had to check whether that run committed
-        despite its error. It did not, so the callers get the cached error. The cached reply of an earlier run is
-        dropped instead: its key has expired, or the database has lost its commit.
+        That depends on the earlier run with this key, if one is cached:
 
-        With `settles_outcome`, a storage error also changes from "may have run" to a definite failure. A workflow would
-        otherwise retry until the cached error expires, and then repeat the side effects of the failed run.
+        - It has succeeded. Its key has since expired, or the database has lost its commit. So the method runs again.
+        - It has failed. This run only had to check whether it committed despite the error. It did not, so the callers
+          get the cached error, and the method does not run.
+
+        With `settles_outcome`, a cached storage error changes from "may have run" to a definite failure. A workflow
+        would otherwise retry until the cached error expires, and then repeat the side effects of the failed run.
         """
         self.stored = Stored.NOTHING
-        if self._earlier is not None and self._earlier.stored is Stored.RESULT:
+        earlier = self._earlier
+        if earlier is None:
+            return True
+        has_earlier_succeeded = earlier.stored is Stored.RESULT
+        if has_earlier_succeeded:
             self._cache.forget(self.key)
             self._earlier = None
-        failed_run = self._earlier
-        if failed_run is None:
             return True
-        failed_run.stored = Stored.NOTHING  # later duplicates need not check the store again
-        error = failed_run._error
-        if settles_outcome and isinstance(error, GrainError) and error.raised is StorageUnavailableError:
-            error.outcome = Outcome.RAN
-        failed_run._replay_outcome(sender=self, has_lease=True)  # fails this run, and with it all its callers
+        earlier._record_not_committed(settles_outcome=settles_outcome)
+        earlier._replay_outcome(sender=self, has_lease=True)  # fails this run, and with it all its callers
         return False
+
+    def _record_not_committed(self, *, settles_outcome: bool) -> None:
+        """Record that this failed run has stored nothing, so that later duplicates need not check the store again."""
+        self.stored = Stored.NOTHING
+        error = self._error
+        if settles_outcome and isinstance(error, GrainError) and error.raised is StorageUnavailableError:
+            error.outcome = Outcome.RAN  # it was MAY_HAVE_RUN while the write was in doubt
 
     def queued(self) -> None:
         if self._progress is _Progress.UNREPORTED:
@@ -305,10 +315,14 @@ class KeyedRun(ReplyTo):
         """Mark the run as ended, and return its callers. The cache is updated first, in case one of them retries."""
         self._has_ended = True
         self.ended_at = self._cache.now()
-        if self.stored in (Stored.REPLY, Stored.RESULT):
-            # Duplicates must go to the state store, because a database failover may undo the commit.
-            is_cached = self.stored is Stored.RESULT and self._error is None
-            self._cache.forget(self.key)  # the error of an earlier run, which has committed after all
+        has_committed = self.stored in (Stored.REPLY, Stored.RESULT)
+        if has_committed:
+            # Duplicates must go to the state store, because a database failover may undo the commit. Usually they find
+            # the reply there. But if decorators wrap the transaction, the store has only its raw result, so the reply
+            # that they made of it is cached as well.
+            needs_cached_reply = self.stored is Stored.RESULT
+            is_cached = needs_cached_reply and self._error is None
+            self._cache.forget(self.key)  # replaces the outcome of an earlier run, such as an error despite its commit
         elif self._earlier is not None:
             is_cached = False  # this run has only checked the store, and the earlier run's outcome remains cached
         else:
@@ -345,3 +359,7 @@ def _size_of(reply: Any) -> int:
     except Exception:  # noqa: BLE001  a property of a custom reply class
         return 0
     return len(payload) if isinstance(payload, bytes | str) else 0
+
+
+if not TYPE_CHECKING:
+    __getattr__ = renamed_in_module(__name__, WHILE_RUNNING="JOB_KEY_PREFIX")

@@ -176,7 +176,11 @@ class ActivationStarter:
                 self._abandon(pending)
 
     async def _claim_with_retries(self, pending: PendingActivation, admission: Admission | None) -> Granted | None:
-        """Return the grant; None if all callers have timed out or this member leaves."""
+        """Repeat the claim until the lookup grants it. Returns None if all callers time out or this member leaves.
+
+        `admission` is the lookup's first response, if it was already called. Raises MovedError if another member owns
+        the grain, unless a `migration` hook takes the grain from that member.
+        """
         name = ClusterIdentity(pending.hosted.name, pending.identity)
         while True:
             if admission is None:
@@ -188,7 +192,8 @@ class ActivationStarter:
                 return admission
             if isinstance(admission, Elsewhere):
                 raise moved(pending, admission)
-            # The lookup said `Later`. It can end the wait early by completing `sooner`, and `close` by cancelling it.
+            # The response is `Later`, so back off. The wait ends early if the lookup completes its `sooner` future, or
+            # if `close` cancels the future, which it finds in `_backoffs`.
             self._fail_expiring(pending, admission)
             backoff = admission.sooner or self._system.loop.create_future()
             self._backoffs.add(backoff)
@@ -284,13 +289,17 @@ class ActivationStarter:
     # --- STARTING -----------------------------------------------------------------------------------------
 
     def _start(self, pending: PendingActivation, granted: Granted) -> None:
-        """Create the cell and start its Started turn. The cell then calls `cell_started` or `cell_failed`."""
+        """Create the *cell*, which has the grain's mailbox, and let it run the grain's startup code.
+
+        The cell then calls `cell_started` or `cell_failed`. If that code does not suspend, this happens inline, before
+        `cell.start()` returns. Only a start that suspends needs a timeout, and `cell_started` delivers its requests.
+        """
         activator, hosted = self._activator, pending.hosted
         activator.count += 1
         cell_class = GrainCell if hosted.kind.contract is None else TypedCell
         cell = pending.cell = cell_class(hosted, pending.identity, granted)
-        if pending.during_drain:
-            activator.reactivated.add(cell)
+        if pending.during_drain:  # the member is leaving, but one of its stopping grains calls this grain
+            activator.reactivated.add(cell)  # so it is stopped after that caller
         elif activator.closed is not None:
             # The member began to leave during the claim. Treat the unstarted cell as stopped, to release its grant.
             pending.error = activator.not_started(hosted, pending.identity)
@@ -298,14 +307,17 @@ class ActivationStarter:
             return
         pending.advance(Phase.STARTING)
         cell.start()
-        if hosted.active.get(pending.identity) is cell:  # it started inline
-            if hosted.parked.count or hosted.has_max_active:
+        has_started_inline = hosted.active.get(pending.identity) is cell
+        if has_started_inline:
+            if hosted.parked.count or hosted.has_max_active:  # otherwise there is nothing to deliver or to evict
                 self._deliver_parked(pending, cell)
-        elif pending.phase is Phase.STARTING and pending.error is None:
+        elif pending.phase is Phase.STARTING and pending.error is None:  # it has suspended, and not failed
             pending.timer = self._system.loop.call_later(self._timeout_s, self._timed_out, cell)
 
     def cell_started(self, cell: GrainCell) -> None:
-        """Called by the cell after its Started turn. The identity becomes active."""
+        """Called by the cell when the grain's startup code has returned. The grain becomes active, unless it has to
+        stop right away.
+        """
         hosted, identity = cell.hosted, cell.identity
         pending = hosted.pending.get(identity)
         if pending is None or pending.cell is not cell or pending.phase is not Phase.STARTING or pending.error:
@@ -328,7 +340,9 @@ class ActivationStarter:
             hosted.warn_if_unlimited()
         if identity in hosted.kind.always:
             hosted.always_started_at[identity] = self._system.clock.boottime()
-        if pending.timer is not None:  # without a timer, `_start` is still running and delivers the requests
+        # `_start` sets the timer only if the start suspends. Otherwise it is still running, and delivers the requests.
+        has_suspended = pending.timer is not None
+        if has_suspended:
             pending.set_timer(None)
             self._deliver_parked(pending, cell)
         if self._activator.closed is not None:
@@ -346,14 +360,20 @@ class ActivationStarter:
             self._activator.stopping.deactivate_for_capacity(victim)
 
     def cell_failed(self, cell: GrainCell, reason: BaseException) -> None:
-        """Called by a cell that could not start, before it stops."""
+        """Called by a cell that could not start, before it stops.
+
+        If this sets `pending.error`, the parked requests fail with it after the stop. Otherwise they get a new
+        activation.
+        """
         pending = cell.hosted.pending_of(cell)
         if pending is None or pending.phase is not Phase.STARTING or pending.error is not None:
             return
         pending.set_timer(None)
-        if pending.only_forgets:
+        if pending.only_deletes:  # the grain was activated only to delete its data, so its stop is no failure
             return
-        if pending.missed_deadline is not None:  # the callers' deadline is at fault, not the grain
+        if pending.missed_deadline is not None:
+            # A call from `on_started` has inherited the callers' deadline, and timed out. The grain is not at fault, so
+            # only the requests that have expired by then fail.
             pending.purge_expired(pending.missed_deadline)
         elif isinstance(reason, ActivationFailedError | StorageUnavailableError):
             pending.error = reason.again()

@@ -77,7 +77,7 @@ class ActivationStopper:
         self._system = activator.system
         self._timeout_s = activator.config.activation_timeout_s
         self._lookup = lookup
-        self._give_back = lookup.give_back if isinstance(lookup, BulkRelease) else None
+        self._release_in_batch = lookup.give_back if isinstance(lookup, BulkRelease) else None
         self._releases_inline = handling_of(lookup.release) is Handling.ASYNC_CANNOT_WAIT
         self.deferred = DeferredReleases(activator, lookup)
         self.lost_work = LostWork(activator)
@@ -117,15 +117,16 @@ class ActivationStopper:
         if cell.try_stop_inline():
             return
         was_active = cell.hosted.active.get(cell.identity) is cell
+        # From here on, new requests are parked. Only an active grain enters this phase; a stopping one keeps its own.
         pending = self._make_pending(cell, Phase.STOPPING if drain_until is None else Phase.DRAINING)
         if pending is not None and pending.phase is Phase.DRAINING:
-            if drain_until is None:
+            if drain_until is None:  # an earlier request has let it drain, but this one does not
                 self._advance(pending, Phase.STOPPING)
             elif was_active:
                 pending.drain_until = drain_until
             else:  # it was already draining, and a second request can only shorten that
                 pending.drain_until = min(pending.drain_until, drain_until)
-        cell.stop_cell()
+        cell.stop_cell()  # the cell asks `keeps_draining` before it stops
 
     def deactivate_for_capacity(self, cell: GrainCell) -> None:
         """Deactivate a grain for `max_active`, after the calls in its mailbox. Later calls go to the next activation.
@@ -151,9 +152,13 @@ class ActivationStopper:
             return
         self._advance(pending, Phase.FENCED)
         about = {"identity": cell.identity}
-        self.summary.warning("activation dropped", about, member=self._system.id, kind=cell.kind, reason=reason)
+        self.summary.warning(
+            "activation dropped", about, member=self._system.id, kind=cell.kind, reason=reason,
+            help="this member no longer owns the grain, so it is stopped without saving; its next call reactivates it",
+        )  # fmt: skip
         self._warn_of_skipped_hook(cell)
         self.lost_work.record_hook(cell)
+        # A grain that ignores its cancellation must not block the next activation for long.
         pending.set_timer(self._system.loop.call_later(CUT_OFF_AFTER_S, self._slices.add, partial(self._cut_off, cell)))
         cell.change_fence(Fence(self._system.clock.boottime))  # a lease that is never valid
         cell.stop_cell()
@@ -164,7 +169,8 @@ class ActivationStopper:
     def _make_pending(self, cell: GrainCell, phase: Phase = Phase.STOPPING) -> PendingActivation | None:
         """Make requests queue for the next activation. Returns None if another cell has already replaced `cell`.
 
-        An active grain enters `phase`, a starting one STOPPING, and any other keeps its phase.
+        An active grain enters `phase`, and a starting one STOPPING. Both now `count` as stopping, until `_released`. A
+        grain that is already stopping is unchanged, so this may be called repeatedly.
         """
         hosted, identity = cell.hosted, cell.identity
         if hosted.active.get(identity) is cell:
@@ -219,7 +225,8 @@ class ActivationStopper:
         """Stop `cell` once it is drained.
 
         A pending reply may depend on a new call, or take longer than that call can wait. So the parked calls are
-        delivered after all when one of them has used half of its time.
+        delivered after all when one of them has used half of its time. `parked_since` is the time of the first poll
+        that found them.
         """
         if pending not in self._draining:
             return
@@ -312,16 +319,18 @@ class ActivationStopper:
         now = self._system.clock.now
         lease = self._activator.config.lease
         timeout_s = lease.renew_interval_s + lease.storage_timeout_s
-        if now() > self._outage_seen_at + timeout_s:  # the previous outage is over
+        # Every waiting grain refreshes `_outage_seen_at`. If none has done so for a while, this is a new outage.
+        is_new_outage = now() > self._outage_seen_at + timeout_s
+        if is_new_outage:
             self._outage_began_at = self._outage_seen_at = now()
         while not self.is_dropped(cell):
             self._outage_seen_at = now()
-            if cell.may_act:
+            if cell.may_act:  # the lease was renewed
                 return
             if cell._has_unsaved_state:
                 self.restart_stop_timeout(cell)
             elif now() >= self._outage_began_at + timeout_s:
-                self.lost_work.record_hook(cell)
+                self.lost_work.record_hook(cell)  # its `on_stopping` will be skipped
                 return
             await asyncio.sleep(LEASE_POLL_S)
 
@@ -388,7 +397,11 @@ class ActivationStopper:
     # --- RELEASING ----------------------------------------------------------------------------------------
 
     def cell_stopped(self, cell: GrainCell) -> None:
-        """Called by the cell after its Stopped turn. Releases the grant."""
+        """Called by the cell when its grain has stopped. Releases the grant, so that any member can activate the grain.
+
+        `_released` then handles the parked requests. A leaving member may defer the release, and a *fenced* grain has
+        already lost its grant.
+        """
         if self._activator.closed and self.deferred.is_supported and cell.hosted.active.get(cell.identity) is cell:
             self.remove_active(cell)  # it has stopped inline, so no request waits for it
             return
@@ -397,12 +410,12 @@ class ActivationStopper:
             return
         hosted = cell.hosted
         is_fenced = pending.phase is Phase.FENCED
-        if pending.was_active:
+        if pending.was_active:  # count the deactivation for the metrics
             if is_fenced:
                 reason = "lease lost"
             elif self._activator.closed is not None:
                 reason = "member left"
-            elif cell.identity in hosted.failures:  # `hand_over` has stored its redirect there
+            elif cell.identity in hosted.failures:  # a migrating grain's callers get a redirect, stored as a failure
                 reason = "handed over"
             else:
                 reason = "released"
@@ -414,8 +427,9 @@ class ActivationStopper:
             self._released(pending)
             return
         self._advance(pending, Phase.RELEASING)
-        if self._give_back is not None:
-            self._give_back(cell.cluster_identity, cell.token, partial(self._released, pending))
+        # Call the lookup in the cheapest way that it supports: in a batch, inline, or else in a task.
+        if self._release_in_batch is not None:
+            self._release_in_batch(cell.cluster_identity, cell.token, partial(self._released, pending))
         elif self._releases_inline:
             step_to_end(self._lookup.release(cell.cluster_identity, cell.token))
             self._released(pending)
@@ -456,8 +470,8 @@ class ActivationStopper:
         Callers are redirected only now. Before the release, their next member would have found the grant taken.
         """
         activator, hosted, identity = self._activator, pending.hosted, pending.identity
-        activator.count -= 1
-        self.count -= 1
+        activator.count -= 1  # all activations of this member
+        self.count -= 1  # those that are stopping
         activator.tasks.made_progress()
         error = pending.error or (self._redirect(pending) if pending.parked else None)
         if error is not None:
@@ -466,10 +480,10 @@ class ActivationStopper:
         pending.purge_expired(self._system.clock.now())
         if not pending.parked:
             del hosted.pending[identity]
-        elif not hosted.may_reactivate(identity, next(iter(pending.parked)), self._system.loop):
+        elif not hosted.may_reactivate(identity, next(iter(pending.parked)), self._system.loop):  # an endless loop
             text = f"grain {hosted.name}/{identity:.80} was deactivated repeatedly before it could run this call"
             activator.starting.fail(pending, ActivationFailedError(text))
-        else:
+        else:  # start the next activation, and hand it the requests in their order
             following = hosted.pending[identity] = PendingActivation(hosted, identity, Phase.CLAIMING)
             following.park_first(pending.take_parked())
             following.has_leftovers = pending.has_leftovers

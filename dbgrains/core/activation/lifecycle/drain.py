@@ -94,18 +94,26 @@ async def drain(
     `successor` returns the next member of a kind and identity, to which its callers are redirected.
     """
     now = activator.system.clock.now
-    activator.stopping.follow_ups_until = now() + FOLLOW_UPS_S
-    activator.close(reason, successor)
-    activator.starts_during_drain = True
+    activator.stopping.follow_ups_until = now() + FOLLOW_UPS_S  # until then, grains run their messages to themselves
+    activator.close(reason, successor)  # activate no more grains,
+    activator.starts_during_drain = True  # except those that the stopping grains call
     await _Drain(activator, reason, Schedule.between(now(), until)).run()
     await activator.cancel_tasks()
-    with suppress(TimeoutError):  # the remaining grants end with the membership
+    # Idle grains were stopped without releasing their identities. Those that are not released in time are freed when
+    # the membership ends.
+    with suppress(TimeoutError):
         async with asyncio.timeout(until - now()):
             await activator.stopping.deferred.release_all()
     activator.stopping.summary.close()
 
 
 class _Drain:
+    """Stops all grains of a leaving member within its shutdown timeout. The `Schedule` divides that time into stages,
+    each more forceful than the last. `_queue` has the grains that were not yet asked to stop. *Urgent* ones have
+    unsaved state, running calls or an `on_stopping` hook, and stop in a limited number of *slots*. *Idle* ones stop
+    synchronously, in batches.
+    """
+
     def __init__(self, activator: Activator, reason: str, schedule: Schedule) -> None:
         self._activator = activator
         self._stopping = activator.stopping
@@ -120,47 +128,57 @@ class _Drain:
         """Idle grains for which no time was left. They are fenced, and no longer among the activations."""
 
     async def run(self) -> None:
+        """Go through the stages. A grain is *stuck* if it has been starting or stopping for a whole stage."""
         activator, schedule = self._activator, self._schedule
+        # 1. Let grains finish the calls that they have accepted.
         await self._stop_grains(schedule.replies_until)
 
+        # 2. Cancel stuck methods, so that their grains still have time to save and to run `on_stopping`.
         stuck = self._pending_cells()
         await self._stop_grains(schedule.cancel_methods_at)
-        self._cancel_turns(
-            cell for cell in self._pending_cells()
-            if cell.hosted.kind.drains_itself or (cell in stuck and not (_is_in_hook(cell) or _waits_to_save(cell)))
-        )  # fmt: skip
+        self._cancel_turns(cell for cell in self._pending_cells() if _is_cancelled_early(cell, is_stuck=cell in stuck))
         self._stopping_max += self._stopping.working_count  # slow hooks must not keep the other grains from stopping
 
+        # 3. Cancel stuck hooks too. Built-in kinds that drain themselves are cancelled only in stage 2.
         stuck = self._pending_cells()
         await self._stop_grains(schedule.cancel_hooks_at)
         self._cancel_turns(cell for cell in stuck if not cell.hosted.kind.drains_itself)
         await self._discard_idle()
 
+        # 4. Block all effects of the grains that remain, and abandon them.
         await self._stop_grains(schedule.cut_off_at)
         _log_cut_off(activator, self._discarded)
         await self._cut_off_all()
 
     async def _stop_grains(self, until: float) -> None:
-        """Stop grains until none is left, or until the given time."""
+        """Stop grains in batches, until none is left and their buffered one-way calls have run, or until `until`."""
         activator, queue, now = self._activator, self._queue, self._now
         while (not activator.is_empty or activator.has_calls_left) and now() < until:
             if not queue:  # grains that were still starting may have become active
                 await self._refill()
-            elif now() >= self._rescan_at:
+            elif now() >= self._rescan_at:  # queued grains still serve calls, so an idle one may have become urgent
                 await self._scan(self._active_cells())
+
             for cell in queue.take(min(self._free_slots, TURNS_PER_STEP)):
                 self._passivate(cell)
             # Idle grains leave the CPU to the urgent ones, but not for so long that their own callers would suffer.
             stops_idle = queue.has_idle and (not queue.has_urgent or now() >= self._schedule.replies_until)
             if stops_idle:
                 queue.stop_idle_batch()
+
             if stops_idle or (queue and self._free_slots > 0):
-                await asyncio.sleep(0)
-            elif not activator.is_empty:
-                wake_at = min(until, self._rescan_at) if queue else until
-                await activator.tasks.progress(max(wake_at - now(), WAIT_MIN_S))
-            elif activator.has_calls_left:
-                await asyncio.sleep(WAIT_MIN_S)
+                await asyncio.sleep(0)  # the next batch can start right away
+            else:
+                await self._wait_for_progress(until)
+
+    async def _wait_for_progress(self, until: float) -> None:
+        """Wait until a grain has started or stopped, the queue is due for a scan, or the time is `until`."""
+        activator = self._activator
+        if not activator.is_empty:
+            wake_at = min(until, self._rescan_at) if self._queue else until
+            await activator.tasks.progress(max(wake_at - self._now(), WAIT_MIN_S))
+        elif activator.has_calls_left:  # buffered one-way calls report no progress, so poll them
+            await asyncio.sleep(WAIT_MIN_S)
 
     @property
     def _free_slots(self) -> int:
@@ -221,13 +239,17 @@ class _Drain:
             cell.cancel_awaited(RequestCancelledError(text, outcome=Outcome.MAY_HAVE_RUN))
 
     async def _discard_idle(self) -> None:
-        """Redirect the callers of the remaining idle grains and stop the busy ones, so that a cut-off fails no call."""
-        closed = Fence(self._activator.system.clock.boottime)
+        """Remove the remaining idle grains without stopping them, because time is short, and stop the busy ones.
+
+        Otherwise they would accept calls until the drain ends, and fail them then. A call that finds no active grain on
+        a leaving member is redirected to another member instead.
+        """
+        expired_lease = Fence(self._activator.system.clock.boottime)  # never valid
         async for cell in paced(self._active_cells(), SCANS_PER_STEP):
             if self._now() > self._schedule.cut_off_at:
                 return
             if cell.hosted.active.get(cell.identity) is cell and has_nothing_to_lose(cell):
-                cell.change_fence(closed)
+                cell.change_fence(expired_lease)  # its timers and tasks must not act once another member has the grain
                 self._stopping.remove_active(cell)
                 self._discarded.append(cell)
             elif not cell.is_idle:
@@ -236,11 +258,11 @@ class _Drain:
     async def _cut_off_all(self) -> None:
         """Fence the activations that did not stop in time, and finalize as many as time allows."""
         activator = self._activator
-        closed = Fence(activator.system.clock.boottime)
+        expired_lease = Fence(activator.system.clock.boottime)
         busy: list[GrainCell] = []
         idle: list[GrainCell] = []
         async for cell in paced(activator.cells(), SCANS_PER_STEP):
-            cell.change_fence(closed)  # all of them first, because the loop below may run out of time
+            cell.change_fence(expired_lease)  # all of them first, because the loop below may run out of time
             if cell.is_idle:
                 idle.append(cell)
             else:
@@ -252,6 +274,13 @@ class _Drain:
                 await asyncio.sleep(0)
                 if self._now() > self._schedule.until:
                     break
+
+
+def _is_cancelled_early(cell: GrainCell, *, is_stuck: bool) -> bool:
+    """True if a drain cancels the grain's turn along with the stuck methods. Hooks and pending saves get more time."""
+    if cell.hosted.kind.drains_itself:  # a built-in kind, which takes the cancellation as the end of its own drain
+        return True
+    return is_stuck and not (_is_in_hook(cell) or _waits_to_save(cell))
 
 
 def _is_in_hook(cell: GrainCell) -> bool:
@@ -286,10 +315,10 @@ def _log_cut_off(activator: Activator, discarded: list[GrainCell]) -> None:
 def fence_all(activator: Activator, reason: str) -> int:
     """Activate nothing more, and block the effects of all activations without yielding. Returns their number."""
     activator.close(reason)
-    closed = Fence(activator.system.clock.boottime)
+    expired_lease = Fence(activator.system.clock.boottime)
     cells = activator.cells()
     for cell in cells:
-        cell.change_fence(closed)
+        cell.change_fence(expired_lease)
     return len(cells)
 
 

@@ -22,11 +22,9 @@ log = get_logger("dbgrains.activation.lifecycle.activate")
 
 
 class Pacing:
-    """Rate-limits activations for a while after a member has crashed.
-
-    Otherwise all grains of that member would be activated here simultaneously. Each kind gets a token bucket.
-    Activations beyond it are delayed, and those with the most parked requests start first. An identity whose requests
-    have all timed out is not activated.
+    """Rate-limits activations for a while after a member has crashed, because all its grains would otherwise be
+    activated here simultaneously. Each kind gets a token bucket. Activations beyond it are delayed, and those with the
+    most *parked* (waiting) requests start first. An identity whose requests have all timed out is not activated.
     """
 
     def __init__(
@@ -38,7 +36,7 @@ class Pacing:
         """`claim` starts an activation. A `config` of None disables the limit."""
         self.is_limiting = False
         """True while the limit is on, so that each claim must call `try_delay`."""
-        self.held_count = 0
+        self.delayed_count = 0
         """Activations delayed since the limit was turned on."""
         self._system = system
         self._config = config
@@ -71,9 +69,12 @@ class Pacing:
         if not waiting.items and budget.take(now):
             return False
         waiting.put(pending.identity, pending, len(pending.parked))
-        self.held_count += 1
+        self.delayed_count += 1
         if self._timer is None:
-            log.info("activations are paced", member=self._system.id, kind=kind, rate_per_s=config.rate_per_s)
+            log.info(
+                "activations are paced", member=self._system.id, kind=kind, rate_per_s=config.rate_per_s,
+                help="activations are rate-limited after a member has crashed; see ClusterConfig.activation_budget",
+            )  # fmt: skip
             self._timer = self._system.loop.call_later(INTERVAL_S, self._start_delayed)
         return True
 
@@ -87,13 +88,13 @@ class Pacing:
         """Turn the limit off, and return the delayed activations. The caller must fail their requests."""
         self._limit_until = 0.0
         self._lift()
-        held = [pending for waiting in self._waiting.values() for pending in waiting.items.values()]
+        delayed = [pending for waiting in self._waiting.values() for pending in waiting.items.values()]
         for waiting in self._waiting.values():
             waiting.items.clear()  # in place, because `_start_delayed` may be iterating
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        return held
+        return delayed
 
     def _lift(self) -> None:
         """Stop limiting new activations. Delayed ones keep their order and rate, to avoid a burst."""
@@ -102,13 +103,17 @@ class Pacing:
             self._reset()
 
     def _start_delayed(self) -> None:
-        """Start as many delayed activations as the budgets allow."""
+        """Start as many delayed activations as the budgets allow, and set a timer for the rest.
+
+        A grain can start inline in `_claim`, and call other grains. So `try_delay` may run during the loop, and add to
+        the queues. `_timer` stays set until after the loop, which keeps it from resetting them or adding a timer.
+        """
         now = self._system.clock.now()
-        for kind, waiting in list(self._waiting.items()):  # a copy: a starting grain may call others
+        for kind, waiting in list(self._waiting.items()):
             budget = self._budgets[kind]
             while (pending := waiting.first()) is not None:
                 pending.purge_expired(now)
-                if not pending.parked:
+                if not pending.parked:  # all its callers have timed out
                     waiting.remove(pending.identity)
                     del pending.hosted.pending[pending.identity]
                 elif budget.take(now):
@@ -116,15 +121,15 @@ class Pacing:
                     self._claim(pending)
                 else:
                     break
-        self._timer = None  # only now: a starting grain may call `try_delay`, which must not reset the queues
+        self._timer = None
         if any(waiting.items for waiting in self._waiting.values()):
             self._timer = self._system.loop.call_later(INTERVAL_S, self._start_delayed)
         elif not self.is_limiting:
             self._reset()
 
     def _reset(self) -> None:
-        if self.held_count:
-            log.info("activations are not paced any more", member=self._system.id, held=self.held_count)
-        self.held_count = 0
+        if self.delayed_count:
+            log.info("activations are not paced any more", member=self._system.id, held=self.delayed_count)
+        self.delayed_count = 0
         self._budgets = {}
         self._waiting = {}

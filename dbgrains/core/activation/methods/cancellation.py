@@ -44,6 +44,10 @@ async def limited(work: Awaitable[Any], turn_timeout_s: float | None) -> Any:
 
 
 def _cancellable(handler: MethodHandler, turn_timeout_s: float | None) -> Callable[[Any, Any], Awaitable[Any]]:
+    """Wrap a method so that it is cancelled after `turn_timeout_s`, or if it is `@cancellable` and its caller has gone.
+
+    No event reports that a caller has gone, so it is polled. The poll cancels the method by making its timeout expire.
+    """
     invoke, name = handler.invoke, handler.method.full_name
     if not handler.is_cancellable:
         return lambda grain, call: limited(invoke(grain, call), turn_timeout_s)
@@ -54,14 +58,14 @@ def _cancellable(handler: MethodHandler, turn_timeout_s: float | None) -> Callab
         limit = asyncio.timeout(turn_timeout_s)
         system = turn.cell.system
         began_at = system.now()
-        has_gone = False
+        caller_has_gone = False
 
         def check_caller() -> None:
-            nonlocal has_gone
-            if turn is None or limit.expired():
+            nonlocal caller_has_gone
+            if turn is None or limit.expired():  # the method has ended, or is already being cancelled
                 return
-            has_gone = turn.has_lost_caller and not turn.cancel_shields
-            if has_gone:
+            caller_has_gone = turn.has_lost_caller and not turn.cancel_shields  # a transaction is not interrupted
+            if caller_has_gone:
                 limit.reschedule(system.loop.time())  # expire now, which cancels the method
             else:
                 interval_s = CHECK_INTERVAL_S * max(1, int(system.now() - began_at))
@@ -72,14 +76,14 @@ def _cancellable(handler: MethodHandler, turn_timeout_s: float | None) -> Callab
             async with limit:
                 return await invoke(grain, call)
         except TimeoutError as cause:
-            if has_gone:
+            if caller_has_gone:
                 error = GrainError if has_effects(turn) else CallAbandonedError
                 raise error(f"{name} was cancelled: its caller no longer waits") from cause
             if limit.expired():
                 raise _turn_timed_out(turn_timeout_s) from None
             raise
         finally:
-            turn = None  # ends the checks
+            turn = None  # a check is still scheduled: this makes it return
 
     return run
 

@@ -70,25 +70,15 @@ def message_error(cell: TypedCell, error: BaseException) -> DbgrainsError:
 def grain_error(
     cell: TypedCell, what: str, error: BaseException, *, has_caller: bool, is_repeatable: bool = False
 ) -> GrainError:
-    """Wrap `error` for the caller, and log it. Suspensions, and `GrainError`s that reach a caller, are not logged."""
-    check_failed(cell, error)
+    """Log an exception of the grain's code, and wrap it for the caller. `what` names the method that has raised it.
+
+    The result is retryable only if the exception is, and a retry cannot repeat a side effect: the turn had none, or its
+    method `is_repeatable`.
+    """
+    check_failed(cell, error)  # re-raises a cancellation by the system, or a process exit
     traceback = traceback_of(error) if cast("GrainKind", cell.hosted.kind).tracebacks else None
-    caller = cell._caller
-    if isinstance(caller, PID) or (caller is not None and (caller.has_response or caller.abandoned)):
-        has_caller = False  # errors are not sent to actors, and the other callers no longer wait
-    is_expected = isinstance(error, GrainError) and (has_caller or is_suspension(error))
-    if not is_expected:
-        cell.system.summary.failure(
-            "grain method failed",
-            {"identity": cell.identity},
-            error,
-            cluster=cell.system.name,
-            member=cell.system.id,
-            kind=cell.kind,
-            method=what,
-            type=type(error).__name__,
-        )
-    reported = reported_error(error)
+    _log_unless_expected(cell, what, error, has_caller=has_caller)
+    reported = reported_error(error)  # a database driver's connection error is reported as a storage outage
     if isinstance(error, GrainError):
         wrapped = plain_error(error, traceback, dump_shown)
     else:
@@ -104,14 +94,33 @@ def grain_error(
         if isinstance(reported, StorageUnavailableError):
             wrapped._name_driver_error(reported._driver_type_name)
     attempt = current_attempt(cell)
-    steps = attempt.replay.describe() if attempt and attempt.replay else ""
-    if steps:
-        wrapped.args = (f"[{steps}] {wrapped}",)  # in front, because the queue truncates the message
+    job_steps = attempt.replay.describe() if attempt and attempt.replay else ""
+    if job_steps:
+        wrapped.args = (f"[{job_steps}] {wrapped}",)  # in front, because the job's queue truncates the message
     wrapped.__cause__ = error
-    wrapped.follow(reported)
+    wrapped.follow(reported)  # takes over whether the outcome is unknown, and whether and when to retry
     if wrapped.retryable and not is_repeatable and has_effects(CURRENT_TURN.get() or cell._mailbox_turn):
         wrapped.forbid_retry()
     return wrapped
+
+
+def _log_unless_expected(cell: TypedCell, what: str, error: BaseException, *, has_caller: bool) -> None:
+    """Log a failure, unless it is a `GrainError` that reaches a caller, or that only reports a suspended job."""
+    caller = cell._caller
+    if isinstance(caller, PID) or (caller is not None and (caller.has_response or caller.abandoned)):
+        has_caller = False  # errors are not sent to actors, and the other callers no longer wait
+    is_expected = isinstance(error, GrainError) and (has_caller or is_suspension(error))
+    if not is_expected:
+        cell.system.summary.failure(
+            "grain method failed",
+            {"identity": cell.identity},
+            error,
+            cluster=cell.system.name,
+            member=cell.system.id,
+            kind=cell.kind,
+            method=what,
+            type=type(error).__name__,
+        )
 
 
 def warn_of_cancelled(cell: TypedCell, method: GrainMethod) -> None:

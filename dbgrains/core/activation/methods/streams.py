@@ -35,7 +35,9 @@ STREAMS_MAX: Final = 1_000
 
 
 class StreamSource:
-    """One open stream of a grain."""
+    """One open stream of a grain. A task runs the grain's async generator, and buffers its items. The caller, or
+    *reader*, takes them in batches with *fetches*, which are long polls.
+    """
 
     def __init__(self, context: TypedCell, method: GrainMethod, generator: AsyncGenerator[Any, None], turn: Turn):
         # Random, because the next activation has the same PID: a reader must not get the items of another stream.
@@ -46,13 +48,13 @@ class StreamSource:
         self._context = context
         self._method = method
         self.turn = turn
-        self._items: deque[bytes] = deque()
-        self._bytes = 0
-        self._error: DbgrainsError | None = None
-        self._reader: ReplyTo | None = None
+        self._buffer: deque[bytes] = deque()
+        self._buffer_bytes = 0
+        self._final_error: DbgrainsError | None = None
+        self._pending_fetch: ReplyTo | None = None
         self._fetch_timeout: asyncio.TimerHandle | None = None
         loop = context.system.loop
-        self._resumed: asyncio.Future[None] = loop.create_future()
+        self._may_produce: asyncio.Future[None] = loop.create_future()
         """Completes when the generator may start or resume."""
         self._idle_timeout: asyncio.TimerHandle | None = loop.call_later(READER_TIMEOUT_S, self.close)
         self._task = new_task(self._run(generator), name=f"dbgrains stream {turn.method}", loop=loop)
@@ -64,20 +66,20 @@ class StreamSource:
         return not self._task.done()
 
     def next(self, reader: ReplyTo, wait_s: float) -> None:
-        """Reply with the next batch, or with an empty one after `wait_s`."""
-        self._respond([])  # the previous fetch has timed out
+        """Handle a fetch: reply with the next batch, or with an empty one after `wait_s`."""
+        self._end_fetch([])  # a fetch that is still pending has timed out at the reader
         if self._idle_timeout is not None:
             self._idle_timeout.cancel()
             self._idle_timeout = None
-        self._reader = reader
-        if not self._items:
-            self._resume()
-        self._serve()
-        if self._reader is not None:
-            self._fetch_timeout = self._context.system.loop.call_later(wait_s, self._respond, [])
+        self._pending_fetch = reader
+        if not self._buffer:
+            self._resume_generator()
+        self._end_fetch_if_ready()
+        if self._pending_fetch is not None:
+            self._fetch_timeout = self._context.system.loop.call_later(wait_s, self._end_fetch, [])
 
-    def reader_is_there(self) -> None:
-        """Handle a keepalive."""
+    def keep_alive(self) -> None:
+        """Restart the timeout that closes a stream whose reader has gone."""
         if self._idle_timeout is not None:
             self._idle_timeout.cancel()
             self._idle_timeout = self._context.system.loop.call_later(READER_TIMEOUT_S, self.close)
@@ -86,21 +88,25 @@ class StreamSource:
         """Cancel the generator, because its reader has gone or its grain is stopping."""
         self._is_closed = True
         self._task.cancel()
-        reader = self._take_reader()
+        reader = self._take_pending_fetch()
         if reader is not None:
             reader.fail(_lost(self._context))
         self._remove()
 
     async def _run(self, generator: AsyncGenerator[Any, None]) -> None:
+        """Move the generator's items into the buffer, and pause it while that is full.
+
+        A failure is stored instead of raised, so that the reader gets it after the items that came before it.
+        """
         CURRENT_TURN.set(self.turn)
-        result = self._method.result
-        assert result is not None
+        item_codec = self._method.result
+        assert item_codec is not None
         try:
             async with aclosing(generator):
-                await self._resumed
+                await self._may_produce  # until the first fetch
                 async for item in generator:
                     # Not `cancelling()`: before Python 3.13 a TaskGroup with a failed task leaves that set.
-                    if self._is_closed:  # the generator has swallowed the cancellation
+                    if self._is_closed:  # `close` has cancelled this task, but the generator has swallowed that
                         break
                     block = transaction_of(self._context)
                     if block is not None and block.is_isolated:
@@ -109,70 +115,70 @@ class StreamSource:
                             "writes of the grain. The transaction was rolled back. Yield after the block"
                         )
                     try:
-                        payload = result.pack(item)
+                        payload = item_codec.pack(item)
                     except SerializationError as error:
                         error.outcome = Outcome.RAN
-                        self._error = error
+                        self._final_error = error
                         break
-                    self._items.append(payload)
-                    self._bytes += len(payload)
-                    self._serve()
-                    while len(self._items) >= ITEMS_MAX or self._bytes >= BYTES_MAX:
-                        self._resumed = self._context.system.loop.create_future()
-                        await self._resumed
+                    self._buffer.append(payload)
+                    self._buffer_bytes += len(payload)
+                    self._end_fetch_if_ready()
+                    while len(self._buffer) >= ITEMS_MAX or self._buffer_bytes >= BYTES_MAX:
+                        self._may_produce = self._context.system.loop.create_future()
+                        await self._may_produce  # until a fetch takes items
         except BaseException as error:
             if isinstance(error, asyncio.CancelledError) and self._task.cancelling():
-                raise
-            self._error = method_error(self._context, self._method, error, has_response=self._is_closed)
+                raise  # this task itself was cancelled, not just something that the generator awaits
+            self._final_error = method_error(self._context, self._method, error, has_response=self._is_closed)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         if task.cancelled():
-            self._error = _lost(self._context)
+            self._final_error = _lost(self._context)
         elif (error := task.exception()) is not None:
-            self._error = _lost(self._context)
+            self._final_error = _lost(self._context)
             self._context.stop_after(error)
         self.is_over = True
         self._context.running_turns.end_interleaved(self.turn)
-        self._serve()
+        self._end_fetch_if_ready()
 
-    def _serve(self) -> None:
+    def _end_fetch_if_ready(self) -> None:
         """Reply to the waiting reader, if there are items or the stream has finished."""
-        if self._reader is None or not (self._items or self.is_over):
+        if self._pending_fetch is None or not (self._buffer or self.is_over):
             return
         taken: list[bytes] = []
         size_bytes = 0
-        while self._items and len(taken) < ITEMS_MAX:
-            if taken and size_bytes + len(self._items[0]) > BYTES_MAX:  # the first item is sent whatever its size
+        while self._buffer and len(taken) < ITEMS_MAX:
+            if taken and size_bytes + len(self._buffer[0]) > BYTES_MAX:  # the first item is sent whatever its size
                 break
-            taken.append(self._items.popleft())
+            taken.append(self._buffer.popleft())
             size_bytes += len(taken[-1])
-        self._bytes -= size_bytes
-        self._resume()
-        if not taken and self._error is not None:  # the reader gets the error only after all earlier items
-            reader = self._take_reader()
+        self._buffer_bytes -= size_bytes
+        self._resume_generator()
+        if not taken and self._final_error is not None:  # the reader gets the error only after all earlier items
+            reader = self._take_pending_fetch()
             if reader is not None:
-                reader.fail(self._error)
+                reader.fail(self._final_error)
             self._remove()
         else:
-            self._respond(taken)
+            self._end_fetch(taken)
 
-    def _resume(self) -> None:
-        if not self._resumed.done():
-            self._resumed.set_result(None)
+    def _resume_generator(self) -> None:
+        if not self._may_produce.done():
+            self._may_produce.set_result(None)
 
-    def _respond(self, payloads: list[bytes]) -> None:
-        reader = self._take_reader()
+    def _end_fetch(self, payloads: list[bytes]) -> None:
+        reader = self._take_pending_fetch()
         if reader is None:
             return
-        is_last = self.is_over and not self._items and self._error is None
+        is_last = self.is_over and not self._buffer and self._final_error is None
         reader.reply(StreamItems(payloads, is_last))
         if is_last:
             self._remove()
         else:
             self._idle_timeout = self._context.system.loop.call_later(READER_TIMEOUT_S, self.close)
 
-    def _take_reader(self) -> ReplyTo | None:
-        reader, self._reader = self._reader, None
+    def _take_pending_fetch(self) -> ReplyTo | None:
+        reader, self._pending_fetch = self._pending_fetch, None
         if self._fetch_timeout is not None:
             self._fetch_timeout.cancel()
             self._fetch_timeout = None
@@ -211,7 +217,7 @@ def stream_message(context: TypedCell, message: StreamNext | StreamCancel, sende
         else:
             source.next(sender, max(0, message.wait_ms) / 1000)
     elif source is not None:
-        source.reader_is_there()
+        source.keep_alive()
 
 
 def _lost(context: TypedCell) -> StreamLostError:

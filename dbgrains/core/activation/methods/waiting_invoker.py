@@ -71,7 +71,7 @@ class WaitingGrainActor(GrainActor):
         self.is_loading = False
 
     @classmethod
-    def take_over(cls, context: GrainCell, inline: GrainActor) -> None:
+    def replace_inline_actor(cls, context: GrainCell, inline: GrainActor) -> None:
         """Replace the inline actor of an activation. A job's turn waits for the database even if its method cannot."""
         assert inline._grain is not None
         context._create_actor((cls(inline._kind, inline._grain, inline._handlers), Handling.MAY_WAIT))
@@ -232,7 +232,7 @@ class WaitingGrainActor(GrainActor):
         can_suspend = handler.waits or is_job or (turns is not None and turns.pending_commit)
         if not can_suspend:
             return self._run_without_waiting(context, handler, message)
-        if holds_mailbox or handler.responds_later:
+        if holds_mailbox or handler.responds_later:  # the latter returns early, and replies through a callback
             return self._run(context, handler, message)
         if context.system.workers.is_closed:  # at shutdown, no worker task could finish an interleaved method
             return self._run(context, handler, message)
@@ -250,7 +250,7 @@ class WaitingGrainActor(GrainActor):
             context._sender = None  # or the context would also report that the call may have run
             raise
         if isinstance(caller, ReplyTo):
-            caller.begins()
+            caller.begins()  # from now on, a timeout reports that the call may have run
 
         if decision is TurnDecision.CYCLE:
             fail_call(context, cycle_error(context, method, headers))
@@ -266,26 +266,28 @@ class WaitingGrainActor(GrainActor):
         return await result if is_awaitable(result) else result
 
     async def _wait_until_unblocked(self, context: TypedCell, method: GrainMethod, headers: Headers) -> TurnDecision:
-        """Wait until no running turn blocks a call, and the lease is valid. Returns the last reentrancy decision.
+        """Wait until a call may start. Returns the last decision of the reentrancy rules, which may be a deadlock.
 
+        The call needs two things: no running turn conflicts with it, and the member's lease on the grain is valid.
         A brief gap in the lease does not fail the call, because its retry would run after the calls that are queued
         behind it. But the wait ends if no renewal can be expected, so check `context.may_act` afterwards.
         """
         turns = context.running_turns
-        turns.waiting_count += 1
+        turns.waiting_count += 1  # while this is positive, changes of the lease also notify `turns`
         try:
             while True:
                 decision = decide(context, method, headers, others_wait=False)
+                # The fence tracks the lease. It gets a `rejection` once the lease has been invalid for a long time.
                 is_long_outage = context.fence is not None and context.fence.rejection is not None
                 if is_long_outage and not method.oneway:  # a one-way call has no caller left to retry it
                     return decision
-                if decision is not TurnDecision.WAIT:
+                if decision is not TurnDecision.WAIT:  # no turn is left to wait for, but perhaps the lease
                     has_lease = not context._is_fenced()
                     is_stopping = context._status & ENDED
                     if has_lease or is_stopping:
                         return decision
                     context._park()  # makes the next lease renewal end the wait below
-                await turns.wait_for_change()
+                await turns.wait_for_change()  # a turn has ended, or the state of the lease has changed
         finally:
             turns.waiting_count -= 1
             turns.drop_if_unused()
@@ -321,7 +323,10 @@ class WaitingGrainActor(GrainActor):
         return result
 
     def run_interleaved(self, context: TypedCell, turn: Turn, message: CallMessage) -> None:
-        """Start a call that has bypassed the mailbox. Its reply or error goes to the caller of `turn`."""
+        """Start a call that has bypassed the mailbox. Its reply or error goes to the caller of `turn`.
+
+        `turn` is already registered as running. Each path here ends it exactly once: now, or when the method returns.
+        """
         handler = self._handlers[message.__class__]
         if handler.method.is_stream:
             reply = self._open_stream(context, handler, message, turn.headers, on_error=turn.respond)
@@ -409,8 +414,9 @@ class WaitingGrainActor(GrainActor):
         self.is_loading = True  # extends the activation timeout while callers wait: a slow database is not a hung grain
         for participant in grain.__dbgrains_participants__:  # such as its declared state
             await participant.load(grain)
-        self.is_loading = False
+        self.is_loading = False  # not needed after a failed load, which stops the activation
         if grain.__class__.on_started is not GrainBase.on_started:
+            # Tasks that the hook starts inherit this variable, through which they share its Django connections.
             HOOK_TURN.set(context._record_mailbox_turn())
         await grain.on_started()
 
@@ -492,13 +498,15 @@ class WaitingGrainActor(GrainActor):
 
     async def _run_on_receive(self, context: TypedCell, message: Any) -> Any:
         """Run `on_receive` within the turn timeout. An exception fails the message, not the grain."""
-        on_receive = None if self._grain is None else self._grain.on_receive  # the grain may have replaced it
-        if type(on_receive) is not MethodType or _may_wait(on_receive.__func__):
-            # Tasks that `on_receive` starts inherit the turn. That distinguishes them from older background tasks,
-            # which may run while it is suspended, and must not respond to its sender.
+        # The grain's hook is only inspected here. Anything but an ordinary method is assumed to be able to suspend.
+        hook = None if self._grain is None else self._grain.on_receive
+        can_suspend = type(hook) is not MethodType or _may_wait(hook.__func__)
+        if can_suspend:
+            # Background tasks may run while the hook is suspended, and must not respond to its sender. Setting the turn
+            # distinguishes them from the hook's own tasks, which inherit it.
             CURRENT_TURN.set(context._record_mailbox_turn())
         try:
-            work = self._on_receive(context, message)
+            work = self._on_receive(context, message)  # calls the hook, with tracing and deduplication
             timeout_s = self._kind.turn_timeout_s
             response = await (work if timeout_s is None else limited(work, timeout_s))
             return context.system.copy_for_wire(response)  # a local caller must not share the grain's objects

@@ -83,19 +83,22 @@ class AwaitedCall(msgspec.Struct, eq=False):
         return self
 
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
-        """Record that the turn no longer awaits the call, unless it has opened a stream."""
+        """Record that the turn no longer awaits the call, unless it has opened a stream, and whether it has failed."""
         if self.is_shortened and isinstance(error, RequestTimeoutError):
             self._record_missed_deadline()
             error.add_note(f"Its timeout was limited by the deadline of the caller of {self.turn.cell.describe()}.")
         if error is not None:
+            # `begin_call` has counted the call as a side effect unless it is repeatable. A failure may undo that.
             record_failure(self.turn, error, was_counted=not self.is_repeatable)
+
         calls = self.turn.calls
         assert calls is not None
-        receiver: Any = calls.pop(self.number, None)
-        if self.stream is not None:
+        receiver: Any = calls.pop(self.number, None)  # the PID of an actor, or (kind, identity, message) for a grain
+        if self.stream is not None:  # the turn now waits for its items, until `end_reading` finds this entry
             calls[self.number] = (*receiver, self.stream)
-        if error is not None and _is_timeout(error):
-            self.turn.timed_out_on = receiver[:2] if type(receiver) is tuple else receiver
+        if error is not None and _is_timeout(error):  # load shedding compares the receivers that time out
+            is_grain = type(receiver) is tuple
+            self.turn.timed_out_on = receiver[:2] if is_grain else receiver
 
     def _record_missed_deadline(self) -> None:
         """Record that the caller's deadline cut this call short. If this is `on_started`, the activation must fail."""
@@ -121,7 +124,10 @@ def begin_call(
     is_repeatable: bool = False,
     has_own_time: bool = False,
 ) -> AwaitedCall:
-    """Register an outgoing call of `turn`. With `has_own_time`, the caller's deadline does not shorten `timeout`.
+    """Register an outgoing call of `turn`, and return the timeout and headers with which to send it.
+
+    The timeout is cut to the time that the turn's own caller has left, unless `has_own_time`. If that caller has timed
+    out, the turn's calls share one grace period, so that it can still clean up. After that they are `is_late`.
 
     `receiver` is shown to operators who inspect the turn: a PID, or a tuple of kind, identity and message.
     """
@@ -146,7 +152,7 @@ def begin_call(
     else:
         turn.calls[number] = receiver
     if not is_repeatable:
-        turn.effects += 1
+        turn.effects += 1  # if the turn fails now, retrying it would repeat this call
     return AwaitedCall(
         turn,
         number,

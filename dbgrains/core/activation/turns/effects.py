@@ -50,7 +50,7 @@ class SharedEffects:
 
 def has_effects(turn: CountsEffects | None) -> bool:
     """True if a retry might repeat an effect. Call this in the turn's own task."""
-    return turn is not None and (turn.effects > 0 or turn.shares_effects or _has_failed_elsewhere(turn))
+    return turn is not None and (turn.effects > 0 or turn.shares_effects or _has_failed_in_other_task(turn))
 
 
 def record_effect(turns: Collection[CountsEffects | SharedEffects]) -> None:
@@ -59,20 +59,26 @@ def record_effect(turns: Collection[CountsEffects | SharedEffects]) -> None:
 
 
 def record_failure(turn: CountsEffects | SharedEffects, error: BaseException, *, was_counted: bool) -> None:
-    """Record that an operation has failed. `was_counted` is True if it was counted as an effect when it started."""
+    """Record that an operation has failed. `was_counted` is True if it was counted as an effect when it started.
+
+    A failure outside the turn's own task counts as an effect, and so forbids a retry. For example, when one branch of
+    an `asyncio.gather` fails the turn, the other branches keep running, and may have effects later.
+    """
     if isinstance(error, asyncio.CancelledError):
         return
-    if isinstance(turn, SharedEffects):
+    if isinstance(turn, SharedEffects):  # the failure is in a background task, which is no turn's own
         turn.effects += 1
         return
     if was_counted and has_changed_nothing(error):
         turn.effects -= 1
-    if _has_failed_elsewhere(turn):  # one of the two tasks is not the turn's own
+    # `has_effects` later compares `failed_in` with the turn's own task. Only one task is remembered, so if two
+    # different tasks have failed, count the effect now: at least one of them is not the turn's own.
+    if _has_failed_in_other_task(turn):
         turn.effects += 1
     turn.failed_in = asyncio.current_task()
 
 
-def _has_failed_elsewhere(turn: CountsEffects) -> bool:
+def _has_failed_in_other_task(turn: CountsEffects) -> bool:
     return turn.failed_in is not None and turn.failed_in is not asyncio.current_task()
 
 

@@ -119,7 +119,11 @@ def current_attempt(context: object) -> JobAttempt | None:
 
 
 async def run_attempt(grain: GrainBase, turn: Turn, method: Awaitable[T]) -> T:
-    """Await the job's `method`. A suspended attempt is reported as such, whatever the method then returns or raises."""
+    """Await the job's `method`, and pass on its result or error unless the attempt was suspended.
+
+    A job that must wait, as for a signal, sets `is_suspended` and raises `JobSuspended` to leave its method. An aborted
+    job does the same, and also sets `fatal_error`. The method may catch that exception, so only the flag decides.
+    """
     attempt = turn.job = JobAttempt()
     IN_STEP.set(False)  # this turn may have inherited the context of a step that called the grain
     timeout = (turn.headers or {}).get(TIMEOUT_HEADER)

@@ -183,12 +183,12 @@ class RunningTurns(msgspec.Struct, eq=False):
         """Cancel everything, and fail all waiting callers without waiting for their methods to end."""
         for turn in list(self.interleaved_methods):
             turn.cancel(error())
-            turn.respond(error())
-            turn.caller = None
+            turn.respond(error())  # now, because the method may ignore its cancellation
+            turn.caller = None  # so that it cannot respond a second time
         self.interleaved_methods = _EMPTY
         for deferred in list(self.deferred):
             deferred.fail(error())
         for stream in list(self.streams.values()):
             stream.close()
-        self.interleaved = _EMPTY
+        self.interleaved = _EMPTY  # the turns of both methods and streams
         self.notify()

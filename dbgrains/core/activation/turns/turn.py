@@ -173,23 +173,32 @@ def deadline_of(sender: Sender) -> float | None:
 
 
 def responsible_turns(context: Any) -> Collection[Turn | SharedEffects]:
-    """The turns that the running code's side effects count against.
+    """The turns that the running code's side effects count against, so that their calls are not retried.
 
-    A background task may be working for any turn. Its effects count against the turn that holds the mailbox, and
-    through `SharedEffects` against all interleaved turns. So never choose the receiver of a reply from the result.
-    `context` need not be an activation.
+        the running code is                         result
+        part of a running turn                      that turn
+        a background task, which outlives its turn  every turn that may be awaiting it: the one that holds the
+                                                    mailbox, and `SharedEffects` for all interleaved ones
+
+    So never choose the receiver of a reply from the result. `context` need not be an activation.
     """
     turn = CURRENT_TURN.get()
     if turn is not None and not turn.is_over:
         return (turn,)
-    is_mailbox_held = hasattr(context, "_running_turns") and context._status & RUNNING
+
+    # This is a background task, or the turn that holds the mailbox has not set `CURRENT_TURN`. Both count against it.
+    is_activation = hasattr(context, "_running_turns")
+    is_mailbox_held = is_activation and context._status & RUNNING
     if is_mailbox_held:
         turn = context._record_mailbox_turn()
     found = () if turn is None else (turn,)
-    turns: RunningTurns | None = getattr(context, "_running_turns", None)
+
+    # Only a background task also counts against the interleaved turns.
+    turns: RunningTurns | None = context._running_turns if is_activation else None
     if turns is None or not turns.interleaved:
         return found
-    if is_mailbox_held and not context._is_background_task:  # the running code is the mailbox's own turn
+    is_mailbox_turn = is_mailbox_held and not context._is_background_task
+    if is_mailbox_turn:
         return found
     turns.shared_effects = turns.shared_effects or SharedEffects()
     return (*found, turns.shared_effects)

@@ -23,7 +23,7 @@ from structlog.testing import capture_logs
 from dbgrains.actor.process import ReplyTo, is_abandoned
 from dbgrains.core.activation.idempotency import deduplication as idempotency
 from dbgrains.core.activation.idempotency.deduplication import IdempotencyCache
-from dbgrains.core.activation.idempotency.keyed_run import WHILE_RUNNING
+from dbgrains.core.activation.idempotency.keyed_run import JOB_KEY_PREFIX
 from dbgrains.core.grains.idempotency_key import KEY_CHARACTERS_MAX, check_key
 from dbgrains.core.grains.protobuf import _Request
 from dbgrains.core.messaging.digest import digest_of
@@ -454,7 +454,7 @@ def test_key_must_be_string():
 
 def test_run_scoped_key_deduplicates_only_in_flight(book):
     first, second = Caller(), Caller()
-    key = f"{WHILE_RUNNING}x"
+    key = f"{JOB_KEY_PREFIX}x"
     run = book.enter(key, first)
     assert book.enter(key, second) is None
 
@@ -466,11 +466,11 @@ def test_run_scoped_key_deduplicates_only_in_flight(book):
 
 def test_cancelled_outbox_call_is_redelivered_as_new_run(book):
     first, second = Caller(), Caller()
-    withdrawn = book.enter(f"{WHILE_RUNNING}k", first)
+    withdrawn = book.enter(f"{JOB_KEY_PREFIX}k", first)
     withdrawn.queued()
     first.gone = True
 
-    again = book.enter(f"{WHILE_RUNNING}k", second)
+    again = book.enter(f"{JOB_KEY_PREFIX}k", second)
 
     withdrawn.begins()  # as a call that has waited for a @readonly method does
     assert is_abandoned(withdrawn, None, 0.0)

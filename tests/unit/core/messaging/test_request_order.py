@@ -93,7 +93,7 @@ async def test_order_survives_backpressure() -> None:
     async with Cluster(name="test", lookup=SingleNodeIdentityLookup(), kinds=[kind], config=config) as cluster:
         await cluster.request("a", "kind", "work")
         calls = [asyncio.create_task(cluster.request("b", "kind", number)) for number in range(RETRY_BATCH_MAX + 10)]
-        await until(lambda: cluster._is_away("kind", "b"))
+        await until(lambda: cluster._is_backing_off("kind", "b"))
 
         await cluster.request("a", "kind", "leave")
         await asyncio.gather(*calls)

@@ -33,7 +33,7 @@ class Calls:
         requests: Any = self
         self.stored = StoreAndForward(system, requests, COUNT_MAX)
 
-    def _is_away(self, kind: str, identity: str) -> bool:
+    def _is_backing_off(self, kind: str, identity: str) -> bool:
         return identity in self.away
 
     def _begin_request(self, identity: str, *_: object) -> Any:
