@@ -80,6 +80,8 @@ class ConsistentHashIdentityLookup(HandoverLookup):
         owner = tenure.now.owner_of(identity.kind, identity.identity)
         if owner is not None and owner.id != tenure.me:
             return Elsewhere(owner.id, owner.address)
+        # `settled` is false after a membership change has moved the identity here, until all other members confirm
+        # that they have deactivated the grains they lost. With an expired registration, we may have been replaced.
         if owner is None or not handover.is_registered or not handover.settled(identity.kind, identity.identity):
             return handover.later()
         self._last_token = token = next_token(self._last_token, tenure.now.view, services.clock.wall)

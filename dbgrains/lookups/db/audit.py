@@ -91,7 +91,7 @@ class Auditor:
         async for activation in paced(suspects, TURNS_PER_STEP):
             # Check again: the activation may have moved to another fence since the snapshot.
             if activation.fence is not None and self._is_shut_permanently(activation.fence):
-                self._services.drop(activation, "the lease era in which it was granted is over")
+                self._services.drop(activation, "its ownership was not confirmed after a lease expiry or data loss")
 
     def _is_shut_permanently(self, fence: Fence) -> bool:
         """Return True if no shard tracks the fence any more, so that no lease renewal can reopen it."""

@@ -132,7 +132,11 @@ class LeaseRevoker:
         for member, seconds in zip(members, left_s or (), strict=False):
             if seconds > 0:
                 self._log.info(
-                    "blocked member may not renew", shard=shard.number, peer=member, lease_left_s=round(seconds, 3)
+                    "blocked member may not renew",
+                    shard=shard.number,
+                    peer=member,
+                    lease_left_s=round(seconds, 3),
+                    help="the peer was declared dead. Its grains can be activated elsewhere when its lease expires",
                 )
         return True
 
@@ -171,4 +175,8 @@ class DeadProcessReaper:
                 return
             self._retired.add(owner)
             if any(had_leases):
-                self._log.warning("retired a dead member of this host", retired=owner.member_id)
+                self._log.warning(
+                    "retired a dead member of this host",
+                    retired=owner.member_id,
+                    help="its process has exited, so its lease was ended early to let other members take over",
+                )

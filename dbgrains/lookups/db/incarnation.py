@@ -76,6 +76,8 @@ class Incarnation:
 
     async def join(self) -> None:
         """Acquire the lease of every shard and start renewing. If this raises, call `leave`."""
+        # Set up both before the first lease exists: each renewal arms the hard fence, and the lock lets other members
+        # on this host end our leases early if this process dies.
         if self._hard_fence is not None:
             self._hard_fence.begin()
         self._process_lock = lock_process(self.services, self._nonce)

@@ -1,7 +1,7 @@
 """The lease state machine: pure functions that decide which activations of this member may run, and until when.
 Activations are grouped in *eras*. An era ends when the lease *lapses* (expires before it is renewed) or the database
 may have lost data. After data loss the database grants nothing during a *quarantine*, so that owners can restore their
-records.
+records. R1 to R8 in comments are the rules at the end of this docstring.
 
 A member holds and renews one lease per database shard. The expiry time is stored in a fence (`actor/fence.py`). When
 the lease expires:
@@ -251,7 +251,8 @@ class Mode(Enum):
 def mode_of(era: Era, now: float, config: LeaseConfig) -> Mode:
     """Choose whether an era's activations may recreate missing records, may only verify existing ones, or are dropped.
 
-    The order of the cases matters for `Busy`: the limit on its suspension applies even while it could still restore.
+    Data loss leaves an era `Unconfirmed`, or `Busy` if another member holds its records. A lapse leaves it
+    `Unverified`. The order of the cases matters for `Busy`: its suspension is limited even while it could restore.
     """
     match era.ownership:
         case Forfeited():
@@ -354,7 +355,8 @@ def _adjust_restore_deadline(confirm_by: float, confirm_by_max: float, renewal: 
     if latest_end - config.margin_s < confirm_by:
         return earliest_end - config.margin_s
     if renewal.extends_quarantine:
-        # An extension covers at most one TTL, even if the reply reports more (R8).
+        # We asked for more time to restore records. The database grants at most one TTL per renewal, so rely on no
+        # more than that, even if the reply reports more.
         extended = renewal.sent_at + min(left_s, config.ttl_s) - config.margin_s
         capped = min(extended, confirm_by_max)
         return max(confirm_by, capped)  # an extension never shortens the deadline
@@ -505,7 +507,10 @@ def renewed(
 
 
 def _renewed_without_data_loss(lease: ShardLease, renewal: Renewal, config: LeaseConfig) -> Step:
-    """Extend the lease. If it had lapsed, suspend the existing activations until their records are verified."""
+    """Extend the lease. If it had lapsed, suspend the existing activations until their records are verified.
+
+    To suspend them, all eras end, and a new, empty one takes the activations that are granted or verified from now on.
+    """
     now = renewal.received_at
     extended = _extended(lease, renewal, config)
 
@@ -523,28 +528,37 @@ def _renewed_without_data_loss(lease: ShardLease, renewal: Renewal, config: Leas
 
 
 def _renewed_after_data_loss(lease: ShardLease, renewal: Renewal, config: LeaseConfig) -> Step:
-    """Extend the lease, and decide whether the existing activations may restore their records or must be dropped."""
+    """Extend the lease after the database may have lost data, and decide what happens to the existing activations.
+
+    If we held the lease throughout, no other member can have taken them over: they keep running while we write their
+    records back. Otherwise they are dropped. In both cases, later activations start in a new era.
+    """
     now = renewal.received_at
     extended = replace(_extended(lease, renewal, config), reconciling=True)
-    eras = _all_eras_ended(lease, now)
+    existing_eras = _all_eras_ended(lease, now)
 
-    # After a failover, the old primary may serve other members for a while. A lease that is about to expire would
-    # expire there, so it is treated as lapsed. Only our clock decides: the database's lease row may be a stale copy.
+    # After a failover, the old primary may serve other members for a while, but no longer gets our renewals. If our
+    # previous lease expires during that time, it can grant our identities to them, so that counts as a lapse too.
+    # Only our clock decides: the lease row on the new primary may be a stale copy.
     required_lease_left_s = config.left_after_break_s()
-    has_lapsed = now >= lease.valid_until - required_lease_left_s
-    if has_lapsed:
+    may_have_lapsed = now >= lease.valid_until - required_lease_left_s
+    if may_have_lapsed:
         # Other members may have claimed our identities, and the lost data may have been the only evidence (R2).
         reason = "the lease had lapsed when the database may have lost data"
-        past = tuple(forfeited(era, reason) for era in eras)
+        past = tuple(forfeited(era, reason) for era in existing_eras)
         return Step(_with_new_era(extended, past), (DropAll(reason),))
 
     deadlines = _restore_deadlines(lease, renewal, config)
-    past = tuple(after_data_loss(era, now, deadlines) for era in eras)
+    past = tuple(after_data_loss(era, now, deadlines) for era in existing_eras)
     return Step(_with_new_era(extended, past), (Restore(deadlines.confirm_by),))
 
 
 def _extended(lease: ShardLease, renewal: Renewal, config: LeaseConfig) -> ShardLease:
-    """Return the lease with its new expiry, and with the shard's state from the reply. The eras are unchanged."""
+    """Return the lease with its new expiry, and with the shard's state from the reply. The eras are unchanged.
+
+    Network delay must err on the safe side. So the expiry is counted from the request, which is never too late, and the
+    end of the quarantine from the reply, which is never too early.
+    """
     reply = renewal.reply
     is_new_generation = lease.phase is Phase.NEW or reply.generation != lease.generation
     if is_new_generation:
@@ -618,7 +632,7 @@ def reason_not_to_claim(lease: ShardLease, now: float) -> str | None:
     if lease.phase is Phase.NEW:
         return "the member has no lease yet"
     if lease.phase is Phase.ENDED:
-        return "this incarnation of the member has ended"
+        return "the member has left the cluster or was evicted"
     if now >= lease.valid_until:
         return "the member could not renew its lease in time"
     if lease.failures >= FAILURES_UNTIL_UNAVAILABLE:

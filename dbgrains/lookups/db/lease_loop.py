@@ -84,7 +84,7 @@ class LeaseLoop:
             if reply.code is not LeaseCode.OK:
                 raise HandshakeError(
                     f"cluster {self._services.cluster_name!r}: member {shard.member_id} cannot join shard "
-                    f"{shard.number}: the storage answered {reply.code.value}; start a new incarnation"
+                    f"{shard.number}: the storage answered {reply.code.value}; join with a new member ID"
                 )
             step = decide.renewed(shard.lease, sent_at, reply, shard.boottime(), config)
             shard.set_lease(step.lease)  # the first lease has no grains to check, so `step.actions` is empty
@@ -184,17 +184,29 @@ class LeaseLoop:
         match action:
             case Restore(confirm_by):  # data may be lost, but the lease is valid, so the grains keep running
                 window_s = round(confirm_by - self._shard.boottime(), 3)
-                self._log.warning("storage history broke, re-asserting what runs", within_s=window_s)
+                self._log.warning(
+                    "storage history broke, re-asserting what runs",
+                    within_s=window_s,
+                    help="the database may have lost data in a restart, failover or flush. Active grains keep running "
+                    "while this member restores their ownership records",
+                )
                 self._services.notify(POSSIBLE_DATA_LOSS, "the database lost data or was replaced; restoring records")
             case Verify():  # the lease had expired, so other members may have taken over grains
-                self._log.warning("lease had lapsed, verifying suspended grains")
+                self._log.warning(
+                    "lease had lapsed, verifying suspended grains",
+                    help="the lease expired before it was renewed. Each grain resumes if this member still owns it",
+                )
                 self._services.notify("lease is back", "suspended grains are verified")
             case DropAll(reason):  # data loss and an expired lease leave no proof of ownership
                 self._log.error("dropping all grains of the shard", reason=reason)
                 self._services.notify("grains dropped", reason)
                 self._services.notify(POSSIBLE_DATA_LOSS, "the database lost data or was replaced")
             case Lost(reason):  # the database permanently rejects this member ID
-                self._log.error("incarnation lost", reason=reason)
+                self._log.error(
+                    "incarnation lost",
+                    reason=reason,
+                    help="the database no longer accepts this member ID, so this member gives up all of its grains",
+                )
                 self._on_lost(reason)
             case Rejoin():
                 pass  # `_request_renewal` has already rejoined, and JOIN never returns LOST_DATA

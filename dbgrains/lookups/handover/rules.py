@@ -236,9 +236,13 @@ def receive_chunk(
         verdict = Verdict.ACCEPTED
     if verdict is not Verdict.ACCEPTED:
         return Receipt(verdict, progress)
-    if header.since is not None and not (header.since == tenure.previous.tag == reported_in):
+    # An incremental report lists only the changes since an earlier view. That must be the view that we had just before
+    # this one, and we must have the sender's whole report for it.
+    is_incremental = header.since is not None
+    has_base_report = header.since == tenure.previous.tag and header.since == reported_in
+    if is_incremental and not has_base_report:
         return Receipt(Verdict.INCOMPLETE, progress)
-    if header.session != progress.session:
+    if header.session != progress.session:  # the sender has started its report from the beginning
         progress = SourceProgress(header.session, expected=0, done=progress.done)
         if header.number != 0:
             return Receipt(Verdict.GAP, progress)

@@ -106,6 +106,7 @@ class ReportSender:
         tag = tenure.now.view.tag
         previous = tenure.previous
         chunk_size = rows_max(self._services)
+        # Consume the acknowledgement: the next report can build on this one only if this one is acknowledged too.
         if member.id in previous and self._acknowledged_in.pop(member.id, None) == previous.tag:
             since = previous.tag
             held = self._holdings.held_for(member.id, everything=False)
@@ -127,7 +128,7 @@ class ReportSender:
                 case SendChunk(next_number):
                     chunk_number = next_number
                     resends = 0
-                case SendAll():
+                case SendAll():  # the receiver lacks the report that our difference builds on
                     since = None
                     held = await self._full_report(member, tenure)
                     session = next(self._session_numbers)

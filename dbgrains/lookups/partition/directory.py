@@ -53,6 +53,11 @@ class _Layer:
 
 
 class Directory:
+    """Records which member runs each grain whose identity this member *owns*. Ownership changes with the *view* (member
+    list). Each view adds a *layer* for new entries, and older layers are merged into it in the background. After a view
+    change, members *report* the grains that they run, so that new owners can fill in their directories.
+    """
+
     def __init__(self, handover: Handover) -> None:
         self.duplicates = 0
         """The number of duplicate activations found."""
@@ -66,6 +71,7 @@ class Directory:
         """Decide whether `member_id`, which does not run the identity, may activate it."""
         handover = self._handover
         tenure = handover.tenure
+        # A missing entry proves nothing while reports are outstanding, or if another member may have replaced this one.
         if not handover.is_registered or not handover.settled(kind, identity):
             return Later(handover.retry_after_s, handover.why_not_settled())
         entry = self._get(kind, identity)
@@ -77,6 +83,7 @@ class Directory:
                 return Later(
                     handover.retry_after_s, f"{entry.member_id} left the list of members, and may still run it"
                 )
+        # No other member runs the grain. A leftover entry is replaced, under a higher fencing token.
         self._last_token = token = next_token(self._last_token, tenure.now.view, handover.services.clock.wall)
         self._layers[-1].put(kind, identity, DirectoryEntry(member_id, token))
         return Granted(token, None)
@@ -109,7 +116,11 @@ class Directory:
         self._layers.append(_Layer(tenure.now))
 
     async def update_entries(self) -> None:
-        """Migrate the valid entries of older layers to the newest one."""
+        """Migrate the valid entries of older layers to the newest one.
+
+        Other tasks use the directory while `paced` yields. That is safe because each entry is looked up again just
+        before it moves, so it cannot overwrite a newer grant or undo a release.
+        """
         while len(self._layers) > 1:
             layer, newest = self._layers[-2], self._layers[-1]
             view = newest.ownership.view
@@ -124,35 +135,41 @@ class Directory:
     def merge_report(self, source: str, rows: Sequence[HeldIdentity]) -> list[Superseded]:
         """Record the activations that `source` runs in our partition. Returns the duplicates to deactivate."""
         superseded = []
-        view = self._handover.tenure.now.view
         for held in rows:
-            kind, identity, token = held
-            if not self._handover.tenure.owns(kind, identity):
-                continue
-            self._last_token = max(self._last_token, token)
-            known = self._get(kind, identity)
-            offered = DirectoryEntry(source, token)
-            if known is not None and known.member_id not in view and source in view:
-                known = None  # a stale entry: departed members do not release their grants
-            if known is not None and known.member_id != source and self._is_complete_for(kind, identity):
-                # A late row whose activation should have stopped. If it has not, its member deactivates and logs it.
-                superseded.append(Superseded(source, held))
-                continue
-            merged = merge(known, offered)
-            self._layers[-1].put(kind, identity, merged.keep)
-            if merged.end is not None and merged.end.member_id in view:
-                self.duplicates += 1
-                superseded.append(Superseded(merged.end.member_id, HeldIdentity(kind, identity, merged.end.token)))
-                log.error(
-                    "duplicate activation, the younger one ends",
-                    cluster=self._handover.services.cluster_name,
-                    member=merged.end.member_id,
-                    kind=kind,
-                    identity=identity,
-                    token=merged.end.token,
-                    stays_on=merged.keep.member_id,
-                )
+            if self._handover.tenure.owns(held.kind, held.identity):
+                self._last_token = max(self._last_token, held.token)  # our later grants need higher fencing tokens
+                if (duplicate := self._record_reported(source, held)) is not None:
+                    superseded.append(duplicate)
         return superseded
+
+    def _record_reported(self, source: str, held: HeldIdentity) -> Superseded | None:
+        """Record that `source` runs a grain. If another member runs it too, return the activation that must stop."""
+        kind, identity, token = held
+        view = self._handover.tenure.now.view
+        known = self._get(kind, identity)
+        if known is not None and known.member_id not in view and source in view:
+            known = None  # a stale entry: departed members do not release their grants
+        if known is not None and known.member_id != source and self._is_complete_for(kind, identity):
+            # We needed no report for this identity, so our entry is right and the report is outdated. Its activation
+            # should have stopped since. If it has not, `source` deactivates and logs it.
+            return Superseded(source, held)
+
+        merged = merge(known, DirectoryEntry(source, token))  # of two members' activations, the older one stays
+        self._layers[-1].put(kind, identity, merged.keep)
+        younger = merged.end
+        if younger is None or younger.member_id not in view:
+            return None
+        self.duplicates += 1
+        log.error(
+            "duplicate activation, the younger one ends",
+            cluster=self._handover.services.cluster_name,
+            member=younger.member_id,
+            kind=kind,
+            identity=identity,
+            token=younger.token,
+            stays_on=merged.keep.member_id,
+        )
+        return Superseded(younger.member_id, HeldIdentity(kind, identity, younger.token))
 
     def _is_complete_for(self, kind: str, identity: str) -> bool:
         """True if the directory is authoritative for this identity without further reports."""
@@ -161,18 +178,21 @@ class Directory:
     # --- layers -------------------------------------------------------------------------------------------
 
     def _get(self, kind: str, identity: str) -> DirectoryEntry | None:
-        """The newest entry, if this member has owned the identity in every view since the entry was created."""
+        """The newest entry, if this member has owned the identity in every view since the entry was created.
+
+        If another member owned it in between, the grain may have moved without our knowledge.
+        """
         newest = self._layers[-1]
         entry = newest.get(kind, identity)
         if entry is not None or len(self._layers) == 1:
             return entry
         tenure = self._handover.tenure
-        since: list[Ownership] = [newest.ownership]
+        later_views: list[Ownership] = [newest.ownership]
         for layer in reversed(self._layers[:-1]):
             entry = layer.get(kind, identity)
             if entry is not None:
-                return entry if tenure.owned_throughout(kind, identity, tuple(since)) else None
-            since.append(layer.ownership)
+                return entry if tenure.owned_throughout(kind, identity, tuple(later_views)) else None
+            later_views.append(layer.ownership)
         return None
 
     def __len__(self) -> int:
