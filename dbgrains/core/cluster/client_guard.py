@@ -108,10 +108,11 @@ class ClientGuard:
         return None
 
     def _check(self, target: str, process: Process | None, message: object, extras: Extras) -> None:
+        """Raise unless the client may reach the message's receiver, and everything else that the message names."""
         headers, sender, is_system = extras
         if sender is not None:
             self._check_address(sender)
-        if headers and not JOB_HEADERS.isdisjoint(headers):
+        if headers and not JOB_HEADERS.isdisjoint(headers):  # they could complete another grain's job
             self._require(Action.JOIN)
 
         grain = _grain_in(target)
@@ -121,7 +122,10 @@ class ClientGuard:
             self._check_grain_message(grain, message)
         elif process is not None:
             self._check_service_message(process, message)
+        # Otherwise the receiver does not exist, and the message will not be delivered.
 
+        # Some messages make the member call, read or send to something else on the client's behalf. Their class lists
+        # those targets, and the client needs permission for each.
         if (reaches := getattr(type(message), "__dbgrains_reaches__", None)) is not None:
             for reached in reaches(message):
                 if isinstance(reached, Call):
@@ -186,19 +190,29 @@ class ClientGuard:
             self._require_caller(kind)
 
     def _check_run_call(self, call: Call) -> None:
+        """Raise unless the client may call this method of a workflow's run."""
         workflow = call.grain.kind
         if call.method in RUN_READS:
             self._check_read(Read(workflow, with_values=RUN_READS[call.method]))
-        elif call.method not in RUN_COMMANDS:
+        elif call.method in RUN_COMMANDS:
+            if not self._is_caller(workflow):
+                self._check_operator_command(call)
+        else:
             self._require_caller(workflow)
-            if call.method not in RUN_STARTS or not _starts_without_parent(call.arguments):
+            # Anything but a plain start is a message between runs, or makes the new run call another one. Only
+            # members may send those, and permission to join is what makes a process a member.
+            is_plain_start = call.method in RUN_STARTS and _starts_without_parent(call.arguments)
+            if not is_plain_start:
                 self._require(Action.JOIN)
-        elif not self._is_caller(workflow):
-            self._require(Action.OPERATE, workflow)
-            if self._is_enforced and not self._access._operator_drain:
-                raise ClusterStateError("this member takes no commands: ClusterConfig.operator_drain is off")
-            run_id, asked_by = f"{encoded(workflow)}/{call.grain.identity}", name_of(self._names)
-            log.warning("workflow command from an operator", run=run_id, command=call.method, asked_by=asked_by)
+
+    def _check_operator_command(self, call: Call) -> None:
+        """Let an operator control a run whose workflow it may not call, and log that for auditing."""
+        workflow = call.grain.kind
+        self._require(Action.OPERATE, workflow)
+        if self._is_enforced and not self._access._operator_drain:
+            raise ClusterStateError("this member takes no commands: ClusterConfig.operator_drain is off")
+        run_id, asked_by = f"{encoded(workflow)}/{call.grain.identity}", name_of(self._names)
+        log.warning("workflow command from an operator", run=run_id, command=call.method, asked_by=asked_by)
 
     def _check_read(self, read: Read) -> None:
         if self._is_caller(read.kind):

@@ -18,6 +18,7 @@ from dbgrains.remote.handshake import CLIENT_PREFIX, RejectionCode
 if TYPE_CHECKING:
     from dbgrains.core.cluster.node import Node
     from dbgrains.remote.events import EndpointConnected, EndpointRejected
+    from dbgrains.remote.handshake import Hello
 
 JOIN_CHECK_S: Final = 1.0
 """The maximum wait for the first member to accept or reject this process. It usually takes one round trip, and the
@@ -71,20 +72,30 @@ class CompatibilityCheck:
         if peer is None:
             return
         if event.code is RejectionCode.SETTINGS and peer.is_member:
+            # Record this even if the peer is blamed: a seed that started alone yields if such members outnumber it.
             self.handshakes.met_incompatible(peer.address, event.reason)
         if event.about != node.member.id:
-            return
-        if event.code is RejectionCode.BLOCKED and not peer.is_client:
+            return  # the peer is at fault, and has to act
+        if event.code is RejectionCode.BLOCKED and not peer.is_client:  # the peer has declared this process dead
             node.listener.blocked_by(peer, event.reason)
+        elif event.code.is_incompatible:
+            self._count_rejection(peer, event)
+
+    def _count_rejection(self, peer: Hello, event: EndpointRejected) -> None:
+        """Count a peer's vote against this process's version or settings, and stop if the votes are decisive.
+
+        That usually takes a majority. But between members, one rejection of the version is a veto: the rejecting member
+        could misread what this one stores.
+        """
+        node = self._node
         if event.code is RejectionCode.PROTOCOL and peer.is_member and not node.is_client:
             self.handshakes.vetoed(event.reason)
-        if event.code.is_incompatible:
-            self.handshakes.rejected(peer.member_id, event.reason)
-            self._handshake_done.set()
-            if node.phase is Phase.JOINED:
-                reason = self.handshakes.reason_to_stop(self.existing_members, node.peer_ids)
-                if reason is not None:
-                    node.cluster._lifecycle.incompatible(reason)
+        self.handshakes.rejected(peer.member_id, event.reason)
+        self._handshake_done.set()
+        if node.phase is Phase.JOINED:  # before that, `wait_until_accepted` decides
+            reason = self.handshakes.reason_to_stop(self.existing_members, node.peer_ids)
+            if reason is not None:
+                node.cluster._lifecycle.incompatible(reason)
 
     def begin_discovery(self, duration_s: float) -> None:
         """Start the period in which existing members may find a seed that has started alone, and outvote it."""

@@ -129,6 +129,8 @@ class TurnConnections:
             # its own nested call. The threads are a pool already, so they keep connections of their own.
             options = {name: value for name, value in settings["OPTIONS"].items() if name != "pool"}
             connection.settings_dict = settings | {"OPTIONS": options, "CONN_MAX_AGE": None}
+        # Watch the statements for state that a reconnect would lose, except those that run while Django sets up a
+        # connection or cursor. `_connect` reuses an earlier turn's connection. Only this wrapper object is patched.
         connection.execute_wrappers.append(self._observe)
         connection.connect = partial(self._run_setup, partial(self._connect, connection, connection.connect))
         connection.cursor = partial(self._run_setup, connection.cursor)
@@ -144,7 +146,11 @@ class TurnConnections:
             self._has_state = had_state
 
     def _connect(self, connection: Any, connect: Callable[[], None]) -> None:
-        """Django sets up a spare connection like a new one: its time zone, its role, and `connection_created`."""
+        """Replace `connection.connect`, to reuse the open connection of an earlier turn if there is a healthy one.
+
+        Django's own `connect` still runs, and gets the spare from `get_new_connection`. So it is set up like a new
+        connection: its time zone, its role, and the `connection_created` signal.
+        """
         spare = self._spares.pop(connection.alias, None)
         if spare is not None:
             spare.close_if_unusable_or_obsolete()

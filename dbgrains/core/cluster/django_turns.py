@@ -67,10 +67,11 @@ def headers_of_blocking_call() -> Headers | None:
 
 
 class _TurnExecutor(Executor):
-    """Passes each call of one cluster to the session of its turn.
+    """Runs the `sync_to_async` calls of one cluster. A *session* is a thread with its database connections. Each turn
+    gets one, and shares it with the tasks that it starts, just as a Django request would.
 
-    A turn shares its session with the tasks that it starts. The session ends when the turn has ended, and so have those
-    of its tasks that have queried: one of them may have an open cursor or a lock.
+    The session ends when the turn has ended, and so have those of its tasks that have queried: one of them may have an
+    open cursor or a lock.
     """
 
     def __init__(self, system: ActorSystem, connections_max: int) -> None:
@@ -88,23 +89,27 @@ class _TurnExecutor(Executor):
         return self._threads.submit(session, partial(function, *args, **kwargs))
 
     def _find_session(self, task: _Task) -> Session:
-        """Choose the session for the first query of a task, or of a worker's current turn."""
-        system, turn = self._system(), CURRENT_TURN.get() or HOOK_TURN.get()
-        if system is None or system.loop is not task.get_loop():  # such as `asyncio.run` in a synchronous step
-            return self._join(task, Session(), None)
-        if turn is not None and not turn.is_over:
-            owner = task if system.workers.is_worker(task) else _task_of(turn) or task
-            session = Session(_priority_of(turn), partial(_inherited_priority_of, turn))
-        elif (step := STEP_TASK.get()) is not None and (step_task := step()) is not None and not step_task.done():
-            owner, session = step_task, Session()
-        else:
-            inherited = _INHERITED.get()
-            owner, session = task, Session() if inherited is None or inherited.is_over else inherited
-            _INHERITED.set(session)
-        return self._join(task, self._join(owner, session, system), system)
+        """Assign a session to a task at its first query, or to a worker at the first query of its current turn.
 
-    def _join(self, task: _Task, session: Session, system: ActorSystem | None) -> Session:
-        """Give `task` this session unless it has one, and return the task's session."""
+        Tasks of one turn or workflow step must end up in the same session, whichever queries first. So the session is
+        registered for the task that runs the turn or step, where the others find it.
+        """
+        system = self._system()
+        if system is None or system.loop is not task.get_loop():  # such as `asyncio.run` in a synchronous step
+            return self._assign_if_absent(task, Session(), None)
+
+        if (turn := _running_turn()) is not None:
+            turn_task = task if system.workers.is_worker(task) else _task_of(turn) or task
+            new_session = Session(_priority_of(turn), partial(_inherited_priority_of, turn))
+            session = self._assign_if_absent(turn_task, new_session, system)
+        elif (step_task := _running_step_task()) is not None:
+            session = self._assign_if_absent(step_task, Session(), system)
+        else:
+            session = _inherit_or_start_session()
+        return self._assign_if_absent(task, session, system)
+
+    def _assign_if_absent(self, task: _Task, session: Session, system: ActorSystem | None) -> Session:
+        """Give `task` this session until its turn or the task ends, unless it has one. Return the task's session."""
         if task not in self._sessions:
             self._sessions[task] = session
             self._task_counts[session] += 1
@@ -135,10 +140,15 @@ class _TurnExecutor(Executor):
                 system.loop.call_soon_threadsafe(self._check, system, context=Context())
 
     def _check(self, system: ActorSystem) -> None:
-        self._is_checking = False  # first, so that a session which is queued from now on starts its own checks
-        stall_s = self._threads.relieve_stall(CHECK_S)
-        if stall_s is None or self._is_checking:
-            return
+        """Try to unblock the sessions that wait for a connection, and repeat every `CHECK_S` while any is waiting."""
+        # A query thread can queue a session and call `_start_checks` at any time. Clear the flag before reading the
+        # queue, so that such a session is either seen below or schedules a check itself.
+        self._is_checking = False
+        stall_s = self._threads.relieve_stall(CHECK_S)  # how long the queue has not moved
+        if stall_s is None:
+            return  # no session is waiting
+        if self._is_checking:
+            return  # another thread has just scheduled the next check
         self._is_checking = True
         system.loop.call_later(CHECK_S, self._check, system)
         if stall_s >= WARN_AFTER_S:
@@ -147,6 +157,27 @@ class _TurnExecutor(Executor):
                 {},
                 help="long queries or sync_to_async functions hold all of them. Raise postgres_connections",
             )
+
+
+def _running_turn() -> Turn | None:
+    """The turn of the method or lifecycle hook that runs or has started the current task, unless that turn is over."""
+    turn = CURRENT_TURN.get() or HOOK_TURN.get()
+    return None if turn is None or turn.is_over else turn
+
+
+def _running_step_task() -> _Task | None:
+    """The task of the async step that runs or has started the current task, unless that step has finished."""
+    reference = STEP_TASK.get()
+    task = None if reference is None else reference()
+    return None if task is None or task.done() else task
+
+
+def _inherit_or_start_session() -> Session:
+    """Return the parent task's session if it is still in use, or else a new one. New tasks will inherit it."""
+    inherited = _INHERITED.get()
+    session = Session() if inherited is None or inherited.is_over else inherited
+    _INHERITED.set(session)
+    return session
 
 
 def _task_of(turn: Turn) -> _Task | None:

@@ -339,6 +339,7 @@ class HardFence:
         return True
 
     def _arm(self) -> None:
+        """Set the kernel's timer to kill the process shortly after the earliest lease expires, or clear it."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

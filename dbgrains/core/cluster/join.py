@@ -47,6 +47,7 @@ class JoinProcedure:
         self._node = node
 
     async def run(self) -> Dispatcher:
+        """Join the cluster. Registering with the provider makes peers send calls, so all else must be ready by then."""
         node, cluster, leave = self._node, self._node.cluster, self._node.leaving
         node.system.id = node.member.id
         if node.remote is not None:
@@ -64,6 +65,8 @@ class JoinProcedure:
             await self._start_plugin(cluster.provider, undo_steps=["provider", "withdrawal"])
         node.compatibility.existing_members = node.peer_ids
         if node.remote is not None:
+            # Handshakes report who was here first, which decides who yields if settings differ, and which members this
+            # one reaches, which decides who rejoins after a partition.
             node.remote.found(node.peer_ids)
             node.remote.part = node.listener.partition_side
         if node.is_client:
@@ -82,7 +85,7 @@ class JoinProcedure:
             case JoinPolicy.ORDERED_VIEWS:  # the provider has checked reachability before it registered the member
                 self._announce_active()
                 await node.compatibility.wait_until_accepted()
-            case JoinPolicy.UNORDERED_VIEWS:  # the announcement moves grains here
+            case JoinPolicy.UNORDERED_VIEWS:  # the announcement moves grains here, so peers must reach us first
                 await node.reachability.wait_until_reached()
                 self._announce_active()
                 await self._wait_until_accepted_and_reached()
@@ -100,6 +103,7 @@ class JoinProcedure:
             await node.reachability.wait_until_reached()
 
     async def _start_remote(self, remote: Remote) -> None:
+        """Open the port, or reuse it after a rejoin. Subscribe first, so that no handshake's result is missed."""
         node = self._node
         stream = node.system.event_stream
         me = node.member.id
@@ -119,6 +123,7 @@ class JoinProcedure:
         node.leaving.push("links", stop_listening)
         provider = node.cluster.provider
         if provider is not None and isinstance(provider, RenewalSource):
+            # A copy of a database lists the original's members too. Connect only to peers that use our live database.
             remote._parts.verified.require_evidence(provider, me, node.config.lease.renew_interval_s)
         settings = node.cluster.lookup.settings
         propagation = node.system.propagation
@@ -126,6 +131,7 @@ class JoinProcedure:
             cluster=node.cluster_name,
             member_id=me,
             address=CLIENT_PREFIX + me if node.is_client else "",
+            # Peers reject the handshake if these differ from theirs.
             settings=settings and f"{settings}; {node.config.lease.describe()}",
             blocked=dict.fromkeys(node.former_ids, joined_again(me)),
             traces=propagation is not None and propagation.traces,
@@ -183,6 +189,11 @@ class JoinProcedure:
             raise
 
     def _accept_calls(self) -> Dispatcher:
+        """Start routing and serving calls, and return the dispatcher.
+
+        A shutdown runs the pushed steps in reverse: it deactivates the grains, flushes their last messages, stops
+        serving, and only then fails outgoing requests, because stopping grains may still make calls.
+        """
         node, cluster, leave = self._node, self._node.cluster, self._node.leaving
         dispatcher = node.dispatcher = Dispatcher(
             node.system, node.member, node.config, lookup=cluster.lookup, members=node.members, cache=node.cache,

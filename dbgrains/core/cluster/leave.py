@@ -87,9 +87,10 @@ class LeaveProcedure:
         if node.is_client:
             self.push("provider", stop_provider)
         else:
+            # Steps run from the end of the list, so this one runs right after the drain.
             below_drain = [step.name for step in self._steps].index(DRAIN_STEP)
             self._steps.insert(below_drain, _Step("provider", stop_provider))
-        if ordered is not None:
+        if ordered is not None:  # runs before the drain, so that the grains have new owners to move to
             self.push("withdrawal", partial(self._withdraw, ordered))
 
     def discard(self, *names: str) -> None:
@@ -150,18 +151,27 @@ class LeaveProcedure:
         now = node.clock.now()
         deadline = self._deadline
         assert deadline is not None
-        # A lookup that uses views determines the next host itself.
+        # With records in a database, any member can take a grain over, so we propose one. The other lookups compute
+        # the next host from the member list.
         successor = self._successor if self._is_graceful and node.policy is JoinPolicy.DATABASE else None
-        reserved_s = min(AFTER_DRAIN_MAX_S, AFTER_DRAIN_SHARE * (deadline - now))
+        reserved_s = min(AFTER_DRAIN_MAX_S, AFTER_DRAIN_SHARE * (deadline - now))  # for releasing the lease afterwards
         until = deadline - reserved_s
         if self._is_graceful:
-            node.activator.may_be_last = partial(self._may_be_last, now + OTHERS_LEAVE_WITHIN_S)
-            if node.policy is JoinPolicy.ORDERED_VIEWS:
-                node.activator.is_needed_by_peer = self._is_needed_by_peer
+            self._keep_calls_that_no_peer_can_run(now)
         await drain(node.activator, "it leaves the cluster", until, successor)
         has_peers = self._is_graceful and any(member.id != node.member.id for member in node.members.members)
         flush_s = until - node.clock.now() if has_peers else 0.0
         await node.activator.outbound.one_way_calls.close(flush_s)
+
+    def _keep_calls_that_no_peer_can_run(self, now: float) -> None:
+        """Tell the activator which calls it must still run during the drain.
+
+        A leaving member normally passes calls on to its peers. That fails if they are all shutting down too.
+        """
+        activator = self._node.activator
+        activator.may_be_last = partial(self._may_be_last, now + OTHERS_LEAVE_WITHIN_S)
+        if self._node.policy is JoinPolicy.ORDERED_VIEWS:
+            activator.is_needed_by_peer = self._is_needed_by_peer
 
     def _may_be_last(self, known_at: float, kind: str) -> bool:
         """True if no other host of `kind` is known to stay. Before `known_at`, any of them may be leaving too."""

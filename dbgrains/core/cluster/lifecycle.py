@@ -145,18 +145,22 @@ class Lifecycle:
     async def start(self) -> None:
         """Join and start the extensions. On failure, shut down and raise the error."""
         cluster = self._cluster
-        django_turns.turn_context(cluster.system, cluster._django_connections_max).run(cluster.system.begin_here)
+        # Turns inherit the context variables that `begin_here` sees. Add the one that gives each turn its own thread
+        # for Django's queries, if the application uses Django.
+        context_of_turns = django_turns.turn_context(cluster.system, cluster._django_connections_max)
+        context_of_turns.run(cluster.system.begin_here)
         self._enter(ClusterState.STARTING)
         self.starting = new_task(self._start(), name="dbgrains cluster start")
         try:
-            await asyncio.shield(self.starting)
-        except BaseException as error:
-            stopped_elsewhere = self._stopping is not None
+            await asyncio.shield(self.starting)  # only the shutdown may cancel that task, because it also cleans up
+        except BaseException as error:  # the start failed, our caller was cancelled, or another task began a shutdown
+            was_already_stopping = self._stopping is not None
             if isinstance(error, Exception):
-                cluster.joined.reach(error)
+                cluster.joined.reach(error)  # other tasks that wait for the join get the error too
             await cluster.shutdown()
-            if stopped_elsewhere and self.starting.cancelled() and not is_cancelled():
-                await cluster.joined  # raises ClusterNotRunningError instead of a CancelledError nobody asked for
+            if was_already_stopping and self.starting.cancelled() and not is_cancelled():
+                # The shutdown has cancelled the start, but our caller was not cancelled and must not think so.
+                await cluster.joined  # raises ClusterNotRunningError
             _drop_internal_traceback(error)
             raise
 
@@ -210,7 +214,12 @@ class Lifecycle:
 
     def incompatible(self, reason: str) -> None:
         """Shut down, because older members reject the settings or the version of this process."""
-        log.error("member stops, it does not fit the others", cluster=self._cluster.name, reason=reason)
+        log.error(
+            "member stops, it does not fit the others",
+            cluster=self._cluster.name,
+            reason=reason,
+            help="its settings or dbgrains version are incompatible with the running members. Correct them and restart",
+        )
         self._record_stop_reason(StopReason.INCOMPATIBLE, reason)
         self.begin_shutdown()
 
@@ -240,13 +249,14 @@ class Lifecycle:
         return self._stopping
 
     async def _shutdown(self, *, graceful: bool) -> None:
+        """Stop from the outside in: extensions may still call grains, and leaving the cluster needs the network."""
         cluster, remote = self._cluster, self._cluster.remote
         STOPPING.set(STOPPING.get() | {cluster})
         cluster.closing.reach()
         self._enter(ClusterState.STOPPING)
         cluster._reject_held_calls(cluster._not_running("request"))
         if remote is not None:
-            remote.resume()
+            remote.resume()  # `asyncio.run` may have cancelled the connections' tasks, which leaving needs
         try:
             for joining in (self.starting, self._rejoining):
                 if joining is not None and not joining.done():

@@ -86,6 +86,7 @@ class Node:
         self.phase = Phase.JOINING
         self.lost_reason: str | None = None
         self.plugins: list[NodePlugin] = []
+        # The components that get `self` use it later, so it may be incomplete here. `JoinProcedure` starts them.
         self.compatibility = CompatibilityCheck(self)
         self.reachability = ReachabilityCheck(self)
         self.leaving = LeaveProcedure(self)
@@ -146,13 +147,19 @@ class Node:
         """Handle an eviction or the loss of the lease: fence the grains, and let the `Lifecycle` rejoin or stop."""
         if self.phase in MEMBER_PHASES:
             self.phase, self.lost_reason = Phase.LOST, reason
-            self.gossiper.machine.retire()
+            self.gossiper.machine.retire()  # peers will stop responding, which must not make us declare them dead
             if self.dispatcher is not None:  # before the fence, so that the calls it rejects are held for the rejoin
                 self.dispatcher.hold_calls(ClusterNotRunningError(f"{self.member.id} is no longer a member: {reason}"))
             fenced_count = fence_all(self.activator, reason)
-            log.error("lost", reason=reason, activations=fenced_count, **self.log_fields)
+            log.error(
+                "lost",
+                reason=reason,
+                activations=fenced_count,
+                **self.log_fields,
+                help="this member was evicted or has lost its lease. It drops its grains, and rejoins or shuts down",
+            )
             self.notify("lost its membership", reason)
-            if self._hard_fence is not None:
+            if self._hard_fence is not None:  # the grains are fenced, so the process no longer needs to be killed
                 self._hard_fence.ended()
             self.cluster._lifecycle.lost(reason)
         elif self.phase is not Phase.LOST and not self.policy.has_leases:

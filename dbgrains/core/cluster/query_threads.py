@@ -70,7 +70,11 @@ class Session:
 
 
 class QueryThreads:
-    """Thread-safe. `on_queued` is called when a session has to wait, and must lead to calls of `relieve_stall`."""
+    """A thread-safe pool that lends a thread to each *session*, the queries of one turn. To query, a session also needs
+    one of a limited number of *slots*, which entitles it to hold database connections.
+
+    `on_queued` is called when a session has to wait, and must lead to calls of `relieve_stall`.
+    """
 
     def __init__(self, slots: int, connections: Callable[[], Connections], on_queued: Callable[[], None]) -> None:
         self.slots = slots
@@ -177,7 +181,10 @@ class QueryThreads:
         return len(self.holders) < self.slots or all(holder.priority != priority for holder in self.holders)
 
     def _grant_slot(self, session: Session) -> bool:
-        """Returns False if the system has no thread left. The session then stays queued."""
+        """Give a queued session a slot, and a thread if it has none. The caller holds `lock`.
+
+        Returns False if the system has no thread left. The session then stays queued.
+        """
         if session.thread is None:
             try:
                 session.thread = self._unused.pop() if self._unused else self._start_thread()
@@ -223,7 +230,10 @@ class QueryThreads:
 
 
 class _QueryThread(threading.Thread):
-    """Runs the calls of one session after another. It is a daemon, so that a hanging query cannot block the exit."""
+    """Runs the calls of one *session* (the queries of a turn) after another. A session may query only while it has a
+    *slot*, one of the pool's limited permissions to hold connections. The thread is a daemon, so that a hanging query
+    cannot block the exit.
+    """
 
     def __init__(self, pool: QueryThreads) -> None:
         super().__init__(name="dbgrains query", daemon=True)
@@ -248,24 +258,30 @@ class _QueryThread(threading.Thread):
         with pool.lock:
             while not self.is_retired:
                 session = self.session
-                if self._served not in (None, session):
+                if self._served not in (None, session):  # first clean up after the previous session
                     self._served = None
                     return connections.end_session
                 if session is None:
-                    if not self.wakeup.wait(IDLE_S) and self.session is None and not self.is_retired:
-                        pool.retire(self)
-                elif session.granted_at is None:
+                    self._wait_for_session()
+                elif session.granted_at is None:  # the session is waiting for a slot, or has given its slot away
                     self.wakeup.wait()
-                elif self._should_yield(session, session.granted_at, connections):
+                elif self._should_yield(session, session.granted_at, connections):  # other sessions need the slot
                     if connections.can_reconnect():
                         return partial(self._yield_slot, session, connections)
+                    # Closing would lose a transaction or a lock. Keep the connections, but stop counting them.
                     pool.exempt(session)
                 elif session.calls:
                     self._served = session
                     return partial(self._run_call, session, connections)
-                else:
+                else:  # between queries: a slot's holder wakes periodically, to see whether it should yield
                     self.wakeup.wait(YIELD_AFTER_S if session in pool.holders else None)
         return None
+
+    def _wait_for_session(self) -> None:
+        """Wait to be lent to a session, and retire after `IDLE_S` without one. The caller holds the pool's lock."""
+        has_timed_out = not self.wakeup.wait(IDLE_S)
+        if has_timed_out and self.session is None and not self.is_retired:  # the wait has released the lock
+            self._pool.retire(self)
 
     def _should_yield(self, session: Session, granted_at: float, connections: Connections) -> bool:
         if session not in self._pool.holders or not self._pool.wants_slot_back or self._queried_at < granted_at:

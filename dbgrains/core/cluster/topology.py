@@ -88,6 +88,7 @@ class TopologyListener:
     # --- the member list ----------------------------------------------------------------------------------
 
     def topology_changed(self, change: TopologyChanged) -> None:
+        """Apply a change of the member list. Publish the event only after updating the view and the connections."""
         node, now = self._node, self._node.clock.now()
         node.activator.members_changed()
         for plugin in node.plugins:

@@ -208,7 +208,10 @@ class ProbeOrder:
 
 
 class Membership:
-    """One process's view of the cluster, and the protocol that maintains it."""
+    """One process's *view* of the cluster (its member list), and the gossip protocol that maintains it. Members vote on
+    unresponsive peers, and a majority *blocks* them: declares them dead. A peer that drops out of the view without
+    explanation is *missing*. It still counts in votes, because it may be on the other side of a partition.
+    """
 
     def __init__(
         self,
@@ -505,15 +508,16 @@ class Membership:
             self._write({key: ids for key, ids in votes if ids != self._gossip.value_of(self.my_id, key, {})}, now)
 
     def _apply_blocks(self, changes: Changes, now: float) -> None:
+        """Act on changes of the block list: drop the blocked peers, and gossip the new list and our remaining votes."""
         if not changes:
             return
         for id_, entry in changes:
             self._steps.append(BlockChanged(id_, entry))
             if entry.blocked and id_ == self.my_id:
                 self._steps.append(BlockedByOthers(_reason_of_block(id_, entry)))
-            elif entry.blocked and id_ in self.state:
+            elif entry.blocked and id_ in self.state:  # delete its gossip entries along with its peer record
                 self._purge({id_})
-            elif entry.blocked:
+            elif entry.blocked:  # it has gossiped nothing that we hold
                 self.peers.pop(id_, None)
         self._publish_votes(now)
         self._publish_blocks(now)
@@ -638,11 +642,14 @@ class Membership:
         peer = self._peer(id_, now)
         is_first = peer.heartbeat is None
         peer.heartbeat = heartbeat
-        self._set_relief(id_, heartbeat.relief)
-        if not heartbeat.state.hosts:
-            peer.missing = None
+        self._set_relief(id_, heartbeat.relief)  # an overloaded member asks placement for fewer grains
+        accepts_grains = heartbeat.state.hosts
+        if not accepts_grains:
+            peer.missing = None  # it is joining or leaving, which explains why it is not in the view
+        # A first heartbeat may be an old one that others still relay. Only a later one confirms that the peer exists.
         self._mark_alive(id_, now, heartbeat.incarnation, confirms=not is_first)
-        return not heartbeat.state.hosts or self.view.get(id_) != heartbeat.member
+        is_in_view_unchanged = self.view.get(id_) == heartbeat.member
+        return not (accepts_grains and is_in_view_unchanged)
 
     def _refute(self, suspects: object, now: float) -> None:
         """If this member is among the `suspects`, publish a heartbeat with a higher incarnation number."""
@@ -710,31 +717,38 @@ class Membership:
     # --- the view -----------------------------------------------------------------------------------------
 
     def _update_view(self, now: float) -> None:
-        """Recompute the members from the provider's list, the heartbeats and the blocks. If they have changed,
-        announce the new view, and note which hosts are `missing` from it without an explanation."""
+        """Recompute the view from the provider's list, the heartbeats and the blocks, and announce it if it changed."""
         blocked = self.block_list.ids
-        for id_ in self._listed:
+        for id_ in self._listed:  # start the failure detector's clock for newly listed members
             if id_ not in self.peers and id_ not in blocked:
                 self.peers[id_] = Peer(ContactHistory(now))
         members = members_of(self._me, self._listed, self.peers, blocked, now=now, grace_s=self._grace_s())
         if len(members) == len(self.view) and all(self.view.get(member.id) == member for member in members):
-            return
+            return  # unchanged
         before, view = self.view, Topology(members)
         self.view = view
         self._steps.append(ViewChanged(view))
+        # A departed peer's record stays until `_purge_departed` deletes its gossip entries.
         self.peers = {id_: peer for id_, peer in self.peers.items() if id_ in view or id_ in self.state}
-        addresses = {member.address for member in members}
-        for id_, peer in self.peers.items():
-            # Leaving, or being replaced at its address, explains a departure. Blocked members have no record any more.
-            member = before.get(id_) or peer.missing
-            was_hosting = self._role is not Role.CLIENT and peer.heartbeat is not None and peer.heartbeat.state.hosts
-            is_address_vacant = member is not None and member.address not in addresses
-            peer.missing = member if was_hosting and is_address_vacant else None
-            if id_ not in view:
-                peer.failed_requests = 0
+        self._mark_missing_peers(before)
         if self._me is not None:
             self._write({GossipKeys.TOPOLOGY: view.hash}, now)
             self._publish_votes(now)
+
+    def _mark_missing_peers(self, previous_view: Topology) -> None:
+        """Mark the peers that have dropped out of the view without explanation, and unmark all others.
+
+        A departure is explained if the peer announced it, or if another member has taken its address. Blocked peers
+        have no record any more. A client does not vote, so it marks none.
+        """
+        addresses = {member.address for member in self.view.members}
+        for id_, peer in self.peers.items():
+            member = previous_view.get(id_) or peer.missing  # it may have been missing before this change
+            was_hosting = self._role is not Role.CLIENT and peer.heartbeat is not None and peer.heartbeat.state.hosts
+            is_address_vacant = member is not None and member.address not in addresses
+            peer.missing = member if was_hosting and is_address_vacant else None
+            if id_ not in self.view:
+                peer.failed_requests = 0
 
     def _purge_departed(self, now: float) -> None:
         """Delete the entries of members that have been gone for `forget_after_s`.

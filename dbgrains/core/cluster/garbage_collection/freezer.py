@@ -29,12 +29,17 @@ FREEZE_AFTER_S: Final = 0.03
 GARBAGE_COST: Final = 2.0
 """A collection that frees much garbage takes about this many times as long as one that only visits the objects."""
 
+_NO_GROWTH: Final = 1.0
+
 FROZEN_BY_PYTHON_MAX: Final = 1_000
 """CPython 3.12 starts with a few hundred frozen objects. An application's `gc.freeze` leaves several thousand."""
 
 
 class Freezer:
-    """Collects, freezes and thaws when its member's `GcManager` calls it."""
+    """Keeps garbage collections short by *freezing* long-lived objects (`gc.freeze`), which later collections skip.
+    Frozen reference cycles leak until a *thaw*, a slow collection of everything. To tell when one is needed, the heap
+    is compared with a *baseline*: its expected size without garbage, for the number of activations.
+    """
 
     def __init__(self) -> None:
         """Freeze the existing objects, which are mostly modules."""
@@ -56,19 +61,24 @@ class Freezer:
         return time.process_time() - self._collected_at >= COLLECT_INTERVAL_S
 
     def collect(self, activations: int) -> float:
-        """Collect the objects that are not frozen, and freeze them if that was slow. Returns `Baseline.growth`."""
+        """Collect the objects that are not frozen, and freeze the survivors if that was slow.
+
+        Returns the ratio of the heap's size to its baseline. For example, 1.5 suggests that a third of it is garbage.
+        """
         self._collected_at = time.process_time()
         if not self._may_act():
-            return 1.0
+            return _NO_GROWTH
         _, took_s = _timed_collection()
         heap = _measure_heap()
         if took_s >= FREEZE_AFTER_S:
             self._freeze()
-            if self._baseline is None:
+            if self._baseline is None:  # the first freeze: the heap has no frozen garbage yet
                 self._baseline = Baseline.of(self._fixed, heap, activations)
+                # This collection has visited what was allocated since the start. Its speed predicts a thaw's pause.
                 self._seconds_per_block = GARBAGE_COST * took_s / max(1.0, heap.blocks - self._fixed.blocks)
         if self._baseline is None:
-            return 1.0
+            return _NO_GROWTH
+        # If an activation now takes less memory than the baseline assumes, the baseline was too high, so lower it.
         self._baseline = self._baseline.tightened(heap, activations)
         return self._baseline.growth(heap, activations)
 

@@ -26,7 +26,11 @@ log = get_logger("dbgrains.cluster.garbage_collection.manager")
 
 
 class GcManager:
-    """Has no timer of its own: the member's `Heartbeat` calls `tick` ten times a second."""
+    """Keeps garbage collection pauses from costing a member its lease. A `Freezer` excludes long-lived objects from
+    collections. If the heap grows suspiciously, it *thaws* them: it collects everything, in one long pause.
+
+    The manager has no timer of its own: the member's `Heartbeat` calls `tick` ten times a second.
+    """
 
     def __init__(self, node: Node, freezer: Freezer | None) -> None:
         """`freezer` is None unless the member owns its process."""
@@ -45,6 +49,7 @@ class GcManager:
         throttle.remove(self)
 
     def tick(self) -> None:
+        """Warn if collections since the last tick took long enough to threaten the lease, and run one if it is due."""
         throttle.tick()
         before_s, self._collecting_s = self._collecting_s, throttle.collecting_s()
         if self._collecting_s > before_s:
@@ -53,6 +58,7 @@ class GcManager:
         if freezer is None or self._node.phase is not Phase.JOINED:
             return
         if self._thaw_due_at is not None:
+            # A thaw blocks lease renewals. Start it just after one, when the lease has the most time left.
             waited_s = self._node.clock.boottime() - self._thaw_due_at
             if rules.is_renewed_within(waited_s, self._lease_left_s(), self._node.config.lease):
                 self._thaw(freezer)

@@ -93,18 +93,22 @@ class Throttle:
         self._restore()
 
     def _on_collection(self, phase: str, info: dict[str, int]) -> None:
-        """Runs between any two instructions, so it must not take a lock, log or use the event loop."""
+        """The `gc.callbacks` hook: time a collection, and postpone the next one if this one has freed little.
+
+        It runs between any two instructions, so it must not take a lock, log or use the event loop.
+        """
         if phase == "start":
             self._started_s = time.thread_time()
             return
         if info["generation"] == 0:
             self._young_durations_s.append(time.thread_time() - self._started_s)
         if (default := self._default_thresholds()) is None:
-            return
+            return  # the application has set its own thresholds
         self._default = default
         self._postponed_until = time.monotonic() + rules.postponement_s(self._young_durations_s)
         gc.set_threshold(*rules.thresholds_after(default, info["collected"]))
-        # Checked last, because another thread may remove the last member at any time.
+        # Only a member's tick lowers a raised threshold, so undo the change if none is ticking. Checked last, because
+        # another thread may remove the last member at any time.
         if not self._members or time.monotonic() - self._ticked_at > TICKS_MISSING_S:
             self._restore()
 
