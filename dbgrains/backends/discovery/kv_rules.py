@@ -288,18 +288,28 @@ def used_twice(member: Member) -> str:
 
 
 def explain_change(snapshot: Snapshot, own: OwnRegistration) -> RegistrationChange:
-    """Classify why a member's registration differs from what the member last wrote."""
-    found = snapshot.registrations.get(own.member_id)
-    if found is not None:
-        if found.address != own.address:
+    """Classify why a member's registration differs from what the member last wrote.
+
+    The registry keeps no record of who deleted an entry, so an eviction is told from data loss by what else is missing.
+    After `DataLoss` the member registers again. After `Removed` it may have to give up its grains.
+    """
+    stored = snapshot.registrations.get(own.member_id)
+    if stored is not None:
+        if stored.address != own.address:
             return Duplicate()
-        return LateWrite() if found.beats > own.acknowledged else DataLoss()
+        # `beats` counts our writes. A higher count is a write whose response we missed. Otherwise writes were undone.
+        return LateWrite() if stored.beats > own.acknowledged else DataLoss()
+
+    # The registration is gone. If the list was recreated too, data was lost.
     if snapshot.list is not None and snapshot.list.generation != own.generation:
         # Numbers of different generations are not comparable. If a newer member is alive, it will displace us again.
         return DataLoss()
-    rank = (own.found, own.member_id)
+    # A member that joins at our address deletes our registration. `found` is the list's number when a member joined.
+    join_order = (own.found, own.member_id)
     newer = [
-        id for id, other in snapshot.registrations.items() if other.address == own.address and (other.found, id) > rank
+        id
+        for id, other in snapshot.registrations.items()
+        if other.address == own.address and (other.found, id) > join_order
     ]
     if newer:
         return Removed(by=max(newer))
@@ -350,20 +360,25 @@ def next_list(
 ) -> SharedList | None:
     """Return the list that should replace the current one, or None if it is up to date.
 
-    `last` is the largest number that this member has seen, in `own_generation`. A list with a smaller number, or of the
-    generation `outdated`, indicates data loss and is recreated. `has_settled` is true if the generation is at least one
-    TTL old. Members in `kept` stay listed without a registration.
+    Each change of members gets a larger number, so that all members see the same sequence. After data loss, the list is
+    recreated under a new *generation* id. It is *settled*, and so trusted to be complete, only once it is one TTL old
+    (`has_settled`) and all members have had time to register again.
+
+    `last` is the largest number that this member has seen, in `own_generation`. The generation `outdated` is known to
+    have lost data. Members in `kept` stay listed without a registration.
     """
     members = {id: registration.member for id, registration in sorted(snapshot.registrations.items())}
     old = snapshot.list
-    # A recreated list must not reuse the previous list's last number.
-    smallest = last if old is not None and old.generation == own_generation else last + 1
-    if old is None or old.number < smallest or old.generation == outdated:
+    # A list below `last` was rolled back. One that another member has recreated must exceed `last`, or one number
+    # would stand for two lists.
+    number_min = last if old is not None and old.generation == own_generation else last + 1
+    if old is None or old.number < number_min or old.generation == outdated:
         largest = max(last, 0 if old is None else old.number)
+        # The clock keeps numbers increasing even if no surviving member remembers the largest.
         return SharedList(new_generation, max(largest + 1, now_ms), settled=False, members=members)
     members |= {id: old.members[id] for id in kept}
     if members != old.members:
         return SharedList(old.generation, max(old.number + 1, now_ms), old.settled or has_settled, members)
-    if has_settled and not old.settled:
+    if has_settled and not old.settled:  # the members are the same, so the number is too
         return SharedList(old.generation, old.number, settled=True, members=members)
     return None

@@ -103,17 +103,16 @@ def _parse(text: object) -> PostgresUrl:
     _translate_tls(parameters)
     options = _take_options(parameters)
     database = path[1:] or parameters.get("dbname", "")
-    place = hosts or parameters.get("host", "")
-    if database:
-        place += f"/{database}"
     if not hosts and "port" in parameters:
-        place = f"{parameters.get('host', '')}:{parameters['port']}/{database}"
+        address_for_logs = f"{parameters.get('host', '')}:{parameters['port']}/{database}"
+    else:
+        address_for_logs = (hosts or parameters.get("host", "")) + (f"/{database}" if database else "")
 
     def dsn(hosts: str, parameters: Mapping[str, str]) -> str:
         return f"postgresql://{credentials}{hosts}{quote(unquote(path))}?{urlencode(parameters, quote_via=quote)}"
 
     return PostgresUrl(
-        location="address not shown; write any @ in the URL's password as %40" if is_ambiguous else place,
+        location="address not shown; write any @ in the URL's password as %40" if is_ambiguous else address_for_logs,
         dsn=dsn(hosts, parameters),
         host_dsns=tuple(dsn(*one) for one in _split_hosts(hosts, parameters)),
         options=options,

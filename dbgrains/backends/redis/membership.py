@@ -62,6 +62,9 @@ from dbgrains.logger import get_logger
 from dbgrains.model.topology import Member
 from dbgrains.remote.verified_peers import Renewal
 
+_UNNUMBERED: Final = 0
+"""Reported instead of a list's number if other processes may not see the same members under that number."""
+
 _SCRIPTS: Final = load_scripts(Path(__file__).parent / "lua" / "membership")
 
 log = get_logger(__name__)
@@ -231,9 +234,10 @@ class RedisProvider:
         strict = int(services.uses_views)
         block_votes = "\n".join(sorted(services.blocked & (self._reported or {}).keys())) if strict else ""
         arguments = (
-            member.id, ttl_us, self._generation, member.address, data, self._yields_to, strict, block_votes,
-            gap_us, _microseconds(lease.quarantine_s), self._view, int(is_loopback(self.deployment)),
-            database_of(self.deployment),
+            member.id, ttl_us, self._generation, member.address, data,  # our row, and the generation that we last saw
+            self._yields_to, strict, block_votes,  # who may displace or evict whom
+            gap_us, _microseconds(lease.quarantine_s), self._view,  # for detecting and surviving data loss
+            int(is_loopback(self.deployment)), database_of(self.deployment),  # how we reach this database
         )  # fmt: skip
         return await self._run(client, "beat", arguments)
 
@@ -311,32 +315,46 @@ class RedisProvider:
             services.lost("its registration was removed by others")
 
     def _report_list(self, services: ClusterServices, generation: str, view: int, rows: list[Any]) -> None:
-        """Pass a changed list to the cluster. `view` is its number, or 0 if members may not agree on it.
+        """Pass the member list to the cluster if it has changed.
 
-        A new `generation` means that Redis may have lost rows. Missing members are then still reported while the list
-        has no number, for at most one quarantine, so that they have time to register again.
+        Its number, `view`, guarantees that all processes see the same members under it. So a list that may be
+        incomplete or outdated is reported as `_UNNUMBERED`. A new `generation` means that Redis may have lost rows.
         """
         now = services.clock.now()
         if self._generation and generation != self._generation:  # empty before the first registration
-            log.warning("the member list may have lost members; they register again", **log_fields(services))
+            log.warning(
+                "the member list may have lost members; they register again",
+                **log_fields(services),
+                help="Redis may have lost data in a restart, failover or flush, so members restore their registrations",
+            )
             self._keep_until = now + services.config.lease.quarantine_s
         self._generation = generation
+
         members = self._readable(services, rows)
-        if view == 0 and now < self._keep_until and self._reported is not None:
-            addresses = {member.address for member in members.values()}
-            members |= {
-                id: member
-                for id, member in self._reported.items()
-                if id not in members and member.address not in addresses
-            }
+        if view == _UNNUMBERED and now < self._keep_until:
+            members |= self._yet_to_register_again(members)
         members = dict(sorted(members.items()))
-        has_unreadable_row = len(members) < len(rows) // 2  # `rows` alternates IDs and data
-        if has_unreadable_row or view < self._view:
-            view = 0  # an unreadable row from a newer release, or (for a client) a server that is behind
+
+        has_unreadable_row = len(members) < len(rows) // 2  # as from a newer release; `rows` alternates IDs and data
+        is_outdated = view < self._view  # a client has read from a server that is behind
+        if has_unreadable_row or is_outdated:
+            view = _UNNUMBERED
         if members != self._reported or view > self._view:
             self._reported = members
             self._view = max(self._view, view)
             services.members_seen(tuple(members.values()), view)
+
+    def _yet_to_register_again(self, listed: dict[str, Member]) -> dict[str, Member]:
+        """The previously reported members that `listed` lacks, except those whose address another member has taken.
+
+        After data loss, members register again one by one. The slower ones must not seem to have left.
+        """
+        taken_addresses = {member.address for member in listed.values()}
+        return {
+            id: member
+            for id, member in (self._reported or {}).items()
+            if id not in listed and member.address not in taken_addresses
+        }
 
     def _readable(self, services: ClusterServices, rows: list[Any]) -> dict[str, Member]:
         members: dict[str, Member] = {}

@@ -226,7 +226,7 @@ class ClusterClient:
                     continue
                 if not reaches_majority(response):
                     partitioned.append(response)
-                elif self._slots.learn(response):
+                elif self._slots.learn(response):  # merged into the map, and not behind it
                     self._outdated_since = None
                     return None
                 else:

@@ -91,6 +91,8 @@ class SentinelClient(RedisClient):
         responses = await asyncio.gather(*(self._ask(target, queue) for target, queue in self._sentinels))
         now = asyncio.get_running_loop().time()
         choice = choose_primary(self._choice, [response for response in responses if response is not None], now)
+        # A primary with a higher failover epoch is already chosen. One without, as after the Sentinels were reset, is
+        # only a candidate: they must agree on it for a while, and we check it before we follow it.
         candidate = choice.agreed(now)
         if candidate is not None:
             naming = [
