@@ -76,6 +76,7 @@ class Callback(Generic[E]):
             self._task = self._tasks.spawn(self._run(), "dbgrains event handler")
 
     async def _run(self) -> None:
+        """Await the queued handler coroutines in order, until none is left or this task is cancelled."""
         try:
             while self._queue:
                 coroutine = self._queue.popleft()
@@ -85,11 +86,13 @@ class Callback(Generic[E]):
                     if ends_task(error):
                         raise
                     self._failed(error)
-                while self._task is not None and self._task.uncancel():  # see `ends_task`
+                # Reset the cancel count, which a failed TaskGroup in the handler leaves raised before Python 3.13. A
+                # CancelledError in a later handler would otherwise look like a cancellation of this task.
+                while self._task is not None and self._task.uncancel():
                     pass
         finally:
             self._task = None
-            self.give_up()
+            self.give_up()  # after a normal exit the queue is empty, and this does nothing
 
     def _failed(self, error: BaseException) -> None:
         _log.warning("event handler failed", handler=repr_of(self._function), **failure_fields(error))

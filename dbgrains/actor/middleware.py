@@ -88,18 +88,19 @@ def _checked(layer: ReceiveMiddleware, inner: Receive) -> Receive:
     """
 
     def checked(context: Context) -> object:
-        turns: list[Coroutine[Any, Any, object]] = []
+        turns: list[Coroutine[Any, Any, object]] = []  # the coroutines that `next` has returned to the layer
 
-        def following(context: Context) -> object:
+        def call_next(context: Context) -> object:
             if iscoroutine(turn := inner(context)):
                 turns.append(turn)
             return turn
 
-        result = layer(context, following)
+        result = layer(context, call_next)
         if iscoroutine(result) and turns == [result]:  # the layer has returned what `next` gave it
             return result
         if not iscoroutine(result) and not turns:  # the layer has responded itself
             return result
+        # Whether the layer awaits those coroutines is known only after its own result has been awaited.
         return _await_and_check(context, layer, result, turns)
 
     return checked
@@ -108,35 +109,45 @@ def _checked(layer: ReceiveMiddleware, inner: Receive) -> Receive:
 async def _await_and_check(
     context: Context, layer: ReceiveMiddleware, result: Any, turns: list[Coroutine[Any, Any, object]]
 ) -> object:
-    """Await a layer's result. Raises TypeError if the layer has dropped one of the coroutines from `next`."""
+    """Await the result of a middleware `layer`, and check that it has run the handler coroutines (`turns`) that it got
+    from `next`.
+
+    A coroutine that never started means that the layer has forgotten an `await`, which raises TypeError. One that is
+    still running after the layer has finished is only logged.
+    """
     try:
         if isawaitable(result):
             result = await result
-        # An `async def` may return what `next` gave it, or a future of that. After the turn, a future is the response.
-        while iscoroutine(result) or (isawaitable(result) and _any_open(turns)):
+        # An async layer may end with `return next(context)`, or return a task of it, which must be awaited too. Once
+        # the handler has finished, a future is the actor's response, and is passed on as it is.
+        while iscoroutine(result) or (isawaitable(result) and _any_unfinished(turns)):
             result = await result
     except Exception:
         await _warn_if_running(context, layer, turns)
         raise
     for turn in turns:
-        if getcoroutinestate(turn) == CORO_CREATED:
-            await asyncio.sleep(0)  # the layer may have wrapped it in a task
-        if getcoroutinestate(turn) == CORO_CREATED:
+        if _is_unstarted(turn):
+            await asyncio.sleep(0)  # if the layer has wrapped it in a task, that task starts now
+        if _is_unstarted(turn):
             turn.close()
             raise TypeError(f"receive middleware {layer!r} must return or await what `next` returns")
-    if _any_open(turns):
+    if _any_unfinished(turns):
         await _warn_if_running(context, layer, turns)
     return result
 
 
-def _any_open(turns: list[Coroutine[Any, Any, object]]) -> bool:
+def _is_unstarted(turn: Coroutine[Any, Any, object]) -> bool:
+    return getcoroutinestate(turn) == CORO_CREATED
+
+
+def _any_unfinished(turns: list[Coroutine[Any, Any, object]]) -> bool:
     return any(getcoroutinestate(one) != CORO_CLOSED for one in turns)
 
 
 async def _warn_if_running(
     context: Context, layer: ReceiveMiddleware, turns: list[Coroutine[Any, Any, object]]
 ) -> None:
-    if _any_open(turns):
+    if _any_unfinished(turns):
         await asyncio.sleep(0)  # the layer may have cancelled its task
         if any(getcoroutinestate(one) == CORO_SUSPENDED for one in turns):
             about = {"middleware": repr(layer), "help": "await or cancel it: `context` belongs to the next message now"}

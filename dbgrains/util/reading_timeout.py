@@ -41,6 +41,11 @@ class ReadingTimeout:
         await self._limit.__aexit__(kind, error, trace)
 
     def _expire_after_reading(self, rounds: int) -> None:
+        """Expire the timeout after `rounds` more event-loop iterations, unless the deadline has been extended.
+
+        If the loop was blocked, the reply may already be in the socket. The extra iterations let the loop read it and
+        pass it to the waiting task, which then leaves the block and cancels this callback.
+        """
         loop = asyncio.get_running_loop()
         if self._extended is not None:
             deadline = self._extended()
@@ -50,4 +55,4 @@ class ReadingTimeout:
         if rounds:
             self._handle = loop.call_soon(self._expire_after_reading, rounds - 1)
         else:
-            self._limit.reschedule(loop.time())
+            self._limit.reschedule(loop.time())  # makes the underlying `asyncio.timeout` expire now

@@ -24,7 +24,7 @@ from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, ReplyTo, Sender, passed_on
 from dbgrains.actor.process_registry import check_actor_name
 from dbgrains.actor.props import Props, SpawnCall
-from dbgrains.actor.reply import Continuation, FencedReply, PassedOnReply
+from dbgrains.actor.reply import Continuation, FencedReply, PassedOnReply, SharedRequest
 from dbgrains.actor.scheduler.inline import InlineCaller
 from dbgrains.actor.timers import Timers
 from dbgrains.config import check_positive
@@ -38,7 +38,9 @@ T = TypeVar("T")
 
 
 class ActorCell(LifecycleCell):
-    """The registry entry, mailbox, scheduler state, lifecycle and context of one actor.
+    """The registry entry, mailbox, scheduler state, lifecycle and context of one actor. A *turn* handles one message,
+    and bits of `_status` record what has happened in it. A `ReplyTo` sender is a caller that awaits a response. It gets
+    `NoReplyError` if the turn ends without one, unless the sender was *kept* (`KEPT`) for a later response.
 
     A layer that hosts actors itself, as the grain runtime does, overrides `id`, `describe`, `rejection`,
     `_on_cell_stopped` and `_on_failure`, and supplies a `fence`.
@@ -116,23 +118,29 @@ class ActorCell(LifecycleCell):
         if isinstance(self._message, STARTS_AND_ENDS):  # `target` would mistake it for its own lifecycle message
             return
         headers = self._fenced_headers(target, self._forwarded_headers())
-        kept_by_handler = self._status & KEPT  # read it first, because `_keep_sender` sets that bit
-        sender = self._keep_sender()
+        kept_by_handler = bool(self._status & KEPT)
+        sender = self._keep_sender()  # sets `KEPT`, so that this turn may end without responding
         if self._status & RESPONDED:
             sender = None  # the caller has its response, so `target` gets a plain message
         deadline = None
         if isinstance(sender, ReplyTo):
-            # Usually `target` shares our sender, and `KEPT` lets this turn end without responding to it. But a caller
-            # that waits for every receiver, as a topic does, gives `target` a separate sender. This turn must then
-            # still settle its own, or that caller would wait for a response that nobody sends.
-            target_sender = sender.for_next_receiver()
-            if target_sender is not sender:
-                if not kept_by_handler:
-                    self._status &= ~KEPT
-                self._shared_request()  # sets `SHARED`, which ends a run of inline topic deliveries (`Series`) here
+            target_sender = self._sender_for_forward(sender, kept_by_handler=kept_by_handler)
             sender = PassedOnReply.of(self.describe(), target_sender, self._copy_response)
             deadline = getattr(sender.sender, "deadline", None)  # local and remote callers have one
         sending.send(self, self.props.sender_middleware, target, self._message, sender, headers, deadline)
+
+    def _sender_for_forward(self, sender: ReplyTo, *, kept_by_handler: bool) -> ReplyTo:
+        """Return the sender to which the target of `forward` responds. Usually that is `sender` itself.
+
+        A caller that waits for every receiver, as a topic does, gives the target a separate sender. This turn must then
+        still complete its own, or that caller would wait forever. So `KEPT` is cleared, unless the handler has set it.
+        """
+        target_sender = sender.for_next_receiver()
+        if target_sender is not sender:
+            if not kept_by_handler:
+                self._status &= ~KEPT
+            self._shared_request()  # sets `SHARED`, which ends a run of inline topic deliveries (`Series`) here
+        return target_sender
 
     def _forwarded_headers(self) -> Headers | None:
         return self._headers
@@ -142,17 +150,11 @@ class ActorCell(LifecycleCell):
         return CapturedContext(self._message, self.sender, self._headers, request)
 
     def apply(self, captured: CapturedContext) -> None:
-        """Make a captured message the current one, so that this turn responds to its sender."""
-        replaced = self._keep_sender()
-        # Remember the turn's original caller, so that it learns if the turn fails. A second `apply` must not overwrite
-        # it, and neither a lifecycle step nor a turn that has responded has a caller left to tell.
-        is_first_in_unanswered_turn = self._status & (RUNNING | SYSTEM_TURN | RESPONDED | APPLIED) == RUNNING
-        if isinstance(replaced, ReplyTo) and is_first_in_unanswered_turn:
-            self._rare_state().replaced_sender = replaced
-        if self._status & RUNNING:
-            self._status |= APPLIED
-        if self._status & SHARED:
-            self._shared_request().is_kept = True
+        """Make a message from `capture` the current one, so that this turn responds to its sender.
+
+        For example, an actor captures a request while it is not ready, and applies it in the turn of a `Ready` message.
+        """
+        self._set_current_request_aside()
         sender = captured.sender
         self._message = captured.message
         self._sender = sender.sender if isinstance(sender, FencedReply) else sender  # the cell checks the fence itself
@@ -160,6 +162,20 @@ class ActorCell(LifecycleCell):
         if captured.request is not None:
             captured.request.is_kept = False  # it was kept for a later turn, and this is that turn
         self._continue_request(captured.request)
+
+    def _set_current_request_aside(self) -> None:
+        """Keep the current request open although `apply` replaces it, because it may get its response later."""
+        sender = self._keep_sender()
+        status = self._status
+        if status & RUNNING:
+            # Remember the turn's original caller, so that it gets the error if the turn fails. A lifecycle step has no
+            # caller, and after an earlier `apply` the current sender is not the original one.
+            is_original_sender = not status & (SYSTEM_TURN | APPLIED)
+            if is_original_sender and isinstance(sender, ReplyTo) and not status & RESPONDED:
+                self._rare_state().replaced_sender = sender
+            self._status |= APPLIED
+        if status & SHARED:  # the other turns that handle this request must leave it open too
+            self._shared_request().is_kept = True
 
     # --- other actors
 
@@ -235,22 +251,16 @@ class ActorCell(LifecycleCell):
         return FencedHeaders.of(self, headers)
 
     def reenter_after(self, awaitable: Awaitable[Any], callback: Callable[[asyncio.Future[Any]], Any]) -> None:
-        """Run `callback` in a new turn once `awaitable` is done. That turn may respond to the current message."""
+        """Run `callback` in a new turn once `awaitable` is done. Until then the actor handles other messages.
+
+        The callback's turn has the current message and sender again, so it may respond to them.
+        """
         if self._status & ENDED:
-            raise StoppedError(f"{self.describe()} has stopped: no turn can follow")
+            raise StoppedError(f"{self.describe()} has stopped, so a `reenter_after` callback would never run")
         if type(awaitable) is Future:  # already sent, and not cancelled if this actor stops
             awaitable = awaitable.asyncio_future
         done = task_that_cannot_exit(awaitable)
-        kept_by_handler = self._status & KEPT  # read it first, because `_keep_sender` sets that bit
-        sender = self._keep_sender()
-        request = None
-        if sender is not None:
-            # `continuations` keeps the request open until its last callback has run. `KEPT` would keep it open beyond
-            # that, so a caller whose callbacks never respond would time out instead of getting `NoReplyError`.
-            if not kept_by_handler:
-                self._status &= ~KEPT
-            request = self._shared_request()
-            request.continuations += 1
+        sender, request = self._keep_open_for_callback()
         self._reenter_later(
             Continuation(
                 callback,
@@ -262,6 +272,22 @@ class ActorCell(LifecycleCell):
                 owns_task=done is not awaitable,
             )
         )
+
+    def _keep_open_for_callback(self) -> tuple[Sender, SharedRequest | None]:
+        """Keep the current request open until one more `reenter_after` callback has run. Returns its sender and state.
+
+        The request counts its pending callbacks. `KEPT` would keep it open even after the last one, so a caller whose
+        callbacks never respond would time out instead of getting `NoReplyError`.
+        """
+        kept_by_handler = self._status & KEPT
+        sender = self._keep_sender()  # also sets `KEPT`, which is undone below
+        if sender is None:
+            return None, None
+        if not kept_by_handler:
+            self._status &= ~KEPT
+        request = self._shared_request()
+        request.continuations += 1
+        return sender, request
 
     def run_later(self, seconds: float, callback: Callable[[], Awaitable[None]]) -> None:
         """Run `callback` in its own turn after a delay, unless the actor has stopped by then.

@@ -377,8 +377,8 @@ class RareState:
         "children",
         "children_stopped",
         "deferred_senders",
-        "held_restart",
         "idle_since",
+        "postponed_restart",
         "receive_timeout_from",
         "receive_timeout_handle",
         "receive_timeout_s",
@@ -411,7 +411,7 @@ class RareState:
         self.stats: ChildStats | None = None
         """This actor's failure history, for its supervisor."""
         self.restart_handle: asyncio.TimerHandle | None = None
-        self.held_restart: BaseException | None = None
+        self.postponed_restart: BaseException | None = None
         """The reason for a restart that is postponed until the lease is valid."""
         self.deferred_senders: WeakSet[ReplyTo] | None = None
         """Callers whose reply a grain has deferred past their turn. Weak, so that finished calls are freed."""

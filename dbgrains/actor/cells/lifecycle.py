@@ -96,7 +96,9 @@ _TIMER_SLACK_S: Final = 0.002
 
 class LifecycleCell(TurnCell, Supervising):
     """Starts, restarts and stops one actor, and supervises its children. These steps never overlap with the actor's
-    turns. A *suspended* actor waits for its supervisor, and a *parked* one for a valid lease.
+    *turns*, each of which handles one message. A *suspended* actor waits for its supervisor. A *fenced* actor has no
+    valid lease, and is *parked* until it has one. `_status` has the phase and scheduling state as bits, and `_rare` has
+    the fields that most actors never need, or is None.
     """
 
     __slots__ = ()
@@ -133,7 +135,11 @@ class LifecycleCell(TurnCell, Supervising):
     # --- start --------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Start the actor: inline if its handler cannot wait, otherwise on a worker."""
+        """Start the actor: inline, in the caller's stack, if its handler cannot wait. Otherwise schedule it on a
+        worker.
+
+        The start is a turn, so `RUNNING` makes messages queue up until it has ended. Every path must clear that bit.
+        """
         system = self._system
         if self.props.mailbox_always:
             self._status |= ALWAYS_BOX
@@ -162,7 +168,8 @@ class LifecycleCell(TurnCell, Supervising):
             self._schedule()
             return
         self._mark_started()
-        if self.box is None and self._rare is None and self._mailbox_turn is None:  # inlined `_end_turn`
+        # `_end_turn`, inlined for the usual case that nothing was queued during the start.
+        if self.box is None and self._rare is None and self._mailbox_turn is None:
             self._message = self._sender = self._headers = None
             self._status &= ~(RUNNING | OF_ONE_TURN)
         else:
@@ -182,17 +189,17 @@ class LifecycleCell(TurnCell, Supervising):
 
     def _try_start_inline(self, runner: TurnRunner) -> bool:
         """Create the actor and run its Started turn. Returns False, without running it, if that turn can wait."""
-        runner.run(self._create_actor)
+        runner.run(self._create_actor)  # `run` calls a function with the turn's own context variables
         if self._starts_without_a_turn():
             return True
-        status = self._status
+        status = self._status  # `_create_actor` has recorded the handler's type in it
         if status & MAY_WAIT:
             return False
         self._message = STARTED
-        if status & ASYNC:
+        if status & ASYNC:  # an `async def` without `await`, whose coroutine `runner.send` finishes in one step
             runner.run(runner.send, self._actor.receive(self))
             return True
-        result = runner.run(self._actor.receive, self)
+        result = runner.run(self._actor.receive, self)  # a plain `def`
         if result is not None and is_awaitable(result):
             raise returned_awaitable(self._actor, result)
         return True
@@ -278,29 +285,31 @@ class LifecycleCell(TurnCell, Supervising):
         while rare.system:
             message = rare.system.popleft()
             if isinstance(message, Stop):
+                # A grain may postpone its stop to finish queued calls. It then posts another Stop.
                 if self._phase is not Phase.ACTIVE or not self._defers_stop():
                     await self._stop()
             elif isinstance(message, Restart):
                 await self._restart(message.reason)
             elif isinstance(message, Resume):
                 self._resume()
-            elif isinstance(message, Failure):
+            elif isinstance(message, Failure):  # of a child, for this actor's own `handle_failure`
                 self._decide(self.actor, message)
-            elif isinstance(message, Escalated):
+            elif isinstance(message, Escalated):  # a child's failure now counts as this actor's
                 if not self._status & ENDED:
                     self._suspend()
                     self._on_failure(message.reason, message.message)
             else:
                 _log.warning("unknown system message", actor=self.describe(), message=type(message).__name__)
         rare.system = None
-        self._status &= ~SYSTEM
+        self._status &= ~SYSTEM  # no system message is queued any more
 
     # --- lifecycle turns ----------------------------------------------------------------------------------
 
     async def _run_lifecycle_turn(self, message: Lifecycle) -> None:
-        """Pass a lifecycle message to the actor.
+        """Call the actor's handler with a lifecycle message, such as Started, and await it if it can wait.
 
-        A handler that cannot wait runs with `in_turn` set, as it would inline, so its own sends are queued.
+        A handler without `await` is run to its end with `system.in_turn` set, as it is for ordinary messages. The
+        messages that it sends are then queued, instead of running their receivers in the middle of this handler.
         """
         if self.props.messages_only:
             return
@@ -310,19 +319,19 @@ class LifecycleCell(TurnCell, Supervising):
         if self._mailbox_turn is not None:  # one lifecycle step can run several turns
             self._close_mailbox_turn()
         was_in_turn = system.in_turn
-        system.in_turn = not self._status & MAY_WAIT
+        system.in_turn = not self._status & MAY_WAIT  # the status bits give the handler's type
         try:
             result = self._actor.receive(self)
-            if result is not None and self._status & ASYNC:
+            if result is not None and self._status & ASYNC:  # an `async def` without `await`
                 result = step_to_end(result)
         finally:
             system.in_turn = was_in_turn
         if result is not None and is_awaitable(result):
-            if not self._status & MAY_WAIT:
+            if not self._status & MAY_WAIT:  # a plain `def` has returned a coroutine or a future
                 raise returned_awaitable(self._actor, result)
             await result
 
-    async def _run_last_turn(self, message: Lifecycle) -> None:
+    async def _run_teardown_turn(self, message: Lifecycle) -> None:
         """Run Stopping, Stopped or Restarting. An exception is only logged, so that it cannot prevent the stop."""
         if self._actor is None:
             return
@@ -330,44 +339,42 @@ class LifecycleCell(TurnCell, Supervising):
             await self._run_lifecycle_turn(message)
         except BaseException as error:
             if isinstance(error, GeneratorExit) and not is_failure(error):
-                raise
-            is_cancelled = isinstance(error, asyncio.CancelledError) and self._system.workers.cancels(
-                asyncio.current_task()
-            )
-            if self._system.summary.report_bug("actor failed while stopping", {"actor": self.describe()}, error):
-                return
-            write = _log.debug if is_cancelled else _log.warning  # the canceller has logged the reason
-            write(
-                "actor failed while stopping",
-                actor=self.describe(),
-                message=repr_of(message),
-                error=repr_of(error),
-            )
-            self._reraise_exit(error)
+                raise  # Python is closing this coroutine, which must not continue
+            self._report_teardown_error(message, error)
+
+    def _report_teardown_error(self, message: Lifecycle, error: BaseException) -> None:
+        """Log the error of a Stopping, Stopped or Restarting turn once. An exit by signal still ends the process."""
+        event, about = "actor failed while stopping", {"actor": self.describe()}
+        is_logged_as_bug = self._system.summary.report_bug(event, about, error)
+        if is_logged_as_bug:
+            return
+        workers = self._system.workers
+        is_cancelled_by_system = isinstance(error, asyncio.CancelledError) and workers.cancels(asyncio.current_task())
+        write = _log.debug if is_cancelled_by_system else _log.warning  # the canceller has logged the reason
+        write(event, **about, message=repr_of(message), error=repr_of(error))
+        self._reraise_exit(error)
 
     # --- failure ------------------------------------------------------------------------------------------
 
     def _failed(self, error: BaseException) -> RequestError:
         """Log the current turn's error, and suspend the actor for its supervisor. Returns the error for the caller."""
-        rare = self._rare
         message = self._message
-        if isinstance(error, asyncio.CancelledError) and rare is not None and rare.abort is not None:
+        if isinstance(error, asyncio.CancelledError) and (reason := self._take_cancel_reason()) is not None:
             # `cancel_turn` has cancelled the handler. That is not the actor's fault, so it keeps running.
-            failed, rare.abort = rare.abort, None
             if message is STARTED:  # a cancelled start leaves no usable actor
                 self._suspend()
-                self._on_failure(failed, message)
-            return failed
-        if not is_failure(error):
-            if message is STARTED:  # this instance has had Started, so it gets Stopped
+                self._on_failure(reason, message)
+            return reason
+        if not is_failure(error):  # such as Ctrl-C: the process is exiting, so stop without asking the supervisor
+            if message is STARTED:  # leave the starting phase, in which a stop would skip the Stopped turn
                 self._suspend()
             self._reraise_exit(error)
             self.stop_cell()
-        elif self._status & ENDED:
+        elif self._status & ENDED:  # already stopping, so the supervisor has nothing to decide
             event, about = "actor failed while stopping", {"actor": self.describe()}
             if not self._system.summary.report_bug(event, about, error):
                 _log.warning(event, **about, error=repr_of(error))
-        else:
+        else:  # the usual case: the handler has raised
             about = {"actor": self.describe()}
             self._system.summary.failure(
                 "actor failed", about, error, message=type(message).__name__, type=type(error).__name__
@@ -375,6 +382,13 @@ class LifecycleCell(TurnCell, Supervising):
             self._suspend()
             self._on_failure(error, message)
         return actor_failed(f"{self.describe()}, handling {type(message).__name__},", error)
+
+    def _take_cancel_reason(self) -> RequestError | None:
+        """Return and clear the error that was passed to `cancel_turn`. None if that has not cancelled this turn."""
+        if self._rare is None:
+            return None
+        reason, self._rare.abort = self._rare.abort, None
+        return reason
 
     def _suspend(self) -> None:
         self._enter(Phase.START_FAILED if self._status & UNSTARTED else Phase.FAILED)
@@ -431,7 +445,11 @@ class LifecycleCell(TurnCell, Supervising):
             self._stop_early()
 
     def _stop_early(self) -> None:
-        """Finalize the cell now. The actor and its children still get Stopped when their current turns end."""
+        """Report the actor as stopped now, although one of its turns is stuck, so that watchers and the parent
+        continue.
+
+        The actor and its children still get Stopped when their current turns end, so that they can release resources.
+        """
         actor = self._actor
         self._finalize()
         rare = self._rare_state()
@@ -461,31 +479,33 @@ class LifecycleCell(TurnCell, Supervising):
         rare.restart_handle = self._system.loop.call_later(after_s, self.post_system, Restart(reason))
 
     async def _restart(self, reason: BaseException) -> None:
-        """Run Restarting, stop the children, and start a new instance. Queued messages stay for that instance.
+        """Replace the actor with a new instance: run Restarting, stop the children, and start the new instance.
 
-        Both instances may send messages, so the lease is checked before each of them runs.
+        Queued messages stay for the new instance. Both instances may send messages, which needs a valid lease. Without
+        one the cell is parked, and `fence_opened` continues the restart.
         """
         if self._status & ENDED:
             return
         self._discard_unstarted()
         if self._is_fenced():
-            self._rare_state().held_restart = reason
+            self._rare_state().postponed_restart = reason  # the restart then runs from the beginning
             self._suspend()
             self._park()
             return
         children = self.children
-        self._stop_undecided(self._cells_of(children))
-        await self._run_last_turn(RESTARTING)
+        self._stop_undecided(self._cells_of(children))  # first, because Restarting may wait for a failed child
+        await self._run_teardown_turn(RESTARTING)
         self._cancel_instance_work()
         if self._rare is not None and self._rare.watching:
-            for child in (*children, *self.children):  # the new instance did not spawn them
+            # The new instance must not get `Terminated` for old children, including those spawned in Restarting.
+            for child in (*children, *self.children):
                 self._rare.watching.remove(child)
         await self._stop_children()
         self._actor = self._message = None  # clears `_is_ending`: the new constructor may spawn children
         if self._rare is not None:
-            self._rare.store = None
+            self._rare.store = None  # the values of `context.set`
         self._enter(Phase.STARTING)
-        if self._is_fenced():
+        if self._is_fenced():  # the lease has expired during the awaits above; only the start is left to do
             self._park()
         else:
             await self._start_on_worker()
@@ -493,8 +513,8 @@ class LifecycleCell(TurnCell, Supervising):
     def fence_opened(self) -> None:
         super().fence_opened()
         rare = self._rare
-        if rare is not None and rare.held_restart is not None:
-            reason, rare.held_restart = rare.held_restart, None
+        if rare is not None and rare.postponed_restart is not None:
+            reason, rare.postponed_restart = rare.postponed_restart, None
             self.post_system(Restart(reason))
 
     def _discard_unstarted(self) -> None:
@@ -527,31 +547,35 @@ class LifecycleCell(TurnCell, Supervising):
         """
         if self._status & ENDED:
             if self._status & STOPPED and self._actor is not None:  # cut off before: only Stopped is left to run
-                await self._run_last_turn(STOPPED_MESSAGE)
+                await self._run_teardown_turn(STOPPED_MESSAGE)
                 self._actor = None
             return
         self._discard_unstarted()
         self._enter(Phase.STOPPING)
-        self._status &= ~PARKED
+        self._status &= ~PARKED  # a stop does not wait for the lease
         if self.fence is not None:
             self.fence.forget(self)
         self._cancel_instance_work()
         if not self._is_fenced():
             self._stop_undecided(self._cells_of(self.children))
-            await self._run_last_turn(STOPPING_MESSAGE)
-        self._reject_queued()
+            await self._run_teardown_turn(STOPPING_MESSAGE)
+        self._reject_queued()  # before waiting for the children, which may be waiting for these requests
         await self._stop_children()
-        await self._run_last_turn(STOPPED_MESSAGE)
+        await self._run_teardown_turn(STOPPED_MESSAGE)
         self._actor = None
         self._finalize()
 
     def _finalize(self) -> None:
-        """Enter `Phase.STOPPED`: reject queued messages, unregister, and notify watchers and the parent."""
+        """Enter `Phase.STOPPED`: reject queued messages, unregister, and notify watchers and the parent.
+
+        The notifications come last, so that a watcher finds the actor's name free. They are sent even if a subclass's
+        `_on_cell_stopped` raises, or the parent would wait forever.
+        """
         if self._status & STOPPED:
             return
         self._cancel_instance_work()
         self._enter(Phase.STOPPED)
-        self._status &= ~(SYSTEM | PARKED)
+        self._status &= ~(SYSTEM | PARKED)  # neither system messages nor a renewed lease schedule it again
         self._reject_queued()
         self.box = None
         self._actor = None  # break the reference cycle between actor and context
@@ -581,7 +605,7 @@ class LifecycleCell(TurnCell, Supervising):
         for handle in (rare.restart_handle, rare.receive_timeout_handle):
             if handle is not None:
                 handle.cancel()
-        rare.restart_handle = rare.receive_timeout_handle = rare.held_restart = None
+        rare.restart_handle = rare.receive_timeout_handle = rare.postponed_restart = None
         rare.receive_timeout_s = 0.0
         if rare.timers is not None:
             rare.timers.close()
@@ -647,14 +671,14 @@ class LifecycleCell(TurnCell, Supervising):
         own `handle_failure` method decides between its turns.
         """
         try:
-            decides = callable(getattr(self.actor, "handle_failure", None))
+            has_own_handler = callable(getattr(self.actor, "handle_failure", None))
         except Exception:  # noqa: BLE001  from a custom `__getattr__`
-            decides = False
-        if not decides:
+            has_own_handler = False
+        if not has_own_handler:
             self._decide(self.props.supervisor or DEFAULT_STRATEGY, failure)
         elif not self._is_ending:
             self.post_system(failure)
-        if self._is_ending:
+        if self._is_ending:  # then this actor will never decide, so a child that is still suspended must stop
             self._stop_undecided([failure.child])
 
     @property
@@ -669,7 +693,7 @@ class LifecycleCell(TurnCell, Supervising):
         is_decided = rare is not None and (
             any(not isinstance(one, Failure) for one in rare.system or ())  # a `Failure` is about one of its children
             or rare.restart_handle is not None
-            or rare.held_restart is not None
+            or rare.postponed_restart is not None
         )
         return bool(self._status & SUSPENDED) and not is_decided and not self._is_ending
 

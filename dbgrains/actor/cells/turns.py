@@ -71,7 +71,9 @@ _STOP: Final = Stop()
 
 class TurnCell(Cell):
     """Runs one actor's messages, one *turn* at a time. `_message`, `_sender` and `_headers` belong to the current turn,
-    and bits of `_status` record what has happened in it. A `ReplyTo` sender is a caller that awaits a response.
+    and bits of `_status` record what has happened in it. A `ReplyTo` sender is a caller that awaits a response. A
+    *fenced* cell has no valid lease, and is *parked* until it has one. `box` (the mailbox) and `_rare` (the fields that
+    most actors never need) are None until they are used.
 
     The turn of a user message takes these steps, in this order:
 
@@ -137,13 +139,13 @@ class TurnCell(Cell):
             sender.queued()
         box = self._make_box()
         refused = None
-        if type(message) is PoisonPill:
+        if type(message) is PoisonPill:  # a stop must not be lost in a full mailbox
             box.force(item)
         else:
             refused = box.push(item)
-        if not status & (BUSY | BLOCKED):
+        if not status & (BUSY | BLOCKED):  # otherwise `_release` schedules it, when its turn or its block ends
             self._schedule()
-        if refused is not None:
+        if refused is not None:  # after scheduling, because a rejection can run code that changes the status
             self._overflow(refused, box)
         if len(box) == PURGE_LENGTH_MIN:  # not `>=`: the purge repeats itself until the mailbox is empty
             self._system.caller_sweep.add(self._purge_abandoned, PURGE_INTERVAL_S)
@@ -170,15 +172,16 @@ class TurnCell(Cell):
         request this returns immediately, because its caller waits for the response anyway.
         """
         status = self._status
-        box = None
-        if status > MAY_WAIT and not status & ENDED and self.props.mailbox is not None:
-            box = self._make_box()
+        is_idle = status <= MAY_WAIT  # every higher bit means busy or blocked
+        may_be_full = not is_idle and not status & ENDED and self.props.mailbox is not None  # the default is unbounded
+        box = self._make_box() if may_be_full else None
         if box is None or box.overflow is not Overflow.WAIT or not box.is_full or isinstance(sender, ReplyTo):
             self.post_user(message, sender, headers, deadline)
             return
         item = (message, sender, headers, deadline)
         admitted: asyncio.Future[None] = self._system.loop.create_future()
-        box.waits(item)
+        # The message joins the mailbox's wait queue. `admitted` completes once it has moved into the mailbox.
+        box.waits(item)  # this and `gave_up` only inform the mailbox's statistics
         self._wait_for_capacity(item, box, admitted)
         try:
             await admitted
@@ -195,25 +198,19 @@ class TurnCell(Cell):
     def _settle(self, result: Any) -> None:
         """Respond to the sender of a successful turn, unless it already has a response or will get one later."""
         status = self._status
-        if status & APPLIED:
-            # `context.apply` has replaced the turn's original sender. A method's result still belongs to that caller.
-            # Any other result is for the applied message, and the original caller may get its response later.
-            replaced = self._take_replaced_sender()
-            if status & APPLIED_IN_METHOD and result is not None:
-                self._send_response(replaced, result)
-                result = None
-            elif replaced is not None:
-                replaced.kept(self)
+        if status & APPLIED:  # rare: `context.apply` has switched this turn to another message
+            result = self._settle_replaced_sender(result)
         sender = self._sender
         if sender is None or status & RESPONDED:
             return
+        is_shared = status & SHARED  # other turns handle this request too, through `capture` or `reenter_after`
         if result is not None:
-            if status & SHARED:
+            if is_shared:
                 self._mark_responded()
             self._send_response(sender, result)
-        elif isinstance(sender, ReplyTo):
-            may_respond_later = bool(status & KEPT)
-            if status & SHARED:  # other turns handle this request too, through `capture` or `reenter_after`
+        elif isinstance(sender, ReplyTo):  # the handler has returned None, but a caller is waiting
+            may_respond_later = bool(status & KEPT)  # the handler has read `context.sender`
+            if is_shared:
                 request = self._shared_request()
                 request.is_kept |= may_respond_later
                 may_respond_later = request.is_kept or request.continuations > 0
@@ -221,6 +218,20 @@ class TurnCell(Cell):
                 self._on_response_deferred(sender)
             else:
                 sender.no_reply(self._no_reply_to_message)
+
+    def _settle_replaced_sender(self, result: Any) -> Any:
+        """Settle the turn's original caller after `context.apply`. Returns the result for the applied message.
+
+        A grain method's result still belongs to the original caller. Any other result is for the applied message, and
+        the original caller may get its response later.
+        """
+        replaced = self._take_replaced_sender()
+        if self._status & APPLIED_IN_METHOD and result is not None:
+            self._send_response(replaced, result)
+            return None
+        if replaced is not None:
+            replaced.kept(self)
+        return result
 
     def _take_replaced_sender(self) -> ReplyTo | None:
         """Take the sender that `apply` has replaced in this turn. It still needs the turn's outcome."""
@@ -274,14 +285,15 @@ class TurnCell(Cell):
 
     def _send_response(self, sender: Sender, message: object, headers: Headers | None = None) -> None:
         """Send a copy of a response. Without a valid lease it is withheld, as another activation may be running."""
-        # A typed grain has copied its method's result, but not an argument of `respond` or a callback's result.
+        # A typed grain has copied its method's result, but not an argument of `respond` or a callback's result. Those
+        # two have set `RESPONDED`.
         if type(message) not in SCALAR_TYPES and (not self._has_methods or self._status & RESPONDED):
             message = self._copy_response(message)
         if isinstance(sender, PID):
             if self.fence is not None and self._is_fenced():  # an actor cannot be sent an error
                 self._system.dead_letters.add(sender, message, None, headers)
                 return
-            if sender is self._pid:
+            if sender is self._pid:  # mark it as the actor's own message, which does not reset the idle time
                 headers = FencedHeaders.of(self, headers)
             try:
                 self._system.registry.resolve(sender).post_user(message, None, headers)
@@ -386,39 +398,40 @@ class TurnCell(Cell):
         """Run queued work on a worker: lifecycle steps first, then at most `throughput` turns.
 
         Returns an awaitable if a turn has to wait. The worker awaits it, and then calls `resume`. Returns None if
-        nothing is left to do, or if the cell has used its share and is scheduled again.
+        nothing is left to do, or if the cell must let others run and is scheduled again.
         """
         workers = self._system.workers
         self._status = self._status & ~SCHEDULED | RUNNING
-        left = share = self._system.throughput
+        turns_left = turns_max = self._system.throughput
         waiting: Waiting | None = None
         while waiting is None:
-            if self._status & (SYSTEM | BLOCKED):
-                if not self._may_run_lifecycle_step():
+            if self._status & (SYSTEM | BLOCKED):  # no user message may run now
+                has_system_messages = self._status & SYSTEM  # such as Stop or Restart, which run even without a lease
+                if not has_system_messages and not self._may_start_or_park():
                     break
                 # Drop our references to the last sender. Deferred senders are tracked weakly, so one that the handler
                 # has only read, and not stored, must be freed before a stop looks for pending replies.
                 item = self._message = self._sender = self._headers = None
                 waiting = self._run_lifecycle_step()
-            elif left <= 0 or (left < share and workers.must_yield):
+            elif turns_left <= 0 or (turns_left < turns_max and workers.must_yield):
                 break  # yield to other actors and to the event loop
             elif self._is_fenced():
                 if self._has_turns():
                     self._park()
                 break
-            elif self._rare is not None and self._rare.urgent:
-                left -= 1
+            elif self._rare is not None and self._rare.urgent:  # callbacks and `Terminated` messages
+                turns_left -= 1
                 waiting = self._run_urgent(self._rare.urgent.popleft())
             elif self.box is not None and (item := self.box.pop()) is not None:
-                left -= 1
+                turns_left -= 1
                 waiting = self._run_message(item)
             else:
                 break
-            if waiting is None:
+            if waiting is None:  # that turn has finished, so reset its flags for the next one
                 self._status &= ~OF_ONE_TURN
                 if self._mailbox_turn is not None:
                     self._close_mailbox_turn()
-        workers.turns += share - left
+        workers.turns += turns_max - turns_left
         if waiting is None:
             self._end_turn()
         return waiting
@@ -430,7 +443,7 @@ class TurnCell(Cell):
             isinstance(sender, ReplyTo)
             and (sender.abandoned or (deadline is not None and deadline <= self._system.now()))
             and not sender.has_response
-        ):  # inlined `is_abandoned`
+        ):  # the caller was cancelled or has timed out (`is_abandoned`, inlined)
             self._expired(message, sender)
             return None
         if type(message) is PoisonPill:
@@ -438,33 +451,38 @@ class TurnCell(Cell):
             self.fail_pill_request(sender)
             return None
         if isinstance(sender, ReplyTo):
-            if self._system._load.is_shedding and self._try_shed(item):
+            if self._system._load.is_shedding and self._try_shed(item):  # rejected because of overload
                 return None
             if type(sender) is BatchReply:
-                sender.respond = self._send_response
-                if self.fence is not None and isinstance(message, MessageBatch):
-                    fenced = (one._replace(sender=self._fenced_sender(one.sender)) for one in message.envelopes)
-                    message = MessageBatch(tuple(fenced))
+                message = self._prepare_batch(message, sender)
             sender.begins()
-        if self._rare is not None or type(headers) is FencedHeaders:
+        if self._rare is not None or type(headers) is FencedHeaders:  # otherwise there is nothing to track
             self._track_activity(message, headers)
         self._message = message
         self._sender = sender
         self._headers = headers
         self.last_used = self._system.coarse.now
-        return self._first_step(self._actor.receive if self._status & (ASYNC | MAY_WAIT) else self._receive_plain)
+        is_async = self._status & (ASYNC | MAY_WAIT)
+        return self._first_step(self._actor.receive if is_async else self._receive_plain)
+
+    def _prepare_batch(self, message: object, sender: BatchReply) -> object:
+        """Make the responses to a batch check this cell's lease, including those sent to the sender of one envelope.
+
+        Returns the batch to pass to the handler.
+        """
+        sender.respond = self._send_response
+        if self.fence is None or not isinstance(message, MessageBatch):
+            return message
+        return MessageBatch(tuple(one._replace(sender=self._fenced_sender(one.sender)) for one in message.envelopes))
 
     def _may_shed(self, message: object) -> bool:
         """True if `_try_shed` may reject `message`, so that its turn must not start inline."""
         return False
 
-    def _may_run_lifecycle_step(self) -> bool:
-        """True if a lifecycle step can run now. Only the start needs a valid lease."""
-        status = self._status
-        if status & SYSTEM:
-            return True
-        is_otherwise_blocked = status & (BLOCKED & ~UNSTARTED)
-        if not status & UNSTARTED or is_otherwise_blocked:
+    def _may_start_or_park(self) -> bool:
+        """True if the actor's start can run now. If only a valid lease is missing, park the cell until it has one."""
+        blockers = self._status & BLOCKED  # the reasons why no message may run: unstarted, suspended, parked, stopping
+        if blockers != UNSTARTED:
             return False
         if self._is_fenced():
             self._park()
@@ -472,8 +490,8 @@ class TurnCell(Cell):
         return True
 
     def resume(self, result: Any, error: BaseException | None) -> None:
-        """Finish a turn that had to wait. `error` is None if it succeeded."""
-        if self._status & SYSTEM_TURN:
+        """Finish a turn that had to wait: respond to its sender, and release the cell. `error` is None on success."""
+        if self._status & SYSTEM_TURN:  # a start, restart or stop, which has no sender
             if error is not None:
                 self._lifecycle_step_failed(error)
         elif error is not None:
@@ -483,7 +501,7 @@ class TurnCell(Cell):
         self.last_used = self._system.coarse.now
         if self._rare is not None:
             self._restart_receive_timeout(self._message)
-            self._rare.abort = None  # the turn may have ended well although it was cancelled
+            self._rare.abort = None  # the error of `cancel_turn`, left over if the handler caught the cancellation
         self._end_turn()
 
     def _first_step(self, handler: Callable[[Any], Any]) -> Waiting | None:
@@ -494,7 +512,7 @@ class TurnCell(Cell):
         except BaseException as error:  # noqa: BLE001 - every failure is reported and supervised
             self._turn_failed(error)
             return None
-        if runner.waits:
+        if runner.waits:  # then `result` is the future that the handler awaits, not its return value
             return runner.finish(result)
         if runner.context:  # the next turn must not see this turn's context variables
             runner.renew()
@@ -549,13 +567,13 @@ class TurnCell(Cell):
     def _run_urgent(self, turn: Continuation | Watched) -> Waiting | None:
         """Run a `reenter_after` callback with its original message, or deliver a watched actor's `Terminated`."""
         if isinstance(turn, Continuation):
-            if turn.sender is None:
+            if turn.sender is None:  # the actor's own background work must not postpone its idle timeout
                 self._stay_idle()
             self._message = turn.message
             self._sender = turn.sender
             self._headers = turn.headers
             if turn.request is not None:
-                turn.request.continuations -= 1
+                turn.request.continuations -= 1  # after its last callback, a request without a response fails
                 self._continue_request(turn.request)
             return self._first_step(lambda _: turn.callback(turn.done))
         assert turn.why is not None

@@ -49,7 +49,7 @@ class FullQueue(NamedTuple):
     content: str
     """For example, `1000 messages`."""
 
-    advice: str = "Give such calls more time, or send fewer at once"
+    advice: str = "Increase the timeout of these calls, or send fewer concurrently"
 
 
 class WaitingLine(Generic[Item]):

@@ -99,7 +99,7 @@ class BatchReply(ReplyTo):
         senders: list[PID | ReplyTo] = [*self._actor_senders, *self._callers]
         if len(senders) == 1:
             return senders[0] if isinstance(senders[0], PID) else senders[0].pid()
-        raise TypeError(f"{len(senders)} requests wait for this batch; take the pid of one envelope's sender")
+        raise TypeError(f"{len(senders)} requests wait for this batch; call pid() on the sender of one envelope")
 
 
 class BatchingMailbox(MailboxWrapper):

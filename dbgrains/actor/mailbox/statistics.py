@@ -53,12 +53,16 @@ class ObservedMailbox(MailboxWrapper):
         self._notify("started")
 
     def push(self, item: Queued) -> Queued | None:
+        """Add `item`. On overflow, return the item that was left out: `item` itself, or the evicted oldest one."""
         self._notify("posted", item[0])
         refused = self.inner.push(item)
         if refused is None:
             return None
-        if refused is not item and self._put_back_count:
-            self._put_back_count -= 1  # the oldest one was counted as received before it was put back
+        has_evicted_oldest = refused is not item
+        if has_evicted_oldest and self._put_back_count:
+            # That item was popped, reported as received, and put back by `push_front`. Each message is reported as
+            # either received or dropped, never as both.
+            self._put_back_count -= 1
             return refused
         enters_wait_queue = self.overflow is Overflow.WAIT and isinstance(refused[1], ReplyTo)
         if not enters_wait_queue:
@@ -101,9 +105,7 @@ class ObservedMailbox(MailboxWrapper):
         return items
 
     def take(self, chosen: Callable[[Queued], bool]) -> list[Queued]:
-        already_received = (
-            self._put_back_count
-        )  # these items are at the front, and must not also be reported as dropped
+        already_received = self._put_back_count  # they are at the front, and must not also be reported as dropped
         position = 0
 
         def choose(item: Queued) -> bool:

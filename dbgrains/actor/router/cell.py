@@ -58,6 +58,10 @@ _NOT_READY: Final = UNSTARTED | SCHEDULED | ENDED | SYSTEM | SUSPENDED
 
 
 class RouterCell(ActorCell):
+    """Passes each message on to one of several actors, the *routees*. It routes directly, in the sender's code, unless
+    earlier messages are queued in its own mailbox, as they are while it starts or changes its routees.
+    """
+
     __slots__ = ("_catching_up", "_count", "_owns_routees", "_strategy", "is_retiring", "posted_end", "routees")
 
     def __init__(self, call: SpawnCall, strategy: Strategy, *, owns_routees: bool) -> None:
@@ -112,24 +116,20 @@ class RouterCell(ActorCell):
     ) -> None:
         """Apply the backpressure of the chosen routee's mailbox. A broadcast does not wait."""
         can_route_directly = not self._needs_turn(message)
-        would_overtake = not can_route_directly or self._catching_up
-        if (
-            would_overtake
-            and deadline is not None
-            and not isinstance(sender, ReplyTo)
-            and not isinstance(message, _FOR_ROUTERS)
-        ):
+        has_earlier_messages = not can_route_directly or self._catching_up > 0  # queued, or waiting as below
+        is_one_way_to_routee = not isinstance(sender, ReplyTo) and not isinstance(message, _FOR_ROUTERS)
+        if has_earlier_messages and is_one_way_to_routee and deadline is not None:
             # If the message were queued, the router's turn would route it, and that turn cannot wait for a full
             # mailbox. So the sender waits here for the earlier messages, and then routes its own.
             can_route_directly = await self._catch_up(deadline)
         chosen = self._choose(message) if can_route_directly else None
-        if isinstance(chosen, TurnCell):
+        if isinstance(chosen, TurnCell):  # a local actor
             self._count += 1
             await chosen.post_user_waiting(message, sender, headers, deadline)
-        elif isinstance(chosen, Process):
+        elif isinstance(chosen, Process):  # such as a remote actor, whose mailbox cannot be seen from here
             self._count += 1
             self._post_to(chosen, message, sender, headers, deadline)
-        else:
+        else:  # a broadcast, no routee, or a message that must be queued
             self.post_user(message, sender, headers, deadline)
 
     async def _catch_up(self, deadline: float) -> bool:

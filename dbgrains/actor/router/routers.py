@@ -85,16 +85,19 @@ def pool(props: Props, size: int, strategy: Strategy) -> Props:
 
 
 def _props(actor_for: Callable[[Any], GroupActor], strategy: Strategy, *, owns_routees: bool) -> Props:
+    """Return the Props of a router, whose own actor is created by `actor_for(cell)`."""
+
     def spawn_router(call: SpawnCall) -> PID:
-        if call.props.mailbox is not Mailbox:
+        if call.props.mailbox is not Mailbox:  # the application has replaced the unbounded mailbox that is set below
             raise ConfigError(
                 f"router {call.id}: its Props have a mailbox, but only routees queue messages. Call `with_mailbox` on "
                 "the Props of the routees"
             )
         return start_cell(RouterCell(call, strategy, owns_routees=owns_routees), call.parent)
 
-    # Requests take the backpressure path only if the Props have a mailbox.
-    return Props.from_producer(lambda cell: actor_for(cell)).with_mailbox(Mailbox).with_spawner(spawn_router)
+    # The default mailbox is set explicitly, because only Props with a mailbox get requests through `post_user_waiting`.
+    # The router needs that to apply its routees' backpressure.
+    return Props.from_producer(actor_for).with_mailbox(Mailbox).with_spawner(spawn_router)
 
 
 class GroupActor:

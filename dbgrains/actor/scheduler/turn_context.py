@@ -97,7 +97,8 @@ class TurnRunner:
 
 
 class WaitingTurnRunner(TurnRunner):
-    """Runs turns that may wait.
+    """Runs turns (calls of an actor's handler) that may wait. All run inside one long-lived generator, `turns`, which
+    is advanced with `run(...)` so that each step sees the turn's own context variables.
 
     `run(send, (handler, argument))` starts a turn, and returns its result. If the turn `waits`, the value is what the
     turn has yielded instead, and `finish` must complete the turn before this runner starts another.
@@ -129,27 +130,29 @@ class WaitingTurnRunner(TurnRunner):
 
     @coroutine
     def finish(self, yielded: Any, error: BaseException | None = None) -> Generator[Any, Any, Any]:
-        """Run the rest of a waiting turn, which last yielded `yielded`, and return its result.
+        """Await the rest of a turn that is suspended on the future `yielded`, and return the turn's result.
 
-        If the awaited future fails with GeneratorExit, Python closes this generator and raises the exception in the
-        task's own coroutine. The turn then still `waits`. Call `finish` again with an `error` to throw into it.
+        This is `await turn` written by hand, so that every step runs in the turn's context: pass the future up to the
+        task, then resume the turn, or throw into it what the task has thrown here. With `error`, throw that first.
         """
         turns, run = self.turns, self.run
         try:
             while True:
                 try:
                     if error is None:
-                        yield yielded
+                        yield yielded  # the task resumes this generator when the future is done
                 except GeneratorExit:
+                    # Python also closes this generator if the future has failed with GeneratorExit. The turn must
+                    # survive that: the worker calls `finish` again, with an ordinary error for it.
                     if _has_ended_with_generator_exit(yielded):
                         return None
-                    self.is_closed = True
+                    self.is_closed = True  # the worker's own coroutine is being closed
                     raise
                 except BaseException as raised:  # noqa: BLE001 - it is thrown into the turn
                     error = raised
                 yielded = run(turns.send, None) if error is None else run(turns.throw, error)
                 error = None  # break the cycle through its traceback, which would keep the handler's locals alive
-                if turns.gi_yieldfrom is None:
+                if turns.gi_yieldfrom is None:  # the turn awaits nothing any more, so it has yielded its result
                     return yielded
         except BaseException:
             self.close()
@@ -180,16 +183,21 @@ def _await_each() -> Generator[Any, Any, Any]:
 
 @coroutine
 def _run_each() -> Generator[Any, Any, Any]:
-    """Call each handler that is sent in, await its result if that is awaitable, and yield the result."""
+    """Run one turn after another: receive `(handler, argument)`, call the handler, and yield its result.
+
+    `yield (yield from turn)` does two things. The inner part awaits the turn, passing up the futures that it waits for.
+    The outer part yields the result, and receives the next pair. This generator then stays suspended, possibly for a
+    long time, so its locals must not keep the message or the result alive.
+    """
     handler, argument = yield
     while True:
         turn = handler(argument)
         handler = argument = None
-        if type(turn) is CoroutineType:
+        if type(turn) is CoroutineType:  # an `async def`, the usual case
             handler, argument = yield (yield from turn)  # type: ignore[misc]  # a generator made by `coroutine` can
-        elif turn is None or not is_awaitable(turn):
+        elif turn is None or not is_awaitable(turn):  # a plain `def` has returned its result
             result = [turn]  # popped as it is yielded, so that no local refers to it while this generator is suspended
             turn = None
             handler, argument = yield result.pop()
-        else:
+        else:  # another awaitable, such as a future
             handler, argument = yield (yield from as_coroutine(turn))

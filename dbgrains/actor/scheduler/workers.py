@@ -63,12 +63,15 @@ class Runnable(Protocol):
 
 
 class Worker:
-    """A task that runs turns. While it is parked, it waits for `wakeup`."""
+    """A reusable task that runs turns (calls of an actor's handler). While it is parked, it waits for `wakeup`. A
+    caller may start a turn *inline*, in its own stack but posing as this task. If that turn waits, this worker takes it
+    over.
+    """
 
-    __slots__ = ("after_turn", "begun", "is_awake", "loop", "runner", "shares_slice", "task", "wakeup", "yielded")
+    __slots__ = ("after_turn", "inline_cell", "is_awake", "loop", "runner", "shares_slice", "task", "wakeup", "yielded")
 
     def __init__(self, pool: WorkerPool, loop: asyncio.AbstractEventLoop, start: StartContext) -> None:
-        self.begun: Runnable | None = None
+        self.inline_cell: Runnable | None = None
         """The owner of a turn that was started on this worker's behalf, and that the worker must take over."""
         self.after_turn: Callable[[], None] | None = None
         self.yielded: Any = None
@@ -81,21 +84,30 @@ class Worker:
         self.wakeup: asyncio.Future[None] = loop.create_future()
         self.runner = WaitingTurnRunner(start)
         work = pool._work(self)
-        work.send(None)  # prime it: an unstarted coroutine could not catch an immediate cancellation
+        # An inline turn may be cancelled before this task's first step, and a coroutine that has not started cannot
+        # catch anything. So advance `_work` into its `try` block, where a `sleep(0)` stops it.
+        work.send(None)
         self.task = new_task(work, name="dbgrains worker", context=contextvars.Context())
 
-    def take_begun(self) -> tuple[Runnable, Waiting] | None:
-        """Take over the turn that was started on this worker's behalf, if there is one."""
-        cell, yielded = self.begun, self.yielded
+    def take_over_inline_turn(self) -> tuple[Runnable, Waiting] | None:
+        """Return the cell of the waiting inline turn, and an awaitable for the rest of that turn. None if there is
+        none.
+
+        The turn suspended in its caller's stack, so this task has never seen what it `yielded`: a future, or None for
+        `sleep(0)`. The awaitable yields that again, this time to the task.
+        """
+        cell, yielded = self.inline_cell, self.yielded
         if cell is None:
             return None
-        self.begun = self.yielded = None
+        self.inline_cell = self.yielded = None
         waiting = self.runner.finish(yielded)
-        if yielded is not None:
-            if isfuture(yielded):
-                yielded._asyncio_future_blocking = True  # see the comment above `WorkerPool.begin`
-        elif not is_cancelled(self.task):
-            # The turn yielded for one iteration, as in `sleep(0)`, and that iteration has passed.
+        if isfuture(yielded):
+            # A task accepts a future only with this flag, which `await` sets. `WorkerPool.begin` has cleared it, so
+            # that other tasks could await the same future until now.
+            yielded._asyncio_future_blocking = True
+        elif yielded is None and not is_cancelled(self.task):
+            # The iteration that `sleep(0)` asked for has passed, so skip that yield. A cancelled task keeps it,
+            # because that is where the cancellation reaches the turn.
             waiting.send(None)  # pyright: ignore[reportAttributeAccessIssue]
         return cell, waiting
 
@@ -118,14 +130,14 @@ class WorkerPool:
         self._start = start
         self._loop_ended = loop_ended
         self.turns = 0
-        self._step_ends_at = 0.0
+        self._slice_ends_at = 0.0
         """The end of the current time slice, in `stopwatch` time."""
         self._yield_at = 0
         """The value of `turns` at which the current time slice ends."""
         self._ready: deque[Runnable] = deque()
         self._awake = 0
         """The number of awake workers. `schedule` wakes another one only if this is zero."""
-        self.stepping: Worker | None = None
+        self.draining_worker: Worker | None = None
         """The worker that is draining a cell right now."""
         self._parked: list[Worker] = []
         self._workers: dict[asyncio.Task[Any], Worker] = {}
@@ -135,7 +147,7 @@ class WorkerPool:
         """The tasks that `cancel_turn` has cancelled."""
         self._nested = 0
         """The current nesting depth of `begin`."""
-        self._begun = 0
+        self._inline_turns_pending = 0
         """The number of turns from `begin` that their workers have not taken over yet."""
         self.is_closed = False
 
@@ -148,7 +160,7 @@ class WorkerPool:
     @property
     def may_begin(self) -> bool:
         """True if a turn may start inline. Otherwise it must be scheduled."""
-        return self._begun < BEGUN_MAX and self._nested < NESTED_MAX and not self.is_closed
+        return self._inline_turns_pending < BEGUN_MAX and self._nested < NESTED_MAX and not self.is_closed
 
     def next_context(self) -> contextvars.Context:
         """The context in which the next `begin` will run its handler."""
@@ -168,8 +180,8 @@ class WorkerPool:
     # 2. If the turn finishes, the worker is still parked and has noticed nothing.
     # 3. If the turn awaits a future, `Future.__await__` sets `_asyncio_future_blocking`. A task normally clears that
     #    flag immediately, but our worker only gets the future in the next iteration. Until then the flag would break
-    #    other tasks that await the same future. So `begin` clears it, and `Worker.take_begun` sets it again just before
-    #    it yields the future to the worker's task, which would reject a future without the flag.
+    #    other tasks that await the same future. So `begin` clears it, and `Worker.take_over_inline_turn` sets it
+    #    again just before it yields the future to the worker's task, which would reject a future without the flag.
     #
     # If the turn is cancelled between the two, the cancellation hits the worker's wait for `wakeup`. `_work` passes it
     # on to the turn.
@@ -182,6 +194,7 @@ class WorkerPool:
         """
         worker = self._next_worker()
         task, runner, loop = worker.task, worker.runner, worker.loop
+        # Make the worker's task the `current_task()` for the first step, with the calls that asyncio itself uses.
         caller = current_task(loop)
         if caller is not None:
             _leave_task(loop, caller)
@@ -198,16 +211,18 @@ class WorkerPool:
             _leave_task(loop, task)
             if caller is not None:
                 _enter_task(loop, caller)
-        if runner.turns.gi_yieldfrom is None:  # the turn has finished without waiting
-            if runner.context:
+        if runner.turns.gi_yieldfrom is None:  # the turn has finished without waiting (`not runner.waits`, inlined)
+            if runner.context:  # the next turn must not see this turn's context variables
                 runner.renew()
             self._parked.append(worker)
             return result
+        # The turn is suspended, and `result` is what it awaits. Hand both to the worker, and wake it.
         if result is not None and isfuture(result):
-            result._asyncio_future_blocking = False  # other tasks may await it before the worker does
-        worker.begun = cell
+            # `await` has set this flag for a task to clear. While it is set, other tasks could not await the future.
+            result._asyncio_future_blocking = False
+        worker.inline_cell = cell
         worker.yielded = result
-        self._begun += 1
+        self._inline_turns_pending += 1
         self._waiting[cell] = task
         if not worker.wakeup.done():
             worker.wakeup.set_result(None)
@@ -246,8 +261,8 @@ class WorkerPool:
     @property
     def runner(self) -> WaitingTurnRunner:
         """The runner of the worker that is draining a cell right now."""
-        assert self.stepping is not None
-        return self.stepping.runner
+        assert self.draining_worker is not None
+        return self.draining_worker.runner
 
     @property
     def ready_count(self) -> int:
@@ -284,12 +299,12 @@ class WorkerPool:
 
     def is_turn_cancelled(self) -> bool:
         """True if the current worker's task was cancelled. It must not run another turn then."""
-        return self.stepping is not None and is_cancelled(self.stepping.task)
+        return self.draining_worker is not None and is_cancelled(self.draining_worker.task)
 
     @property
     def must_yield(self) -> bool:
         """True if the current worker must stop draining: its time slice is used up, or its task was cancelled."""
-        return self.stopwatch() > self._step_ends_at or self.is_turn_cancelled()
+        return self.stopwatch() > self._slice_ends_at or self.is_turn_cancelled()
 
     def _wake(self, *, shares_slice: bool = False) -> None:
         if not self.is_closed:
@@ -351,7 +366,7 @@ class WorkerPool:
                     await asyncio.sleep(0)  # `Worker.__init__` runs up to here, and the task continues
                 await worker.wakeup
             except asyncio.CancelledError as cancelled:
-                if worker.begun is None:
+                if worker.inline_cell is None:
                     if worker in self._parked:
                         self._parked.remove(worker)
                     raise
@@ -359,9 +374,9 @@ class WorkerPool:
                 # that it reaches the turn's own await. `uncancel` keeps it from being counted twice.
                 worker.task.uncancel()
                 worker.task.cancel(*cancelled.args)
-            turn = worker.take_begun()
+            turn = worker.take_over_inline_turn()
             if turn is not None:
-                self._begun -= 1
+                self._inline_turns_pending -= 1
             elif self._ready:
                 turn = self._run_ready(worker, shares_slice=worker.shares_slice)
             while turn is not None:
@@ -405,24 +420,27 @@ class WorkerPool:
                 await asyncio.sleep(0)
 
     def _run_ready(self, worker: Worker, *, shares_slice: bool = False) -> tuple[Runnable, Waiting] | None:
-        """Drain ready cells until a turn waits, and return that cell and turn.
+        """Run the queued turns of ready cells until a turn waits, and return that cell and turn.
 
-        Returns None if no cell is ready, if the worker was cancelled, or if it is time to yield to the event loop.
+        Returns None if no cell is ready, if the worker was cancelled, or if its *time slice* is used up: the time and
+        the number of turns after which it must yield to the event loop. Workers that were woken together share one
+        slice (`shares_slice`), so that together they block the loop no longer than one would.
         """
         ready = self._ready
         task = worker.task
-        if not shares_slice:
+        if not shares_slice:  # start a new slice
             self._coarse.refresh()  # turns read `last_used` from it
             self._yield_at = self.turns + STEP_TURNS_MAX
-            self._step_ends_at = self.stopwatch() + SLICE_S
+            self._slice_ends_at = self.stopwatch() + SLICE_S
         yield_at = self._yield_at
-        while ready and self.turns < yield_at and not is_cancelled(task) and self.stopwatch() < self._step_ends_at:
+        while ready and self.turns < yield_at and not is_cancelled(task) and self.stopwatch() < self._slice_ends_at:
             cell = ready.popleft()
-            self.stepping = worker
+            self.draining_worker = worker
             waiting = cell.drain()
-            self.stepping = None
+            self.draining_worker = None
             if waiting is not None:
                 self._waiting[cell] = task
+                # This worker now waits with the turn, so other workers must take the remaining cells.
                 self._mark_unavailable(worker, successors=TURNS_PER_STEP)
                 return cell, waiting
         return None
