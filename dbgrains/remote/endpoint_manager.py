@@ -61,7 +61,10 @@ class Peer:
 
 
 class EndpointManager:
-    """The peers of one `Remote`."""
+    """The peers of one `Remote`, each with an endpoint (a send queue and its stream) for data and one for system
+    messages. A peer's key is its address and member ID. An empty member ID means whichever process is at the address,
+    so one address can have several keys. A process gets a new member ID (*incarnation*) when it restarts or rejoins.
+    """
 
     def __init__(
         self,
@@ -147,10 +150,10 @@ class EndpointManager:
         raise UnreachableError(f"{address} is a client without a stream to this process; nothing was sent.")
 
     def client(self, hello: Hello) -> ClientEndpoint | None:
-        """The endpoint that should use a client's new stream. None if the client is reached over another stream.
+        """Return the endpoint that should send over a client's new stream, or None if its current stream is better.
 
-        For each address of this process, a client may have one stream for full PIDs, which is preferred, and one for
-        PIDs without a member ID. If these replaced each other, the client would reopen them forever.
+        A client may have several streams to this process: it can dial each of our addresses, both with and without our
+        member ID. Only one is used for sending. If each replaced the other, the client would reopen them forever.
         """
         endpoint = self.get((hello.address, hello.member_id), hello.lane)
         if not isinstance(endpoint, ClientEndpoint):
@@ -160,8 +163,10 @@ class EndpointManager:
             return endpoint
         current = endpoint.link.peer
         if current.expected_member_id != hello.expected_member_id:
-            return endpoint if hello.expected_member_id else None
-        return endpoint if current.dialled == hello.dialled else None
+            names_this_member = bool(hello.expected_member_id)  # such a stream is preferred
+            return endpoint if names_this_member else None
+        is_reconnect = current.dialled == hello.dialled  # to the same address, so the current stream is obsolete
+        return endpoint if is_reconnect else None
 
     def _add(self, endpoint: Endpoint) -> None:
         peer = self.peers.setdefault(endpoint.key, Peer())
@@ -200,22 +205,22 @@ class EndpointManager:
         """A stream is open. If it reaches a new incarnation, move or end the watches on the previous one."""
         key = endpoint.key
         events = self.parts.system.event_stream
-        neighbors = self._peers_at(endpoint.address)
-        for neighbor in neighbors:
-            neighbor.warnings.clear()
+        same_address = self._peers_at(endpoint.address)
+        for other in same_address:
+            other.warnings.clear()  # so that the next outage is logged again
         peer = self.peers.get(key)
         if peer is None or peer.incarnation == hello.member_id:
             return
-        is_new = all(neighbor.incarnation != hello.member_id for neighbor in neighbors)
+        is_first_connection = all(other.incarnation != hello.member_id for other in same_address)
         previous, peer.incarnation = peer.incarnation, hello.member_id
         if previous is not None:
-            if hello.was(previous):
-                self._watches.watchers_gone(key)
+            if hello.was(previous):  # the same process has rejoined, and its actors still run
+                self._watches.watchers_gone(key)  # drop its watches on our actors, which it resends with new PIDs
                 self.resend_watches(endpoint)
-            else:
+            else:  # another process: drop the watches in both directions, and send `Terminated` to local watchers
                 self._watches.peer_gone(key)
             events.publish(EndpointTerminated(endpoint.address, previous, f"replaced by {hello.member_id}"))
-        if is_new:
+        if is_first_connection:
             log.info("peer connected", peer=endpoint.address, member=hello.member_id)
             events.publish(EndpointConnected(endpoint.address, hello.member_id, hello.joining))
 
@@ -237,7 +242,7 @@ class EndpointManager:
     def warn_once(self, event: str, endpoint: Endpoint, reason: str) -> None:
         """Log a warning once per address. A process has up to four endpoints, and they fail together."""
         peer = self.peers.get(endpoint.key)
-        if peer is not None and not any(event in neighbor.warnings for neighbor in self._peers_at(endpoint.address)):
+        if peer is not None and not any(event in other.warnings for other in self._peers_at(endpoint.address)):
             peer.warnings.add(event)
             log.warning(event, peer=endpoint.address, member=peer.incarnation or endpoint.member_id, reason=reason)
 

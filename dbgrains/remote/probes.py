@@ -27,7 +27,8 @@ async def probe(parts: RemoteParts, key: PeerKey) -> tuple[HandshakeRefusedError
     async with asyncio.timeout(TIMEOUT_S):
         connection = await parts.transport.connect(address)
         try:
-            await greet(connection, parts.verified.harmless(parts.hello(Lane.SYSTEM, member_id)), TIMEOUT_S)
+            own = parts.verified.without_unverified_blocks(parts.hello(Lane.SYSTEM, member_id))
+            await greet(connection, own, TIMEOUT_S)
         except HandshakeRefusedError as error:
             return error, connection.peer_names
         else:

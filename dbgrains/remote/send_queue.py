@@ -63,7 +63,9 @@ T = TypeVar("T")
 
 
 class SendQueue:
-    """The messages to one peer on one lane."""
+    """The outgoing messages to one peer, in `queue` until a link takes them for a frame. `calls` has the requests that
+    await a response. When `queue` is full, further requests wait in a second queue, from which `_admit` moves them.
+    """
 
     def __init__(
         self,
@@ -104,7 +106,7 @@ class SendQueue:
         self._line = None if lines is None else WaitingLine[_Overflow](lines, self._reject, self._describe)
         self._is_overflowing = False
         """True while requests are in the wait queue. New messages must not overtake them."""
-        self._has_ended_rows = False
+        self._has_ended_requests = False
         """True if `queue` may contain requests that have ended."""
         self._sends = _Sends()
         self._new_id = new_id
@@ -132,6 +134,7 @@ class SendQueue:
             payload = encode(message)
         except Exception:  # noqa: BLE001  `_encode` raises it again below, with a clear message
             wire, payload = "", None
+        # Every remote call passes here, so the usual case skips `_encode` and `check_names`, which have all checks.
         if payload is None or len(payload) > self._message_bytes_max or headers:
             try:
                 if payload is None or len(payload) > self._message_bytes_max:
@@ -141,7 +144,7 @@ class SendQueue:
                 call.fail(error)
                 return 0
         request_id = self._new_id()
-        extras = (headers, None, False) if headers is not None else None
+        extras = (headers, None, False) if headers is not None else None  # (headers, sender PID, is a system message)
         # `Delivery(...)`, without the Python-level constructor call
         delivery = _new_tuple(Delivery, (request_id, target, wire, payload, deadline, extras, call))
         self.calls[request_id] = delivery
@@ -156,7 +159,7 @@ class SendQueue:
             return request_id if request_id in self.calls else 0
         self.queue.append(delivery)
         self.bytes_waiting = size
-        if waiting == self.wake_at or size > self.wake_bytes:
+        if waiting == self.wake_at or size > self.wake_bytes:  # the batch that the link waits for is complete
             self.wake()
         return request_id
 
@@ -245,14 +248,14 @@ class SendQueue:
         returned, to become dead letters.
         """
         self._message_bytes_max, self._encode = message_bytes_max, encode
-        self._drop_ended_rows()
+        self._drop_ended_requests()  # cancelled or timed out while they were queued
         checked = [(delivery, self._error_if_unsendable(delivery)) for delivery in self.queue]
         self._set_queue([delivery for delivery, error in checked if error is None])
         rejected = [(delivery, error) for delivery, error in checked if error is not None]
         for delivery, _ in rejected:
             self.calls.pop(delivery.request_id, None)
         self._admit()
-        for delivery, error in rejected:
+        for delivery, error in rejected:  # last, because `fail` may run code that posts to this queue
             delivery.fail(error)
         return [delivery for delivery, _ in rejected if not delivery.request_id]
 
@@ -270,9 +273,11 @@ class SendQueue:
         else:
             taken, size = take_rows(queue, count_max, bytes_max, Delivery._fields.index("payload"))
             self.bytes_waiting -= size
-        if self._has_ended_rows:
+        if self._has_ended_requests:  # cancelled or timed out while queued, so they must not be sent
             taken = self._without_ended(taken)
-            self._has_ended_rows = bool(self.queue)
+            self._has_ended_requests = bool(self.queue)  # the rest of the queue may have more
+        # Requests leave in the order of their IDs, so the last ID separates the sent from the unsent. One-way messages
+        # have no ID, and system messages may overtake requests.
         for delivery in reversed(taken):
             if delivery.request_id and delivery.extras is not SYSTEM_EXTRAS:
                 self.taken_id = delivery.request_id
@@ -284,10 +289,10 @@ class SendQueue:
     def _without_ended(self, rows: list[Delivery]) -> list[Delivery]:
         return [delivery for delivery in rows if not delivery.request_id or delivery.request_id in self.calls]
 
-    def _drop_ended_rows(self) -> None:
-        if self._has_ended_rows:
+    def _drop_ended_requests(self) -> None:
+        if self._has_ended_requests:
             self._set_queue(self._without_ended(self.queue))
-            self._has_ended_rows = False
+            self._has_ended_requests = False
 
     def _set_queue(self, rows: list[Delivery]) -> None:
         self.queue = rows
@@ -355,7 +360,7 @@ class SendQueue:
         if self.calls.pop(request_id, None) is None:
             return False
         was_sent = request_id <= self.taken_id
-        self._has_ended_rows |= not was_sent
+        self._has_ended_requests |= not was_sent
         return was_sent
 
     def expire(self, request_id: int) -> None:
@@ -390,20 +395,14 @@ class SendQueue:
         queued = {delivery.request_id for delivery in self.queue}
         unacknowledged = [one for id, one in self.calls.items() if one.is_system and id not in queued]
         self._set_queue(unacknowledged + self.queue)
-        lost = [one for id, one in self.calls.items() if id <= self.taken_id and not one.is_system]
+        lost = [one for id, one in self.calls.items() if id <= self.taken_id and not one.is_system]  # already sent
         for delivery in lost:
             del self.calls[delivery.request_id]
-        retried = {_grain_of(one) for one in lost if one.call is not None and one.call.repeatable} - {None}
-        returned = [one for one in self.calls.values() if _grain_of(one) in retried] if retried else []
-        # The requests to these grains must fail in this iteration: first the lost ones, which were posted first.
+        returned = self._requests_that_would_overtake(lost)
         ordered_grains = set(map(_grain_of, returned))
-        ordered_count = len(returned) + sum(_grain_of(one) in ordered_grains for one in lost)
-        if ordered_count > RETURNED_MAX:
-            returned = []
-            ordered_grains = set()
         for delivery in returned:
             self.cancel(delivery.request_id)
-        self._drop_ended_rows()
+        self._drop_ended_requests()
         if self._line is not None:
             self._line.keep_only(lambda entry: entry.request_id in self.calls)
             self._admit()
@@ -412,6 +411,7 @@ class SendQueue:
         def lose(delivery: Delivery) -> None:
             delivery.fail(ConnectionLostError(f"{broken} while {delivery.target} had the request: {reason}"))
 
+        # Where order matters, fail the requests now and in the order of posting. The rest may take several iterations.
         for delivery in lost:
             if _grain_of(delivery) in ordered_grains:
                 lose(delivery)
@@ -419,13 +419,27 @@ class SendQueue:
             delivery.fail(UnreachableError(f"{broken}: {reason}. The request to {delivery.target} never left."))
         self._fail_each([one for one in lost if _grain_of(one) not in ordered_grains], lose)
 
+    def _requests_that_would_overtake(self, lost: list[Delivery]) -> list[Delivery]:
+        """The unsent requests to grains for which one of the `lost` requests will be retried.
+
+        Keeping their order means failing them all in one event-loop iteration. Above `RETURNED_MAX` that would block
+        the loop until the lease expires, so none is returned, and they may overtake the retries.
+        """
+        retried_grains = {_grain_of(one) for one in lost if one.call is not None and one.call.repeatable} - {None}
+        if not retried_grains:
+            return []
+        unsent = [one for one in self.calls.values() if _grain_of(one) in retried_grains]
+        grains = set(map(_grain_of, unsent))
+        failure_count = len(unsent) + sum(_grain_of(one) in grains for one in lost)
+        return unsent if failure_count <= RETURNED_MAX else []
+
     def fail_waiting(self, error_of: Callable[[str], DbgrainsError]) -> None:
         """Fail the requests that have not been sent, each with `error_of(target)`. Other messages stay queued."""
         waiting = [one for id, one in self.calls.items() if id > self.taken_id and not one.is_system]
         for delivery in waiting:
             self.cancel(delivery.request_id)
         self._clear_line()
-        self._drop_ended_rows()
+        self._drop_ended_requests()
         self._fail_each(waiting, lambda delivery: delivery.fail(error_of(delivery.target)))
 
     async def wait_for_failures(self) -> None:
@@ -447,7 +461,7 @@ class SendQueue:
     def drain(self) -> list[Delivery]:
         """Remove everything permanently. Returns the sends, to become dead letters."""
         self._clear_line()
-        self._drop_ended_rows()
+        self._drop_ended_requests()
         sends = [delivery for delivery in self.queue if not delivery.is_system]
         self._set_queue([])
         self.calls.clear()

@@ -24,7 +24,9 @@ PeerKey: TypeAlias = tuple[str, str]
 
 
 class RemoteWatches:
-    """One system's watches on and by remote actors."""
+    """One system's watches on and by remote actors. A peer's key is (address, member ID). One remote actor can be
+    watched under several PIDs: with the member IDs that its process has had, and without one.
+    """
 
     __slots__ = ("_find", "_keep_connected", "_watched", "_watching", "keys_of")
 
@@ -50,22 +52,25 @@ class RemoteWatches:
         self._watching[key][pair] = list(dict.fromkeys(earlier + watched)), watcher
 
     def no_longer_watching(self, watched: PID, watcher: PID) -> PID | None:
-        """Remove a local watcher's watch. Returns the watched actor's current PID, or None if it is still watched under
-        another PID.
+        """Remove a local watcher's watch, and return the PID to which `Unwatch` must be sent.
+
+        Returns None if the watcher still watches that actor under another PID, so the peer must keep the watch.
         """
-        address, pair = watched.address, (watched.id, watcher.id)
-        present = watched
-        keys = [key for key, watches in self._watching.items() if key[0] == address and pair in watches]
-        for key in keys:
-            pids, _ = self._watching[key][pair]
-            others = [pid for pid in pids if not may_be_of_one_process(pid, watched)]
-            if not others:
-                self._forget(key, pair)
-                present = PID(address, watched.id, key[1])
-            elif others != pids:
-                pids[:] = others
+        actor_ids = (watched.id, watcher.id)
+        current_pid = watched
+        for peer in [peer for peer, watches in self._watching.items() if actor_ids in watches]:
+            address, member_id = peer
+            if address != watched.address:
+                continue
+            pids, _ = self._watching[peer][actor_ids]
+            remaining = [pid for pid in pids if not may_be_of_one_process(pid, watched)]  # with other member IDs
+            if not remaining:
+                self._forget(peer, actor_ids)
+                current_pid = PID(address, watched.id, member_id)  # differs from `watched` if the peer has rejoined
+            elif remaining != pids:
+                pids[:] = remaining
                 return None
-        return present
+        return current_pid
 
     def is_watching(self, key: PeerKey) -> bool:
         """True if an actor here watches an actor at that peer."""

@@ -169,7 +169,7 @@ def _read(config: TlsConfig) -> Certificates:
     except ssl.SSLError as error:
         raise ConfigError(f"tls: {config.certificate_path} cannot be checked: {error.reason or error}") from None
     if _contents(config) != contents:
-        raise _BeingReplacedError(f"tls: {config.certificate_path}, its key or authority changed while it was read")
+        raise _BeingReplacedError(f"tls: {config.certificate_path}, its key or its CA file changed while it was read")
     return certificates
 
 

@@ -92,6 +92,7 @@ class _StreamEnd(Arrivals):
         now = asyncio.get_running_loop().time
         until, size = now() + READ_AHEAD_S, 0
         frames: list[bytes] = []
+        # The read is a task, so that waiting for it can time out without cancelling it. Only one may be pending.
         read = new_task(self._stream.read(), name="dbgrains-grpc-read")
         try:
             while size < READ_AHEAD_BYTES and now() < until and await _has_frame_soon(read):
@@ -102,7 +103,7 @@ class _StreamEnd(Arrivals):
                 self.arrived(frame)
             return await read
         finally:
-            read.cancel()
+            read.cancel()  # does nothing unless this coroutine was cancelled or has failed
 
     async def _write(self, frame: bytes, previous: asyncio.Task[None] | None) -> None:
         if previous is not None:  # a link sends its last frame without waiting for `on_capacity`

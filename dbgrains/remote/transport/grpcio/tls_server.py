@@ -106,16 +106,21 @@ class TlsServer:
 def reserved(family: socket.AddressFamily, host: str, port: int) -> Iterator[int]:
     """Reserve a port for the first server, which must be listening when the context exits. Yields the port; 0 picks a
     free one. Raises OSError if another process has it.
+
+    New certificates need a second server on the same port, so the servers use SO_REUSEPORT. With that option a bind
+    succeeds even if another process is listening. So a placeholder socket first binds without it.
     """
     if family == socket.AF_INET and socket.has_dualstack_ipv6():  # as gRPC does; or the kernel sees two ports
         family, host = socket.AF_INET6, "::" if host == "0.0.0.0" else f"::ffff:{host}"
-    with socket.socket(family, socket.SOCK_STREAM) as holder:
+    with socket.socket(family, socket.SOCK_STREAM) as placeholder:
         if family == socket.AF_INET6:
-            holder.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        holder.bind((host, port))
-        holder.listen(1)  # if two processes start concurrently, the kernel rejects one here
-        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)  # admits our server, which asks for the same
-        yield holder.getsockname()[1]
-        with suppress(OSError):  # on other systems, connections are spread over both servers
-            holder.setsockopt(socket.SOL_SOCKET, SO_ATTACH_REUSEPORT_CBPF, _NEWEST)
+            placeholder.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        placeholder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        placeholder.bind((host, port))
+        placeholder.listen(1)  # if two processes start concurrently, the kernel rejects one here
+        placeholder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)  # admits our server, which asks for the same
+        yield placeholder.getsockname()[1]
+        # Make Linux give new connections to the newer of two servers. The filter belongs to all sockets that share the
+        # port, so it outlives the placeholder. Other systems reject it, and spread connections over both servers.
+        with suppress(OSError):
+            placeholder.setsockopt(socket.SOL_SOCKET, SO_ATTACH_REUSEPORT_CBPF, _NEWEST)

@@ -210,7 +210,8 @@ class Http2Stream(Arrivals):
             return self._write_in_parts(message)
         self.window -= size
         connection.window -= size
-        connection.control_frames_left += 2
+        connection.control_frames_left += 2  # the flood limit must allow the peer's two window updates for this frame
+        # The HTTP/2 header (24-bit length in two fields, type, flags, stream), then gRPC's (not compressed, length).
         connection.output(_pack_message(size >> 8, size & 0xFF, DATA, 0, self.id, 0, size - _PREFIX_BYTES) + message)
         if connection.is_full:
             self._wants_capacity = True
@@ -296,7 +297,7 @@ class Http2Stream(Arrivals):
         while end - at >= _PREFIX_BYTES:
             is_compressed, size = _unpack_prefix(data, at)
             if is_compressed:
-                self.reject(_GRPC_INTERNAL, "a message is compressed, and its stream said nothing of that")
+                self.reject(_GRPC_INTERNAL, "a message is compressed, but its stream declares no compression")
                 return
             if size > self.message_bytes_max:
                 self.reject(
@@ -517,7 +518,8 @@ class Http2Connection:
         """Process the peer's bytes, which may be split anywhere."""
         self.has_received = True
         if not self._rest and len(data) >= _MESSAGE.size and self._is_greeted:
-            # Fast path: one whole message in one whole frame.
+            # Fast path: no bytes are buffered (`_rest`), and `data` is one frame with one whole message. It rejects
+            # nothing: whatever is unusual or invalid falls through to `_read_frames`, which has all protocol checks.
             high, low, kind, flags, stream_id, is_compressed, size = _unpack_message(data)
             if (
                 kind == DATA
@@ -535,7 +537,7 @@ class Http2Connection:
                 return
         if self.is_over:
             return
-        if self._rest or self._preface:
+        if self._rest or self._preface:  # an incomplete frame is buffered, or the client's preface is still expected
             self._rest += data
             if len(self._rest) < self._need and not self._preface:
                 return
@@ -593,13 +595,13 @@ class Http2Connection:
         stream = self.streams.get(stream_id)
         if stream is None or stream.is_peer_finished:
             self._check_abandoned(stream_id, "data")
-            self._credit_connection(size)
+            self._credit_connection(size)  # discarded bytes have still used up the connection's window
             return
         if flags & PADDED:
             at, end = _without_padding(data, at, end)
         stream.uncredited += size
         if stream.uncredited > WINDOW_BYTES:
-            stream.reset(FLOW_CONTROL_ERROR, f"{self.peer} sent more than it may")
+            stream.reset(FLOW_CONTROL_ERROR, f"{self.peer} exceeded the flow-control window")
             self._count_frame_without_message()
             return
         if at < end:
@@ -611,7 +613,7 @@ class Http2Connection:
         if stream.partial or stream.held_bytes:
             self._check_buffered()
         consumed_bytes = stream.uncredited - stream.held_bytes
-        if consumed_bytes > _CREDIT_BYTES and stream_id in self.streams:
+        if consumed_bytes > _CREDIT_BYTES and stream_id in self.streams:  # delivering may have closed the stream
             self.credit(stream)
 
     def _check_buffered(self) -> None:
@@ -655,7 +657,7 @@ class Http2Connection:
             self._on_header_fragment(stream_id, flags, payload[start:end])
         elif kind == CONTINUATION:
             if self._block is None:
-                raise Http2Error(PROTOCOL_ERROR, "a header block continues that was not begun")
+                raise Http2Error(PROTOCOL_ERROR, "a CONTINUATION frame has no preceding HEADERS frame")
             _, first_flags = self._block
             self._on_header_fragment(stream_id, first_flags | (flags & END_HEADERS), payload)
         elif kind == RST_STREAM:

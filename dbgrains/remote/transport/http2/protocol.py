@@ -143,7 +143,7 @@ class Http2Protocol(asyncio.Protocol):
         self._idle_s = 0.0 if self.connection.streams else self._idle_s + self._keepalive.tick_s
         if self._idle_s > self._idle_after_s:
             self.connection.go_away()
-            self._end("no stream was open for long")
+            self._end("the connection was idle, without an open stream")
             return
         self._schedule_tick()
 

@@ -261,7 +261,7 @@ BROKEN = {
     "data between headers": (
         GREETING + headers(1) + headers(3, 0), frame(DATA, 0, 1, bytes(5)), "PROTOCOL_ERROR", "interrupted",
     ),
-    "continuation of nothing": (GREETING, frame(CONTINUATION, 0, 1, b""), "PROTOCOL_ERROR", "not begun"),
+    "continuation of nothing": (GREETING, frame(CONTINUATION, 0, 1, b""), "PROTOCOL_ERROR", "no preceding"),
     "broken headers": (GREETING, frame(HEADERS, END_HEADERS, 1, b"\xff" * 20), "COMPRESSION_ERROR", "can't be read"),
     "large headers": (
         GREETING, headers(1, END_HEADERS, [*REQUEST, (b"a", bytes(17_000))]), "ENHANCE_YOUR_CALM", "larger than",
