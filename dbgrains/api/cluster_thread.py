@@ -75,11 +75,14 @@ def is_process_exiting() -> bool:
 
 
 class ClusterThread:
-    """Runs one `Cluster` on an event loop in a background thread. Cannot be restarted."""
+    """Runs one `Cluster` on an event loop in a background thread, for callers in other threads. Cannot be restarted. A
+    shutdown first sets `is_over`, after which no new call should start. It sets `has_left` once the cluster has
+    stopped, after which the event loop accepts no work.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self.process: int | None = None
+        self.process_id: int | None = None
         """ID of the process that started the thread, or None before the start."""
         self.is_over = False
         """True if no new calls should start: the cluster is shutting down, has stopped or failed to join."""
@@ -108,11 +111,11 @@ class ClusterThread:
         )
         self._at_exit = _AtExit(self.close)
         with self._lock:
-            self.process = os.getpid()  # set first, because Ctrl-C can interrupt at any point
+            self.process_id = os.getpid()  # set first, because Ctrl-C can interrupt at any point
             try:
                 self._thread.start()
             except Exception:  # the thread limit may be reached; the next call retries
-                self.process = None
+                self.process_id = None
                 self._at_exit.cancel()
                 self._loop.close()
                 raise
@@ -126,10 +129,11 @@ class ClusterThread:
 
     def close(self) -> None:
         """Shut the cluster down, and block until the thread has exited."""
-        if self.process != os.getpid():
+        if self.process_id != os.getpid():  # never started, or inherited through a fork, which copies no threads
             return
-        with self._lock:  # a thread cannot be joined before `start` returns
-            if self.process != os.getpid():  # the start failed
+        with self._lock:  # wait for a concurrent `start`, because a thread cannot be joined before that returns
+            has_start_failed = self.process_id is None
+            if has_start_failed:
                 return
         self._check_thread()
         self.is_over = True
@@ -155,11 +159,11 @@ class ClusterThread:
                 raise CancelledError
             return call.result()
         except CancelledError:
-            if self.is_over:
+            if self.is_over:  # the shutdown has cancelled the work, so report that instead
                 raise self._closed() from None
             raise
         finally:
-            call.cancel()  # after Ctrl-C
+            call.cancel()  # stops the work if Ctrl-C has interrupted the wait
 
     def run_with(self, work: Callable[[Cluster], object]) -> Any:
         """Call `work` with the cluster on its event loop, await the result if needed, and block until done."""
@@ -178,7 +182,7 @@ class ClusterThread:
 
     def run_later(self, work: Coroutine[Any, Any, Any]) -> None:
         """Schedule a coroutine without waiting, or drop it if the event loop has stopped. Safe in any thread."""
-        if self.process != os.getpid() or not self._start(ThreadCall(work, self._loop)):
+        if self.process_id != os.getpid() or not self._start(ThreadCall(work, self._loop)):
             work.close()
 
     def _start(self, call: ThreadCall[Any]) -> bool:
@@ -196,7 +200,7 @@ class ClusterThread:
             raise self._closed()
 
     def _check_thread(self) -> None:
-        if self.process != os.getpid():
+        if self.process_id != os.getpid():
             raise ClusterNotRunningError(
                 f"a stream of cluster {self.cluster.name!r} can't be read in a process that was forked after it began"
             )
@@ -244,7 +248,10 @@ class ClusterThread:
                 )
 
     def _serve(self) -> None:
-        """Run the event loop. This is the thread's target."""
+        """Join the cluster, run it until `close` is called or it stops, and shut it down. This is the thread's target.
+
+        Other threads wait for `_joined`, which also carries the error of a failed join, and for `_ended`.
+        """
 
         async def serve() -> None:
             async with self.cluster:
@@ -271,7 +278,7 @@ class ClusterThread:
                     self.is_over = self.has_left = True
                     runner.run(asyncio.sleep(0))  # turn late submissions into tasks, which the runner cancels
         except BaseException as error:
-            if self._joined.done():
+            if self._joined.done():  # no thread waits for the error, so let `threading` print it
                 raise
             self._joined.set_exception(error)
         finally:

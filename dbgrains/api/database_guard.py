@@ -41,7 +41,12 @@ ABANDONED_S: Final = 3 * RENEW_S
 POLL_S: Final = 0.25
 
 REDIS: Final = "Redis"
-"""The coordinator of members with leases in Redis, and the mark of members with state in Redis."""
+"""The coordinator of members with leases in Redis."""
+
+DATA_IN_REDIS: Final = "Redis"
+"""The mark of a cluster without `postgres=`."""
+
+NO_MARK: Final = ""
 
 REDIS_TOKEN_MAX: Final = 2**53
 """Tokens from member lists are larger, and would fence every activation that Redis grants."""
@@ -91,8 +96,8 @@ def install_database_guard(cluster: CoreCluster, postgres: PostgresPool | None) 
 
 async def _check_without_postgres(cluster: CoreCluster, mark: DataMark) -> None:
     if cluster.states is not None:
-        await mark.swap(REDIS, "")  # so that members with `postgres=` can replace this one gradually
-    elif await mark.swap("", REDIS) not in ("", REDIS):
+        await mark.swap(DATA_IN_REDIS, NO_MARK)  # so that members with `postgres=` can replace this one gradually
+    elif await mark.swap(NO_MARK, DATA_IN_REDIS) not in (NO_MARK, DATA_IN_REDIS):
         raise StorageConfigError(
             f"cluster {cluster.name!r} keeps its data in PostgreSQL; add postgres= to this member. To return to Redis, "
             f"{_MOVE}. Then run in Redis: {mark.reset_command}"
@@ -100,7 +105,10 @@ async def _check_without_postgres(cluster: CoreCluster, mark: DataMark) -> None:
 
 
 class _PostgresGuard:
-    """The checks of a member with `postgres=`. They precede its writes, so a rejected member locks out no other."""
+    """Checks that a member with `postgres=` uses the same databases as its cluster. PostgreSQL has a *record* that
+    names the cluster's *coordinator*, which decides where grains run. If that is Redis, Redis has a *mark* that refers
+    back to the record. The checks precede the member's writes, so a rejected member locks out no other.
+    """
 
     def __init__(self, cluster: CoreCluster, pool: PostgresPool) -> None:
         self._cluster = cluster
@@ -108,14 +116,16 @@ class _PostgresGuard:
         self._records = ClusterRecords(pool, cluster.name)
 
     async def check(self, mark: DataMark | None) -> None:
+        """Raise `StorageConfigError` if the databases do not match. `mark` is None for a member without Redis."""
         cluster = self._cluster
         await self._records.open()
         if mark is None:
             coordinator = type(storage_of(cluster.lookup) or cluster.provider or cluster.lookup).__name__
-            await self._records.claim(coordinator, previous=None)
-            await self._read_record(coordinator)
+            await self._records.claim(coordinator, previous=None)  # only the first member creates the record
+            await self._read_record(coordinator)  # raises if it names another coordinator
             return
         record = await self._match_record_and_mark(mark)
+        # A record that is being renewed shows a member with another Redis that this cluster is still running.
         tasks = TaskSet(log, "failed to renew the cluster record")
         tasks.spawn(self._renew_forever(mark, record), "dbgrains cluster record")
         cluster._hooks.on_close.append(tasks.close)
@@ -127,7 +137,12 @@ class _PostgresGuard:
         return record
 
     async def _match_record_and_mark(self, mark: DataMark) -> ClusterRecord:
-        """Return the record once the mark refers to it."""
+        """Return the record once the mark refers to it, which proves that these two databases belong together.
+
+        The first member writes both. If the record exists but the mark does not match, this Redis is either the wrong
+        one or has lost its data. So poll: running members restore the mark in their own Redis, and if none is running,
+        the record ages and this member claims it.
+        """
         for _ in range(round((ABANDONED_S + RENEW_S) / POLL_S)):
             # A member writes the record, then the mark, and then registers. Reading in reverse order ensures that one
             # that starts concurrently is not mistaken for a conflict.
@@ -136,14 +151,15 @@ class _PostgresGuard:
             record = await self._read_record(REDIS)
             if record is not None and found == record.mark:
                 return record
-            if found == REDIS and has_members:
+            if found == DATA_IN_REDIS and has_members:
                 raise self._error(f"its running members keep their data in Redis. Remove postgres=, or {_MOVE}")
-            if found not in ("", REDIS) and (record is None or not found.startswith(record.id)):
+            refers_to_postgres = found not in (NO_MARK, DATA_IN_REDIS)
+            if refers_to_postgres and (record is None or not found.startswith(record.id)):
                 raise self._error(
                     "its data is in another PostgreSQL database. Correct postgres=. If you have moved or deleted the "
                     f"data, stop all members, and run in Redis: {mark.reset_command}"
                 )
-            if record is None or found == REDIS:
+            if record is None or found == DATA_IN_REDIS:
                 await self._check_existing_data(mark)
             # Claim a record that no member renews. If another member wins either write, read again.
             if record is None or record.age_s > ABANDONED_S:
@@ -154,7 +170,12 @@ class _PostgresGuard:
         raise self._error("its running members use another Redis. Correct redis=, or stop them first")
 
     async def _check_existing_data(self, mark: DataMark) -> None:
-        """Check what was stored before `postgres=`. Data in both databases is taken to have been imported."""
+        """Raise if adding `postgres=` would make existing data unwritable or hide it.
+
+        Data that is in both databases is assumed to have been imported.
+        """
+        # Stored fencing tokens reveal the previous coordinator: a cluster without Redis issues far larger ones. With
+        # the smaller tokens from Redis, every write to those grains would be rejected.
         if await self._records.sample_token() > REDIS_TOKEN_MAX:
             raise self._other_coordinator(own=REDIS, found="a member list")
         for data in _DATA:
@@ -170,7 +191,7 @@ class _PostgresGuard:
         while True:
             with suppress(DbgrainsError):  # the stores report outages
                 if await self._records.renew(record):
-                    await mark.swap("", record.mark)
+                    await mark.swap(NO_MARK, record.mark)
             await asyncio.sleep(RENEW_S)
 
     def _other_coordinator(self, *, own: str, found: str) -> StorageConfigError:

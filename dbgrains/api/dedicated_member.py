@@ -166,7 +166,8 @@ async def serve(
 ) -> int:
     """Like `run`, but on the running event loop. A failure to join is raised instead of logged.
 
-    Installs signal handlers while it runs, so call it from the main thread.
+    Runs the member until a signal arrives, `until` returns, or the member stops itself. Returns the exit code. Installs
+    signal handlers while it runs, so call it from the main thread.
     """
     _check_arguments(cluster, until)
     asked = asyncio.Event()
@@ -174,7 +175,7 @@ async def serve(
     signals = Signals(asked, 0.0 if until is None else cluster.config.shutdown_timeout_s, is_worker=is_worker)
     with signals:
         signalled = new_task(asked.wait())
-        if not await _joined_before(cluster, signalled):
+        if not await _join_unless_stopped(cluster, signalled):
             return EXIT_LEFT
         system_stopped = new_task(cluster.system.shutdown_event.wait())
         reasons: list[asyncio.Future[Any]] = [signalled, system_stopped]
@@ -188,14 +189,15 @@ async def serve(
                 reason.cancel()
             await cluster.shutdown()
             await asyncio.wait(reasons, timeout=_remaining_s(cluster))
-    for reason in reasons:
+    for reason in reasons:  # raise an error of `until`, now that the member has shut down
         if not reason.done() or reason.cancelled():
             continue
         error = reason.exception()
         if isinstance(error, Exception):
             raise error
     code = _exit_code_for(cluster._lifecycle.stop_reason) if stopped_itself else EXIT_LEFT
-    if code == EXIT_LEFT and signals.has_received and cluster._node is not None and cluster._node.leaving.has_lost_work:
+    has_lost_work = cluster._node is not None and cluster._node.leaving.has_lost_work  # such as pending saves
+    if code == EXIT_LEFT and signals.has_received and has_lost_work:
         return EXIT_WORK_LOST
     return code
 
@@ -212,7 +214,7 @@ def _exit_code_for(reason: StopReason | None) -> int:
             return EXIT_STOPPED
 
 
-async def _joined_before(cluster: Cluster, signalled: asyncio.Task[Any]) -> bool:
+async def _join_unless_stopped(cluster: Cluster, signalled: asyncio.Task[Any]) -> bool:
     """Join the cluster. Return False if a signal or an operator requests shutdown first."""
     starting = new_task(cluster.start_member())
     try:
@@ -222,7 +224,8 @@ async def _joined_before(cluster: Cluster, signalled: asyncio.Task[Any]) -> bool
             starting.result()
             return True
     finally:
-        if not starting.done() or starting.cancelled() or starting.exception() is not None:
+        has_joined = starting.done() and not starting.cancelled() and starting.exception() is None
+        if not has_joined:  # interrupted or failed: undo the partial start, and leave no task behind
             signalled.cancel()
             await cluster.shutdown()
             await asyncio.gather(starting, signalled, return_exceptions=True)

@@ -202,22 +202,18 @@ class SyncCluster:
         return thread
 
     def _current_thread(self, *, starts: bool = False, will_be_closed: bool = False) -> ClusterThread:
-        """Return the thread for the next call. Replace it if it has stopped or was inherited through a fork."""
+        """Return the thread for the next call. Replace it if it has stopped or was inherited through a fork.
+
+        With `starts`, also start it if necessary. `will_be_closed` means that a `with` block will close it.
+        """
         with self._locks.setdefault(os.getpid(), threading.Lock()):
             thread = self._thread
-            is_inherited = thread.process not in (None, os.getpid())
-            if is_inherited and thread.cluster.provider is None:
-                raise ClusterNotRunningError(
-                    f"cluster {thread.cluster.name!r} runs in the process from which this one was forked, and has no "
-                    "other members; add redis='redis://localhost:6379', so that processes share their grains"
-                )
-            if is_inherited and self._shares_backends and not thread.has_left:
-                raise ClusterNotRunningError(
-                    f"the lookup or provider of cluster {thread.cluster.name!r} belongs to the process from which this "
-                    "one was forked; fork before its first call, or close it before"
-                )
+            is_inherited = thread.process_id not in (None, os.getpid())
+            if is_inherited:
+                self._check_usable_after_fork(thread)
             is_leaving = thread.is_over and not thread.has_left
-            if is_leaving and (thread.cluster.provider is None or self._shares_backends):
+            can_overlap_with_new_cluster = thread.cluster.provider is not None and not self._shares_backends
+            if is_leaving and not can_overlap_with_new_cluster:
                 if not starts:
                     return thread
                 # A new cluster would activate grains that are still deactivating, or lose its shared lookup or provider
@@ -225,24 +221,44 @@ class SyncCluster:
                 raise ClusterNotRunningError(f"cluster {thread.cluster.name!r} is leaving; call again when it has left")
             if is_inherited or thread.is_over:
                 thread = self._thread = ClusterThread(self._recreate(is_inherited))
-            if starts and thread.process is None:
-                is_late = is_process_exiting()
-                if is_late and not (self._is_client or will_be_closed):
-                    raise ClusterNotRunningError(
-                        f"cluster {thread.cluster.name!r} can't start while the process ends: nothing would wait for "
-                        "its grains. Make these calls within `with cluster:`"
-                    )
-                thread.started_at_exit = is_late and not will_be_closed
-                ends_with_request = will_be_closed and self._is_from_request
-                thread.start((StartContext() if ends_with_request else self._start_context).new())
+            if starts and thread.process_id is None:
+                self._start_thread(thread, will_be_closed=will_be_closed)
             return thread
+
+    def _check_usable_after_fork(self, inherited: ClusterThread) -> None:
+        """Raise unless this forked process can replace its parent's cluster with a new one of its own."""
+        if inherited.cluster.provider is None:
+            raise ClusterNotRunningError(
+                f"cluster {inherited.cluster.name!r} runs in the process from which this one was forked, and has no "
+                "other members; add redis='redis://localhost:6379', so that processes share their grains"
+            )
+        if self._shares_backends and not inherited.has_left:
+            raise ClusterNotRunningError(
+                f"the lookup or provider of cluster {inherited.cluster.name!r} belongs to the process from which this "
+                "one was forked; fork before its first call, or close it before"
+            )
+
+    def _start_thread(self, thread: ClusterThread, *, will_be_closed: bool) -> None:
+        """Start the thread. While the process exits, a member starts only in a `with` block (`will_be_closed`), because
+        an exit handler that is registered so late would never shut it down.
+        """
+        is_exiting = is_process_exiting()
+        if is_exiting and not (self._is_client or will_be_closed):
+            raise ClusterNotRunningError(
+                f"cluster {thread.cluster.name!r} can't start while the process ends: nothing would wait for "
+                "its grains. Make these calls within `with cluster:`"
+            )
+        thread.started_at_exit = is_exiting and not will_be_closed
+        # Turns inherit a web request's context variables only if the cluster does not outlive that request.
+        ends_with_request = will_be_closed and self._is_from_request
+        thread.start((StartContext() if ends_with_request else self._start_context).new())
 
     def _recreate(self, is_inherited: bool) -> Cluster:
         try:
             return self._make()
         except ConfigError as error:  # the arguments were valid before, so an extension is already attached
             if self._thread.has_left:
-                why = "has left, and one of them can't serve again; make a new SyncCluster with new extensions"
+                why = "has left, and one of them cannot be reused; create a new SyncCluster with new extensions"
             elif is_inherited:
                 why = "runs in the process from which this one was forked; fork before its first call, or close it"
             else:
@@ -252,7 +268,7 @@ class SyncCluster:
 
     def __repr__(self) -> str:
         thread = self._thread
-        is_running = thread.process == os.getpid() and not thread.is_over
+        is_running = thread.process_id == os.getpid() and not thread.is_over
         return f"SyncCluster({thread.cluster.name!r}, running={is_running})"
 
 
