@@ -101,7 +101,7 @@ class Worker:
             return None
         self.inline_cell = self.yielded = None
         waiting = self.runner.finish(yielded)
-        if isfuture(yielded):
+        if yielded is not None and isfuture(yielded):
             # A task accepts a future only with this flag, which `await` sets. `WorkerPool.begin` has cleared it, so
             # that other tasks could await the same future until now.
             yielded._asyncio_future_blocking = True
