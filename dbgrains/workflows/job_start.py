@@ -27,14 +27,18 @@ if TYPE_CHECKING:
 
 
 async def start_run_of_job(cluster: CoreCluster, request: CallReminded, workflow: GrainMethod) -> None:
-    """Start the run, or raise MethodMissingError. The job then keeps its attempts, and goes to an older member."""
+    """Start a run for a job whose method has become a workflow, unless that could repeat the old method's work.
+
+    Otherwise this raises MethodMissingError. The job then keeps its attempts, and goes to an older member.
+    """
     job, receiver = job_of(request.headers), ClusterIdentity(request.kind, request.identity)
     assert job is not None
     assert request.call is not None
     if await _may_run_former_method(cluster, receiver, workflow, request.timeout_s):
         raise _not_started(workflow, "some members still have the method. It starts when they have left")
 
-    # The journal is read before the job. The other way round, the job could end and have its records pruned in between.
+    # Read the job's recorded steps first, and then check that it still exists. In the other order, it could finish and
+    # have its records pruned in between, and would look like a job that has never started.
     try:
         records = await _record_keys(cluster, receiver, job)
     except ConfigError as error:
@@ -46,8 +50,9 @@ async def start_run_of_job(cluster: CoreCluster, request: CallReminded, workflow
     if records:
         raise _not_started(workflow, "it has recorded steps. Restore the method, or cancel the job")
 
-    message, key = job_call(workflow, request.call), f"job-{job.number.rpartition('.')[2]}"
-    headers = passed_on(request.headers)
+    job_ulid = job.number.rpartition(".")[2]
+    key = f"job-{job_ulid}"  # the same in each retry of the job, so it starts only one run
+    message, headers = job_call(workflow, request.call), passed_on(request.headers)
     await start_run(cluster, receiver.identity, message, key=key, timeout_s=request.timeout_s, headers=headers)
 
 

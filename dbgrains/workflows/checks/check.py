@@ -66,6 +66,8 @@ class _OfflineCell(NamedTuple):
 
 
 class RunChecker:
+    """Predicts what deploying a program would do to stored workflow runs, by replaying their journals with its code."""
+
     def __init__(self, program: CoreCluster) -> None:
         self.program = program
         self.hosts = next((one.hosts for one in program.extensions if isinstance(one, Workflows)), {})
@@ -79,14 +81,18 @@ class RunChecker:
         return await call_outside_task(asyncio.get_running_loop(), lambda: self._replay(run, now_us))
 
     def _replay(self, run: RunCopy, now_us: int) -> Prediction:
+        """Run the new code on the recorded inputs of one run, as its next activation would. No step is executed."""
+        # No grain is activated. Step results come from the journal, so a stub with the run's name is enough.
         cell = cast("GrainCell", _OfflineCell(run.name.kind, run.name.identity, self.program, self.program.system))
         with closing(self.hosts[run.name.kind].new_execution(cell, run.record)) as execution:
             execution.has_cancellation = any(isinstance(entry.input, Cancel) for entry in run.journal)
             for entry in run.journal:
                 if execution.deliver(entry, now_us) is None:
-                    break
+                    break  # the run is blocked, for example because the code no longer matches its journal
             fires_timer = _has_overdue_timer(execution, run.record, now_us)
-            if fires_timer or (not execution.problem and execution.signals.restorable()):
+            decodes_rejected_signal = not execution.problem and bool(execution.signals.restorable())
+            if fires_timer or decodes_rejected_signal:
+                # The real run would continue right away, with an input that only advances its clock. Do the same.
                 execution.deliver(Entry(max(now_us, run.record.updated_us), Timer()), now_us)
             outcome, detail = _outcome_of(execution, run.record, fires_timer=fires_timer)
             warnings = [f"{one.step}: {one.message}" if one.step else one.message for one in execution.findings.all]

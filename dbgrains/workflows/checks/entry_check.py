@@ -51,6 +51,10 @@ class _Call(NamedTuple):
 
 
 class EntryChecker:
+    """Finds the stored reminders and jobs that a program could not call. Each workflow is also a grain kind, named like
+    its method (`order.fulfil`), whose grains are its runs.
+    """
+
     def __init__(self, program: CoreCluster, workflows: Collection[str], entries: StoredEntries) -> None:
         self._kinds, self._workflows, self._entries = program.kinds, workflows, entries
 
@@ -65,23 +69,23 @@ class EntryChecker:
                     yield EntryProblem(str(id_of(entry.grain, entry.name, plan.call)), call.role, *found)
 
     async def _problem_of(self, call: _Call) -> tuple[str, EntryOutcome] | None:
-        """The name of what is called, and the outcome. None if the call would work."""
+        """Return the name of what is called, and why this program could not call it. None if the call would work."""
         kind = call.receiver.kind
-        name = f"{kind}.{call.method}"
+        full_name = f"{kind}.{call.method}"
         if kind in self._workflows or kind.startswith("dbgrains."):
-            return None
+            return None  # the receiver is a run or another built-in grain, whose methods the library provides
         if kind not in self._kinds:
-            if call.is_for_run:  # its other jobs belong to a stored run, which is checked itself
+            if call.is_for_run:  # its workflow is gone. Only a start is reported, because stored runs are checked too
                 return (kind, "missing") if call.method == "start" else None
-            return name, "unhosted"
+            return full_name, "unhosted"  # this program lacks the whole kind
         contract = self._kinds[kind].contract
         if contract is not None and call.method in contract.methods:
             return None
-        if name not in self._workflows:
-            return name, "missing"
-        # The method is a workflow, or has become one. A run would repeat the work that the job has done.
+        if full_name not in self._workflows:
+            return full_name, "missing"  # the method was removed or renamed
+        # The method is a workflow, or has become one. If the job has already started, a run would repeat its work.
         has_started = call.job is not None and await self._entries.has_records(call.job, call.receiver)
-        return (name, "started") if has_started else None
+        return (full_name, "started") if has_started else None
 
 
 def _calls_in(entry: StoredReminder, plan: Plan) -> Iterator[_Call]:

@@ -35,16 +35,17 @@ class SignalCheck:
                 self._check_unread(signal)
 
     def _check_unread(self, signal: Signal) -> None:
-        """Any wait for its name may get the signal, so it is a problem only if none could decode it."""
+        """Report a signal that no `workflow.wait` in the source could decode, or warn if that is uncertain."""
         owner: type = self._host.kind._base
         declared = declared_waits(self._host.function, owner)
-        possible = [wait for wait in declared if wait.names.fullmatch(signal.name)]
+        possible = [wait for wait in declared if wait.names.fullmatch(signal.name)]  # includes computed names
         named = [wait for wait in possible if wait.has_known_name]
-        waits = named or possible
-        problems = [self._problem_of(signal, wait.value_type) for wait in waits if wait.value_type is not UNKNOWN]
-        if not all(problems):
-            return
-        if named and len(problems) == len(named):
+        typed = [wait for wait in named or possible if wait.value_type is not UNKNOWN]
+        problems = [self._problem_of(signal, wait.value_type) for wait in typed]
+        if any(not problem for problem in problems):
+            return  # one wait decodes it, and may be the one that gets it
+        is_certain = bool(named) and all(wait.value_type is not UNKNOWN for wait in named)
+        if is_certain:
             self.problems.add(problems[0])
         else:
             self.warnings.add(f"the unread signal {signal.name!r} was not checked: the type of its wait was not found")

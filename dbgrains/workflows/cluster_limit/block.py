@@ -18,7 +18,11 @@ PER_SECOND_MIN: Final = 1 / (366 * 86_400)
 
 
 class LimitBlock:
-    """Like a semaphore, one instance may be entered repeatedly, and by several tasks of its run."""
+    """The `async with` block of `workflow.limit`, a cluster-wide semaphore. It does no I/O: it registers a *claim*,
+    which the run's next write queues with the limit, and the grant arrives as a signal in the run's journal.
+
+    Like a semaphore, one instance may be entered repeatedly, and by several tasks of its run.
+    """
 
     def __init__(self, execution: Execution, name: str, concurrency: int | None, per_second: float | None) -> None:
         self._execution, self._name, self._concurrency, self._per_second = execution, name, concurrency, per_second
@@ -26,15 +30,16 @@ class LimitBlock:
 
     async def __aenter__(self) -> None:
         execution = self._execution
-        enclosing = execution.claims.still_open(ENCLOSING.get())
+        enclosing = execution.claims.still_open(ENCLOSING.get())  # the limits that this task is already inside
         try:
             self._check(enclosing)
         except (ConfigError, TypeError, ValueError) as error:
-            await execution.block(str(error))
+            await execution.block_forever(str(error))
         claim = Claim(
             limit=self._name,
             concurrency=self._concurrency,
             per_second=self._per_second,
+            # Unique to this entry, but the same in each replay, which therefore finds the recorded grant.
             signal=f"{SIGNAL_PREFIX}{self._name} {execution.unique(f'limit {self._name}')[:12]}",
             since_us=execution.loop.now_us,
             enclosing=enclosing,
@@ -72,21 +77,25 @@ class LimitBlock:
             )
 
     async def _wait_for_grant(self, claim: Claim) -> None:
-        """In a cleanup, the wait is shielded as a step is. Otherwise a cancellation would skip the whole block."""
+        """Wait for the signal that grants the slot. This can be cancelled, except in a cleanup block such as `finally`.
+
+        There, a cancellation would skip the cleanup's steps, such as a refund. So it is deferred, and redelivered
+        later.
+        """
         execution, task = self._execution, current_task()
-        cancelling_before, is_cancelled = task.cancelling(), False
-        with task.in_step() as shield:
+        cancelling_before, has_deferred_cancellation = task.cancelling(), False
+        with task.shield_if_in_cleanup() as shield:
             while True:
                 try:
                     received = await execution.next_signal(claim.signal)
                     break
                 except asyncio.CancelledError:
-                    if execution.is_closed or not shield.holds():
+                    if execution.is_closed or not shield.is_active():  # closed: the run is leaving memory
                         raise
-                    is_cancelled = True
+                    has_deferred_cancellation = True
         execution.note_taken(received, "limit", task=None)
-        if is_cancelled:
-            task.repeat_cancellation(cancelling_before)
+        if has_deferred_cancellation:
+            task.redeliver_cancellation(cancelling_before)
 
     def _close(self, claim: Claim) -> None:
         if not self._execution.is_closed:  # a run that leaves memory unwinds its blocks, but is still inside them

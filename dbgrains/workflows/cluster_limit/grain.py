@@ -41,6 +41,10 @@ class Request(NamedTuple):
 
 
 class LimitGrain(Grain, kind=LIMIT_KIND):
+    """One cluster-wide limit on concurrency and rate. Runs queue their *tickets* in `waiting`, and become `holders`
+    when those are granted. A periodic *audit* recovers the slots of holders that have ended without a release.
+    """
+
     usage = State(Usage, default=Usage())
     waiting = StateMap(str, Request)
     holders = StateMap(str, Request)
@@ -114,22 +118,24 @@ class LimitGrain(Grain, kind=LIMIT_KIND):
             await self._advance()
 
     async def _advance(self) -> None:
-        """Grant what the limit allows. Then schedule the next grant, or delete a limit that is no longer used."""
+        """Grant what the limit allows. Then schedule the next call of this method, or delete an unused limit."""
         usage, now_us = self.usage.value, self._now_us
         had_holders, granted_before_us = usage.has_holders, usage.granted_us
-        due_us = await self._grant_in_order(now_us)
+        due_us = await self._grant_in_order(now_us)  # updates `usage`
         if usage.has_holders and not had_holders:
-            await self._schedule_audit()
-        if due_us is None:
+            await self._schedule_audit()  # each audit schedules the next one, as long as there are holders
+        if due_us is None:  # the queue is empty
+            # A holder's release calls this method. Without one, keep the state only while the rate depends on it.
             due_us = NEVER_US if usage.has_holders else usage.rate_expires_us
             if due_us <= now_us:
                 await self.forget()
                 return
-        if is_sooner := due_us < self.wake_us.value:
+        if is_sooner := due_us < self.wake_us.value:  # an earlier reminder can stay, because it calls this method too
             self.wake_us.value = due_us
             await self.reminders.set("wake", self.wake, at=from_us(due_us))
-        if is_sooner or usage.granted_us != granted_before_us:
-            self._wake_queue_after_commit()
+        has_granted = usage.granted_us != granted_before_us
+        if is_sooner or has_granted:
+            self._wake_queue_after_commit()  # so that the new reminder and grants do not wait for a poll
 
     async def _grant_in_order(self, now_us: int) -> int | None:
         """Returns the time at which the next ticket may be granted, or None if the queue is empty."""

@@ -52,7 +52,11 @@ _RECORD: Final = msgspec.msgpack.Decoder(Record)
 
 
 class LatestRuns:
-    """One request for a page. `via` is a workflow that this member hosts."""
+    """One request for a page of runs, latest first. A run's *position* is the end of its index entry: its time, encoded
+    so that later times sort first, and its identity. Entries of 0.5.0 lack the time, so a listing backfills it.
+
+    `via` is a workflow that this member hosts.
+    """
 
     def __init__(
         self, cluster: CoreCluster, workflow: str, *, state: Filter | None, identity: str | None, via: str
@@ -64,13 +68,16 @@ class LatestRuns:
         self._ranges = [query_for(workflow, value) for value in _indexed_states(state)]
 
     async def page(self, size: int, *, after: str, since_us: int) -> Page[RunName] | None:
-        """None if entries still lack their times. The next request continues to add them."""
-        first, until = _position_in(after) + b"\x00", encode_time(since_us) + b"\xff"
-        if (found := await self._positions_of_few_runs()) is None:
-            if (found := await self._add_times()) is None:
+        """Return the runs after the cursor, back to `since_us`. None if the backfill needs another request first."""
+        first = _position_in(after) + b"\x00"  # the least position after the cursor's
+        until = encode_time(since_us) + b"\xff"  # beyond all positions with that time
+        found = await self._positions_of_few_runs()  # a shortcut for the runs of a single grain
+        if found is None:
+            found = await self._add_times()  # also returns the few runs that it could not backfill
+            if found is None:
                 return None
-            for whole in self._ranges:  # one extra run shows whether there is a next page
-                found += await self._first_positions(whole, first, until, size + 1)
+            for state_range in self._ranges:  # one extra run shows whether there is a next page
+                found += await self._first_positions(state_range, first, until, size + 1)
         # A run may have changed its state between two reads, and is then found twice.
         positions = sorted({one for one in found if first <= one < until and self._is_selected(one)})
         runs = [self._run_at(one) for one in positions[:size]]
@@ -110,7 +117,11 @@ class LatestRuns:
         return positions
 
     async def _add_time(self, run: RunName) -> bytes | None:
-        """Returns the run's position if its entry stays as it is, because the run is being written or is damaged."""
+        """Backfill the time into a run's index entry. Returns None once that is done, or if the run no longer exists.
+
+        It fails if the run is being written or is damaged. The run's position is then returned, so that it is still
+        listed.
+        """
         reader = self._reader_of(run)
         with suppress(StorageCorruptError):
             stored = await reader.stored()
@@ -118,7 +129,8 @@ class LatestRuns:
                 return None  # the run was deleted
             values = {StoredRun.run_state.name: encode_state(state, _record_in(stored).listed_us)}
             write = IndexWrite(stored.index_versions, values)
-            if await cast("IndexedStore", self._store).add_to_indexes(reader, stored.version, write):
+            is_written = await cast("IndexedStore", self._store).add_to_indexes(reader, stored.version, write)
+            if is_written:  # only if the run still has the version that was read
                 return None
         return await self._read_position(run)
 

@@ -29,7 +29,7 @@ REMEMBERED_MAX: Final = 1_000_000
 
 _TIME: Final = re.compile(END_OF_VALUE + TIME_MARK + b"[0-9a-f]+")
 
-NO_TIME: Final = END_OF_VALUE + b"\xfc"
+SORTED_MARK: Final = END_OF_VALUE + b"\xfc"
 """Replaces the times of sorted entries. An entry becomes a cursor, so the later pages of its search are sorted too."""
 
 
@@ -53,25 +53,34 @@ async def _without_repeats(
 
 def _may_move(entry: bytes) -> bool:
     """False if the entry has its time, or the search ignores times because it sorts by id."""
-    return END_OF_VALUE + TIME_MARK not in entry and NO_TIME not in entry
+    return END_OF_VALUE + TIME_MARK not in entry and SORTED_MARK not in entry
 
 
 async def find_in_id_order(
     find: Callable[[FindGrains], Awaitable[FoundGrains]], whole: FindGrains, query: FindGrains
 ) -> FoundGrains:
-    """Run `query`, which is `whole` or its remainder after a cursor."""
-    is_sorted = NO_TIME in query.first
-    if query.counts or query.descending or not (is_sorted or query.first == whole.first):
+    """Return one page of a search for runs. If it matches few runs, those of each state are sorted by id.
+
+    The index has them by time, so each page reads all matches and sorts them in memory. `whole` is the range of the
+    search in the index, and `query` is the part of it after the previous page.
+    """
+    is_first_page = query.first == whole.first
+    # `query` starts after the previous page's last entry, which has a mark if this function has sorted it.
+    follows_sorted_page = SORTED_MARK in query.first
+    if query.counts or query.descending or not (is_first_page or follows_sorted_page):
         return await find(query)
+
     entries = (await find(replace(whole, count=SCAN_MAX))).entries
-    if len(entries) == SCAN_MAX and not is_sorted:
-        return FoundGrains(entries[: query.count])
-    if len(entries) == SCAN_MAX:  # runs were added since the first page
+    if len(entries) == SCAN_MAX:
+        if not follows_sorted_page:
+            return FoundGrains(entries[: query.count])  # too many to sort, so all pages keep the order of the index
+        # Runs were added since the first page. The order must not change between pages, so read the rest too.
         rest = read_batches(find, whole.after(entries[-1]), None, bytes)
         entries = entries + [entry async for batch in rest for entry in batch]
-    return FoundGrains([one for one in sorted(map(_without_time, entries)) if one >= query.first][: query.count])
+    by_id = sorted(map(_with_mark_for_time, entries))
+    return FoundGrains([entry for entry in by_id if entry >= query.first][: query.count])
 
 
-def _without_time(entry: bytes) -> bytes:
+def _with_mark_for_time(entry: bytes) -> bytes:
     value, _, identity = entry.rpartition(END_OF_VALUE)
-    return _TIME.sub(b"", value) + NO_TIME + END_OF_VALUE + identity
+    return _TIME.sub(b"", value) + SORTED_MARK + END_OF_VALUE + identity

@@ -101,19 +101,23 @@ def find_runs(
 ) -> Search[WorkflowRun[Any]]:
     """The runs of a workflow, ordered by state and cause, and then by id, or latest first if there are many.
 
-    None is activated. Without `result`, results are plain data. `via` is another workflow, whose host then runs the
+    No run is activated. Without `result`, results are plain data. `via` is another workflow, whose host then runs the
     search.
     """
     decode = result_decoder(result or TypedValue(workflow, Any))
-    whole = replace(query_for(workflow, "", identity), descending=descending)
-    find = partial(find_within, cluster, via or workflow, _queries_for(workflow, state, identity))
+    # A filter such as "failing" selects several ranges of the index. So the search pages through the range of all the
+    # workflow's runs, and each read is narrowed to the selected ranges.
+    all_runs = replace(query_for(workflow, "", identity), descending=descending)
+    selected_ranges = _queries_for(workflow, state, identity)
+    find = partial(find_within, cluster, via or workflow, selected_ranges)
 
     def run_of(found: str) -> WorkflowRun[Any]:
         return WorkflowRun(cluster, RunName(workflow, found), decode)
 
-    if identity is not None:  # the index of owners has no times
-        return Search(whole, None, find, run_of)
-    return RunSearch(whole, None, partial(find_in_id_order, find, whole), run_of)
+    if identity is not None:  # the index by owning grain has no times, so it is sorted by id already
+        return Search(all_runs, None, find, run_of)
+    # The index by state is sorted by time. These two wrappers sort short results by id, and drop duplicates.
+    return RunSearch(all_runs, None, partial(find_in_id_order, find, all_runs), run_of)
 
 
 def query_for(workflow: str, state: str, identity: str | None = None) -> FindGrains:

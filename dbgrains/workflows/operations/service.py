@@ -77,22 +77,32 @@ class RunService:
         return RunPage([row for row in rows if row is not None], page.next)
 
     async def _find(self, request: ListRuns) -> Page[WorkflowRun[object]] | None:
-        """None while runs are being sorted."""
-        cluster, workflow, after = self._cluster, request.unhosted or request.kind, request.after or CURSOR_MARK
-        size = min(request.count, PAGE_RUNS)
+        """Return a page of runs, latest first if that is wanted and possible. None means: repeat the request."""
+        cluster, size = self._cluster, min(request.count, PAGE_RUNS)
+        workflow = request.unhosted or request.kind  # the host of `kind` also lists workflows that no member hosts
+        after = request.after or CURSOR_MARK
+        is_first_page = after == CURSOR_MARK
         can_sort = capabilities_of(declared_state_store(cluster)).reads_inactive_grains
-        if request.latest_first and can_sort and after.startswith(CURSOR_MARK):  # a host of 0.5.0 has other cursors
-            since_us = 0 if request.since is None else max(to_us(request.since), 0)
-            latest = LatestRuns(cluster, workflow, state=request.state, identity=request.identity, via=request.kind)
+        # A cursor without the mark continues an unsorted listing, such as one that a member of 0.5.0 has started.
+        if request.latest_first and can_sort and after.startswith(CURSOR_MARK):
             try:
-                if (page := await latest.page(size, after=after, since_us=since_us)) is None:
-                    return None
-                return Page([run_with_id(cluster, name.id, Any) for name in page.items], page.next)
+                return await self._find_latest(request, workflow, size, after)
             except StorageUnavailableError as error:
-                if after != CURSOR_MARK or not is_database_full(error):  # operators need a list to free memory
+                # Sorting may write to the index. On a full database, operators need an unsorted list to free memory.
+                if not (is_first_page and is_database_full(error)):
                     raise
         search = find_runs(cluster, workflow, state=request.state, identity=request.identity, via=request.kind)
-        return await search.page(size, after=None if after == CURSOR_MARK else after)
+        return await search.page(size, after=None if is_first_page else after)
+
+    async def _find_latest(
+        self, request: ListRuns, workflow: str, size: int, after: str
+    ) -> Page[WorkflowRun[object]] | None:
+        """None while the index entries of an earlier release are still getting their times."""
+        since_us = 0 if request.since is None else max(to_us(request.since), 0)
+        latest = LatestRuns(self._cluster, workflow, state=request.state, identity=request.identity, via=request.kind)
+        if (page := await latest.page(size, after=after, since_us=since_us)) is None:
+            return None
+        return Page([run_with_id(self._cluster, name.id, Any) for name in page.items], page.next)
 
     async def _show(self, request: ShowRun) -> Timeline:
         cluster, with_values = self._cluster, isinstance(request, ShowRunWithValues)

@@ -49,8 +49,8 @@ class Attempt:
     """A hexadecimal hash of the run, and of the step's name and count."""
     failures: int
     """The earlier attempts that have raised."""
-    renewed: int = 0
-    """Added to the step's limit: its `failures` before a `retry(failed=True)`, and each attempt that `retry()` adds."""
+    uncounted_failures: int = 0
+    """The `failures` that use up no attempts: those before a `retry(failed=True)`, and one for each `retry()`."""
     started_us: int
     may_have_run: bool
     """True if an earlier execution has started it."""
@@ -65,7 +65,7 @@ class Attempt:
         return AttemptEnded(self.id, "done", payload=payload)
 
     def failed(self, error: Exception, policy: RetryPolicy) -> AttemptEnded:
-        if self.failures - self.renewed + 1 >= policy.attempts or is_deliberate(error):
+        if self.failures - self.uncounted_failures + 1 >= policy.attempts or is_deliberate(error):
             return AttemptEnded(self.id, "failed", headline_of(error), payload=encode_failure(error))
         delay_s = policy.interval_s or self._backoff_s
         is_traced = keeps_failing(self.id, delay_s) and is_bug(error)
@@ -86,7 +86,7 @@ class Attempt:
     def _backoff_s(self) -> float:
         # The hash, scaled to [0, 1), serves as the random number: steps that fail together retry at different times.
         fraction = int(self.call_id, 16) / (1 << 4 * len(self.call_id))
-        retries = self.id.attempt - 1 - self.renewed
+        retries = self.id.attempt - 1 - self.uncounted_failures
         return backoff_s(retries, first_s=PAUSE_MIN_S, max_s=PAUSE_MAX_S, jitter=0.25, random=fraction)
 
 

@@ -23,36 +23,48 @@ class _Cancelled(NamedTuple):
 
 
 class Branches:
-    """Delays the end of a cancelled `gather` until all its branches have ended, so that none outlives it."""
+    """Delays the end of a cancelled `gather` until all its branches have ended, so that none outlives it. A branch with
+    a running step *defers* the cancellation: it finishes the step, and the cancellation is redelivered later.
+    """
 
     def __init__(self) -> None:
-        self.absorbing: WeakSet[Future] = WeakSet()
-        """The tasks and gathers in which a step has absorbed a cancellation that has not been repeated."""
+        self.deferring_cancellation: WeakSet[Future] = WeakSet()
+        """The tasks and gathers in which a step has deferred a cancellation that has not been redelivered yet."""
         self.has_orphans = False
         """True once a `gather` has failed while some of its branches were running."""
         self._cancelled: WeakKeyDictionary[Future, _Cancelled] = WeakKeyDictionary()
 
     def report_end(self, gather: Future, report: Callable[[Future], object], branch: Future) -> None:
-        """Call `report(branch)`. If `gather` is cancelled, delay that until all of its branches have ended."""
-        branches = cpython.branches_of(gather)
+        """Notify `gather` that `branch` has ended, by calling asyncio's own callback, `report`.
+
+        A cancelled `gather` is notified only after its last branch. It would raise at the first cancelled one.
+        """
         cancelled = self._cancelled.get(gather)
         is_delay_over = cancelled is not None and not cancelled.running
-        if not cpython.is_cancel_requested(gather) or is_delay_over:
-            was_done = gather.done()
-            report(branch)
-            self.has_orphans |= gather.done() and not was_done and not all(one.done() for one in branches)
+        if cpython.is_cancel_requested(gather) and not is_delay_over:
+            self._report_after_last_branch(gather, report, branch)
             return
-        if cancelled is None:
+        was_done = gather.done()
+        report(branch)
+        if gather.done() and not was_done:
+            # A failed branch ends `gather` early. The others then keep running, which deserves a warning.
+            self.has_orphans |= not all(one.done() for one in cpython.branches_of(gather))
+
+    def _report_after_last_branch(self, gather: Future, report: Callable[[Future], object], branch: Future) -> None:
+        """Collect the ended branches of a cancelled `gather`, and report them together once none is running."""
+        branches = cpython.branches_of(gather)
+        if (cancelled := self._cancelled.get(gather)) is None:
             cancelled = self._cancelled[gather] = _Cancelled({one for one in branches if not one.done()}, [])
         cancelled.running.discard(branch)
         cancelled.unreported.append(branch)
         if cancelled.running:
             return
-        if any(one in self.absorbing for one in branches) and not any(map(ended_by_cancellation, branches)):
-            # No branch was interrupted, so `gather` must return their results. The task that awaits it finds it in
-            # `absorbing`, and repeats the cancellation.
+        is_deferred = any(one in self.deferring_cancellation for one in branches)
+        if is_deferred and not any(map(ended_by_cancellation, branches)):
+            # No branch was interrupted, so `gather` must return their results, or the method could not undo them. The
+            # task that awaits `gather` finds it in this set, and redelivers the cancellation to itself.
             cpython.withdraw_cancel_request(gather)
-            self.absorbing.add(gather)
+            self.deferring_cancellation.add(gather)
         for one in cancelled.unreported:
             report(one)
         cancelled.unreported.clear()

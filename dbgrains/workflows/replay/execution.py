@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, defaultdict
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Collection, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import Context, ContextVar
 from dataclasses import dataclass, field
@@ -69,7 +69,7 @@ class Request:
     failures: int = 0
     id: AttemptId | None = None
     """A step's first attempt gets its id with the decision."""
-    renewed: int = 0
+    uncounted_failures: int = 0
     task: asyncio.Task[Any] | None = field(default_factory=asyncio.current_task)
     claims: tuple[Claim, ...] = field(default_factory=ENCLOSING.get)
     """The attempt runs only while these blocks of `workflow.limit` have their slots."""
@@ -90,7 +90,9 @@ class Request:
 
 
 class Execution:
-    """Runs a workflow's method, one input at a time. The attempts that it requests after an input are its decision.
+    """Runs a workflow's method, one input at a time: a signal, a timer, or the outcome of a step's attempt. Its
+    response, such as the attempts that it requests, is its *decision*. The run's journal stores both. A *replay*
+    rebuilds the method's state from the stored inputs. A `problem` *blocks* the run until its code is fixed.
 
     A request is in `_requested` until the decision, and can be withdrawn until then. It is then in `_unfinished` until
     its outcome arrives, and also in `_to_run` until the driver takes it. After a replay, `_to_run` therefore has
@@ -110,7 +112,7 @@ class Execution:
         self.ending: Ending | None = None
         self.restart: StartRequest | None = None
         """Set instead of `ending` if the run continues in another round."""
-        self.expects_restart = False
+        self.has_called_restart = False
         """True once the method has called `workflow.restart`."""
         self.keyed_inputs = 0
         """The signals and endings of children that have arrived in this round."""
@@ -127,8 +129,8 @@ class Execution:
         """Set by the driver if the journal has a `Cancel`. Until that arrives, the method may wait for nothing else."""
         self.is_closed = False
         self._is_cancelled = False
-        self._may_carry_cancellation = True
-        """False if the method has seen it, or it was carried already. Otherwise the run might never end."""
+        self._may_restart = True
+        """False once a cancellation was raised in the method, or carried into this round. A cancelled run must end."""
         self._has_started = False
         self._seed, self._body = seed, body
         self._method_task: WorkflowTask | None = None
@@ -154,29 +156,25 @@ class Execution:
     # --- called by the driver -------------------------------------------------------------------------------
 
     def deliver(self, entry: Entry, now_us: int) -> Decision | None:
-        """Run the method on one input. Returns None if that blocks the run. Call it outside of any task."""
-        recorded = self._recorded = entry.decision
-        decision = self._decision = Decision(now_us, is_scoped=not recorded, is_exact=True)
-        self.loop.is_scoped = (recorded or decision).is_scoped
-        self._entry += 1
-        script = recorded if recorded and recorded.is_exact else None
-        decision.restored = recorded.restored if recorded else self.signals.restorable()
-        self.signals.restore(decision.restored)
+        """Run the method on one input, and return its decision. Call it outside of any task.
+
+        If the entry already has a decision, this is a replay, and the method must decide the same again. Returns None
+        if the run is blocked, for example because edited code starts other steps.
+        """
+        self._start_decision(entry.decision, now_us)
         try:
-            self.loop.set_timers(script.fired_before if script else None, decision.fired_before)
-            self._run(entry.at_us)
-            self.loop.call_soon(self._accept, entry.input, context=Context())
-            self.loop.set_timers(script.fired_after if script else None, decision.fired_after)
-            self._run(entry.at_us)
+            self._run_with_input(entry)
             if not self.problem:
                 self._check_waits(entry)
                 self._decide()
         except MismatchError as error:
             self.problem = self.problem or str(error)
         self._check_for_stall()
+        self.usage.add(replace(entry, decision=entry.decision or self._decision), self._unfinished)
+
+        # Findings are logged as warnings, and do not block the run.
         if self.loop.branches.has_orphans:
             self.findings.add(Finding("failed_gather"))
-        self.usage.add(replace(entry, decision=recorded or decision), self._unfinished)
         if self.usage.counted.fullness >= WARNING_FULLNESS:
             self.findings.add(Finding("long_journal"))
         return None if self.problem else self._decision
@@ -215,11 +213,35 @@ class Execution:
     def close(self) -> None:
         """Unwind the tasks, instead of leaving that to the garbage collector. The steps that they start never run."""
         self.is_closed = True
-        self.loop.is_scoped = False  # so that no cancellation is held back
+        self.loop.uses_legacy_cleanup = True  # so that no task withholds a cancellation
         self.loop.set_timers(None, [])
         unwind(self.loop)
         self.signals.close()
         self._method_task = None  # its context refers to this object
+
+    def _start_decision(self, recorded: Decision | None, now_us: int) -> None:
+        """Start to collect the method's response to the next input. `recorded` is the stored response, if any."""
+        self._entry += 1
+        self._recorded = recorded
+        # Decisions of 0.4.0 lack these two flags, and are replayed under the rules of that release.
+        self._decision = Decision(now_us, is_scoped=recorded is None, is_exact=True)
+        self.loop.uses_legacy_cleanup = recorded is not None and not recorded.is_scoped
+        # Signals that earlier code could not decode return to their queues if this code can.
+        self._decision.restored = recorded.restored if recorded else self.signals.restorable()
+        self.signals.restore(self._decision.restored)
+
+    def _run_with_input(self, entry: Entry) -> None:
+        """Fire the timers that expired before the input arrived, and then pass the input to the method.
+
+        A replay fires the recorded timers, whatever their durations are now. So a timeout that once beat a signal
+        always does. Entries of 0.4.0 have no such record, and fire by the clock, as new inputs do.
+        """
+        recorded = entry.decision if entry.decision and entry.decision.is_exact else None
+        self.loop.set_timers(recorded.fired_before if recorded else None, self._decision.fired_before)
+        self._run(entry.at_us)
+        self.loop.call_soon(self._accept, entry.input, context=Context())
+        self.loop.set_timers(recorded.fired_after if recorded else None, self._decision.fired_after)
+        self._run(entry.at_us)
 
     def _check_for_stall(self) -> None:
         if self.restart or not self._has_started:
@@ -235,21 +257,23 @@ class Execution:
             self.problem = "the method loops without awaiting a step, a signal or a sleep"
 
     def _accept(self, received: AnyInput) -> None:
-        self.keyed_inputs += self._has_started and isinstance(received, Signal | ChildEnded)
+        """Apply one input, which wakes the tasks that wait for it. This runs as a callback on the workflow's loop."""
+        if self._has_started and isinstance(received, Signal | ChildEnded):
+            self.keyed_inputs += 1  # each has a stored deduplication key, and restarts prune those by their number
         match received:
             case Start():
                 _EXECUTION.set(self)
                 self._method_task = self.loop.spawn(self._body(received.payload))
                 self.loop.spawn(self._supervise(self._method_task))
                 self._has_started = True
-                if self._is_cancelled:
-                    self._may_carry_cancellation = False
+                if self._is_cancelled:  # `cancel()` arrived just before a restart, so it precedes this input
+                    self._may_restart = False
                     self._cancel_method()
             case AttemptEnded():
                 self._to_run.pop(received.id, None)
                 self._unfinished.pop(received.id).end(received)
             case Signal() if self.claims.is_late_grant(received.name):
-                pass
+                pass  # a slot of `workflow.limit` that the method no longer waits for
             case Signal():
                 self.signals.put(Received(self._entry, received))
             case ChildEnded():
@@ -257,7 +281,7 @@ class Execution:
             case Cancel():
                 self._is_cancelled = True
                 self._cancel_method()
-            case Timer():
+            case Timer():  # it only advances the clock
                 pass
 
     def _cancel_method(self) -> None:
@@ -274,11 +298,15 @@ class Execution:
         unconsumed = None
         if isinstance(entry.input, Signal) and self.signals.is_queued(entry.input.name):
             unconsumed = entry.input.name
-        if not self.waits.check(entry.decision, self._decision, unconsumed):
+        seems_unchanged = self.waits.check(entry.decision, self._decision, unconsumed)
+        if not seems_unchanged:
             self.findings.add(Finding("changed_wait"))
 
     def _decide(self) -> None:
-        """Turn the requests into attempts. Raises MismatchError."""
+        """Add the attempts that the method has requested to its decision, and queue them for the driver to run.
+
+        In a replay, raises MismatchError unless the journal has the same attempts.
+        """
         requests, self._requested = self._requested, {}
         recorded = self._recorded
         if not requests and recorded is None:
@@ -286,18 +314,9 @@ class Execution:
         for request in requests:
             if request.task is not None and is_in_unordered_loop(request.task.get_coro()):
                 self.findings.add(Finding("unordered_loop", request.action.signature.name))
-        # A retry already has its id. `ids` has one for each of the other requests, in their order.
-        new_steps = [request.action.signature for request in requests if request.id is None]
-        if recorded is None:
-            ids = iter(self._matcher.number(new_steps))
-        else:
-            first_attempts = [one for one in recorded.started if one.id.attempt == 1]
-            ids = iter(self._matcher.match(new_steps, first_attempts))
-            retries = (_as_retry(one.id) for one in recorded.started if one.id.attempt > 1)
-            check_same(retries, (_as_retry(request.id) for request in requests if request.id is not None))
-            check_compensation(recorded, self._decision)
+        new_ids = iter(self._ids_of_new_steps(requests))
         for request in requests:
-            attempt_id = request.id = request.id or next(ids)
+            attempt_id = request.id = request.id or next(new_ids)  # a retry already has its id
             signature = request.action.signature
             self._decision.started.append(
                 Started(attempt_id, signature.kind, signature.digest, signature.stable_digest, signature.closure_digest)
@@ -308,41 +327,60 @@ class Execution:
                 action=request.action,
                 call_id=self.call_id(attempt_id),
                 failures=request.failures,
-                renewed=request.renewed,
+                uncounted_failures=request.uncounted_failures,
                 started_us=(recorded or self._decision).at_us,
-                may_have_run=recorded is not None,
+                may_have_run=recorded is not None,  # the member that stored the decision may have started it
             )
 
+    def _ids_of_new_steps(self, requests: Collection[Request]) -> list[AttemptId]:
+        """Return an id for each request that is not a retry, in order. Raises MismatchError.
+
+        A replayed step gets the id that it has in the journal, because its stored outcome is delivered by that id.
+        """
+        new_steps = [request.action.signature for request in requests if request.id is None]
+        if (recorded := self._recorded) is None:
+            return self._matcher.number(new_steps)
+        ids = self._matcher.match(new_steps, [one for one in recorded.started if one.id.attempt == 1])
+        recorded_retries = (_as_retry(one.id) for one in recorded.started if one.id.attempt > 1)
+        check_same(recorded_retries, (_as_retry(request.id) for request in requests if request.id is not None))
+        check_compensation(recorded, self._decision)
+        return ids
+
     async def _supervise(self, method: WorkflowTask) -> None:
-        """Wait for the method, then end the tasks and async generators that it has left."""
+        """Wait for the method, end the tasks and async generators that it has left, and set `ending` or `restart`."""
         await asyncio.wait((method,))
         if self._is_cancelled and method.has_seen_cancellation:
-            self._may_carry_cancellation = False
-        ending: Ending | StartRequest
-        if method.cancelled():
-            ending = Ending("cancelled")
-        elif (error := method.exception()) is None:
-            result = method.result()
-            ending = result if isinstance(result, StartRequest) else Ending("done", result)
-        elif (failure := self.verdicts.ending_for(error)) is not None:
-            self.error, ending = error, failure
-        else:
-            self.error = error
-            await self.block(f"the method raised {headline_of(error)}\n{traceback_of(error)}")
+            self._may_restart = False  # or a method that catches `cancel()` and restarts would run forever
+        outcome = await self._outcome_of(method)
         await self._end_other_tasks()
+        await self._close_generators()
+        if isinstance(outcome, Ending):
+            # A deliberate failure raises no alarm unless a cleanup step has failed, which is only known now.
+            is_decline = self.error is not None and self.verdicts.is_decline(self.error)
+            self.ending = replace(outcome, is_decline=is_decline)
+        elif self._may_restart:
+            self.restart = outcome
+        else:
+            self.ending = Ending("cancelled")
+
+    async def _outcome_of(self, method: WorkflowTask) -> Ending | StartRequest:
+        """Return how the finished method ends its run, or its request to restart. A bug blocks the run instead."""
+        if method.cancelled():
+            return Ending("cancelled")
+        if (error := method.exception()) is None:
+            result = method.result()
+            return result if isinstance(result, StartRequest) else Ending("done", result)
+        self.error = error
+        if (failure := self.verdicts.ending_for(error)) is None:
+            await self.block_forever(f"the method raised {headline_of(error)}\n{traceback_of(error)}")
+        return failure
+
+    async def _close_generators(self) -> None:
         while self.loop.generators:
             generator, context = self.loop.generators.popleft()
             if isinstance(generator, AsyncGeneratorType) and generator.ag_frame is not None:
                 await asyncio.wait((self.loop.spawn(generator.aclose(), context=context),))
                 await self._end_other_tasks()
-        if isinstance(ending, Ending):
-            # The tasks that have just ended may have had cleanup steps too.
-            is_decline = self.error is not None and self.verdicts.is_decline(self.error)
-            self.ending = replace(ending, is_decline=is_decline)
-        elif self._may_carry_cancellation:
-            self.restart = ending
-        else:
-            self.ending = Ending("cancelled")
 
     async def _end_other_tasks(self) -> None:
         while others := [task for task in self.loop.tasks if task is not asyncio.current_task()]:
@@ -357,7 +395,7 @@ class Execution:
         """False in a replay, and while the run leaves memory."""
         return self._recorded is None and not self.is_closed
 
-    def note_handler(self, handled: BaseException | None) -> None:
+    def note_if_compensating(self, handled: BaseException | None) -> None:
         """Record that a step starts while the method handles this exception, if any."""
         self._decision.compensates |= self.verdicts.note_compensation(handled)
 
@@ -406,8 +444,11 @@ class Execution:
         del self._children[token]
         return ending
 
-    async def block(self, problem: str) -> NoReturn:
-        """Stop the run. No exception is raised, because the method would compensate."""
+    async def block_forever(self, problem: str) -> NoReturn:
+        """Block the run, and suspend the calling task permanently. Fixed code continues the run in a new execution.
+
+        No exception is raised, because the method would catch it and undo its earlier steps.
+        """
         self.problem = self.problem or problem
         while True:
             await self.loop.create_future()

@@ -43,7 +43,9 @@ FULL: Final = "its journal has reached"
 
 
 class JournalUsage:
-    """Each entry that was added is either counted or exempt."""
+    """Measures a run's journal against its size limit, at which the run is blocked. Each entry is either counted or
+    exempt. The exemptions ensure that neither an outage nor a full journal keeps a run from ending.
+    """
 
     def __init__(self) -> None:
         self.counted = self.exempt = NO_ENTRIES
@@ -55,13 +57,14 @@ class JournalUsage:
         """Count the next entry, with its decision. `unfinished` are the attempts without an outcome after it."""
         size = JournalSize(1, len(msgspec.msgpack.encode(entry)))
         if isinstance(entry.input, Cancel):
+            # The count starts again, so that even a run with a full journal can execute its cleanup steps.
             self.exempt += self.counted + size
             self.counted = NO_ENTRIES
             self._is_cancelled, self._started_before_cleanup = True, frozenset(unfinished)
         elif isinstance(entry.input, AttemptEnded) and entry.input.id in self._started_before_cleanup:
-            self.exempt += size
+            self.exempt += size  # steps that were already running must not use up the cleanup's allowance
         elif _is_retry(entry) and self._retry_bytes < RETRY_BYTES_MAX:
-            self.exempt += size
+            self.exempt += size  # or the retries of a long outage would block a healthy run
             self._retry_bytes += size.bytes
         else:
             self.counted += size

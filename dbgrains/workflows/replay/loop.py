@@ -53,36 +53,45 @@ else:
 
 
 class WorkflowLoop(_EventLoop):
-    """Has the part of `asyncio.AbstractEventLoop` that tasks, futures and timeouts use."""
+    """A deterministic event loop for one workflow run, without I/O. It has the part of `asyncio.AbstractEventLoop` that
+    tasks, futures and timeouts use. For a new input, timers fire when they are due. In a replay of the run's journal,
+    the recorded ones fire instead.
+    """
 
     def __init__(self) -> None:
         self.now_us = 0
-        self.outer_error: BaseException | None = None
-        """Set if the member's own event loop was started in an `except` block. All code then appears to handle it."""
         self.tasks: dict[WorkflowTask, Context] = {}
         """The unfinished tasks, in order of creation."""
-        self.is_stopped = False
-        """Once it is set, no further callback runs."""
+        self._numbers = itertools.count()
         self.generators: deque[tuple[AsyncGenerator[object, Any], Context]] = deque()
         """The async generators that have started. Garbage collection must not close them: it differs in a replay."""
-        self.branches = Branches()
+        self.is_stopped = False
+        """Once it is set, no further callback runs."""
         self._ready: deque[asyncio.Handle] = deque()
-        self.is_scoped = True
-        """`Decision.is_scoped` for the latest input."""
-        self._canceller: Shield | None = None
-        self._timers = Timers()
-        self._script: deque[Fired] | None = None
-        self._fired: list[Fired] = []
-        self._numbers = itertools.count()
         self._idle_calls: list[_IdleCall] = []
+        """Callbacks that wait until no task can run, such as deferred cancellations."""
+
+        self._timers = Timers()
+        self._timers_to_replay: deque[Fired] | None = None
+        """The recorded timers that have yet to fire. None while the clock fires timers."""
+        self._fired: list[Fired] = []
+        """Collects the timers that the clock fires, for the journal."""
+
+        self.branches = Branches()
+        self.uses_legacy_cleanup = False
+        """True while cancellations follow the rules of 0.4.0, as in the replay of an entry of that release."""
+        self.ambient_error: BaseException | None = None
+        """`sys.exception()` outside this loop. Tasks ignore it, or they would all seem to be in an `except` block."""
+        self._cancelling_from: Shield | None = None
+        """During `cancel_from`: the code on whose behalf a callback cancels a task."""
 
     @property
     def next_timer_us(self) -> int | None:
         return self._timers.next_us
 
-    def set_timers(self, script: list[Fired] | None, fired: list[Fired]) -> None:
-        """Make `run` fire exactly the timers of `script`, or else the due ones, which it lists in `fired`."""
-        self._script, self._fired = None if script is None else deque(script), fired
+    def set_timers(self, recorded: list[Fired] | None, fired: list[Fired]) -> None:
+        """Make `run` fire exactly the `recorded` timers, or else the due ones, which it appends to `fired`."""
+        self._timers_to_replay, self._fired = None if recorded is None else deque(recorded), fired
 
     def spawn(self, work: Coroutine[Any, Any, Any], **options: Any) -> WorkflowTask:
         """Create a task, and hold it in `tasks` until it ends."""
@@ -94,13 +103,18 @@ class WorkflowLoop(_EventLoop):
         return task
 
     def run(self, now_us: int) -> bool:
-        """Run at `now_us` until every task waits. False if that does not happen. Use `call_outside_task`."""
+        """Run at `now_us` until every task waits. False for a busy loop. Call it through `call_outside_task`.
+
+        This loop runs inside a callback of the real one. So it temporarily takes over the thread's running loop and
+        async generator hooks, as `run_forever` does, and restores them before it returns.
+        """
         self.now_us = now_us
-        if not (self._ready or self._idle_calls or self._script) and self.next_timer_us is None:
+        if not (self._ready or self._idle_calls or self._timers_to_replay) and self.next_timer_us is None:
             return True
         was_gc_enabled = gc.isenabled()
-        self.outer_error = sys.exception()
+        self.ambient_error = sys.exception()  # set if the real loop was started in an `except` block
         hooks, outer_loop = sys.get_asyncgen_hooks(), cpython.running_loop()
+        # Generators are held and closed explicitly, because the time of their collection would differ in a replay.
         sys.set_asyncgen_hooks(firstiter=self._hold_generator, finalizer=lambda _: None)
         gc.disable()  # the finalizers of unrelated objects would find this loop running
         try:
@@ -117,25 +131,32 @@ class WorkflowLoop(_EventLoop):
                 gc.enable()
 
     def _run_next(self) -> bool:
-        """Run one callback. False if there is none."""
+        """Run one ready callback, or else fire one timer. False if there is nothing to do."""
         if self._idle_calls and not self._ready:
-            self._release_idle_calls()
+            self._release_idle_calls()  # every task waits, so deferred cancellations may become ready
         if self._ready:
             handle = self._ready.popleft()
-        elif self._script:
-            handle = self._timers.take(self._script.popleft())
-        elif self._script is None and (due := self._timers.take_due(self.now_us)) is not None:
-            handle, fired = due
-            self._fired.append(fired)
+        elif (timer := self._take_timer()) is not None:
+            handle = timer
         else:
             return False
         try:
             if not handle.cancelled():
                 cpython.run_callback(handle)
-        except SystemExit as error:  # its task has it too, as with any other exception
+        except SystemExit as error:  # the task stores it as its exception, so only a real shutdown propagates
             if is_exit_by_signal(error):
                 raise
         return True
+
+    def _take_timer(self) -> asyncio.Handle | None:
+        """Remove the next timer to fire. A replay fires only the recorded ones, even if others are due."""
+        if self._timers_to_replay is not None:
+            return self._timers.take(self._timers_to_replay.popleft()) if self._timers_to_replay else None
+        if (due := self._timers.take_due(self.now_us)) is None:
+            return None
+        handle, fired = due
+        self._fired.append(fired)
+        return handle
 
     # --- cancellations that wait for cleanup ----------------------------------------------------------------
 
@@ -145,16 +166,16 @@ class WorkflowLoop(_EventLoop):
 
     def cancel_from(self, place: Shield, future: Future) -> None:
         """For a callback: cancel `future` as if the code at `place` did."""
-        self._canceller = place
+        self._cancelling_from = place
         try:
             future.cancel()
         finally:
-            self._canceller = None
+            self._cancelling_from = None
 
     def place_of_canceller(self) -> Shield | None:
         """The place of the code that is calling a task's `cancel`. None for an ordinary callback."""
         task = asyncio.current_task()
-        return task.shield() if isinstance(task, WorkflowTask) else self._canceller
+        return task.shield() if isinstance(task, WorkflowTask) else self._cancelling_from
 
     def _release_idle_calls(self) -> None:
         pending, self._idle_calls = self._idle_calls, []

@@ -46,7 +46,9 @@ def digest_of(payload: bytes) -> bytes:
 
 
 class StepMatcher:
-    """Each method takes the new steps after one input, and returns the ids of their first attempts."""
+    """Gives each step of a workflow an id: its name, and how often that name has occurred. Each method takes the steps
+    that start after one input, and returns the ids of their first attempts.
+    """
 
     def __init__(self, findings: Findings) -> None:
         self._findings = findings
@@ -55,7 +57,7 @@ class StepMatcher:
         """The names whose first step now has other arguments."""
 
     def number(self, steps: Sequence[Signature]) -> list[AttemptId]:
-        """For a new input."""
+        """Number the steps after a new input. Raises MismatchError if a replay could not tell two of them apart."""
         seen: dict[tuple[str, bytes], Signature] = {}
         for step in steps:
             first_alike = seen.setdefault((step.name, step.digest), step)
@@ -64,24 +66,30 @@ class StepMatcher:
                     f"concurrent steps named {step.name!r} differ only in their closures, or in arguments that are not "
                     "data, so a replay could swap their results. Give them different names"
                 )
-        return [AttemptId(step.name, self._count(step.name), 1) for step in steps]
+        return [AttemptId(step.name, self._count_or_raise(step.name), 1) for step in steps]
 
     def match(self, steps: Sequence[Signature], recorded: Sequence[Started]) -> list[AttemptId]:
-        """For a replayed input, which has started the `recorded` first attempts."""
+        """Give each step of a replay the id of the `recorded` step with the same name and arguments.
+
+        Changed arguments get only a warning if the name is unique in the run. With a repeated name, as in a loop, the
+        step might get the result of another item, so that raises MismatchError, as a changed name does.
+        """
         check_same((one.id.name for one in recorded), (step.name for step in steps))
         matched = _match_by_arguments(steps, recorded)
-        closures = {one.id: one.closure_digest for one in recorded}
+        closures = {one.id: one.closure_digest for one in recorded}  # hashes of captured variables, or empty
         ids = []
         for index, step in enumerate(steps):
-            if index not in matched:
+            recorded_id = matched.get(index)
+            if recorded_id is None:
                 self._changed.add(step.name)
-            if index not in matched or closures[matched[index]] not in (b"", step.closure_digest):
+            if recorded_id is None or closures[recorded_id] not in (b"", step.closure_digest):
                 self._findings.add(Finding("changed_arguments", step.name))
-            count = self._count(step.name)  # raises if a name with changed arguments is repeated
-            ids.append(matched.get(index) or AttemptId(step.name, count, attempt=1))
+            count = self._count_or_raise(step.name)
+            ids.append(recorded_id or AttemptId(step.name, count, attempt=1))
         return ids
 
-    def _count(self, name: str) -> int:
+    def _count_or_raise(self, name: str) -> int:
+        """Count one more step with this name. A repeated name must not have had changed arguments."""
         self._counts[name] += 1
         if self._counts[name] > 1 and name in self._changed:
             raise MismatchError(

@@ -58,16 +58,16 @@ def _passes(probe: _Probe) -> bool:
 
 
 async def _step() -> bool:
-    """Absorb a cancellation, as a step does. Returns whether its shield holds at the end."""
+    """Defer a cancellation, as a step does. Returns whether its shield is active at the end."""
     task = current_task()
-    with task.in_step() as shield:
+    with task.shield_if_in_cleanup() as shield:
         with suppress(asyncio.CancelledError):
             await asyncio.sleep(10)
-        task.repeat_cancellation(0)
-        return shield.holds()
+        task.redeliver_cancellation(0)
+        return shield.is_active()
 
 
-async def _postpones_timeout(work: Callable[[], Awaitable[object]]) -> bool:
+async def _defers_timeout(work: Callable[[], Awaitable[object]]) -> bool:
     """True if `work` returns although a timeout expires in it, and the timeout interrupts the next sleep."""
     has_returned = False
     try:
@@ -108,15 +108,15 @@ async def _timeout_ends_shield() -> bool:
         await asyncio.sleep(0)
     finally:
         async with asyncio.timeout(1):
-            holds_inside = await _step()
-        holds_after = await _step()
-    return holds_after and not holds_inside
+            is_shielded_inside = await _step()
+        is_shielded_after = await _step()
+    return is_shielded_after and not is_shielded_inside
 
 
 _PROBES: Final[dict[str, _Probe]] = {
     "`finally`": _finds_finally,
-    "`gather`": lambda: _postpones_timeout(lambda: asyncio.gather(_step(), _step())),
-    "`wait_for`": lambda: _postpones_timeout(lambda: asyncio.wait_for(_step(), 100)),
-    "`TaskGroup`": lambda: _postpones_timeout(_group_in_cleanup),
+    "`gather`": lambda: _defers_timeout(lambda: asyncio.gather(_step(), _step())),
+    "`wait_for`": lambda: _defers_timeout(lambda: asyncio.wait_for(_step(), 100)),
+    "`TaskGroup`": lambda: _defers_timeout(_group_in_cleanup),
     "`timeout`": _timeout_ends_shield,
 }

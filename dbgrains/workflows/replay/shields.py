@@ -1,7 +1,7 @@
 """Decides which work a cancellation must spare. `task` applies the decision to asyncio's tasks.
 
-A step, child or task gets a `Shield` from the place where it starts. The shield holds if that place is in a cleanup
-block, or in a task whose own shield holds. Only that cleanup can give the work up, in one of two ways:
+A step, child or task gets a `Shield` from the place where it starts. The shield is active if that place is in a
+cleanup block, or in a task whose own shield is active. Only that cleanup can give the work up, in one of two ways:
 
 * A timeout that it has opened expires. That does not affect a further cleanup inside the timeout's block.
 * It cancels a task that it has created.
@@ -31,7 +31,7 @@ class Shield:
     def is_in_cleanup(self) -> bool:
         return self.depth > 0 or self.owner.inherited is not None
 
-    def holds(self) -> bool:
+    def is_active(self) -> bool:
         """False outside cleanup, and once the innermost cleanup has given this work up."""
         if not all(self._is_nested_in(one.opened_at) for one in self.owner.expired.values()):
             return False
@@ -50,7 +50,7 @@ class CleanupTimeout(NamedTuple):
     cancelling_before: int
     """The task's `cancelling()` at that time."""
     raised_before: int
-    """That count without the cancellations that were still postponed."""
+    """That count without the cancellations that were still deferred."""
 
 
 class TaskShields:
@@ -67,7 +67,7 @@ class TaskShields:
 
     def is_task_shielded(self) -> bool:
         """True if a cleanup has created this task, and has not given it up."""
-        return self.inherited is not None and not self._is_given_up and self.inherited.holds()
+        return self.inherited is not None and not self._is_given_up and self.inherited.is_active()
 
     def note_cancelled_at(self, place: Shield) -> None:
         """Give this task up if `place` is in its creator's cleanup."""
@@ -94,7 +94,7 @@ class TaskShields:
             is_from_cleanup = any(cancelling_before >= one.cancelling_before for one in self.expired.values())
         else:
             is_from_cleanup = self.inherited is not None and not self.is_task_shielded()
-        return not is_from_cleanup or all(step.holds() for step in self.cleanup_steps)
+        return not is_from_cleanup or all(step.is_active() for step in self.cleanup_steps)
 
     def _with_creators(self) -> Iterator[TaskShields]:
         owner = self

@@ -23,6 +23,9 @@ REJECTED_MAX: Final = 1000
 REJECTED_BYTES_MAX: Final = 4_000_000
 """Beyond either limit, the oldest rejected signal is dropped. Each restart copies them all, so they must be bounded."""
 
+DECODES_NOW: Final = ""
+"""The problem of a rejected signal that the current code can decode, and that is therefore restorable."""
+
 
 class Received(NamedTuple):
     """Sorts in the order of arrival."""
@@ -35,7 +38,7 @@ class Received(NamedTuple):
 class _Rejected:
     signal: Signal
     problem: str
-    """Empty if its wait could decode it now."""
+    """The reason why it does not decode, or `DECODES_NOW`."""
 
 
 class Signals:
@@ -68,7 +71,7 @@ class Signals:
     # --- rejected signals -----------------------------------------------------------------------------------
 
     def set_aside(self, received: Received, problem: str) -> None:
-        """Keep a rejected signal. Without a `problem`, it is restorable."""
+        """Keep a rejected signal. With `DECODES_NOW`, it is restorable."""
         self._rejected[received.entry] = _Rejected(received.signal, problem)
         size = sum(len(one.signal.payload) for one in self._rejected.values())
         while len(self._rejected) > REJECTED_MAX or size > REJECTED_BYTES_MAX:
@@ -90,7 +93,7 @@ class Signals:
 
     def restorable(self) -> list[int]:
         """The entries of the rejected signals that the current code decodes."""
-        entries = [entry for entry, one in self._rejected.items() if not one.problem]
+        entries = [entry for entry, one in self._rejected.items() if one.problem == DECODES_NOW]
         return entries if entries and self.may_keep() else []
 
     def restore(self, entries: Iterable[int]) -> None:

@@ -1,13 +1,13 @@
 """WorkflowTask: an asyncio task whose cancellation waits for running attempts and for cleanup.
 
-asyncio delivers a cancellation at once. A workflow postpones it in one of two ways, and *repeats* it later:
+asyncio delivers a cancellation immediately. A workflow *defers* it in one of two ways, and redelivers it later:
 
-* A step or child *absorbs* it: it catches the CancelledError, and finishes.
-* The task *holds* it: asyncio never sees it. A `TaskGroup` that saw it would raise after its shielded tasks had
+* A step or child catches the CancelledError, and finishes.
+* The task *withholds* it: asyncio never sees it. A `TaskGroup` that saw it would raise after its shielded tasks had
   finished, and skip the rest of the cleanup.
 
-`shields` decides what is protected. Under the rule of 0.4.0, where `WorkflowLoop.is_scoped` is false, no cancellation
-is held, a cleanup cannot give its work up, and `legacy_cleanup` detects `finally`.
+`shields` decides what is protected. Under the rule of 0.4.0 (`WorkflowLoop.uses_legacy_cleanup`), no cancellation is
+withheld, a cleanup cannot give its work up, and `legacy_cleanup` detects `finally`.
 """
 
 from __future__ import annotations
@@ -39,24 +39,30 @@ class GroupExit(Future):
 
 
 class WorkflowTask(asyncio.Task[Any]):
-    """A task whose hash is its number, so that the sets of `asyncio.wait` and `TaskGroup` have a repeatable order."""
+    """An asyncio task in a workflow. Its cancellation is *deferred* while a running step must finish, and is
+    redelivered afterwards. Steps and tasks that start in a cleanup block (`except`, `finally`) are *shielded* from
+    cancellation, so that a refund completes. Its hash is its number, so that sets of tasks have the same order in each
+    replay.
+    """
 
     def __init__(self, loop: WorkflowLoop, number: int, work: Coroutine[Any, Any, Any], **options: Any) -> None:
         self._workflow_loop = loop
-        self._held = 0
-        """The cancellations that `cancelling` counts, but that asyncio has not seen."""
-        self._postponed: list[int] = []
-        """For each cancellation that will be repeated: the value of `cancelling()` before it arrived."""
+        self._withheld = 0
+        """The calls of `cancel` that were not passed on to asyncio. `cancelling` counts them too."""
+        self._deferred: list[int] = []
+        """For each cancellation that will be redelivered: the value of `cancelling()` before it arrived."""
+        self._callbacks_added, self._is_polled = 0, False  # for `is_observed`
+
+        # A task that a cleanup block creates is part of that cleanup: it has the block's shield and exception.
         self._inherited_error: BaseException | None = None
-        self._callbacks_added = 0
-        self._is_polled = False
         inherited, creator = None, asyncio.current_task()
         if isinstance(creator, WorkflowTask) and (here := creator.shield()).is_in_cleanup:
             inherited, self._inherited_error = here, creator.handled_error()
         self.shields: TaskShields = TaskShields(inherited)
-        _, self.place = place_of_caller()
-        # asyncio adds each new task to a global WeakSet. All runs have the same numbers, which would collide there, so
-        # that each task would cost as much as all runs in memory. A weak reference caches the first hash that it gets.
+        _, self.created_in = place_of_caller()  # a function's name, by which a replay recognizes this task's timers
+
+        # `Task.__init__` adds the task to a global WeakSet. Every run numbers its tasks from 0, so the numbers would
+        # collide there and slow it down. That set gets a unique hash instead, which its weak reference caches.
         self._hash = object.__hash__(self)
         super().__init__(work, loop=loop._as_asyncio, **options)
         self._hash = number
@@ -100,8 +106,8 @@ class WorkflowTask(asyncio.Task[Any]):
     def shield(self) -> Shield:
         """The protection of work that starts here."""
         loop = self._workflow_loop
-        error = None if sys.exception() is loop.outer_error else sys.exception()
-        if error is None and loop.is_scoped:
+        error = None if sys.exception() is loop.ambient_error else sys.exception()
+        if error is None and not loop.uses_legacy_cleanup:
             depth = cleanup_depth()
         elif error is not None or legacy_cleanup.is_in_finally():
             depth = max(cleanup_depth(), 1)
@@ -109,27 +115,27 @@ class WorkflowTask(asyncio.Task[Any]):
             depth = 0
         return Shield(self.shields, depth, error)
 
-    def in_step(self) -> AbstractContextManager[Shield]:
-        """Encloses a step, or the wait for a child."""
+    def shield_if_in_cleanup(self) -> AbstractContextManager[Shield]:
+        """Enclose a step, or the wait for a child. The shield is active only if that starts in a cleanup block."""
         return self.shields.during_step(self.shield())
 
     def handled_error(self) -> BaseException | None:
         """The exception that the task cleans up after."""
         error = sys.exception()
-        return self._inherited_error if error is self._workflow_loop.outer_error else error
+        return self._inherited_error if error is self._workflow_loop.ambient_error else error
 
     def watch_timeout(self, timeout: asyncio.Timeout, expire: Callable[[], object]) -> Callable[[], object]:
         """Wrap the callback of a timeout that is opened here, so that it can interrupt the steps of its own cleanup."""
         opened = CleanupTimeout(self.shield(), self.cancelling(), self._count_raised())
 
         def give_up_and_expire() -> None:
-            if self._workflow_loop.is_scoped:
+            if not self._workflow_loop.uses_legacy_cleanup:
                 self.shields.expired[timeout] = opened
             expire()
 
         return give_up_and_expire if opened.opened_at.is_in_cleanup else expire
 
-    # --- postponed cancellations ----------------------------------------------------------------------------
+    # --- deferred cancellations -----------------------------------------------------------------------------
 
     def cancel_later(self, *, not_while: Callable[[], object]) -> None:
         """Cancel the task once it awaits no step of a cleanup, and `not_while` is false."""
@@ -139,92 +145,113 @@ class WorkflowTask(asyncio.Task[Any]):
 
     @property
     def has_seen_cancellation(self) -> bool:
-        """False if no cancellation was sent, or it is still postponed."""
+        """False if no cancellation was sent, or it is still deferred."""
         return self._count_raised() > 0
 
-    def repeat_cancellation(self, cancelling_before: int) -> None:
-        """Repeat a cancellation that was absorbed or held, unless the `asyncio.timeout` that sent it ends first."""
+    def redeliver_cancellation(self, cancelling_before: int) -> None:
+        """Cancel this task again once all tasks wait, and no shielded step is in the way.
+
+        `cancelling_before` is the value of `cancelling()` before the deferred cancellation arrived. If the count is
+        back there by then, the `asyncio.timeout` that sent it has ended and withdrawn it, so nothing is delivered.
+        """
         loop = self._workflow_loop
 
-        def repeat() -> None:
-            self._postponed.remove(cancelling_before)
+        def redeliver() -> None:
+            self._deferred.remove(cancelling_before)
             if self.done():
                 return
-            loop.branches.absorbing.discard(self)
+            loop.branches.deferring_cancellation.discard(self)
             if self.cancelling() > cancelling_before:
                 # `asyncio.timeout` relies on the count of cancellations, so this one must not be counted twice.
                 self.uncancel()
                 self.cancel()
 
-        self._postponed.append(cancelling_before)
-        loop.branches.absorbing.add(self)
-        loop.call_when_idle(repeat, not_while=lambda: self.shields.delays(cancelling_before))
+        self._deferred.append(cancelling_before)
+        loop.branches.deferring_cancellation.add(self)  # if this task ends first, the task that awaits it takes over
+        loop.call_when_idle(redeliver, not_while=lambda: self.shields.delays(cancelling_before))
 
     # --- called by asyncio and by the method ----------------------------------------------------------------
 
     def cancel(self, msg: object = None) -> bool:
-        """A cancellation passes to the awaited task or `gather`. If a step absorbs it there, it is repeated here."""
-        loop, cancelling_before = self._workflow_loop, self.cancelling()
-        if loop.is_scoped:
-            by_group = cpython.task_group_in(cpython.caller())
-            # A group gives nothing up: it passes on cancellations from outside, and one failed refund must not stop
-            # the others.
-            if by_group is None and self.shields.inherited and (place := loop.place_of_canceller()):
-                self.shields.note_cancelled_at(place)
-            if self.shields.cleanup_steps and self._joins_shielded_tasks(by_group):
-                self._held += 1
-                self.repeat_cancellation(cancelling_before)
+        """Cancel the task, or defer that while it waits for a `gather` or `TaskGroup` of shielded tasks."""
+        cancelling_before = self.cancelling()
+        if not self._workflow_loop.uses_legacy_cleanup:
+            calling_group = cpython.task_group_in(cpython.caller())  # None unless a `TaskGroup` is the caller
+            # A group cannot end a shield, because one failed refund must not stop the other refunds in its group.
+            if calling_group is None:
+                self._end_shield_if_creator_cancels()
+            if self.shields.cleanup_steps and self._joins_shielded_tasks(calling_group):
+                # Hide it from asyncio, which would raise once those tasks had ended, and skip the rest of the cleanup.
+                self._withheld += 1
+                self.redeliver_cancellation(cancelling_before)
                 return True
-
-        def repeat_if_absorbed(awaited: Future) -> None:
-            if awaited in loop.branches.absorbing and not awaited.cancelled():
-                self.repeat_cancellation(cancelling_before)
-
-        if (awaited := cpython.awaited_by(self)) is not None and not awaited.done():
-            awaited.add_done_callback(repeat_if_absorbed)
+        self._redeliver_if_awaited_defers(cancelling_before)
         return super().cancel(msg)
 
     def cancelling(self) -> int:
         """A timeout calls this at the start of its block, and later assumes that none of these is raised inside it.
 
-        A postponed cancellation is hidden from it, because the timeout could otherwise turn it into TimeoutError.
+        A deferred cancellation is hidden from it, because the timeout could otherwise turn it into TimeoutError.
         """
-        if self._postponed and self._workflow_loop.is_scoped and cpython.timeout_in(cpython.caller()):
+        if self._deferred and not self._workflow_loop.uses_legacy_cleanup and cpython.timeout_in(cpython.caller()):
             return self._count_raised()
-        return super().cancelling() + self._held
+        return super().cancelling() + self._withheld
 
     def uncancel(self) -> int:
-        """An expired timeout calls this at the end of its block, and raises TimeoutError if no cancellation is left.
+        """Withdraw one cancellation, and return the number that remain.
 
-        A cleanup must continue after its own timeout, so a cancellation from outside is hidden from it, and repeated.
+        An expired `asyncio.timeout` calls this at the end of its block, and raises TimeoutError if none remains.
+        Suppose that a timeout in a `finally` block expires while the run is also being cancelled. That cleanup must get
+        its TimeoutError and continue. So this reports 0 to such a timeout, and defers the run's cancellation.
         """
-        if self._held:
-            self._held -= 1
+        if self._withheld:
+            self._withheld -= 1  # asyncio has never counted this one
         else:
             super().uncancel()
-        timeout = cpython.timeout_in(cpython.caller())
-        if timeout is None or (ended := self.shields.expired.pop(timeout, None)) is None:
+        calling_timeout = cpython.timeout_in(cpython.caller())
+        if calling_timeout is None or calling_timeout not in self.shields.expired:  # not the timeout of a cleanup
             return self.cancelling()
-        if self.cancelling() > ended.raised_before and ended.raised_before not in self._postponed:
-            self.repeat_cancellation(ended.raised_before)
+        count_at_block_start = self.shields.expired.pop(calling_timeout).raised_before
+        is_cancelled_from_outside = self.cancelling() > count_at_block_start
+        if is_cancelled_from_outside and count_at_block_start not in self._deferred:  # it may be deferred already
+            self.redeliver_cancellation(count_at_block_start)
         return 0
 
+    def _end_shield_if_creator_cancels(self) -> None:
+        """A cleanup block may cancel a task that it has created, such as the loser of a race."""
+        if self.shields.inherited and (place := self._workflow_loop.place_of_canceller()):
+            self.shields.note_cancelled_at(place)
+
+    def _redeliver_if_awaited_defers(self, cancelling_before: int) -> None:
+        """Keep a cancellation from being lost. asyncio passes it to the awaited task, where a step may defer it."""
+        deferring = self._workflow_loop.branches.deferring_cancellation
+
+        def redeliver_if_deferred(awaited: Future) -> None:
+            if awaited in deferring and not awaited.cancelled():
+                self.redeliver_cancellation(cancelling_before)
+
+        if (awaited := cpython.awaited_by(self)) is not None and not awaited.done():
+            awaited.add_done_callback(redeliver_if_deferred)
+
     def _count_raised(self) -> int:
-        return min([self.cancelling(), *self._postponed])
+        return min([self.cancelling(), *self._deferred])
 
     def _joins_shielded_tasks(self, cancelling_group: asyncio.TaskGroup | None) -> bool:
-        """True if the task awaits a `gather` or `TaskGroup` whose unfinished tasks are all shielded."""
+        """True if the task awaits a `gather` or `TaskGroup` whose unfinished tasks are all shielded.
+
+        An example is `finally: await asyncio.gather(refund(a), refund(b))`.
+        """
         awaited = cpython.awaited_by(self)
-        if not isinstance(awaited, GroupExit):
-            joined = cpython.branches_of(awaited)
-        elif awaited.group is cancelling_group:  # one of its tasks has failed, and it catches its own cancellation
-            return False
-        else:
+        if isinstance(awaited, GroupExit):  # the task is at the end of `async with TaskGroup()`
+            if awaited.group is cancelling_group:
+                return False  # a group cancels its parent when one of its tasks fails, and catches that itself
             joined = cpython.tasks_of(awaited.group)
-        shielded = [
-            isinstance(one, WorkflowTask) and one.shields.is_task_shielded() for one in joined if not one.done()
-        ]
-        return bool(shielded) and all(shielded)
+        else:
+            joined = cpython.branches_of(awaited)  # empty unless it is a `gather`
+        running = [one for one in joined if not one.done()]
+        return bool(running) and all(
+            isinstance(one, WorkflowTask) and one.shields.is_task_shielded() for one in running
+        )
 
 
 def current_task() -> WorkflowTask:

@@ -32,7 +32,7 @@ def place_of_caller() -> tuple[str, str]:
         kind = _KINDS.get(frame.f_code.co_name, kind)
         if frame.f_code.co_qualname == "WorkflowFunctions.wait":
             kind = f"timeout of {frame.f_locals['name']!r}"
-    return kind, getattr(asyncio.current_task(), "place", "")  # the application may create a plain `asyncio.Task`
+    return kind, getattr(asyncio.current_task(), "created_in", "")  # a plain `asyncio.Task` lacks it
 
 
 @dataclass(slots=True, eq=False)
@@ -68,7 +68,11 @@ def _hash_of(due_us: int) -> int:
 
 
 class Timers:
-    """The pending timers of a run. A removed timer stays in the heap until it reaches the top."""
+    """The pending timers of a run. Timers have no names, so the journal describes one that has fired by its due time
+    and its position among its *peers*: the pending timers of the same kind that the same function has set.
+
+    A removed timer stays in the heap until it reaches the top.
+    """
 
     def __init__(self) -> None:
         self._heap: list[tuple[int, int, _Timer]] = []
@@ -112,18 +116,22 @@ class Timers:
         return Fired(*timer.place, timer.due_us, peers.timers.index(timer), len(peers.timers), peers.checksum)
 
     def _find(self, fired: Fired) -> _Timer:
-        """Identify a timer in changed code: by its position if only durations differ, and otherwise by its due time."""
+        """Identify a recorded timer in edited code. Raises MismatchError if that is ambiguous."""
         peers = self._peers[fired.kind, fired.function]
-        on_time = [one for one in peers.timers if one.due_us == fired.due_us]
+        same_time = [one for one in peers.timers if one.due_us == fired.due_us]
         if len(peers.timers) == fired.peers:
-            peers.has_new_durations |= not on_time or peers.checksum != fired.checksum
-            return peers.timers[fired.position] if peers.has_new_durations else on_time[0]
-        if not on_time:  # its function may have been renamed, or one kind of timeout replaced by another
+            # No timer was added or removed. If the due times are all as recorded, the timers were at most reordered.
+            # Otherwise a duration was edited, and from now on only positions identify these timers.
+            peers.has_new_durations |= not same_time or peers.checksum != fired.checksum
+            return peers.timers[fired.position] if peers.has_new_durations else same_time[0]
+
+        # Positions have shifted, so only the due time is left.
+        if not same_time:  # its function may have been renamed, or one kind of timeout replaced by another
             alike = (one for one in self._pending.values() if (one.place[0] == "sleep") == (fired.kind == "sleep"))
-            on_time = [one for one in alike if one.due_us == fired.due_us]
-        may_be_added = len(peers.timers) > fired.peers and len(on_time) > 1
-        if on_time and not may_be_added:
-            return on_time[0]
+            same_time = [one for one in alike if one.due_us == fired.due_us]
+        may_pick_added_timer = len(peers.timers) > fired.peers and len(same_time) > 1
+        if same_time and not may_pick_added_timer:
+            return same_time[0]
         raise MismatchError(
             f"the code has changed: a {fired.kind} in `{fired.function}` has expired, but the code has other timers "
             "there. Restore the old code, or put the change under `if workflow.patched(...)`"

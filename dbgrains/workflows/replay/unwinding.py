@@ -46,14 +46,18 @@ def await_chain(awaitable: object) -> Iterator[CoroutineType[Any, Any, Any]]:
 
 
 async def _discard_tasks(loop: WorkflowLoop) -> None:
-    """Finalize each coroutine now, in a task of its own loop, where its next `await` suspends it for good."""
+    """Abandon the tasks that keep catching their cancellation, such as a `while True` with a bare `except`.
+
+    This does now what the garbage collector would do later: throw GeneratorExit into each coroutine. Here an `await` in
+    its handler still finds the workflow's loop, and suspends. That loop is stopped, so the coroutine never resumes.
+    """
     loop.is_stopped = True
     for task, context in list(loop.tasks.items()):
         if task is not asyncio.current_task():
             context.run(_finalize, task.get_coro())
     for generator, context in list(loop.generators):
         if isinstance(generator, AsyncGeneratorType):
-            context.run(_finalize, generator.ag_await)
+            context.run(_finalize, generator.ag_await)  # `await_chain` does not descend into generators
     for task in loop.tasks:  # including those that the handlers have just created
         if _has_not_started(work := task.get_coro()):
             _finalize(work)
@@ -61,11 +65,18 @@ async def _discard_tasks(loop: WorkflowLoop) -> None:
 
 
 def _finalize(awaitable: object) -> None:
-    """Python finalizes an object only once (PEP 442). `close()` does not count, so this takes the C API."""
+    """Throw GeneratorExit into a coroutine and those that it awaits, so that the garbage collector will not do it
+    again.
+
+    Python runs an object's finalizer only once (PEP 442). `close()` does not count as that, so this calls the finalizer
+    through the C API.
+    """
     import ctypes
 
     with _HOOK_LOCK:
-        hook, sys.unraisablehook = sys.unraisablehook, lambda _: None  # "coroutine ignored GeneratorExit"
+        # A coroutine that awaits again is expected here, so silence "coroutine ignored GeneratorExit". The hook is
+        # global: without the lock, two threads could restore it in the wrong order.
+        hook, sys.unraisablehook = sys.unraisablehook, lambda _: None
         try:
             for coroutine in await_chain(awaitable):
                 if _has_not_started(coroutine):

@@ -19,6 +19,11 @@ if TYPE_CHECKING:
 
 
 class Waiter(Future):
+    """Replaces the future on which `asyncio.wait_for` of Python 3.11 sleeps while its task runs. If `wait_for` is
+    cancelled, this future cancels that task instead, and then ends as the task does. A task with a running step
+    *defers* the cancellation and returns, so its result is not lost.
+    """
+
     def __init__(self, caller: FrameType, loop: WorkflowLoop, place: Shield) -> None:
         super().__init__()
         self._caller, self._branches = caller, loop.branches
@@ -31,28 +36,36 @@ class Waiter(Future):
             return False
         self._is_cancelling = True
         if not self._awaited.cancel(msg):  # it has just ended
-            self._branches.absorbing.add(self)
+            self._branches.deferring_cancellation.add(self)
         return True
 
     def set_result(self, result: object, /) -> None:
-        """Called when the task ends, and when the time is up."""
+        """asyncio calls this to wake `wait_for`: when its task ends, and when its time is up."""
         if not self._is_cancelling:
             super().set_result(result)
-        elif not self._awaited.done():
+        elif self._awaited.done():
+            self._end_like_task(result)
+        else:
+            # The time is up, but the cancelled task still runs, so keep waiting. If `wait_for` is in a cleanup block,
+            # the task is shielded from all cancellations except those of that block. So cancel it on its behalf.
             self._has_expired = True
             self._workflow_loop.cancel_from(self._place, self._awaited)
-        elif ended_by_cancellation(self._awaited) and self._has_expired_in_cleanup():
-            self._branches.absorbing.add(self)  # the cleanup continues, and the cancellation from outside is repeated
-            super().set_exception(TimeoutError())
-        elif ended_by_cancellation(self._awaited):
-            super().cancel()
-        else:
-            if self._awaited in self._branches.absorbing:
-                self._branches.absorbing.add(self)
+
+    def _end_like_task(self, result: object) -> None:
+        """End a cancelled `wait_for`, now that its task has ended."""
+        deferring = self._branches.deferring_cancellation  # the caller of `wait_for` redelivers it if this is listed
+        if not ended_by_cancellation(self._awaited):
+            if self._awaited in deferring:
+                deferring.add(self)
             super().set_result(result)
+        elif self._has_expired_in_cleanup():  # the cleanup must continue after its own timeout
+            deferring.add(self)
+            super().set_exception(TimeoutError())
+        else:
+            super().cancel()
 
     def _has_expired_in_cleanup(self) -> bool:
-        return self._has_expired and self._workflow_loop.is_scoped and self._place.holds()
+        return self._has_expired and not self._workflow_loop.uses_legacy_cleanup and self._place.is_active()
 
     @property
     def _awaited(self) -> Future:

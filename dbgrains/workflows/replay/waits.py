@@ -19,7 +19,10 @@ def was_dropped(received: Received, recorded: Decision, wait: int, next_wait: in
 
 
 class WaitMatcher:
-    """The method reports its waits with `note_*`. After each replayed input, `check` compares them with the journal."""
+    """Detects edited code whose waits for signals end differently in a replay than they did in the run's journal.
+
+    The method reports its waits with `note_*`. After each replayed input, `check` compares them with the journal.
+    """
 
     def __init__(self) -> None:
         self._functions: defaultdict[str, set[str]] = defaultdict(set)
@@ -35,26 +38,31 @@ class WaitMatcher:
         self._skipped.add(name)
 
     def check(self, recorded: Decision, replayed: Decision, unconsumed: str | None) -> bool:
-        """Raise MismatchError if a wait ends differently now. Returns False if an entry of 0.4.0 suggests that.
+        """Compare the waits after one input. Returns True if they seem unchanged, and raises MismatchError if not.
 
+        Entries of 0.4.0 record too little for certainty. A difference there returns False, which is only a warning.
         `unconsumed` is the name of the input, if that is a signal which no wait has returned.
         """
-        ended = self._in_journal.apply(recorded)
-        missing = ended - self._in_code.apply(replayed)
-        skipped, self._skipped = self._skipped, set()
-        if not recorded.is_exact:
-            # Such an entry does not say whether its signal or a timeout has ended a wait.
-            is_overtaken = unconsumed in ended and bool(replayed.fired_before)
-            return not (missing or is_overtaken or any(map(self._is_left_open, skipped)))
+        ended_in_journal = self._in_journal.apply(recorded)
+        ended_only_in_journal = ended_in_journal - self._in_code.apply(replayed)
+        undecodable, self._skipped = self._skipped, set()
+        if recorded.is_exact:
+            self._raise_if_changed(recorded, replayed, ended_only_in_journal)
+            return True
+        # 0.4.0 did not record whether a signal or a timeout has ended a wait, so look for signs of a change.
+        timeout_beat_signal = unconsumed in ended_in_journal and bool(replayed.fired_before)
+        skips_recorded_signal = any(map(self._is_left_open, undecodable))
+        return not (ended_only_in_journal or timeout_beat_signal or skips_recorded_signal)
+
+    def _raise_if_changed(self, recorded: Decision, replayed: Decision, ended_only_in_journal: Counter[str]) -> None:
         changed = self._taken_differently(recorded.taken, replayed.taken)
         if recorded.ended_waits != replayed.ended_waits:
-            changed += filter(self._is_left_open, missing)
+            changed += filter(self._is_left_open, ended_only_in_journal)
         if changed:
             raise MismatchError(
                 f"the code has changed: a wait for the signal {changed[0]!r} does not end as it did in the journal. "
                 "Restore its name, type and place, or put the change under `if workflow.patched(...)`"
             )
-        return True
 
     def _taken_differently(self, recorded: list[Taken], replayed: list[Taken]) -> list[str]:
         """The names of the signals that only one list has, or that another function has taken."""

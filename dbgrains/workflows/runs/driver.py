@@ -87,13 +87,14 @@ class Driver:
     async def locked(self) -> AsyncIterator[Record]:
         """Give one request exclusive access to the run, and yield its record. An unexpected error deactivates the run.
 
-        `InvalidValue(FencedError(...))` reaches the caller as a FencedError, which it retries on the next activation.
+        `InvalidValue` only wraps an error that the caller must get as it is, instead of as a GrainError. The caller
+        retries a FencedError automatically, and so reaches the next activation.
         """
         async with self._lock:
-            if self._store.leave_us is not None:
+            if self._store.deactivate_at_us is not None:  # the run has ended, and is deleted soon after that time
                 self.check_not_expiring()
             if self._is_stopped:
-                raise self._moving()
+                raise self._deactivating_error()
             try:
                 yield self._store.record
             except (GrainError, InvalidValue, GeneratorExit):
@@ -109,12 +110,13 @@ class Driver:
 
     def check_not_expiring(self) -> None:
         """Pass the request to the next activation if a queue may delete the run. The timer may be late for that."""
-        if self._store.leave_us is not None and self._store.leave_us <= self._store.now_us:
+        if self._store.deactivate_at_us is not None and self._store.deactivate_at_us <= self._store.now_us:
             self._cell.deactivate()
-            raise self._moving()
+            raise self._deactivating_error()
 
-    def _moving(self) -> InvalidValue:
-        return InvalidValue(FencedError(f"run {self._store.name.id} is moving", outcome=Outcome.NOT_STARTED))
+    def _deactivating_error(self) -> InvalidValue:
+        text = f"run {self._store.name.id} is being deactivated. Retry the call"
+        return InvalidValue(FencedError(text, outcome=Outcome.NOT_STARTED))
 
     async def start(self, record: Record, arguments: bytes) -> None:
         """Run the workflow's method for the first time, and store the new run."""
@@ -137,21 +139,24 @@ class Driver:
             await self.resume()
 
     async def grant(self, ticket: Ticket) -> Ticket:
-        """Let the method enter a block of `workflow.limit`, if the run still has this ticket in the limit's queue.
+        """Let the method enter a block of `workflow.limit`. The ticket is the run's request in that limit's queue.
 
-        Returns the ticket with the numbers that the method passes now.
+        Returns the ticket with the `concurrency` and `per_second` of the current code, which may have been edited.
         """
-        if ticket not in self._store.record.tickets:  # a granted ticket differs in `is_granted`
+        if ticket not in self._store.record.tickets:  # the run has stopped waiting, or has it with `is_granted` already
             return ticket
         await self._load()
-        if self._execution is None:
+        if self._execution is None:  # a blocked or paused run cannot use a slot, so it leaves the queues
             await self._write(Change(transitions.without_queued_tickets(self._store.record)))
             return ticket
         claims = self._execution.claims
         current = claims.with_current_numbers(ticket)
         if claims.is_outdated(ticket):
-            await self._commit(Change(self._store.record))  # which replaces the ticket
+            # An edit has added or removed one of the two settings, so this grant is void. Each commit recomputes the
+            # run's tickets, and so queues a new one.
+            await self._commit(Change(self._store.record))
         else:
+            # The method waits for the grant as a signal, unless `retry(failed=True)` has resumed it inside the block.
             signals = [Signal(ticket.signal)] if claims.is_waiting_for(ticket.signal) else []
             await self._commit(Change(transitions.granted(self._store.record, ticket)), signals)
         return current
@@ -213,7 +218,7 @@ class Driver:
         self._host.release(self._cell)
 
     @property
-    def may_be_fixed(self) -> bool:
+    def is_blocked_by_other_deployment(self) -> bool:
         """True if the run was blocked by another deployment, whose code may differ from this member's."""
         record = self._store.record
         return record.state == "blocked" and record.blocked_in != self._host.deployment
@@ -253,10 +258,11 @@ class Driver:
 
     async def _load(self) -> None:
         """Rebuild the execution from the journal if needed. A run that is ended, blocked or paused gets none."""
-        if self._would_have_left_memory:
+        if self._is_idle_after_time_skip:  # only in tests, which must see the replay that real time would cause
             self._unload()
         record, now_us = self._store.record, self._store.now_us
-        stays_blocked = record.state == "blocked" and not self.may_be_fixed
+        # Another deployment may have fixed the code, so it tries a blocked run again.
+        stays_blocked = record.state == "blocked" and not self.is_blocked_by_other_deployment
         stays_paused = record.paused_until_us is not None and now_us < record.paused_until_us
         if self._execution is not None or record.ending is not None or stays_blocked or stays_paused:
             return
@@ -271,7 +277,9 @@ class Driver:
     async def _replay_journal(self, execution: Execution) -> None:
         """Deliver the stored inputs to a new execution, until the journal ends or an input blocks the run.
 
-        An input that arrived while the run was blocked or paused has no decision yet. Its decision is stored now.
+        Most entries have the method's recorded decision, which the replay only verifies. But inputs that arrived while
+        the run was blocked or paused have none. The method sees those for the first time, so their decisions are stored
+        now.
         """
         async with aclosing(self._store.batches()) as batches:
             async for batch in batches:
@@ -297,23 +305,21 @@ class Driver:
     # --- advancing ------------------------------------------------------------------------------------------
 
     async def _commit(self, change: Change, inputs: Sequence[AnyInput] = ()) -> None:
-        """Run the method on finished attempts and `inputs`, store its decisions in `change`, and then act on them.
+        """Advance the run: pass finished attempts and `inputs` to the method, store its decisions, and act on them.
 
-        The write must come before any attempt starts. Otherwise a crash could leave an effect that the journal lacks.
-        A blocked or paused run has no execution, so its inputs are only stored.
+        `change` is the write in preparation, and is mutated here. It must be stored before any attempt starts.
+        Otherwise a crash could leave an effect that the journal lacks. A blocked or paused run has no execution, so its
+        inputs are only stored.
         """
         execution = self._execution
         finished = self._attempts.take()
         received = [*map(self._accept_outcome, finished.outcomes), *inputs]
-        if not received and (self._is_timer_due or self._can_restore_signals):  # any other input does both too
-            received = [Timer()]
-        await self._run_workflow_code(partial(self._deliver, received, change))
+        if not received and (self._is_timer_due or self._can_restore_signals):
+            received = [Timer()]  # timers fire, and signals are restored, only as part of an input
+        await self._run_workflow_code(partial(self._deliver, received, change))  # appends entries to `change`
 
         if execution is not None:
-            change.record = self._next_record(execution, change.record, finished)
-            if execution.restart is not None and not execution.problem:
-                change = next_round(self._store, change, execution, execution.restart)
-            change.abandoned_watches = self._take_abandoned_watches(execution)
+            change = self._with_new_state(change, execution, finished)
         await self._write(change, finished)
         self._idle_us_at_commit = idle_us_of(self._store.reminders.store)
 
@@ -321,6 +327,14 @@ class Driver:
             self._act_on_decisions(execution, change)
         if not self._is_stopped:  # a `stop` during the write has released the run, and the host must not track it again
             self._host.update(self._cell, self._store.record, self._attempts)
+
+    def _with_new_state(self, change: Change, execution: Execution, finished: Finished) -> Change:
+        """Complete a write with the run's state after the new entries. After a restart, it has a new journal."""
+        change.record = self._next_record(execution, change.record, finished)
+        if execution.restart is not None and not execution.problem:
+            change = next_round(self._store, change, execution, execution.restart)
+        change.abandoned_watches = self._take_abandoned_watches(execution)
+        return change
 
     def _accept_outcome(self, ended: AttemptEnded) -> AttemptEnded:
         """Count an outcome for the metrics, and return it as the journal stores it."""
@@ -356,7 +370,7 @@ class Driver:
         before the journal's size limit, because it needs no further entries.
         """
         if execution.problem:
-            # A slot that this write would grant is returned too, because no step has used it.
+            # A blocked run leaves the queues of `workflow.limit`. It also returns a slot that this write would grant.
             record = transitions.without_queued_tickets(replace(record, tickets=self._store.record.tickets))
             return transitions.blocked(record, execution.problem, self._host.deployment)
         if execution.ending is not None:
@@ -364,15 +378,18 @@ class Driver:
         if execution.restart is not None:
             return transitions.waiting(replace(record, failing="", tickets=()))  # `next_round` starts from this record
 
-        if record.tickets or execution.claims.open:
+        if record.tickets or execution.claims.open:  # a ticket for each `workflow.limit` that it holds or waits for
             tickets = execution.claims.assign_tickets(record.tickets, self._store.reminders.new_number)
             record = replace(record, tickets=tickets)
 
-        # Store how much of the journal is exempt from its size limit, so that admitting a signal needs no replay.
+        # Retries do not count against the journal's size limit. Store their size, to admit signals without a replay.
         record = replace(record, exempt=execution.usage.exempt)
         if execution.usage.problem:  # the journal is full
             return transitions.blocked(record, execution.usage.problem, self._host.deployment)
+        return self._running_or_waiting(execution, record, finished)
 
+    def _running_or_waiting(self, execution: Execution, record: Record, finished: Finished) -> Record:
+        """Return the record of a run that continues, with its next timer."""
         # Operators see the oldest step that keeps raising, or else a resent call, or else a rejected signal.
         failing = next(iter(execution.failing_steps.values()), finished.failing) or execution.signals.problem
         record = replace(record, timer_us=execution.loop.next_timer_us, failing=failing)
@@ -437,8 +454,8 @@ class Driver:
             delay_s = max((record.timer_us - self._store.now_us) / SECOND_US, TIMER_MIN_S)
             loop = self._cell.system.loop
             self._timer = loop.call_later(delay_s, lambda: self._attempts.spawn(self._flush()), context=Context())
-        elif self._store.leave_us is not None and not self._is_stopped:
-            delay_s = (self._store.leave_us - self._store.now_us) / SECOND_US
+        elif self._store.deactivate_at_us is not None and not self._is_stopped:
+            delay_s = (self._store.deactivate_at_us - self._store.now_us) / SECOND_US
             self._timer = self._cell.system.loop.call_later(delay_s, self._cell.deactivate, context=Context())
 
     async def _write(self, change: Change, finished: Finished = NOTHING_FINISHED) -> None:
@@ -490,7 +507,7 @@ class Driver:
         return call_outside_task(system.loop, partial(system.call_off_loop, function))
 
     @property
-    def _would_have_left_memory(self) -> bool:
+    def _is_idle_after_time_skip(self) -> bool:
         """True if a test has skipped so much of the run's wait that real time would have deactivated it.
 
         Each run checks this before its next input, which is when a replay happens. So it works on every member that
@@ -524,12 +541,17 @@ def _is_upgraded(cell: GrainCell, workflow: str) -> bool:
 
 
 async def shortened_backoffs(store: RunStore) -> Change | None:
-    """The change that makes all pending backoffs due now, or None. Any release can replay the shortened journal."""
+    """Return the write that makes the next attempt of each step in a backoff due now. None if there is no such step.
+
+    A replay sets each backoff timer from the `backoff_s` in the failed attempt's journal entry. So this shortens that
+    value, which members of any release understand.
+    """
     record = store.record
     if record.ending is not None or record.timer_us is None:
         return None
-    # The entries of 0.4.0 are replayed by the clock, so their timers must stay due after the latest entry.
+    # Stay after the latest entry. A replay of entries of 0.4.0 fires every due timer, and would fire these too early.
     due_us = max(store.now_us, record.updated_us + 1)
+    # The replay after this write counts as a possible crash. Reset that count, or retries would pause the run.
     change = Change(replace(record, timer_us=min(due_us, record.timer_us), losses=0))
     async for batch in store.batches():
         for number, entry in batch.items():

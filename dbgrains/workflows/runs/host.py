@@ -44,6 +44,8 @@ def stay_s(record: Record) -> float:
 
 
 class WorkflowHost:
+    """What the runs of one workflow share on a member: their code, their limits, and their memory."""
+
     def __init__(
         self,
         kind: GrainKind,
@@ -70,6 +72,11 @@ class WorkflowHost:
         """The time when each run may leave memory, the least recently used first."""
 
     def new_execution(self, cell: GrainCell, record: Record) -> Execution:
+        """Wrap the workflow's method in an execution for one run. No code runs until that gets its first input.
+
+        The wrapper decodes the arguments and encodes the result. After a mistake it blocks the run until the code is
+        fixed.
+        """
         method, context = self._method, WorkflowContext(cell, self.kind)
 
         async def body(arguments: bytes) -> bytes | StartRequest:
@@ -78,17 +85,20 @@ class WorkflowHost:
             present = names_of_parameters(method)
             # Arguments are stored by position, so a parameter may be renamed but not moved.
             if any(old != new and old in present for old, new in zip(record.parameters, present, strict=False)):
-                await execution.block(f"it was started with the parameters {record.parameters}. Restore their order")
+                await execution.block_forever(
+                    f"it was started with the parameters {record.parameters}. Restore their order"
+                )
             result = await self._invoke(WorkflowSelf(context), method.bytes_call(arguments))
-            if isinstance(result, Restart):
+            if isinstance(result, Restart):  # `return workflow.restart(...)`: encode the new arguments
                 bound: BoundWorkflow[..., object] = getattr(context._own_reference(), method.attribute)
                 return bound._request(result.args, result.kwargs)
-            if execution.expects_restart:
-                await execution.block(NOT_RETURNED)
+            if execution.has_called_restart:  # but it has not returned that
+                await execution.block_forever(NOT_RETURNED)
             if method.result is None:
                 return b""
             payload = checked_result(method.result.pack(result))
-            in_name_of(context, method.result.unpack, payload)  # a result of another type blocks the run
+            # Decode it as a trial. A result of the wrong type raises here, while a fix can still resume the run.
+            in_name_of(context, method.result.unpack, payload)
             return payload
 
         replay = Execution(record.seed, body)
@@ -119,7 +129,8 @@ class WorkflowHost:
         was_active = is_active(cell)
         async with self.member.replaying(record.entries):
             if was_active and not is_active(cell):  # a shutdown must not wait for a backlog of replays
-                raise InvalidValue(FencedError(f"{cell.describe()} is moving", outcome=Outcome.NOT_STARTED))
+                text = f"{cell.describe()} is being deactivated. Retry the call"
+                raise InvalidValue(FencedError(text, outcome=Outcome.NOT_STARTED))
             yield
 
     def update(self, cell: GrainCell, record: Record, attempts: RunningAttempts) -> None:

@@ -85,7 +85,7 @@ class WorkflowLimits:
         return first is not None and now - self._first_since >= STALL_S
 
     def note_losses(self, losses: int) -> bool:
-        """Lower the limit for a run that has lost its member repeatedly, perhaps to a lack of memory. True if it did.
+        """Lower the limit for a run whose members keep crashing, perhaps from a lack of memory. True if it did.
 
         Each loss after the first leaves a quarter. It takes several runs to get there, because a single one says
         nothing about their number.
@@ -160,7 +160,9 @@ class Permits:
 
 
 class StepSlot:
-    """The permits of one attempt: its own under `steps_max`, and then that of its run."""
+    """The permits that one attempt of a step needs to run: its own under `steps_max`, and then that of its run. While a
+    step waits for another run, it *lends* them: it releases them, because that run may need them to finish.
+    """
 
     def __init__(self, limits: WorkflowLimits, run: object, *, is_function: bool) -> None:
         self._limits, self._run, self._is_function = limits, run, is_function
@@ -201,8 +203,12 @@ class StepSlot:
 
     @asynccontextmanager
     async def lent(self) -> AsyncIterator[None]:
-        """The step continues ahead of those that have not started. A cancellation does not wait for that."""
-        self._lend()
+        """Release the permits for the duration of the block, and then reacquire them at the front of the queue.
+
+        Several tasks of a step may be in such blocks, so only the last one to leave reacquires them. A cancelled block
+        does not, because waiting would delay the cancellation.
+        """
+        self._lend()  # increments `_loans`
         is_cancelled = False
         try:
             yield

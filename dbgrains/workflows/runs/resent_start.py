@@ -22,19 +22,24 @@ _MAY_HAVE_EXPIRED: Final = "run_may_have_expired"
 
 
 def check_cannot_have_expired(run_id: str, keep_s: float, now: float, *, is_child: bool) -> None:
-    """Called by the host if a start finds no run. A job is never rejected, because its queue would retry it anyway."""
+    """Called if a start finds no run. Raises if it is a resend whose first attempt's run may be deleted by now.
+
+    A run is kept for at least `keep_s`, so a resend within that time would have found it.
+    """
     turn = CURRENT_TURN.get()
     if turn is None or not turn.headers or job_of(turn.headers) is not None:
-        return
-    if unsure_since(turn.headers, turn.waits_until) + keep_s > now:
+        return  # a job is never rejected, because its queue would retry it anyway
+    first_sent_at = unsure_since(turn.headers, turn.waits_until)  # infinite unless an earlier attempt may have run
+    if first_sent_at + keep_s > now:
         return
     text = (
         f"run {run_id} may have ended and expired before its start was retried, so it was not started again. "
         f"The workflow keeps its runs for only {keep_s:g} s: raise `keep` or `keep_failed`"
     )
-    if is_child:  # after an unknown outcome, a parent checks the time itself: see `CallStep.doubt_max`
+    # Both errors make the caller check the time itself, because only it has the exact time of the first attempt.
+    if is_child:  # a parent run does that after any unknown outcome. `InvalidValue` passes the inner error to it
         raise InvalidValue(RequestError(text, outcome=Outcome.MAY_HAVE_RUN))
-    raise GrainError(text, code=_MAY_HAVE_EXPIRED, details={"keep_s": keep_s})
+    raise GrainError(text, code=_MAY_HAVE_EXPIRED, details={"keep_s": keep_s})  # for `send_start`
 
 
 async def send_start(send: Callable[[], Awaitable[T]], now: Callable[[], float]) -> T:

@@ -31,31 +31,29 @@ class Restart:
     kwargs: dict[str, object]
 
     def __await__(self) -> Generator[Any, None, NoReturn]:
-        return require_execution("workflow.restart").block(NOT_RETURNED).__await__()
+        return require_execution("workflow.restart").block_forever(NOT_RETURNED).__await__()
 
 
 def next_round(store: RunStore, last: Change, execution: Execution, request: StartRequest) -> Change:
-    """Replaces the `last` write of a round. The new `Start` has no decision yet, so a replay begins the next round.
+    """Return the write that restarts a run with new arguments. It is stored instead of `last`, the round's last write.
 
-    The new seed gives steps new idempotency keys. The digests stay, so that the original start can still be retried.
+    The record keeps the hashes of the original arguments, so that a retry of the original start still finds this run.
     """
     record = last.record
     now_us = max(store.now_us, record.updated_us)
+    record = replace(record, entries=0, journal_bytes=0, exempt=NO_ENTRIES)  # an empty journal
+    record = replace(record, is_running=True, timer_us=None, losses=0)  # due now, with no crashes counted
     record = replace(
         record,
-        seed=store.reminders.new_number(),
+        seed=store.reminders.new_number(),  # gives the steps of the new round their own idempotency keys
         parameters=request.parameters,
-        keys=_after_round(record.keys, execution.keyed_inputs, now_us),
-        entries=0,
-        journal_bytes=0,
-        exempt=NO_ENTRIES,
-        is_running=True,
-        timer_us=None,
-        losses=0,
+        keys=_after_round(record.keys, execution.keyed_inputs, now_us),  # may prune old deduplication keys
     )
     change = Change(record, input_key=last.input_key, replaces_journal=True)
     for carried in execution.take_unconsumed():
+        # The method has not started at this point, so its recorded response to the input is empty.
         change.append(Entry(now_us, carried, Decision(now_us, is_exact=True)))
+    # The start has no recorded response, so the next replay runs the method, as after a crash.
     change.append(Entry(now_us, Start(payload=request.arguments)))
     return change
 

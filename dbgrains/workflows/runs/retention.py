@@ -26,9 +26,17 @@ OTHER_PARENTS_MAX: Final = 100
 CHECK_US: Final = 7 * 86_400 * SECOND_US
 """The interval at which a grain without a run checks the parents. Otherwise the run's deletion checks them."""
 
+_SEED_UNKNOWN: Final = ""
+"""Takes the place of a parent's seed until the parent has responded."""
+
 
 class Retention:
-    """Call the methods within `Driver.locked`. Two runs cannot deadlock, because `status` takes no lock."""
+    """Deletes a run. Its *parents*, the runs that have started it, may ask for its result long after it has expired. So
+    its grain *retains* the result until they have ended. A key can be reused, so each result is stored by its run's
+    unique `seed`.
+
+    Call the methods within `Driver.locked`. Two runs cannot deadlock, because `status` takes no lock.
+    """
 
     def __init__(self, store: RunStore, status_of: Callable[[str], Awaitable[Record]]) -> None:
         self._store, self._status_of = store, status_of
@@ -49,26 +57,26 @@ class Retention:
         return None
 
     async def delete_run(self, *, retains_result: bool) -> None:
-        """Delete the run, if there is one, and the results whose parents have ended."""
+        """Delete the run, if there is one. Only results that an unfinished parent may still ask for stay stored."""
         record = self._store.record
-        results = await self._store.retained()
+        results = await self._store.retained()  # of earlier runs with this key
         for earlier in results.values():
             for parent in (record.parent, *record.other_parents):
-                earlier.parents.pop(parent, None)
+                earlier.parents.pop(parent, None)  # a parent only gets the latest run that it has started
         if retains_result and record.ending is not None:
-            results[record.seed] = Retained(record.ending, dict.fromkeys(record.readers, ""))
+            results[record.seed] = Retained(record.ending, dict.fromkeys(record.readers, _SEED_UNKNOWN))
         needed = {
             seed: replace(result, parents=parents)
             for seed, result in results.items()
-            if (parents := await self._live(result.parents))
+            if (parents := await self._unfinished(result.parents))
         }
         if needed:
-            with freeing_memory():
+            with freeing_memory():  # allow this write on a full database
                 await self._store.delete_except(needed, check_us=self._store.now_us + CHECK_US)
         else:
             await self._store.delete()
 
-    async def _live(self, parents: dict[str, str]) -> dict[str, str]:
+    async def _unfinished(self, parents: dict[str, str]) -> dict[str, str]:
         seeds = await asyncio.gather(*(self._live_seed(parent, seed) for parent, seed in parents.items()))
         return {parent: seed for parent, seed in zip(parents, seeds, strict=True) if seed is not None}
 
@@ -78,4 +86,4 @@ class Retention:
             record = await self._status_of(parent)
         except DbgrainsError as error:
             return None if isinstance(error, GrainError) and error.code == "run_not_found" else known_seed
-        return record.seed if record.ending is None and known_seed in ("", record.seed) else None
+        return record.seed if record.ending is None and known_seed in (_SEED_UNKNOWN, record.seed) else None

@@ -21,6 +21,10 @@ from dbgrains.workflows.runs.store import Change, RunStore
 
 
 class Rewind:
+    """Rewrites the end of a failed run's journal, so that its failed step is retried. That is safe only if the workflow
+    has not acted on the failure: a run that has refunded an order must not ship it.
+    """
+
     def __init__(
         self,
         store: RunStore,
@@ -45,9 +49,12 @@ class Rewind:
         return self._change
 
     async def _find_failure(self) -> int:
-        """The number of the earliest entry whose failure has ended the run, and can be taken back."""
+        """Return the number of the earliest journal entry with a failure that has ended the run, and can be taken back.
+
+        The journal does not say which step's error has escaped from the method. A replay that runs no step finds out.
+        """
         with self._open_trial() as execution:
-            await self._replay(execution, rewrite_from=self._store.record.entries)
+            await self._replay(execution, rewrite_from=self._store.record.entries)  # rewrites nothing
             causes = set() if execution.error is None else execution.verdicts.attempts_behind(execution.error)
         first, step, reason = None, "", "no step's error has ended it"
         async for batch in self._store.batches():
@@ -55,6 +62,7 @@ class Rewind:
                 if first is None and isinstance(entry.input, AttemptEnded) and entry.input.id in causes:
                     first, step = number, entry.input.id.name
                 if first is not None and (event := _irreversible_event(entry)):
+                    # This failure is final. A later one may still qualify, such as that of the refund itself.
                     first, reason = None, f"after step {step!r} failed, {event}"
         if first is None:
             self._refuse(reason)

@@ -52,6 +52,10 @@ def _request(method: F) -> F:
 
 
 class RunGrain(StoredRun):
+    """The grain of one workflow run. Its `Driver` executes the run, and a stored job calls `advance` to wake it. After
+    the run has expired, the grain may still *retain* its result for parent runs that have not ended.
+    """
+
     _can_skip_stopping = True
     """A shutdown that cuts off `on_stopping` loses no work: the run resumes from its journal."""
 
@@ -80,27 +84,30 @@ class RunGrain(StoredRun):
 
     @_request
     async def start(self, request: StartRequest) -> str:
-        """Start the run unless it exists. Returns its id."""
+        """Start the run unless it exists, and return its id. A second start with the same arguments joins that run."""
         check_same_database(self._cell, self._store.session, self._store.reminders.store, "a workflow")
         async with self._deduplicating() as record:
-            if not record.seed:
+            if not record.exists:
+                # This may be the retry of a start whose run has already ended and expired. It must not run twice.
                 keep_s, now = self._host.shortest_keep_s, self._cell.system.now()
                 check_cannot_have_expired(self._store.name.id, keep_s, now, is_child=bool(request.parent))
                 await self._driver.start(await self._admit(request), request.arguments)
             elif not request.has_arguments_of(record):
                 text = f"run {self._store.name.id} was started with other arguments. Use another key"
                 is_job = calling_outbox(self._cell) is not None
+                # A job would otherwise be retried, although it can never succeed.
                 raise NonRetryableError(text) if is_job else GrainError(text, code="run_key_reused")
-            elif request.watcher is not None:
+            elif request.watcher is not None:  # another run awaits the result
                 await self._add_watcher(request.watcher)
             elif request.parent and request.parent not in (self._store.name.id, *record.readers):
+                # A further parent may ask for the result at any time, even after this run has expired.
                 await self._retention.add_parent(request.parent)
         return self._store.name.id
 
     @_request
     async def start_and_wait(self, request: StartRequest) -> Record:
         """`start` and `result` in one request. Members of 0.5.0 lack it."""
-        is_new = not self._store.record.seed
+        is_new = not self._store.record.exists
         await self.start(request)
         # Reply while the lease is valid, even in an outage. The caller takes a FencedError for a failed start.
         lease_s = self._cell.fence_deadline - self._cell.system.clock.boottime()
@@ -159,9 +166,11 @@ class RunGrain(StoredRun):
 
     @_request
     async def delete(self) -> bool:
+        """Delete an ended run with its result, even if a parent may still ask for it. False if there is no run."""
         async with self._driver.locked() as record:
-            if not record.seed:
-                if record.timer_us is not None:  # the grain has only retained results
+            if not record.exists:
+                has_retained_results = record.timer_us is not None  # the timer checks whether they are still needed
+                if has_retained_results:
                     await self._store.delete()
                     self._driver.stop()
                 return False
@@ -216,31 +225,27 @@ class RunGrain(StoredRun):
     async def child_ended(self, ended: ChildEnded) -> None:
         async with self._deduplicating() as record:
             key = f"child {ended.token}"
-            if record.seed and record.ending is None and not await self._store.has_input(key):
+            if record.exists and record.ending is None and not await self._store.has_input(key):
                 await self._driver.add(ended, key)
 
     @_request
     async def grant(self, ticket: Ticket) -> None:
-        """A job of a limit, which counts the ticket until it is released."""
+        """Let the run enter a block of `workflow.limit`. The ticket is the run's request in the queue of that limit.
+
+        The limit's grain sends this call as a job, which may arrive late or twice. So the run may have stopped waiting.
+        """
         async with self._deduplicating():
             current = await self._driver.grant(ticket)
             record = self._store.record  # it still has its tickets if a member of 0.5.0 has ended the run
-            is_held = record.ending is None and any(one.id == ticket.id for one in record.tickets)
-        if is_held and ticket.per_second:
+            is_in_block = record.ending is None and any(one.id == ticket.id for one in record.tickets)
+        if is_in_block and ticket.per_second:
             await self.resume_if_interrupted()  # the block's first step must start before the rate counts it as past
-        timeout_s = self._store.reminders.call_timeout_s  # the call may queue behind a backlog of requests
-        limit = self._cell.cluster.grain(LimitGrain, ticket.limit, timeout=timeout_s)
-        if current != ticket:
-            await limit.adopt_numbers(current)
-        if not (is_held and ticket.concurrency):
-            await limit.release(ticket)
-        elif ticket.per_second:
-            await limit.confirm(ticket)
+        await self._report_to_limit(ticket, current, is_in_block=is_in_block)
 
     @_request
     async def resume_if_fixed(self) -> None:
         async with self._driver.locked():
-            if self._driver.may_be_fixed:
+            if self._driver.is_blocked_by_other_deployment:
                 await self._driver.resume()
             else:
                 await self._driver.restore_signals()
@@ -253,22 +258,25 @@ class RunGrain(StoredRun):
 
     @_request
     async def advance(self) -> None:
-        """The run's job. It lasts while a step runs, and always reports a suspension, so that no queue deletes it.
+        """The run's job: resume the run at a timer or after a crash, or delete it at its expiry.
 
-        A call that comes early is usually for a version of the job that this activation has since replaced. If it was
-        not, the queue calls again, and the job is rewritten then.
+        The run rewrites and deletes this job itself. So the call always raises SUSPENDED, because the queue would
+        delete a job that has returned.
         """
         store = self._store
         async with self._driver.locked() as record:
             is_due = record.due_us is not None and record.due_us <= store.now_us
-            if not record.seed or (record.ending is not None and is_due):
+            has_expired = record.ending is not None and is_due
+            if has_expired or not record.exists:
                 await self._delete(retains_result=True)
             elif is_due and not self._driver.has_attempts:
                 await self._driver.resume()
             elif not is_due and not store.has_written_job:
+                # An early call is usually for a job that this activation has replaced since. This one is not, so the
+                # stored job needs the right due time.
                 await store.write(Change(record, rewrites_job=True))
-            store.has_written_job = False
-        await self._driver.hold_job()
+            store.has_written_job = False  # so that a second early call rewrites the job in any case
+        await self._driver.hold_job()  # while steps run, so that the queue's limit on jobs in flight applies to runs
         self._host.evict_if_crowded(self._cell)
         raise GrainError("the run is suspended", code=SUSPENDED)
 
@@ -280,8 +288,20 @@ class RunGrain(StoredRun):
         async with self._driver.locked() as record:
             version = session.version
             yield record
-            if record.seed and session.version == version:
+            if record.exists and session.version == version:
                 await self._store.check_stored()
+
+    async def _report_to_limit(self, ticket: Ticket, current: Ticket, *, is_in_block: bool) -> None:
+        """Respond to the grant of `ticket`. `current` has the `concurrency` and `per_second` of today's code."""
+        timeout_s = self._store.reminders.call_timeout_s  # the call may queue behind a backlog of requests
+        limit = self._cell.cluster.grain(LimitGrain, ticket.limit, timeout=timeout_s)
+        if current != ticket:
+            await limit.adopt_numbers(current)
+        occupies_slot = is_in_block and ticket.concurrency
+        if not occupies_slot:  # the run has no use for the grant, or the limit is only a rate
+            await limit.release(ticket)
+        elif ticket.per_second:  # it keeps its slot until the block ends, but the rate counts its entry from now
+            await limit.confirm(ticket)
 
     async def _wait_for_ending(self, timeout_s: float) -> Record:
         is_from_grain = CHAIN_HEADER in self.context.headers
@@ -326,7 +346,7 @@ class RunGrain(StoredRun):
         self._driver.stop()
 
     def _existing(self) -> Record:
-        if not self._store.record.seed:
+        if not self._store.record.exists:
             raise GrainError(f"run {self._store.name.id} has not started, or was deleted", code="run_not_found")
         return self._store.record
 

@@ -26,7 +26,12 @@ def log_new_state(summary: LogSummary, run: RunName, record: Record, error: Base
     elif record.state == "blocked":  # one faulty deployment can block every run of a workflow
         summary.error("workflow blocked", {"run": run.id, "problem": record.problem}, kind=run.kind)
     elif record.state == "paused":
-        log.error("workflow paused, because it keeps losing its member", run=run.id, losses=record.losses)
+        log.error(
+            "workflow paused, because it keeps losing its member",
+            run=run.id,
+            losses=record.losses,
+            help="members crashed repeatedly while executing this run; check whether a step kills its process",
+        )
     elif record.ending is not None and record.ending.state == "failed":
         log.error("workflow failed", run=run.id, error=record.ending.error)
 

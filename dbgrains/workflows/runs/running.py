@@ -48,6 +48,10 @@ def is_active(cell: GrainCell) -> bool:
 
 
 class RunningAttempts:
+    """The attempts of one run's steps that are queued or in flight. A member limits the runs that execute steps, so an
+    attempt needs a *slot*. The job that has woken the run stays in flight too, and counts against its queue's limit.
+    """
+
     def __init__(self, cell: GrainCell, limits: WorkflowLimits, flush: Callable[[], Coroutine[Any, Any, None]]) -> None:
         self._cell, self._limits, self._flush = cell, limits, flush
         self._slots: dict[AttemptId, StepSlot] = {}
@@ -122,18 +126,20 @@ class RunningAttempts:
                     self._jobs.remove(job)
 
     def unblock_others(self, *, is_stalled: bool, has_waiting_grain: bool) -> None:
-        """Give up the slots and the job that an awaited run may need, or that delay this run's deactivation."""
+        """Called periodically to prevent a deadlock, in which a step waits for a run that waits for the step's slot.
+
+        Either flag is a sign of that: no queued run has started for long, or a grain's method is waiting for a run.
+        """
         if is_stalled or has_waiting_grain:
             for slot in self._slots.values():
-                slot.lend_if_slow(slot.loop.time() - SLOW_STEP_S, is_stalled=is_stalled)
+                slot.lend_if_slow(slot.loop.time() - SLOW_STEP_S, is_stalled=is_stalled)  # lets another run use it
         if is_active(self._cell):
-            releases_job = any(slot.is_lent for slot in self._slots.values())
-        else:
+            if any(slot.is_lent for slot in self._slots.values()):
+                self._release_jobs()  # the other run may need capacity in the job queue too
+        else:  # a deactivation waits for queued attempts, and for the job
             self._close_queued_slots()
-            releases_job = not self.tasks
-        for job in self._jobs:
-            if releases_job and not job.expired():
-                job.reschedule(0)
+            if not self.tasks:
+                self._release_jobs()
 
     def take(self) -> Finished:
         """Remove as many finished attempts as one write can store."""
@@ -154,6 +160,12 @@ class RunningAttempts:
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` outside the current turn, whose deadline and call chain must not apply to it."""
         self._cell.system.start_context.new().run(self.tasks.spawn, work, "dbgrains workflow")
+
+    def _release_jobs(self) -> None:
+        """End each `holding_job` block, by making its timeout expire now."""
+        for job in self._jobs:
+            if not job.expired():
+                job.reschedule(0)
 
     def _report_failing(self, attempt: AttemptId) -> None:
         if attempt not in self._failing:

@@ -141,7 +141,10 @@ class Change:
 
 
 class RunStore:
-    """Passes its changes straight to the fenced writer. A run needs no transaction and no rollback, because its record
+    """Reads and writes one workflow run: its record, its journal, and its jobs. Jobs are stored calls, which wake the
+    run itself, notify the runs that await it (its *watchers*), or queue its *tickets* for `workflow.limit`.
+
+    It passes its changes straight to the fenced writer. A run needs no transaction and no rollback, because its record
     is immutable, `Driver.locked` serializes its writes, and a write that fails ends its activation.
     """
 
@@ -159,7 +162,7 @@ class RunStore:
         """The record as last committed."""
         self.has_written_job = False
         """True if this activation has replaced the run's job since `RunGrain.advance` last checked."""
-        self.leave_us: int | None = None
+        self.deactivate_at_us: int | None = None
         """The time from which this activation must serve no request, because its write lets a queue delete the run."""
         self._advance = StoredCall(self.name.key_form, "advance")
         self._activate_queue = partial(self.reminders.activate_queue_of, self._advance.grain)
@@ -200,44 +203,30 @@ class RunStore:
             first += len(batch)
 
     async def write(self, change: Change, epoch: int | None = None) -> None:
-        """Commit a change. An outage is retried while the lease lasts, so that no finished step is repeated.
-
-        `epoch` is that of the calls whose outcomes the change has. The write fails once it has ended, because a
-        failover may have lost their commits, and the journal would record them as done. The next activation resends
-        the calls, and their idempotency keys prevent duplicates.
-        """
+        """Commit a change atomically, together with the jobs that it causes. See `_write_with_retries` for `epoch`."""
         record = change.record
         jobs = {} if record.ending is None else self._notifications(record.ending, record.watchers)
         if jobs:
             record = replace(record, watchers=(), has_notified=True)
-        for run_id, token in change.abandoned_watches:
+        for run_id, token in change.abandoned_watches:  # the runs that this one has stopped waiting for
             jobs[self.reminders.new_number()] = self._call_run(run_id, "unwatch", Watcher(self.name.id, token))
+
         on_stored = self._activate_queue
-        if record.tickets != self.record.tickets:
-            for call in _calls_to_limits(self.name.id, self.record.tickets, record.tickets):
-                jobs[self.reminders.new_number()] = _job(call, self.now_us)
-                on_stored = partial(self.reminders.wake_queue_of, self._advance.grain)
-        expiry = None
+        if record.tickets != self.record.tickets and (limit_jobs := self._jobs_for_limits(record.tickets)):
+            jobs |= limit_jobs
+            on_stored = partial(self.reminders.wake_queue_of, self._advance.grain)  # a slot must not wait for a poll
+
+        expiry = None  # lets the queue delete an ended run without activating it
         if change.rewrites_job or record.due_us != self.record.due_us:
             if record.ending is not None and not self._may_have_retained:
                 expiry = expiry_of(record, self.session, self.now_us)
             jobs[RUN_JOB] = self._job_of(record, expiry)
+
         changes = self._changes_of(record, self._map_writes(change), jobs, on_stored)
-        with self.epochs.pinned(epoch):
-            while changes.size:
-                try:
-                    await self.session.write(changes)
-                    break
-                except StorageUnavailableError as error:
-                    if is_database_full(error) and not change.has_steps_at_stake:
-                        raise  # waiting runs would fill the queues that delete expired ones
-                    await asyncio.sleep(WRITE_BACKOFF_S)
-                    self.epochs.note_outage()
-                    if self.epochs.has_ended(epoch):
-                        raise
+        await self._write_with_retries(changes, epoch, has_steps_at_stake=change.has_steps_at_stake)
         self._note_committed(record, changes)
         self.has_written_job |= RUN_JOB in jobs
-        self.leave_us = None if expiry is None else expiry.at_us - LEAVE_EARLY_US
+        self.deactivate_at_us = None if expiry is None else expiry.at_us - LEAVE_EARLY_US
 
     async def hand_over(self) -> None:
         """Make the job due now, because this activation will start no further step."""
@@ -264,6 +253,30 @@ class RunStore:
     async def notify(self, watcher: Watcher, ending: Ending) -> None:
         await self._store_jobs(self._notifications(ending, (watcher,)))
 
+    async def _write_with_retries(self, changes: Changes, epoch: int | None, *, has_steps_at_stake: bool) -> None:
+        """Write, and retry during an outage while the lease lasts, so that no finished step is repeated.
+
+        `epoch` identifies the time between two failovers in which the recorded calls were made. The write fails once
+        it has ended, because a failover may have lost their commits, and the journal would record them as done. The
+        next activation resends the calls, and their idempotency keys prevent duplicates.
+        """
+        with self.epochs.pinned(epoch):
+            while changes.size:  # an empty write is skipped
+                try:
+                    await self.session.write(changes)
+                    break
+                except StorageUnavailableError as error:
+                    if is_database_full(error) and not has_steps_at_stake:
+                        raise  # waiting runs would fill the queues that delete expired ones
+                    await asyncio.sleep(WRITE_BACKOFF_S)
+                    self.epochs.note_outage()
+                    if self.epochs.has_ended(epoch):
+                        raise
+
+    def _jobs_for_limits(self, tickets: Sequence[Ticket]) -> dict[str, ReminderWrite]:
+        calls = _calls_to_limits(self.name.id, self.record.tickets, tickets)
+        return {self.reminders.new_number(): _job(call, self.now_us) for call in calls}
+
     async def _store_jobs(self, jobs: dict[str, ReminderWrite]) -> None:
         await self.session.write(Changes(reminders=jobs, saved=self._activate_queue))
 
@@ -285,6 +298,11 @@ class RunStore:
         return _job(self._advance, max(due_us, self.now_us), is_expiry=record.ending is not None, expiry=expiry)
 
     def _map_writes(self, change: Change) -> dict[str, MapWrite]:
+        """Return the writes of the new journal entries, and of the key that deduplicates the new input.
+
+        The keys of an endless run must be pruned, so they alternate between two maps, and duplicates are looked up in
+        both. A restart may begin a new *generation*, which clears the older map and fills it from then on.
+        """
         maps: dict[str, MapWrite] = {}
         if change.entries or change.replaces_journal:
             entries = dict(
@@ -304,7 +322,7 @@ class RunStore:
         """One write of `maps` and `jobs`, and of the record and its index entries if they have changed."""
         values = {} if record == self.record else {_RECORD: self._encode_record(record)}
         index: dict[str, bytes | None] = {}
-        state = indexed_state(record.state, record.cause) if record.seed else ""  # no search matches ""
+        state = indexed_state(record.state, record.cause) if record.exists else ""  # no search matches ""
         if (payload := msgspec.msgpack.encode(state)) != self._values.get(_STATE):
             owner = state and owner_prefix(self.name.owner_identity) + state
             values |= {_STATE: payload, _OWNER: msgspec.msgpack.encode(owner)}

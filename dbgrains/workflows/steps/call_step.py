@@ -63,6 +63,10 @@ class Call(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CallStep:
+    """A grain call as a step of a workflow. It is resent with one idempotency key until its outcome is known. A
+    database failover may undo a call that has already replied, and starts a new *epoch* of the database.
+    """
+
     cell: GrainCell
     signature: Signature
     call_for: Callable[[str], Call]
@@ -70,16 +74,23 @@ class CallStep:
     policy: RetryPolicy = NO_RETRIES
     key: str | None = None
     """The application's own idempotency key."""
-    doubt_max: timedelta = DOUBT_MAX
-    is_for_run: ClassVar[bool] = False
+    resend_window: timedelta = DOUBT_MAX
+    """The time for which a call with an unknown outcome is resent. After that, the run is blocked."""
+    starts_run: ClassVar[bool] = False
 
     async def run(self, attempt: Attempt) -> AttemptEnded:
+        """Send the call until its outcome is known, or it is certain that it has not started.
+
+        A call is *in doubt* once a request may have run, as after a timeout. The attempt must not end then, because a
+        cancelled workflow would miss its effect. The receiver's key expires eventually, so the resends must stop
+        before.
+        """
         system = self.cell.system
         resends = itertools.count()
         # Once one request may have run, a later `NOT_STARTED` says nothing about the step, so this is never reset.
         is_in_doubt = attempt.may_have_run
         store = cast("StoredRun", grain_in(self.cell))._store
-        while not (is_in_doubt and timedelta(microseconds=store.now_us - attempt.started_us) > self.doubt_max):
+        while not (is_in_doubt and timedelta(microseconds=store.now_us - attempt.started_us) > self.resend_window):
             try:
                 return attempt.done(await self._send(attempt, store.epochs))
             except DbgrainsError as error:
@@ -97,7 +108,7 @@ class CallStep:
                 await self._wait_for_resend(store, resends)
             except StateConflictError as error:  # the activation has ended, so this outcome is never stored
                 return attempt.unsent(error)
-        return attempt.unusable(TimeoutError(f"its outcome has been unknown for {self.doubt_max}"))
+        return attempt.unusable(TimeoutError(f"its outcome has been unknown for {self.resend_window}"))
 
     async def _wait_for_resend(self, store: RunStore, resends: Iterator[int]) -> None:
         """Back off until the store confirms the run's version. A failover may have undone the earlier steps."""
@@ -109,34 +120,44 @@ class CallStep:
                 return
 
     async def _send(self, attempt: Attempt, epochs: Epochs) -> bytes:
+        """Make the call once, and return its encoded result.
+
+        This sets `attempt.epoch` if a failover could undo the call. The result is then stored only if that epoch still
+        lasts. Otherwise the run is replayed and resends the call, so the journal does not record a lost call as done.
+        """
         identity, message = self.call_for(attempt.call_id)
         method, cluster = message.method, core_cluster(self.cell.system)
         # The key changes after a failure, because the receiver would repeat its cached error.
         key = self.key or f"{attempt.call_id}.{attempt.failures}"
         headers = {IDEMPOTENCY_HEADER: key, KEEP_HEADER: str(KEEP_KEY_S)}
         timeout_s = REMINDERS.require(cluster).call_timeout_s
-        # A failover may undo any call. But if every outage ends an epoch, only a commit is worth a replay of the run.
-        if epochs.are_exact:
+        if epochs.are_exact:  # the store detects real failovers, including one during the call
             attempt.epoch = epochs.current
         reply = await self.cell.cluster._request_detached(identity, method.kind, message, timeout_s, headers)
-        if not epochs.are_exact and (self.is_for_run or skips_duplicates(cluster, method.kind, method.attribute)):
+        # Other stores take every outage for a failover. To avoid needless replays, only outages after the reply count
+        # there, and only for calls that are known to commit a write which the receiver deduplicates.
+        if not epochs.are_exact and (self.starts_run or skips_duplicates(cluster, method.kind, method.attribute)):
             attempt.epoch = epochs.current
         payload = b"" if method.result is None else method.result.pack(in_name_of(self.cell, method.value, reply))
         return checked_result(payload)
 
     def _outcome_of(self, error: DbgrainsError, attempt: Attempt) -> AttemptEnded | None:
-        """The end of the attempt, or None if the call must be resent."""
-        if isinstance(error, AccessDeniedError | MessageTooLargeError):
-            return attempt.unusable(error)
-        if isinstance(error, GrainError) and error.code in _LOST_RESULTS:
+        """Classify a failed call. None means that it must be resent, and `unusable` blocks the run until a fix."""
+        # No resend can help with these, whatever their `outcome` says, so they come first.
+        has_lost_result = isinstance(error, GrainError) and error.code in _LOST_RESULTS
+        if has_lost_result or isinstance(error, AccessDeniedError | MessageTooLargeError):
             return attempt.unusable(error)
         if error.retryable or error.outcome in (Outcome.NOT_STARTED, Outcome.MAY_HAVE_RUN):
             return None
-        if isinstance(error, ActorFailedError) and error.raised is StorageUnavailableError:
+
+        # An outage inside the receiver's method is not the step's own failure, and must not reach the workflow.
+        raised = error.raised if isinstance(error, ActorFailedError) else None
+        if raised is StorageUnavailableError:
             # It is not retryable, so the method has had a side effect, which a resend would repeat.
             return attempt.unusable(error, has_failed=True)
-        if isinstance(error, ActorFailedError) and error.raised is not None and issubclass(error.raised, _OUTAGES):
+        if raised is not None and issubclass(raised, _OUTAGES):
             return None
+
         if isinstance(error, ActorFailedError | IdentityRefusedError):
             return attempt.failed(error, self.policy)
         return attempt.unusable(error)

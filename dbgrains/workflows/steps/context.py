@@ -51,7 +51,9 @@ class OutsideGrainError(ConfigError, AttributeError):
 
 
 class WorkflowContext(GrainCalls):
-    """Calls through its references are steps. Inside a function step they are ordinary calls."""
+    """`self.context` in a workflow. Calls through its grain references are *steps*: the run's journal records their
+    results, and a replay gets those without calling again. Inside a function step they are ordinary calls.
+    """
 
     def __init__(self, cell: GrainCell, kind: GrainKind) -> None:
         """`cell` is the activation of the run."""
@@ -88,17 +90,18 @@ class WorkflowContext(GrainCalls):
         headers: Headers | None = None,
     ) -> object:
         """Call a grain: directly inside a step's function, and as a recorded step in the workflow's method."""
-        if CALL_ID.get(None) is not None:
+        if CALL_ID.get(None) is not None:  # inside a step's function
             return await self.cluster._send_request(identity, kind, message, timeout, headers)
         execution = require_execution(f"this reference to {kind}/{identity}")
         method = message.method
+        # A mistake suspends the method here until its code is fixed. An exception would trigger its compensation.
         if method.is_stream:
-            await execution.block(f"{method.full_name} is a stream. Read it inside a `workflow.step`")
+            await execution.block_forever(f"{method.full_name} is a stream. Read it inside a `workflow.step`")
         try:
             payload = method.payload_of(message)
             method.arguments.check(payload)
         except MessageError as error:
-            await execution.block(str(error))
+            await execution.block_forever(str(error))
 
         def reply_in(ended: AttemptEnded) -> object:
             if method.result is None:
@@ -107,6 +110,8 @@ class WorkflowContext(GrainCalls):
 
         step = CallStep(
             cell=self._cell,
+            # A replay finds the recorded step by this name and either hash of the arguments. The stable one still
+            # matches after their class has gained a field with a default.
             signature=Signature(
                 f"{kind}/{identity}.{method.name}",
                 "call",

@@ -46,6 +46,10 @@ _ATOMS: Final = frozenset({*_IMMUTABLE, bool, type(None)})
 
 
 class FunctionStep:
+    """A function that `workflow.step` runs at least once, outside any grain. A workflow's `self` is only a stand-in
+    (`WorkflowSelf`), so a private method of it runs on a temporary instance of the grain's class.
+    """
+
     def __init__(
         self, context: WorkflowContext, name: str, call: partial[Any], *, policy: RetryPolicy, timeout_s: float | None
     ) -> None:
@@ -104,19 +108,23 @@ class FunctionStep:
         return attempt.done(checked_result(self._codec.encode(result, self._context)))
 
     async def _call_function(self) -> object:
+        """Call the function once. Errors that the step would misreport are translated."""
         try:
-            method = self._call.func
-            if not (isinstance(method, MethodType) and type(method.__self__) is WorkflowSelf):
+            function = self._call.func
+            if not (isinstance(function, MethodType) and type(function.__self__) is WorkflowSelf):
                 return await self._result_of(self._function)
-            async with _Dependencies() as dependencies:
-                return await self._result_of(await self._bound(method, dependencies))
-        except AttributeError as error:  # a state, or an attribute that `on_started` sets
-            if issubclass(type(error.obj), GrainBase) and vars(error.obj).get("context") is self._context:
+            async with _Dependencies() as dependencies:  # as in `workflow.step(name, self._charge)`
+                return await self._result_of(await self._bound(function, dependencies))
+        except AttributeError as error:
+            # The temporary instance lacks the grain's state, and whatever `on_started` sets. A retry cannot help.
+            is_temporary = issubclass(type(error.obj), GrainBase) and vars(error.obj).get("context") is self._context
+            if is_temporary:
                 raise OutsideGrainError(f"self.{error.name}") from error
             raise
         except (asyncio.CancelledError, SystemExit) as error:
             if is_cancelled() or is_exit_by_signal(error):
                 raise
+            # The function has raised it itself, as `sys.exit()` does. That must fail only the attempt.
             raise RuntimeError(f"{self._what} raised {error!r}") from error
 
     async def _result_of(self, function: StepFunction) -> object:
@@ -154,7 +162,11 @@ class _Dependencies(AsyncExitStack):
 
 
 def _signature_of(name: str, call: partial[Any]) -> Signature:
-    """Hash the arguments that are data. The function and all other arguments are identified by `id`, in `opaque`."""
+    """Describe a step's call, so that a replay can find it in the journal, which stores only hashes of the arguments.
+
+    Objects that are not data, such as the function or an HTTP client, cannot be hashed. Their `id`s go into `opaque`,
+    which is never stored. It only reveals concurrent steps that differ although their hashes are equal.
+    """
     function = call.func
     opaque = [id(function.__self__), id(function.__func__)] if isinstance(function, MethodType) else [id(function)]
 
@@ -177,12 +189,16 @@ def _signature_of(name: str, call: partial[Any]) -> Signature:
 
     arguments = [*call.args, *(call.keywords[key] for key in sorted(call.keywords))]
     payload = b"".join(map(encode, arguments))
+    # A replay accepts either hash. The stable one still matches after a class has gained a field with a default.
     stable = stable_digest(arguments, opaque=set(opaque)) if len(payload) <= NORMALIZED_BYTES_MAX else b""
     return Signature(name, "function", digest_of(payload), stable, tuple(opaque), _closure_digest(function))
 
 
 def _closure_digest(function: object) -> bytes:
-    """Hash the immutable values that a lambda or a nested function captures. They serve as its arguments."""
+    """Hash the immutable values that a lambda or a nested function captures. They serve as its arguments.
+
+    A replay with another hash only logs a warning, so it is acceptable to miss a change, such as two swapped values.
+    """
     if not isinstance(function, FunctionType) or "<locals>" not in function.__qualname__:
         return b""
     values = list(function.__defaults__ or ())

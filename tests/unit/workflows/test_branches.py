@@ -69,7 +69,7 @@ def test_successful_gather_outlasts_timeout(limited):
 
 
 @pytest.mark.parametrize("concurrently", [asyncio.gather, asyncio.create_task])
-def test_absorbed_timeout_hits_next_wait(concurrently):
+def test_deferred_timeout_hits_next_wait(concurrently):
     async def script():
         async with asyncio.timeout(5):
             await concurrently(book("charge", 10))

@@ -149,7 +149,7 @@ async def test_normally_entered_finally_finishes(cluster):
     assert (await code_of(run.result()), effects) == ("run_cancelled", ["work", "unlock", "close", 0])
 
 
-async def test_overlapping_steps_do_not_postpone(cluster):
+async def test_overlapping_steps_do_not_defer(cluster):
     async def script(self):
         await asyncio.gather(workflow.step("slow", note, "slow"), poll(self))
 
