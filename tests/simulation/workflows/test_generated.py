@@ -60,13 +60,16 @@ async def commit_only_journals(block: Block, commit=Block._commit):
 
 
 ABLATIONS = {
-    "applied twice": ("workflows.call_step.IDEMPOTENCY_HEADER", "ignored"),
-    "acknowledged but not applied": ("state.block.Block._commit", commit_only_journals),
-    "another branch": ("workflows.execution.Execution._run", run_at_the_time_of_the_replay),
-    "blocked": ("workflows.matching.StepMatcher.match", match_without_the_journal),
-    "result discarded": ("workflows.step._Step._attempt", abandon_when_cancelled),
-    "cleanup skipped": ("workflows.task.WorkflowTask.in_step", lambda task: nullcontext(Shield(task.shields, 0, None))),
-    "never ends": ("workflows.execution.Execution._accept", ignore_the_ends_of_children),
+    "applied twice": ("workflows.steps.call_step.IDEMPOTENCY_HEADER", "ignored"),
+    "acknowledged but not applied": ("state.commit.block.Block._commit", commit_only_journals),
+    "another branch": ("workflows.replay.execution.Execution._run", run_at_the_time_of_the_replay),
+    "blocked": ("workflows.replay.matching.StepMatcher.match", match_without_the_journal),
+    "result discarded": ("workflows.steps.step._Step._attempt", abandon_when_cancelled),
+    "cleanup skipped": (
+        "workflows.replay.task.WorkflowTask.shield_if_in_cleanup",
+        lambda task: nullcontext(Shield(task.shields, 0, None)),
+    ),
+    "never ends": ("workflows.replay.execution.Execution._accept", ignore_the_ends_of_children),
 }
 
 REPLAYED = """
@@ -121,7 +124,9 @@ def test_check_fails_without_its_mechanism(violation, monkeypatch):
     mechanism, replacement = ABLATIONS[violation]
     monkeypatch.setattr(f"dbgrains.{mechanism}", replacement)
     monkeypatch.setattr("dbgrains.workflows.replay.probe.failed_probes", list)  # or members would notice, and not start
-    monkeypatch.setattr(StepMatcher, "_count", count_despite_other_arguments)  # or it would block most faulty runs
+    monkeypatch.setattr(
+        StepMatcher, "_count_or_raise", count_despite_other_arguments
+    )  # or most faulty runs would block
 
     assert violation in [found.partition(":")[0] for found in violations_in(PROGRAMS[violation])]
 
