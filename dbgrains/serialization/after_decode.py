@@ -49,6 +49,7 @@ class _Pass:
         raise NotImplementedError
 
     def compile(self, node: Node) -> Step | None:
+        """The cached step for `node` and its descendants. None if the pass applies to none of them."""
         if node in self._compiled:
             return self._compiled[node]
         if node.in_model or not any(not one.in_model and self.applies_to(one) for one in node.walk(into_models=False)):
@@ -56,10 +57,10 @@ class _Pass:
         # A class that contains itself reaches this node again before its step exists. It gets this placeholder, which
         # looks up `step` only when it is called.
         self._compiled[node] = lambda value: step(value) if step else value
-        step = self._compiled[node] = self._compile(node)
+        step = self._compiled[node] = self._build_step(node)
         return step
 
-    def _compile(self, node: Node) -> Step | None:
+    def _build_step(self, node: Node) -> Step | None:
         return _chain(self._visit_parts(node), self.step_for(node) if self.applies_to(node) else None)
 
     def _visit_parts(self, node: Node) -> Step | None:
@@ -174,22 +175,26 @@ class _Constraints(_Pass):
 
 
 class _Enforce(_Constraints):
-    """Rejects violations, except where released versions accept them, and may have stored them.
-
-    That is in type arguments, as in `Box[PositiveInt]`, and in a TypedDict from `typing_extensions`.
+    """Rejects values that violate a constraint. In two positions it only warns, because released versions did not
+    check them, and may have stored violations: in type arguments, as in `Box[PositiveInt]`, and in a TypedDict from
+    `typing_extensions`.
     """
 
-    def _compile(self, node: Node) -> Step | None:
-        is_backport = hints.is_typed_dict(node.cls) and not typing.is_typeddict(node.cls)
-        is_generic = (isinstance(node, Record) or hints.is_alias(node.cls)) and node.annotation is not node.cls
-        if not (is_backport or is_generic):
-            return super()._compile(node)
-        warn = None
+    def _build_step(self, node: Node) -> Step | None:
+        is_extensions_dict = hints.is_typed_dict(node.cls) and not typing.is_typeddict(node.cls)
+        has_type_arguments = (isinstance(node, Record) or hints.is_alias(node.cls)) and node.annotation is not node.cls
+        if is_extensions_dict:
+            return self._warning_step(node)
+        if has_type_arguments:
+            warn = self._warning_step(node)
+            # Enforce what `Box` itself declares. Any violation that is left comes from the type arguments.
+            return _chain(self.compile(node.mode.node(node.cls)), warn)
+        return super()._build_step(node)
+
+    def _warning_step(self, node: Node) -> Step | None:
         with suppress(UncheckedConstraintError):
-            warn = _Warn(node.annotation).compile(node)
-        # The tree of the bare class has the constraints that do not come from type arguments.
-        enforce = None if is_backport else self.compile(node.mode.node(node.cls))
-        return _chain(enforce, warn)
+            return _Warn(node.annotation).compile(node)
+        return None
 
 
 class _Warn(_Constraints):
@@ -260,22 +265,25 @@ def default_filler(node: Node) -> Step | None:
 
 
 class _FillDefaults(_Pass):
+    """Copies the defaults that msgspec has left on a dataclass into the `__dict__` of each decoded instance."""
+
     def applies_to(self, node: Node) -> bool:
         return isinstance(node, Record) and bool(_class_defaults(node.cls))
 
-    def _compile(self, node: Node) -> Step | None:
-        """Check a long list of flat dataclasses without a Python call per item. Usually no default is missing."""
-        step = super()._compile(node)
+    def _build_step(self, node: Node) -> Step | None:
+        """Add a fast path for a collection of dataclasses: usually no default is missing, so no item needs a visit."""
+        step = super()._build_step(node)
         if not (step and isinstance(node, Items) and not node.is_fixed):
             return step
         item = node.items[0]
-        if not self.applies_to(item) or any(map(self.compile, item.children)):
-            return step
-        is_complete = frozenset(_class_defaults(item.cls)).issubset
+        if not self.applies_to(item) or any(self.compile(field) for field in item.children):
+            return step  # the items are not dataclasses with defaults, or their fields need a visit anyway
+        names_with_default = frozenset(_class_defaults(item.cls))
 
         def fill_if_needed(items: Any) -> Any:
             with suppress(TypeError):  # a `__post_init__` may have replaced the items
-                if all(map(is_complete, map(vars, items))):
+                # Does each item's `__dict__` have all the names? `map` checks that without a Python call per item.
+                if all(map(names_with_default.issubset, map(vars, items))):
                     return items
             return step(items)
 

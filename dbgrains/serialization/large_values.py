@@ -65,7 +65,11 @@ async def decode_in_parts(annotation: Any, payload: memoryview, decoder_of: Deco
 async def _decode_collection(
     annotation: Any, collection: Collection, payload: memoryview, decoder_of: DecoderOf, levels: int
 ) -> Any:
-    """Decode runs of small entries together, and each large entry in parts of its own."""
+    """Decode runs of small entries together, and each large entry in parts of its own.
+
+    A msgpack array or map is a header with a count, followed by the entries. So a run of entries can be decoded alone
+    once it has a new header.
+    """
     cls, entry, key = collection
     header = header_of(payload)
     if header is None or header.is_map != (cls is dict):
@@ -73,15 +77,12 @@ async def _decode_collection(
     start, count, is_map = header
     decode = decoder_of(annotation)
     entries: Any = {} if is_map else []
-    for part, part_count in split(payload[start:], count, 2 if is_map else 1):
+    for part, part_count in split(payload[start:], count, width=2 if is_map else 1):
         if len(part) <= PART_BYTES or part_count > 1:
             decoded = decode(with_header(part, part_count, is_map=is_map))
         elif is_map:
-            packed_key = first_item(with_header(part, 2, is_map=False))
-            # Decode the key in a map with the value None: only there does an untyped array become a hashable tuple.
-            key_only = with_header(packed_key, 1, is_map=True) + _NONE
-            [decoded_key] = decoder_of(dict[key, None])(key_only)  # type: ignore[valid-type]
-            decoded = {decoded_key: await decode_in_parts(entry, part[len(packed_key) :], decoder_of, levels)}
+            decoded_key, packed_value = _split_entry(part, key, decoder_of)
+            decoded = {decoded_key: await decode_in_parts(entry, packed_value, decoder_of, levels)}
         else:
             decoded = [await decode_in_parts(entry, part, decoder_of, levels)]
         if is_map:
@@ -90,6 +91,15 @@ async def _decode_collection(
             entries.extend(decoded)
         await asyncio.sleep(0)
     return entries if cls in (dict, list) else cls(entries)
+
+
+def _split_entry(entry: memoryview, key_type: Any, decoder_of: DecoderOf) -> tuple[Any, memoryview]:
+    """Return the decoded key of one msgpack map entry, and the bytes of its value."""
+    packed_key = first_item(with_header(entry, 2, is_map=False))  # read the entry as the array [key, value]
+    # Decode the map {key: None}, because only in a key does an untyped array become a hashable tuple.
+    key_only = with_header(packed_key, 1, is_map=True) + _NONE
+    [key] = decoder_of(dict[key_type, None])(key_only)  # type: ignore[valid-type]
+    return key, entry[len(packed_key) :]
 
 
 async def _decode_object(cls: Any, payload: memoryview, decoder_of: DecoderOf, levels: int) -> Any:

@@ -69,7 +69,7 @@ class _Field(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _CanonicalForm:
-    """Reduces a value to nested lists of class names and primitives."""
+    """Reduces a value to nested lists of class names and primitives, whose hash recognizes a repeated request."""
 
     ignores_generated: bool
     opaque: Container[int]
@@ -109,6 +109,11 @@ class _CanonicalForm:
         return packed(value, dump)
 
     def _record(self, record: Any, fields: Sequence[_Field]) -> list[tuple[str, bytes]]:
+        """The sorted names and values of the fields that the caller has chosen.
+
+        Fields at their default are omitted, so that a new field with a default leaves the digest unchanged. With
+        `ignores_generated`, so are scalars from a `default_factory` such as `uuid4`, which differ in each retry.
+        """
         cls: Any = type(record)
         given: dict[str, object] = {}
         explicit: Container[str] = ()
