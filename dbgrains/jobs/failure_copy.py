@@ -67,7 +67,7 @@ class _Verbatim(_Printable):
 
 
 class _Copier:
-    """Copies one exception, and those inside it."""
+    """Rebuilds one exception from its stored record, including the exceptions inside it, such as its cause."""
 
     def decode(self, record: bytes, base: type[E]) -> E:
         failure = decode_stored(_FAILURE, record, "the record of an exception")
@@ -101,20 +101,25 @@ class _Copier:
         return error
 
     def _copy(self, cls: type[E], failure: Failure) -> E:
+        """Create an instance of `cls` with the recorded data, and run no constructor or setter of the application.
+
+        `failure` has the plain arguments and attributes. Its `details` add the slots, the cause, and the values that
+        contain other exceptions. Records of 0.5.0 have no details, and must give the same copy as in that release.
+        """
         details = failure.details or Details()
         args = failure.args if details.args is None else self._restore(details.args, None)
-        if failure.details is not None and is_pydantic_error(cls):
+        if failure.details is not None and is_pydantic_error(cls):  # its data cannot be assigned
             error = new_pydantic_error(cls, details.attributes)
         else:
             error = _new(cls, [failure.text] if args is None else args, needs_init=failure.details is None)
             vars(error).update(failure.attributes | self._restore(details.attributes, error))
         if failure.outcome is not None:
             vars(error)["outcome"] = failure.outcome
-        for name, slot in slots_in(cls).items():
+        for name, slot in slots_in(cls).items():  # attributes outside `__dict__`, such as `OSError.filename`
             if name in details.slots:
                 with suppress(AttributeError):  # it is read-only
                     slot.__set__(error, self._restore(details.slots[name], error))
-        if details.cause is not None:  # an assignment would fail for a frozen dataclass
+        if details.cause is not None:  # `error.__cause__ = ...` would fail for a frozen dataclass
             vars(BaseException)["__cause__"].__set__(error, self._restore(details.cause, error))
         return error
 

@@ -92,7 +92,7 @@ def _plain_record(error: BaseException) -> Failure:
 
 
 class _Recorder:
-    """Records one exception with its details."""
+    """Converts an exception to a storable record, including the exceptions that it refers to, such as its cause."""
 
     def __init__(self) -> None:
         self._path: list[BaseException] = []
@@ -111,15 +111,17 @@ class _Recorder:
         return replace(failure, details=details)
 
     def _recordable(self, values: Mapping[str, object], owner: BaseException | None = None) -> dict[str, Any]:
-        """Convert the values, and omit those that cannot be recorded. Only these may contain their `owner`.
+        """Convert an exception's named values to storable data, and omit those that are not plain data.
 
+        `owner` is that exception, if the values may refer back to it, as the `error_list` of Django's errors does.
         Large data is omitted too, such as the document of a JSONDecodeError, or caught errors would fill a journal.
+        A value that holds other errors, such as the members of a group, has a higher limit.
         """
         found = {}
         for name, value in values.items():
             with suppress(TypeError, OverflowError, RecursionError):
                 nested_before = self._nested_count
-                converted = self._convert(value, owner)
+                converted = self._convert(value, owner)  # increments `_nested_count` for each exception in `value`
                 has_errors = self._nested_count > nested_before or is_pydantic_error(type(owner))
                 bytes_max = DETAIL_BYTES_MAX if has_errors else VALUE_BYTES_MAX
                 if _is_plain(name) and len(msgspec.msgpack.encode(converted)) <= bytes_max:

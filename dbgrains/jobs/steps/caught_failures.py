@@ -91,16 +91,17 @@ class CaughtFailures:
             if id(error) in seen:
                 continue
             seen.add(id(error))
-            if id(error) in failures:
+            if id(error) in failures:  # the method has re-raised it, or has not caught it
                 yield id(error)
             elif isinstance(error, BaseExceptionGroup):
                 pending += error.exceptions
-            elif error.__suppress_context__:  # `raise ... from`
+            elif error.__suppress_context__:  # `raise X from error` and `raise X from None` both translate an error
                 pending += filter(None, [error.__cause__ or error.__context__])
-            elif (caught := failures.get(id(error.__context__))) and self._replaces(error, caught):
+            elif (caught := failures.get(id(error.__context__))) and self._is_raised_instead_of(error, caught):
+                # An implicit context counts only if the `except` block failed before it could start a fallback step.
                 yield id(caught.error)
 
-    def _replaces(self, error: BaseException, caught: Failure) -> bool:
+    def _is_raised_instead_of(self, error: BaseException, caught: Failure) -> bool:
         """True if the handler of `caught` has raised `error` before it could compensate."""
         task = caught.task
         has_ended_task = task is not None and task.done() and not task.cancelled() and task.exception() is error

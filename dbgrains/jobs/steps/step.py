@@ -30,7 +30,9 @@ CANCEL_GRACE_S: Final = 60.0
 
 
 class Step:
-    """One step in one attempt of a job. `StepState.running` keeps two attempts from running it concurrently."""
+    """One step in one attempt of a job. Its outcome is recorded in the job's journal, and a later attempt *replays*
+    that outcome instead of calling the function. `StepState.running` keeps two attempts from running it concurrently.
+    """
 
     def __init__(self, replay: Replay, name: str, call: partial[Any]) -> None:
         self._replay, self._journal, self._job = replay, replay.journal, replay.job
@@ -39,19 +41,27 @@ class Step:
         self._codec = self._codec_of(self._function.result_type)
         self._key = replay.reach_step(name)
         self._is_nested = IN_STEP.get()
-        self._own_error: Exception | None = None
+        self._function_error: Exception | None = None
         """What the function has raised, in this attempt or in the recorded one."""
 
     async def result(self) -> object:
-        """Return the function's result, or raise its exception."""
+        """Return the function's result, or raise its exception.
+
+        The job may catch that exception, or a cancellation, and take another branch. Both are added to
+        `replay.failures`, so that a later attempt can take the same branch.
+        """
         replay = self._replay
         try:
             result = await self._run_exclusively()
         except asyncio.CancelledError as error:
-            replay.failures.add(Failure(self._key, error, repr(replay.elapsed_s).encode()))
+            # A replay waits to be cancelled again, and needs to know how long that may take.
+            cancelled_after_s = repr(replay.elapsed_s).encode()
+            replay.failures.add(Failure(self._key, error, cancelled_after_s))
             raise
         except Exception as error:
-            if error is not self._own_error:
+            if error is not self._function_error:
+                # For example, the result could not be stored. The step may have succeeded, so the job must not catch
+                # this error and compensate.
                 replay.abort_in(self._key, error)
             record = self._journal.get(self._job, self._key.error) or encode_failure(error)
             replay.failures.add(Failure(self._key, error, record))
@@ -62,7 +72,8 @@ class Step:
     async def _run_exclusively(self) -> object:
         """Wait for an earlier attempt's run of this step, then claim it. `_replay_or_run` releases the claim."""
         if (record := await self._journal.read(self._job, self._key.cancelled)) is not None:
-            await self._replay_cancellation(float(record))
+            # An earlier attempt cancelled this step, as by a timeout, and continued. This call never returns.
+            await self._replay_cancellation(cancelled_after_s=float(record))
         while (earlier_run := self._replay.steps.running.get((self._job, self._key))) is not None:
             await earlier_run.wait()
             if self._replay.turn.is_over:
@@ -83,18 +94,22 @@ class Step:
         )
 
     async def _replay_or_run(self) -> object:
-        """Replay the recorded result or error. Otherwise run the function, and record its result."""
+        """Replay the recorded result or error. Otherwise run the function, and record its result.
+
+        Releases the claim that `_run_exclusively` has added to `running`. That must happen here, because this coroutine
+        may outlive its cancelled caller.
+        """
         try:
             if (record := await self._journal.read(self._job, self._key.result)) is not None:
                 return self._decode(record)
             if (record := await self._journal.read(self._job, self._key.error)) is not None:
-                self._own_error = decode_failure(record)
-                raise self._own_error
+                self._function_error = decode_failure(record)
+                raise self._function_error
             await self._replay.prepare_to_run(self._key)
             with _in_step():
                 if (transaction := self._function.transaction_on(self._replay.grain)) is None:
                     return await self._run_without_transaction()
-                async with transaction:
+                async with transaction:  # a `@transaction` method of this grain commits together with its result
                     records, result = self._encode(await self._call())
                     await self._replay.save(records)
                 return result
@@ -102,9 +117,12 @@ class Step:
             self._replay.steps.running.pop((self._job, self._key)).set()
 
     async def _run_without_transaction(self) -> object:
-        is_after_forget = self._replay.is_forgotten
+        """Call the function, and record its result in a separate write. A crash in between repeats the step."""
+        was_grain_deleted = self._replay.is_forgotten  # by `forget()`
         result = await self._call()
-        if is_after_forget:  # no result can be recorded, so another attempt would repeat the step
+        if was_grain_deleted:
+            # A deleted grain has no journal, so `_record` below does nothing, and a retry would repeat the step.
+            # Removing the job prevents retries. This attempt still continues.
             await self._replay.remove_job()
         try:
             records, result = self._encode(result)
@@ -119,7 +137,7 @@ class Step:
         try:
             return await self._function.run()
         except Exception as error:
-            self._own_error = error
+            self._function_error = error
             raise
 
     async def _record(self, records: dict[str, bytes]) -> None:
@@ -132,13 +150,15 @@ class Step:
             raise
 
     def _encode(self, result: object) -> tuple[dict[str, bytes], object]:
-        """The records of a result, and the result as a replay will return it."""
+        """The journal records of a result by key, and the result as a replay will return it. `_decode` reads them."""
         records = {self._key.function: self._function.name.encode()}
         if self._is_nested:
             records[self._key.nested] = b""
         try:
             payload, copy = self._codec.encode_and_copy(result, self._journal.session.context)
         except TypeError:
+            # Without a return annotation, a scalar such as a Decimal would not keep its type. So store the name of its
+            # type too, by which `_decode` chooses the codec.
             if self._function.result_type is not Any or type(result) not in SCALARS.values():
                 raise
             payload, copy = self._codec_of(type(result)).encode_and_copy(result, self._journal.session.context)
