@@ -59,7 +59,11 @@ class AtomicBlock(Block):
             blocks[0]._read_stale.add(value)
 
     async def _sql_transaction(self) -> SqlTransaction:
-        """Give a nested block a savepoint, so that it can fail alone."""
+        """Return the database transaction. A nested block gets a savepoint in it, so that it can fail alone.
+
+        Savepoints cannot overlap, but concurrent tasks may each open a nested block. So a block holds the outer block's
+        `_connecting` lock as long as its savepoint exists: from here until `_end_nested`.
+        """
         if self._sql is not None and self._state is BlockState.OPEN:
             return self._sql
         sql = await super()._sql_transaction()
@@ -74,53 +78,66 @@ class AtomicBlock(Block):
         return sql
 
     async def _end_nested(self, error: BaseException | None) -> None:
-        """Pass the changes to the outer block, or drop them."""
+        """Pass the changes to the outer block, or drop them after an `error`."""
         assert self._outer is not None
-        if self._sql is not None:
+        if self._sql is not None:  # `_sql_transaction` has started a savepoint, and acquired the lock for it
             try:
                 await self._sql.database.end_part(self._savepoint, commits=error is None)
             finally:
                 self._outer._connecting.release()
         if error is None and self._changes.size:
-            if self._session.block is None:  # this block has outlived the outer one
+            # If a task has run this block beyond the end of the outer one, the save below is a write of its own. So
+            # apply the changes in other databases first, as a commit does.
+            if self._session.block is None:
                 await self._changes.apply_external()
             await self._session.save(self._changes)
 
     def _failed(self, error: BaseException, saves: list[ValueSave[Any]]) -> None:
+        """Schedule the rollback of the block's `saves`, and warn of the mutations that it will not undo."""
         super()._failed(error, saves)
-        receipts = (one for block in (self, *self._open_blocks()) for one in (block._receipt, *block._nested_receipts))
-        is_message = any(isinstance(receipt, MessageReceipt) for receipt in receipts)
+        # A failed topic message may be redelivered, and then repeats its changes. So they must not stay in memory.
+        is_message = self._handles_topic_message()
         self._session.roll_back_after(error, saves, even_outside_methods=is_message and bool(saves))
-        if self._outer is not None:
+        if self._outer is not None:  # leave the warnings to the outermost block, which may still succeed
             *_, outermost = self._blocks()
             outermost._failed_saves += saves
             return
-        if not isinstance(error, ReminderOutdatedError):
-            is_retried = is_message or (self._turn is not None and is_queue_call(self._turn))
-            self._warn_of_mutations([*saves, *self._failed_saves], is_retried=is_retried)
-        if is_message:  # now, or the next call in this turn would save these changes
+        if not isinstance(error, ReminderOutdatedError):  # that rejects the call of a changed or finished reminder
+            is_reminder_or_job = self._turn is not None and is_queue_call(self._turn)
+            self._warn_of_mutations([*saves, *self._failed_saves], will_be_retried=is_message or is_reminder_or_job)
+        if is_message:
+            # The scheduled rollback runs between turns. But this turn may handle more messages, which would save these
+            # changes, so roll back now.
             self._session.roll_back_values()
 
-    def _warn_of_mutations(self, saves: list[ValueSave[Any]], *, is_retried: bool) -> None:
-        """Warn of mutations that survive the failure.
+    def _handles_topic_message(self) -> bool:
+        """True if this block, or one around or inside it, has the deduplication receipt of a topic message."""
+        blocks = (self, *self._open_blocks())
+        receipts = (one for block in blocks for one in (block._receipt, *block._nested_receipts))
+        return any(isinstance(receipt, MessageReceipt) for receipt in receipts)
 
-        They are not rolled back, because plain attributes would not be: a block that has moved items from a buffer into
-        a state would lose them.
+    def _warn_of_mutations(self, saves: list[ValueSave[Any]], *, will_be_retried: bool) -> None:
+        """Warn of mutations, such as `self.items.value.append(x)`, that survive the failure of this block.
+
+        Only the values that it has saved are rolled back. Others are not, because plain attributes would not be: a
+        block that has moved items from a buffer into a state would lose them.
         """
         context = self._session.context
-        # The rollback of a failed save runs in a mailbox turn. A retry of a `@reentrant` method does not wait for it.
+        # A rollback waits until the grain's current turn has ended. The retry of a `@reentrant` method does not wait,
+        # so it may see the mutations even of a value that will be rolled back.
         is_reentrant = self._turn is not None and self._turn.mode is TurnMode.FREE
-        is_in_other_turn = bool(context._status & RUNNING) and context._mailbox_turn is not self._turn
-        is_late = is_retried and is_reentrant and is_in_other_turn
-        mutated: list[ValueInMemory[Any]] = [
+        other_turn_is_running = bool(context._status & RUNNING) and context._mailbox_turn is not self._turn
+        retry_may_precede_rollback = will_be_retried and is_reentrant and other_turn_is_running
+        still_in_memory: list[ValueInMemory[Any]] = [
             value
             for value in values_used(self._session)
-            if (is_late or not value.needs_rollback) and value.has_unsaved_changes
+            if (retry_may_precede_rollback or not value.needs_rollback) and value.has_unsaved_changes
         ]
-        for value in mutated + [save.of for save in saves if save.is_overtaken]:
+        stored_by_later_save = [save.of for save in saves if save.is_overtaken]
+        for value in still_in_memory + stored_by_later_save:
             self._warn_once(
                 "mutations of a failed atomic step may be applied twice"
-                if is_retried
+                if will_be_retried
                 else "failed atomic step left a mutation in memory, and the next save will persist it",
                 value,
             )

@@ -85,11 +85,13 @@ class RedisGrainState(SavedValue[T]):
                 "RedisGrainState(self.context, int)"
             )
         identity = str(context.cluster_identity)
+        # A grain has one stored record with one version. If its class declares states, their session writes that
+        # record, and this value joins it as the field `UNNAMED`. Otherwise it gets a session of its own, below.
         session = session_of(getattr(getattr(context, "actor", None), "grain", None))
         if session is not None and session.keeps_unnamed:
             raise ConfigError(
-                f"state of {identity}: its class declares a State, which is kept where RedisGrainState keeps its "
-                "value. Declare this one as another State"
+                f"state of {identity}: its class declares a State, which is stored in the field that RedisGrainState "
+                "uses. Declare this one as another State"
             )
         if (
             session is not None
@@ -129,29 +131,32 @@ class RedisGrainState(SavedValue[T]):
 
 
 class _LenientSession(StateSession):
-    """Only reports a rejected write. The grain stays active, and decides whether to load and save again.
-
-    After a conflict with a newer version, the session loads that version before the next turn.
+    """Reads and writes the stored record of a `RedisGrainState`. After a version conflict it only raises: the grain
+    stays active, and decides whether to load and save again. A newer version is loaded before the next turn.
     """
 
     after_conflict = "load it, then save again"
 
-    is_behind = False
+    _is_outdated = False
     """True if a newer version is stored."""
 
     def _end(self, reply: SaveReply) -> StateError:
-        self.is_behind = reply.code is SaveCode.CONFLICT and reply.version > self.version
+        self._is_outdated = reply.code is SaveCode.CONFLICT and reply.version > self.version
         return self._error_for(reply)
 
     async def _try_to_settle(self, wait_s: float) -> bool:
+        """Recover after a failed write, before the next turn. Returns False if the store is still unavailable.
+
+        The base class resolves writes with an unknown outcome. This one also loads a newer stored version.
+        """
         if not await super()._try_to_settle(wait_s):
             return False
-        if self.is_behind:
+        if self._is_outdated:
             try:
                 stored = await self.open()
             except StorageUnavailableError:
                 return False
-            self.is_behind = False
-            for value in self.values:
+            self._is_outdated = False
+            for value in self.values:  # each is a `RedisGrainState`, whose field in the record has no name
                 value.load(stored.values.get(UNNAMED))
         return True

@@ -19,7 +19,9 @@ log = get_logger(__name__)
 
 
 class SearchRestart:
-    """Tracks who has read one search."""
+    """Decides whether an `async for` over a finished search runs it again. A search is an iterator, so it should stay
+    finished. But applications written for 0.4.0 may loop twice over the same search, and expect its results twice.
+    """
 
     def __init__(self) -> None:
         self._reads = 0
@@ -31,14 +33,20 @@ class SearchRestart:
         self._reads += 1
 
     def begin_loop(self, frame: FrameType, *, is_finished: bool) -> bool:
-        """Record the loop that begins in `frame`. Returns True if the search must restart for it."""
+        """Record the loop that begins in `frame`. Returns True if the search must restart for it.
+
+        It restarts only if one loop has read all of it, and this loop is another statement. The same statement again
+        is usually a helper that takes the next batch, and a restart would give it the same items for ever.
+        """
         loop = frame.f_code, frame.f_lasti
-        if not is_finished or self._reads != 1:
+        was_read_in_one_loop = is_finished and self._reads == 1
+        if not was_read_in_one_loop:  # continue where the last read has stopped
             if self._reads == 0:
                 self._earlier_loops.append(loop)
             self._reads += 1
             return False
-        if _position(*loop) in [_position(*earlier) for earlier in self._earlier_loops]:
+        is_same_statement = _position(*loop) in [_position(*earlier) for earlier in self._earlier_loops]
+        if is_same_statement:
             _warn_once(f"{frame.f_code.co_filename}:{frame.f_lineno}")
             return False
         warnings.warn(
@@ -47,7 +55,7 @@ class SearchRestart:
             stacklevel=3,
         )
         self._earlier_loops.append(loop)
-        return True
+        return True  # `_reads` stays 1: this loop is the first read of the restarted search
 
 
 def _position(code: CodeType, offset: int) -> object:

@@ -78,13 +78,15 @@ class TypedArguments:
         self._codecs = tuple(AnnotationCodec(parameter.annotation) for parameter in parameters)
         self.has_references: Final = any(codec.has_references for codec in self._codecs)
         """True if an argument may hold references to grains."""
-        self._together = {
+        # A call sends its arguments as one array, without omitted trailing ones. So `f(a: int, b: str = "")` has two
+        # codecs: for `tuple[int]` and for `tuple[int, str]`.
+        self._tuple_codecs = {
             count: AnnotationCodec(tuple[tuple(p.annotation for p in parameters[:count])])  # type: ignore[misc]
             for count in range(max(self.required_count, 1), len(parameters) + 1)
         }
         """Codecs of all arguments as one tuple, by the number of arguments that a call passes."""
-        self._decoders = {_SHORT_ARRAY + n: codec.unpack_quickly for n, codec in self._together.items() if n < 16}
-        """Decoders of all arguments together, by the first byte of the payload."""
+        self._decoders = {_SHORT_ARRAY + n: codec.unpack_quickly for n, codec in self._tuple_codecs.items() if n < 16}
+        """Their decoders by the first byte of the payload, which in msgpack has the length of a short array."""
         self._has_gaps = any(not parameter.required for parameter in parameters[:-1])
         self._are_scalars = all(_is_scalar(parameter.annotation) for parameter in parameters)
 
@@ -101,7 +103,7 @@ class TypedArguments:
             return b""
         if self._has_gaps and Parameter in map(type, args):  # an omitted argument precedes a given one
             args = tuple(arg.default if arg.__class__ is Parameter else arg for arg in args)
-        codec = self._together[len(args)]
+        codec = self._tuple_codecs[len(args)]
         try:
             return codec.pack_quickly(args)
         except Exception:  # noqa: BLE001  the slow path handles more values, and has better errors
@@ -144,22 +146,27 @@ class TypedArguments:
         return stable_digest(args, annotations, ignores_generated=ignores_generated)
 
     def by_position(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """For `def f(self, a, *, b=1)`, this generates the like of `lambda grain, a, b=1: f(grain, a, b=b)`."""
+        """Adapt `function` to take all its arguments by position, because that is how a call sends them.
+
+        For `def f(self, a, *, b=1)`, this generates the like of `lambda grain, a, b=1: f(grain, a, b=b)`. A mutable
+        default is copied for each call, or all grains in this process would share it.
+        """
         if not any(parameter.keyword_only for parameter in self.parameters):
             return with_own_defaults(function)
         names: dict[str, Any] = {"dbgrains_function": function}
-        taken, given = "", ""
-        for count, parameter in enumerate(self.parameters):
+        signature, call_arguments = "", ""
+        for position, parameter in enumerate(self.parameters):
             name = parameter.name
-            names[f"dbgrains_default_{name}"] = parameter.default
-            taken += f", {name}" if count < self.required_count else f", {name}=dbgrains_default_{name}"
+            default = f"dbgrains_default_{name}"
+            names[default] = parameter.default
+            signature += f", {name}" if position < self.required_count else f", {name}={default}"
             value = name
             if _is_mutable(parameter.default):
                 names["dbgrains_copy"] = deepcopy
-                value = f"{name} if {name} is not dbgrains_default_{name} else dbgrains_copy({name})"
-            given += f", {name}={value}" if parameter.keyword_only else f", {value}"
+                value = f"{name} if {name} is not {default} else dbgrains_copy({name})"
+            call_arguments += f", {name}={value}" if parameter.keyword_only else f", {value}"
         positional: Callable[..., Any] = eval(
-            f"lambda dbgrains_grain{taken}: dbgrains_function(dbgrains_grain{given})", names
+            f"lambda dbgrains_grain{signature}: dbgrains_function(dbgrains_grain{call_arguments})", names
         )
         return positional
 
@@ -270,14 +277,20 @@ PASSES_ARGUMENTS_ON: Final = "__dbgrains_passes_arguments_on__"
 """
 
 
+def _passes_arguments_on(function: object) -> bool:
+    """True for a wrapper that has the mark itself, and has not just inherited it through `functools.wraps`."""
+    return getattr(function, PASSES_ARGUMENTS_ON, None) is function
+
+
 def with_own_defaults(function: Callable[..., Any]) -> Callable[..., Any]:
     """Copy mutable defaults for each call. Otherwise all grains in this process would share one default list."""
-    # An application's decorator may supply the omitted arguments itself, so it must not receive the defaults.
-    written = inspect.unwrap(function, stop=lambda one: getattr(one, PASSES_ARGUMENTS_ON, None) is not one)
-    defaults: tuple[Any, ...] = getattr(written, "__defaults__", None) or ()
+    # Look for the defaults only below dbgrains' own decorators. An application's decorator may supply the omitted
+    # arguments itself, so it must not receive the defaults.
+    unwrapped = inspect.unwrap(function, stop=lambda one: not _passes_arguments_on(one))
+    defaults: tuple[Any, ...] = getattr(unwrapped, "__defaults__", None) or ()
     if not any(map(_is_mutable, defaults)):
         return function
-    required_count = written.__code__.co_argcount - len(defaults)
+    required_count = unwrapped.__code__.co_argcount - len(defaults)
 
     def call(*args: Any) -> Any:
         optional_given = max(0, len(args) - required_count)
@@ -443,12 +456,16 @@ def _is_frozen(cls: type) -> bool:
 
 
 def _fields_test(cls: Any, value: str, names: dict[str, Any], within: tuple[type, ...]) -> list[str] | None:
-    """A sharing test for each field. None if a field must always be encoded, or may be unset."""
+    """For each field of the frozen class `cls`, source code that tests whether a local call may pass it unencoded.
+
+    For `Point(x: int)` and the `value` "p", that is the like of `["p.x.__class__ is int"]`. Returns None if instances
+    must always be encoded, because a field may be mutable or unset, or its annotation cannot be resolved.
+    """
     if issubclass(cls, msgspec.Struct):
         fields = cls.__struct_fields__
     elif all(field.init for field in dataclasses.fields(cls)):
         fields = tuple(field.name for field in dataclasses.fields(cls))
-    else:
+    else:  # a field with `init=False` may be unset
         return None
     try:
         hints = type_hints(cls)

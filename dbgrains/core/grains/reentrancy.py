@@ -54,13 +54,15 @@ def admit(
     """
     if mode is TurnMode.FREE:
         return TurnDecision.START
-    waiting_turns = [number for number in chain if running.get(number, TurnMode.FREE) is not TurnMode.FREE]
-    if waiting_turns and chain_may_enter:
+    # Ignore the turns in the chain that have ended, and the free ones, which block no call.
+    waiting_turns = [number for number in chain if number in running and running[number] is not TurnMode.FREE]
+    if waiting_turns and chain_may_enter:  # the grain allows calls back into it, as in A -> B -> A
         return TurnDecision.START
     blockers = {number for number, other in running.items() if blocks(mode, other)}
+    # A call that a running turn waits for skips the queue, because the queued calls may be waiting for that turn.
     if not blockers and (waiting_turns or not others_wait):
         return TurnDecision.START
-    if not blockers.isdisjoint(waiting_turns):
+    if not blockers.isdisjoint(waiting_turns):  # a turn both blocks this call and waits for it: a deadlock
         return TurnDecision.CYCLE
     return TurnDecision.WAIT
 

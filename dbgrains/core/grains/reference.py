@@ -341,6 +341,11 @@ def compiled_method(method: GrainMethod) -> Callable[..., Any]:
     """Generate a function with the method's parameters, so that Python itself binds the arguments.
 
     It is compiled from source, as dataclasses do it. Binding `*args` and `**kwargs` by hand costs a microsecond more.
+    The templates are `_CALL` and `_STREAM`, and `scope` has their globals. In outline, `add(self, n: int)` becomes:
+
+        def add(self, n):
+            message = <the call message with n>
+            return <a coroutine that sends the message, and decodes the reply>
     """
     arguments = method.arguments
     assert isinstance(arguments, TypedArguments)
@@ -359,7 +364,7 @@ def compiled_method(method: GrainMethod) -> Callable[..., Any]:
     for parameter in arguments.parameters:
         if parameter.keyword_only and "*" not in parameters:
             parameters.append("*")
-        scope[f"dbgrains_no_{parameter.name}"] = parameter
+        scope[f"dbgrains_no_{parameter.name}"] = parameter  # the default, which marks an omitted argument
         parameters.append(parameter.name if parameter.required else f"{parameter.name}=dbgrains_no_{parameter.name}")
     source = (_STREAM if method.is_stream else _CALL).format(
         name=method.attribute,
@@ -386,22 +391,35 @@ async def rejected(error: Exception) -> NoReturn:
 
 
 def _message(method: GrainMethod, arguments: TypedArguments, scope: dict[str, Any]) -> str:
-    """The expression that builds the call message from all arguments up to the last one given.
+    """Source code that builds the call message from all arguments up to the last one given.
 
-    Each pass wraps the expression for one argument less. For `(a, b=1)` the result has the form
-    `<message of a, b> if <b was given> else <message of a>`. Each message is shared if it can be, or else packed.
+    For `(a, b=1)` it has the form `<message of a, b> if <b was given> else <message of a>`. Each pass of the loop adds
+    the case for one more argument. The objects that the source refers to are added to `scope`.
     """
     names = [parameter.name for parameter in arguments.parameters]
     tests = [sharing_test(parameter.annotation, parameter.name, scope) for parameter in arguments.parameters]
     message = ""
     for count in range(arguments.required_count, len(names) + 1):
-        args = "".join(f"{name}, " for name in names[:count])
-        longer = f"dbgrains_packed(({args}))" if count else "dbgrains_none"
-        if count and count in method.shared_calls:
-            scope[f"dbgrains_values_{count}"] = method.shared_calls[count]
-            longer = f"dbgrains_values_{count}({args}) if {' and '.join(tests[:count])} else {longer}"
+        longer = _message_of(method, names[:count], tests[:count], scope)
         if message:
             last = names[count - 1]
             longer = f"({longer}) if {last} is not dbgrains_no_{last} else {message}"
         message = f"({longer})"
     return message
+
+
+def _message_of(method: GrainMethod, names: list[str], immutability_tests: list[str], scope: dict[str, Any]) -> str:
+    """Source code that builds the message of a call with exactly the arguments `names`.
+
+    If all of them pass their tests at run time, the message holds the objects themselves, so a local call encodes
+    nothing. Otherwise it holds their encoding. The class of the first kind of message is added to `scope`.
+    """
+    count = len(names)
+    if not count:
+        return "dbgrains_none"
+    args = "".join(f"{name}, " for name in names)
+    encoded = f"dbgrains_packed(({args}))"
+    if count not in method.shared_calls:  # some parameter's type is always encoded
+        return encoded
+    scope[f"dbgrains_values_{count}"] = method.shared_calls[count]
+    return f"dbgrains_values_{count}({args}) if {' and '.join(immutability_tests)} else {encoded}"

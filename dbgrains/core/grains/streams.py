@@ -162,6 +162,7 @@ class StreamReader:
         return self
 
     async def __anext__(self) -> Any:
+        """Return the next buffered item, and fetch a batch if there is none. Concurrent calls share one request."""
         while not self._payloads:
             if self._error is not None:
                 await asyncio.sleep(0)  # yield first, because the reader may retry in a tight loop
@@ -174,9 +175,11 @@ class StreamReader:
                 self._exchange = self._start_request()
             exchange = self._exchange
             try:
-                await asyncio.wait((exchange,))
+                await asyncio.wait((exchange,))  # unlike `await exchange`, a cancellation leaves the request running
             except asyncio.CancelledError:
-                del self  # the error's traceback keeps this frame, and a reader closes itself only when it is dropped
+                # The error's traceback keeps this frame's locals alive. That would keep an abandoned reader from being
+                # garbage collected, which is what closes its stream.
+                del self
                 raise
             if self._exchange is exchange:  # otherwise a concurrent `anext` has taken the result
                 self._exchange = None
@@ -187,7 +190,7 @@ class StreamReader:
             if isinstance(error, SerializationError):
                 error.outcome = Outcome.RAN
             self._payloads.clear()
-            self._fail(error)
+            self._end_and_raise(error)
 
     async def aclose(self) -> None:
         """Close the stream and its generator. `anext` then returns no more items."""
@@ -213,21 +216,26 @@ class StreamReader:
         task = new_task(exchange, name=f"dbgrains reader of {self._method.full_name}", loop=self._loop)
         task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())  # may never be awaited
         if opened is None:
-            task.add_done_callback(partial(_take_opened, weakref.ref(self)))
+            # The first fetch must follow even if `anext` was cancelled. The callback's reference is weak, because an
+            # abandoned reader closes its stream only when it is garbage collected.
+            task.add_done_callback(partial(_fetch_once_opened, weakref.ref(self)))
         return task
 
     def _process_response(self, exchange: asyncio.Task[Any]) -> None:
-        """Process the result of a request: the opened stream, items, or an error."""
+        """Process the result of a finished request. An error ends the stream, and is raised.
+
+        The response to the first request is `StreamOpened`. Each later response is a batch of items.
+        """
         try:
             response: Any = exchange.result()
         except asyncio.CancelledError as error:
-            self._fail(StreamLostError(f"{self._name}: the stream was closed while it was read"), error)
+            self._end_and_raise(StreamLostError(f"{self._name}: the stream was closed while it was read"), error)
         except DbgrainsError as error:
             # "Not started" describes only this request: some of the stream may have run.
             is_lost = self._opened is not None and error.outcome is Outcome.NOT_STARTED
-            self._fail(StreamLostError(f"{self._name} broke off: {error}") if is_lost else error, error)
+            self._end_and_raise(StreamLostError(f"{self._name} broke off: {error}") if is_lost else error, error)
         except BaseException as error:  # noqa: BLE001 - every error goes to the reader
-            self._fail(error)
+            self._end_and_raise(error)
         if self._opened is not None:
             self._payloads.extend(response.payloads)
             if response.is_last:
@@ -237,9 +245,9 @@ class StreamReader:
             _send_keepalives(weakref.ref(self))
         else:
             text = f"{self._method.full_name} was answered with {type(response).__name__}, not with a stream"
-            self._fail(SerializationError(text, outcome=Outcome.RAN))
+            self._end_and_raise(SerializationError(text, outcome=Outcome.RAN))
 
-    def _fail(self, error: BaseException, cause: BaseException | None = None) -> NoReturn:
+    def _end_and_raise(self, error: BaseException, cause: BaseException | None = None) -> NoReturn:
         self._error = error
         self._end()
         if cause is None or cause is error:
@@ -247,7 +255,7 @@ class StreamReader:
         raise error from cause
 
     def _end(self, *, is_closed: bool = False) -> None:
-        """Finish reading, and cancel the stream unless it `is_closed`."""
+        """Stop reading, and tell the grain to cancel its generator, unless the grain has ended it (`is_closed`)."""
         self._is_over = True
         opened, self._opened = self._opened, None
         if self._keepalive_timer is not None:
@@ -256,7 +264,8 @@ class StreamReader:
         if exchange is not None:
             was_running = exchange.cancel()
             if not was_running and not exchange.cancelled():
-                # The request may have opened a stream that this reader has not seen yet, and must still cancel.
+                # The request has finished, but its response is not processed yet. If that has opened the stream,
+                # only the response has the address to send the cancellation to.
                 response = None if exchange.exception() else exchange.result()
                 if type(response) is StreamOpened:
                     opened = response
@@ -275,7 +284,7 @@ def _source_of(opened: StreamOpened) -> PID:
     return PID(opened.address, opened.process_id, opened.member_id)
 
 
-def _take_opened(reference: weakref.ref[StreamReader], exchange: asyncio.Task[Any]) -> None:
+def _fetch_once_opened(reference: weakref.ref[StreamReader], exchange: asyncio.Task[Any]) -> None:
     """Start fetching once the stream is open, even if the reader is not waiting, so that the grain keeps the stream."""
     reader = reference()
     if reader is None or reader._is_over or exchange.cancelled() or exchange.exception():
