@@ -101,7 +101,7 @@ class Block:
         """Add the changes of one save to the commit. Raises if the block cannot take any more."""
         self._check_not_failed()
         blocks = self._open_blocks()
-        size = changes.size
+        size = changes.size  # nested blocks end up in one write, so the limit applies to their sum
         for block in blocks:
             size += block._changes.size
             if block._changes.forgets:
@@ -157,7 +157,10 @@ class Block:
         if self._outer is not None:
             self._outer._check_not_failed()
         if self._state is BlockState.FAILED:
-            self._warn(f"save of a failed {self.noun} refused")  # usually no caller awaits the task any more
+            self._warn(  # usually no caller awaits the task any more, so the error alone would go unnoticed
+                f"save of a failed {self.noun} refused",
+                help="a task tried to save after the block that started it had failed. Await the task in the block",
+            )
             raise StateError(
                 f"Cannot save {self._session.what}: the {self.noun} that started this task has failed. Nothing was "
                 "written. If the task must outlive the block, start it before or after the block"
@@ -267,7 +270,8 @@ class Block:
         self._sql = self._corrections_at_save = None
         self.acknowledges = self._must_write = False
         self._state = BlockState.OPEN
-        session.add_open(self._changes)
+        # `__aexit__` undoes these three registrations, whatever the outcome.
+        session.add_open(self._changes)  # a rollback after another call's failure must preserve these saves
         self._reset_token = OPEN_TRANSACTION.set(self)
         self._turn = CURRENT_TURN.get()
         if self._turn is not None:
@@ -277,7 +281,10 @@ class Block:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Commit, roll back, or leave that to the outer block."""
+        """Commit if the body has succeeded, and otherwise roll back. A nested block leaves the write to the outer one.
+
+        A failed commit is handled like an error in the body, and then raised.
+        """
         # Close before the first `await`, or a task could add a save to a write that is already sent.
         self._state = BlockState.CLOSED if error is None else BlockState.FAILED
         OPEN_TRANSACTION.reset(self._reset_token)
@@ -329,16 +336,18 @@ class Block:
         if len(changes.handled) > 1:  # each call of `on_receive` has recorded only itself, so merge their records
             session.messages.complete(changes)
         await self._prepare_commit()
+
+        # Both sizes count changes, so they are equal if the application has made none. `_must_write` forces a write.
         has_only_receipt = receipt is not None and changes.size == receipt.size and not self._must_write
         if self._sql is not None:  # the application's statements need a commit even if the state is unchanged
             await self._sql.commit(changes)
         elif has_only_receipt and session.has_no_record:
             # A late call to a deleted grain must not recreate it. The call changed nothing, so a duplicate is harmless.
-            self.acknowledges = False
+            self.acknowledges = False  # a calling job or reminder is then done when its method returns
             return
         elif changes.size or self._must_write:
             await session.write(changes, self._corrections_at_save, is_locked=self.is_isolated)
-        else:
+        else:  # the block has only read
             return
         self._committed()
 

@@ -12,7 +12,7 @@ So `ValueInMemory` always holds what the code outside the transaction may see.
 
 from __future__ import annotations
 
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.commit.sharing import shares_objects
@@ -25,41 +25,51 @@ _EXACT: Final = (int, str, bool)
 """Two values of one of these types have the same bytes if they are equal. That is not so for 0.0 and -0.0."""
 
 
-class Draft(Generic[T]):
-    """The value as one transaction sees it."""
+class _Cleared(NamedTuple):
+    """The default that `clear()` has assigned, and its snapshot at that time."""
 
-    def __init__(self, of: ValueInMemory[T]) -> None:
-        self._of = of
-        self.value = self._original = of.current
+    default: object
+    snapshot: bytes | None
+
+
+class Draft(Generic[T]):
+    """One state value as an open transaction sees it. `value` starts as the live object, `memory.current`, which the
+    transaction mutates directly. A *snapshot* is an object's encoded form: it reveals mutations, and can undo them.
+    """
+
+    def __init__(self, memory: ValueInMemory[T]) -> None:
+        self._memory = memory
+        self.value = self._original = memory.current
         self._is_mutable = is_mutable(self.value)
-        self._snapshot = of.snapshot(self.value) if self._is_mutable else None
+        self._snapshot = memory.snapshot(self.value) if self._is_mutable else None
         self._is_assigned = False
         """True after an assignment or a `save()`. The commit then stores the value even if it equals the default."""
-        self._cleared: tuple[T, bytes | None] | None = None
-        """After `clear()`: the default, and its snapshot."""
-        self._included = {
+        self._cleared: _Cleared | None = None
+        # Other calls may have unwritten saves of this value. The commit stores the changes that `value` already has,
+        # and conflicts with later ones. To tell them apart then, record which it has.
+        self._included_saves = {
             save for save in self._waiting_saves() if save.kind is SaveKind.MUTATION and not save.is_replaced
         }
         """Plain saves that wait for the write lock, and whose mutations are already part of `value`."""
-        self._requested_before = of.history.last_requested
+        self._included_save_later = memory.history.last_requested
         """The latest `save_later` whose changes are part of `value`."""
-        self._save: ValueSave[T] | None = None
+        self._commit_save: ValueSave[T] | None = None
         """The save that commits the draft."""
-        self._is_applied = False
+        self._is_write_applied = False
         """True once the write is acknowledged. A cancellation can still follow, and must not roll the value back."""
-        of.draft = self
+        memory.draft = self
 
     def assign(self, value: T) -> None:
         self.value, self._is_assigned = value, True
 
     def clear(self, default: T) -> None:
         self.assign(default)
-        self._cleared = default, self._of.snapshot(default)
+        self._cleared = _Cleared(default, self._memory.snapshot(default))
 
     def detach(self) -> None:
         """Give the code outside the transaction its own object, as the value was before the transaction."""
-        if self._of.current is self._original and self._is_mutable:
-            self._of.roll_back_to(self._snapshot)
+        if self._memory.current is self._original and self._is_mutable:
+            self._memory.roll_back_to(self._snapshot)
 
     def _differs(self, value: T) -> bool:
         """True if `value` may differ from the value before the transaction."""
@@ -69,58 +79,68 @@ class Draft(Generic[T]):
                 return False
             if type(value) is type(self._original) and type(value) in _EXACT:
                 return value != self._original
-            before = self._of.snapshot(self._original)
-        return before is None or self._of.snapshot(value) != before
+            before = self._memory.snapshot(self._original)
+        return before is None or self._memory.snapshot(value) != before
 
     def changes(self) -> Changes | None:
         """Return the write that commits this value, or None if it needs none. Raises as `save()` does."""
-        of = self._of
+        memory = self._memory
         is_changed = self._differs(self.value)
         if not (is_changed or self._is_assigned):
             return None
-        if self._cleared is not None and self._cleared[0] is self.value and self._cleared[1] == of.snapshot(self.value):
-            encoded = of.encode_default(self.value)
-        else:
-            encoded = of.encode(self.value, keeps_unknown_fields=self._cleared is None)
-        if not is_changed and of.is_stored(encoded.payload):
+        cleared = self._cleared
+        if cleared is not None and cleared.default is self.value and cleared.snapshot == memory.snapshot(self.value):
+            encoded = memory.encode_default(self.value)  # the value was neither assigned nor mutated after `clear()`
+        else:  # fields that only a newer version of the class has stay stored, unless `clear()` has discarded them
+            encoded = memory.encode(self.value, keeps_unknown_fields=cleared is None)
+        # Assigning an equal value still needs a write if that value is not stored yet, as with a default.
+        if not is_changed and memory.is_stored(encoded.payload):
             return None
+        # After `archive.value = cart.value`, mutating the cart would change the archive too, but only in memory.
         if is_mutable(self.value) and shares_objects(self.value, self._other_values()):
             self.value = encoded.copy
-        self._save = of.new_save(self.value)
-        changes = of.changes(self._save, encoded)
+        self._commit_save = memory.new_save(self.value)
+        changes = memory.changes(self._commit_save, encoded)
         changes.on_saved(self._committed)
         return changes
 
     def _other_values(self) -> list[object]:
         """The other mutable values that the transaction has used."""
-        drafts = [other.draft for other in self._of.session.values if other is not self._of]
+        drafts = [other.draft for other in self._memory.session.values if other is not self._memory]
         return [draft.value for draft in drafts if draft is not None and is_mutable(draft.value)]
 
     def _committed(self) -> None:
         """Reject the plain saves that were computed from the old value: they would undo the commit."""
-        self._is_applied = True
-        self._of.invalidate_reads()
-        if self._of.history.last_requested > self._requested_before:
-            self._of.report_overwritten_changes()
+        self._is_write_applied = True
+        self._memory.invalidate_reads()
+        if self._memory.history.last_requested > self._included_save_later:
+            self._memory.report_overwritten_changes()
         for save in self._waiting_saves():
-            if save not in self._included and save is not self._save:
+            if save not in self._included_saves and save is not self._commit_save:
                 save.is_conflicting = True
 
     def _waiting_saves(self) -> list[ValueSave[Any]]:
-        of = self._of
-        return [save for changes in of.session.open_changes or () for save in changes.saves if save.of is of]
+        memory = self._memory
+        return [save for changes in memory.session.open_changes or () for save in changes.saves if save.of is memory]
 
     def close(self, *, is_committed: bool) -> None:
-        """End the transaction's use of the value."""
-        of = self._of
-        of.draft = None
-        if is_committed or self._is_applied:
-            if self._save is None and of.current is self._original and not of.is_held_by_other_state(self.value):
-                of.current = self.value  # an equal object may have been assigned
-            if of.current is self.value:
-                of.record_use(self.value)
+        """End the transaction: leave its value in memory if it has committed, and otherwise undo its mutations."""
+        memory = self._memory
+        memory.draft = None
+        if not (is_committed or self._is_write_applied):  # a cancellation may arrive after the write has succeeded
+            self._roll_back()
             return
+        # A write has already made `value` the current object. Assigning an equal object causes no write, so do it here:
+        # the method may continue to mutate that object. Two state fields must not share one object, though.
+        is_unwritten = self._commit_save is None and memory.current is self._original
+        if is_unwritten and not memory.is_held_by_other_state(self.value):
+            memory.current = self.value
+        if memory.current is self.value:
+            memory.record_use(self.value)  # so that the method's next transaction notices further mutations
+
+    def _roll_back(self) -> None:
+        """Undo the transaction's mutations of the live object. An object that it has assigned is simply dropped."""
         if self._differs(self._original):
             self.detach()
-        if self._save is not None:
-            self._save.is_rolled_back = True
+        if self._commit_save is not None:  # if its write turns out to be applied, `apply_save` restores the value
+            self._commit_save.is_rolled_back = True

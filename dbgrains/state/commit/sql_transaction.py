@@ -45,7 +45,7 @@ class SqlTransaction:
         writer = self._writer
         if corrections is None:
             corrections = writer.corrections
-        if self._manages_lock:
+        if self._manages_lock:  # an `atomic` block; a `transaction` already holds the lock
             await write_lock.acquire(writer)
         try:
             if corrections != writer.corrections:
@@ -55,7 +55,7 @@ class SqlTransaction:
                 await writer.settle_before(changes=None)  # raises if an earlier write without a reply was applied
                 self.database = await writer.counting_failure(self._store.begin(writer.context))
             await self._lock_record()
-        except BaseException:
+        except BaseException:  # after a successful start, `commit` or `roll_back` releases the lock
             self._release_lock()
             raise
 

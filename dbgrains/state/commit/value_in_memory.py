@@ -155,19 +155,23 @@ class ValueInMemory(Generic[T]):
         """
         if not self.needs_rollback:
             return
-        history = self.history
         preserved = [save for save in waiting if self._shows_unwritten_mutations_of(save)]
         self.load(self._stored)
-        history.invalidations += 1  # running methods may still hold the discarded object
-        history.restored_from = history.last_applied
-        if not preserved:
-            return
+        # Running methods may still hold the discarded object. With these two fields, their next `save()` can tell
+        # whether the rollback has lost their mutations.
+        self.history.invalidations += 1
+        self.history.restored_from = self.history.last_applied
+        if preserved:
+            self._restore_mutations_of(preserved)
 
-        newest = max(preserved, key=lambda save: save.number)  # its bytes include the mutations of the others
+    def _restore_mutations_of(self, saves: list[ValueSave[Any]]) -> None:
+        """After a rollback, put the mutations of these unwritten saves back into `current`."""
+        history = self.history
+        newest = max(saves, key=lambda save: save.number)  # its bytes include the mutations of the others
         self.current = self._known_object = self._decoded(newest.payload)
         history.restored_from = newest.number
         history.last_in_memory = newest.number  # if that save fails too, the value needs another rollback
-        for save in preserved:  # the new object has their mutations, so they must not treat it as a replacement
+        for save in saves:  # the new object has their mutations, so they must not treat it as a replacement
             save.replacements_at_start = history.replacements
 
     def _shows_unwritten_mutations_of(self, save: ValueSave[Any]) -> bool:
@@ -238,6 +242,7 @@ class ValueInMemory(Generic[T]):
         if turn is None or turn.extensions is None or self not in turn.extensions:
             return  # `record_use` has recorded no read by this method
         last_use: _Use = turn.extensions.pop(self)  # removed, so that only the first save is rejected
+        # `invalidations` counts the rollbacks and transactions that have replaced the object.
         is_outdated = last_use.invalidations != self.history.invalidations
         # A save that started after the read has encoded the mutated object. A rollback to that save loses nothing.
         has_mutation_survived = self.history.restored_from > last_use.last_started
@@ -280,6 +285,8 @@ class ValueInMemory(Generic[T]):
         """Number and encode a `save(value)` outside a transaction, and return the changes for the caller to write.
 
         For a `save()` without an argument, `value` is `UNCHANGED`, and the current object is saved with its mutations.
+        The kind of save records whether concurrent calls already see the change (a mutation), or will see it only after
+        the write (a replacement).
         """
         if self.draft is not None:
             self.draft.detach()  # or this could store the uncommitted mutations of another call's transaction
@@ -338,17 +345,22 @@ class ValueInMemory(Generic[T]):
         return ValueSave(self, value, kind, number=history.last_started, replacements_at_start=history.replacements)
 
     def _encode_save(self, save: ValueSave[T]) -> Encoded:
-        """Encode the saved object now, because the grain may mutate it while the save waits for earlier writes."""
+        """Encode the saved object now, because the grain may mutate it while the save waits for earlier writes.
+
+        If another state field holds the same object, `save` gets a copy. That happens in `archive.save(cart.value)`,
+        after which a mutation of the cart must not change the archive.
+        """
         try:
             encoded = self.encode(save.value)
         except BaseException as error:  # an invalid mutation must not stay in memory, where every save would fail on it
             self.session.roll_back_after(error, [save])
             raise
-        if self.is_held_by_other_state(save.value):  # two state fields must not share an object
+        if self.is_held_by_other_state(save.value):
             save.value = encoded.copy
-            if save.is_in_place:
+            if save.is_in_place:  # the shared object is already `current`, as after `archive.value = cart.value`
                 self.current = encoded.copy
-        # From here on, the saved object is the one that the running code may mutate, and not the one that it replaces.
+        # A later transaction watches the object that the running code used last, in case its body mutates it. That
+        # must be the saved object from now on. So also drop any record that a timer or hook has of the replaced one.
         if save.kind is SaveKind.REPLACEMENT:
             self.used_outside_methods = NO_OBJECT
         self.record_use(save.value)
@@ -375,6 +387,7 @@ class ValueInMemory(Generic[T]):
             # This write is the latest in the store, so memory must follow it.
             self._replace(self._decoded(save.payload))
 
+        # A `save_later` that came after this save was meant for the object that has just been replaced.
         if history.last_requested > save.number and history.replacements != replacements_before:
             self.report_overwritten_changes()
         if save.number >= history.last_failed:  # this save supersedes the failed one, so no rollback is needed
@@ -439,7 +452,7 @@ class ValueInMemory(Generic[T]):
         """True if the value differs from the stored one. The cheapest checks come first."""
         was_assigned = self.current is not self._known_object
         if not (was_assigned or self.history.last_failed or is_mutable(self.current)):
-            return False
+            return False  # an immutable value can differ only after an assignment, or after a save that has failed
         snapshot = self.snapshot(self.current)  # None if the value cannot be encoded
         if snapshot is not None and snapshot == self._stored:
             return False

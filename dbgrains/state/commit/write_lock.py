@@ -43,9 +43,13 @@ class WriteLock(msgspec.Struct, eq=False):
 
 
 async def acquire(writer: StateWriter, *, for_transaction: bool = False) -> None:
-    """Take the write lock of `writer`. Raises StateError if a wait behind a transaction times out or would deadlock."""
+    """Take the write lock of `writer`. Raises StateError if a wait behind a transaction times out or would deadlock.
+
+    A transaction runs application code, which may never end. So the lock counts the transactions that hold it or wait
+    for it, and a wait has a timeout only if one is ahead. `release` takes the holder out of that count.
+    """
     lock = writer.lock
-    if lock is None:
+    if lock is None:  # the lock is free: to save memory, the object exists only while it is held
         lock = writer.lock = WriteLock(transactions=int(for_transaction))
     else:
         wait_s = _wait_limit_s(lock, writer.context) if lock.transactions else None
@@ -60,14 +64,15 @@ async def acquire(writer: StateWriter, *, for_transaction: bool = False) -> None
 
 
 def release(writer: StateWriter) -> None:
+    """Pass the lock to the oldest waiter, or free it. It is never free in between, so no new write can overtake."""
     lock = writer.lock
     assert lock is not None
     if lock.is_in_transaction:
-        lock.transactions -= 1
+        lock.transactions -= 1  # `acquire` has counted this holder
         lock.is_in_transaction, lock.holder = False, None
     while lock.waiters:
         if not (waiter := lock.waiters.popleft()).cancelled():
-            waiter.set_result(None)
+            waiter.set_result(None)  # that waiter now holds the lock
             return
     writer.lock = None
 
@@ -82,6 +87,7 @@ async def holding(writer: StateWriter) -> AsyncIterator[None]:
 
 
 async def _wait(writer: StateWriter, lock: WriteLock, wait_s: float | None) -> None:
+    """Return once `release` has passed the lock to this task. If this raises, the task does not hold the lock."""
     if lock.waiters is None:
         lock.waiters = deque()
     lock.waiters.append(waiter := asyncio.get_running_loop().create_future())
@@ -89,8 +95,8 @@ async def _wait(writer: StateWriter, lock: WriteLock, wait_s: float | None) -> N
         async with asyncio.timeout(wait_s):
             await waiter
     except BaseException as error:
-        waiter.cancel()
-        if not waiter.cancelled():  # the lock was passed to this task before it could react to its cancellation
+        waiter.cancel()  # makes `release` skip this waiter, but has no effect if it has already passed the lock here
+        if not waiter.cancelled():  # it has, so pass the lock on, or no write could ever get it again
             release(writer)
         if isinstance(error, TimeoutError):
             raise StateError(

@@ -247,11 +247,12 @@ class StateWriter:
         with Operation(responsible_turns(self.context)):  # a side effect: the running call is no longer safe to retry
             if not is_locked:
                 await write_lock.acquire(self)
+            # On a busy member each write yields once. Many then pass each stage in a row, which takes less CPU time.
             was_overlapping, load.writes_overlap = load.writes_overlap, load.store_pending > 0
             load.store_pending += 1  # load shedding watches the store's backlog
             try:
                 if was_overlapping:
-                    await asyncio.sleep(0)  # saves CPU time: see `Load.writes_overlap`
+                    await asyncio.sleep(0)
                 is_based_on_stale_read = corrections != self.corrections
                 if is_based_on_stale_read and not self.guard.is_safe_while_stopping(changes):
                     raise self.guard.reject_stale_read()
@@ -260,7 +261,8 @@ class StateWriter:
                 load.store_served += 1
                 await self.finish_write(changes)
             except StorageUnavailableError as error:
-                if self._guard is not None:  # even if this attempt was not sent, an earlier one may have been applied
+                # Even if this attempt was not sent, an earlier one may have been applied, which the error must report.
+                if self._guard is not None:  # `guard` creates it on demand, so None means that no reply was ever lost
                     self._guard.report_doubt(error)
                 raise
             finally:
@@ -273,7 +275,7 @@ class StateWriter:
         self.check_can_write(changes)
         self.check_no_duplicate(changes)
         write = self.build_write(changes)
-        follows_doubt = self.state is not CLEAN
+        follows_doubt = self.state is not CLEAN  # the previous write got no reply, so `version` may be outdated
         if follows_doubt:
             remaining = await self._reconcile_with_doubt(write, changes)
             if remaining is None:  # an earlier attempt has already stored these changes
@@ -471,7 +473,10 @@ class StateWriter:
     # --- settling a write in doubt ------------------------------------------------------------------------
 
     def put_in_doubt(self, write: Write, changes: Changes, error: BaseException, *, has_sql: bool = False) -> None:
-        """Remember a `write` that raised `error` instead of getting a reply, so that it can be settled later."""
+        """Remember a `write` that raised `error` instead of getting a reply, so that it can be settled later.
+
+        This also marks the running call as unsafe to retry, unless the write cannot have been applied.
+        """
         if isinstance(error, Exception):  # a cancellation is not a failure of the store
             self._count_failure("error")
         if self.in_doubt is None and is_database_full(error):
@@ -479,7 +484,9 @@ class StateWriter:
             # would block even the deletion of this grain.
             return
 
-        # The changes of a method or a topic handler belong to its turn. Others, such as a timer's, stay in memory.
+        # If the write was applied, settling must decide whether other code has seen the old state since. Two facts show
+        # that: the turn that made the changes has ended, or a rollback has replaced the objects that it saved.
+        # Only methods and topic handlers have such a turn. The changes of a timer stay in memory for a later retry.
         is_topic_handler = bool(changes.handled)
         turn = self.guard.saving_turn if is_topic_handler else method_turn(self.context)
         replacements = [save.of.history.replacements for save in changes.saves]
@@ -487,34 +494,39 @@ class StateWriter:
 
         if isinstance(error, StorageUnavailableError):
             error.mark_as_write()
-            if not error.was_sent:
+            if not error.was_sent:  # this attempt never reached the database
                 return
         # The write may have been applied, so no later error of this call may report that a retry is safe.
         record_effect(responsible_turns(self.context))
         if turn is not None and turn.is_method:
-            self.guard.record_doubt(turn)
+            self.guard.record_doubt(turn)  # not even the error of a later attempt that is never sent
 
     async def _reconcile_with_doubt(self, write: Write, changes: Changes) -> Write | None:
-        """Decide what to send for `changes` while an earlier write is in doubt. None if they are stored already.
+        """Return the request to send for `changes` while an earlier write is in doubt, or None if they are stored.
 
-        `write` is what would be sent for them otherwise.
+        `write` is what would be sent otherwise. New changes must wait until the earlier write is settled, because they
+        need its resulting version. If the application is retrying that same write, it must be applied only once.
         """
         earlier = self.in_doubt
         assert earlier is not None
-        is_retry = not earlier.has_sql and is_retry_of(earlier.write, write)  # SQL statements cannot be compared
-        if not is_retry:
-            if await self.settle_before(changes) is Settlement.NOTHING_APPLIED:
-                return write
-            self.check_no_duplicate(changes)
-            return self.build_write(changes)  # again, so that new list items go after those of the earlier write
-
-        if type(self.state) is InDoubt:
-            return replace(write, id=earlier.write.id)  # the store applies an id once, so no settling is needed
-
-        # Settling has started, and may have advanced the version. A resend would then be rejected as a conflict.
-        if await self.counting_failure(self.settle(is_retry=True)) is Settlement.NOTHING_APPLIED:
+        if not earlier.has_sql and is_retry_of(earlier.write, write):  # SQL statements cannot be compared
+            return await self._prepare_retry(earlier, write, changes)
+        if await self.settle_before(changes) is Settlement.NOTHING_APPLIED:
             return write
-        changes.lists.clear()  # settling has appended these items in memory, and they must not appear twice
+        self.check_no_duplicate(changes)
+        return self.build_write(changes)  # again, so that new list items go after those of the earlier write
+
+    async def _prepare_retry(self, earlier: InDoubt, retry: Write, changes: Changes) -> Write | None:
+        """Return the request that repeats the write in doubt, or None if that write turns out to be applied."""
+        has_started_settling = type(self.state) is not InDoubt
+        if not has_started_settling:
+            return replace(retry, id=earlier.write.id)  # the store applies an id once, so a resend is safe
+
+        # Settling sends an empty write, which may have advanced the version. A resend would then be a conflict.
+        if await self.counting_failure(self.settle(is_retry=True)) is Settlement.NOTHING_APPLIED:
+            return retry
+        # Settling has appended the list items in memory. The caller applies `changes` next, and must not repeat that.
+        changes.lists.clear()
         return None
 
     async def settle(self, *, is_retry: bool = False) -> Settlement:
@@ -535,7 +547,7 @@ class StateWriter:
 
         settlement = await self._send_barrier(state)
         if settlement is Settlement.APPLIED:
-            if not is_retry:
+            if not is_retry:  # code that has read the old state in the meantime must not save over the new one
                 self._guard_against_overwrites(state.in_doubt)
             state.in_doubt.changes.apply_to_memory()
         await self._report_first_save()
@@ -570,7 +582,9 @@ class StateWriter:
     async def settle_before(self, changes: Changes | None) -> Settlement:
         """Settle the write in doubt. If it was applied, raise unless it is safe to write `changes` after it.
 
-        None stands for changes that are not known yet, which are never safe. The caller holds `lock`.
+        `changes` were computed while that write seemed to have failed. They are unsafe if they may be based on the old
+        state, or would replace only a part of that write. None stands for changes that are not known yet, which are
+        never safe. The caller holds `lock`.
         """
         if (earlier := self.in_doubt) is None:
             return Settlement.NOTHING_APPLIED
@@ -582,8 +596,8 @@ class StateWriter:
             # For example, a call read a balance of 0 while a deposit of 10 was in doubt, and now saves 0 + 5.
             if not self.guard.is_safe_while_stopping(changes):
                 raise self.guard.reject_stale_read()
-            # A stopping grain cannot retry, so it may save unrelated values. Its further saves must be checked too.
-            self.guard.mark_stale_reads()
+            # The exception: a stopping grain gets no retry, so it may save values that the earlier write did not touch.
+            self.guard.mark_stale_reads()  # so that its further saves are checked too
         following = None if changes is None else self.build_write(changes)
         self.guard.check_no_partial_overwrite(earlier.write, following)
         return Settlement.APPLIED

@@ -26,7 +26,11 @@ if TYPE_CHECKING:
 
 
 def in_block(function: Callable[..., Any], block_type: type[Block]) -> Any:
-    """Implement the decorators `@transaction` and `@atomic`: run the method `function` in a block of `block_type`."""
+    """Implement the decorators `@transaction` and `@atomic`: run the method `function` in a block of `block_type`.
+
+    If the call may be delivered twice, the block also commits a *receipt*: a record that this call was applied. A
+    duplicate finds that record, and skips `function`.
+    """
 
     @wraps(function)
     async def method(self: Any, *args: Any, **kwargs: Any) -> Any:
@@ -34,18 +38,21 @@ def in_block(function: Callable[..., Any], block_type: type[Block]) -> Any:
         receipt = _receipt_for(block, self, method, (args, kwargs))
         try:
             async with block:
-                # Only under the write lock, which keeps the order of the grain's transactions.
+                # On a busy member each transaction yields once, because running many in a row takes less CPU time. It
+                # holds the write lock, so no other can overtake it. An `atomic` block has no lock, and does not yield.
                 if block.is_isolated and block._session.context._system._load.writes_overlap:
-                    await asyncio.sleep(0)  # saves CPU time: see `Load.writes_overlap`
-                if receipt is None or not receipt.is_current:
+                    await asyncio.sleep(0)
+                if receipt is None or not receipt.is_current:  # there is nothing to deduplicate
                     return await function(self, *args, **kwargs)
+
                 block._attach(receipt)
                 duplicate = await receipt.find()
-                receipt.size = block._changes.size  # the method has not run, so no change is the application's
+                # `find` may have added changes. Count them, so that the commit can tell whether `function` made any.
+                receipt.size = block._changes.size
                 if duplicate is not None:
                     return duplicate.result
                 result = await function(self, *args, **kwargs)
-                if not block._changes.forgets:
+                if not block._changes.forgets:  # a grain that deletes itself stores no result
                     receipt.record(result)
                 return result
         except BaseException as error:
@@ -65,9 +72,14 @@ def in_block(function: Callable[..., Any], block_type: type[Block]) -> Any:
 
 
 def _receipt_for(block: Block, grain: object, method: Callable[..., Any], arguments: object) -> Receipt | None:
-    """The receipt for a call of `method`. None for a plain call, and for a helper of the method that the turn runs."""
+    """Choose how to recognize a duplicate of this call: by its topic message, job or reminder, or idempotency key.
+
+    None if the call has none of these. Also None if `method` is only a helper of the method that was called: a receipt
+    would mark the whole call as done, although the rest of it may still fail.
+    """
     session = block._session
     context = session.context
+    # A topic has delivered a message, and `method` is its handler.
     if TOPIC_HEADER in context.headers and is_method(type(grain), "on_receive", method):
         outer = session.block
         if outer is not None and handles_message(outer):  # as in `super().on_receive(...)`: one receipt covers both
@@ -77,10 +89,10 @@ def _receipt_for(block: Block, grain: object, method: Callable[..., Any], argume
     turn = context.current_turn()
     if turn is None or not turn.headers:
         return None
-    if is_queue_call(turn):
+    if is_queue_call(turn):  # a job or a reminder has started this turn, by calling `method` or another one
         return JobReceipt(turn) if is_called_by_queue(grain, method) else None
     if block.is_isolated and session.block is None:  # only an outermost transaction can store a key
-        return KeyReceipt.of(session, turn, grain, method)
+        return KeyReceipt.of(session, turn, grain, method)  # None if the caller has sent no idempotency key
     return None
 
 

@@ -75,7 +75,12 @@ _NONE_UNFINISHED: Final[Mapping[Position, DoneCalls]] = MappingProxyType({})
 
 
 class HandledRanges(msgspec.Struct, frozen=True, gc=False):
-    """The handled messages of one topic. Immutable, so that a transaction that fails has nothing to undo."""
+    """The messages of one topic that a grain has handled, as ranges of positions such as `7-3` (epoch 7, message 3).
+    A message may cause several numbered *calls* of the handler, which are tracked until it is known to be finished. The
+    record's size is limited, so it evicts old entries, and remembers up to which position it can no longer tell.
+
+    It is immutable, so that a transaction that fails has nothing to undo.
+    """
 
     ranges: tuple[Range, ...] = ()
     """Oldest first."""
@@ -95,7 +100,7 @@ class HandledRanges(msgspec.Struct, frozen=True, gc=False):
 
     @classmethod
     def of(cls, value: bytes) -> HandledRanges:
-        """Parse a stored record, such as `7-3..7-9 ..6-20 7-9*3 !2 7-9`."""
+        """Parse a stored record, such as `7-3..7-9 ..6-20 7-9*3 !2 7-9`. Each word is one fact."""
         ranges = []
         epoch_ends = []
         unknown_until = calls_unknown_until = latest = BEFORE_ALL_MESSAGES
@@ -104,22 +109,22 @@ class HandledRanges(msgspec.Struct, frozen=True, gc=False):
         unfinished = {}
         for word in value.decode(errors="replace").split():
             with suppress(ValueError):  # skip unknown words, so that a later release can add some
-                if word.startswith(".."):
+                if word.startswith(".."):  # ..6-20: messages up to here may or may not be handled
                     unknown_until = Position.of(word.removeprefix(".."))
-                elif ".." in word:
+                elif ".." in word:  # 7-3..7-9: these messages are handled
                     first, last = word.split("..")
                     ranges.append(Range(Position.of(first), Position.of(last)))
-                elif word.startswith("!"):
+                elif word.startswith("!"):  # !2: call 2 for the latest message is not done
                     undone_calls.add(int(word.removeprefix("!")))
-                elif word.startswith("?"):
+                elif word.startswith("?"):  # ?7-4: messages up to here may be only partly handled
                     calls_unknown_until = Position.of(word.removeprefix("?"))
-                elif "/" in word:
+                elif "/" in word:  # 7-5/3/2: an earlier message has its calls up to 3 done, except 2
                     position, highest, *missing = word.split("/")
                     unfinished[Position.of(position)] = DoneCalls(int(highest), frozenset(map(int, missing)))
-                elif "*" in word:
+                elif "*" in word:  # 7-9*3: the latest message, and its highest call that is done
                     position, call = word.split("*")
                     latest, highest_done_call = Position.of(position), int(call)
-                else:
+                else:  # 7-9: the last handled message of epoch 7, which is all that earlier releases store
                     epoch_ends.append(Position.of(word))
         if not ranges:
             # An earlier release wrote this. It recorded how far the grain had come, but not what it had missed.
@@ -129,22 +134,26 @@ class HandledRanges(msgspec.Struct, frozen=True, gc=False):
             tuple(ranges),
             unknown_until,
             latest,
-            _ONLY_CALL_DONE if latest_calls == _ONLY_CALL_DONE else latest_calls,
+            _ONLY_CALL_DONE if latest_calls == _ONLY_CALL_DONE else latest_calls,  # shared, to save memory
             unfinished=unfinished or _NONE_UNFINISHED,
             calls_unknown_until=calls_unknown_until,
         )
 
     def __bytes__(self) -> bytes:
-        """The stored form, such as `7-3..7-9 ..6-20 7-9*3 !2 7-9`."""
+        """The stored form: one word per fact. Readers skip unknown words, so older releases can share the record.
+
+        `7-3..7-9 ..6-20 7-9*3 !2 7-9` means: messages 7-3 to 7-9 are handled, and those up to 6-20 may be. The latest
+        message, 7-9, has its calls up to 3 done, except call 2. Epoch 7 is handled up to 7-9.
+        """
         words = [f"{span.first}..{span.last}" for span in self.ranges]
         if self.unknown_until != BEFORE_ALL_MESSAGES:
             words.append(f"..{self.unknown_until}")
         words.append(f"{self.latest}*{self.latest_calls.highest}")
         words += [f"!{call}" for call in sorted(self.latest_calls.missing)]
-        for position, calls in self.unfinished.items():
+        for position, calls in self.unfinished.items():  # as in 7-5/3/2: position, highest call, missing calls
             words.append("/".join(map(str, (position, calls.highest, *sorted(calls.missing)))))
         if self.calls_unknown_until != BEFORE_ALL_MESSAGES:
-            words.append(f"?{self.calls_unknown_until}")
+            words.append(f"?{self.calls_unknown_until}")  # messages up to here may be only partly handled
         # Earlier releases read only the end of each epoch. The ranges are sorted, so an epoch's last range wins.
         epoch_ends = {span.last.epoch: str(span.last) for span in self.ranges}
         words += epoch_ends.values()
@@ -179,9 +188,12 @@ class HandledRanges(msgspec.Struct, frozen=True, gc=False):
         return None
 
     def with_done(self, position: Position, call: int) -> HandledRanges:
-        """Return a copy in which handler call number `call` for the message at `position` is done."""
+        """Return a copy in which handler call number `call` for the message at `position` is done.
+
+        That message becomes the `latest`. If the record gets too large, its oldest entries are evicted.
+        """
         calls = (self._calls_of(position) or DoneCalls()).with_done(call)
-        if position == self.latest:
+        if position == self.latest:  # a further call for the same message
             return replace(self, latest_calls=calls, is_latest_finished=False)
 
         ranges = list(self.ranges)
@@ -198,6 +210,8 @@ class HandledRanges(msgspec.Struct, frozen=True, gc=False):
             oldest = ranges.pop(0)
             unknown_until = max(unknown_until, oldest.last)
 
+        # If the handler of the previous message may have failed halfway, that message can return as a dead letter. So
+        # keep its calls, of which only the missing ones must run then.
         unfinished = dict(self.unfinished)
         unfinished.pop(position, None)
         if self.latest != BEFORE_ALL_MESSAGES and not self.is_latest_finished:
@@ -206,7 +220,7 @@ class HandledRanges(msgspec.Struct, frozen=True, gc=False):
         if len(unfinished) > UNFINISHED_MAX:
             evicted = min(unfinished)
             del unfinished[evicted]
-            calls_unknown_until = max(calls_unknown_until, evicted)
+            calls_unknown_until = max(calls_unknown_until, evicted)  # such old dead letters are rejected from now on
         return HandledRanges(
             tuple(ranges),
             unknown_until,

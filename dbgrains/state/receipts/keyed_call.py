@@ -67,9 +67,9 @@ class _Record(msgspec.Struct, array_like=True):
 
 
 class KeyReceipt(Receipt):
-    """Stores the idempotency key of a `@transaction` method's call, with its result.
+    """Stores the idempotency key of a `@transaction` method's call, with its result. The activation also has an
+    in-memory cache of recent keys and their errors. `_run` is this call's entry there, and is told what is stored.
 
-    It reports what the store has to the call's `KeyedRun`, which decides from that what the activation caches.
     `method` is None for `on_receive`. Its result has no declared type, so it is stored as a message.
     """
 
@@ -111,11 +111,15 @@ class KeyReceipt(Receipt):
         return None if record is None else Duplicate(self._replay(record))
 
     async def read(self) -> _Record | None:
-        """The record of an earlier call with this key. Without one, a cached error of that call ends the turn."""
+        """Return the stored record of an earlier call with this key, or None if the method may run.
+
+        Raises if an earlier call has failed without a commit, and its error is cached. That call may have had side
+        effects, so its duplicate must not run either.
+        """
         context, run = self._session.context, self._run
         system = context.system
         age_s = 0.0 if run is None else system.clock.now() - run.sent_at
-        system._load.store_pending += 1
+        system._load.store_pending += 1  # load shedding watches the store's backlog
         try:
             with Operation(responsible_turns(context), is_repeatable=True):
                 stored = await self._session.keys.find(self._key, age_s)
@@ -124,8 +128,12 @@ class KeyReceipt(Receipt):
         system._load.store_served += 1
         if stored is not None:
             return msgspec.msgpack.decode(stored, type=_Record)
+        if run is None:
+            return None
+        # A workflow retries a step while its outcome is unknown. The missing key proves that the step did not commit.
         is_workflow_step = self._requested_retention_s > 0
-        if run is not None and not run.found_no_key(settles_outcome=is_workflow_step):
+        may_run = run.found_no_key(settles_outcome=is_workflow_step)
+        if not may_run:  # the callers have just received the cached error, so this one only ends the turn
             raise InvalidValue(RequestError("a duplicate of a failed call was not run", outcome=Outcome.REJECTED))
         return None
 
@@ -148,14 +156,17 @@ class KeyReceipt(Receipt):
     def record(self, result: object) -> None:
         """Prepare to store the key with `result`, unless `on_receive` leaves the reply to a later turn."""
         context, run = self._session.context, self._run
-        if self._method is None and run is not None:
-            if run.has_response:
+        is_on_receive = self._method is None
+        if is_on_receive and run is not None:
+            if run.has_response:  # the handler has replied explicitly, instead of returning its reply
                 result = run.sent_reply
-            elif result is None and context._status & KEPT:
+            elif result is None and context._status & KEPT:  # it has kept the sender, in order to reply later
                 return
-        self._cache_no_error()
+        # The commit may be applied even if it raises. So from here on, only the store can tell whether the call ran.
+        self._allow_retry_after_error()
         self._report(Stored.UNKNOWN)
         self._record = _Record(self._digests, self._encoded(result))
+        # The key must stay stored for as long as a resend of this request can arrive, even if its retention is shorter.
         resends_s = 0.0 if run is None else run.last_deadline + TRAVEL_TIME_MAX_S - context.system.clock.now()
         record = msgspec.msgpack.encode(self._record)
         self._changes = self._session.keys.adding(self._key, record, self._retention_s(), min(resends_s, KEEP_MAX_S))
@@ -179,9 +190,9 @@ class KeyReceipt(Receipt):
         if not isinstance(error, Exception) or not self.is_current:
             return
         if isinstance(error, _OUTAGES) or not self._session.context.may_act:  # the caller then gets a FencedError
-            self._cache_no_error()
+            self._allow_retry_after_error()
 
-    def _cache_no_error(self) -> None:
+    def _allow_retry_after_error(self) -> None:
         """Let a duplicate run if this turn fails from here on, unless it might repeat a side effect."""
         if self._run is not None and not has_effects(self._turn):
             self._run.knows_key()

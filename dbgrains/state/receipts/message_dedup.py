@@ -66,7 +66,7 @@ class MessageReceipt(Receipt):
         if not self._is_nested:
             await messages.lock()
             self._locked = messages
-        return await messages.record_delivery(message, call.number, is_inner=self._is_nested)
+        return await messages.record_delivery(message, call.number, is_nested=self._is_nested)
 
     def failed(self, error: BaseException) -> None:
         if self._call is not None:
@@ -83,7 +83,10 @@ def handles_message(block: Block) -> bool:
 
 
 class HandledMessages:
-    """The deduplication records of one active grain."""
+    """The deduplication records of one active grain: one per topic, with the positions of the messages it has handled.
+    An override of `on_receive` may call the transactional handler several times for one message, and fail in between.
+    So a record also lists the numbered *calls* that are done, until the whole handler is known to have succeeded.
+    """
 
     __slots__ = ("_last_acks", "_lock", "_lock_users", "_saved", "_session", "_skip_warnings", "call_numbers")
 
@@ -131,17 +134,19 @@ class HandledMessages:
         if not self._lock_users:
             self._lock = None
 
-    async def record_delivery(self, message: TopicMessage, call: int, *, is_inner: bool) -> Duplicate | None:
+    async def record_delivery(self, message: TopicMessage, call: int, *, is_nested: bool) -> Duplicate | None:
         """Record handler call number `call` for `message` in the open block, unless it is a duplicate.
 
-        `is_inner` means that an outer transaction began before this call, and so may have read state already.
+        Returns None if the handler must run. Raises StateError for a dead letter that is too old to decide that.
+        `is_nested` means that an outer transaction began before this call, and so may have read state already.
         """
         name = PREFIX + encoded(message.topic)
         position = Position(message.epoch, message.sequence)
         # If the last write of this record got no reply, find out whether it was applied before trusting our copy.
-        await self._session.settle_value(name, may_have_read=is_inner)
+        await self._session.settle_value(name, may_have_read=is_nested)
         record = self._saved.get(name, _NOTHING_HANDLED)
-        is_latest_finished = self._makes_one_call() or self._track_ack(name, position) == record.latest
+        # If the previous message was handled completely, the record need not list its single calls any longer.
+        is_latest_finished = self._makes_one_call() or self._track_delivery(name, position) == record.latest
         if is_latest_finished and name in self._saved:
             record = self._saved[name] = record.with_latest_finished()
 
@@ -176,8 +181,11 @@ class HandledMessages:
         handler: Any = actor.grain.on_receive
         return hasattr(handler, SKIPS_DUPLICATES) and not hasattr(handler.__wrapped__, SKIPS_DUPLICATES)
 
-    def _track_ack(self, name: str, position: Position) -> Position | None:
-        """Remember the current delivery. Return the position of the previous one, if its handler has succeeded."""
+    def _track_delivery(self, name: str, position: Position) -> Position | None:
+        """Remember the current delivery. Return the position of the previous one, if its handler has succeeded.
+
+        A handler ends after its last write, so only the acknowledgement (`ack`) of its message shows how it ended.
+        """
         sender = self._session.context._sender
         previous = self._last_acks.pop(name, None)
         if not isinstance(sender, AckSender):  # the message was forwarded
@@ -187,8 +195,10 @@ class HandledMessages:
         if previous is None:
             return None
         previous_position, ack = previous
-        was_reused = ack is sender.ack and previous_position != position  # a turn that succeeds inline passes it on
-        return previous_position if was_reused or (ack.is_over and ack.error is None) else None
+        # A handler that succeeds without suspending never completes its ack. The next message reuses that object.
+        was_reused = ack is sender.ack and previous_position != position
+        was_acknowledged = ack.is_over and ack.error is None
+        return previous_position if was_reused or was_acknowledged else None
 
     async def _confirm_before_skipping(self, name: str) -> None:
         """Raise StateConflictError if the database has lost the record `name`.

@@ -77,19 +77,23 @@ _TIME_BYTES: Final = 6
 
 
 class StoredKeys:
-    """The keys of one activation. Its callers hold the write lock, and have settled any write in doubt."""
+    """The idempotency keys that one grain has stored, in a hidden map. Each entry's name starts with its *bucket*: a
+    timestamp, shared by many keys, after which a *sweep* may delete them all. A lookup reads one entry per bucket.
+    `_filter` works like a Bloom filter, and saves that read for most new keys.
 
-    __slots__ = ("_buckets", "_filter", "_has_read", "_load_from", "_reminders", "_session")
+    Callers hold the write lock, and have settled any write in doubt.
+    """
+
+    __slots__ = ("_buckets", "_filter", "_is_first_read", "_reminders", "_session", "_unloaded_from")
 
     def __init__(self, session: StateSession, buckets: bytes = b"") -> None:
         self._session = session
         self._reminders = REMINDERS.get(session.context.system.cluster)
         self._buckets = tuple(map(int, buckets.split()))
         self._filter = KeyFilter()
-        self._load_from = b"" if buckets else None
+        self._unloaded_from = b"" if buckets else None
         """The filter may lack the stored entries from this one on. None once it is complete."""
-        self._has_read = False
-        """The first lookup does not load the filter, because many activations get only one call."""
+        self._is_first_read = True
 
     @property
     def is_empty(self) -> bool:
@@ -99,27 +103,30 @@ class StoredKeys:
     async def find(self, key: str, age_s: float) -> bytes | None:
         """The newest record of `key`, unless it had expired when the call was sent, `age_s` ago."""
         session, hashed = self._session, _hashed(key)
-        if not self._buckets_of(hashed):
+        if not self._buckets_of(hashed):  # the key is certainly new
             return None
         sent_ms = self._now_ms() - _milliseconds(age_s)
-        if self._load_from is not None and self._has_read:
-            await self._load_page(self._load_from)
-        self._has_read = True
+        # The filter is useless until it has the keys of earlier activations, so each lookup loads a page of those. The
+        # first lookup does not, because many activations get only one call.
+        if self._unloaded_from is not None and not self._is_first_read:
+            await self._load_page(self._unloaded_from)
+        self._is_first_read = False
+
         unread = [_packed(bucket) + hashed for bucket in self._buckets_of(hashed) if bucket > sent_ms]
         found: list[bytes] = []
-        while unread:
+        while unread:  # the store may return only the first entries, if they are large
             page = await session.store.read(session.context, KEYS, unread)
             found += (entry.removeprefix(_FORMAT) for entry in page if entry)
             unread = unread[len(page) :]
-        newest = max(found, key=_leading_time, default=None)
+        newest = max(found, key=_leading_time, default=None)  # an entry is its expiry time, followed by the record
         if newest is None or _leading_time(newest) <= sent_ms:
             return None
-        await session.confirm_replicated()
+        await session.confirm_replicated()  # the caller will report success without a write of its own
         return newest[_TIME_BYTES:]
 
     def _buckets_of(self, key_hash: bytes) -> Sequence[int]:
         """The buckets that may contain this key."""
-        return self._filter.buckets_of(key_hash) if self._load_from is None else self._buckets
+        return self._filter.buckets_of(key_hash) if self._unloaded_from is None else self._buckets
 
     async def _load_page(self, first: bytes) -> None:
         """Add the next stored keys to the filter. Skips the rest of a full bucket."""
@@ -127,29 +134,34 @@ class StoredKeys:
         for entry_key, _ in page:
             self._filter.add(_leading_time(entry_key), entry_key[_TIME_BYTES:])
         if is_last_page(page, LOAD_PAGE):
-            self._load_from = None
+            self._unloaded_from = None
             return
         last_key, _ = page[-1]
         bucket = _leading_time(last_key)
-        self._load_from = _packed(bucket + 1) if self._filter.is_full(bucket) else last_key + b"\0"
+        self._unloaded_from = _packed(bucket + 1) if self._filter.is_full(bucket) else last_key + b"\0"
 
     def adding(self, key: str, record: bytes, retention_s: float, resends_s: float) -> Changes:
         """The changes that store `record` under `key`. Its call may be resent for another `resends_s`."""
         now_ms, lifetime_ms = self._now_ms(), _milliseconds(max(retention_s, resends_s))
         expiry_ms = now_ms + _milliseconds(retention_s)
+        # Use a bucket that outlives the key by at most a fraction of its lifetime. A new one gets the latest such time,
+        # so that the following keys can share it.
         earliest_ms = now_ms + lifetime_ms
         latest_ms = earliest_ms + lifetime_ms // BUCKETS_PER_RETENTION
-        live = self._buckets_after(now_ms)
-        bucket = next((one for one in live if earliest_ms <= one <= latest_ms), latest_ms)
+        unexpired = self._buckets_after(now_ms)
+        bucket = next((one for one in unexpired if earliest_ms <= one <= latest_ms), latest_ms)
+
         hashed = _hashed(key)
         self._filter.add(bucket, hashed)  # before the write, which may be applied without a reply
         entry = {_packed(bucket) + hashed: _FORMAT + _packed(expiry_ms) + record}
+        # Without reminders there is no sweep, so this write deletes expired keys itself.
         drops_before = _packed(now_ms) if self._reminders is None else None
         changes = Changes(maps={KEYS: MapWrite(entry, drops_before)})
-        if bucket not in live:
-            self._filter.retain([*self._buckets, bucket])
-            changes.add(self._listing([*live, bucket]))
-            changes.add(self._scheduling_sweep(min([*self._buckets, bucket])))
+        if bucket not in unexpired:
+            all_buckets = [*self._buckets, bucket]  # with the expired ones, which still need their sweep
+            self._filter.retain(all_buckets)  # drops the buckets of earlier writes that have failed
+            changes.add(self._storing_bucket_list([*unexpired, bucket]))
+            changes.add(self._scheduling_sweep(min(all_buckets)))
         return changes
 
     async def sweep(self) -> None:
@@ -164,22 +176,29 @@ class StoredKeys:
         await self._finish_sweep(page, now_ms)
 
     async def _finish_sweep(self, page: Sequence[tuple[bytes, bytes]], now_ms: int) -> None:
-        """Delete the expired keys in `page`, and reschedule or cancel the reminder, in one write if possible."""
-        store = REMINDERS.for_system(self._session.context.system).store
+        """Delete the expired keys in `page`, the oldest that are stored. Then reschedule or cancel the next sweep."""
+        reminder_store = REMINDERS.for_system(self._session.context.system).store
         expired = [key for key, _ in page if _leading_time(key) <= now_ms]
-        live = page[len(expired) :]
-        is_final = not live and is_last_page(page, SWEEP_PAGE)
-        next_ms = max(_leading_time(live[0][0]) if live else 0, self._now_ms() + SWEEP_PAUSE_MS)
-        changes = Changes(maps={KEYS: MapWrite(dict.fromkeys(expired))})
-        if expired and self._session.keeps(store):
-            changes.add(Changes(reminders={KEYS: ReminderWrite()}) if is_final else self._scheduling_sweep(next_ms))
+        unexpired = page[len(expired) :]
+        has_no_keys_left = not unexpired and is_last_page(page, SWEEP_PAGE)
+        # Sweep again when the oldest remaining key expires, or after a pause if more keys may have expired already.
+        next_ms = max(_leading_time(unexpired[0][0]) if unexpired else 0, self._now_ms() + SWEEP_PAUSE_MS)
+
         if expired:
-            await self._delete(changes, now_ms)
-        if not changes.reminders:
-            await (store.cancel(self._grain, KEYS) if is_final else self._schedule_sweep(next_ms))
+            deletion = Changes(maps={KEYS: MapWrite(dict.fromkeys(expired))})
+            if self._session.keeps(reminder_store):  # one database has both, so this write can change the reminder too
+                cancellation = Changes(reminders={KEYS: ReminderWrite()})
+                deletion.add(cancellation if has_no_keys_left else self._scheduling_sweep(next_ms))
+            await self._delete(deletion, now_ms)
+            if deletion.reminders:
+                return
+        if has_no_keys_left:
+            await reminder_store.cancel(self._grain, KEYS)
+        else:
+            await self._schedule_sweep(next_ms)
 
     async def _delete(self, changes: Changes, now_ms: int) -> None:
-        changes.add(self._listing(self._buckets_after(now_ms)))
+        changes.add(self._storing_bucket_list(self._buckets_after(now_ms)))
         with freeing_memory():
             await self._session.write(changes, is_locked=True)
 
@@ -189,7 +208,7 @@ class StoredKeys:
     def _buckets_after(self, now_ms: int) -> list[int]:
         return [bucket for bucket in self._buckets if bucket > now_ms]
 
-    def _listing(self, buckets: list[int]) -> Changes:
+    def _storing_bucket_list(self, buckets: list[int]) -> Changes:
         def saved() -> None:
             self._buckets = tuple(buckets)
             self._filter.retain(buckets)
