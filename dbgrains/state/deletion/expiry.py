@@ -53,7 +53,8 @@ async def confirm_expiry(context: GrainCell, headers: Headers | None) -> bool:
     if has_unfinished_work:
         await _set_expiry(context, forget_after)
         return False
-    extension_us: int = _delay_us(forget_after) - expiry.read()[0].every_us
+    former_delay_us = expiry.read()[0].every_us  # the reminder fires once, so this field only records its delay
+    extension_us: int = _delay_us(forget_after) - former_delay_us
     if extension_us > 0:
         await _set_expiry(context, forget_after, due_us=expiry.due_us + extension_us)
     return extension_us <= 0

@@ -27,7 +27,7 @@ from dbgrains.reminders.job_entries import drop_later_successor, find_job, remov
 from dbgrains.reminders.job_steps.cleanup import requested_cleanup
 from dbgrains.reminders.rules import Plan
 from dbgrains.reminders.slot import REMINDERS
-from dbgrains.reminders.store import Place, ReminderStore
+from dbgrains.reminders.store import Place, ReminderStore, StoredReminder
 from dbgrains.state.commit.changes import Changes, stores_job
 from dbgrains.state.commit.writer import Ended
 from dbgrains.state.declaration import declarations_of, new_session
@@ -102,9 +102,17 @@ async def _open_session(context: GrainCell, cls: type | None) -> StateSession | 
     return session
 
 
+async def _exact_time_us(store: ReminderStore, grain: str) -> int:
+    """The database's time, which comes with each page. `store.now_us` may lag, so that a new job would not seem due."""
+    page = await store.due(shard_of(grain, store.queues), Place(), 1)
+    return page.now_us
+
+
 class _Deletion:
     """Deletes one grain's data, and deactivates it. One final write deletes its state. *External* data, which that
     write cannot cover, goes first: the state lists the subscriptions and jobs that a retry after a failure must find.
+    The grain's outbox keeps its jobs that are already due, and loses those that are due later. A *successor* is a job
+    that a running job has scheduled under its own key, as a poller does. It is stored inside that job's outbox entry.
     """
 
     def __init__(self, context: GrainCell, cls: type | None, grain: GrainBase | None = None) -> None:
@@ -128,14 +136,15 @@ class _Deletion:
         # in part, must leave its outbox. Otherwise it would be redelivered, and run again on the empty grain.
         committed = await session.journal.done_jobs()
         interrupted = await find_interrupted_jobs(session)
-        if self._has_reminders_with_state(session):
+        if self._has_reminders_with_state(session):  # then the final write can change this grain's own outbox
             await self._drop_later_successors(session.block, final_write)
-            final_write.reminders |= await self._start_successor(session.block)
+            final_write.reminders |= await self._replace_job_with_successor(session.block)
             final_write.reminders |= dict.fromkeys(interrupted.in_own_outbox, ReminderWrite())  # empty means delete
         remaining_jobs = await self._start_removing_jobs(session, final_write, committed, interrupted.in_other_outboxes)
 
+        # External deletions cannot be rolled back. So an open transaction makes them just before it commits.
         delete_external = partial(self._delete_external, session, interrupted.in_own_outbox, remaining_jobs)
-        final_write.external.append(delete_external)  # it cannot be rolled back, so it waits for any commit
+        final_write.external.append(delete_external)
         if (transaction := session.block) is None:
             await final_write.apply_external()
         else:
@@ -157,43 +166,51 @@ class _Deletion:
         return Changes(maps=maps, forgets=True, saved=partial(self._deactivate, session))
 
     async def _drop_later_successors(self, transaction: Block | None, final_write: Changes) -> None:
-        """Make `final_write` delete the successors that are due later, except those that `transaction` has stored.
+        """Make `final_write` delete the successors that are not due yet, except those that `transaction` has stored.
 
-        A successor shares the entry of a job that is due, and that entry survives the deletion. Only the entry of the
-        calling job is changed in the write itself. A queue may change any other one, which would fail the write.
+        The entry of a due job survives the deletion. A successor inside it would survive too, and recreate the grain.
         """
         store, calling_job = REMINDERS.for_system(self._context.system).store, calling_outbox(self._context)
         for entry in await store.of_grain(self._grain_key):
-            job = without_later_successor(entry, store.now_us)
+            job = without_later_successor(entry, store.now_us)  # None if the entry has no such successor
             if job is None or (transaction is not None and job.name in transaction.reminders):
                 continue
             if calling_job is not None and (calling_job.grain, calling_job.name) == (job.grain, job.name):
+                # This job is waiting for the deletion that it has requested, so the write can rely on its version.
                 write = ReminderWrite(job.due_us, job.due_us, job.plan, job.progress, before=job.version)
                 final_write.reminders[job.name] = write
-            else:
+            else:  # any other job may end at any time, and a failed version check would reject the whole write
                 final_write.external.append(partial(drop_later_successor, store, job.grain, job.name))
 
-    async def _start_successor(self, transaction: Block | None) -> dict[str, ReminderWrite]:
-        """The change that replaces the grain's own job with its successor, if `transaction` acknowledges that job.
+    async def _replace_job_with_successor(self, transaction: Block | None) -> dict[str, ReminderWrite]:
+        """Return the outbox change that ends the calling job in the final write, if that job has a successor.
 
-        Otherwise a job with a successor stays stored until its method returns. Until then only a journal record
-        rejects a duplicate, and the final write deletes that record. Like any job, a successor that is due later is
-        deleted, unless `transaction` itself has stored it.
+        Normally such a job stays in the outbox until its method returns, and a record in the grain's state rejects a
+        duplicate until then. The final write deletes that record, so after a crash the job would run a second time.
         """
-        job, store = calling_outbox(self._context), self._reminder_store
-        if transaction is None or not transaction._has_acknowledged or store is None:
+        stored = await self._acknowledged_keyed_job(transaction)
+        if stored is None or transaction is None:
             return {}
-        if job is None or job.grain != self._grain_key or not job.has_key:
-            return {}
-        if (stored := await find_job(store, job)) is None:
-            return {}
-        plan = transaction.reminders.get(job.name, stored).plan  # empty if the transaction removes the entry
+        # The transaction may have changed the entry: by adding a successor, or by removing it, which leaves no plan.
+        plan = transaction.reminders.get(stored.name, stored).plan
         if not plan or (successor := msgspec.json.decode(plan, type=Plan).successor) is None:
             return {}
-        if plan == stored.plan and successor.due_us > store.now_us:
-            return {job.name: ReminderWrite()}
+
+        is_due = successor.due_us <= REMINDERS.for_system(self._context.system).store.now_us
+        is_from_this_transaction = plan != stored.plan
+        if not (is_due or is_from_this_transaction):  # deleted with the grain, like any job that is due later
+            return {stored.name: ReminderWrite()}
         due_us, progress = successor.due_us, successor.progress.as_text()
-        return {job.name: ReminderWrite(due_us, due_us, successor.plan.as_text(), progress, before=stored.version)}
+        return {stored.name: ReminderWrite(due_us, due_us, successor.plan.as_text(), progress, before=stored.version)}
+
+    async def _acknowledged_keyed_job(self, transaction: Block | None) -> StoredReminder | None:
+        """The entry of the calling job, if `transaction` marks it as done, and it has a key in this grain's outbox."""
+        job, store = calling_outbox(self._context), self._reminder_store
+        if transaction is None or not transaction._has_acknowledged or store is None:
+            return None
+        if job is None or job.grain != self._grain_key or not job.has_key:
+            return None
+        return await find_job(store, job)
 
     async def _start_removing_jobs(
         self, session: StateSession, final_write: Changes, committed: list[CallId], interrupted: list[CallId]
@@ -205,12 +222,14 @@ class _Deletion:
         """
         holds_sql_connection = session.block is not None and session.block.transaction is not None
         if holds_sql_connection and self._has_reminders_with_state(session):
-            # A separate removal needs a second connection. Transactions that each wait for one would exhaust the pool.
-            # But the write deletes by name, which could hit a newer job with the same key, so it skips jobs with keys.
+            # `tx.connection()` has taken a pooled connection, and a separate removal would need a second one. If many
+            # transactions each waited for one, none could finish. So the final write removes the jobs instead.
+            # It removes them by name, though, and a job with a key shares its name with any newer job with that key.
             jobs = committed + interrupted
             final_write.done_calls = [job for job in jobs if not job.has_key]
             return [job for job in jobs if job.has_key]
-        # A committed job is finished in any case. An interrupted one must continue if the deletion is rolled back.
+        # A committed job is finished whatever happens to the deletion, so it can go now. An interrupted one must
+        # continue if the surrounding transaction is rolled back, so it stays until the commit.
         await self._remove_jobs(committed)
         return interrupted
 
@@ -243,12 +262,11 @@ class _Deletion:
         store, grain = self._reminder_store, self._grain_key
         if store is None or not (entries := await store.of_grain(grain)):
             return
-        # This read is only for the database's exact time. `store.now_us` may lag, so a new job would not seem due.
-        page = await store.due(shard_of(grain, store.queues), Place(), 1)
+        now_us = await _exact_time_us(store, grain)
         for entry in entries:
-            if entry.name in interrupted_jobs or not entry.is_due_call(page.now_us):
+            if entry.name in interrupted_jobs or not entry.is_due_call(now_us):
                 await store.cancel(grain, entry.name)
-            elif without_later_successor(entry, page.now_us) is not None:
+            elif without_later_successor(entry, now_us) is not None:  # the job stays, but its successor is not due yet
                 await drop_later_successor(store, grain, entry.name)
 
     def _has_reminders_with_state(self, session: StateSession) -> bool:

@@ -59,7 +59,12 @@ def _warn_of_dropped_jobs(session: StateSession, jobs: list[CallId]) -> None:
     if jobs:
         context = session.context
         about = {"identity": context.identity, "calls": len(jobs)}
-        context.system.summary.warning("forget drops unfinished outbox calls", about, kind=context.kind)
+        context.system.summary.warning(
+            "forget drops unfinished outbox calls",
+            about,
+            kind=context.kind,
+            help="the grain was deleted while these jobs were running or waiting on it, so they are not retried",
+        )
 
 
 def _running_jobs(session: StateSession) -> set[CallId]:

@@ -80,7 +80,7 @@ class Finder:
         self._store = store
         self._builds: dict[tuple[str, tuple[str, ...]], IndexBuild] = {}
         """The latest build by kind and index names. Concurrent searches share it."""
-        self._checked_in: dict[Index, Topology] = {}
+        self._up_to_date_in: dict[Index, Topology] = {}
         """The topology in which each index was last found not to be stale. Only another member can make it stale."""
         self._tasks = TaskSet(log, "index build failed")
         cluster.system.on_shutdown(self._tasks.close)
@@ -141,21 +141,28 @@ class Finder:
             )
 
     async def _needs_rebuild(self, indexes: ClassIndexes, search: FindGrains) -> bool:
-        """True if the index is complete but stale, and all hosts have the upgrade functions of this member."""
-        index, topology = search.index, self._cluster.member_list.topology
-        if index.name == LISTED or self._checked_in.get(index) is topology:
-            return False
-        version = indexes.versions[index.name]
-        try:
-            check_hosts(self._cluster, search.kind, joined([version]))
-        except ClusterStateError:
-            return False
-        if await self._is_marked(Index(index.kind, index.name + UPGRADES_MARK, version)):
-            self._checked_in[index] = topology
-            return False
-        return await self._is_marked(index)
+        """True if the index is complete, but was built with other upgrade functions than all hosts now have.
 
-    async def _is_marked(self, index: Index) -> bool:
+        An upgrade function changes the values that old records load as, so their index entries may be wrong. A finished
+        build is recorded twice: under the index's name, and under a second name with a version that covers upgrades.
+        """
+        index, topology = search.index, self._cluster.member_list.topology
+        if index.name == LISTED:  # the list of all grains has no values
+            return False
+        if self._up_to_date_in.get(index) is topology:  # only a change of members can bring other functions
+            return False
+        version_with_upgrades = indexes.versions[index.name]
+        try:
+            check_hosts(self._cluster, search.kind, joined([version_with_upgrades]))
+        except ClusterStateError:  # the hosts differ, as during a rolling deployment, so a build would fail
+            return False
+        if await self._is_complete(Index(index.kind, index.name + UPGRADES_MARK, version_with_upgrades)):
+            self._up_to_date_in[index] = topology
+            return False
+        return await self._is_complete(index)  # an incomplete index needs a first build instead
+
+    async def _is_complete(self, index: Index) -> bool:
+        """True if the store has recorded a finished build of `index` in its version."""
         return await self._store.find(index, KeyRange(index.beginning, index.end), 1) is not None
 
     async def _read(self, search: FindGrains) -> FoundGrains | None:

@@ -265,7 +265,10 @@ def _after_all(beginning: bytes) -> bytes | None:
 
 
 class ClassIndexes:
-    """The indexes of one grain class."""
+    """The indexes of one grain class. Each has a *version*: a hash of its definition, which shows whether stored
+    entries and other members agree with this class. Its *base version* omits the state's upgrade functions, so that
+    searches keep working while a deployment adds one.
+    """
 
     def __init__(self, states: Iterable[State[Any]], *, is_listed: bool, has_single_state: bool) -> None:
         """`states` are those with an index. `has_single_state`: the class has exactly one State."""
@@ -285,9 +288,10 @@ class ClassIndexes:
         }
         """The version of each index. An upgrade function changes the values of stored grains, so it changes this."""
         self.all_versions = joined(self.versions.values())
-        base = joined(self.base_versions[name] for name in upgraded)
-        self.advertised = self.all_versions + (BASE_MARK + base if base else "")
-        """The versions that a member of this class maintains, including the base versions."""
+        """Stored with each record, so that an index build can find the records that it must update."""
+        differing_bases = joined(self.base_versions[name] for name in upgraded)
+        self.advertised = self.all_versions + (BASE_MARK + differing_bases if differing_bases else "")
+        """Announced to other members. A build requires the version on every host, and a search the base version."""
 
     def versions_of(self, names: Iterable[str]) -> str:
         return joined(self.versions[name] for name in names)
