@@ -23,7 +23,9 @@ class Lane(NamedTuple):
 
 
 class QueueCursor:
-    """The read position in a queue. It skips the entries of full lanes, and rewinds to them when calls have ended."""
+    """The read position in a queue. Each entry belongs to a *lane*, normally one per receiving grain, which limits its
+    calls in flight. The cursor skips the entries of a full lane, and *rewinds* to them when calls have ended.
+    """
 
     def __init__(self) -> None:
         self.place = Place()
@@ -31,10 +33,10 @@ class QueueCursor:
         self._in_flight: dict[Lane, int] = {}
         self._skipped: dict[Lane, int] = {}
         """The time of the first skipped entry of each full lane."""
-        self._furthest: Place | None = None
+        self._before_rewind: Place | None = None
         """The position before a rewind. None while the cursor is not rewound."""
-        self._rewound_for: set[Lane] = set()
-        """The lanes that still need the current rewind. When none is left, the cursor jumps back to `_furthest`."""
+        self._rewinding_lanes: set[Lane] = set()
+        """The lanes that still need the current rewind. When none is left, the cursor jumps to `_before_rewind`."""
 
     def admit(self, lane: Lane, at_us: int) -> bool:
         """Count a call in `lane`. Returns False, and skips the entry, if the lane is full or has skipped entries."""
@@ -43,7 +45,7 @@ class QueueCursor:
             if one in self._skipped or self._in_flight.get(one, 0) >= one.limit:
                 # Later entries of the lane are skipped too until it rewinds, so that none overtakes this one.
                 self._skipped[one] = min(at_us, self._skipped.get(one, at_us))
-                self._rewound_for -= {one, lane}
+                self._rewinding_lanes -= {one, lane}
                 return False
         for one in lanes:
             self._in_flight[one] = self._in_flight.get(one, 0) + 1
@@ -62,27 +64,28 @@ class QueueCursor:
         return lane in self._skipped or lane.parent in self._skipped
 
     def advance(self, place: Place) -> bool:
-        """Move past an entry. Returns False if that ends a rewind early, so that the rest of the page is obsolete."""
+        """Move past an entry. Returns False if the cursor has jumped ahead instead, so that the page is obsolete."""
         self.place = place
-        if self._furthest is None:
+        if self._before_rewind is None:  # no rewind is in progress
             return True
-        if place.at_us > self._furthest.at_us:
-            self._furthest = None
-            self._rewound_for.clear()
-        elif not self._rewound_for:
-            self.place, self._furthest = self._furthest, None
+        if place.at_us > self._before_rewind.at_us:  # the rewind has caught up, and new entries follow
+            self._before_rewind = None
+            self._rewinding_lanes.clear()
+        elif not self._rewinding_lanes:  # those lanes are full again, so rereading further would only skip entries
+            self.place, self._before_rewind = self._before_rewind, None
             return False
         return True
 
     def rewind(self, at_us: int, lane: Lane) -> None:
         """Reread the queue from `at_us`, for as long as `lane` admits entries."""
         if at_us <= self.place.at_us:
-            self._furthest = self._furthest or self.place
+            self._before_rewind = self._before_rewind or self.place
             self.place = Place(at_us)
-        if self._furthest is not None and at_us <= self._furthest.at_us:  # also during the rewind of another lane
-            self._rewound_for.add(lane)
+        # The lane may also join a rewind that another lane has started.
+        if self._before_rewind is not None and at_us <= self._before_rewind.at_us:
+            self._rewinding_lanes.add(lane)
 
     def reset(self) -> None:
         """Reread the whole queue."""
-        self.place, self._furthest = Place(), None
-        self._rewound_for.clear()
+        self.place, self._before_rewind = Place(), None
+        self._rewinding_lanes.clear()

@@ -52,6 +52,7 @@ from dbgrains.util.full_database import is_database_full
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster
+    from dbgrains.core.cluster.extensions import PublishJob
     from dbgrains.core.grains.contract import GrainContract
     from dbgrains.core.grains.method import CallMessage, GrainMethod
     from dbgrains.model.topology import Member
@@ -90,34 +91,34 @@ async def call_grain(cluster: CoreCluster, request: CallReminded) -> None:
 
 
 async def call_from_here(cluster: CoreCluster, request: CallReminded) -> None:
-    """Like `call_grain`, but only with this member's version of the class.
+    """Execute a reminder or job with this member's classes: publish its message, start its workflow, or call its grain.
 
-    A job of a kind with `jobs_max` is forwarded to the member that hosts its grain, with `is_placed` set.
+    Unlike `call_grain`, this does not try a member with another version of the class.
     """
     identity = ClusterIdentity(request.kind, request.identity)
     call, headers, timeout_s = request.call, request.headers, request.timeout_s
     if is_publish(call) and (publish := cluster._hooks.publish_job) is not None:
-        key = key_of(headers).removeprefix(JOB_KEY_PREFIX)  # unlike those of other jobs, it outlives the attempt
-        lasting = {**(passed_on(headers) or {}), IDEMPOTENCY_HEADER: key, PUBLISHER_HEADER: headers[OUTBOX_HEADER]}
-        age_s = max(0, REMINDERS.require(cluster).store.now_us - request.due_us) / SECOND_US
-        search_s = age_s if TRACKED_HEADER in headers else None
-        await publish(identity.identity, call.arguments, headers=lasting, timeout_s=timeout_s, search_s=search_s)
+        await _publish(cluster, request, call, publish)
         return
     name = request.method if call is None else call.method
     if (workflow := hosted_workflow(cluster, identity.kind, name)) is not None:
         await _start_run(cluster, request, workflow)
         return
+
     message = (
         ForgetGrain(identity.kind, identity.identity, if_unused=True)
-        if request.method == FORGET
+        if request.method == FORGET  # an internal reminder that deletes expired data
         else call_of(cluster, identity.kind, request.method, request.due_us, call)
     )
-    keyed = with_key(headers, key_of(headers))
+    keyed = with_key(headers, key_of(headers))  # so that a retry joins a call that is still running
     send = partial(cluster._send_request, identity.identity, identity.kind, message, timeout_s, keyed)
     job, jobs_max = job_of(headers), jobs_max_of(cluster, identity.kind)
     if job is None or jobs_max is None:
         await send()
         return
+
+    # `jobs_max` limits the running jobs of a kind per member, so the member that hosts the grain must count this one.
+    # `is_placed` marks a request that was already forwarded to that member.
     host = None if request.is_placed else await cluster.get(identity.identity, identity.kind, timeout_s)
     if host is None or host.address == cluster.system.address:
         is_exclusive = call is not None and runs_exclusively(cluster, identity.kind, call)
@@ -126,6 +127,20 @@ async def call_from_here(cluster: CoreCluster, request: CallReminded) -> None:
     else:
         request = replace(request, headers=dict(headers), is_placed=True)
         await cluster.system.root.request_async(PID(host.address, REMINDERS_ID), request, timeout_s)
+
+
+async def _publish(cluster: CoreCluster, request: CallReminded, call: StoredCall, publish: PublishJob) -> None:
+    """Publish the message of an `outbox.publish` job, with an idempotency key by which its topic recognizes a retry."""
+    headers = request.headers
+    key = key_of(headers).removeprefix(JOB_KEY_PREFIX)  # with that prefix, the key would expire with the attempt
+    publish_headers = {**(passed_on(headers) or {}), IDEMPOTENCY_HEADER: key, PUBLISHER_HEADER: headers[OUTBOX_HEADER]}
+    # If an earlier attempt may have run, a persistent topic searches for it among its messages since the due time.
+    may_be_retry = TRACKED_HEADER in headers
+    age_s = max(0, REMINDERS.require(cluster).store.now_us - request.due_us) / SECOND_US
+    search_s = age_s if may_be_retry else None
+    await publish(
+        request.identity, call.arguments, headers=publish_headers, timeout_s=request.timeout_s, search_s=search_s
+    )
 
 
 async def _start_run(cluster: CoreCluster, request: CallReminded, workflow: GrainMethod) -> None:
