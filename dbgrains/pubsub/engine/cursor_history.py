@@ -32,15 +32,17 @@ DOUBT_S: Final = 30.0
 
 
 class CursorHistory:
-    """What the store has confirmed to one activation of a topic."""
+    """Remembers earlier values of a topic's stored cursors, to rewind them if the database turns out to have lost
+    writes in a failover. A cursor is *in doubt* if it may have passed messages whose effects were lost, and then has
+    an earlier position to rewind to."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
         self._confirmed: dict[str, Position] = {}
         self._confirmed_at = self._doubted_at = -inf
-        self._safe: dict[str, Position] = {}
+        self._rewind_to: dict[str, Position] = {}
         """The position to return to, for each cursor in doubt."""
-        self._replaced: dict[int, dict[str, Position]] = {}
+        self._overwritten_by_second: dict[int, dict[str, Position]] = {}
         """For each recent second, the cursors that were overwritten in it, as they were at its start."""
         self.has_lost = False
 
@@ -49,60 +51,65 @@ class CursorHistory:
         return len(self._confirmed) <= FEW_CURSORS or self._now() - self._confirmed_at > PAUSE_S
 
     def confirm(self, positions: Mapping[str, Position | None], started_at: float) -> None:
-        """Record a successful write, whose first attempt began at `started_at`."""
+        """Record a successful write of cursors, whose first attempt began at `started_at`. None deletes a cursor.
+
+        The overwritten values are remembered for a few seconds, because a failover is only noticed after a delay.
+        """
         now = self._now()
-        if now - started_at > PAUSE_S:
-            self.doubt(positions)
+        if now - started_at > PAUSE_S:  # such a slow write may have spanned a failover
+            self.mark_in_doubt(positions)
         self._confirmed_at = now
         self._expire()
-        replaced = self._replaced.setdefault(int(now), {})
+        overwritten = self._overwritten_by_second.setdefault(int(now), {})
         for key, position in positions.items():
-            if position is None:
+            if position is None:  # a rewind must not bring a deleted cursor back
                 self._confirmed.pop(key, None)
-                for earlier in (self._safe, *self._replaced.values()):
+                for earlier in (self._rewind_to, *self._overwritten_by_second.values()):
                     earlier.pop(key, None)
             else:
                 if key in self._confirmed:
-                    replaced.setdefault(key, self._confirmed[key])
+                    overwritten.setdefault(key, self._confirmed[key])  # the oldest value in this second
                 self._confirmed[key] = position
 
-    def doubt(self, keys: Iterable[str]) -> None:
+    def mark_in_doubt(self, keys: Iterable[str]) -> None:
         """Record that the progress of these cursors since their last write may be lost."""
         self._expire()
         self._confirmed_at, self._doubted_at = -inf, self._now()
-        self._safe = {key: self._confirmed[key] for key in keys if key in self._confirmed} | self._safe
+        self._rewind_to = {key: self._confirmed[key] for key in keys if key in self._confirmed} | self._rewind_to
 
-    def doubt_recent(self) -> None:
+    def mark_recent_in_doubt(self) -> None:
         """Record that the latest writes may have come after a failover."""
         self._expire()
-        for replaced in self._replaced.values():
-            self._return_to(replaced)
+        for overwritten in self._overwritten_by_second.values():
+            self._rewind_at_least_to(overwritten)
 
-    def compare(self, stored: Mapping[str, Position]) -> bool:
+    def detect_lost_writes(self, stored: Mapping[str, Position]) -> bool:
         """Record the cursors that the store has. Returns whether one is older than was confirmed."""
         self._expire()
         older = {key: position for key, position in stored.items() if position < self._confirmed.get(key, position)}
-        self._return_to(older)
+        self._rewind_at_least_to(older)
         self.has_lost |= bool(older)
         return bool(older)
 
     def in_doubt(self, keys: Iterable[str]) -> set[str]:
-        return self._safe.keys() & keys
+        return self._rewind_to.keys() & keys
 
     def corrections(self, at_least_once: Collection[str]) -> dict[str, Position]:
         """The cursors to store after possible data loss. Those that are not `at_least_once` must never go back."""
         return {
             key: position if key in at_least_once else self._confirmed[key]
-            for key, position in self._safe.items()
+            for key, position in self._rewind_to.items()
             if key in at_least_once or self.has_lost
         }
 
-    def _return_to(self, positions: Mapping[str, Position]) -> None:
+    def _rewind_at_least_to(self, positions: Mapping[str, Position]) -> None:
         for key, position in positions.items():
-            self._safe[key] = min(position, self._safe.get(key, position))
+            self._rewind_to[key] = min(position, self._rewind_to.get(key, position))
 
     def _expire(self) -> None:
         oldest = int(self._now()) - SIGNAL_DELAY_S
-        self._replaced = {second: one for second, one in self._replaced.items() if second >= oldest}
+        self._overwritten_by_second = {
+            second: one for second, one in self._overwritten_by_second.items() if second >= oldest
+        }
         if not self.has_lost and self._now() - self._doubted_at > DOUBT_S:
-            self._safe.clear()
+            self._rewind_to.clear()

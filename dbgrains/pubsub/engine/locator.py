@@ -48,10 +48,10 @@ class Locator:
         queue.add(partial(self._search, cursor, queue))
 
     async def _search(self, cursor: Cursor, queue: Searches) -> None:
-        """Locate one grain. A kind that has reached `max_active` has its own queue, in which a located grain holds a
-        slot until it has its messages. Otherwise the next activation could evict it first."""
+        """Locate one grain, when `queue` has capacity. `queue` limits the number of concurrent activations."""
         runtime, log = self._runtime, self._log
         grain = cursor.grain
+        # A kind that has reached `max_active`, even while this search was queued, has a queue with a lower limit.
         kind_queue = runtime.searches_of_full_kinds.get(grain.kind, queue)
         if kind_queue is not queue:
             self._enqueue(cursor, kind_queue)
@@ -64,21 +64,27 @@ class Locator:
             cursor.location = await runtime.find(grain, 2 * timeout_s, None)
         except DbgrainsError as failure:
             if self._is_wanted(cursor):
-                self._on_not_found(cursor, failure, last)
+                self._on_not_found(cursor, failure, last)  # which releases the cursor later
             return
         finally:
             self._searching -= 1
-        if queue is not runtime.searches:
+        is_kind_full = queue is not runtime.searches
+        if is_kind_full:  # the next activation could evict this grain, so delay that until the grain has its messages
             cursor.slot = queue.keep_slot(timeout_s)
-        # Grains that are released together share a delivery. So wait for the other searches, but no longer than it
-        # would take to send each of their grains a copy.
+        self._release_with_others(cursor)
+
+    def _release_with_others(self, cursor: Cursor) -> None:
+        """Release a located cursor for delivery, if possible together with others, which then share one delivery.
+
+        It waits for the searches in progress, but no longer than it would take to send each of their grains a copy.
+        """
         self._found.append(cursor)
-        _, backlog_bytes = log.backlog
+        _, backlog_bytes = self._log.backlog
         wait_s = min(1.0, backlog_bytes * self._searching / SENDING_BYTES_PER_S)
         if wait_s < 0.001:
             self._release_found()
-        elif len(self._found) == 1:
-            runtime.system.loop.call_later(wait_s, self._release_found)
+        elif len(self._found) == 1:  # the first one sets the timer for all
+            self._runtime.system.loop.call_later(wait_s, self._release_found)
 
     def _is_wanted(self, cursor: Cursor) -> bool:
         return cursor.is_subscribed and not self._log.is_closed

@@ -43,7 +43,7 @@ class PublishKeys:
     def __init__(self, topic: str, store: MessageLog) -> None:
         self._topic, self._store = topic, store
         self._keys: OrderedDict[bytes, KeyedPublish] = OrderedDict()
-        self._has_keys_from_ms = inf
+        self._complete_since_ms = inf
         """`_keys` has every key that was stored at or after this time."""
 
     def cached(self, key: bytes) -> KeyedPublish | None:
@@ -66,11 +66,15 @@ class PublishKeys:
         self._keys.move_to_end(publish.key[:KEY_BYTES])
         if len(self._keys) > KEYS_MAX:
             _, evicted = self._keys.popitem(last=False)
-            self._has_keys_from_ms = max(self._has_keys_from_ms, evicted.at_ms + 1)
+            self._complete_since_ms = max(self._complete_since_ms, evicted.at_ms + 1)
 
     async def find(self, wanted: Collection[bytes], since_ms: int, bytes_max: int) -> dict[bytes, KeyedPublish]:
-        """Search the log from a timestamp on. Its keys are cached, or each batch of a backlog would read it again."""
-        if since_ms >= self._has_keys_from_ms:
+        """Find the `wanted` keys among the publishes that were stored at or after `since_ms`.
+
+        The cache has every key from `_complete_since_ms` on, so for that period it also proves that a key is absent.
+        An earlier start needs a scan of the store, which then extends that period for the next retries.
+        """
+        if since_ms >= self._complete_since_ms:
             return {key: one for key in wanted if (one := self._keys.get(key)) and one.at_ms >= since_ms}
         found: dict[bytes, KeyedPublish] = {}
         newest = deque[KeyedPublish](maxlen=KEYS_MAX)
@@ -78,8 +82,8 @@ class PublishKeys:
             newest.append(one)
             if (key := one.key[:KEY_BYTES]) in wanted:
                 found[key] = one
-        if len(newest) < KEYS_MAX:
-            self._has_keys_from_ms = since_ms
+        if len(newest) < KEYS_MAX:  # `newest` has dropped none, so it has every key since `since_ms`
+            self._complete_since_ms = since_ms
             for one in newest:
                 self.remember(one)
         return found

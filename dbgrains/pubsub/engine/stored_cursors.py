@@ -24,7 +24,9 @@ BEFORE_ALL: Final = Position(0, 0)
 
 
 class StoredCursors:
-    """`on_lost_writes` is called when the store lacks cursors that it has acknowledged, and must lead to `rewind`.
+    """Persists each subscriber's position in the log of a topic (its *cursor*), and rewinds it after data loss.
+
+    `on_lost_writes` is called when the store lacks cursors that it has acknowledged, and must lead to `rewind`.
     `at_least_once` returns the keys of the subscribers with that guarantee.
     """
 
@@ -91,7 +93,7 @@ class StoredCursors:
                 except DbgrainsError as error:
                     if isinstance(error, StorageUnavailableError) and not error.was_sent:
                         until |= before
-                    self._history.doubt(positions)
+                    self._history.mark_in_doubt(positions)
                     self._log.warn("positions of subscribers not stored", error)
                     attempts += 1
                     await self._log.backoff(attempts)
@@ -107,18 +109,25 @@ class StoredCursors:
 
     async def _may_overwrite_cursors(self) -> bool:
         """Record the stored cursors if a failover may have happened. False if the log was closed meanwhile."""
-        if self._history.needs_comparison and self._history.compare(await self._log.store.positions(self._log.topic)):
+        if self._history.needs_comparison and self._history.detect_lost_writes(
+            await self._log.store.positions(self._log.topic)
+        ):
             self._on_lost_writes()
         return not self._log.is_closed
 
     async def rewind(self) -> bool:
-        """Correct the stored cursors after data loss. Returns whether any needed it."""
+        """After a failover, move back the stored cursors that may have passed messages whose effects were lost.
+
+        Returns whether any was corrected. The topic must then restart from the store, to redeliver those messages.
+        """
         async with self._saving:
             if self._log.is_closed or self._log.is_lost:
                 return False
-            self._history.doubt(self._uncommitted)
-            self._history.doubt_recent()
-            self._history.compare(await self._log.store.positions(self._log.topic))
+            # Three kinds of cursors may be too far ahead. The history notes an earlier position for each.
+            history = self._history
+            history.mark_in_doubt(self._uncommitted)  # those that have moved since their last write
+            history.mark_recent_in_doubt()  # those written in the last seconds, perhaps after the failover
+            history.detect_lost_writes(await self._log.store.positions(self._log.topic))  # those whose write was lost
             if positions := self._corrections():
                 await self._log.store.move(self._log.topic, self._log.activation, positions, self._log.keep_s)
                 return True

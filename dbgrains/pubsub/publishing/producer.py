@@ -280,15 +280,12 @@ class BatchingProducer:
         self._life.close(self.config.close_timeout_s if timeout is None else in_seconds(timeout))
         self._queue.fail_waiting(self._stopped_error())
         try:
-            # Progress postpones the deadline, so after a timeout the wait continues if the deadline has moved.
-            timed_out_at = -inf
-            while tasks := self._running_tasks():
+            while tasks := self._running_tasks():  # the sender may start more batches during a wait
                 deadline = self._life.deadline
-                if not timed_out_at < deadline:
+                _, unfinished = await asyncio.wait(tasks, timeout=deadline - self._loop.time())
+                is_postponed = self._life.deadline > deadline  # progress does that, unless `timeout` was given
+                if unfinished and not is_postponed:
                     break
-                _, pending = await asyncio.wait(tasks, timeout=deadline - self._loop.time())
-                # Even if these tasks have all ended, the sender may have started more batches during the wait.
-                timed_out_at = deadline if pending else -inf
         finally:
             self._stop(None)
             tasks = self._running_tasks()

@@ -53,30 +53,39 @@ class PayloadCache:
         """By topic, least recently used first."""
 
     def complete(self, deliver: Deliver) -> Deliver | None:
-        """Cache the payloads that `deliver` carries, and add those that it omits. None on a cache miss."""
-        if not deliver.cache_from:
+        """Cache the payloads that `deliver` carries, and add those that it omits. None on a cache miss.
+
+        For example, with `sequence=8` and `cached_count=2`, messages 8 and 9 come from the cache, and `content` starts
+        at 10. `cache_from` is the oldest message that the topic may still refer to.
+        """
+        if not deliver.cache_from:  # 0: this delivery does not use the cache
             return deliver
-        epochs = (deliver.epoch, deliver.kept_epoch)
-        carried_from = deliver.sequence + deliver.cached_count  # the first message in `deliver.content`
+        epochs = (deliver.epoch, deliver.kept_epoch)  # in other epochs, the same numbers may mean other messages
+        content, carried_from = deliver.content, deliver.sequence + deliver.cached_count
         entry = self._entries.setdefault(deliver.topic, _Entry(epochs))
         self._entries.move_to_end(deliver.topic)
         entry.used_at = self._now()
+        # Read first, because the changes below may evict these messages.
         omitted = entry.read(deliver.sequence, carried_from - 1) if deliver.cached_count else None
         if deliver.cached_count and (omitted is None or entry.epochs != epochs):
             return None
-        if content := deliver.content:
-            if entry.epochs != epochs or (entry.batches and entry.batches[-1].last.sequence + 1 != carried_from):
-                # The new messages do not continue the cached range, which must stay contiguous.
-                self._drop(entry, len(entry.batches))
-                entry.epochs = epochs
-            content.messages(self._serializers)  # decode once, for all slices
-            entry.batches.append(KeptBatch(Position(deliver.epoch, carried_from + len(content) - 1), 0, content))
-            self.size_bytes += _size_of(entry.batches[-1])
+        if content:
+            last = Position(deliver.epoch, carried_from + len(content) - 1)
+            self._append(entry, epochs, KeptBatch(last, 0, content))
         self._drop(entry, entry.index_of(deliver.cache_from))
         self.trim()
         if omitted is None:
             return deliver
         return replace(deliver, content=Content.joined([omitted, content]) if content else omitted)
+
+    def _append(self, entry: _Entry, epochs: tuple[int, int], batch: KeptBatch) -> None:
+        """Add a batch to the cached range. That must stay contiguous, so a batch that does not follow replaces it."""
+        if entry.epochs != epochs or (entry.batches and entry.batches[-1].last.sequence + 1 != batch.first):
+            self._drop(entry, len(entry.batches))
+            entry.epochs = epochs
+        batch.content.messages(self._serializers)  # decode once, for all slices
+        entry.batches.append(batch)
+        self.size_bytes += _size_of(batch)
 
     def trim(self) -> None:
         """Evict idle topics, and the oldest messages of the least recently used topics while the cache is too large."""

@@ -28,7 +28,9 @@ _NEEDS_NEW_CONTEXT: Final = object()
 
 
 class Series(Generic[SenderT]):
-    """Runs many messages of one sender in one context and one Task, because entering these costs more than a turn.
+    """Calls an idle actor's handler directly (*inline*, without its mailbox) for one message after another. Each call
+    is a *turn*, and `cell` is the actor's runtime state. The turns share one sender, one `contextvars.Context` and one
+    Task, because entering these costs more than a turn. This is a hot path, so it has no helper methods.
 
     It can be reused for the next actor while `last_turn_needs_ack` is False.
     """
@@ -53,70 +55,83 @@ class Series(Generic[SenderT]):
         """
         status = cell._status
         system = cell._system
-        if status > MAY_WAIT or system.in_turn or not inline.ENABLED:
+        is_idle = status <= MAY_WAIT  # every higher bit of the status is a reason to queue messages
+        needs_task = status == MAY_WAIT  # the handler may suspend, so it borrows the Task of a parked worker
+        if not is_idle or system.in_turn or not inline.ENABLED:  # inline turns do not nest
             return 0
-        if status == MAY_WAIT and not system.workers.may_begin:
+        if needs_task and not system.workers.may_begin:
             return 0
         cell._status = status | RUNNING
         cell._sender = self.sender
         cell.last_used = system.coarse.now
-        self._messages, self._count = messages, 0
-        runner = system.runner
+        self._messages, self._count = messages, 0  # `_turns` consumes the messages, and counts the finished ones
+        runner = system.runner  # runs a coroutine that never suspends, without a Task
         result: Any = _NEEDS_NEW_CONTEXT
         system.in_turn = True
         try:
+            # Usually one iteration. If a turn sets a context variable, the remaining turns continue in a fresh context.
             while result is _NEEDS_NEW_CONTEXT:
-                if status == MAY_WAIT:
+                if needs_task:
                     self._context = system.workers.next_context()
                     result = system.workers.begin(cell, self._turns, cell)
                 else:
                     self._context = runner.context
                     result = runner.run(runner.send, self._turns(cell))
-                    if runner.turns.gi_yieldfrom is not None:
+                    has_suspended = runner.turns.gi_yieldfrom is not None
+                    if has_suspended:  # only possible if the handler was replaced by one that awaits
                         raise inline.replaced_handler_error(cell)
-                    if runner.context:
+                    if runner.context:  # not empty: a turn has set a variable, which later turns must not see
                         runner.renew()
         except BaseException as error:  # noqa: BLE001 - every failure is reported and supervised
-            runner.reset()
+            runner.reset()  # an exception makes it unusable
             system.in_turn = False
             self.last_turn_needs_ack = True
             cell._turn_failed(error)
             cell._end_turn()
             return self._count
         system.in_turn = False
-        if result is WAITS:
+        if result is WAITS:  # the last turn has suspended, and the worker will finish it
             self.last_turn_needs_ack = True
         else:
             if self.last_turn_needs_ack:
-                cell._settle(result)
+                cell._settle(result)  # responds to the sender
             cell._end_turn()
         return self._count
 
     async def _turns(self, cell: TurnCell) -> Any:
-        """Returns the result of the last turn, or `_NEEDS_NEW_CONTEXT`."""
-        running, sender, fence, actor = cell._status, self.sender, cell.fence, cell._actor
-        context = self._context
-        task = asyncio.current_task() if running & MAY_WAIT else None
+        """Call the handler for each remaining message, and count the turns that need no further attention.
+
+        Returns the result of a turn that needs an ack, `_NEEDS_NEW_CONTEXT` to be called again, or else None.
+        """
+        initial_status, sender, lease, actor = cell._status, self.sender, cell.fence, cell._actor
+        context_variables = self._context  # empty, and so false, until a handler sets one
+        is_plain_def = initial_status == RUNNING  # no other bit, so the handler is not an `async def`
+        task = asyncio.current_task() if initial_status & MAY_WAIT else None
         for message, headers in self._messages:
-            if fence is not None and fence.boottime() >= fence.valid_until:
-                break
-            if cell._rare is not None:
+            if lease is not None and lease.boottime() >= lease.valid_until:
+                break  # the lease has expired, so the grain may be active elsewhere
+            if cell._rare is not None:  # the actor uses optional features, such as timers or a receive timeout
                 cell._track_activity(message, headers)
             cell._message = message
             cell._headers = headers
             result = actor.receive(cell)
             if result is not None and (type(result) is CoroutineType or is_awaitable(result)):
-                if running == RUNNING:
+                if is_plain_def:
                     raise returned_awaitable(cell._actor, result)
                 result = await result
-            if self.last_turn_needs_ack or result is not None or cell._status != running or cell._sender is not sender:
+            if (
+                self.last_turn_needs_ack  # the turn has suspended, and `run` has returned in the meantime
+                or result is not None
+                or cell._status != initial_status  # for example, the handler has responded or kept the sender
+                or cell._sender is not sender
+            ):
                 self.last_turn_needs_ack = True
                 return result
             self._count += 1
-            if cell._mailbox_turn is not None:
+            if cell._mailbox_turn is not None:  # a record of this turn, which the next must not inherit
                 cell._close_mailbox_turn()
             if cell.box is not None or (cell._rare is not None and cell._rare.urgent):
-                break  # other turns wait
-            if context or (task is not None and is_cancelled(task)):
+                break  # messages in the mailbox, or continuations, are waiting and must not be overtaken
+            if context_variables or (task is not None and is_cancelled(task)):
                 return _NEEDS_NEW_CONTEXT
         return None

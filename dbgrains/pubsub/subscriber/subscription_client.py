@@ -60,7 +60,12 @@ LEFT_MIN_S: Final = 0.001
 
 
 class SubscriptionClient:
-    """`requests` is the cluster, or the cluster as a grain sees it."""
+    """Sends this process's subscribe and unsubscribe requests to topics, and tracks the subscriptions of its *own*
+    actors, to restore them if the store loses them. Changes of one subscription run one at a time, in call order: each
+    takes a *ticket*, waits until that is first in the queue, and gives it up by leaving its `with` block.
+
+    `requests` is the cluster, or the cluster as a grain sees it.
+    """
 
     def __init__(self, runtime: TopicRuntime) -> None:
         self.store: SubscriberStore | None = None
@@ -98,26 +103,32 @@ class SubscriptionClient:
         For any other subscriber, it only sends the request.
         """
         who = None if is_handler(subscriber) else subscriber_of(subscriber, self._cluster)
-        if who is None or is_own(who, self._cluster):
-            with self._ticket(topic, subscriber, timeout_s) as ticket:
-                await ticket.turn()
-                pid = who if isinstance(who, PID) else await self._actor_of(requests, topic, subscriber, ticket)
-                return await self._subscribe_own(requests, topic, pid.id, guarantee, start, on_gap, ticket)
-        check_reachable(who, self._cluster)
-        if on_gap is not None:
-            raise ConfigError(
-                f"on_gap: {who} is not an actor of this process; listen to TopicGap on its own event stream"
-            )
-        change = _subscribing(TopicSubscription(who, guarantee), start)
-        ticket = self._ticket(topic, who, timeout_s)
-        if _is_starting(requests, who):
-            await self._subscribe_starting(requests, topic, change, ticket)
+        if who is not None and not is_own(who, self._cluster):
+            check_reachable(who, self._cluster)
+            if on_gap is not None:
+                raise ConfigError(
+                    f"on_gap: {who} is not an actor of this process; listen to TopicGap on its own event stream"
+                )
+            await self._subscribe_other(requests, topic, TopicSubscription(who, guarantee), start, timeout_s)
             return who
+        with self._ticket(topic, subscriber, timeout_s) as ticket:
+            await ticket.wait_until_first()
+            pid = who if isinstance(who, PID) else await self._actor_of(requests, topic, subscriber, ticket)
+            return await self._subscribe_own(requests, topic, pid.id, guarantee, start, on_gap, ticket)
+
+    async def _subscribe_other(
+        self, requests: Requests, topic: str, subscription: TopicSubscription, start: str, timeout_s: float
+    ) -> None:
+        """Subscribe a grain, or an actor of another process."""
+        who, change = subscription.subscriber, _subscribing(subscription, start)
+        ticket = self._ticket(topic, who, timeout_s)
+        if _is_starting(requests, who):  # that request may outlive this call, so it takes the ticket along
+            await self._subscribe_starting(requests, topic, change, ticket)
+            return
         with ticket:
-            await ticket.turn()
+            await ticket.wait_until_first()
             await wait_for_host(who, self._cluster, ticket.left_s)
             await self.send(requests, topic, change, ticket.left_s)
-        return who
 
     async def _actor_of(self, requests: Requests, topic: str, handler: TopicHandler, ticket: Ticket) -> PID:
         """The actor of a handler. If it is stopping, it is unsubscribed and replaced."""
@@ -159,42 +170,51 @@ class SubscriptionClient:
         start: str,
         ticket: Ticket,
     ) -> None:
-        """Subscribe an actor of this process. If it was subscribed before, it resumes, even under a new PID."""
-        position = ""
+        """Subscribe an actor of this process, and update `own`, its local record.
+
+        An actor that was already subscribed to a persistent topic resumes where it was, instead of at `start`.
+        """
+        resume_after = ""
         if own.subscription is not None:
-            position = self._runtime.delivery.position(topic, wanted.local_id) or own.position
+            # Its last finished message, or else where its subscription started. Empty for a non-persistent topic.
+            resume_after = self._runtime.delivery.position(topic, wanted.local_id) or own.position
             former = own.subscription.subscriber
             if isinstance(former, PID) and former != wanted.subscriber:
-                own.former_id = former.member_id
+                own.former_id = former.member_id  # this process has rejoined, so the topic must replace the old PID
         headers = with_header(None, FORMER_HEADER, own.former_id) if own.former_id else None
-        own.subscription, own.resumes = wanted, bool(position)
+        own.subscription, own.resumes = wanted, bool(resume_after)  # now, as a delivery may precede the response
+        change = _subscribing(wanted, resume_after or start)
         try:
-            changed = await self.send(requests, topic, _subscribing(wanted, position or start), ticket.left_s, headers)
-        except ConfigError as error:  # the topic may no longer be persistent
-            if not position or error.retryable:
+            changed = await self.send(requests, topic, change, ticket.left_s, headers)
+        except ConfigError as error:
+            if not resume_after or error.retryable:
                 raise
+            # A topic that is no longer persistent rejects any position, so subscribe without resuming.
             changed = await self.send(requests, topic, _subscribing(wanted, start), ticket.left_s, headers)
         own.position, own.former_id = changed.position, ""
 
     async def _subscribe_starting(
         self, requests: Requests, topic: str, change: ChangeSubscription, ticket: Ticket
     ) -> None:
-        """Subscribe a grain during its activation. If the store has the subscription, do not wait for a slow topic.
+        """Subscribe a grain during its activation. If it is already subscribed, wait only briefly for the topic.
 
-        A draining topic takes no requests while it waits for its subscribers, so the two would deadlock. The request
-        is still sent: after a write with an unknown outcome, the store may have a subscription that the topic lacks.
+        A stopping topic takes no requests while it waits for its subscribers, which may include this grain, so the two
+        would deadlock. The request therefore runs in a task, and completes even after this call has returned. It is
+        always sent: after a write with an unknown outcome, the store may have a subscription that the topic lacks.
         """
-        may_return = asyncio.Event()
+        stop_waiting = asyncio.Event()
 
         async def change_in_order() -> None:
             with ticket:
-                # Query first. Later it could find this request's write before the topic delivers to the grain.
-                if await self._is_stored(topic, change.subscription, min(STORE_WAIT_S, ticket.left_s / 2)):
-                    asyncio.get_running_loop().call_later(TOPIC_WAIT_S, may_return.set)
-                await ticket.turn()
+                # Query before sending. A later query could find the write of this very request, and let the grain
+                # continue before the topic delivers to it.
+                is_subscribed = await self._is_stored(topic, change.subscription, min(STORE_WAIT_S, ticket.left_s / 2))
+                if is_subscribed:
+                    asyncio.get_running_loop().call_later(TOPIC_WAIT_S, stop_waiting.set)
+                await ticket.wait_until_first()
                 await self.send(requests, topic, change, ticket.left_s)
 
-        await self._shielded(change_in_order(), topic, "subscriptions not renewed", may_return)
+        await self._shielded(change_in_order(), topic, "subscriptions not renewed", stop_waiting)
 
     async def _is_stored(self, topic: str, subscription: TopicSubscription, timeout_s: float) -> bool:
         now = self._runtime.system.now
@@ -216,7 +236,7 @@ class SubscriptionClient:
 
         async def change_in_order() -> bool:
             with ticket:
-                await ticket.turn()
+                await ticket.wait_until_first()
                 is_function = is_handler(subscriber)
                 who = (
                     runtime.handlers.find(topic, subscriber)
@@ -283,41 +303,48 @@ class SubscriptionClient:
         return is_complete
 
     async def _renew(self, topic: str, subscriptions: Iterable[TopicSubscription]) -> None:
-        """Unsubscribe the actors that have stopped, and resubscribe the live ones that the store lacks.
-
-        The application may change a subscription meanwhile, so each change here waits its turn, and checks again.
-        """
+        """Unsubscribe the actors that have stopped, and resubscribe the live ones that the store lacks."""
         runtime = self._runtime
         alive: list[TopicSubscription] = []
         for one in subscriptions:
-            if not runtime.slices.has_capacity():
+            if not runtime.slices.has_capacity():  # let other tasks run
                 await runtime.slices.wait_for_capacity()
             if runtime.system.registry.get(one.local_id) is not None and not self._own.has_stopped(topic, one.local_id):
                 alive.append(one)
-                continue
-            with self._ticket(topic, runtime.system.pid_of(one.local_id)) as ticket:
-                await ticket.turn()
-                await self._unsubscribe_stopped(topic, one.local_id, ticket)
-                if runtime.system.registry.get(one.local_id) is None:
-                    with self._own.edit(topic, one.local_id) as own:
-                        own.forget()
+            else:
+                await self._forget_if_stopped(topic, one.local_id)
         for one in await self._find_missing(topic, alive):
-            with self._ticket(topic, runtime.system.pid_of(one.local_id)) as ticket:
-                await ticket.turn()
-                with self._own.edit(topic, one.local_id) as own:
-                    if own.subscription is not None and own.subscription.guarantee == one.guarantee:  # still wanted
-                        await self._send_own(self._cluster, topic, own, one, "", ticket)
+            await self._resubscribe_if_wanted(topic, one)
+
+    async def _forget_if_stopped(self, topic: str, local_id: str) -> None:
+        """Drop a stopped actor's subscription, unless an earlier change has subscribed a new actor under its name."""
+        system = self._runtime.system
+        with self._ticket(topic, system.pid_of(local_id)) as ticket:
+            await ticket.wait_until_first()
+            await self._unsubscribe_stopped(topic, local_id, ticket)
+            if system.registry.get(local_id) is None:
+                with self._own.edit(topic, local_id) as own:
+                    own.forget()
+
+    async def _resubscribe_if_wanted(self, topic: str, missing: TopicSubscription) -> None:
+        """Restore a subscription, unless the application has ended or changed it since the store was queried."""
+        with self._ticket(topic, self._runtime.system.pid_of(missing.local_id)) as ticket:
+            await ticket.wait_until_first()
+            with self._own.edit(topic, missing.local_id) as own:
+                if own.subscription is not None and own.subscription.guarantee == missing.guarantee:
+                    await self._send_own(self._cluster, topic, own, missing, start="", ticket=ticket)
 
     async def check_unsubscribed(self, topic: str, local_id: str) -> None:
         """Handle the notification that an actor was unsubscribed. It may be outdated, so the store decides."""
         try:
             with self._ticket(topic, self._runtime.system.pid_of(local_id)) as ticket:
-                await ticket.turn()
+                await ticket.wait_until_first()
                 with self._own.edit(topic, local_id) as own:
                     if own.subscription is not None and await self._find_missing(topic, [own.subscription]):
                         own.forget()
         except DbgrainsError as error:
-            self._warn("subscription not looked up", topic, error)
+            help_text = "the store could not confirm that an actor was unsubscribed, so it may be subscribed again"
+            self._warn("subscription not looked up", topic, error, help=help_text)
 
     async def _find_missing(self, topic: str, subscriptions: Sequence[TopicSubscription]) -> list[TopicSubscription]:
         return await find_missing(self._runtime, self.store, topic, subscriptions)
@@ -340,25 +367,29 @@ class SubscriptionClient:
         return changed
 
     async def _shielded(
-        self, change: Coroutine[Any, Any, T], topic: str, failure_event: str, may_return: asyncio.Event
+        self, change: Coroutine[Any, Any, T], topic: str, failure_event: str, stop_waiting: asyncio.Event
     ) -> T | None:
-        """Run a change in a task, until it ends or `may_return` is set. If no caller is left, its error is logged."""
+        """Run a change in a task that outlives its caller, and return its result, or None if `stop_waiting` is set.
+
+        If the caller has left or was cancelled by the time the change fails, the error is logged as `failure_event`.
+        """
 
         async def run() -> T | Exception:
             try:
                 return await change
             except Exception as error:  # noqa: BLE001  raised below, or logged
-                if may_return.is_set():
+                has_caller_left = stop_waiting.is_set()
+                if has_caller_left:
                     self._warn(failure_event, topic, error)
                 return error
 
         task = self._runtime.run(run(), "subscription")
         task.add_done_callback(lambda _: change.close())  # it may be cancelled before it starts
-        task.add_done_callback(lambda _: may_return.set())
+        task.add_done_callback(lambda _: stop_waiting.set())
         try:
-            await may_return.wait()
+            await stop_waiting.wait()
         finally:
-            may_return.set()  # if the caller was cancelled, this makes `run` log an error that nobody would see
+            stop_waiting.set()  # a cancelled caller has stopped waiting too
         if task.cancelled():
             raise RequestCancelledError(f"topic {topic!r}: the cluster stopped while a subscription was being changed")
         result = task.result() if task.done() else None
@@ -366,8 +397,8 @@ class SubscriptionClient:
             raise result
         return result
 
-    def _warn(self, event: str, topic: str, error: Exception) -> None:
-        about, member = {"topic": topic, "text": str(error)}, self._runtime.system.id
+    def _warn(self, event: str, topic: str, error: Exception, **fields: str) -> None:
+        about, member = {"topic": topic, "text": str(error), **fields}, self._runtime.system.id
         self._runtime.summary.warning(event, about, member=member, error=type(error).__name__)
 
 
@@ -394,7 +425,7 @@ class ChangeOrder:
         self.queues: dict[tuple[str, Hashable], deque[Ticket]] = {}
 
     def ticket(self, topic: str, subscriber: Hashable, timeout_s: float) -> Ticket:
-        """Join the queue of a subscription. Use the ticket in a `with` block, and await its `turn` there."""
+        """Join the queue of a subscription. Use the ticket in a `with` block, and await `wait_until_first` there."""
         ticket = Ticket(self, (topic, subscriber), timeout_s)
         queue = self.queues.setdefault((topic, subscriber), deque())
         queue.append(ticket)
@@ -415,7 +446,7 @@ class Ticket:
         """The rest of the change's timeout."""
         return max(LEFT_MIN_S, self._deadline - asyncio.get_running_loop().time())
 
-    async def turn(self) -> None:
+    async def wait_until_first(self) -> None:
         """Wait until all earlier changes have ended."""
         loop = asyncio.get_running_loop()
         if not self._order.slices.has_capacity():

@@ -405,7 +405,7 @@ async def test_absent_subscriber_keeps_position_after_crash(
 
         monkeypatch.setattr(runtime, "post", refuse)
         await publisher.publish("kept", Number(1))
-        await until(lambda: attempts and not cursor.sent)
+        await until(lambda: attempts and not cursor.sent_until)
         monkeypatch.undo()
         await runtime.dispatchers["kept"].log.committed()
         await cluster.kill(owner)

@@ -112,7 +112,7 @@ async def test_blocked_publish_reaches_next_activation():
         waiting = asyncio.create_task(publisher.publish("news", 1))
         topic = cluster.pubsub._runtime.topics["news"]
         dispatcher = topic.dispatcher
-        await until(lambda: dispatcher.log.line)
+        await until(lambda: dispatcher.log.wait_queue)
 
         dispatcher.flights.reported(DeliveryReport(dispatcher.flights._last_id, True, (), ()))
         await topic._stop()  # in the event-loop iteration that frees capacity

@@ -51,7 +51,9 @@ async def test_key_is_reusable_after_append_timeout(
         publisher = cluster.publisher()
         first = asyncio.create_task(publisher.publish("kept", Number(1)))
         waiting = asyncio.create_task(publisher.publish("kept", Number(2), idempotency_key="order 2"))
-        await until(lambda: (topic := cluster.pubsub._runtime.dispatchers.get("kept")) is not None and topic.log.line)
+        await until(
+            lambda: (topic := cluster.pubsub._runtime.dispatchers.get("kept")) is not None and topic.log.wait_queue
+        )
         waiting.cancel()
         is_there.set()
         await first
@@ -174,7 +176,7 @@ async def test_key_is_reusable_after_backpressure_timeout():
         await publisher.publish("news", 0)
         await until(lambda: slow.began)
         waiting = asyncio.create_task(publisher.publish("news", 1, idempotency_key="order 1"))
-        line = cluster.pubsub._runtime.dispatchers["news"].log.line
+        line = cluster.pubsub._runtime.dispatchers["news"].log.wait_queue
         await until(lambda: line)
         waiting.cancel()
         slow.go.set()

@@ -95,7 +95,7 @@ def test_replay_survives_full_send_queue(seed: int):
 def new_subscription_waits(cluster: Cluster) -> bool:
     """True if the first messages of the new subscription were sent."""
     (cursor,) = cluster.pubsub._runtime.dispatchers["kept"].subscribers.values()
-    return not cursor.is_new and bool(cursor.sent or cursor.retries)
+    return not cursor.is_new and bool(cursor.sent_until or cursor.retries)
 
 
 @pytest.fixture(params=[False, True])
