@@ -70,40 +70,43 @@ class StoredCursors:
     async def _save(self) -> None:
         """Store the scheduled cursors, and retry until that succeeds or this activation ends.
 
-        `stored_until` is the furthest that each stored cursor may be. So it rises before the write, whose response may
-        be lost, and goes back only when the outcome is known.
+        `stored_until` is the furthest that each stored cursor may be, and so what the next activation may skip. It
+        rises before the write, whose response may be lost, and goes back only when the outcome is known.
         """
         async with self._saving:
             positions, self._uncommitted = self._uncommitted, {}
-            numbers = {key: position.sequence for key, position in positions.items() if position is not None}
-            until = self.stored_until
+            sequences = {key: position.sequence for key, position in positions.items() if position is not None}
+            stored_until = self.stored_until
             attempts, started_at = 0, self._runtime.system.now()
             while positions and not self._log.is_closed:
-                before = {key: until.get(key, 0) for key in numbers}
+                until_before = {key: stored_until.get(key, 0) for key in sequences}
                 try:
                     if not await self._may_overwrite_cursors():
                         return
-                    if self._history.has_lost:  # keep the surviving cursors, in case this member dies before `rewind`
-                        ahead = positions.keys() - self._history.in_doubt(self._at_least_once())
-                        positions = self._corrections() | {key: positions[key] for key in ahead}
-                    until |= {key: max(number, before[key]) for key, number in numbers.items()}
+                    if self._history.has_lost:
+                        # The database has lost writes, and `rewind` is still to run. In case this member dies first,
+                        # store the rewound positions of the affected at-least-once cursors, not their newer ones.
+                        unaffected = positions.keys() - self._history.in_doubt(self._at_least_once())
+                        positions = self._corrections() | {key: positions[key] for key in unaffected}
+                    stored_until |= {key: max(number, until_before[key]) for key, number in sequences.items()}
                     changed = await self._log.store.move(
                         self._log.topic, self._log.activation, positions, self._log.keep_s
                     )
                 except DbgrainsError as error:
                     if isinstance(error, StorageUnavailableError) and not error.was_sent:
-                        until |= before
+                        stored_until |= until_before  # this attempt certainly wrote nothing
                     self._history.mark_in_doubt(positions)
                     self._log.warn("positions of subscribers not stored", error)
                     attempts += 1
                     await self._log.backoff(attempts)
                     continue
-                until |= numbers if changed is Changed.DONE else before
-                for key in positions.keys() - numbers.keys():
-                    until.pop(key, None)
+                stored_until |= sequences if changed is Changed.DONE else until_before
+                deleted = positions.keys() - sequences.keys()
+                for key in deleted:
+                    stored_until.pop(key, None)
                 if changed is Changed.DONE:
                     self._history.confirm(positions, started_at)
-                else:
+                else:  # another activation has fenced this one, or the store has lost the topic
                     self._log.replaced(changed)
                 return
 
