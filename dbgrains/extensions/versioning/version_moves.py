@@ -128,7 +128,9 @@ class VersionMoves:
             )  # fmt: skip
             node.notify("grains do not start", f"{kind}: {error}. Older members run them")
         self._failing[kind] = RecentFailure(error, 1, node.clock.now() + FAILING_S)
-        redirect = MovedError(f"{error}; ask {member.id}", member_id=member.id, address=member.address)
+        redirect = MovedError(
+            f"{error}; redirecting to member {member.id}", member_id=member.id, address=member.address
+        )
         hosted.failures[pending.identity].error = redirect  # for calls that arrive during the backoff
         self._redirect(pending, redirect, lambda _: True)
 

@@ -58,13 +58,25 @@ async def publish_without_a_key(*arguments, **options):
 
 
 ABLATIONS = {
-    "stored keys": ("state.keyed_call.KeyReceipt.find", do_nothing, {"key not applied once", "money not conserved"}),
-    "deduplication of jobs": ("state.exactly_once.is_called_by_queue", lambda *_: False, {"transfer not applied once"}),
+    "stored keys": (
+        "state.receipts.keyed_call.KeyReceipt.find",
+        do_nothing,
+        {"key not applied once", "money not conserved"},
+    ),
+    "deduplication of jobs": (
+        "state.receipts.exactly_once.is_called_by_queue",
+        lambda *_: False,
+        {"transfer not applied once"},
+    ),
     "compensation": ("WorkflowRun.cancel", WorkflowRun.terminate, {"saga neither completed nor compensated"}),
     "signals": ("WorkflowRun.signal", do_nothing, {"saga not finished"}),
     "publish jobs": ("pubsub.topics.publish_stored", do_nothing, {"missing in the ledger"}),
     "deduplication of publishes": ("pubsub.topics.publish_stored", publish_without_a_key, {"surplus in the ledger"}),
-    "deduplication of messages": ("state.message_dedup.MessageReceipt.find", do_nothing, {"surplus in the ledger"}),
+    "deduplication of messages": (
+        "state.receipts.message_dedup.MessageReceipt.find",
+        do_nothing,
+        {"surplus in the ledger"},
+    ),
 }
 
 

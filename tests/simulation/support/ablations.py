@@ -39,7 +39,6 @@ from dbgrains.lookups.db.lease import (
 )
 from dbgrains.lookups.db.orphans import Orphans, PageResult
 from dbgrains.lookups.db.storage import LeaseTerms, SaveCode, SaveReply
-from dbgrains.model import token_floor
 from dbgrains.remote import send_queue as outbox
 from dbgrains.remote.verified_peers import VerifiedPeers
 from dbgrains.state.loss_check import LossCheck
@@ -219,7 +218,7 @@ def no_token_floor(patch: pytest.MonkeyPatch) -> None:
 
 def no_gossiped_floor(patch: pytest.MonkeyPatch) -> None:
     """Members do not gossip the tokens in use: each has only the tokens that it has seen itself."""
-    patch.setattr(token_floor, "merge_floors", lambda published, shards: (0,) * shards)
+    patch.setattr("dbgrains.lookups.db.incarnation.merge_floors", lambda published, shards: (0,) * shards)
 
 
 def no_fenced_writes(patch: pytest.MonkeyPatch) -> None:
