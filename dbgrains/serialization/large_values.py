@@ -98,7 +98,7 @@ def _split_entry(entry: memoryview, key_type: Any, decoder_of: DecoderOf) -> tup
     packed_key = first_item(with_header(entry, 2, is_map=False))  # read the entry as the array [key, value]
     # Decode the map {key: None}, because only in a key does an untyped array become a hashable tuple.
     key_only = with_header(packed_key, 1, is_map=True) + _NONE
-    [key] = decoder_of(dict[key_type, None])(key_only)  # type: ignore[valid-type]
+    [key] = decoder_of(dict[key_type, None])(key_only)
     return key, entry[len(packed_key) :]
 
 
