@@ -275,14 +275,18 @@ class Signals:
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
 
     def _received(self, number: int) -> None:
+        """Start the graceful shutdown, or let the application stop first. A signal during the shutdown exits."""
         name = signal.Signals(number).name
         self.has_received = True
         if self._asked.is_set():
-            if self._is_worker:
+            if self._is_worker:  # one request can arrive twice: from systemd, and forwarded by the supervisor
                 return
             log.warning("second signal, exiting immediately", signal=name)
             os._exit(128 + number)
-        if self._limit is None and self._first.is_replaced(number):
+        # The application, such as a web server, may have installed its own handler since. That handler gets the first
+        # signal, and the shutdown starts at the latest when the `_limit` timer fires.
+        application_stops_first = self._limit is None and self._first.is_replaced(number)
+        if application_stops_first:
             log.info("signal, waiting for the application to stop", signal=name, limit_s=self._application_s)
             self._limit = asyncio.get_running_loop().call_later(self._application_s, self._asked.set)
             self._first.pass_on(number)

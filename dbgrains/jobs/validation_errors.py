@@ -12,14 +12,19 @@ INPUT_LENGTH_MAX: Final = 1000
 
 
 def other_attributes(error: Any, plain: dict[str, Any]) -> dict[str, Any]:
-    """The attributes that are not in `plain`, with plain data for what these libraries need to list their errors."""
+    """Return the attributes of any exception that remain to be stored. `plain` has those that are stored already.
+
+    The caller drops values that are not plain data, such as arbitrary objects. A ValidationError could then no longer
+    list its errors, so its details are converted to strings and lists here.
+    """
     attributes = {name: value for name, value in vars(error).items() if name not in plain}
     if is_pydantic_error(type(error)):
         lines = [[one["type"], one["msg"], one["loc"], _short_input(one["input"])] for one in error.errors()]
         return {"title": error.title, "lines": lines}
     if _is_subclass(type(error), "django.core.exceptions") and "message" in vars(error):
         with suppress(Exception):  # the parameters may not match the message
-            if "params" in attributes:  # such as a model or a Decimal
+            # Parameters such as a model or a Decimal cannot be stored, so store the message with them filled in.
+            if "params" in attributes:
                 return attributes | {"message": error.messages[0], "params": None}
             return attributes | {"message": str(error.message)}  # it may be a lazy translation
     return attributes

@@ -65,8 +65,12 @@ async def successor_of(parts: RemoteParts, key: PeerKey) -> str | None:
 
 
 async def greet_blocked(parts: RemoteParts, key: PeerKey) -> None:
-    """Probe a blocked member and publish the rejection, so that both sides find out who has blocked whom."""
-    if key[1] not in parts.verified:
+    """Probe a blocked (evicted) member and publish the rejection, so that both sides find out who has blocked whom.
+
+    If the two sides of a network partition have blocked each other, neither would otherwise connect to the other again.
+    """
+    _, member_id = key
+    if member_id not in parts.verified:  # it may belong to another cluster, whose database was copied for this one
         return
     try:
         error, names = await probe(parts, key)
@@ -74,5 +78,7 @@ async def greet_blocked(parts: RemoteParts, key: PeerKey) -> None:
         return  # most blocked members are dead
     if error is None or error.code is not RejectionCode.BLOCKED or error.peer is None:
         return
-    if parts.admission is None or parts.admission.rejection(names, error.peer) is None:
+    # With access control, the names in the peer's certificate must permit the role that it claims.
+    is_trusted = parts.admission is None or parts.admission.rejection(names, error.peer) is None
+    if is_trusted:
         parts.system.event_stream.publish(EndpointRejected(*key, error.code, str(error), error.peer, error.about))

@@ -55,6 +55,8 @@ class RemoteWatches:
         """Remove a local watcher's watch, and return the PID to which `Unwatch` must be sent.
 
         Returns None if the watcher still watches that actor under another PID, so the peer must keep the watch.
+        For example, it has watched the actor before and after its process rejoined, and now unwatches only the old PID.
+        The watches have moved to the new member ID by then, so `watched` does not give the peer's key.
         """
         actor_ids = (watched.id, watcher.id)
         current_pid = watched
@@ -64,10 +66,10 @@ class RemoteWatches:
                 continue
             pids, _ = self._watching[peer][actor_ids]
             remaining = [pid for pid in pids if not may_be_of_one_process(pid, watched)]  # with other member IDs
-            if not remaining:
+            if not remaining:  # that was the last PID, so the watch ends
                 self._forget(peer, actor_ids)
                 current_pid = PID(address, watched.id, member_id)  # differs from `watched` if the peer has rejoined
-            elif remaining != pids:
+            elif remaining != pids:  # `watched` was one of several PIDs
                 pids[:] = remaining
                 return None
         return current_pid

@@ -46,11 +46,12 @@ def run_with_id(caller: Caller, run_id: str, result_type: object) -> WorkflowRun
 async def _wait_for_workflow(cluster: CoreCluster, name: RunName, timeout_s: float) -> None:
     """Wait until a member hosts the run's workflow. Fails with the same errors as a call to a kind without a host."""
     deadline = cluster.system.now() + timeout_s
+    # The dispatcher sends this process's calls. There is none before the cluster has started, or after it has stopped.
     while cluster._dispatcher or cluster._dispatcher_while_joining():
         if is_workflow(cluster, name.kind):
             return
         members = cluster.member_list
-        if members.topology.hosting(name.kind):
+        if members.topology.hosting(name.kind):  # the kind exists, but is an ordinary grain, so waiting cannot help
             raise InvalidIdentityError(f"workflow: got {name.id!r:.80}; expected the `id` of a run")
         left_s = deadline - cluster.system.now()
         can_gain_members = cluster.remote is not None

@@ -546,7 +546,8 @@ class LifecycleCell(TurnCell, Supervising):
         Stopping may send messages, so it needs a valid lease. Stopped only cleans up, and runs without one.
         """
         if self._status & ENDED:
-            if self._status & STOPPED and self._actor is not None:  # cut off before: only Stopped is left to run
+            # `_stop_early` has reported the actor as stopped while a turn was stuck. Only Stopped is left to run.
+            if self._status & STOPPED and self._actor is not None:
                 await self._run_teardown_turn(STOPPED_MESSAGE)
                 self._actor = None
             return
@@ -557,6 +558,7 @@ class LifecycleCell(TurnCell, Supervising):
             self.fence.forget(self)
         self._cancel_instance_work()
         if not self._is_fenced():
+            # Failed children wait for a supervision decision that will never come, and Stopping may wait for them.
             self._stop_undecided(self._cells_of(self.children))
             await self._run_teardown_turn(STOPPING_MESSAGE)
         self._reject_queued()  # before waiting for the children, which may be waiting for these requests

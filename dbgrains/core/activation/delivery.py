@@ -50,7 +50,8 @@ def deliver(item: Queued, cell: GrainCell) -> None:
     if type(message) is Activate:
         _respond_to_activate(cell, sender, headers)
         return
-    if type(sender) is OnewaySender:  # the previous activation may have just stopped, without acknowledging it
+    if type(sender) is OnewaySender:
+        # Acknowledge a one-way call. It may have waited at the full mailbox of an activation that has since stopped.
         sender.leave_line()
     if headers is None or not isinstance(sender, ReplyTo) or not (key := headers.get(IDEMPOTENCY_HEADER)):
         cell.post_user(message, sender, headers, deadline)
@@ -62,6 +63,7 @@ def deliver(item: Queued, cell: GrainCell) -> None:
     is_job = key.startswith(JOB_KEY_PREFIX)
     digest = message.digest(sent_digest) if isinstance(message, CallMessage) and not is_job else sent_digest
     # The cache rejects a retry whose first attempt it may have evicted, unless the actor detects duplicates itself.
+    # An infinite `first_sent_at` turns that check off.
     first_sent_at = unsure_since(headers, deadline)  # infinite unless an earlier attempt may have run
     if first_sent_at < inf and cell.hosted.kind.deduplicates(cell.actor):
         first_sent_at = inf
@@ -70,6 +72,7 @@ def deliver(item: Queued, cell: GrainCell) -> None:
     cache = caches.get(cell.identity)
     if cache is None:
         cache = caches.create(cell.identity)
+    # A *run* is the one execution that all calls with this key share.
     new_run = cache.enter(
         key,
         sender,
@@ -85,7 +88,8 @@ def deliver(item: Queued, cell: GrainCell) -> None:
             cell.note_use()
         return
     if OUTBOX_HEADER in headers and isinstance(cell.actor, InlineGrainActor):
-        WaitingGrainActor.replace_inline_actor(cell, cell.actor)  # a job awaits the database, which that actor cannot
+        # A job's turn awaits the database. A grain whose methods never suspend has an actor that cannot await.
+        WaitingGrainActor.replace_inline_actor(cell, cell.actor)
     # The run replaces the sender, and passes the reply to all duplicates. It has no deadline: theirs may be later.
     cell.post_user(message, new_run, headers, None)
 

@@ -159,6 +159,9 @@ class TypedCell(GrainCell):
 
         For example, a grain captures a request that it cannot serve yet, and applies it in a later turn to `respond`.
         Only the turn that holds the mailbox may do that. Any other code would replace another caller's message.
+
+        After this, `respond` goes to the captured sender, but a grain method's return value still goes to the method's
+        own caller. The base class saves that caller and sets `APPLIED`; `APPLIED_IN_METHOD` sends it the return value.
         """
         if self._is_background_task:
             raise ConfigError(
@@ -175,7 +178,7 @@ class TypedCell(GrainCell):
             # The running method's own caller is about to be replaced, but still needs its response.
             method = self._message.method
             if method.oneway:
-                self.respond(method.accepted)  # acknowledge it now
+                self.respond(method.accepted)  # a one-way caller only waits for this acknowledgement
             elif self._sender is not None and self._status & RUNNING:
                 # After an earlier `apply` in this turn, `_sender` is no longer the method's own caller.
                 is_own_caller = not self._status & APPLIED

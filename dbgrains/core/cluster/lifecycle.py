@@ -251,6 +251,7 @@ class Lifecycle:
     async def _shutdown(self, *, graceful: bool) -> None:
         """Stop from the outside in: extensions may still call grains, and leaving the cluster needs the network."""
         cluster, remote = self._cluster, self._cluster.remote
+        # Code that this task runs may call `shutdown()` too. This marks it, so that it does not wait for itself.
         STOPPING.set(STOPPING.get() | {cluster})
         cluster.closing.reach()
         self._enter(ClusterState.STOPPING)

@@ -201,7 +201,10 @@ class InvalidValue(Exception):
 
 
 class GrainMethod:
-    """One method of a kind. `name` is its name on the wire, and `attribute` its name in Python."""
+    """One method of a kind. `name` is its name on the wire, and `attribute` its name in Python. Each method has its own
+    message classes. A *bytes* call or reply holds encoded values. A *shared* one holds immutable values, which a local
+    caller and its grain use without a copy. A *decoded* call holds large arguments both encoded and already decoded.
+    """
 
     def __init__(
         self,
@@ -410,13 +413,17 @@ class GrainMethod:
     # --- the wire -----------------------------------------------------------------------------------------
 
     def register(self, serializers: Serializers) -> None:
-        """Register the method's messages, so that they can be sent to other processes."""
+        """Register the method's messages, so that they can be sent to other processes.
+
+        Each class gets a function that returns its payload. All call classes have the same name on the wire, so the
+        receiver decodes any of them as a bytes call. Replies work the same way.
+        """
         name = f"{self.kind}/{self.name}"
         calls: dict[type, Callable[[Any], bytes]] = {self.bytes_call: _payload_of}
         if self.decoded_call is not None:
             calls[self.decoded_call] = _payload_of
-        for count, cls in self.shared_calls.items():
-            calls[cls] = self._pack_shared_call if count else _no_payload
+        for argument_count, cls in self.shared_calls.items():
+            calls[cls] = self._pack_shared_call if argument_count else _no_payload
         serializers.register_call(name, calls, self.bytes_call)
         if not self.is_stream:
             replies: dict[type, Callable[[Any], bytes]] = {

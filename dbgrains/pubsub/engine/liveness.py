@@ -42,11 +42,17 @@ class Liveness:
             yield
 
     def check(self, members: frozenset[str]) -> Iterator[None]:
-        """Clear the suspects that are back, and remove those whose grace period has expired."""
+        """Clear the suspects that are back, and remove those whose grace period has expired.
+
+        `members` has the IDs of the current members. Clients are in no membership list, so a client gets a last ping
+        instead, and `_ping` removes its subscriber if that fails. Yields after each suspect, so the caller can pause.
+        """
         config, now = self._runtime.config, self._runtime.system.now()
         for cursor, location in list(self.suspects.items()):
             since = cursor.unreachable_since
-            is_client = location[0].startswith(CLIENT_PREFIX)
+            address, _ = location
+            is_client = address.startswith(CLIENT_PREFIX)
+            # It was reached again, or its process is still a member of the cluster.
             if since is None or not (is_client or self._runtime.has_left(location, members)):
                 cursor.unreachable_since = None
                 self.suspects.pop(cursor, None)

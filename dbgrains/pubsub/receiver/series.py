@@ -101,7 +101,11 @@ class Series(Generic[SenderT]):
     async def _turns(self, cell: TurnCell) -> Any:
         """Call the handler for each remaining message, and count the turns that need no further attention.
 
-        Returns the result of a turn that needs an ack, `_NEEDS_NEW_CONTEXT` to be called again, or else None.
+        Usually a handler returns None without suspending or using the sender, and counting it is enough. Any other turn
+        *needs an ack*: its outcome must be reported to the shared sender, so it is the last turn of the series.
+
+        Returns the result of a turn that needs an ack, or else None. Returns `_NEEDS_NEW_CONTEXT` to be called again if
+        a turn has set a context variable or cancelled the Task, which must not affect the next turn.
         """
         initial_status, sender, lease, actor = cell._status, self.sender, cell.fence, cell._actor
         context_variables = self._context  # empty, and so false, until a handler sets one

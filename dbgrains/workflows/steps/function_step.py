@@ -68,6 +68,11 @@ class FunctionStep:
         return codec.decode(ended.payload, self._context)
 
     async def run(self, attempt: Attempt) -> AttemptEnded:
+        """Make one attempt, and return its outcome for the journal.
+
+        It is `unsent` if the member has no valid lease, and is then tried again. It is `failed` if the function raises,
+        and then the retry policy decides. It is `unusable` if only a change of the code can help, which blocks the run.
+        """
         try:
             self._context._cell.check_fence()
         except DbgrainsError as error:
