@@ -204,7 +204,8 @@ class SyncCluster:
     def _current_thread(self, *, starts: bool = False, will_be_closed: bool = False) -> ClusterThread:
         """Return the thread for the next call. Replace it if it has stopped or was inherited through a fork.
 
-        With `starts`, also start it if necessary. `will_be_closed` means that a `with` block will close it.
+        A thread runs one cluster, once. It `is_over` from the start of that cluster's shutdown, and `has_left` at the
+        end. With `starts`, also start it if necessary. `will_be_closed` means that a `with` block will close it.
         """
         with self._locks.setdefault(os.getpid(), threading.Lock()):
             thread = self._thread
@@ -212,16 +213,16 @@ class SyncCluster:
             if is_inherited:
                 self._check_usable_after_fork(thread)
             is_leaving = thread.is_over and not thread.has_left
+            # With a provider, the old and the new cluster coordinate like any two members. Without one, the new cluster
+            # would activate grains that are still deactivating. And the old one closes a shared lookup or provider.
             can_overlap_with_new_cluster = thread.cluster.provider is not None and not self._shares_backends
             if is_leaving and not can_overlap_with_new_cluster:
                 if not starts:
                     return thread
-                # A new cluster would activate grains that are still deactivating, or lose its shared lookup or provider
-                # when the old cluster closes them.
                 raise ClusterNotRunningError(f"cluster {thread.cluster.name!r} is leaving; call again when it has left")
             if is_inherited or thread.is_over:
                 thread = self._thread = ClusterThread(self._recreate(is_inherited))
-            if starts and thread.process_id is None:
+            if starts and thread.process_id is None:  # it has not started yet
                 self._start_thread(thread, will_be_closed=will_be_closed)
             return thread
 

@@ -26,10 +26,11 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 class AtomicBlock(Block):
-    """Writes everything that the grain saves inside the block at once, when the block exits.
+    """Writes everything that the grain saves inside the block at once, when the block exits. If the block raises,
+    nothing is written, and the values that it has saved are rolled back in memory before the grain's next call.
 
-    If the block raises, nothing is written. Until it exits, reads return the stored state; only `get` of a map sees the
-    block's writes. If a nested block raises, only its own saves are dropped.
+    Until it exits, reads return the stored state; only `get` of a map sees the block's writes. If a nested block
+    raises, only its own saves are dropped.
     """
 
     keyword, noun = "atomic", "atomic step"
@@ -95,14 +96,16 @@ class AtomicBlock(Block):
     def _failed(self, error: BaseException, saves: list[ValueSave[Any]]) -> None:
         """Schedule the rollback of the block's `saves`, and warn of the mutations that it will not undo."""
         super()._failed(error, saves)
-        # A failed topic message may be redelivered, and then repeats its changes. So they must not stay in memory.
+        # Outside methods, mutations usually survive a write with an unknown outcome, so that a timer can save them
+        # again. A redelivered topic message would repeat them instead, so its mutations are always rolled back.
         is_message = self._handles_topic_message()
         self._session.roll_back_after(error, saves, even_outside_methods=is_message and bool(saves))
         if self._outer is not None:  # leave the warnings to the outermost block, which may still succeed
             *_, outermost = self._blocks()
             outermost._failed_saves += saves
             return
-        if not isinstance(error, ReminderOutdatedError):  # that rejects the call of a changed or finished reminder
+        is_outdated_reminder = isinstance(error, ReminderOutdatedError)  # a duplicate, or rescheduled or cancelled
+        if not is_outdated_reminder:
             is_reminder_or_job = self._turn is not None and is_queue_call(self._turn)
             self._warn_of_mutations([*saves, *self._failed_saves], will_be_retried=is_message or is_reminder_or_job)
         if is_message:
@@ -119,12 +122,14 @@ class AtomicBlock(Block):
     def _warn_of_mutations(self, saves: list[ValueSave[Any]], *, will_be_retried: bool) -> None:
         """Warn of mutations, such as `self.items.value.append(x)`, that survive the failure of this block.
 
-        Only the values that it has saved are rolled back. Others are not, because plain attributes would not be: a
-        block that has moved items from a buffer into a state would lose them.
+        A mutation survives in three cases:
+
+        1. The block has not saved the value, so it is not rolled back. That is deliberate: plain attributes are not
+           either, so a block that has moved items from an attribute into a state would lose them.
+        2. The rollback waits for another running call, but the retry of this `@reentrant` method does not.
+        3. A later save of the same object, outside this block, has already stored the mutation.
         """
         context = self._session.context
-        # A rollback waits until the grain's current turn has ended. The retry of a `@reentrant` method does not wait,
-        # so it may see the mutations even of a value that will be rolled back.
         is_reentrant = self._turn is not None and self._turn.mode is TurnMode.FREE
         other_turn_is_running = bool(context._status & RUNNING) and context._mailbox_turn is not self._turn
         retry_may_precede_rollback = will_be_retried and is_reentrant and other_turn_is_running

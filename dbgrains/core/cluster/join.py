@@ -47,7 +47,10 @@ class JoinProcedure:
         self._node = node
 
     async def run(self) -> Dispatcher:
-        """Join the cluster. Registering with the provider makes peers send calls, so all else must be ready by then."""
+        """Join the cluster. Registering with the provider makes peers send calls, so all else must be ready by then.
+
+        `undo_steps` are dropped from the shutdown if their plugin turns out to serve another cluster.
+        """
         node, cluster, leave = self._node, self._node.cluster, self._node.leaving
         node.system.id = node.member.id
         if node.remote is not None:

@@ -484,9 +484,10 @@ class StateWriter:
             # would block even the deletion of this grain.
             return
 
-        # If the write was applied, settling must decide whether other code has seen the old state since. Two facts show
-        # that: the turn that made the changes has ended, or a rollback has replaced the objects that it saved.
-        # Only methods and topic handlers have such a turn. The changes of a timer stay in memory for a later retry.
+        # Suppose that a deposit seems to fail, and the next call reads the old balance. If the deposit was applied,
+        # that read is stale. To detect this later, remember the call (`turn`) that made the changes, and how often each
+        # saved object has been replaced: the old state is visible once the call has ended, or after a rollback.
+        # `turn` is None for a timer, whose changes stay in memory for a later retry.
         is_topic_handler = bool(changes.handled)
         turn = self.guard.saving_turn if is_topic_handler else method_turn(self.context)
         replacements = [save.of.history.replacements for save in changes.saves]
@@ -499,7 +500,8 @@ class StateWriter:
         # The write may have been applied, so no later error of this call may report that a retry is safe.
         record_effect(responsible_turns(self.context))
         if turn is not None and turn.is_method:
-            self.guard.record_doubt(turn)  # not even the error of a later attempt that is never sent
+            # If the method retries the write, even an attempt that is never sent must report `MAY_HAVE_RUN`.
+            self.guard.record_doubt(turn)
 
     async def _reconcile_with_doubt(self, write: Write, changes: Changes) -> Write | None:
         """Return the request to send for `changes` while an earlier write is in doubt, or None if they are stored.

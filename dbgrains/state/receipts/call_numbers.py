@@ -90,7 +90,7 @@ class CallNumbers:
         elif len(self._set_aside) > self._topics_max:
             least_recently_used = next(iter(self._set_aside))
             del self._set_aside[least_recently_used]
-        if earlier is not None and earlier.headers is headers:
+        if earlier is not None and earlier.headers is headers:  # a redelivery has a new object, even if it is equal
             return earlier
         return _CallsOfDelivery(headers)
 

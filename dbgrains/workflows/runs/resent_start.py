@@ -22,9 +22,10 @@ _MAY_HAVE_EXPIRED: Final = "run_may_have_expired"
 
 
 def check_cannot_have_expired(run_id: str, keep_s: float, now: float, *, is_child: bool) -> None:
-    """Called if a start finds no run. Raises if it is a resend whose first attempt's run may be deleted by now.
+    """Called if a request to start a run finds none. Raises if starting it could execute the workflow twice.
 
-    A run is kept for at least `keep_s`, so a resend within that time would have found it.
+    For example, the first request starts the run, but its reply is lost. The run ends, and is deleted after `keep_s`.
+    A resend after that looks like a new request. An earlier resend is safe, because it would have found the run.
     """
     turn = CURRENT_TURN.get()
     if turn is None or not turn.headers or job_of(turn.headers) is not None:
@@ -36,10 +37,11 @@ def check_cannot_have_expired(run_id: str, keep_s: float, now: float, *, is_chil
         f"run {run_id} may have ended and expired before its start was retried, so it was not started again. "
         f"The workflow keeps its runs for only {keep_s:g} s: raise `keep` or `keep_failed`"
     )
-    # Both errors make the caller check the time itself, because only it has the exact time of the first attempt.
-    if is_child:  # a parent run does that after any unknown outcome. `InvalidValue` passes the inner error to it
+    # `first_sent_at` is only a cautious estimate. The caller has the exact time, and resends if that is recent enough.
+    # A parent run does so after any unknown outcome, and other callers (`send_start`) after this error code.
+    if is_child:  # `InvalidValue` only makes the parent get the inner error, instead of a GrainError
         raise InvalidValue(RequestError(text, outcome=Outcome.MAY_HAVE_RUN))
-    raise GrainError(text, code=_MAY_HAVE_EXPIRED, details={"keep_s": keep_s})  # for `send_start`
+    raise GrainError(text, code=_MAY_HAVE_EXPIRED, details={"keep_s": keep_s})
 
 
 async def send_start(send: Callable[[], Awaitable[T]], now: Callable[[], float]) -> T:

@@ -126,17 +126,19 @@ class RunningAttempts:
                     self._jobs.remove(job)
 
     def unblock_others(self, *, is_stalled: bool, has_waiting_grain: bool) -> None:
-        """Called periodically to prevent a deadlock, in which a step waits for a run that waits for the step's slot.
+        """Called periodically to free the capacity that this run holds, if other work may be waiting for it.
 
+        For example, a step calls a grain, whose method awaits a second run, which needs the step's slot: a deadlock.
         Either flag is a sign of that: no queued run has started for long, or a grain's method is waiting for a run.
+        A slow step then *lends* its slot: it keeps running, but no longer counts against the limit.
         """
         if is_stalled or has_waiting_grain:
             for slot in self._slots.values():
-                slot.lend_if_slow(slot.loop.time() - SLOW_STEP_S, is_stalled=is_stalled)  # lets another run use it
+                slot.lend_if_slow(slot.loop.time() - SLOW_STEP_S, is_stalled=is_stalled)
         if is_active(self._cell):
             if any(slot.is_lent for slot in self._slots.values()):
-                self._release_jobs()  # the other run may need capacity in the job queue too
-        else:  # a deactivation waits for queued attempts, and for the job
+                self._release_jobs()  # let this run's job return: the second run may need its capacity in the queue
+        else:  # this run is being deactivated, which would wait for its queued attempts and its job
             self._close_queued_slots()
             if not self.tasks:
                 self._release_jobs()

@@ -222,20 +222,21 @@ class ActivationStopper:
     def _poll_drain(
         self, pending: PendingActivation, cell: GrainCell, poll_count: int, parked_since: float | None
     ) -> None:
-        """Stop `cell` once it is drained.
+        """Poll a grain that is *draining*, or finishing the work that it has accepted, and stop it once that is done.
 
-        A pending reply may depend on a new call, or take longer than that call can wait. So the parked calls are
-        delivered after all when one of them has used half of its time. `parked_since` is the time of the first poll
-        that found them.
+        New calls are parked during the drain. But the work may depend on one of them, or take longer than they can
+        wait. So once a parked call has used half of its time, they are all delivered to the draining grain.
+        `parked_since` is the time of the first poll that found them.
         """
         if pending not in self._draining:
             return
         now = self._system.clock.now()
         if not self._has_work(pending, cell):
             used_s = now - self._draining.pop(pending)
-            if self._activator.closed is None and cell.has_interleaved_methods:
-                # New calls have already waited for these methods, so the drain counts toward the stop timeout.
-                # The methods still get at least half of it.
+            is_migrating = self._activator.closed is None  # otherwise the whole member is shutting down
+            if is_migrating and cell.has_interleaved_methods:
+                # The drain has timed out while methods, such as `@reentrant` ones, still run. New calls have already
+                # waited for them, so the drain counts toward the stop timeout. The methods get at least half of it.
                 left_s = max(self._timeout_s - used_s, self._timeout_s / 2)
                 self._system.loop.call_later(left_s, self._methods_timed_out, cell)
             cell.stop_cell()
@@ -245,7 +246,7 @@ class ActivationStopper:
         elif parked_since is None:
             parked_since = now
         elif any(deadline is not None and deadline - now <= now - parked_since for *_, deadline in pending.parked):
-            parked_since = None
+            parked_since = None  # a call has waited for as long as it has left
             for item in pending.take_unexpired(now):
                 deliver(item, cell)
         interval_s = backoff_s(poll_count, first_s=DRAIN_POLL_MIN_S, max_s=DRAIN_POLL_MAX_S, jitter=0.0, random=0.0)
@@ -277,17 +278,22 @@ class ActivationStopper:
     def _poll_callers(
         self, pending: PendingActivation, cell: GrainCell, delay_max_s: float, waiting_since: float | None
     ) -> None:
-        """Apply `limit_methods`. `waiting_since` is the time since which every poll has found a waiting call."""
+        """Cancel the methods that delay a grain's stop, before a call that waits for its next activation times out.
+
+        A stopping grain waits for its interleaved methods, such as `@reentrant` ones. This polls until they end, or
+        until calls have waited for `delay_max_s` or for half of the most urgent call's time. `waiting_since` is the
+        time since which every poll has found a waiting call.
+        """
         if pending.phase is not Phase.STOPPING or not cell.is_draining_methods:
             return
         now = self._system.clock.now()
-        deadline = _earliest_deadline((*(cell.box or ()), *pending.parked), now)
-        if deadline is None:
+        deadline = _earliest_deadline((*(cell.box or ()), *pending.parked), now)  # `box` is the mailbox
+        if deadline is None:  # no caller is waiting
             waiting_since = None
         elif waiting_since is None:
             waiting_since = now
         elif now - waiting_since >= min(deadline - now, delay_max_s):
-            self.restart_stop_timeout(cell)
+            self.restart_stop_timeout(cell)  # the rest of the stop gets the full time
             event = "interleaved methods cancelled, because a call waits for the next activation"
             self.summary.warning(event, {"identity": cell.identity}, member=self._system.id, kind=cell.kind)
             text = f"{cell.describe()} was deactivated, and another call was waiting for this method to end"

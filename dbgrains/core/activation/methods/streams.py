@@ -203,13 +203,18 @@ def check_stream_count(context: TypedCell) -> None:
 
 
 def stream_message(context: TypedCell, message: StreamNext | StreamCancel, sender: Sender) -> None:
-    """Handle a fetch, a keepalive or a cancellation."""
+    """Handle a message from the caller that reads a stream.
+
+    A `StreamNext` that expects a reply fetches the next items. Sent one-way, it is a keepalive: the reader is slow, but
+    the stream must stay open.
+    """
     source = context.running_turns.streams.get(message.stream)
     if isinstance(message, StreamCancel):
         if source is not None:
             source.close()
     elif isinstance(sender, ReplyTo):
-        sender.begins()
+        sender.begins()  # the request no longer counts as queued
+        # The reply may wait for items, and the grain's lease may expire by then. `FencedReply` checks it again.
         if context.fence is not None and not isinstance(sender, FencedReply):
             sender = FencedReply(context, sender)
         if source is None:
