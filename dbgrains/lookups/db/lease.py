@@ -251,8 +251,9 @@ class Mode(Enum):
 def mode_of(era: Era, now: float, config: LeaseConfig) -> Mode:
     """Choose whether an era's activations may recreate missing records, may only verify existing ones, or are dropped.
 
-    Data loss leaves an era `Unconfirmed`, or `Busy` if another member holds its records. A lapse leaves it
-    `Unverified`. The order of the cases matters for `Busy`: its suspension is limited even while it could restore.
+    Data loss leaves an era `Unconfirmed`, a lapse leaves it `Unverified`, and both together `Forfeited`. Activations
+    whose records another member holds after data loss move to a `Busy` era. The order of the cases matters for `Busy`:
+    its suspension is limited even while it could restore.
     """
     match era.ownership:
         case Forfeited():
@@ -530,8 +531,8 @@ def _renewed_without_data_loss(lease: ShardLease, renewal: Renewal, config: Leas
 def _renewed_after_data_loss(lease: ShardLease, renewal: Renewal, config: LeaseConfig) -> Step:
     """Extend the lease after the database may have lost data, and decide what happens to the existing activations.
 
-    If we held the lease throughout, no other member can have taken them over: they keep running while we write their
-    records back. Otherwise they are dropped. In both cases, later activations start in a new era.
+    If we held the lease throughout, those whose ownership was confirmed keep running while we write their records back
+    (`after_data_loss` decides for each era). Otherwise all are dropped. Later activations start in a new era.
     """
     now = renewal.received_at
     extended = replace(_extended(lease, renewal, config), reconciling=True)

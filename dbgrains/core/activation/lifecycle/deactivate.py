@@ -154,7 +154,7 @@ class ActivationStopper:
         about = {"identity": cell.identity}
         self.summary.warning(
             "activation dropped", about, member=self._system.id, kind=cell.kind, reason=reason,
-            help="this member no longer owns the grain, so it is stopped without saving; its next call reactivates it",
+            help="the grain is stopped immediately, and its unsaved changes are lost; its next call reactivates it",
         )  # fmt: skip
         self._warn_of_skipped_hook(cell)
         self.lost_work.record_hook(cell)
