@@ -151,6 +151,8 @@ class _PostgresGuard:
             record = await self._read_record(REDIS)
             if record is not None and found == record.mark:
                 return record
+            # The mark is empty, DATA_IN_REDIS for a cluster that has run without PostgreSQL, or "<record id>/<epoch>".
+            # Reject the two mismatches that waiting cannot resolve.
             if found == DATA_IN_REDIS and has_members:
                 raise self._error(f"its running members keep their data in Redis. Remove postgres=, or {_MOVE}")
             refers_to_postgres = found not in (NO_MARK, DATA_IN_REDIS)
@@ -159,14 +161,17 @@ class _PostgresGuard:
                     "its data is in another PostgreSQL database. Correct postgres=. If you have moved or deleted the "
                     f"data, stop all members, and run in Redis: {mark.reset_command}"
                 )
-            if record is None or found == DATA_IN_REDIS:
+            may_be_adding_postgres = record is None or found == DATA_IN_REDIS
+            if may_be_adding_postgres:
                 await self._check_existing_data(mark)
-            # Claim a record that no member renews. If another member wins either write, read again.
+            # Create the record, or claim one that no member renews. Both writes are compare-and-set: if a member that
+            # starts concurrently wins either, read again.
             if record is None or record.age_s > ABANDONED_S:
                 claimed = await self._records.claim(REDIS, previous=record)
                 if claimed is not None and await mark.swap(found, claimed.mark) == claimed.mark:
                     return claimed
             await asyncio.sleep(POLL_S)
+        # An abandoned record would have aged by now. So its members are alive, but restore their mark elsewhere.
         raise self._error("its running members use another Redis. Correct redis=, or stop them first")
 
     async def _check_existing_data(self, mark: DataMark) -> None:

@@ -45,6 +45,7 @@ class QueueCursor:
             if one in self._skipped or self._in_flight.get(one, 0) >= one.limit:
                 # Later entries of the lane are skipped too until it rewinds, so that none overtakes this one.
                 self._skipped[one] = min(at_us, self._skipped.get(one, at_us))
+                # `one` is `lane` or its parent. Neither can use the rest of a running rewind, which may then end early.
                 self._rewinding_lanes -= {one, lane}
                 return False
         for one in lanes:

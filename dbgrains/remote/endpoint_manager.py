@@ -263,10 +263,10 @@ class EndpointManager:
         address, member_id = key
         is_client = address.startswith(CLIENT_PREFIX)
         if may_rejoin and member_id and not is_client and self._watches.is_watching(key):
-            self._watches.watchers_gone(key)
+            self._watches.watchers_gone(key)  # drops only its watches on our actors; ours wait for the probe
             self._probe("successor", key, self._follow_successor)
         else:
-            self._watches.peer_gone(key)
+            self._watches.peer_gone(key)  # drops the watches in both directions, and sends `Terminated` to ours
             if is_client:  # a PID without a member ID may refer to this client too
                 self._watches.peer_gone((address, ""))
 

@@ -245,6 +245,7 @@ class ValueInMemory(Generic[T]):
         # `invalidations` counts the rollbacks and transactions that have replaced the object.
         is_outdated = last_use.invalidations != self.history.invalidations
         # A save that started after the read has encoded the mutated object. A rollback to that save loses nothing.
+        # Both values are save numbers: the save that the rollback has restored, and the latest one before the read.
         has_mutation_survived = self.history.restored_from > last_use.last_started
         if is_outdated and not has_mutation_survived:
             raise StateError(
@@ -359,10 +360,10 @@ class ValueInMemory(Generic[T]):
             save.value = encoded.copy
             if save.is_in_place:  # the shared object is already `current`, as after `archive.value = cart.value`
                 self.current = encoded.copy
-        # A later transaction watches the object that the running code used last, in case its body mutates it. That
-        # must be the saved object from now on. So also drop any record that a timer or hook has of the replaced one.
+        # After `await items.save(new)`, the caller may open a transaction and mutate `new` without reading `.value`.
+        # The transaction detects that only for recorded objects, so record the saved one as if it had been read.
         if save.kind is SaveKind.REPLACEMENT:
-            self.used_outside_methods = NO_OBJECT
+            self.used_outside_methods = NO_OBJECT  # a timer's or hook's record of the old object is obsolete
         self.record_use(save.value)
         return encoded
 

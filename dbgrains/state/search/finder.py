@@ -143,8 +143,9 @@ class Finder:
     async def _needs_rebuild(self, indexes: ClassIndexes, search: FindGrains) -> bool:
         """True if the index is complete, but was built with other upgrade functions than all hosts now have.
 
-        An upgrade function changes the values that old records load as, so their index entries may be wrong. A finished
-        build is recorded twice: under the index's name, and under a second name with a version that covers upgrades.
+        An upgrade function converts old records on load, say from "OPEN" to "open", but their index entries still have
+        the old value. So a finished build stores two completion markers. Searches need only the first, which ignores
+        upgrades. The second, named with `UPGRADES_MARK`, is valid only for the upgrades that the build has applied.
         """
         index, topology = search.index, self._cluster.member_list.topology
         if index.name == LISTED:  # the list of all grains has no values
@@ -152,11 +153,13 @@ class Finder:
         if self._up_to_date_in.get(index) is topology:  # only a change of members can bring other functions
             return False
         version_with_upgrades = indexes.versions[index.name]
+        # Every member that hosts the kind must advertise this version. `joined` is the format of those version lists.
         try:
             check_hosts(self._cluster, search.kind, joined([version_with_upgrades]))
         except ClusterStateError:  # the hosts differ, as during a rolling deployment, so a build would fail
             return False
-        if await self._is_complete(Index(index.kind, index.name + UPGRADES_MARK, version_with_upgrades)):
+        second_marker = Index(index.kind, index.name + UPGRADES_MARK, version_with_upgrades)
+        if await self._is_complete(second_marker):
             self._up_to_date_in[index] = topology
             return False
         return await self._is_complete(index)  # an incomplete index needs a first build instead

@@ -34,6 +34,7 @@ class LimitBlock:
         try:
             self._check(enclosing)
         except (ConfigError, TypeError, ValueError) as error:
+            # Suspend the run until its code is fixed. The method could catch an exception, and undo its earlier steps.
             await execution.block_forever(str(error))
         claim = Claim(
             limit=self._name,

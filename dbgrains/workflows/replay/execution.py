@@ -305,12 +305,14 @@ class Execution:
     def _decide(self) -> None:
         """Add the attempts that the method has requested to its decision, and queue them for the driver to run.
 
-        In a replay, raises MismatchError unless the journal has the same attempts.
+        In a replay, `_ids_of_new_steps` raises MismatchError unless the journal has the same attempts. Replayed
+        attempts are queued too, and leave the queue when their stored outcomes arrive. So only unfinished ones run.
         """
         requests, self._requested = self._requested, {}
         recorded = self._recorded
-        if not requests and recorded is None:
+        if not requests and recorded is None:  # a replay must still check that the journal has no attempts either
             return
+        # Warn about steps in a loop over a set, whose order may differ in a replay.
         for request in requests:
             if request.task is not None and is_in_unordered_loop(request.task.get_coro()):
                 self.findings.add(Finding("unordered_loop", request.action.signature.name))
@@ -318,10 +320,11 @@ class Execution:
         for request in requests:
             attempt_id = request.id = request.id or next(new_ids)  # a retry already has its id
             signature = request.action.signature
+            # The journal stores only hashes of the step's arguments, by which a replay recognizes the step.
             self._decision.started.append(
                 Started(attempt_id, signature.kind, signature.digest, signature.stable_digest, signature.closure_digest)
             )
-            self._unfinished[attempt_id] = request
+            self._unfinished[attempt_id] = request  # the method waits on it for the outcome
             self._to_run[attempt_id] = Attempt(
                 id=attempt_id,
                 action=request.action,
@@ -354,8 +357,9 @@ class Execution:
         outcome = await self._outcome_of(method)
         await self._end_other_tasks()
         await self._close_generators()
-        if isinstance(outcome, Ending):
-            # A deliberate failure raises no alarm unless a cleanup step has failed, which is only known now.
+        if isinstance(outcome, Ending):  # otherwise it is the method's request to restart
+            # A *decline* is a deliberate failure, such as a rejected payment, and raises no alarm. It also requires
+            # that no cleanup step has failed, which is only known now.
             is_decline = self.error is not None and self.verdicts.is_decline(self.error)
             self.ending = replace(outcome, is_decline=is_decline)
         elif self._may_restart:

@@ -84,7 +84,7 @@ class StepMatcher:
                 self._changed.add(step.name)
             if recorded_id is None or closures[recorded_id] not in (b"", step.closure_digest):
                 self._findings.add(Finding("changed_arguments", step.name))
-            count = self._count_or_raise(step.name)
+            count = self._count_or_raise(step.name)  # raises if a name in `_changed` occurs more than once
             ids.append(recorded_id or AttemptId(step.name, count, attempt=1))
         return ids
 

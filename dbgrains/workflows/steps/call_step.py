@@ -122,8 +122,9 @@ class CallStep:
     async def _send(self, attempt: Attempt, epochs: Epochs) -> bytes:
         """Make the call once, and return its encoded result.
 
-        This sets `attempt.epoch` if a failover could undo the call. The result is then stored only if that epoch still
-        lasts. Otherwise the run is replayed and resends the call, so the journal does not record a lost call as done.
+        Suppose that a deposit replies, and a failover then loses its write. The journal must not record it as done. So
+        this sets `attempt.epoch`: if that epoch ends before the result is stored, the run is replayed and resends the
+        call.
         """
         identity, message = self.call_for(attempt.call_id)
         method, cluster = message.method, core_cluster(self.cell.system)
@@ -131,11 +132,12 @@ class CallStep:
         key = self.key or f"{attempt.call_id}.{attempt.failures}"
         headers = {IDEMPOTENCY_HEADER: key, KEEP_HEADER: str(KEEP_KEY_S)}
         timeout_s = REMINDERS.require(cluster).call_timeout_s
-        if epochs.are_exact:  # the store detects real failovers, including one during the call
+        # If the store can recognize a failover, read the epoch before the call, to also catch one during the call.
+        if epochs.are_exact:
             attempt.epoch = epochs.current
         reply = await self.cell.cluster._request_detached(identity, method.kind, message, timeout_s, headers)
-        # Other stores take every outage for a failover. To avoid needless replays, only outages after the reply count
-        # there, and only for calls that are known to commit a write which the receiver deduplicates.
+        # Other stores start an epoch at every outage, so a replay is often needless. Read their epoch after the reply,
+        # and only for calls known to commit a deduplicated write: the start of a run, or a transactional method.
         if not epochs.are_exact and (self.starts_run or skips_duplicates(cluster, method.kind, method.attribute)):
             attempt.epoch = epochs.current
         payload = b"" if method.result is None else method.result.pack(in_name_of(self.cell, method.value, reply))
@@ -154,6 +156,7 @@ class CallStep:
         raised = error.raised if isinstance(error, ActorFailedError) else None
         if raised is StorageUnavailableError:
             # It is not retryable, so the method has had a side effect, which a resend would repeat.
+            # `has_failed` makes a later `retry()` of the run use a new idempotency key.
             return attempt.unusable(error, has_failed=True)
         if raised is not None and issubclass(raised, _OUTAGES):
             return None

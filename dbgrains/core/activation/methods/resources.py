@@ -131,7 +131,12 @@ class _InOwnTask:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool | None:
-        """Exit the manager, wherever it is still open. Returns True if it has suppressed `error`."""
+        """Exit the manager, wherever it is still open. Returns True if it has suppressed `error`.
+
+        Normally `_task` holds it. That task raises `error` inside the manager, and returns the exception that comes
+        out, if any. If all tasks were cancelled, the manager is in `_left_open` instead. If it has exited early, as a
+        task group does when a child fails, it never sees `error`.
+        """
         is_open_in_task = not self._task.done()
         if is_open_in_task:
             # The manager's cleanup may call other grains. It does so as part of the turn that now waits for it.
@@ -142,5 +147,5 @@ class _InOwnTask:
                 raise raised
         if self._left_open is not None:  # all tasks were cancelled, so exit it in this one
             return await self._left_open.__aexit__(kind, error, traceback)
-        # The task has not returned `error`, so the manager has suppressed it, unless it had exited before it saw it.
+        # No exception has come out of the manager. So if it has seen `error`, it has suppressed it.
         return is_open_in_task and not self._has_exited_early
