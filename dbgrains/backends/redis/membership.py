@@ -227,16 +227,24 @@ class RedisProvider:
         return await self._run(client, "list", (_microseconds(lease.ttl_s), _microseconds(lease.gap_s), int(strict)))
 
     async def _send_heartbeat(self, services: ClusterServices, client: ScriptClient) -> Any:
-        """Write this member's row and its votes to block others. `beat.lua` describes the arguments and the reply."""
+        """Register or renew this member's row in the member list. `beat.lua` describes the arguments and the reply.
+
+        If the list alone assigns the grains (`uses_views`), two more rules apply. A member whose row has expired is
+        evicted. And each member votes against the peers that it has declared dead: a majority stops their renewals.
+        """
         lease, member = services.config.lease, services.member
         ttl_us, gap_us = _microseconds(lease.ttl_s), _microseconds(lease.gap_s)
         data = bytes(describe(member, withdrawn=self._has_withdrawn)).decode()
-        strict = int(services.uses_views)
-        block_votes = "\n".join(sorted(services.blocked & (self._reported or {}).keys())) if strict else ""
+        uses_views = int(services.uses_views)
+        block_votes = "\n".join(sorted(services.blocked & (self._reported or {}).keys())) if uses_views else ""
         arguments = (
-            member.id, ttl_us, self._generation, member.address, data,  # our row, and the generation that we last saw
-            self._yields_to, strict, block_votes,  # who may displace or evict whom
-            gap_us, _microseconds(lease.quarantine_s), self._view,  # for detecting and surviving data loss
+            member.id, ttl_us,
+            self._generation,  # changes after data loss, so the script can distinguish a lost row from an eviction
+            member.address, data,
+            self._yields_to,  # the member that has taken our address, if any: we must not displace it in turn
+            uses_views, block_votes,
+            gap_us, _microseconds(lease.quarantine_s),  # for detecting and surviving data loss
+            self._view,  # the highest list number that we have seen
             int(is_loopback(self.deployment)), database_of(self.deployment),  # how we reach this database
         )  # fmt: skip
         return await self._run(client, "beat", arguments)

@@ -70,17 +70,19 @@ class StoredCursors:
     async def _save(self) -> None:
         """Store the scheduled cursors, and retry until that succeeds or this activation ends.
 
-        `stored_until` is the furthest that each stored cursor may be, and so what the next activation may skip. It
-        rises before the write, whose response may be lost, and goes back only when the outcome is known.
+        A write whose response is lost may still be applied. So `stored_until` tracks an upper bound of each stored
+        cursor: it rises before the write, and is corrected once the outcome is known. A topic that stops uses it to
+        report the unsent messages that its next activation will skip.
         """
         async with self._saving:
-            positions, self._uncommitted = self._uncommitted, {}
+            positions, self._uncommitted = self._uncommitted, {}  # a position of None deletes its cursor
             sequences = {key: position.sequence for key, position in positions.items() if position is not None}
             stored_until = self.stored_until
             attempts, started_at = 0, self._runtime.system.now()
             while positions and not self._log.is_closed:
                 until_before = {key: stored_until.get(key, 0) for key in sequences}
                 try:
+                    # After a possible failover, this first reads the stored cursors, to detect lost writes.
                     if not await self._may_overwrite_cursors():
                         return
                     if self._history.has_lost:
@@ -95,7 +97,7 @@ class StoredCursors:
                 except DbgrainsError as error:
                     if isinstance(error, StorageUnavailableError) and not error.was_sent:
                         stored_until |= until_before  # this attempt certainly wrote nothing
-                    self._history.mark_in_doubt(positions)
+                    self._history.mark_in_doubt(positions)  # the error may be a failover, which needs a `rewind`
                     self._log.warn("positions of subscribers not stored", error)
                     attempts += 1
                     await self._log.backoff(attempts)
@@ -120,6 +122,8 @@ class StoredCursors:
 
     async def rewind(self) -> bool:
         """After a failover, move back the stored cursors that may have passed messages whose effects were lost.
+
+        For example, the new primary lacks a subscriber's last save, but the topic has since stored its cursor there.
 
         Returns whether any was corrected. The topic must then restart from the store, to redeliver those messages.
         """

@@ -61,14 +61,17 @@ async def find_in_id_order(
 ) -> FoundGrains:
     """Return one page of a search for runs. If it matches few runs, those of each state are sorted by id.
 
-    The index has them by time, so each page reads all matches and sorts them in memory. `whole` is the range of the
-    search in the index, and `query` is the part of it after the previous page.
+    Index entries are like `failed <time> <id>`, and so ordered by time. To order them by id, each page reads all
+    matches, replaces each time with the constant `SORTED_MARK`, and sorts them in memory.
+
+    `whole` is the range of the search in the index, and `query` is the part of it after the previous page. The first
+    page chooses the order, and the later pages must keep it, or they would skip or repeat runs.
     """
     is_first_page = query.first == whole.first
-    # `query` starts after the previous page's last entry, which has a mark if this function has sorted it.
+    # `query.first` is derived from the previous page's last entry, so it has the mark if that page was sorted by id.
     follows_sorted_page = SORTED_MARK in query.first
     if query.counts or query.descending or not (is_first_page or follows_sorted_page):
-        return await find(query)
+        return await find(query)  # in the order of the index
 
     entries = (await find(replace(whole, count=SCAN_MAX))).entries
     if len(entries) == SCAN_MAX:

@@ -173,11 +173,16 @@ class WorkflowTask(asyncio.Task[Any]):
     # --- called by asyncio and by the method ----------------------------------------------------------------
 
     def cancel(self, msg: object = None) -> bool:
-        """Cancel the task, or defer that while it waits for a `gather` or `TaskGroup` of shielded tasks."""
+        """Cancel the task, or defer that while it waits for a `gather` or `TaskGroup` of shielded tasks.
+
+        For example, in `finally: await asyncio.gather(refund(a), refund(b))`, both refunds finish first.
+        """
         cancelling_before = self.cancelling()
-        if not self._workflow_loop.uses_legacy_cleanup:
-            calling_group = cpython.task_group_in(cpython.caller())  # None unless a `TaskGroup` is the caller
-            # A group cannot end a shield, because one failed refund must not stop the other refunds in its group.
+        if not self._workflow_loop.uses_legacy_cleanup:  # a journal of 0.4.0 is replayed by that release's rules
+            # asyncio does not pass on who cancels, so inspect the caller's frame. None unless it is a `TaskGroup`.
+            calling_group = cpython.task_group_in(cpython.caller())
+            # A cleanup block may cancel a task that it has created, which ends that task's shield. A group may not,
+            # because one failed refund must not stop the other refunds in its group.
             if calling_group is None:
                 self._end_shield_if_creator_cancels()
             if self.shields.cleanup_steps and self._joins_shielded_tasks(calling_group):
@@ -185,6 +190,7 @@ class WorkflowTask(asyncio.Task[Any]):
                 self._withheld += 1
                 self.redeliver_cancellation(cancelling_before)
                 return True
+        # asyncio forwards the cancellation to an awaited task. If a step there defers it, this task must get it later.
         self._redeliver_if_awaited_defers(cancelling_before)
         return super().cancel(msg)
 

@@ -52,10 +52,15 @@ class Waiter(Future):
             self._workflow_loop.cancel_from(self._place, self._awaited)
 
     def _end_like_task(self, result: object) -> None:
-        """End a cancelled `wait_for`, now that its task has ended."""
-        deferring = self._branches.deferring_cancellation  # the caller of `wait_for` redelivers it if this is listed
+        """End a cancelled `wait_for`, now that its task (`_awaited`) has ended.
+
+        If `wait_for` ends with the task's outcome or a TimeoutError, its caller has not seen the cancellation. So that
+        it is not lost, this future joins the set `deferring`. The calling task checks that set when this future is
+        done, and then cancels itself again later.
+        """
+        deferring = self._branches.deferring_cancellation
         if not ended_by_cancellation(self._awaited):
-            if self._awaited in deferring:
+            if self._awaited in deferring:  # a step has deferred it; otherwise the task's own code has caught it
                 deferring.add(self)
             super().set_result(result)
         elif self._has_expired_in_cleanup():  # the cleanup must continue after its own timeout

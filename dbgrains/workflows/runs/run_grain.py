@@ -262,6 +262,9 @@ class RunGrain(StoredRun):
 
         The run rewrites and deletes this job itself. So the call always raises SUSPENDED, because the queue would
         delete a job that has returned.
+
+        The call can come before the run is due. Usually the queue had read the job just before the run rescheduled it,
+        and the stored job is right. Otherwise the stored job has a wrong due time, and must be rewritten.
         """
         store = self._store
         async with self._driver.locked() as record:
@@ -269,13 +272,12 @@ class RunGrain(StoredRun):
             has_expired = record.ending is not None and is_due
             if has_expired or not record.exists:
                 await self._delete(retains_result=True)
-            elif is_due and not self._driver.has_attempts:
+            elif is_due and not self._driver.has_attempts:  # no step is in progress
                 await self._driver.resume()
             elif not is_due and not store.has_written_job:
-                # An early call is usually for a job that this activation has replaced since. This one is not, so the
-                # stored job needs the right due time.
+                # This activation has not rescheduled the job since the last call, so that cannot explain an early one.
                 await store.write(Change(record, rewrites_job=True))
-            store.has_written_job = False  # so that a second early call rewrites the job in any case
+            store.has_written_job = False  # one rescheduling explains only one early call
         await self._driver.hold_job()  # while steps run, so that the queue's limit on jobs in flight applies to runs
         self._host.evict_if_crowded(self._cell)
         raise GrainError("the run is suspended", code=SUSPENDED)
