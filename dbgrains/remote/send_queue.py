@@ -388,9 +388,10 @@ class SendQueue:
     def lose_taken(self, reason: str) -> None:
         """The stream has broken: fail the requests that it had taken, which may have run.
 
-        Unacknowledged system messages return to the front of the queue. Queued requests stay, with one exception. A
-        lost repeatable call will be retried, and queued calls to the same grain would overtake it. So those are
-        returned to the dispatcher too, in the same event-loop iteration, before a new call can get between them.
+        Unacknowledged system messages return to the front of the queue. Unsent requests stay, with one exception. Say
+        call A to a grain was sent and will be retried, and call B to the same grain is still queued. B would overtake
+        the retry. So B fails too, as never sent, and the caller's side retries both in their order. Both must fail in
+        the same event-loop iteration, before a new call can get between them.
         """
         queued = {delivery.request_id for delivery in self.queue}
         unacknowledged = [one for id, one in self.calls.items() if one.is_system and id not in queued]
@@ -398,9 +399,11 @@ class SendQueue:
         lost = [one for id, one in self.calls.items() if id <= self.taken_id and not one.is_system]  # already sent
         for delivery in lost:
             del self.calls[delivery.request_id]
-        returned = self._requests_that_would_overtake(lost)
-        ordered_grains = set(map(_grain_of, returned))
-        for delivery in returned:
+
+        # Remove the calls like B from both queues, and refill the space that this frees.
+        overtaking = self._requests_that_would_overtake(lost)
+        ordered_grains = set(map(_grain_of, overtaking))
+        for delivery in overtaking:
             self.cancel(delivery.request_id)
         self._drop_ended_requests()
         if self._line is not None:
@@ -415,7 +418,7 @@ class SendQueue:
         for delivery in lost:
             if _grain_of(delivery) in ordered_grains:
                 lose(delivery)
-        for delivery in returned:
+        for delivery in overtaking:
             delivery.fail(UnreachableError(f"{broken}: {reason}. The request to {delivery.target} never left."))
         self._fail_each([one for one in lost if _grain_of(one) not in ordered_grains], lose)
 

@@ -187,15 +187,17 @@ class HostedKind:
             del self.failures[identity]
 
     # --- reactivation loops ---------------------------------------------------------------------------------
-    #
-    # A grain that always deactivates itself before its first queued request would be reactivated for that request
-    # forever, although no activation fails. So consecutive activations for the same oldest request are counted.
 
     def may_reactivate(self, identity: str, oldest: Queued, loop: asyncio.AbstractEventLoop) -> bool:
-        """Count another activation for the request `oldest`. False after `STARTS_WITHOUT_TURN_MAX` of them."""
+        """Count another activation for the queued request `oldest`. False after `STARTS_WITHOUT_TURN_MAX` of them.
+
+        A grain that always deactivates itself before its first queued request would be reactivated for that request
+        forever, although no activation fails. So consecutive activations for the same oldest request are counted.
+        """
         message, sender, _, _ = oldest
         before = self.starts_without_turn.pop(identity, None)
         number = 1
+        # Only the sender's `id` is stored: a topic would take a reference as a sign that a reply is still to come.
         if before is not None and before.message is message and before.sender_id == id(sender):
             number = before.number + 1
         if number > STARTS_WITHOUT_TURN_MAX:

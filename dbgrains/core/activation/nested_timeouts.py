@@ -152,10 +152,13 @@ class TurnLimit:
 
         `is_fallback` is True if the turn has caught a timeout, and returned a result anyway.
         """
-        if self.may_be_outage and self._is_overloaded:  # the called grains respond again
+        # An outage of the called grains looks like an overload, so turns over the limit are at first only delayed.
+        # The first success suggests that the outage is over, and starts them all.
+        if self.may_be_outage and self._is_overloaded:
             self._end_outage(now)
+        # In any overload, a few turns finish just before their timeout. That is no sign of recovery.
         if not is_fallback and self._has_barely_succeeded(now, duration_s):
-            self.remove(turn)  # a few turns are this lucky in any overload, so it is no sign of recovery
+            self.remove(turn)
             return
         # Also remove the turns that started earlier. In a FIFO queue they would have ended first, so they must be
         # waiting for something else.

@@ -67,8 +67,9 @@ class _Record(msgspec.Struct, array_like=True):
 
 
 class KeyReceipt(Receipt):
-    """Stores the idempotency key of a `@transaction` method's call, with its result. The activation also has an
-    in-memory cache of recent keys and their errors. `_run` is this call's entry there, and is told what is stored.
+    """Stores the idempotency key of a `@transaction` method's call, with its result, in the same write as the state.
+    The activation also has an in-memory cache of recent keys and their errors. `_run` is this call's entry there, if
+    any. It passes the reply to all callers that have sent the key, and is told whether the store has the key.
 
     `method` is None for `on_receive`. Its result has no declared type, so it is stored as a message.
     """
@@ -121,6 +122,7 @@ class KeyReceipt(Receipt):
         age_s = 0.0 if run is None else system.clock.now() - run.sent_at
         system._load.store_pending += 1  # load shedding watches the store's backlog
         try:
+            # A read is no side effect. If it fails, that is recorded, to decide whether the call is safe to retry.
             with Operation(responsible_turns(context), is_repeatable=True):
                 stored = await self._session.keys.find(self._key, age_s)
         finally:
@@ -130,10 +132,11 @@ class KeyReceipt(Receipt):
             return msgspec.msgpack.decode(stored, type=_Record)
         if run is None:
             return None
-        # A workflow retries a step while its outcome is unknown. The missing key proves that the step did not commit.
-        is_workflow_step = self._requested_retention_s > 0
+        # The store has no key, so the cache decides: an earlier call may have failed with an unknown outcome. It did
+        # not commit, so a workflow, which retries a step while the outcome is unknown, can be told that it has failed.
+        is_workflow_step = self._requested_retention_s > 0  # only workflows request a retention
         may_run = run.found_no_key(settles_outcome=is_workflow_step)
-        if not may_run:  # the callers have just received the cached error, so this one only ends the turn
+        if not may_run:  # `found_no_key` has sent the cached error to the callers. Raising only skips the method
             raise InvalidValue(RequestError("a duplicate of a failed call was not run", outcome=Outcome.REJECTED))
         return None
 
@@ -154,7 +157,10 @@ class KeyReceipt(Receipt):
             raise InvalidValue(key_reused())
 
     def record(self, result: object) -> None:
-        """Prepare to store the key with `result`, unless `on_receive` leaves the reply to a later turn."""
+        """Build the changes that store the key with `result`. The transaction adds them to its commit.
+
+        Nothing is stored if `on_receive` will reply in a later turn, because there is no reply for duplicates yet.
+        """
         context, run = self._session.context, self._run
         is_on_receive = self._method is None
         if is_on_receive and run is not None:
@@ -162,11 +168,13 @@ class KeyReceipt(Receipt):
                 result = run.sent_reply
             elif result is None and context._status & KEPT:  # it has kept the sender, in order to reply later
                 return
-        # The commit may be applied even if it raises. So from here on, only the store can tell whether the call ran.
+        # The commit may be applied even if it raises. So tell the cache that from here on, a duplicate must look the
+        # key up in the store, instead of just getting this call's error.
         self._allow_retry_after_error()
         self._report(Stored.UNKNOWN)
         self._record = _Record(self._digests, self._encoded(result))
         # The key must stay stored for as long as a resend of this request can arrive, even if its retention is shorter.
+        # That is until the latest deadline of its callers, plus the time that a request may spend in transit.
         resends_s = 0.0 if run is None else run.last_deadline + TRAVEL_TIME_MAX_S - context.system.clock.now()
         record = msgspec.msgpack.encode(self._record)
         self._changes = self._session.keys.adding(self._key, record, self._retention_s(), min(resends_s, KEEP_MAX_S))

@@ -89,14 +89,16 @@ class EntryChecker:
 
 
 def _calls_in(entry: StoredReminder, plan: Plan) -> Iterator[_Call]:
-    """The calls of application code that the entry may lead to."""
-    if plan.call is None:
+    """The calls of application code that a stored reminder or job may lead to. `plan` is its definition."""
+    if plan.call is None:  # a reminder
+        # Skip those that call no application code: an unreadable entry (no method), the library's own deletion of
+        # expired data (`FORGET`), and the wake-up of a waiting job (`wakes`).
         if plan.method not in ("", FORGET) and plan.wakes is None:
             yield _Call("reminder", from_key_form(entry.grain), plan.method)
         return
-    if not is_publish(plan.call):
+    if not is_publish(plan.call):  # a job that publishes calls only the library's topic
         yield _Call("job", from_key_form(plan.call.grain), plan.call.method, id_of(entry.grain, entry.name, plan.call))
     if (handler := plan.on_failure) is not None:
         yield _Call("failure handler", from_key_form(handler.grain), handler.method)
-    if plan.successor is not None:
+    if plan.successor is not None:  # the next job, which this one has stored under its own key
         yield from _calls_in(entry, plan.successor.plan)

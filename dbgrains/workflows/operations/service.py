@@ -77,9 +77,15 @@ class RunService:
         return RunPage([row for row in rows if row is not None], page.next)
 
     async def _find(self, request: ListRuns) -> Page[WorkflowRun[object]] | None:
-        """Return a page of runs, latest first if that is wanted and possible. None means: repeat the request."""
+        """Return a page of runs, latest first if that is wanted and possible.
+
+        Returns None while index entries of an earlier release are still getting the timestamps that sorting needs.
+        The client then repeats the request.
+        """
         cluster, size = self._cluster, min(request.count, PAGE_RUNS)
-        workflow = request.unhosted or request.kind  # the host of `kind` also lists workflows that no member hosts
+        # `unhosted` names a workflow that has stored runs, but that no member hosts. The host of `kind` lists those.
+        workflow = request.unhosted or request.kind
+        # The cursors of a sorted listing start with `CURSOR_MARK`. The mark alone stands for the first page.
         after = request.after or CURSOR_MARK
         is_first_page = after == CURSOR_MARK
         can_sort = capabilities_of(declared_state_store(cluster)).reads_inactive_grains

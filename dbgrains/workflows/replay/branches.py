@@ -37,9 +37,11 @@ class Branches:
     def report_end(self, gather: Future, report: Callable[[Future], object], branch: Future) -> None:
         """Notify `gather` that `branch` has ended, by calling asyncio's own callback, `report`.
 
-        A cancelled `gather` is notified only after its last branch. It would raise at the first cancelled one.
+        A cancelled `gather` is notified only after its last branch. Otherwise it would raise at the first cancelled
+        one, and the workflow could start a refund while another branch is still charging the card.
         """
         cancelled = self._cancelled.get(gather)
+        # asyncio runs callbacks a little later, so a branch's may arrive after all branches were seen to be done.
         is_delay_over = cancelled is not None and not cancelled.running
         if cpython.is_cancel_requested(gather) and not is_delay_over:
             self._report_after_last_branch(gather, report, branch)
@@ -51,7 +53,12 @@ class Branches:
             self.has_orphans |= not all(one.done() for one in cpython.branches_of(gather))
 
     def _report_after_last_branch(self, gather: Future, report: Callable[[Future], object], branch: Future) -> None:
-        """Collect the ended branches of a cancelled `gather`, and report them together once none is running."""
+        """Collect the ended branches of a cancelled `gather`, and report them together once none is running.
+
+        For example, `gather(charge, reserve)` is cancelled while both steps run, and both succeed. asyncio would
+        discard their results and raise. Here the workflow gets the results, so that it can undo the steps, and is
+        cancelled afterwards.
+        """
         branches = cpython.branches_of(gather)
         if (cancelled := self._cancelled.get(gather)) is None:
             cancelled = self._cancelled[gather] = _Cancelled({one for one in branches if not one.done()}, [])
@@ -61,8 +68,8 @@ class Branches:
             return
         is_deferred = any(one in self.deferring_cancellation for one in branches)
         if is_deferred and not any(map(ended_by_cancellation, branches)):
-            # No branch was interrupted, so `gather` must return their results, or the method could not undo them. The
-            # task that awaits `gather` finds it in this set, and redelivers the cancellation to itself.
+            # No branch was interrupted, so clear the flag that makes `gather` raise. The task that awaits `gather`
+            # finds it in `deferring_cancellation`, and redelivers the cancellation to itself.
             cpython.withdraw_cancel_request(gather)
             self.deferring_cancellation.add(gather)
         for one in cancelled.unreported:

@@ -40,7 +40,9 @@ ENCLOSING: Final = ContextVar[tuple[Claim, ...]]("dbgrains_claims", default=())
 
 
 class Claims:
-    """The open claims of an execution.
+    """Tracks a workflow run's uses of `workflow.limit`, a concurrency or rate limit that runs share. A *claim* is one
+    `async with` block that the method is in or waits for. It is in memory only, and identified by the name of the
+    *signal* that admits it. A *ticket* is its stored entry in the limit's queue, and is *granted* when its turn comes.
 
     A claim can have entered without a granted ticket: `retry(failed=True)` resumes a run inside a block whose slot it
     has returned. The claim then gets a new ticket, and the steps in its block wait until that is granted.
@@ -76,7 +78,11 @@ class Claims:
         return not ticket.is_granted and not (is_alike and bool(ticket.per_second) == bool(current.per_second))
 
     def assign_tickets(self, stored: Iterable[Ticket], new_id: Callable[[], str]) -> tuple[Ticket, ...]:
-        """Return the tickets that the run needs now, and update each claim's `is_granted`."""
+        """Return the tickets that the run needs now, and update each claim's `is_granted`.
+
+        An open claim keeps its `stored` ticket, or gets a new one. The tickets of closed claims are left out. At most
+        `QUEUED_MAX` tickets wait for one limit, because they enlarge each write of the run; further claims wait here.
+        """
         by_signal = {ticket.signal: ticket for ticket in stored if not self.is_outdated(ticket)}
         tickets, queued = list[Ticket](), Counter[str]()
         for claim in self.open.values():

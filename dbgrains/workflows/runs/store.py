@@ -204,19 +204,24 @@ class RunStore:
 
     async def write(self, change: Change, epoch: int | None = None) -> None:
         """Commit a change atomically, together with the jobs that it causes. See `_write_with_retries` for `epoch`."""
-        record = change.record
+        record = change.record  # `self.record` is the previous one, until the write has succeeded
+
+        # A run that has ended sends its outcome to the runs that await it.
         jobs = {} if record.ending is None else self._notifications(record.ending, record.watchers)
         if jobs:
             record = replace(record, watchers=(), has_notified=True)
         for run_id, token in change.abandoned_watches:  # the runs that this one has stopped waiting for
             jobs[self.reminders.new_number()] = self._call_run(run_id, "unwatch", Watcher(self.name.id, token))
 
+        # Tell the limits which tickets the run has added or given up.
         on_stored = self._activate_queue
         if record.tickets != self.record.tickets and (limit_jobs := self._jobs_for_limits(record.tickets)):
             jobs |= limit_jobs
             on_stored = partial(self.reminders.wake_queue_of, self._advance.grain)  # a slot must not wait for a poll
 
-        expiry = None  # lets the queue delete an ended run without activating it
+        # Reschedule the run's own job, which wakes it, or deletes it some time after its end. With an `expiry`, the job
+        # queue deletes the run without activating it. That is ruled out if it may hold results that others still read.
+        expiry = None
         if change.rewrites_job or record.due_us != self.record.due_us:
             if record.ending is not None and not self._may_have_retained:
                 expiry = expiry_of(record, self.session, self.now_us)
@@ -226,6 +231,7 @@ class RunStore:
         await self._write_with_retries(changes, epoch, has_steps_at_stake=change.has_steps_at_stake)
         self._note_committed(record, changes)
         self.has_written_job |= RUN_JOB in jobs
+        # This activation must be gone before the queue deletes its data.
         self.deactivate_at_us = None if expiry is None else expiry.at_us - LEAVE_EARLY_US
 
     async def hand_over(self) -> None:
@@ -256,20 +262,25 @@ class RunStore:
     async def _write_with_retries(self, changes: Changes, epoch: int | None, *, has_steps_at_stake: bool) -> None:
         """Write, and retry during an outage while the lease lasts, so that no finished step is repeated.
 
-        `epoch` identifies the time between two failovers in which the recorded calls were made. The write fails once
-        it has ended, because a failover may have lost their commits, and the journal would record them as done. The
-        next activation resends the calls, and their idempotency keys prevent duplicates.
+        An *epoch* is the time between two database failovers. `epoch` is the one in which the steps that this write
+        records have called other grains. A failover may undo those calls, and the journal must not then record them as
+        done. So the write fails once `epoch` has ended. The next activation resends the calls, and their idempotency
+        keys prevent duplicates.
+
+        `has_steps_at_stake` is True if steps would run again without this write.
         """
-        with self.epochs.pinned(epoch):
+        with self.epochs.pinned(epoch):  # raises if it has ended. Some stores also check that with each write
             while changes.size:  # an empty write is skipped
                 try:
                     await self.session.write(changes)
                     break
                 except StorageUnavailableError as error:
+                    # A retrying run occupies a slot of its job queue. On a full database, such runs would leave none
+                    # for the jobs that free space by deleting expired runs.
                     if is_database_full(error) and not has_steps_at_stake:
-                        raise  # waiting runs would fill the queues that delete expired ones
+                        raise
                     await asyncio.sleep(WRITE_BACKOFF_S)
-                    self.epochs.note_outage()
+                    self.epochs.note_outage()  # ends the epoch if the store cannot tell an outage from a failover
                     if self.epochs.has_ended(epoch):
                         raise
 

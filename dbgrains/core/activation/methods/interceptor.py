@@ -99,8 +99,14 @@ def _wrap(
 
 
 def _around_method(invoke: Callable[[Any, Any], Any], around: Around, is_for_all: bool) -> Callable[[Any, Any], Any]:
+    """Wrap `invoke`, which calls a grain method, so that it runs in the context manager that `around` returns.
+
+    Unless `is_for_all`, calls without headers skip `around`.
+    """
+
     def run(grain: Any, call: Any) -> Any:
         context = grain.context
+        # `context.headers` has to find out which concurrent call is running. With only one, skip that lookup.
         is_only_turn = context._running_turns is None and context._mailbox_turn is None
         headers = context._headers if is_only_turn else context.headers
         if headers or is_for_all:
@@ -130,15 +136,19 @@ def _around_stream(invoke: Callable[[Any, Any], Any], around: Around) -> Callabl
 
 
 def _around_later(invoke: Callable[[Any, Any], Any], around: Around) -> Callable[[Any, Any], Any]:
-    """Wrap a `_reenter` method. Whatever it does after its turn, such as replying, is not covered."""
+    """Wrap a `_reenter` method, which replies through callbacks instead of returning a result.
+
+    It is called in two stages: `invoke` binds the call's arguments, and the function that it returns takes the
+    callbacks `respond` and `on_error`. `around` covers the second stage, but nothing that the method leaves for later.
+    """
 
     def bind(grain: Any, call: Any) -> Callable[..., Any]:
-        begin = invoke(grain, call)
+        method_with_arguments = invoke(grain, call)
 
-        async def run(**responses: Any) -> None:
+        async def run(**callbacks: Any) -> None:
             context = grain.context
             with around(context, context.headers) or nullcontext():
-                result = begin(**responses)
+                result = method_with_arguments(**callbacks)
                 if inspect.isawaitable(result):
                     await result
 

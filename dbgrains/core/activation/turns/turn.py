@@ -173,7 +173,10 @@ def deadline_of(sender: Sender) -> float | None:
 
 
 def responsible_turns(context: Any) -> Collection[Turn | SharedEffects]:
-    """The turns that the running code's side effects count against, so that their calls are not retried.
+    """The turns (executions of a method or handler) that must record a side effect of the running code.
+
+    A failed call is safe to retry only if its turn had no side effect. A grain runs one turn from its mailbox at a
+    time, and *interleaves* others with it, such as reentrant calls. It is unknown which of them awaits a given task:
 
         the running code is                         result
         part of a running turn                      that turn
@@ -193,7 +196,7 @@ def responsible_turns(context: Any) -> Collection[Turn | SharedEffects]:
         turn = context._record_mailbox_turn()
     found = () if turn is None else (turn,)
 
-    # Only a background task also counts against the interleaved turns.
+    # Only a background task also counts against the interleaved turns. They all watch one counter, `SharedEffects`.
     turns: RunningTurns | None = context._running_turns if is_activation else None
     if turns is None or not turns.interleaved:
         return found
