@@ -37,11 +37,15 @@ class SearchRestart:
 
         It restarts only if one loop has read all of it, and this loop is another statement. The same statement again
         is usually a helper that takes the next batch, and a restart would give it the same items for ever.
+
+        For example, two consecutive `async for` statements each get all results. One statement that runs twice finds
+        nothing the second time.
         """
-        loop = frame.f_code, frame.f_lasti
+        loop = frame.f_code, frame.f_lasti  # the code and instruction offset identify the `async for` statement
+        # `_reads` counts the loops and `anext` calls since the search last started.
         was_read_in_one_loop = is_finished and self._reads == 1
         if not was_read_in_one_loop:  # continue where the last read has stopped
-            if self._reads == 0:
+            if self._reads == 0:  # this loop starts the search, so it must never restart it
                 self._earlier_loops.append(loop)
             self._reads += 1
             return False

@@ -89,8 +89,15 @@ class _Copier:
         return {name_of(cls): cls for cls in subclasses_of(BaseException) if not issubclass(cls, _Printable)}
 
     def _printable_copy(self, cls: type[E], failure: Failure) -> E:
+        """Copy the exception, and make sure that `str`, `repr` and tracebacks work for the copy.
+
+        Its `__str__` may need an attribute that was not recorded. The copy then gets a subclass that uses the recorded
+        error message instead.
+        """
         error = self._copy(cls, failure)
         if not _is_printable(error, failure):
+            # `_Verbatim` always prints the recorded message. A record of 0.5.0 has no details, and must print as in
+            # that release: `_Printable` uses the message only if the class's own method raises.
             mixin = _Printable if failure.details is None else _Verbatim
             error = self._copy(_subclass_with(mixin, cast("type", cls)), failure)
             vars(error)["_recorded_text"] = failure.text

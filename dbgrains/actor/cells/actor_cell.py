@@ -164,17 +164,22 @@ class ActorCell(LifecycleCell):
         self._continue_request(captured.request)
 
     def _set_current_request_aside(self) -> None:
-        """Keep the current request open although `apply` replaces it, because it may get its response later."""
+        """Keep the current request open, so that it can still get its response later.
+
+        The caller, `apply`, is about to replace the current message and sender with ones that the actor has captured
+        in an earlier turn. `APPLIED` records that this has happened in the running turn.
+        """
         sender = self._keep_sender()
         status = self._status
-        if status & RUNNING:
+        if status & RUNNING:  # `apply` may also be called between turns
             # Remember the turn's original caller, so that it gets the error if the turn fails. A lifecycle step has no
             # caller, and after an earlier `apply` the current sender is not the original one.
             is_original_sender = not status & (SYSTEM_TURN | APPLIED)
             if is_original_sender and isinstance(sender, ReplyTo) and not status & RESPONDED:
                 self._rare_state().replaced_sender = sender
             self._status |= APPLIED
-        if status & SHARED:  # the other turns that handle this request must leave it open too
+        # Several turns may handle one request, as after `capture`. The others must leave it open too.
+        if status & SHARED:
             self._shared_request().is_kept = True
 
     # --- other actors

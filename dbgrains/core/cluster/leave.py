@@ -75,12 +75,19 @@ class LeaveProcedure:
         self._steps.append(_Step(name, undo))
 
     def push_provider(self, provider: ClusterProvider) -> None:
-        """Add the provider's steps. A member stays registered during its drain, so that new members can find it."""
+        """Add the steps that take this process off the provider's member list.
+
+        They run around the drain, which deactivates the grains: withdraw (stay listed, but host nothing), drain, stop
+        the provider. A member stays registered during its drain, so that new members can find it.
+        """
         node = self._node
+        # Set only if ownership of grains follows from the provider's numbered member lists (views).
         ordered = node.ordered_provider if node.uses_views and not node.is_client else None
 
         async def stop_provider() -> None:
-            if ordered is not None:  # without the registration, others activate the grains that outlasted the drain
+            if ordered is not None:
+                # Once this member is unregistered, others may activate its grains. Any that have outlasted the drain
+                # would then run twice, so block their effects first.
                 fence_all(node.activator, node.activator.closed or "it leaves the cluster")
             await provider.stop(graceful=self._is_graceful)
 

@@ -296,15 +296,21 @@ def _fetch_once_opened(reference: weakref.ref[StreamReader], exchange: asyncio.T
 
 
 def _send_keepalives(reference: weakref.ref[StreamReader]) -> None:
-    """Send periodic keepalives while the reader is busy with its items."""
+    """Send periodic keepalives while the reader is busy with its items, because a grain closes a silent stream.
+
+    The timer's reference is weak, so that an abandoned reader can still be garbage collected.
+    """
     reader = reference()
     if reader is None or reader._opened is None or reader._loop is None:
         return
     now = reader._loop.time()
-    if now > reader._asked_at + PAUSE_MAX_S:
+    last_request_at = reader._asked_at
+    if now > last_request_at + PAUSE_MAX_S:  # the reader was probably abandoned, so let its stream time out
         return
-    is_asking = reader._exchange is not None and not reader._exchange.done()
-    if not is_asking and now > reader._asked_at:
+    # A request that is in flight, or was sent just now, already shows that the reader is alive.
+    is_fetching = reader._exchange is not None and not reader._exchange.done()
+    if not is_fetching and now > last_request_at:
         opened = reader._opened
+        # Sent one-way, `StreamNext` is a keepalive and fetches nothing.
         reader._requests.system.root.send(_source_of(opened), StreamNext(opened.stream, 0))
     reader._keepalive_timer = reader._loop.call_later(READER_TIMEOUT_S / 4, _send_keepalives, reference)

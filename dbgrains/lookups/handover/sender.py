@@ -141,9 +141,13 @@ class ReportSender:
                     resends += 1
 
     async def _full_report(self, member: Member, tenure: Tenure) -> Sequence[Activation]:
+        """Return all local activations whose identities `member` owns in the current membership view."""
         if self._is_ordered:
+            # With ordered views, an acknowledged report is never resent. So the list that the lookup has prepared
+            # when the view changed is enough.
             return self._holdings.held_for(member.id, everything=True)
-        # This may be a repeated report, which must include the activations that started after `prepare`.
+        # With unordered views, the owner may discard a report and request it again later. More grains may have been
+        # activated since the view changed, so collect them now.
         held: list[Activation] = []
         async for activation in paced(list(self._services.activations())):
             name = activation.cluster_identity

@@ -196,7 +196,8 @@ class Changes:
         A save encodes its value immediately, but concurrent `atomic` blocks end in any order. Suppose that save 1
         encodes [a], and save 2 then encodes the same list as [a, b]. Writing save 1 after save 2 would lose b.
         """
-        # Save 2 may be among these changes, merged before save 1.
+        # Case 1: save 2 is among these changes, but was merged before save 1. Saves are numbered in the order in which
+        # they started, and a mutation is included in every save with a higher number.
         newest: dict[str, ValueSave[Any]] = {}
         kept: list[ValueSave[Any]] = []
         for save in self.saves:
@@ -206,7 +207,8 @@ class Changes:
                 kept.append(save)
 
         for storage_key, save in newest.items():
-            if save.is_overtaken:  # another write has stored save 2 already, so leave the value as it is
+            if save.is_overtaken:
+                # Case 2: another write has stored save 2 already. Write neither this value nor its index entries.
                 del self.values[storage_key]
                 self.index = {name: key for name, key in self.index.items() if name not in save.index}
                 kept = [other for other in kept if other.of.storage_key != storage_key]

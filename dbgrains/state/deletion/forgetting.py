@@ -111,6 +111,7 @@ async def _exact_time_us(store: ReminderStore, grain: str) -> int:
 class _Deletion:
     """Deletes one grain's data, and deactivates it. One final write deletes its state. *External* data, which that
     write cannot cover, goes first: the state lists the subscriptions and jobs that a retry after a failure must find.
+    A *job* is a durable call. It is an entry in its sender's outbox, and is redelivered until that entry is removed.
     The grain's outbox keeps its jobs that are already due, and loses those that are due later. A *successor* is a job
     that a running job has scheduled under its own key, as a poller does. It is stored inside that job's outbox entry.
     """
@@ -124,7 +125,10 @@ class _Deletion:
             self._reminder_store = REMINDERS.for_system(context.system).store
 
     async def run(self, session: StateSession | None) -> None:
-        """Delete the grain now, or when its open transaction commits. `session` is None without a state store."""
+        """Delete the grain now, or when its open transaction commits. `session` is None without a state store.
+
+        This collects the deletions in `final_write`, deletes the external data, and saves that write last.
+        """
         self._context.check_fence()
         if session is None:
             await self._cancel_reminders(interrupted_jobs=())
@@ -134,8 +138,8 @@ class _Deletion:
         final_write = self._prepare_final_write(session)
         # The final write also deletes the records that deduplicate jobs. So each job that has run here, completely or
         # in part, must leave its outbox. Otherwise it would be redelivered, and run again on the empty grain.
-        committed = await session.journal.done_jobs()
-        interrupted = await find_interrupted_jobs(session)
+        committed = await session.journal.done_jobs()  # finished here, but perhaps still in an outbox
+        interrupted = await find_interrupted_jobs(session)  # started here, and not finished
         if self._has_reminders_with_state(session):  # then the final write can change this grain's own outbox
             await self._drop_later_successors(session.block, final_write)
             final_write.reminders |= await self._replace_job_with_successor(session.block)
@@ -173,13 +177,18 @@ class _Deletion:
         store, calling_job = REMINDERS.for_system(self._context.system).store, calling_outbox(self._context)
         for entry in await store.of_grain(self._grain_key):
             job = without_later_successor(entry, store.now_us)  # None if the entry has no such successor
-            if job is None or (transaction is not None and job.name in transaction.reminders):
+            if job is None:
                 continue
+            if transaction is not None and job.name in transaction.reminders:
+                continue  # the transaction changes this entry itself, and its change must not be overwritten
             if calling_job is not None and (calling_job.grain, calling_job.name) == (job.grain, job.name):
-                # This job is waiting for the deletion that it has requested, so the write can rely on its version.
+                # Rewrite the entry without its successor, on condition that its version is unchanged. That is safe for
+                # the job that has requested the deletion: it waits for the deletion, so it cannot end before.
                 write = ReminderWrite(job.due_us, job.due_us, job.plan, job.progress, before=job.version)
                 final_write.reminders[job.name] = write
-            else:  # any other job may end at any time, and a failed version check would reject the whole write
+            else:
+                # Any other job may end at any time, and a failed version check would reject the whole final write.
+                # So its entry gets a separate write.
                 final_write.external.append(partial(drop_later_successor, store, job.grain, job.name))
 
     async def _replace_job_with_successor(self, transaction: Block | None) -> dict[str, ReminderWrite]:
@@ -187,10 +196,14 @@ class _Deletion:
 
         Normally such a job stays in the outbox until its method returns, and a record in the grain's state rejects a
         duplicate until then. The final write deletes that record, so after a crash the job would run a second time.
+
+        For example, a poller schedules its next run and calls `forget()` in one transaction. Its entry then becomes
+        that next run. The result maps the entry's name to its new content, and an empty `ReminderWrite` deletes it.
         """
         stored = await self._acknowledged_keyed_job(transaction)
         if stored is None or transaction is None:
             return {}
+        # An entry's `plan` is the job's definition as JSON, and includes its successor.
         # The transaction may have changed the entry: by adding a successor, or by removing it, which leaves no plan.
         plan = transaction.reminders.get(stored.name, stored).plan
         if not plan or (successor := msgspec.json.decode(plan, type=Plan).successor) is None:
@@ -217,14 +230,15 @@ class _Deletion:
     ) -> list[CallId]:
         """Remove jobs that have run on this grain from their senders' outboxes, either now or as part of `final_write`.
 
-        The `committed` jobs have finished, and the `interrupted` ones have partly run. Returns the jobs that are left
-        for the caller to remove just before the final write.
+        The `committed` jobs have finished, and the `interrupted` ones have partly run. Either would run again on the
+        empty grain if it were redelivered. Returns the jobs that the caller must remove just before the final write.
         """
         holds_sql_connection = session.block is not None and session.block.transaction is not None
         if holds_sql_connection and self._has_reminders_with_state(session):
             # `tx.connection()` has taken a pooled connection, and a separate removal would need a second one. If many
             # transactions each waited for one, none could finish. So the final write removes the jobs instead.
-            # It removes them by name, though, and a job with a key shares its name with any newer job with that key.
+            # Jobs with a key are the exception. The write removes entries by name, and a newer job with the same key
+            # has the same name, so the write could remove the wrong job.
             jobs = committed + interrupted
             final_write.done_calls = [job for job in jobs if not job.has_key]
             return [job for job in jobs if job.has_key]

@@ -139,17 +139,22 @@ class HandledMessages:
 
         Returns None if the handler must run. Raises StateError for a dead letter that is too old to decide that.
         `is_nested` means that an outer transaction began before this call, and so may have read state already.
+
+        A record has a limited size and evicts old positions, so a message is a duplicate, new, or too old to tell.
         """
         name = PREFIX + encoded(message.topic)
         position = Position(message.epoch, message.sequence)
         # If the last write of this record got no reply, find out whether it was applied before trusting our copy.
         await self._session.settle_value(name, may_have_read=is_nested)
         record = self._saved.get(name, _NOTHING_HANDLED)
-        # If the previous message was handled completely, the record need not list its single calls any longer.
+        # `record.latest` is the message that was recorded last. If its handler has succeeded, the record need not list
+        # its single calls any longer. That is certain if the handler makes only one call. Otherwise its ack shows it.
         is_latest_finished = self._makes_one_call() or self._track_delivery(name, position) == record.latest
         if is_latest_finished and name in self._saved:
             record = self._saved[name] = record.with_latest_finished()
 
+        # A redelivered dead letter has failed before, perhaps halfway. If the record no longer lists which calls were
+        # done, running it could repeat some, and skipping it could lose others.
         if DEAD_LETTER_HEADER in self._session.context.headers and record.may_be_partly_handled(position):
             raise StateError(
                 f"Cannot tell which parts of message {position} of {message.topic!r} {self._session.what} has applied: "
@@ -195,7 +200,8 @@ class HandledMessages:
         if previous is None:
             return None
         previous_position, ack = previous
-        # A handler that succeeds without suspending never completes its ack. The next message reuses that object.
+        # Success shows in two ways. Normally the ack is completed without an error. But as an optimization, a handler
+        # that succeeds without suspending leaves its ack untouched, and the next message gets the same object.
         was_reused = ack is sender.ack and previous_position != position
         was_acknowledged = ack.is_over and ack.error is None
         return previous_position if was_reused or was_acknowledged else None

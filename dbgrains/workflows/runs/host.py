@@ -59,10 +59,12 @@ class WorkflowHost:
         deployment: str,
     ) -> None:
         self.kind, self.function, self._method = kind, function, method
+        # A method has one invoker per form of call message. A run's arguments are stored, so they arrive as bytes.
         self._invoke = dict(method.invokers(function))[method.bytes_call]
         self._keep, self._keep_failed = keep, keep_failed
         self.deployment = deployment
-        """A ULID of the member's start. Any other member may have other code."""
+        """Identifies this start of the member. A run that is blocked under another ID may find fixed code here."""
+        # Counters for metrics. No attempt ends as "rerun": that outcome only replaces a stored one later.
         self.ended_runs: dict[EndState, int] = dict.fromkeys(get_args(EndState), 0)
         self.ended_attempts: dict[AttemptOutcome, int] = {one: 0 for one in get_args(AttemptOutcome) if one != "rerun"}
         self.limits = WorkflowLimits(method.full_name, steps_max)

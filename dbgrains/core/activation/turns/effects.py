@@ -70,9 +70,10 @@ def record_failure(turn: CountsEffects | SharedEffects, error: BaseException, *,
         turn.effects += 1
         return
     if was_counted and has_changed_nothing(error):
-        turn.effects -= 1
-    # `has_effects` later compares `failed_in` with the turn's own task. Only one task is remembered, so if two
-    # different tasks have failed, count the effect now: at least one of them is not the turn's own.
+        turn.effects -= 1  # it was counted in advance, and is now known to have had no effect
+    # It is not known here which task is the turn's own. So remember the current one in `failed_in`, for `has_effects`
+    # to compare when it runs in the turn's task. If that overwrites a different task, count the effect now: at least
+    # one of the two is not the turn's own.
     if _has_failed_in_other_task(turn):
         turn.effects += 1
     turn.failed_in = asyncio.current_task()
