@@ -48,6 +48,10 @@ _NO_METHOD: Final = re.compile(r"kind '.*' has no method|no member hosts kind")
 
 
 class JobHealth:
+    """Finds the failed and overdue jobs and reminders in this member's queues. A *queue* is a partition of the stored
+    entries, whose actor calls each entry's grain when it is due.
+    """
+
     def __init__(
         self, reminders: ReminderRuntime, tasks: TaskSet, row_of: Callable[[StoredReminder], ReminderRow]
     ) -> None:
@@ -93,9 +97,11 @@ class JobHealth:
         return report
 
     async def _not_running(self) -> AsyncIterator[ReminderRow]:
-        """The entries of this member's queues, except for running jobs, which may take long.
+        """The entries of this member's queues, except for running jobs: a job is not overdue just because it is slow.
 
-        A kind may have more calls in flight than its `jobs_max` lets run. The youngest are taken to wait for a slot.
+        A queue only knows that it has sent a job. The job may still wait at its receiver, because a member runs at most
+        `jobs_max` jobs of a kind concurrently. So estimate: with `jobs_max=10` on 3 members, the 30 oldest jobs in
+        flight count as running, and the others as waiting.
         """
         cluster = self._reminders.cluster
         in_flight: defaultdict[str, list[ReminderRow]] = defaultdict(list)
@@ -104,6 +110,7 @@ class JobHealth:
                 continue
             actor = self._actor_of(queue)
             async for stored, row in self._entries(queue):
+                # A job whose last error was a missing method or kind is always reported, even during a retry.
                 if actor is not None and actor.is_running(stored) and not _NO_METHOD.match(row.error):
                     in_flight[receiver_of(stored, stored.read()[0]).kind].append(row)
                 else:

@@ -285,11 +285,12 @@ class TurnCell(Cell):
 
     def _send_response(self, sender: Sender, message: object, headers: Headers | None = None) -> None:
         """Send a copy of a response. Without a valid lease it is withheld, as another activation may be running."""
-        # A typed grain has copied its method's result, but not an argument of `respond` or a callback's result. Those
-        # two have set `RESPONDED`.
+        # The copy keeps a local caller from sharing a mutable object with the actor. Skip it for the return value of a
+        # grain method (`_has_methods`), which is a copy already. If `RESPONDED` is set, the message is no such return
+        # value: it comes from `context.respond` or from a callback.
         if type(message) not in SCALAR_TYPES and (not self._has_methods or self._status & RESPONDED):
             message = self._copy_response(message)
-        if isinstance(sender, PID):
+        if isinstance(sender, PID):  # the sender is an actor, which gets the response as an ordinary message
             if self.fence is not None and self._is_fenced():  # an actor cannot be sent an error
                 self._system.dead_letters.add(sender, message, None, headers)
                 return

@@ -133,7 +133,10 @@ class WaitingTurnRunner(TurnRunner):
         """Await the rest of a turn that is suspended on the future `yielded`, and return the turn's result.
 
         This is `await turn` written by hand, so that every step runs in the turn's context: pass the future up to the
-        task, then resume the turn, or throw into it what the task has thrown here. With `error`, throw that first.
+        task, then resume the turn, or throw into it what the task has thrown here, such as a cancellation. A plain
+        `await` would resume the turn with the context variables of the *worker*, the task that runs many turns.
+
+        `error` is only for the rare GeneratorExit case below. It is thrown into the turn without waiting first.
         """
         turns, run = self.turns, self.run
         try:
@@ -142,11 +145,12 @@ class WaitingTurnRunner(TurnRunner):
                     if error is None:
                         yield yielded  # the task resumes this generator when the future is done
                 except GeneratorExit:
-                    # Python also closes this generator if the future has failed with GeneratorExit. The turn must
-                    # survive that: the worker calls `finish` again, with an ordinary error for it.
+                    # This has two causes. If the awaited future has failed with GeneratorExit, the task throws that,
+                    # and Python closes this generator instead of passing it on. Leave the turn suspended: the worker
+                    # calls `finish` again, with an ordinary `error` that the turn can catch.
                     if _has_ended_with_generator_exit(yielded):
                         return None
-                    self.is_closed = True  # the worker's own coroutine is being closed
+                    self.is_closed = True  # otherwise the worker's own coroutine is being closed, and the turn with it
                     raise
                 except BaseException as raised:  # noqa: BLE001 - it is thrown into the turn
                     error = raised
@@ -154,7 +158,7 @@ class WaitingTurnRunner(TurnRunner):
                 error = None  # break the cycle through its traceback, which would keep the handler's locals alive
                 if turns.gi_yieldfrom is None:  # the turn awaits nothing any more, so it has yielded its result
                     return yielded
-        except BaseException:
+        except BaseException:  # the turn has raised or must be closed, so the next turn needs a new `turns`
             self.close()
             raise
 

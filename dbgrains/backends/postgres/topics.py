@@ -300,7 +300,10 @@ class PostgresSubscriberStore:
 
 
 class PostgresMessageLog:
-    """The MessageLog of a PostgresSubscriberStore."""
+    """The MessageLog of a PostgresSubscriberStore. A topic's *log* has one row for each batch of retained messages.
+    Summing the sizes of all rows could time out, so a log is *measured* incrementally, oldest rows first, and the sum
+    so far is cached.
+    """
 
     def __init__(self, store: PostgresSubscriberStore) -> None:
         self._store = store
@@ -319,14 +322,18 @@ class PostgresMessageLog:
         return changed(found, epoch)
 
     async def trim(self, topic: str, epoch: int, before_ms: int, bytes_max: int) -> bool:
+        """Delete the oldest rows: those from before `before_ms`, and those that make the log exceed `bytes_max`.
+
+        Returns True if another call may delete more: this one has reached `TRIM_BATCH`, or some rows are unmeasured.
+        """
         summary, measured = await self._measure(topic)
         if summary is None:
             return False
-        excess_bytes = measured.size_bytes - bytes_max
+        excess_bytes = measured.size_bytes - bytes_max  # a lower bound, so it never deletes too much
         [(deleted_rows, deleted_bytes)] = await self._rows(_TRIM, topic, epoch, before_ms, excess_bytes)
         if deleted_rows:
-            # Move the cached size to the new first row, or `_measure` would start over.
-            ends = await self._rows(_ENDS, topic, 0, 0)
+            # The cached size is valid only while the log has the same first row. Update it, to avoid measuring again.
+            ends = await self._rows(_ENDS, topic, 0, 0)  # starts with the epoch and sequence number of the first row
             if ends:
                 first = Position(*ends[0][:2])
                 self._remember(topic, _Measured(first, measured.last, measured.size_bytes - deleted_bytes))
@@ -365,18 +372,21 @@ class PostgresMessageLog:
         return summary
 
     async def _measure(self, topic: str) -> tuple[LogSummary | None, _Measured]:
-        """Summarize a log, and add up to `MEASURE_BATCH` more rows to its cached size. None if it is empty.
+        """Add up to `MEASURE_BATCH` more rows to a log's cached size. Returns the log's summary, and that cache entry.
 
-        Until all rows are measured, the size in the summary is extrapolated from the measured ones.
+        The summary is None for an empty log. Until all rows are measured, its size is extrapolated from the cached one.
         """
         measured = self._measured.get(topic, _NOTHING)
+        # One query returns the log's first and last row, and whether the last measured row still exists.
         ends = await self._rows(_ENDS, topic, measured.last.epoch, measured.last.sequence)
         if not ends:
             return None, _NOTHING
         first_epoch, first_sequence, first_count, last_epoch, last_sequence, last_at_ms, has_measured_last = ends[0]
         first, last = Position(first_epoch, first_sequence), Position(last_epoch, last_sequence)
-        if measured.first != first or not has_measured_last or first_count == 0:
-            measured = _NOTHING  # measured rows may have been deleted or emptied
+        # Start over if measured rows were deleted, or if expiry has emptied the first row, which keeps its position.
+        is_cache_stale = measured.first != first or not has_measured_last or first_count == 0
+        if is_cache_stale:
+            measured = _NOTHING
         if measured.last < last:
             [(until, size_bytes)] = await self._rows(_MEASURE, topic, measured.last.epoch, measured.last.sequence)
             if until is not None:
@@ -446,7 +456,12 @@ class PostgresTopics:
 
     @asynccontextmanager
     async def reading(self) -> AsyncIterator[None]:
-        pool = own_pool = self.store._new_pool()
+        """Connect the store for the duration of the block, as for an export. Unlike `start`, this creates no tables.
+
+        If the grains' state is in the same database, borrow its pool, so that state and topics are read from one
+        snapshot. That pool stays open afterwards.
+        """
+        pool = own_pool = self.store._new_pool()  # not connected yet, so it is cheap to create only for comparison
         if self._state_pool is not None and self._state_pool.connects_like(own_pool):
             pool = self._state_pool
         await pool.open_for_reading()

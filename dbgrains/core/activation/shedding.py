@@ -103,16 +103,22 @@ class QueueGauge:
         self._length, self._item_s = 0, 0.0
 
     def sample(self, now: float) -> None:
+        """Update `_item_s`, the time that the queue takes per item, from the items served since the last sample.
+
+        The estimated wait is the queue's length times `_item_s`. So 0 means that the speed is unknown, and the queue
+        causes no rejections.
+        """
         length, served = self._read()
         elapsed_s = now - self._sampled_at
-        was_busy = min(length, self._length) >= LENGTH_MIN
+        was_busy = min(length, self._length) >= LENGTH_MIN  # it had a backlog at both ends of this sample
         if served > self._served:
             item_s = elapsed_s / (served - self._served)
-            self._item_s = item_s if was_busy else min(item_s, self._item_s)  # idle time makes it look slower
-        elif elapsed_s > STALL_S:
+            # Without a backlog, `elapsed_s` may include idle time. Such a sample can only show that it is faster.
+            self._item_s = item_s if was_busy else min(item_s, self._item_s)
+        elif elapsed_s > STALL_S:  # serving nothing for so long is an outage or idleness, and shows no speed
             self._item_s = 0.0
         elif was_busy:
-            return  # items leave in batches, so extend this sample
+            return  # items leave in batches, so keep the start of this sample until the next batch has left
         self._sampled_at, self._length, self._served = now, length, served
 
     @property

@@ -200,17 +200,25 @@ class _TurnStreamChannel(StreamChannel):
         self._opened_in = cell.current_turn()
 
     def fetch(self, source: PID, stream: int, timeout_s: float) -> Coroutine[Any, Any, Any]:
+        """Request the next items of a stream, as a long poll: `source` replies with none if its wait elapses.
+
+        That wait must fit into the time that the turn's own caller has left, or a stream that is merely quiet would
+        time out. `request_async` shortens the request's timeout to that time itself, so it gets the full `timeout_s`.
+        """
         cell = self._cell
         wait_s = timeout_s
         turn = cell.current_turn()
         until = None if turn is None else turn.waits_until
         if turn is not None and until is not None:
             now = self._system.now()
+            # After its caller has timed out, a turn gets one grace period for its remaining calls.
             deadline = until if until > now else grace_deadline(turn)
             left_s = max(deadline - now, _POLL_MIN_S)
             wait_s = min(timeout_s, left_s)
         if source == cell.self:
-            source = cell.self  # the identical PID marks a request to itself, which does not reset the idle timeout
+            # Replace an equal PID with the cell's own object. A request to itself is recognized with `is`, and does
+            # not reset the idle timeout.
+            source = cell.self
         half_wait_ms = int(wait_s * 500)  # the other half is for the reply to arrive
         return cell.request_async(source, StreamNext(stream, half_wait_ms), timeout_s)
 

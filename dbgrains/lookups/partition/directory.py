@@ -72,6 +72,7 @@ class Directory:
         handover = self._handover
         tenure = handover.tenure
         # A missing entry proves nothing while reports are outstanding, or if another member may have replaced this one.
+        # `settled` rules out the first. `is_registered` rules out the second: this member is still in the view.
         if not handover.is_registered or not handover.settled(kind, identity):
             return Later(handover.retry_after_s, handover.why_not_settled())
         entry = self._get(kind, identity)

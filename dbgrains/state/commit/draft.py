@@ -35,6 +35,7 @@ class _Cleared(NamedTuple):
 class Draft(Generic[T]):
     """One state value as an open transaction sees it. `value` starts as the live object, `memory.current`, which the
     transaction mutates directly. A *snapshot* is an object's encoded form: it reveals mutations, and can undo them.
+    A *plain save* is a `save()` outside the transaction, such as one by a concurrent call of a reentrant grain.
     """
 
     def __init__(self, memory: ValueInMemory[T]) -> None:
@@ -45,8 +46,9 @@ class Draft(Generic[T]):
         self._is_assigned = False
         """True after an assignment or a `save()`. The commit then stores the value even if it equals the default."""
         self._cleared: _Cleared | None = None
-        # Other calls may have unwritten saves of this value. The commit stores the changes that `value` already has,
-        # and conflicts with later ones. To tell them apart then, record which it has.
+        # Suppose that another call has appended to this list, and its `save()` is still waiting. Our commit includes
+        # that item, so the save stays valid. Any other waiting save was computed without our changes, and would undo
+        # the commit. Record the valid ones now, so that `_committed` can reject the others.
         self._included_saves = {
             save for save in self._waiting_saves() if save.kind is SaveKind.MUTATION and not save.is_replaced
         }
@@ -88,15 +90,18 @@ class Draft(Generic[T]):
         is_changed = self._differs(self.value)
         if not (is_changed or self._is_assigned):
             return None
-        cleared = self._cleared
+        cleared = self._cleared  # None unless the transaction has called `clear()`, which assigns the default
         if cleared is not None and cleared.default is self.value and cleared.snapshot == memory.snapshot(self.value):
-            encoded = memory.encode_default(self.value)  # the value was neither assigned nor mutated after `clear()`
-        else:  # fields that only a newer version of the class has stay stored, unless `clear()` has discarded them
+            # The value was neither assigned nor mutated after `clear()`. This usually deletes the stored value.
+            encoded = memory.encode_default(self.value)
+        else:
+            # The stored value may have fields that a newer version of the class wrote. Only `clear()` discards them.
             encoded = memory.encode(self.value, keeps_unknown_fields=cleared is None)
         # Assigning an equal value still needs a write if that value is not stored yet, as with a default.
         if not is_changed and memory.is_stored(encoded.payload):
             return None
         # After `archive.value = cart.value`, mutating the cart would change the archive too, but only in memory.
+        # So this field continues with its own copy.
         if is_mutable(self.value) and shares_objects(self.value, self._other_values()):
             self.value = encoded.copy
         self._commit_save = memory.new_save(self.value)
@@ -130,8 +135,9 @@ class Draft(Generic[T]):
         if not (is_committed or self._is_write_applied):  # a cancellation may arrive after the write has succeeded
             self._roll_back()
             return
-        # A write has already made `value` the current object. Assigning an equal object causes no write, so do it here:
-        # the method may continue to mutate that object. Two state fields must not share one object, though.
+        # After `self.items.value = items`, the method may go on to mutate `items`, so that object must become the live
+        # one. A write does that, but there was none if `items` equals the stored value. Then do it here, unless another
+        # state field has the same object: mutating it would change both fields.
         is_unwritten = self._commit_save is None and memory.current is self._original
         if is_unwritten and not memory.is_held_by_other_state(self.value):
             memory.current = self.value

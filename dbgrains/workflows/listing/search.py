@@ -99,24 +99,26 @@ def find_runs(
     via: str = "",
     descending: bool = False,
 ) -> Search[WorkflowRun[Any]]:
-    """The runs of a workflow, ordered by state and cause, and then by id, or latest first if there are many.
+    """Search the runs of a workflow in an index, without activating them.
 
-    No run is activated. Without `result`, results are plain data. `via` is another workflow, whose host then runs the
-    search.
+    `state` selects a state, or a *cause* within states: "failing" is the running or waiting runs that have an error.
+    `identity` selects the runs of one grain. Runs are ordered by state and cause, and then by id, or latest first if
+    there are many. Without `result`, results are plain data. `via` is another workflow, whose host runs the search.
     """
     decode = result_decoder(result or TypedValue(workflow, Any))
     # A filter such as "failing" selects several ranges of the index. So the search pages through the range of all the
     # workflow's runs, and each read is narrowed to the selected ranges.
     all_runs = replace(query_for(workflow, "", identity), descending=descending)
     selected_ranges = _queries_for(workflow, state, identity)
-    find = partial(find_within, cluster, via or workflow, selected_ranges)
+    find = partial(find_within, cluster, via or workflow, selected_ranges)  # `find(query)` reads one page
 
     def run_of(found: str) -> WorkflowRun[Any]:
         return WorkflowRun(cluster, RunName(workflow, found), decode)
 
     if identity is not None:  # the index by owning grain has no times, so it is sorted by id already
         return Search(all_runs, None, find, run_of)
-    # The index by state is sorted by time. These two wrappers sort short results by id, and drop duplicates.
+    # The index by state is sorted by time. Programs rely on the order by id, which `find_in_id_order` restores for a
+    # short result. `RunSearch` skips a run that appears again because its entry has moved during the search.
     return RunSearch(all_runs, None, partial(find_in_id_order, find, all_runs), run_of)
 
 

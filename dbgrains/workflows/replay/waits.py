@@ -40,17 +40,22 @@ class WaitMatcher:
     def check(self, recorded: Decision, replayed: Decision, unconsumed: str | None) -> bool:
         """Compare the waits after one input. Returns True if they seem unchanged, and raises MismatchError if not.
 
+        `recorded` is what the method did with the input originally, and `replayed` is what the current code did. Call
+        this once for each input, in order, because it tracks the waits that are still open on both sides.
+
         Entries of 0.4.0 record too little for certainty. A difference there returns False, which is only a warning.
         `unconsumed` is the name of the input, if that is a signal which no wait has returned.
         """
-        ended_in_journal = self._in_journal.apply(recorded)
+        ended_in_journal = self._in_journal.apply(recorded)  # the number of waits that ended, by signal name
         ended_only_in_journal = ended_in_journal - self._in_code.apply(replayed)
         undecodable, self._skipped = self._skipped, set()
-        if recorded.is_exact:
+        if recorded.is_exact:  # written after 0.4.0
             self._raise_if_changed(recorded, replayed, ended_only_in_journal)
             return True
         # 0.4.0 did not record whether a signal or a timeout has ended a wait, so look for signs of a change.
+        # The journal's wait ended when this signal arrived, but in the replay a timer fired first and left it unused:
         timeout_beat_signal = unconsumed in ended_in_journal and bool(replayed.fired_before)
+        # The current code cannot decode a signal, and so has more open waits for its name than the journal:
         skips_recorded_signal = any(map(self._is_left_open, undecodable))
         return not (ended_only_in_journal or timeout_beat_signal or skips_recorded_signal)
 

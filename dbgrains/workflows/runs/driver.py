@@ -139,17 +139,19 @@ class Driver:
             await self.resume()
 
     async def grant(self, ticket: Ticket) -> Ticket:
-        """Let the method enter a block of `workflow.limit`. The ticket is the run's request in that limit's queue.
+        """Let the method enter a block of `workflow.limit`, because it is this run's turn.
 
-        Returns the ticket with the `concurrency` and `per_second` of the current code, which may have been edited.
+        A limit restricts how many runs are inside such a block (`concurrency`), or how fast they enter (`per_second`).
+        A run that reaches the block queues a *ticket*, and its method waits until the ticket is granted. A deployment
+        may change the two settings during that wait, so this returns the ticket with their current values.
         """
-        if ticket not in self._store.record.tickets:  # the run has stopped waiting, or has it with `is_granted` already
+        if ticket not in self._store.record.tickets:  # the run has stopped waiting, or this grant is a duplicate
             return ticket
         await self._load()
         if self._execution is None:  # a blocked or paused run cannot use a slot, so it leaves the queues
             await self._write(Change(transitions.without_queued_tickets(self._store.record)))
             return ticket
-        claims = self._execution.claims
+        claims = self._execution.claims  # the `workflow.limit` blocks that the method is in, or waits to enter
         current = claims.with_current_numbers(ticket)
         if claims.is_outdated(ticket):
             # An edit has added or removed one of the two settings, so this grant is void. Each commit recomputes the
@@ -370,19 +372,22 @@ class Driver:
         before the journal's size limit, because it needs no further entries.
         """
         if execution.problem:
-            # A blocked run leaves the queues of `workflow.limit`. It also returns a slot that this write would grant.
+            # A *ticket* is the run's request for a slot of a `workflow.limit`. A blocked run cannot use a new slot, so
+            # it keeps only the tickets that were granted before this write.
             record = transitions.without_queued_tickets(replace(record, tickets=self._store.record.tickets))
             return transitions.blocked(record, execution.problem, self._host.deployment)
         if execution.ending is not None:
             return self._ended(record, execution.ending)
-        if execution.restart is not None:
+        if execution.restart is not None:  # the method has returned `workflow.restart(...)`
             return transitions.waiting(replace(record, failing="", tickets=()))  # `next_round` starts from this record
 
-        if record.tickets or execution.claims.open:  # a ticket for each `workflow.limit` that it holds or waits for
+        # Keep one ticket for each `workflow.limit` block that the method is in or waits for, and drop the others.
+        if record.tickets or execution.claims.open:
             tickets = execution.claims.assign_tickets(record.tickets, self._store.reminders.new_number)
             record = replace(record, tickets=tickets)
 
-        # Retries do not count against the journal's size limit. Store their size, to admit signals without a replay.
+        # Some entries, such as retries, are exempt from the journal's size limit. Only an execution can tell which.
+        # Store their size, so that a new signal can be checked against the limit without a replay.
         record = replace(record, exempt=execution.usage.exempt)
         if execution.usage.problem:  # the journal is full
             return transitions.blocked(record, execution.usage.problem, self._host.deployment)
@@ -442,10 +447,13 @@ class Driver:
                     self._reset_timer()  # it may have fired before it was due on the database's clock
 
     def _reset_timer(self) -> None:
-        """Schedule a flush at the method's next timer, such as the end of a sleep, if steps are running.
+        """Replace the driver's in-memory timer. It is needed in two cases.
 
-        The run's job wakes a waiting run. While steps run, that job is already in flight, and cannot fire again.
-        After the run's end, the timer ends the activation instead: see `expiry`.
+        While steps run, it wakes the method when a sleep or a timeout is due. Otherwise the run's stored job does that,
+        but the job's call stays open for as long as steps run, so it cannot fire again.
+
+        After the run has ended, it deactivates the grain shortly before the run expires. The stored run can then be
+        deleted without a call to the grain: see `expiry`.
         """
         if self._timer is not None:
             self._timer.cancel()
@@ -543,15 +551,17 @@ def _is_upgraded(cell: GrainCell, workflow: str) -> bool:
 async def shortened_backoffs(store: RunStore) -> Change | None:
     """Return the write that makes the next attempt of each step in a backoff due now. None if there is no such step.
 
-    A replay sets each backoff timer from the `backoff_s` in the failed attempt's journal entry. So this shortens that
-    value, which members of any release understand.
+    Backoff timers are not stored. A replay recreates each from the failed attempt's journal entry, as its `at_us` plus
+    its `backoff_s`. So this rewrites `backoff_s`: if an attempt failed 10 s ago with a backoff of 60 s, that becomes
+    10 s. Members of any release understand such an entry. Backoffs that have already elapsed are unchanged.
     """
     record = store.record
     if record.ending is not None or record.timer_us is None:
         return None
-    # Stay after the latest entry. A replay of entries of 0.4.0 fires every due timer, and would fire these too early.
+    # The timers must be due after the latest entry. Entries that 0.4.0 wrote do not record which timers have fired, so
+    # their replay fires all that are due, and would start the attempts earlier in the journal than they happened.
     due_us = max(store.now_us, record.updated_us + 1)
-    # The replay after this write counts as a possible crash. Reset that count, or retries would pause the run.
+    # `losses` counts replays without progress, as suspected crashes. Reset it, or repeated requests would pause a run.
     change = Change(replace(record, timer_us=min(due_us, record.timer_us), losses=0))
     async for batch in store.batches():
         for number, entry in batch.items():

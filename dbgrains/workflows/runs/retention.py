@@ -57,13 +57,19 @@ class Retention:
         return None
 
     async def delete_run(self, *, retains_result: bool) -> None:
-        """Delete the run, if there is one. Only results that an unfinished parent may still ask for stay stored."""
+        """Delete the run, if there is one. Only results that an unfinished parent may still ask for stay stored.
+
+        For example, an order's run starts a payment run, and asks for its result a month later. The payment's journal
+        is deleted when it expires, but with `retains_result` its result stays until the order's run has ended.
+        """
         record = self._store.record
         results = await self._store.retained()  # of earlier runs with this key
+        # A parent that has started this key several times gets only the latest result, so it needs no earlier one.
         for earlier in results.values():
             for parent in (record.parent, *record.other_parents):
-                earlier.parents.pop(parent, None)  # a parent only gets the latest run that it has started
+                earlier.parents.pop(parent, None)
         if retains_result and record.ending is not None:
+            # `readers` omits a parent that gets the result in its own journal. `_unfinished` adds each parent's seed.
             results[record.seed] = Retained(record.ending, dict.fromkeys(record.readers, _SEED_UNKNOWN))
         needed = {
             seed: replace(result, parents=parents)
@@ -71,7 +77,7 @@ class Retention:
             if (parents := await self._unfinished(result.parents))
         }
         if needed:
-            with freeing_memory():  # allow this write on a full database
+            with freeing_memory():  # allow this write on a full database. The parents are checked again at `check_us`
                 await self._store.delete_except(needed, check_us=self._store.now_us + CHECK_US)
         else:
             await self._store.delete()

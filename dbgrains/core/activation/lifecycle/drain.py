@@ -258,7 +258,7 @@ class _Drain:
     async def _cut_off_all(self) -> None:
         """Fence the activations that did not stop in time, and finalize as many as time allows."""
         activator = self._activator
-        expired_lease = Fence(activator.system.clock.boottime)
+        expired_lease = Fence(activator.system.clock.boottime)  # never valid, so its grains can neither reply nor save
         busy: list[GrainCell] = []
         idle: list[GrainCell] = []
         async for cell in paced(activator.cells(), SCANS_PER_STEP):

@@ -49,7 +49,8 @@ _NO_CALLS: Final[frozenset[int]] = frozenset()
 
 
 class AwaitedCall(msgspec.Struct, eq=False):
-    """An outgoing call that a turn awaits: `with begin_call(...) as call`.
+    """An outgoing call that a turn awaits: `with begin_call(...) as call`. During the block, `turn.calls` has the
+    call's receiver under its `number`. Deadlock detection uses that to tell which calls the turn is blocked on.
 
     Send it with this object's `headers` and `timeout`. If `is_late`, the grace period has expired: raise `rejection`
     instead.
@@ -88,13 +89,16 @@ class AwaitedCall(msgspec.Struct, eq=False):
             self._record_missed_deadline()
             error.add_note(f"Its timeout was limited by the deadline of the caller of {self.turn.cell.describe()}.")
         if error is not None:
-            # `begin_call` has counted the call as a side effect unless it is repeatable. A failure may undo that.
+            # A turn with side effects must not be retried, and `begin_call` has counted this call as one, unless it is
+            # repeatable. If the error proves that the call has changed nothing, it is no longer counted.
             record_failure(self.turn, error, was_counted=not self.is_repeatable)
 
         calls = self.turn.calls
         assert calls is not None
         receiver: Any = calls.pop(self.number, None)  # the PID of an actor, or (kind, identity, message) for a grain
-        if self.stream is not None:  # the turn now waits for its items, until `end_reading` finds this entry
+        if self.stream is not None:
+            # A turn that reads a stream still waits for the receiver, so put the entry back. The appended stream lets
+            # `end_reading` find and remove it.
             calls[self.number] = (*receiver, self.stream)
         if error is not None and _is_timeout(error):  # load shedding compares the receivers that time out
             is_grain = type(receiver) is tuple
