@@ -31,6 +31,7 @@ def test_imported_modules_exist():
     missing = [
         f"{source.name}: {name}"
         for source in sources(ROOT / "benchmarks", ROOT / "tests")
+        if source.name != "tests/simulation/workflows/offline_run.py"  # released packages run it, with their paths
         for name in OWN_IMPORT.findall(source.path.read_text(encoding="utf-8"))
         if ".generated." not in name and not _exists(name) and _imports(source, name)
     ]

@@ -288,7 +288,7 @@ class TokenExchange:
         self._due = 0.0
 
     def exchange(self) -> None:
-        """Exchange tokens, at most once per renewal interval. Called after a renewal on any shard."""
+        """Exchange tokens, about once per renewal interval. Called after a renewal on any shard."""
         now = self._services.clock.now()
         if now < self._due:
             return
