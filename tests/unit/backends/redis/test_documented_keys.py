@@ -25,7 +25,7 @@ from tests.support.claims import claim
 from tests.support.redis_servers import fake_server
 
 ROOT = Path(__file__).parents[4]
-FORMATS = (ROOT / "docs/reference/formats.md").read_text(encoding="utf-8")
+FORMATS = (ROOT / "docs/design/formats.md").read_text(encoding="utf-8")
 DATABASES = (ROOT / "docs/operations/databases.md").read_text(encoding="utf-8")
 
 
