@@ -1,12 +1,14 @@
 """Pages of documentation, and the Python that they show.
 
-Every block fenced as ```python is executed. The blocks of one page run in order and share their names, as a reader
-types them into `python -m asyncio`: `await` works at the top level. A block that is a whole program
-(`asyncio.run(...)`) runs as one. `redis://localhost:6379` in a block is the embedded server, and
-`postgresql://localhost/shop` a server of this machine's PostgreSQL. What isn't meant to run is fenced with another word
-(console, toml, ...). A ```text block right below is what the one above it prints. A block fenced as
-```protobuf title="NAME.proto" is compiled first, so that the examples can import its generated modules. After
-```python title="NAME.py", they can import from NAME.
+Every block fenced as ```python is executed. The blocks of one page run in order and share their names, like one file
+that is run as a program. What isn't meant to run is fenced with another word (console, toml, ...). A ```text block
+right below is what the one above it prints. Only the pages of older releases use `await` at the top level.
+
+`DBGRAINS_REDIS` and `redis://localhost:6379` in a block name the embedded server. `DBGRAINS_POSTGRES` and
+`postgresql://localhost/shop` name a server of this machine's PostgreSQL.
+
+A block fenced as ```protobuf title="NAME.proto" is compiled first, so that the examples can import its generated
+modules. After ```python title="NAME.py", they can import from NAME.
 """
 
 from __future__ import annotations
@@ -29,6 +31,8 @@ from tests.support.event_loop import new_event_loop
 
 REDIS_URL = "redis://localhost:6379"
 POSTGRES_URL = "postgresql://localhost/shop"
+SERVERS = [("redis_url", "DBGRAINS_REDIS", REDIS_URL), ("postgres_url", "DBGRAINS_POSTGRES", POSTGRES_URL)]
+"""The fixture of each server, and the environment variable and URL by which a page names it."""
 
 
 @dataclass(frozen=True)
@@ -77,45 +81,71 @@ def empty_module(name: str) -> ModuleType:
     return module
 
 
+def has_top_level_await(source: str) -> bool:
+    """Whether `source` needs `python -m asyncio`, and so cannot run as a file."""
+    code = compile(source, "example", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
+    return bool(code.co_flags & inspect.CO_COROUTINE)
+
+
+def without_runs(source: str) -> str:
+    """`source` without its top-level `asyncio.run(...)` lines. A guarded `main` stays, as an import skips it."""
+    return re.sub(r"^asyncio\.run\(.*\)$", "", source, flags=re.MULTILINE)
+
+
 def definitions(page: Path) -> ModuleType:
-    """A module with the page's Python, except the blocks that start a cluster."""
+    """A module with the page's classes and functions, whose examples have not been run."""
     module = empty_module(f"definitions_{page.stem.replace('-', '_')}")
     sys.modules[module.__name__] = module
     for block in examples(page):
-        if "async with Cluster" not in block.text:
-            exec(compile("\n" * block.line + block.text, str(page), "exec", dont_inherit=True), module.__dict__)
+        if not has_top_level_await(block.text):
+            source = "\n" * block.line + without_runs(block.text)
+            exec(compile(source, str(page), "exec", dont_inherit=True), module.__dict__)
     return module
 
 
-def compile_protos(page: Path, request: pytest.FixtureRequest) -> None:
-    """Generate the modules of the page's titled .proto files, and make them importable."""
+def module_titles(page: Path) -> list[str]:
+    """The module names in the titles of the page's Python blocks."""
+    return re.findall(r'^```python title="(\w+)\.py"', page.read_text(encoding="utf-8"), re.MULTILINE)
+
+
+def compile_protos(page: Path, directory: Path) -> None:
+    """Generate the modules of the page's titled .proto files in `directory`."""
     text = page.read_text(encoding="utf-8")
     for name, source in re.findall(r'^```protobuf title="(\w+\.proto)"\n(.*?)^```', text, re.MULTILINE | re.DOTALL):
-        directory = request.getfixturevalue("tmp_path")
         (directory / name).write_text(source, encoding="utf-8")
         write(Job([directory / name], [directory], directory))
-        request.getfixturevalue("monkeypatch").syspath_prepend(directory)
+
+
+def start_servers(source: str, request: pytest.FixtureRequest) -> dict[str, str]:
+    """Start the servers that `source` names, and set their variables. Returns the real URL for each URL shown."""
+    urls = {}
+    for fixture, variable, shown_url in SERVERS:
+        if variable in source or shown_url in source:
+            urls[shown_url] = request.getfixturevalue(fixture)
+            request.getfixturevalue("monkeypatch").setenv(variable, urls[shown_url])
+    return urls
 
 
 def run_examples(page: Path, request: pytest.FixtureRequest) -> None:
     """Run the page's Python, and compare its output with the documented output."""
     monkeypatch, capsys = request.getfixturevalue("monkeypatch"), request.getfixturevalue("capsys")
     request.getfixturevalue("no_logs")
-    compile_protos(page, request)
+    generated = request.getfixturevalue("tmp_path")
+    compile_protos(page, generated)
+    monkeypatch.syspath_prepend(generated)
     python = examples(page)
     module = empty_module(f"documentation_{page.stem.replace('-', '_')}")
     monkeypatch.setitem(sys.modules, module.__name__, module)  # annotations of classes are resolved through this module
-    for name in re.findall(r'^```python title="(\w+)\.py"', page.read_text(encoding="utf-8"), re.MULTILINE):
+    for name in module_titles(page):
         monkeypatch.setitem(sys.modules, name, module)
-    servers = {REDIS_URL: "redis_url", POSTGRES_URL: "postgres_url"}
-    shown = "".join(block.text for block in python)
-    urls = {url: request.getfixturevalue(fixture) for url, fixture in servers.items() if url in shown}
+    urls = start_servers("".join(block.text for block in python), request)
 
     with warnings.catch_warnings(), asyncio.Runner(loop_factory=new_event_loop) as runner:
         # An example that fails leaves its clusters open. As an error, the warning of that keeps uvloop from ending.
         warnings.simplefilter("ignore", ResourceWarning)
         for block in python:
             source = "\n" * block.line + block.text  # tracebacks name the page's own lines
+            source = source.replace('if __name__ == "__main__":', "if True:")
             for shown_url, url in urls.items():
                 source = source.replace(shown_url, url)
             code = compile(source, str(page), "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)

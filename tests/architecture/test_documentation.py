@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from dbgrains import config, errors
-from tests.architecture import metrics_page, settings_page
-from tests.architecture.pages import examples, run_examples
+from tests.architecture import metrics_page, page_types, settings_page
+from tests.architecture.pages import examples, has_top_level_await, run_examples
 from tests.architecture.source import PACKAGE, ROOT, listed, sources
 
 README = ROOT / "README.md"
@@ -33,6 +33,23 @@ def name_of(page: Path) -> str:
 @pytest.mark.short_lease
 def test_page_examples_run(page: Path, request: pytest.FixtureRequest):
     run_examples(page, request)
+
+
+def test_examples_have_no_top_level_await():
+    awaiting = [
+        f"{name_of(page)}:{block.line}" for page in PAGES for block in examples(page) if has_top_level_await(block.text)
+    ]
+
+    assert not awaiting, listed("cannot run as a file:", awaiting)
+
+
+@pytest.mark.slow
+def test_examples_pass_pyright():
+    pytest.importorskip("pyright")
+
+    found = page_types.type_errors(page_types.MANUAL)
+
+    assert not found, listed("python -m tests.architecture.page_types reports:", found)
 
 
 def test_examples_fit_page_width():

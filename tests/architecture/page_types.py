@@ -1,0 +1,57 @@
+"""Check the Python of documentation pages with pyright, in the standard mode that a reader's editor uses.
+
+Usage: python -m tests.architecture.page_types [PAGE...]. The default is README.md and the whole manual.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from tests.architecture.pages import compile_protos, examples, module_titles
+from tests.architecture.source import ROOT
+
+MANUAL = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+CONFIG = {"include": ["*/page.py"], "extraPaths": [str(ROOT)], "pythonVersion": "3.11", "typeCheckingMode": "standard"}
+
+
+def as_one_file(page: Path) -> str:
+    """The page's Python, with each line at its line number in the page."""
+    source = ""
+    for block in examples(page):
+        source += "\n" * (block.line - source.count("\n")) + block.text
+    for name in module_titles(page):  # what one block imports from another is already defined in the joined file
+        source = re.sub(rf"^from {name} import .*$", "", source, flags=re.MULTILINE)
+    return source
+
+
+def type_errors(pages: list[Path]) -> list[str]:
+    """What one run of pyright reports for `pages`, each as `page:line: message`."""
+    with TemporaryDirectory() as temporary:
+        project = Path(temporary).resolve()
+        (project / "pyrightconfig.json").write_text(json.dumps(CONFIG), encoding="utf-8")
+        page_of = {project / str(number) / "page.py": page for number, page in enumerate(pages)}
+        for file, page in page_of.items():
+            file.parent.mkdir()
+            file.write_text(as_one_file(page), encoding="utf-8")
+            compile_protos(page, file.parent)
+        command = [sys.executable, "-m", "pyright", "--outputjson", "--pythonpath", sys.executable]
+        done = subprocess.run(command, cwd=project, capture_output=True, text=True, check=False)
+
+    assert done.stdout, done.stderr
+    report = json.loads(done.stdout)
+    assert report["summary"]["filesAnalyzed"] == len(pages), done.stdout + done.stderr
+    return [
+        f"{page_of[Path(found['file'])]}:{found['range']['start']['line'] + 1}: {found['message']}"
+        for found in report["generalDiagnostics"]
+    ]
+
+
+if __name__ == "__main__":
+    errors = type_errors([Path(name) for name in sys.argv[1:]] or MANUAL)
+    print("\n".join(errors) or "no errors")
+    sys.exit(bool(errors))
