@@ -32,7 +32,7 @@ services:
       network: host # some engines disable the network for builds by default
     command: ["--workers", "2"] # members in one container use loopback, so they need no fixed port or TLS
     environment:
-      BOOKING_REDIS: redis://redis:6379
+      DBGRAINS_REDIS: redis://redis:6379
       DBGRAINS_PROGRAM: booking:new_cluster # for `dbgrains doctor` and the other commands
       DBGRAINS_PROCESS_LOCK_FOLDER: /run/dbgrains
     volumes: [process-locks:/run/dbgrains] # a restarted container takes over without waiting for the old leases

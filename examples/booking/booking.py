@@ -1,13 +1,13 @@
 """Seats of concerts, sold to many buyers at once: a concert is a grain.
 
     uvicorn booking:app                                           # one process; everything is in memory
-    BOOKING_REDIS=redis://localhost:6379 uvicorn booking:app      # as many as you like, with --port 8001, 8002 ...
+    DBGRAINS_REDIS=redis://localhost:6379 uvicorn booking:app     # as many as you like, with --port 8001, 8002 ...
 
 docs/operations/deployment.md runs it in containers.
 
 A seat is held for 15 minutes. If it isn't paid by then, a reminder frees it, even after all processes have been
 restarted. Browsers show each change immediately. Changes are published through the outbox, so they commit with
-the seat. Set BOOKING_POSTGRES to store the data in PostgreSQL, with or without Redis.
+the seat. Set DBGRAINS_POSTGRES to store the data in PostgreSQL, with or without Redis.
 """
 
 from __future__ import annotations
@@ -168,8 +168,8 @@ def new_cluster() -> Cluster:
         # Untrusted clients choose the identities, so idle grains must be deactivated.
         kinds=[Concert.kind(can_spawn=is_planned, idle_timeout_s=600, max_active=50_000)],
         messages=[SeatChanged],
-        postgres=os.environ.get("BOOKING_POSTGRES"),
-        redis=os.environ.get("BOOKING_REDIS"),
+        postgres=os.environ.get("DBGRAINS_POSTGRES"),
+        redis=os.environ.get("DBGRAINS_REDIS"),
         provider=KubernetesProvider() if "KUBERNETES_SERVICE_HOST" in os.environ else None,
         remote=remote_in_container() if "BOOKING_MEMBER_PORT" in os.environ else None,
     )

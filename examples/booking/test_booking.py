@@ -18,6 +18,13 @@ from dbgrains import Cluster, GrainError, MemorySubscriberStore, Reminders, Stor
 from dbgrains.testing import cluster_of, until
 
 
+@pytest.fixture(autouse=True)
+def in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the tests out of the databases that the shell's variables name."""
+    monkeypatch.delenv("DBGRAINS_REDIS", raising=False)
+    monkeypatch.delenv("DBGRAINS_POSTGRES", raising=False)
+
+
 @pytest.fixture
 async def cluster() -> AsyncIterator[Cluster]:
     async with booking.new_cluster() as cluster:

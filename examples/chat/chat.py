@@ -1,9 +1,9 @@
 """A chat: a room is a grain, its lines reach the browsers of all web processes through a topic, which keeps them.
 
-    uvicorn chat:app --port 8001                                    # one process; everything is in memory
-    CHAT_REDIS=redis://localhost:6379 uvicorn chat:app --port 8001  # as many as you like: 8002, 8003 ...
+    uvicorn chat:app --port 8001                                        # one process; everything is in memory
+    DBGRAINS_REDIS=redis://localhost:6379 uvicorn chat:app --port 8001  # as many as you like: 8002, 8003 ...
 
-Set CHAT_POSTGRES to store the data in PostgreSQL, with or without Redis.
+Set DBGRAINS_POSTGRES to store the data in PostgreSQL, with or without Redis.
 
 A page knows the position of the last message that it has. So one that was away for a minute misses nothing. The room
 knows who is in it, because it watches the connections: also when a web process is killed, its people leave.
@@ -101,8 +101,8 @@ def new_cluster() -> Cluster:
         kinds=[Room],
         messages=[Line, People],
         extensions=[topics],
-        postgres=os.environ.get("CHAT_POSTGRES"),
-        redis=os.environ.get("CHAT_REDIS"),
+        postgres=os.environ.get("DBGRAINS_POSTGRES"),
+        redis=os.environ.get("DBGRAINS_REDIS"),
     )
 
 

@@ -13,6 +13,13 @@ from dbgrains import MemorySubscriberStore, Props, Reminders, Topics
 from dbgrains.testing import cluster_of
 
 
+@pytest.fixture(autouse=True)
+def in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the tests out of the databases that the shell's variables name."""
+    monkeypatch.delenv("DBGRAINS_REDIS", raising=False)
+    monkeypatch.delenv("DBGRAINS_POSTGRES", raising=False)
+
+
 class Browser:
     """An open page."""
 

@@ -54,7 +54,7 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--vehicles", type=int, default=1_000, help="vehicles to simulate (default: %(default)s)")
     parser.add_argument("--port", type=int, default=8000, help="port of the map (default: %(default)s)")
-    parser.add_argument("--client", action="store_true", help="host no grains; needs FLEET_REDIS and running members")
+    parser.add_argument("--client", action="store_true", help="host no grains; needs DBGRAINS_REDIS and a member")
     options = parser.parse_args()
     if options.vehicles < 0:
         parser.error(f"--vehicles: got {options.vehicles}; expected 0 or more")

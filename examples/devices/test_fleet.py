@@ -52,7 +52,7 @@ def one_per_square_km(timestamp: float) -> dict[str, Position]:
 
 @pytest.fixture
 async def cluster(monkeypatch) -> AsyncIterator[Cluster]:
-    monkeypatch.delenv("FLEET_REDIS", raising=False)
+    monkeypatch.delenv("DBGRAINS_REDIS", raising=False)
     async with fleet.new_cluster() as cluster:
         yield cluster
 

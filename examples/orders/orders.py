@@ -1,8 +1,8 @@
 """Orders of a shop: an order is a grain, and programs in other languages call it as plain gRPC.
 
-python -m dbgrains.codegen orders.proto                               # after each change of orders.proto
-dbgrains run orders:new_cluster                                       # one process; everything is in memory
-ORDERS_REDIS=redis://localhost:6379 dbgrains run orders:new_cluster   # as many as you like
+python -m dbgrains.codegen orders.proto                                # after each change of orders.proto
+dbgrains run orders:new_cluster                                        # one process; everything is in memory
+DBGRAINS_REDIS=redis://localhost:6379 dbgrains run orders:new_cluster  # as many as you like
 """
 
 from __future__ import annotations
@@ -161,7 +161,7 @@ def new_cluster() -> Cluster:
     return Cluster(
         "orders",
         kinds=[Order, Stock, Payment],
-        postgres=os.environ.get("ORDERS_POSTGRES"),
-        redis=os.environ.get("ORDERS_REDIS"),
+        postgres=os.environ.get("DBGRAINS_POSTGRES"),
+        redis=os.environ.get("DBGRAINS_REDIS"),
         extensions=[GrpcServer([Order], GrpcServerConfig(port=port))],
     )

@@ -21,6 +21,13 @@ from dbgrains.testing import cluster_of
 HERE = Path(__file__).parent
 
 
+@pytest.fixture(autouse=True)
+def in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the tests out of the databases that the shell's variables name."""
+    monkeypatch.delenv("DBGRAINS_REDIS", raising=False)
+    monkeypatch.delenv("DBGRAINS_POSTGRES", raising=False)
+
+
 @pytest.fixture(scope="module")
 def orders(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     """The program, with modules that are generated as the README says."""

@@ -36,7 +36,7 @@ spec:
         env:
         - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
         - {name: BOOKING_MEMBER_PORT, value: "8090"}
-        - {name: BOOKING_REDIS, value: "redis://booking-redis:6379"} # use a Secret if it has a password
+        - {name: DBGRAINS_REDIS, value: "redis://booking-redis:6379"} # use a Secret if it has a password
         - {name: BOOKING_LAME_DUCK_S, value: "5"} # longer than the load balancer needs to stop routing here
         - {name: DBGRAINS_PROGRAM, value: "booking:new_cluster"} # for `dbgrains doctor` and the other commands
         - {name: DBGRAINS_PROCESS_LOCK_FOLDER, value: /run/dbgrains}

@@ -1,4 +1,4 @@
-# A single Redis with a persistent volume. To use an existing Redis, omit this file and change BOOKING_REDIS.
+# A single Redis with a persistent volume. To use an existing Redis, omit this file and change DBGRAINS_REDIS.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: booking-redis, labels: {app: booking-redis}}

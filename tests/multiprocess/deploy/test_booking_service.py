@@ -110,7 +110,7 @@ async def test_sells_seat_once_and_stops_within_grace(tmp_path: Path):
             return environment(
                 POD_IP=address,
                 BOOKING_MEMBER_PORT=port,
-                BOOKING_REDIS=redis.url,
+                DBGRAINS_REDIS=redis.url,
                 BOOKING_CERTIFICATES=str(tmp_path),
                 DBGRAINS_PROCESS_LOCK_FOLDER=str(tmp_path / address),
             )

@@ -63,13 +63,13 @@ async def test_page_resumes_on_reload_and_fits_phone():
 async def test_page_resumes_after_server_crash():
     async with EmbeddedRedis() as redis, browser_page(requests_may_fail=True) as page:
         port = free_port()
-        server = WebServer(EXAMPLE, "agent_web:app", port, AGENT_REDIS=redis.url)
+        server = WebServer(EXAMPLE, "agent_web:app", port, DBGRAINS_REDIS=redis.url)
         try:
             await server.listens()
             await ask(page, server.url)
             server.end()
             await expect(page.get_by_text("Reconnecting")).to_be_visible()
-            server = WebServer(EXAMPLE, "agent_web:app", port, AGENT_REDIS=redis.url)
+            server = WebServer(EXAMPLE, "agent_web:app", port, DBGRAINS_REDIS=redis.url)
             await approve(page)
 
             await expect(page.locator("main > div")).to_have_text(BOOKED)

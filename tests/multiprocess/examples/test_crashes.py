@@ -34,7 +34,7 @@ async def test_surviving_grains_respond_first(monkeypatch, name, kind, call):
     monkeypatch.syspath_prepend(EXAMPLES / name)
     example = importlib.import_module(name)
     async with EmbeddedRedis() as redis:
-        monkeypatch.setenv(f"{name.upper()}_REDIS", redis.url)
+        monkeypatch.setenv("DBGRAINS_REDIS", redis.url)
         server = WebServer(EXAMPLES / name, f"{name}:app")
         try:
             await server.listens()

@@ -28,7 +28,7 @@ async def url_in(log: asyncio.StreamReader) -> str:
 
 
 async def test_map_shows_the_fleet_and_zooms(monkeypatch):
-    monkeypatch.delenv("FLEET_REDIS", raising=False)
+    monkeypatch.delenv("DBGRAINS_REDIS", raising=False)
     server = await asyncio.create_subprocess_exec(
         sys.executable, COMMAND, "--vehicles", "200", "--port", "0", stderr=asyncio.subprocess.PIPE
     )

@@ -27,7 +27,7 @@ BOOKING = Path(__file__).parents[3] / "examples" / "booking"
 async def urls() -> AsyncIterator[list[str]]:
     """Two servers of one booking service."""
     async with EmbeddedRedis() as redis:
-        servers = [WebServer(BOOKING, "booking:app", BOOKING_REDIS=redis.url) for _ in range(2)]
+        servers = [WebServer(BOOKING, "booking:app", DBGRAINS_REDIS=redis.url) for _ in range(2)]
         try:
             for server in servers:
                 await server.listens()
