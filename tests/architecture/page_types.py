@@ -16,7 +16,7 @@ from tests.architecture.pages import compile_protos, examples, module_titles
 from tests.architecture.source import ROOT
 
 MANUAL = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-CONFIG = {"include": ["*/page.py"], "extraPaths": [str(ROOT)], "pythonVersion": "3.11", "typeCheckingMode": "standard"}
+CONFIG = {"extraPaths": [str(ROOT)], "pythonVersion": "3.11", "typeCheckingMode": "standard"}
 
 
 def as_one_file(page: Path) -> str:
@@ -40,7 +40,7 @@ def type_errors(pages: list[Path]) -> list[str]:
             file.write_text(as_one_file(page), encoding="utf-8")
             compile_protos(page, file.parent)
         command = [sys.executable, "-m", "pyright", "--outputjson", "--pythonpath", sys.executable]
-        done = subprocess.run(command, cwd=project, capture_output=True, text=True, check=False)
+        done = subprocess.run([*command, *page_of], cwd=project, capture_output=True, text=True, check=False)
 
     assert done.stdout, done.stderr
     report = json.loads(done.stdout)
@@ -53,5 +53,4 @@ def type_errors(pages: list[Path]) -> list[str]:
 
 if __name__ == "__main__":
     errors = type_errors([Path(name) for name in sys.argv[1:]] or MANUAL)
-    print("\n".join(errors) or "no errors")
-    sys.exit(bool(errors))
+    sys.exit("\n".join(errors) or 0)
