@@ -41,7 +41,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--all", action="store_true", help="run every benchmark, without a time limit")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the results as JSON")
     parser.add_argument("--baseline", type=Path, metavar="FILE", help="show the change since an earlier --json FILE")
-    parser.add_argument("--page", action="store_true", help="write the results to docs/reference/benchmarks.md")
+    parser.add_argument("--page", action="store_true", help="write the results to the manual and benchmarks/README.md")
     parser.add_argument("--peers", action="store_true", help="also measure other libraries, if they are installed")
     parser.add_argument("--rounds", type=int, help="the number of rounds (default: 5, or 3 in the overview)")
     parser.add_argument("--scale", type=float, default=1.0, help="multiply the work per round by this factor")
@@ -87,7 +87,7 @@ def main(arguments: Sequence[str]) -> int:
             write_json(options.json, qualified)
         if options.page:
             _write_page(results, facts, options)
-    console.print("docs/reference/benchmarks.md describes the methods and baselines. --help lists all benchmarks.")
+    console.print("benchmarks/README.md leads to the methods and baselines. --help lists all benchmarks.")
     if failed := [name for name, rows in results.items() if rows is None]:
         print(f"failed: {', '.join(failed)}", file=sys.stderr)
     return 1 if failed else 0
@@ -108,10 +108,9 @@ def _with_retries(names: Sequence[str], results: Mapping[str, list[Row] | None])
 
 def _write_page(results: Mapping[str, list[Row] | None], facts: Mapping[str, str], options: argparse.Namespace) -> None:
     if options.names and page.PAGE.exists():
-        text = page.update(page.PAGE.read_text(encoding="utf-8"), results, facts, quick=options.quick)
+        page.write(page.update(page.read(), results, facts, quick=options.quick))
     else:
-        text = page.render(results, facts, quick=options.quick)
-    page.PAGE.write_text(text, encoding="utf-8")
+        page.write(page.render(results, facts, quick=options.quick))
 
 
 if __name__ == "__main__":

@@ -10,7 +10,7 @@ BENCH_WITH_PEERS = PATH="$(abspath $(PEERS_ENV))/bin:$$PATH" $(PEERS_ENV)/bin/py
 
 .PHONY: $(LONG_RUNS) peers-env
 
-bench-page: peers-env  ## write docs/reference/benchmarks.md and the README's figures on an idle machine, in at most 30 minutes; ARGS=workflows
+bench-page: peers-env  ## write the benchmark pages and the README's figures on an idle machine, in at most 30 minutes; ARGS=workflows
 	$(BENCH_WITH_PEERS) --page --peers $(ARGS)
 	$(PEERS_ENV)/bin/python -m benchmarks.harness.readme
 

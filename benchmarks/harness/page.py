@@ -1,4 +1,7 @@
-"""Generates docs/reference/benchmarks.md. `make bench-page` writes all of it, or with ARGS=NAME one section."""
+"""Publishes results: those that help to choose and to size in the manual, and the rest in benchmarks/README.md.
+
+`make bench-page` writes both pages, or with ARGS=NAME one section.
+"""
 
 from __future__ import annotations
 
@@ -24,27 +27,25 @@ from dbgrains.testing.redis_server import embedded_binary
 
 ROOT: Final = Path(__file__).parents[2]
 PAGE: Final = ROOT / "docs" / "reference" / "benchmarks.md"
+DETAILS_PAGE: Final = ROOT / "benchmarks" / "README.md"
+
+IN_MANUAL: Final = ("memory", "scaling", "failover", "remote_peers", "durable_http", "workflows", "outbox")
+"""The benchmarks on `PAGE`. The results of any other go to `DETAILS_PAGE`."""
 
 SELECTION: Final = (
+    *IN_MANUAL,
+    "steady_state",
     "local_request",
     "remote_request",
-    "remote_peers",
-    "durable_http",
-    "workflows",
-    "steady_state",
     "long_workflows",
-    "outbox",
-    "failover",
     "gateway",
     "activation",
-    "memory",
-    "scaling",
     "states",
     "pubsub",
     "transports",
     "overload",
 )
-"""The benchmarks on the page, most important first. With peers and five rounds, they should fit into `TOTAL_S`."""
+"""The published benchmarks, most important first. With peers and five rounds, they should fit into `TOTAL_S`."""
 
 TIMEOUT_S: Final = 600.0
 """The time limit for each benchmark of the selection."""
@@ -58,14 +59,23 @@ PEERS: Final = ("casty", "celery", "dbos", "granian", "lapinbeam", "restate-sdk"
 _INTRODUCTION: Final = f"""\
 # Benchmarks
 
-`make bench` gives an overview of your machine in a few minutes. `make bench-page` installs the other systems and
-repeats this page, or with `ARGS=workflows` one section. Callers, members and databases share one machine and
-communicate over loopback, so expect higher latencies on a real network.
+These results help you to choose a system and to [size a cluster](../operations/sizing.md).
+[More benchmarks](../../benchmarks/README.md) has the other results, and the commands that repeat them on your machine.
+Callers, members and databases share one machine and communicate over loopback, so expect higher latencies on a real
+network.
 
 {textwrap.fill(f"Most results have a *baseline*, which each section defines. {LEGEND}", 120)}
 
 Compare figures only within a table, because the speed of a shared machine changes from minute to minute."""
 
+_DETAILS_INTRODUCTION: Final = """\
+# More benchmarks
+
+`make bench` gives an overview of your machine in a few minutes. `make bench-page` installs the other systems and
+repeats this page and the manual's [benchmarks](../docs/reference/benchmarks.md), or with `ARGS=workflows` one section.
+The manual's page explains the notation, and lists the [environment](../docs/reference/benchmarks.md#environment)."""
+
+_ENVIRONMENT: Final = "Environment"
 _OTHERS: Final = "Other benchmarks"
 
 _QUICK: Final = """\
@@ -94,30 +104,50 @@ def environment(command: str, effort: Effort) -> dict[str, str]:
     return {name: value for name, value in facts.items() if value}
 
 
-def render(results: Mapping[str, Sequence[Row] | None], facts: Mapping[str, str], *, quick: bool = False) -> str:
-    """The whole page. In `results`, None is a benchmark that failed, and no rows is one that was skipped."""
-    sections = {"Environment": _table(["Item", "Value"], list(facts.items()))}
-    sections |= {describe(name).title: _section(name, rows, quick=quick) for name, rows in results.items()}
-    return _joined(sections)
+def render(
+    results: Mapping[str, Sequence[Row] | None], facts: Mapping[str, str], *, quick: bool = False
+) -> dict[str, str]:
+    """The sections by title. In `results`, None is a benchmark that failed, and no rows is one that was skipped."""
+    sections = {describe(name).title: _section(name, rows, quick=quick) for name, rows in results.items()}
+    return sections | {_ENVIRONMENT: _table(["Item", "Value"], list(facts.items()))}
 
 
 def update(
-    text: str, results: Mapping[str, Sequence[Row] | None], facts: Mapping[str, str], *, quick: bool = False
-) -> str:
-    """Replace or add the sections that have new rows. Each lists the `facts` that differ from the page's."""
-    sections = sections_of(text)
-    own = [f"{name}: {value}." for name, value in facts.items() if f"| {name} | {value} |" not in text]
+    sections: Mapping[str, str],
+    results: Mapping[str, Sequence[Row] | None],
+    facts: Mapping[str, str],
+    *,
+    quick: bool = False,
+) -> dict[str, str]:
+    """Replace or add the sections that have new rows. Each lists the `facts` that differ from the published ones."""
+    own = [
+        f"{name}: {value}." for name, value in facts.items() if f"| {name} | {value} |" not in sections[_ENVIRONMENT]
+    ]
     origin = _wrapped(" ".join(["Measured separately.", *own]))
+    updated = dict(sections)
     for name, rows in results.items():
         if rows:
-            sections[describe(name).title] = f"{_section(name, rows, quick=quick)}\n\n{origin}"
-    return _joined(sections)
+            updated[describe(name).title] = f"{_section(name, rows, quick=quick)}\n\n{origin}"
+    return updated
 
 
-def sections_of(text: str) -> dict[str, str]:
-    """The sections of a page by title, without the list of other benchmarks."""
-    parts = (part.partition("\n") for part in text.split("\n## ")[1:])
+def read() -> dict[str, str]:
+    """The sections of both pages by title, without the list of other benchmarks."""
+    texts = (path.read_text(encoding="utf-8") for path in (PAGE, DETAILS_PAGE))
+    parts = (part.partition("\n") for text in texts for part in text.split("\n## ")[1:])
     return {title: body.strip() for title, _, body in parts if title != _OTHERS}
+
+
+def write(sections: Mapping[str, str]) -> None:
+    """Write each section to its page, and list the benchmarks that have none."""
+    in_manual = [*(describe(name).title for name in IN_MANUAL), _ENVIRONMENT]
+    PAGE.write_text(_joined(_INTRODUCTION, in_manual, sections), encoding="utf-8")
+
+    details = [describe(name).title for name in dict.fromkeys([*SELECTION, *NAMES]) if name not in IN_MANUAL]
+    if others := [(f"`{name}`", describe(name).summary) for name in NAMES if describe(name).title not in sections]:
+        usage = "Run any benchmark by name, as in `make bench ARGS=reminders`."
+        sections = {**sections, _OTHERS: f"{usage}\n\n{_table(['Name', 'Measures'], others)}"}
+    DETAILS_PAGE.write_text(_joined(_DETAILS_INTRODUCTION, [*details, _OTHERS], sections), encoding="utf-8")
 
 
 def _section(name: str, rows: Sequence[Row] | None, *, quick: bool) -> str:
@@ -127,12 +157,8 @@ def _section(name: str, rows: Sequence[Row] | None, *, quick: bool) -> str:
     return "\n\n".join([method, *([_QUICK] if quick else []), outcome])
 
 
-def _joined(sections: Mapping[str, str]) -> str:
-    titles = dict.fromkeys(["Environment", *(describe(name).title for name in SELECTION), *sections])
-    parts = [_INTRODUCTION, *(f"## {title}\n\n{sections[title]}" for title in titles if title in sections)]
-    if others := [name for name in NAMES if describe(name).title not in sections]:
-        parts += [f"## {_OTHERS}", "Run any benchmark by name, as in `make bench ARGS=reminders`."]
-        parts.append(_table(["Name", "Measures"], [(f"`{name}`", describe(name).summary) for name in others]))
+def _joined(introduction: str, titles: Iterable[str], sections: Mapping[str, str]) -> str:
+    parts = [introduction, *(f"## {title}\n\n{sections[title]}" for title in titles if title in sections)]
     return "\n\n".join(parts) + "\n"
 
 

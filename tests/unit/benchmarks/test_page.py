@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 
 import pytest
 
@@ -12,6 +13,27 @@ from benchmarks.harness.catalog import NAMES, describe
 from benchmarks.harness.report import Row, Target
 
 pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def temporary_pages(tmp_path, monkeypatch):
+    monkeypatch.setattr(page, "PAGE", tmp_path / "page.md")
+    monkeypatch.setattr(page, "DETAILS_PAGE", tmp_path / "details.md")
+
+
+def published():
+    return page.PAGE.read_text("utf-8") + page.DETAILS_PAGE.read_text("utf-8")
+
+
+def test_each_section_is_on_one_page():
+    rows = [Row.of("calls", 5, "/s", Target())]
+    sections = page.render({"memory": rows, "gateway": rows}, {"CPU": "Z80"})
+
+    page.write(sections)
+
+    assert re.findall("## (.*)", page.PAGE.read_text("utf-8")) == ["Memory", "Environment"]
+    assert re.findall("## (.*)", page.DETAILS_PAGE.read_text("utf-8")) == ["HTTP gateway", "Other benchmarks"]
+    assert page.read() == sections
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -24,8 +46,9 @@ def test_benchmarks_have_title_summary_and_method(name):
 
 
 def test_page_shows_results_and_lists_the_rest():
-    text = page.render({"memory": [Row.of("a grain", 5, "B", Target())], "durable_http": []}, {"CPU": "Z80"})
+    page.write(page.render({"memory": [Row.of("a grain", 5, "B", Target())], "durable_http": []}, {"CPU": "Z80"}))
 
+    text = published()
     assert "| CPU | Z80 |" in text
     assert "| Scenario | Result |\n|---|--:|\n| a grain | 5 B |\n" in text
     assert "This benchmark was skipped" in text
@@ -37,7 +60,6 @@ def test_page_shows_results_and_lists_the_rest():
 def test_failure_keeps_other_results(tmp_path, monkeypatch):
     row = Row.of("calls", 5, "/s", Target())
     monkeypatch.setattr(command, "run_isolated", lambda name, *_: None if name == "gateway" else [row])
-    monkeypatch.setattr(page, "PAGE", tmp_path / "page.md")
 
     code = command.main(["memory", "gateway", "states", "--page", "--json", str(tmp_path / "out.json")])
 
@@ -46,7 +68,7 @@ def test_failure_keeps_other_results(tmp_path, monkeypatch):
         "memory: calls",
         "states: calls",
     ]
-    text = page.PAGE.read_text(encoding="utf-8")
+    text = published()
     assert text.count("| calls | 5 /s |") == 2
     assert "| `gateway` |" in text
 
@@ -55,9 +77,9 @@ def test_update_replaces_only_sections_with_new_rows():
     old, new = [Row.of("old", 1, "B", Target())], [Row.of("new", 2, "B", Target())]
     before = page.render({"memory": old, "gateway": old, "states": None}, {"CPU": "Z80", "Commit": "a"})
 
-    after = page.update(before, {"memory": new, "gateway": None, "gossip": new}, {"CPU": "Z80", "Commit": "b"})
+    page.write(page.update(before, {"memory": new, "gateway": None, "gossip": new}, {"CPU": "Z80", "Commit": "b"}))
 
-    changed = dict(page.sections_of(after).items() - page.sections_of(before).items())
+    after, changed = published(), dict(page.read().items() - before.items())
     assert set(changed) == {"Memory", describe("gossip").title}
     assert changed["Memory"].endswith("| new | 2 B |\n\nMeasured separately. Commit: b.")
     assert (after.count("| old |"), after.count("This benchmark failed")) == (1, 1)
@@ -73,23 +95,21 @@ def test_default_is_time_limited_overview(monkeypatch):
     assert max(limits.values()) <= command.OVERVIEW_S
 
 
-def test_page_retries_failed_benchmark(tmp_path, monkeypatch):
+def test_page_retries_failed_benchmark(monkeypatch):
     first = iter([None])
     monkeypatch.setattr(command, "run_isolated", lambda *_: next(first, [Row.of("calls", 5, "/s", Target())]))
-    monkeypatch.setattr(page, "PAGE", tmp_path / "page.md")
 
     assert command.main(["--page"]) == 0
-    assert page.PAGE.read_text(encoding="utf-8").count("| calls | 5 /s |") == len(page.SELECTION)
+    assert published().count("| calls | 5 /s |") == len(page.SELECTION)
 
 
-def test_page_stops_at_time_limit(tmp_path, monkeypatch):
+def test_page_stops_at_time_limit(monkeypatch):
     results = iter([[Row.of("calls", 5, "/s", Target())], None])
     monkeypatch.setattr(command, "run_isolated", lambda *_: next(results))
-    monkeypatch.setattr(page, "PAGE", tmp_path / "page.md")
     monkeypatch.setattr(page, "TOTAL_S", 0.0)
 
     command.main(["--page"])
 
-    text = page.PAGE.read_text(encoding="utf-8")
+    text = published()
     assert "| calls | 5 /s |" in text
     assert f"| `{page.SELECTION[1]}` |" in text
