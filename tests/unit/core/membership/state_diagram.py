@@ -1,4 +1,4 @@
-"""The diagram of docs/explanation/membership.md, drawn from the table of states."""
+"""The diagram of docs/design/membership.md, drawn from the table of states."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The state diagram in docs/explanation/membership.md matches the code."""
+"""The state diagram in docs/design/membership.md matches the code."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tests.unit.core.membership.state_diagram import diagram
 
-PAGE = Path(__file__).parents[4] / "docs" / "explanation" / "membership.md"
+PAGE = Path(__file__).parents[4] / "docs" / "design" / "membership.md"
 
 
 def test_diagram_matches_state_table():
