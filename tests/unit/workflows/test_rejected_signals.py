@@ -71,6 +71,33 @@ async def test_problem_names_type_but_no_value(cluster, value):
     assert not await run.retry()
 
 
+@pytest.mark.parametrize(
+    ("signal_type", "value", "error"),
+    [
+        (bool, "yes", "not a valid bool: Expected `bool`, got `str`"),
+        (list[int], [1, "2"], "not a valid list[int]: Expected `int`, got `str` - at `$[1]`"),
+        (Approval, {"by": 1}, "not a valid Approval: Expected `str`, got `int` - at `$.by`"),
+    ],
+)
+async def test_warning_names_declared_type(cluster, caplog, signal_type, value, error):
+    deployed["type"] = signal_type
+    run = await start(cluster, approve)
+
+    await run.signal("approval", value)
+
+    assert error in caplog.text and "$[0]" not in caplog.text
+
+
+async def test_unsupported_type_is_named_as_declared(cluster):
+    deployed["type"] = Approval | Reasoned
+
+    run = await start(cluster, approve)
+
+    await reaches(run, "blocked")
+    problem = (await run.status()).problem
+    assert "cannot be stored" in problem and "tuple" not in problem
+
+
 async def test_fix_delivers_signals_in_order_and_once(cluster):
     run = await start_faulty(cluster, approve_in_loop)
     for name in ("ada", "bob"):
