@@ -24,6 +24,10 @@ FORBIDDEN_MODULES = {
 }
 SUSPECT = re.compile(rf"\b({'|'.join([*LAST_WORDS, *FORBIDDEN_MODULES])})\b")
 OWN_IMPORT = re.compile(r"^ *from ((?:benchmarks|dbgrains|tests)(?:\.\w+)+) import", re.MULTILINE)
+OLD_IMPORTS = {  # released packages run this module too, so it uses their paths
+    ("tests/simulation/workflows/offline_run.py", f"dbgrains.workflows.{module}")
+    for module in ("context", "execution", "matching", "step")
+}
 
 
 def test_imported_modules_exist():
@@ -31,8 +35,8 @@ def test_imported_modules_exist():
     missing = [
         f"{source.name}: {name}"
         for source in sources(ROOT / "benchmarks", ROOT / "tests")
-        if source.name != "tests/simulation/workflows/offline_run.py"  # released packages run it, with their paths
         for name in OWN_IMPORT.findall(source.path.read_text(encoding="utf-8"))
+        if (source.name, name) not in OLD_IMPORTS
         if ".generated." not in name and not _exists(name) and _imports(source, name)
     ]
 
