@@ -388,39 +388,51 @@ class SendQueue:
     def lose_taken(self, reason: str) -> None:
         """The stream has broken: fail the requests that it had taken, which may have run.
 
-        Unacknowledged system messages return to the front of the queue. Unsent requests stay, with one exception. Say
-        call A to a grain was sent and will be retried, and call B to the same grain is still queued. B would overtake
-        the retry. So B fails too, as never sent, and the caller's side retries both in their order. Both must fail in
-        the same event-loop iteration, before a new call can get between them.
+        Unsent requests stay queued, with one exception. Say call A to a grain was sent and will be retried, and call B
+        to the same grain is still queued. B would overtake the retry. So B fails too, as never sent, and the caller's
+        side retries both in their order.
         """
-        queued = {delivery.request_id for delivery in self.queue}
-        unacknowledged = [one for id, one in self.calls.items() if one.is_system and id not in queued]
-        self._set_queue(unacknowledged + self.queue)
+        self._requeue_system_messages()
         lost = [one for id, one in self.calls.items() if id <= self.taken_id and not one.is_system]  # already sent
         for delivery in lost:
             del self.calls[delivery.request_id]
+        overtaking = self._requests_that_would_overtake(lost)  # the calls like B
+        self._remove_unsent(overtaking)
+        self._fail_in_order(lost, overtaking, reason)
 
-        # Remove the calls like B from both queues, and refill the space that this frees.
-        overtaking = self._requests_that_would_overtake(lost)
-        ordered_grains = set(map(_grain_of, overtaking))
-        for delivery in overtaking:
+    def _requeue_system_messages(self) -> None:
+        """Return the system messages that were sent, but not acknowledged, to the front of the queue."""
+        queued = {delivery.request_id for delivery in self.queue}
+        unacknowledged = [one for id, one in self.calls.items() if one.is_system and id not in queued]
+        self._set_queue(unacknowledged + self.queue)
+
+    def _remove_unsent(self, requests: list[Delivery]) -> None:
+        """Remove requests from the queue and the wait queue without failing them, and refill the freed space."""
+        for delivery in requests:
             self.cancel(delivery.request_id)
         self._drop_ended_requests()
         if self._line is not None:
             self._line.keep_only(lambda entry: entry.request_id in self.calls)
             self._admit()
+
+    def _fail_in_order(self, sent: list[Delivery], unsent: list[Delivery], reason: str) -> None:
+        """Fail requests after a lost connection: the `sent` ones may have run, and the `unsent` ones have not.
+
+        The requests to a grain that is in both lists fail now, oldest first, so that their retries keep that order and
+        no new call gets between them. The others may fail over several event-loop iterations.
+        """
+        ordered_grains = set(map(_grain_of, unsent))
         broken = f"The connection to {self.peer} was lost"
 
         def lose(delivery: Delivery) -> None:
             delivery.fail(ConnectionLostError(f"{broken} while {delivery.target} had the request: {reason}"))
 
-        # Where order matters, fail the requests now and in the order of posting. The rest may take several iterations.
-        for delivery in lost:
+        for delivery in sent:
             if _grain_of(delivery) in ordered_grains:
                 lose(delivery)
-        for delivery in overtaking:
+        for delivery in unsent:
             delivery.fail(UnreachableError(f"{broken}: {reason}. The request to {delivery.target} never left."))
-        self._fail_each([one for one in lost if _grain_of(one) not in ordered_grains], lose)
+        self._fail_each([one for one in sent if _grain_of(one) not in ordered_grains], lose)
 
     def _requests_that_would_overtake(self, lost: list[Delivery]) -> list[Delivery]:
         """The unsent requests to grains for which one of the `lost` requests will be retried.

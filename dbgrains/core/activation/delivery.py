@@ -17,7 +17,7 @@ from dbgrains.core.activation.methods.invoker import GrainActor, InlineGrainActo
 from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
 from dbgrains.core.activation.one_way import OnewaySender
 from dbgrains.core.activation.turns.job_attempt import OUTBOX_HEADER
-from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER, unsure_since
+from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER, UNSURE_HEADER, unsure_since
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.errors import DbgrainsError
 from dbgrains.renamed import renamed_in_module
@@ -36,6 +36,9 @@ IN_LINE_HEADER: Final = "dbgrains-in-line"
 MAX_ACTIVE_HEADER: Final = "dbgrains-max-active"
 """In the reply to an `Activate`: the kind's `max_active`, if the member has reached it."""
 
+_SKIP_EVICTION_CHECK: Final = inf
+"""As the time of a call's first attempt: later than any eviction, so the idempotency cache cannot have lost its key."""
+
 
 @dataclass(frozen=True, slots=True)
 class Activate:
@@ -43,9 +46,7 @@ class Activate:
 
 
 def deliver(item: Queued, cell: GrainCell) -> None:
-    """Post a request to the mailbox of its activation. Two kinds of request get a reply without running: `Activate`,
-    and the duplicate of a call with an idempotency key, which shares the outcome of the first call.
-    """
+    """Post a request to the mailbox of its activation, `cell`, unless it only activates the grain or is a duplicate."""
     message, sender, headers, deadline = item
     if type(message) is Activate:
         _respond_to_activate(cell, sender, headers)
@@ -53,45 +54,57 @@ def deliver(item: Queued, cell: GrainCell) -> None:
     if type(sender) is OnewaySender:
         # Acknowledge a one-way call. It may have waited at the full mailbox of an activation that has since stopped.
         sender.leave_line()
-    if headers is None or not isinstance(sender, ReplyTo) or not (key := headers.get(IDEMPOTENCY_HEADER)):
+    if headers is not None and isinstance(sender, ReplyTo) and headers.get(IDEMPOTENCY_HEADER):
+        _deliver_once(cell, message, sender, headers, deadline)
+    else:
         cell.post_user(message, sender, headers, deadline)
-        return
 
-    # The request has an idempotency key. A digest of its arguments reveals a key that is reused for another call. That
-    # cannot happen to a job (a durable call), whose key is its ID.
+
+def _deliver_once(cell: GrainCell, message: object, sender: ReplyTo, headers: Headers, deadline: float | None) -> None:
+    """Post a request that has an idempotency key, unless the grain's cache of recent keys responds to it instead.
+
+    All calls with one key share one execution, the *run*. The first call creates it, and duplicates get its outcome.
+    """
+    key = headers[IDEMPOTENCY_HEADER]
+    # A digest of the arguments reveals a key that is reused for another call. A job's key is its ID, so it never is.
     sent_digest = headers.get(DIGEST_HEADER)
     is_job = key.startswith(JOB_KEY_PREFIX)
     digest = message.digest(sent_digest) if isinstance(message, CallMessage) and not is_job else sent_digest
-    # The cache rejects a retry whose first attempt it may have evicted, unless the actor detects duplicates itself.
-    # An infinite `first_sent_at` turns that check off.
-    first_sent_at = unsure_since(headers, deadline)  # infinite unless an earlier attempt may have run
-    if first_sent_at < inf and cell.hosted.kind.deduplicates(cell.actor):
-        first_sent_at = inf
+    may_have_run = UNSURE_HEADER in headers  # the caller retries an attempt whose outcome is unknown
 
     caches = cell.hosted.idempotency_caches
     cache = caches.get(cell.identity)
     if cache is None:
         cache = caches.create(cell.identity)
-    # A *run* is the one execution that all calls with this key share.
     new_run = cache.enter(
         key,
         sender,
         deadline,
         digest,
-        queued_count=len(cell.box or ()) + cell.in_line,
-        unsure_since=first_sent_at,
+        queued_count=len(cell.box or ()) + cell.in_line,  # in the mailbox, or waiting for space in it
+        unsure_since=_first_attempt_at(cell, headers, deadline) if may_have_run else _SKIP_EVICTION_CHECK,
         has_lease=cell.fence is None or cell.fence.origin.is_open,
         stores_key=partial(_stores_key, cell, message),
     )
-    if new_run is None:  # a duplicate, or rejected: the cache responds, so no turn runs
-        if getattr(headers, "cell", None) is not cell:  # a grain's calls to itself do not reset its idle time
-            cell.note_use()
+    if new_run is None:  # a duplicate, or rejected: the cache responds to `sender`
+        is_call_to_itself = getattr(headers, "cell", None) is cell
+        if not is_call_to_itself:
+            cell.note_use()  # resets the grain's idle time, although no method runs
         return
     if OUTBOX_HEADER in headers and isinstance(cell.actor, InlineGrainActor):
         # A job's turn awaits the database. A grain whose methods never suspend has an actor that cannot await.
         WaitingGrainActor.replace_inline_actor(cell, cell.actor)
     # The run replaces the sender, and passes the reply to all duplicates. It has no deadline: theirs may be later.
     cell.post_user(message, new_run, headers, None)
+
+
+def _first_attempt_at(cell: GrainCell, headers: Headers, deadline: float | None) -> float:
+    """When a retried call was first sent. If the idempotency cache may have evicted its key since, it rejects the
+    retry, which could run twice. An actor that detects duplicates itself does not need that protection.
+    """
+    if cell.hosted.kind.deduplicates(cell.actor):
+        return _SKIP_EVICTION_CHECK
+    return unsure_since(headers, deadline)
 
 
 def _respond_to_activate(cell: GrainCell, sender: Sender, headers: Headers | None) -> None:

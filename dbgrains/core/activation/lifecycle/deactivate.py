@@ -67,6 +67,11 @@ def _earliest_deadline(items: Iterable[Queued], now: float) -> float | None:
     return min(deadlines, default=None)
 
 
+def _any_used_half_its_time(items: Iterable[Queued], waiting_since: float, now: float) -> bool:
+    """True if one of these messages has waited for at least as long as it has left until its deadline."""
+    return any(deadline is not None and deadline - now <= now - waiting_since for *_, deadline in items)
+
+
 class ActivationStopper:
     """Deactivates this member's grains. While a grain stops, its `PendingActivation` has its phase, and *parks*
     (queues) new requests. They proceed once the *grant*, this member's right to host the grain, is released.
@@ -224,34 +229,38 @@ class ActivationStopper:
     ) -> None:
         """Poll a grain that is *draining*, or finishing the work that it has accepted, and stop it once that is done.
 
-        New calls are parked during the drain. But the work may depend on one of them, or take longer than they can
-        wait. So once a parked call has used half of its time, they are all delivered to the draining grain.
-        `parked_since` is the time of the first poll that found them.
+        New calls are *parked* (queued) for the next activation. But the work may depend on one of them, or take longer
+        than they can wait. So once a parked call has used half of its time, they are all delivered to this activation.
+        `parked_since` is the time of the first poll that found them, and None while there are none.
         """
-        if pending not in self._draining:
+        if pending not in self._draining:  # something else has ended the drain
             return
         now = self._system.clock.now()
         if not self._has_work(pending, cell):
-            used_s = now - self._draining.pop(pending)
-            is_migrating = self._activator.closed is None  # otherwise the whole member is shutting down
-            if is_migrating and cell.has_interleaved_methods:
-                # The drain has timed out while methods, such as `@reentrant` ones, still run. New calls have already
-                # waited for them, so the drain counts toward the stop timeout. The methods get at least half of it.
-                left_s = max(self._timeout_s - used_s, self._timeout_s / 2)
-                self._system.loop.call_later(left_s, self._methods_timed_out, cell)
-            cell.stop_cell()
+            started_at = self._draining.pop(pending)
+            self._stop_after_drain(cell, drained_s=now - started_at)
             return
         if not pending.parked:
             parked_since = None
         elif parked_since is None:
             parked_since = now
-        elif any(deadline is not None and deadline - now <= now - parked_since for *_, deadline in pending.parked):
-            parked_since = None  # a call has waited for as long as it has left
+        elif _any_used_half_its_time(pending.parked, parked_since, now):
             for item in pending.take_unexpired(now):
                 deliver(item, cell)
+            parked_since = None
         interval_s = backoff_s(poll_count, first_s=DRAIN_POLL_MIN_S, max_s=DRAIN_POLL_MAX_S, jitter=0.0, random=0.0)
-        poll = partial(self._poll_drain, pending, cell, poll_count + 1, parked_since)
-        self._system.caller_sweep.add(poll, interval_s)
+        next_poll = partial(self._poll_drain, pending, cell, poll_count + 1, parked_since)
+        self._system.caller_sweep.add(next_poll, interval_s)
+
+    def _stop_after_drain(self, cell: GrainCell, drained_s: float) -> None:
+        """Stop a grain that has finished its accepted work, or has run out of time for it after `drained_s`."""
+        is_migrating = self._activator.closed is None  # otherwise the whole member is shutting down
+        if is_migrating and cell.has_interleaved_methods:
+            # The drain has timed out while methods, such as `@reentrant` ones, still run. New calls have already
+            # waited for them, so the drain counts toward the stop timeout. The methods get at least half of it.
+            left_s = max(self._timeout_s - drained_s, self._timeout_s / 2)
+            self._system.loop.call_later(left_s, self._methods_timed_out, cell)
+        cell.stop_cell()
 
     # --- STOPPING and FENCED ------------------------------------------------------------------------------
 
