@@ -56,6 +56,7 @@ class StoredCursors:
         self._history.confirm(self.positions, self._runtime.system.now())
 
     def commit(self, key: str, position: Position | None) -> None:
+        """Schedule the write of a cursor, or its deletion if `position` is None."""
         if not self._uncommitted and not self._log.is_closed:
             self._runtime.run(self._commit_later(), "positions")
         self._uncommitted[key] = position
@@ -65,60 +66,69 @@ class StoredCursors:
         await self.committed()
 
     async def committed(self) -> None:
+        """Write the scheduled cursors now, and wait. Cancelling the caller does not cancel the write."""
         await asyncio.shield(self._runtime.run(self._save(), "positions"))
 
     async def _save(self) -> None:
-        """Store the scheduled cursors, and retry until that succeeds or this activation ends.
-
-        A write whose response is lost may still be applied. So `stored_until` tracks an upper bound of each stored
-        cursor: it rises before the write, and is corrected once the outcome is known. A topic that stops uses it to
-        report the unsent messages that its next activation will skip.
-        """
+        """Store the scheduled cursors, and retry until that succeeds or this activation ends."""
         async with self._saving:
             positions, self._uncommitted = self._uncommitted, {}  # a position of None deletes its cursor
             sequences = {key: position.sequence for key, position in positions.items() if position is not None}
-            stored_until = self.stored_until
             attempts, started_at = 0, self._runtime.system.now()
             while positions and not self._log.is_closed:
-                until_before = {key: stored_until.get(key, 0) for key in sequences}
                 try:
-                    # After a possible failover, this first reads the stored cursors, to detect lost writes.
-                    if not await self._may_overwrite_cursors():
+                    await self._detect_lost_writes()
+                    if self._log.is_closed:
                         return
                     if self._history.has_lost:
-                        # The database has lost writes, and `rewind` is still to run. In case this member dies first,
-                        # store the rewound positions of the affected at-least-once cursors, not their newer ones.
-                        unaffected = positions.keys() - self._history.in_doubt(self._at_least_once())
-                        positions = self._corrections() | {key: positions[key] for key in unaffected}
-                    stored_until |= {key: max(number, until_before[key]) for key, number in sequences.items()}
-                    changed = await self._log.store.move(
-                        self._log.topic, self._log.activation, positions, self._log.keep_s
-                    )
+                        positions = self._with_corrections(positions)
+                    changed = await self._write(positions, sequences)
                 except DbgrainsError as error:
-                    if isinstance(error, StorageUnavailableError) and not error.was_sent:
-                        stored_until |= until_before  # this attempt certainly wrote nothing
                     self._history.mark_in_doubt(positions)  # the error may be a failover, which needs a `rewind`
                     self._log.warn("positions of subscribers not stored", error)
                     attempts += 1
                     await self._log.backoff(attempts)
                     continue
-                stored_until |= sequences if changed is Changed.DONE else until_before
-                deleted = positions.keys() - sequences.keys()
-                for key in deleted:
-                    stored_until.pop(key, None)
                 if changed is Changed.DONE:
                     self._history.confirm(positions, started_at)
                 else:  # another activation has fenced this one, or the store has lost the topic
                     self._log.replaced(changed)
                 return
 
-    async def _may_overwrite_cursors(self) -> bool:
-        """Record the stored cursors if a failover may have happened. False if the log was closed meanwhile."""
-        if self._history.needs_comparison and self._history.detect_lost_writes(
-            await self._log.store.positions(self._log.topic)
-        ):
-            self._on_lost_writes()
-        return not self._log.is_closed
+    async def _write(self, positions: Mapping[str, Position | None], sequences: dict[str, int]) -> Changed:
+        """Try once to store `positions`, and move `stored_until` to `sequences`, the cursors' new message numbers.
+
+        A write whose response is lost may still be applied. So `stored_until` is an upper bound of each stored cursor:
+        it rises before the write, and is corrected once the outcome is known. A topic that stops uses it to report the
+        unsent messages that its next activation will skip.
+        """
+        before = {key: self.stored_until.get(key, 0) for key in sequences}
+        self.stored_until |= {key: max(sequence, before[key]) for key, sequence in sequences.items()}
+        try:
+            changed = await self._log.store.move(self._log.topic, self._log.activation, positions, self._log.keep_s)
+        except StorageUnavailableError as error:
+            if not error.was_sent:  # this attempt certainly wrote nothing
+                self.stored_until |= before
+            raise
+        self.stored_until |= sequences if changed is Changed.DONE else before
+        for key in positions.keys() - sequences.keys():  # deleted, or added by `_with_corrections`
+            self.stored_until.pop(key, None)
+        return changed
+
+    def _with_corrections(self, positions: Mapping[str, Position | None]) -> dict[str, Position | None]:
+        """Return what to store instead of `positions` if the database has lost writes, and `rewind` is still to run.
+
+        This member may die first. So the affected at-least-once cursors get their rewound positions, not newer ones.
+        """
+        unaffected = positions.keys() - self._history.in_doubt(self._at_least_once())
+        return self._corrections() | {key: positions[key] for key in unaffected}
+
+    async def _detect_lost_writes(self) -> None:
+        """Set `_history.has_lost` if a failover has undone writes of cursors. The next write would hide that."""
+        if self._history.needs_comparison:
+            stored = await self._log.store.positions(self._log.topic)
+            if self._history.detect_lost_writes(stored):
+                self._on_lost_writes()
 
     async def rewind(self) -> bool:
         """After a failover, move back the stored cursors that may have passed messages whose effects were lost.
