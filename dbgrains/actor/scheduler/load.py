@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Generator
 from dataclasses import dataclass
+from types import coroutine
 from typing import Final
 
 SAMPLE_PERIOD: Final = 17
@@ -18,13 +20,19 @@ class Load:
     store_served: int = 0
     """The number that have succeeded. Failures do not count, so that an outage is not taken for an overload."""
     writes_overlap: bool = False
-    """True if the latest state write began while the store had other work.
-
-    Each write then yields to the event loop first, and so does each transaction before its method, so that many calls
-    pass one stage in a row. That adds function calls, but saves about a tenth of the CPU time, probably in the
-    processor's caches. A lone call does not yield, because it would only get slower.
-    """
+    """True if the latest state write began while the store had other work. See `yield_to_other_writes`."""
     is_watched: bool = False
     """True if calls have recently missed their deadlines."""
     is_shedding: bool = False
     """True if requests must pass `Process._try_shed` before their turns."""
+
+
+@coroutine
+def yield_to_other_writes() -> Generator[None, None, None]:
+    """Yield to the event loop once, as `asyncio.sleep(0)` does. Await this only if `Load.writes_overlap`.
+
+    Each write yields before it is sent, and each transaction before its method, so that many calls pass one stage in a
+    row. That saves about a tenth of the CPU time, probably in the CPU's caches. A lone call would only get slower, so
+    the callers test the flag themselves. They hold their grain's write lock, so its other writes cannot overtake them.
+    """
+    yield

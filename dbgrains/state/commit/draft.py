@@ -16,7 +16,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.commit.sharing import shares_objects
-from dbgrains.state.commit.value_in_memory import ValueInMemory, is_mutable
+from dbgrains.state.commit.value_in_memory import Encoded, ValueInMemory, is_mutable
 from dbgrains.state.commit.value_save import SaveKind, ValueSave
 
 T = TypeVar("T")
@@ -84,35 +84,43 @@ class Draft(Generic[T]):
             before = self._memory.snapshot(self._original)
         return before is None or self._memory.snapshot(value) != before
 
-    def changes(self) -> Changes | None:
+    def prepare_commit(self) -> Changes | None:
         """Return the write that commits this value, or None if it needs none. Raises as `save()` does."""
         memory = self._memory
         is_changed = self._differs(self.value)
         if not (is_changed or self._is_assigned):
             return None
-        cleared = self._cleared  # None unless the transaction has called `clear()`, which assigns the default
-        if cleared is not None and cleared.default is self.value and cleared.snapshot == memory.snapshot(self.value):
-            # The value was neither assigned nor mutated after `clear()`. This usually deletes the stored value.
-            encoded = memory.encode_default(self.value)
+        if self._cleared is None:
+            # The stored value may have fields that a newer version of the class wrote, which must survive.
+            encoded = memory.encode(self.value, keeps_unknown_fields=True)
         else:
-            # The stored value may have fields that a newer version of the class wrote. Only `clear()` discards them.
-            encoded = memory.encode(self.value, keeps_unknown_fields=cleared is None)
+            encoded = self._encode_after_clear(self._cleared)
         # Assigning an equal value still needs a write if that value is not stored yet, as with a default.
         if not is_changed and memory.is_stored(encoded.payload):
             return None
-        # After `archive.value = cart.value`, mutating the cart would change the archive too, but only in memory.
-        # So this field continues with its own copy.
-        if is_mutable(self.value) and shares_objects(self.value, self._other_values()):
-            self.value = encoded.copy
+        if is_mutable(self.value) and self._shares_objects_with_other_state():
+            self.value = encoded.copy  # so that a later mutation changes only one of the two
         self._commit_save = memory.new_save(self.value)
         changes = memory.changes(self._commit_save, encoded)
         changes.on_saved(self._committed)
         return changes
 
-    def _other_values(self) -> list[object]:
-        """The other mutable values that the transaction has used."""
+    def _encode_after_clear(self, cleared: _Cleared) -> Encoded:
+        """Encode the value of a transaction that has called `clear()`, and may have changed the value since."""
+        memory = self._memory
+        is_still_default = cleared.default is self.value and cleared.snapshot == memory.snapshot(self.value)
+        if is_still_default:
+            return memory.encode_default(self.value)  # this usually deletes the stored value
+        return memory.encode(self.value, keeps_unknown_fields=False)  # `clear()` discards a newer class's fields too
+
+    def _shares_objects_with_other_state(self) -> bool:
+        """True if another state field that the transaction has used shares a mutable object with this one.
+
+        After `archive.value = cart.value`, mutating the cart would change the archive too, but only in memory.
+        """
         drafts = [other.draft for other in self._memory.session.values if other is not self._memory]
-        return [draft.value for draft in drafts if draft is not None and is_mutable(draft.value)]
+        others = [draft.value for draft in drafts if draft is not None and is_mutable(draft.value)]
+        return shares_objects(self.value, others)
 
     def _committed(self) -> None:
         """Reject the plain saves that were computed from the old value: they would undo the commit."""

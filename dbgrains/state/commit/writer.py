@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeAlias, Type
 
 from dbgrains.actor.process import CHAIN_HEADER, Headers
 from dbgrains.actor.propagation import around_step
+from dbgrains.actor.scheduler.load import yield_to_other_writes
 from dbgrains.core.activation.turns.effects import Operation, record_effect
 from dbgrains.core.activation.turns.job_attempt import OUTBOX_HEADER, REMINDER_HEADER
 from dbgrains.core.activation.turns.running_turns import RunningTurns
@@ -247,12 +248,11 @@ class StateWriter:
         with Operation(responsible_turns(self.context)):  # a side effect: the running call is no longer safe to retry
             if not is_locked:
                 await write_lock.acquire(self)
-            # On a busy member each write yields once. Many then pass each stage in a row, which takes less CPU time.
             was_overlapping, load.writes_overlap = load.writes_overlap, load.store_pending > 0
             load.store_pending += 1  # load shedding watches the store's backlog
             try:
                 if was_overlapping:
-                    await asyncio.sleep(0)
+                    await yield_to_other_writes()  # saves CPU time on a busy member
                 is_based_on_stale_read = corrections != self.corrections
                 if is_based_on_stale_read and not self.guard.is_safe_while_stopping(changes):
                     raise self.guard.reject_stale_read()
@@ -473,9 +473,9 @@ class StateWriter:
     # --- settling a write in doubt ------------------------------------------------------------------------
 
     def put_in_doubt(self, write: Write, changes: Changes, error: BaseException, *, has_sql: bool = False) -> None:
-        """Remember a `write` that raised `error` instead of getting a reply, so that it can be settled later.
+        """Remember a `write` that raised `error` instead of getting a reply, and so may have been applied.
 
-        This also marks the running call as unsafe to retry, unless the write cannot have been applied.
+        The next write first *settles* it, which determines its outcome, or resends it.
         """
         if isinstance(error, Exception):  # a cancellation is not a failure of the store
             self._count_failure("error")
@@ -484,20 +484,28 @@ class StateWriter:
             # would block even the deletion of this grain.
             return
 
-        # Suppose that a deposit seems to fail, and the next call reads the old balance. If the deposit was applied,
-        # that read is stale. To detect this later, remember the call (`turn`) that made the changes, and how often each
-        # saved object has been replaced: the old state is visible once the call has ended, or after a rollback.
-        # `turn` is None for a timer, whose changes stay in memory for a later retry.
-        is_topic_handler = bool(changes.handled)
-        turn = self.guard.saving_turn if is_topic_handler else method_turn(self.context)
-        replacements = [save.of.history.replacements for save in changes.saves]
-        self.enter(InDoubt(write, changes, turn=turn, replacements=replacements, has_sql=has_sql))
-
+        in_doubt = self._describe_doubt(write, changes, has_sql=has_sql)
+        self.enter(in_doubt)
         if isinstance(error, StorageUnavailableError):
             error.mark_as_write()
             if not error.was_sent:  # this attempt never reached the database
                 return
-        # The write may have been applied, so no later error of this call may report that a retry is safe.
+        self._mark_unsafe_to_retry(in_doubt.turn)
+
+    def _describe_doubt(self, write: Write, changes: Changes, *, has_sql: bool) -> InDoubt:
+        """Collect what will later show whether any code could read the state from before an unacknowledged write.
+
+        Suppose that a deposit seems to fail, and the next call reads the old balance. If the deposit was applied, that
+        read is stale. The old state is visible once the call (`turn`) that made the changes has ended, or a rollback
+        has replaced a saved object. A timer gets no `turn` here, because its changes stay in memory for a later retry.
+        """
+        is_topic_handler = bool(changes.handled)
+        turn = self.guard.saving_turn if is_topic_handler else method_turn(self.context)
+        replacements = [save.of.history.replacements for save in changes.saves]
+        return InDoubt(write, changes, turn=turn, replacements=replacements, has_sql=has_sql)
+
+    def _mark_unsafe_to_retry(self, turn: Turn | None) -> None:
+        """Keep later errors of the running call from reporting that it had no effect: its write may be applied."""
         record_effect(responsible_turns(self.context))
         if turn is not None and turn.is_method:
             # If the method retries the write, even an attempt that is never sent must report `MAY_HAVE_RUN`.

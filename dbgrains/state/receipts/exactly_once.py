@@ -6,11 +6,11 @@ receipt with the method's changes.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from functools import wraps
 from typing import TYPE_CHECKING, Any
 
+from dbgrains.actor.scheduler.load import yield_to_other_writes
 from dbgrains.core.grains.codec import PASSES_ARGUMENTS_ON
 from dbgrains.core.grains.method import TRANSACTION_TYPE
 from dbgrains.pubsub.messages import TOPIC_HEADER
@@ -38,10 +38,9 @@ def in_block(function: Callable[..., Any], block_type: type[Block]) -> Any:
         receipt = _receipt_for(block, self, method, (args, kwargs))
         try:
             async with block:
-                # On a busy member each transaction yields once, because running many in a row takes less CPU time. It
-                # holds the write lock, so no other can overtake it. An `atomic` block has no lock, and does not yield.
+                # Yielding saves CPU time on a busy member. An `atomic` block has no lock, so it could be overtaken.
                 if block.is_isolated and block._session.context._system._load.writes_overlap:
-                    await asyncio.sleep(0)
+                    await yield_to_other_writes()
                 if receipt is None or not receipt.is_current:  # there is nothing to deduplicate
                     return await function(self, *args, **kwargs)
 
