@@ -46,20 +46,33 @@ class WaitMatcher:
         Entries of 0.4.0 record too little for certainty. A difference there returns False, which is only a warning.
         `unconsumed` is the name of the input, if that is a signal which no wait has returned.
         """
-        ended_in_journal = self._in_journal.apply(recorded)  # the number of waits that ended, by signal name
-        ended_only_in_journal = ended_in_journal - self._in_code.apply(replayed)
+        ended_in_journal = self._in_journal.advance(recorded)  # the number of waits that ended, by signal name
+        ended_in_code = self._in_code.advance(replayed)
+        ended_only_in_journal = ended_in_journal - ended_in_code
         undecodable, self._skipped = self._skipped, set()
         if recorded.is_exact:  # written after 0.4.0
             self._raise_if_changed(recorded, replayed, ended_only_in_journal)
             return True
-        # 0.4.0 did not record whether a signal or a timeout has ended a wait, so look for signs of a change.
-        # The journal's wait ended when this signal arrived, but in the replay a timer fired first and left it unused:
-        timeout_beat_signal = unconsumed in ended_in_journal and bool(replayed.fired_before)
-        # The current code cannot decode a signal, and so has more open waits for its name than the journal:
-        skips_recorded_signal = any(map(self._is_left_open, undecodable))
-        return not (ended_only_in_journal or timeout_beat_signal or skips_recorded_signal)
+        if ended_only_in_journal:
+            return False
+        return not self._seems_to_miss_signal(replayed, ended_in_journal, unconsumed, undecodable)
+
+    def _seems_to_miss_signal(
+        self, replayed: Decision, ended_in_journal: Counter[str], unconsumed: str | None, undecodable: set[str]
+    ) -> bool:
+        """Guess if a replay has left a signal unused that the original run took. 0.4.0 did not record which it took.
+
+        The last three arguments have names of signals: whose waits this input originally ended, which the replay has
+        left queued, and which it could not decode.
+        """
+        # The journal's wait ended when this signal arrived, but in the replay a timer fired first.
+        if unconsumed in ended_in_journal and replayed.fired_before:
+            return True
+        # The current code has skipped a signal, and so has more open waits for its name than the journal.
+        return any(map(self._is_left_open, undecodable))
 
     def _raise_if_changed(self, recorded: Decision, replayed: Decision, ended_only_in_journal: Counter[str]) -> None:
+        """Raise if the replay takes signals differently, or is still in a wait that has ended in the journal."""
         changed = self._taken_differently(recorded.taken, replayed.taken)
         if recorded.ended_waits != replayed.ended_waits:
             changed += filter(self._is_left_open, ended_only_in_journal)
@@ -91,8 +104,11 @@ class _OpenWaits:
         self._names: dict[int, str] = {}
         self.counts: Counter[str] = Counter()
 
-    def apply(self, decision: Decision) -> Counter[str]:
-        """Returns the names of the waits that have ended. An edit may have renumbered some, which are ignored."""
+    def advance(self, decision: Decision) -> Counter[str]:
+        """Open and end the waits of the next decision, and return how many have ended for each signal name.
+
+        An edit may have renumbered some waits, whose ends are ignored.
+        """
         self._names.update(decision.waits)
         self.counts.update(name for _, name in decision.waits)
         ended = Counter(self._names.pop(number) for number in decision.ended_waits if number in self._names)

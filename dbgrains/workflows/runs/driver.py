@@ -447,24 +447,29 @@ class Driver:
                     self._reset_timer()  # it may have fired before it was due on the database's clock
 
     def _reset_timer(self) -> None:
-        """Replace the driver's in-memory timer. It is needed in two cases.
-
-        While steps run, it wakes the method when a sleep or a timeout is due. Otherwise the run's stored job does that,
-        but the job's call stays open for as long as steps run, so it cannot fire again.
-
-        After the run has ended, it deactivates the grain shortly before the run expires. The stored run can then be
-        deleted without a call to the grain: see `expiry`.
-        """
+        """Cancel the driver's in-memory timer, and start the one that the run's current state needs, if any."""
         if self._timer is not None:
             self._timer.cancel()
         record = self._store.record
         if self._execution is not None and record.is_running and record.timer_us is not None:
-            delay_s = max((record.timer_us - self._store.now_us) / SECOND_US, TIMER_MIN_S)
-            loop = self._cell.system.loop
-            self._timer = loop.call_later(delay_s, lambda: self._attempts.spawn(self._flush()), context=Context())
-        elif self._store.deactivate_at_us is not None and not self._is_stopped:
-            delay_s = (self._store.deactivate_at_us - self._store.now_us) / SECOND_US
-            self._timer = self._cell.system.loop.call_later(delay_s, self._cell.deactivate, context=Context())
+            self._timer = self._wake_method_at(record.timer_us)
+        elif self._store.deactivate_at_us is not None and not self._is_stopped:  # the run has ended
+            self._timer = self._deactivate_at(self._store.deactivate_at_us)
+
+    def _wake_method_at(self, due_us: int) -> asyncio.TimerHandle:
+        """Start the timer for a sleep or a timeout of the workflow's method that is due while steps run.
+
+        At other times the run's stored job wakes the method. But the job's call stays open for as long as steps run, so
+        it cannot fire again.
+        """
+        delay_s = max((due_us - self._store.now_us) / SECOND_US, TIMER_MIN_S)
+        loop = self._cell.system.loop
+        return loop.call_later(delay_s, lambda: self._attempts.spawn(self._flush()), context=Context())
+
+    def _deactivate_at(self, due_us: int) -> asyncio.TimerHandle:
+        """Start the timer that deactivates an ended run before it expires, so that it can be deleted without a call."""
+        delay_s = (due_us - self._store.now_us) / SECOND_US
+        return self._cell.system.loop.call_later(delay_s, self._cell.deactivate, context=Context())
 
     async def _write(self, change: Change, finished: Finished = NOTHING_FINISHED) -> None:
         """Store `change`, which has the outcomes of `finished`. Wake the waiters, and report a new state of the run."""

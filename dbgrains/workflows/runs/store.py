@@ -203,28 +203,27 @@ class RunStore:
             first += len(batch)
 
     async def write(self, change: Change, epoch: int | None = None) -> None:
-        """Commit a change atomically, together with the jobs that it causes. See `_write_with_retries` for `epoch`."""
-        record = change.record  # `self.record` is the previous one, until the write has succeeded
+        """Commit a change atomically, together with the jobs (stored calls) that it causes.
 
-        # A run that has ended sends its outcome to the runs that await it.
-        jobs = {} if record.ending is None else self._notifications(record.ending, record.watchers)
-        if jobs:
-            record = replace(record, watchers=(), has_notified=True)
-        for run_id, token in change.abandoned_watches:  # the runs that this one has stopped waiting for
-            jobs[self.reminders.new_number()] = self._call_run(run_id, "unwatch", Watcher(self.name.id, token))
-
-        # Tell the limits which tickets the run has added or given up.
+        The write fails if the database has had a failover since `epoch`: see `_write_with_retries`.
+        """
+        record, previous = change.record, self.record
+        jobs: dict[str, ReminderWrite] = {}
         on_stored = self._activate_queue
-        if record.tickets != self.record.tickets and (limit_jobs := self._jobs_for_limits(record.tickets)):
+        if record.ending is not None and record.watchers:  # send the outcome to the runs that await this one
+            jobs |= self._notifications(record.ending, record.watchers)
+            record = replace(record, watchers=(), has_notified=True)
+        if change.abandoned_watches:
+            jobs |= self._jobs_to_unwatch(change.abandoned_watches)
+        if record.tickets != previous.tickets and (limit_jobs := self._jobs_for_limits(record.tickets)):
             jobs |= limit_jobs
-            on_stored = partial(self.reminders.wake_queue_of, self._advance.grain)  # a slot must not wait for a poll
+            on_stored = self._wake_queue  # a slot of a `workflow.limit` must not wait for the job queue's next poll
 
-        # Reschedule the run's own job, which wakes it, or deletes it some time after its end. With an `expiry`, the job
-        # queue deletes the run without activating it. That is ruled out if it may hold results that others still read.
-        expiry = None
-        if change.rewrites_job or record.due_us != self.record.due_us:
-            if record.ending is not None and not self._may_have_retained:
-                expiry = expiry_of(record, self.session, self.now_us)
+        # The run's own job wakes it, or deletes it some time after its end.
+        expiry = None  # set if the job queue may delete the run without calling this activation
+        if change.rewrites_job or record.due_us != previous.due_us:
+            if record.ending is not None:
+                expiry = self._expiry_of(record)
             jobs[RUN_JOB] = self._job_of(record, expiry)
 
         changes = self._changes_of(record, self._map_writes(change), jobs, on_stored)
@@ -284,7 +283,18 @@ class RunStore:
                     if self.epochs.has_ended(epoch):
                         raise
 
+    def _wake_queue(self) -> None:
+        self.reminders.wake_queue_of(self._advance.grain)
+
+    def _jobs_to_unwatch(self, watches: Sequence[tuple[str, str]]) -> dict[str, ReminderWrite]:
+        """The jobs that notify other runs that this one no longer awaits them."""
+        return {
+            self.reminders.new_number(): self._call_run(run_id, "unwatch", Watcher(self.name.id, token))
+            for run_id, token in watches
+        }
+
     def _jobs_for_limits(self, tickets: Sequence[Ticket]) -> dict[str, ReminderWrite]:
+        """The jobs that request and release slots of `workflow.limit`, as `tickets` replace the stored ones."""
         calls = _calls_to_limits(self.name.id, self.record.tickets, tickets)
         return {self.reminders.new_number(): _job(call, self.now_us) for call in calls}
 
@@ -295,13 +305,18 @@ class RunStore:
         """A map to read from. Most runs never need one."""
         return await entries._bind(self.session, self._loaded, has_single_state=False)
 
-    @property
-    def _may_have_retained(self) -> bool:
-        """A store may omit the names of the maps, so only a list with other names rules out retained results."""
+    def _expiry_of(self, record: Record) -> Expiry | None:
+        """The permission for the job queue to delete an ended run without activating it, or None if that is unsafe.
+
+        The map `retained` may have results of earlier runs with this key, which other runs still read.
+        """
         loaded = self._loaded
-        return StoredRun.retained.name in loaded.maps if loaded.maps else loaded.version > 0
+        # A store may omit the names of its maps. Then only a run that was not stored before certainly has no results.
+        may_have_retained = StoredRun.retained.name in loaded.maps if loaded.maps else loaded.version > 0
+        return None if may_have_retained else expiry_of(record, self.session, self.now_us)
 
     def _job_of(self, record: Record, expiry: Expiry | None) -> ReminderWrite:
+        """The run's own job. While steps run, it is on standby, to resume the run if this member crashes."""
         if record.state == "running":
             return _job(self._advance, self.now_us + STANDBY_US, STANDBY)
         if (due_us := record.due_us) is None:
