@@ -190,7 +190,7 @@ class Context(Protocol):
 
     # --- time and state
 
-    def set_receive_timeout(self, seconds: float) -> None:
+    def set_receive_timeout(self, seconds: float | timedelta) -> None:
         """Receive `ReceiveTimeout` after every `seconds` without a message, until the timeout is cancelled.
 
         Messages that subclass `NotInfluenceReceiveTimeout` do not reset it.

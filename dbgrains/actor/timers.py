@@ -10,6 +10,7 @@ timer skips its ticks, and a one-shot timer waits. `PacedTimer` keeps ticks from
 from __future__ import annotations
 
 import asyncio
+from datetime import timedelta
 from typing import TYPE_CHECKING, Final, Protocol
 
 from dbgrains.actor.cells.status import Phase
@@ -17,7 +18,8 @@ from dbgrains.actor.fence import FencedHeaders
 from dbgrains.actor.mailbox import Mailbox, Overflow
 from dbgrains.actor.mailbox.batching import MessageBatch
 from dbgrains.actor.pid import PID
-from dbgrains.config import check_flag, check_positive
+from dbgrains.config import check_flag
+from dbgrains.config.durations import check_seconds, in_seconds
 from dbgrains.errors import ConfigError, FencedError, MessageError, StoppedError
 from dbgrains.serialization.message_copy import copied
 
@@ -244,32 +246,44 @@ class Timers:
         self._active: set[Timer] = set()
         self._closed = False
 
-    def send_once(self, delay_s: float, target: PID, message: object) -> Timer:
-        """Send `message` after `delay_s` seconds. With 0, it is sent in the next event-loop iteration."""
+    def send_once(self, delay_s: float | timedelta, target: PID, message: object) -> Timer:
+        """Send `message` after `delay_s`. With 0, it is sent in the next event-loop iteration."""
         return self._start(delay_s, None, target, message, requests=False)
 
     def send_repeatedly(
-        self, interval_s: float, target: PID, message: object, *, delay_s: float | None = None, skip_late: bool = False
+        self,
+        interval_s: float | timedelta,
+        target: PID,
+        message: object,
+        *,
+        delay_s: float | timedelta | None = None,
+        skip_late: bool = False,
     ) -> Timer:
-        """Send `message` every `interval_s` seconds, starting after `delay_s`, which defaults to one interval.
+        """Send `message` every `interval_s`, starting after `delay_s`, which defaults to one interval.
 
         A grain's timer to itself has at most one tick in the mailbox. Ticks that are due while that one waits follow
         one at a time, behind waiting calls. `skip_late=True` drops them instead, in an actor too; it requires
         `context.self` as the target.
         """
-        check_positive("interval_s", interval_s)
+        interval_s = check_seconds("interval_s", interval_s)
         first_s = interval_s if delay_s is None else delay_s
         return self._start(first_s, interval_s, target, message, requests=False, skip_late=skip_late)
 
-    def request_once(self, delay_s: float, target: PID, message: object) -> Timer:
+    def request_once(self, delay_s: float | timedelta, target: PID, message: object) -> Timer:
         """Like `send_once`, with the owner as the sender, so that it gets the response."""
         return self._start(delay_s, None, target, message, requests=True)
 
     def request_repeatedly(
-        self, interval_s: float, target: PID, message: object, *, delay_s: float | None = None, skip_late: bool = False
+        self,
+        interval_s: float | timedelta,
+        target: PID,
+        message: object,
+        *,
+        delay_s: float | timedelta | None = None,
+        skip_late: bool = False,
     ) -> Timer:
         """Like `send_repeatedly`, with the owner as the sender, so that it gets the responses."""
-        check_positive("interval_s", interval_s)
+        interval_s = check_seconds("interval_s", interval_s)
         first_s = interval_s if delay_s is None else delay_s
         return self._start(first_s, interval_s, target, message, requests=True, skip_late=skip_late)
 
@@ -289,7 +303,7 @@ class Timers:
 
     def _start(
         self,
-        delay_s: float,
+        delay_s: float | timedelta,
         interval_s: float | None,
         target: PID,
         message: object,
@@ -298,6 +312,7 @@ class Timers:
         skip_late: bool = False,
     ) -> Timer:
         check_flag("skip_late", skip_late)
+        delay_s = in_seconds(delay_s)
         if not delay_s >= 0:
             raise ConfigError(f"delay_s: got {delay_s!r}; expected a number >= 0")
         if self._closed:

@@ -35,7 +35,7 @@ class SyncJobs(Generic[R]):
         """See `Outbox.call`."""
         return self._store(method, lambda outbox, bound: outbox.call(bound, *args, **kwargs))
 
-    def call_later(self, delay: timedelta, method: Callable[..., object], /, *args: Any, **kwargs: Any) -> R:
+    def call_later(self, delay: float | timedelta, method: Callable[..., object], /, *args: Any, **kwargs: Any) -> R:
         """See `Outbox.call_later`."""
         return self._store(method, lambda outbox, bound: outbox.call_later(delay, bound, *args, **kwargs))
 
@@ -69,7 +69,7 @@ class SyncOutbox(SyncJobs[None]):
         *,
         key: str | None = None,
         attempts: int = ATTEMPTS,
-        timeout: timedelta | None = None,
+        timeout: float | timedelta | None = None,
         on_failure: Callable[[], object] | None = None,
     ) -> SyncJobs[str]:
         """See `Outbox.options`. Each call validates the options."""

@@ -41,7 +41,7 @@ def grain(cls: type[G], parameter: str, *, timeout: float | timedelta | None = N
     """Create a FastAPI dependency that returns a grain whose identity is the path or query parameter `parameter`.
 
     `cls` is a grain class, or a client class generated from a .proto. The grain is not activated until the endpoint
-    calls one of its methods. `timeout` applies to each call, in seconds.
+    calls one of its methods. `timeout` applies to each call.
     """
     from starlette.requests import HTTPConnection
 

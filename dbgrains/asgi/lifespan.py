@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
+from datetime import timedelta
 from typing import Any, Final
 
 from dbgrains.api.cluster import Cluster
 from dbgrains.asgi.shutdown import ServerShutdown, sigterm_postponed
 from dbgrains.asgi.workers import warning_of_isolated_workers
 from dbgrains.config import check_positive, described
+from dbgrains.config.durations import in_seconds
 from dbgrains.errors import ConfigError
 
 Lifespan = Callable[[Any], AbstractAsyncContextManager[Mapping[str, Any]]]
@@ -18,7 +20,7 @@ STATE_KEY: Final = "cluster"
 """Key of the cluster in the request state: `request.state.cluster`."""
 
 
-def cluster_lifespan(cluster: Cluster | Callable[[], Cluster], *, lame_duck_s: float = 0.0) -> Lifespan:
+def cluster_lifespan(cluster: Cluster | Callable[[], Cluster], *, lame_duck_s: float | timedelta = 0.0) -> Lifespan:
     """Create a `lifespan=` that joins the cluster before the first request and leaves it after the last.
 
     Pass a `Cluster`, or a function that creates one. A `Cluster` can start only once, so pass a function if the
@@ -35,8 +37,9 @@ def cluster_lifespan(cluster: Cluster | Callable[[], Cluster], *, lame_duck_s: f
         raise ConfigError(
             f"cluster_lifespan: got {described(cluster)}; expected a Cluster, or a function that makes one"
         )
-    if lame_duck_s != 0:
-        check_positive("lame_duck_s", lame_duck_s, maximum=3600)
+    delay_s = in_seconds(lame_duck_s)
+    if delay_s != 0:
+        check_positive("lame_duck_s", delay_s, maximum=3600)
 
     @asynccontextmanager
     async def lifespan(_: Any) -> AsyncIterator[Mapping[str, Any]]:
@@ -46,7 +49,7 @@ def cluster_lifespan(cluster: Cluster | Callable[[], Cluster], *, lame_duck_s: f
         with warning_of_isolated_workers(made), ExitStack() as until_left:
             async with made:
                 try:
-                    with ServerShutdown(made, lame_duck_s):
+                    with ServerShutdown(made, delay_s):
                         yield {STATE_KEY: made}
                 finally:
                     # SIGTERM must not kill the worker while the cluster leaves, so this outlasts `async with made`.

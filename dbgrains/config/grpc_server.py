@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from dbgrains.config.checks import check_count, check_flag, check_positive, check_settings, names_its_settings
+from dbgrains.config.durations import Seconds, convert_durations, seconds
 from dbgrains.config.remote import TlsConfig, check_host, check_port
 
 
@@ -33,13 +34,14 @@ class GrpcServerConfig:
     A single connection has a lower limit, beyond which its calls queue in the client.
     """
 
-    connection_age_s: float = 300.0
+    connection_age_s: Seconds = seconds(300.0)
     """Connections are replaced gracefully at this age, so that long-lived clients also spread to new members."""
 
     reflection: bool = True
     """Enable gRPC server reflection, for tools such as grpcurl."""
 
     def __post_init__(self) -> None:
+        convert_durations(self)
         check_host("grpc_server.host", self.host)
         check_port("grpc_server.port", self.port, minimum=0)
         if self.tls is not None:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from dbgrains.config.checks import check_positive, names_its_settings
+from dbgrains.config.durations import Seconds, convert_durations, seconds
 from dbgrains.errors import ConfigError
 
 LAPSED_WAIT_S: Final = 1.0
@@ -25,35 +26,35 @@ class LeaseConfig:
     values, except for `storage_timeout_s`, `sweep_grace_s` and `available_s`.
     """
 
-    ttl_s: float = 5.0
+    ttl_s: Seconds = seconds(5.0)
     """The lease duration, on the database's clock. A crashed member's grains are unavailable for up to this long."""
 
-    renew_interval_s: float = 0.75
+    renew_interval_s: Seconds = seconds(0.75)
     """The interval between renewals. Several renewals can fail before the lease expires."""
 
-    margin_s: float = 1.25
+    margin_s: Seconds = seconds(1.25)
     """A member suspends its grains this long before its lease expires. The margin must cover 0.5 s of scheduling delay
     plus a tenth of `ttl_s` for clock drift.
     """
 
-    gap_s: float = 1.1
+    gap_s: Seconds = seconds(1.1)
     """If the database sees no renewal for this long, it may have restarted or its clock may have jumped, and a
     quarantine starts. It must be between `renew_interval_s` and `margin_s`, so that the margin covers any undetected
     clock jump.
     """
 
-    quarantine_s: float = 8.0
+    quarantine_s: Seconds = seconds(8.0)
     """Time that a shard grants no new activations after possible data loss (restart, flush or failover). At least
     `ttl_s`. With replicas, add the time that an isolated old primary may keep acknowledging writes.
     """
 
-    storage_timeout_s: float = 0.6
+    storage_timeout_s: Seconds = seconds(0.6)
     """The timeout for one database operation. It must be below `renew_interval_s`, so that renewals never pile up."""
 
-    sweep_grace_s: float = 60.0
+    sweep_grace_s: Seconds = seconds(60.0)
     """A dead member's records are deleted this long after its lease has expired. Calls do not wait for this cleanup."""
 
-    available_s: float = 60.0
+    available_s: Seconds = seconds(60.0)
     """Time that grains of kinds with `guarantee="available"` keep running after the lease could not be renewed. Another
     member may activate them during this time.
     """
@@ -62,6 +63,7 @@ class LeaseConfig:
     """Allow a smaller `margin_s`. For tests only: a scheduling delay can then break the single-activation guarantee."""
 
     def __post_init__(self) -> None:
+        convert_durations(self)
         for name in (
             "ttl_s", "renew_interval_s", "margin_s", "gap_s", "quarantine_s", "storage_timeout_s", "sweep_grace_s",
             "available_s",

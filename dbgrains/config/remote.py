@@ -16,6 +16,7 @@ from dbgrains.config.checks import (
     described,
     names_its_settings,
 )
+from dbgrains.config.durations import OptionalSeconds, Seconds, convert_durations, seconds
 from dbgrains.errors import ConfigError
 
 FRAME_COUNT_MAX: Final = 16_384
@@ -107,49 +108,50 @@ class RemoteConfig:
     frame_bytes_max: int = 128 * 1024
     """The maximum size of a frame, capped at `message_bytes_max`. A larger message is sent in its own frame."""
 
-    frame_wait_s: float = 0.003
+    frame_wait_s: Seconds = seconds(0.003)
     """The longest delay for batching requests. While the peer has not responded to the previous frame, requests wait
     until there are as many as in that frame. The delay shrinks if the peer responds quickly, even if some of its grains
     are slow. This saves CPU when many callers use several members. 0 disables it.
     """
 
-    connect_timeout_s: float = 2.0
+    connect_timeout_s: Seconds = seconds(2.0)
     """The timeout for one connection attempt. If the peer's host is down, callers wait this long."""
 
-    reconnect_min_s: float = 0.1
+    reconnect_min_s: Seconds = seconds(0.1)
     """The initial backoff between connection attempts, with jitter."""
 
-    reconnect_max_s: float = 1.0
+    reconnect_max_s: Seconds = seconds(1.0)
     """The limit of the exponential reconnect backoff, and so the longest delay in noticing that a peer is back."""
 
-    unreachable_after_s: float = 10.0
+    unreachable_after_s: Seconds = seconds(10.0)
     """A peer is declared unreachable after this long without a connection: watchers are notified, and queued messages
     fail. If its data stream works, a peer has ten times as long to accept the system stream.
     """
 
-    idle_after_s: float = 600.0
+    idle_after_s: Seconds = seconds(600.0)
     """A stream is closed after this long without traffic. The next message reopens it."""
 
-    handshake_timeout_s: float = 5.0
+    handshake_timeout_s: Seconds = seconds(5.0)
     """The timeout for the peer's handshake. Allow enough time for a busy member to respond."""
 
-    keepalive_interval_s: float = 1.5
+    keepalive_interval_s: Seconds = seconds(1.5)
     """The interval between keepalive pings on a silent connection. A dead host is detected after this plus
     `keepalive_timeout_s`.
     """
 
-    keepalive_timeout_s: float = 1.5
+    keepalive_timeout_s: Seconds = seconds(1.5)
     """The connection is closed if a keepalive ping gets no response for this long. Calls in flight may have run."""
 
-    standstill_timeout_s: float | None = None
+    standstill_timeout_s: OptionalSeconds = seconds(None)
     """The connection to a frozen process whose host still responds is closed after this much silence. None uses 1.5
     times the sum of the two keepalive settings, capped at the lease's `ttl_s`. It is never less than that sum.
     """
 
-    drain_timeout_s: float = 2.0
+    drain_timeout_s: Seconds = seconds(2.0)
     """Time to wait at shutdown for queued messages to be delivered."""
 
     def __post_init__(self) -> None:
+        convert_durations(self)
         check_port("remote.port", self.port, minimum=0)
         check_host("remote.host", self.host)
         if self.advertised_port is not None:

@@ -5,11 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 from dbgrains.config.checks import REQUEST_TIMEOUT_S_MAX, check_positive
-
-
-def in_seconds(duration: float | timedelta) -> float:
-    """Convert a timedelta. Any other value is returned as it is, for the caller to validate."""
-    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+from dbgrains.config.durations import in_seconds
 
 
 def check_timeout(timeout: float | timedelta, name: str = "timeout") -> float:

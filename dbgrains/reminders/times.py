@@ -5,21 +5,23 @@ Each function raises a ConfigError that starts with `what` and names the argumen
 
 from __future__ import annotations
 
-from contextlib import suppress
+import math
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
+from dbgrains.config.durations import timedelta_or_none
 from dbgrains.errors import ConfigError
 from dbgrains.reminders.schedule import LATEST, SECOND_US, first_instant, to_us, zone_of
 
 PERIOD_MIN: Final = timedelta(seconds=1)
 """The shortest interval. For more frequent work, use `context.timers`, which needs no database."""
 
+TIMESTAMP_MIN: Final = 1_000_000_000
+"""The smallest number that counts as a Unix timestamp: the year 2001, or a delay of 31 years."""
+
 
 def checked_period(every: Any, what: str) -> int:
-    if not isinstance(every, timedelta):
-        raise ConfigError(f"{what}: every is {every!r:.80}; expected a timedelta, such as timedelta(days=30)")
-    if every < PERIOD_MIN:
+    if as_timedelta(every, what, "every") < PERIOD_MIN:
         raise ConfigError(
             f"{what}: every is {every}; expected at least {PERIOD_MIN}. For shorter intervals, use self.context.timers"
         )
@@ -27,25 +29,26 @@ def checked_period(every: Any, what: str) -> int:
 
 
 def checked_delay(after: Any, what: str, name: str = "after") -> int:
-    if not isinstance(after, timedelta):
-        raise ConfigError(f"{what}: {name} is {after!r:.80}; expected a timedelta, such as timedelta(minutes=15)")
-    if after < timedelta(0) or after > LATEST - datetime.now(UTC):
-        raise ConfigError(f"{what}: {name} is {after}; expected a time from now until {LATEST.year}")
-    return round(after.total_seconds() * SECOND_US)
+    """Like `checked_timeout_us`, but rejects a number such as `time.time() + 60`, which would wait for decades."""
+    if isinstance(after, int | float) and TIMESTAMP_MIN <= after < math.inf:
+        raise ConfigError(
+            f"{what}: {name} is {after!r:.80}, which looks like a Unix timestamp; expected seconds from now, or a "
+            "timedelta. For a point in time, pass a datetime to `call_at`, or as a reminder's `at`"
+        )
+    return checked_timeout_us(after, what, name)
 
 
 def as_timedelta(timeout: object, what: str, name: str = "timeout") -> timedelta:
-    """A `timeout=` argument, which may be a number of seconds."""
-    if isinstance(timeout, timedelta):
-        return timeout
-    if isinstance(timeout, int | float) and not isinstance(timeout, bool):
-        with suppress(OverflowError, ValueError):  # infinity and nan
-            return timedelta(seconds=timeout)
+    if (duration := timedelta_or_none(timeout)) is not None:
+        return duration
     raise ConfigError(f"{what}: {name} is {timeout!r:.80}; expected a timedelta, or a finite number of seconds")
 
 
 def checked_timeout_us(timeout: float | timedelta, what: str, name: str = "timeout") -> int:
-    return checked_delay(as_timedelta(timeout, what, name), what, name)
+    duration = as_timedelta(timeout, what, name)
+    if duration < timedelta(0) or duration > LATEST - datetime.now(UTC):
+        raise ConfigError(f"{what}: {name} is {timeout}; expected a time from now until {LATEST.year}")
+    return round(duration.total_seconds() * SECOND_US)
 
 
 def checked_timestamp(name: str, moment: Any, zone: str | None, what: str) -> int:

@@ -22,9 +22,11 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from datetime import timedelta
 from types import TracebackType
 from typing import IO, Any, Final, Self
 
+from dbgrains.config.durations import in_seconds
 from dbgrains.config.passwords import without_passwords
 from dbgrains.errors import DbgrainsError
 
@@ -73,15 +75,16 @@ class MemberProcess:
         *arguments: str,
         environment: Mapping[str, str] | None = None,
         launcher: Sequence[str] = (),
-        ready_timeout_s: float = 30.0,
-        terminate_timeout_s: float = 20.0,
+        ready_timeout_s: float | timedelta = 30.0,
+        terminate_timeout_s: float | timedelta = 20.0,
     ) -> Self:
         """Run `python -m module arguments...` and wait for its `announce`. Raises ProcessFailedError if none comes.
 
         `launcher` is a command prefix that must `exec` the child, such as `ip netns exec NAME`.
         """
         process = _spawn(module, arguments, environment or {}, launcher)
-        child = cls(process, without_passwords(" ".join([module, *arguments])), terminate_timeout_s)
+        child = cls(process, without_passwords(" ".join([module, *arguments])), in_seconds(terminate_timeout_s))
+        ready_timeout_s = in_seconds(ready_timeout_s)
         try:
             async with asyncio.timeout(ready_timeout_s):
                 child.announcement = await child._ready
@@ -124,9 +127,9 @@ class MemberProcess:
         """Send SIGCONT to continue a paused process."""
         self.send_signal(signal.SIGCONT)
 
-    async def wait(self, timeout_s: float) -> int:
+    async def wait(self, timeout_s: float | timedelta) -> int:
         """Wait for the process to exit, and return its exit code. Raises TimeoutError after `timeout_s`."""
-        async with asyncio.timeout(timeout_s):
+        async with asyncio.timeout(in_seconds(timeout_s)):
             code = await self._wait_for_exit()
             await asyncio.wait(self._readers)
         return code

@@ -25,6 +25,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from datetime import timedelta
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
@@ -34,6 +35,8 @@ from redis import exceptions
 from redis.backoff import NoBackoff
 from redis.connection import Connection, SSLConnection, UnixDomainSocketConnection
 from redis.retry import Retry
+
+from dbgrains.config.durations import in_seconds
 
 PORTS: Final = range(15_000, 32_768)
 """Ports below the ephemeral range, so that no outgoing connection takes a server's port while it restarts."""
@@ -160,17 +163,17 @@ class RedisServer(ServerContext):
         path = self._folder() / "server.log"
         return path.read_text(errors="replace") if path.exists() else ""
 
-    def start(self, timeout_s: float = 10.0) -> None:
+    def start(self, timeout_s: float | timedelta = 10.0) -> None:
         """Start the server, and wait until it responds."""
         if self.is_running:
             return
         if self._unix_socket or self._port:
-            self._launch(timeout_s)
+            self._launch(in_seconds(timeout_s))
             return
         for attempt in range(1, _PORT_ATTEMPTS + 1):
             self._port = free_port()
             try:
-                self._launch(timeout_s)
+                self._launch(in_seconds(timeout_s))
             except RedisServerError as error:
                 self._port = 0
                 if "Address already in use" not in str(error) or attempt == _PORT_ATTEMPTS:
@@ -178,9 +181,9 @@ class RedisServer(ServerContext):
             else:
                 return
 
-    def stop(self, timeout_s: float = 5.0) -> None:
+    def stop(self, timeout_s: float | timedelta = 5.0) -> None:
         """Stop the server gracefully. A `persistent` server writes its data to disk first."""
-        self._signal_and_wait(signal.SIGTERM, timeout_s)
+        self._signal_and_wait(signal.SIGTERM, in_seconds(timeout_s))
 
     def kill(self) -> None:
         """Kill the server with SIGKILL, to simulate a crash."""
@@ -202,17 +205,17 @@ class RedisServer(ServerContext):
         """Continue a paused server with SIGCONT."""
         os.kill(self.pid, signal.SIGCONT)
 
-    def command(self, *words: str, timeout_s: float = 5.0) -> str:
+    def command(self, *words: str, timeout_s: float | timedelta = 5.0) -> str:
         """Send a command and return the first line of the raw reply, such as `+OK`, `:1` or `-ERR ...`."""
-        with self._sent(words, timeout_s) as connection, connection._sock.makefile("rb") as reply:
+        with self._sent(words, in_seconds(timeout_s)) as connection, connection._sock.makefile("rb") as reply:
             return str(reply.readline().decode(errors="replace").rstrip("\r\n"))
 
-    def reply_to(self, *words: str, timeout_s: float = 5.0) -> Any:
+    def reply_to(self, *words: str, timeout_s: float | timedelta = 5.0) -> Any:
         """Send a command and return the parsed reply: a string, an integer, a list or None.
 
         Raises redis.ResponseError for an error reply, and OSError if the server does not respond.
         """
-        with self._sent(words, timeout_s) as connection:
+        with self._sent(words, in_seconds(timeout_s)) as connection:
             return connection.read_response()
 
     @contextlib.contextmanager

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from typing import Any, Final
 
-from dbgrains.config.timeouts import in_seconds
+from dbgrains.config.durations import in_seconds
 
 WAIT_S: Final = 10.0
 POLL_S: Final = 0.005

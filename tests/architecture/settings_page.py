@@ -89,7 +89,7 @@ def _fields(node: ast.ClassDef) -> Iterator[Row]:
         if isinstance(field, ast.AnnAssign):
             text = below.value.value if isinstance(below, ast.Expr) and isinstance(below.value, ast.Constant) else ""
             default = field.value and re.sub(r"field\(default_factory=(\w+)\)", r"\1()", ast.unparse(field.value))
-            default = default and re.sub(r"AdaptiveRate\((.*)\)", r"\1", default)  # applications see a float
+            default = default and re.sub(r"(?:AdaptiveRate|seconds)\((.*)\)", r"\1", default)  # applications see a float
             yield ast.unparse(field.target), default, str(text)
 
 

@@ -28,6 +28,7 @@ from dbgrains.actor.reply import Continuation, FencedReply, PassedOnReply, Share
 from dbgrains.actor.scheduler.inline import InlineCaller
 from dbgrains.actor.timers import Timers
 from dbgrains.config import check_positive
+from dbgrains.config.durations import in_seconds
 from dbgrains.errors import ClusterNotRunningError, ConfigError, StoppedError
 from dbgrains.util.tasks import new_task, task_that_cannot_exit
 
@@ -360,8 +361,8 @@ class ActorCell(LifecycleCell):
 
     # --- time and state
 
-    def set_receive_timeout(self, seconds: float) -> None:
-        check_positive("receive timeout", seconds)
+    def set_receive_timeout(self, seconds: float | timedelta) -> None:
+        seconds = check_positive("receive timeout", in_seconds(seconds))
         if self._status & ENDED:
             return
         self.cancel_receive_timeout()

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from datetime import timedelta
 
+from dbgrains.config.durations import in_seconds
 from dbgrains.errors import ConfigError, StorageError
 from dbgrains.interfaces.plugins import ClusterServices
 from dbgrains.logger import get_logger
@@ -26,7 +28,7 @@ class RefreshLoop:
         services: ClusterServices,
         refresh: Callable[[], Awaitable[bool]],
         *,
-        interval_s: float | Callable[[], float] | None = None,
+        interval_s: float | timedelta | Callable[[], float | timedelta] | None = None,
     ) -> None:
         """Start refreshing in a background task.
 
@@ -35,7 +37,7 @@ class RefreshLoop:
         interval = services.config.lease.renew_interval_s if interval_s is None else interval_s
 
         def jittered_s() -> float:  # so that members that started together do not renew together
-            return (interval() if callable(interval) else interval) * services.random.uniform(0.9, 1.0)
+            return in_seconds(interval() if callable(interval) else interval) * services.random.uniform(0.9, 1.0)
 
         self._periodic.start(lambda: self._refresh(services, refresh), jittered_s, name="dbgrains member list")
 

@@ -28,13 +28,14 @@ import asyncio
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import Final, NamedTuple
 
 import msgspec
 
 from dbgrains.backends.discovery.kv_rules import describe, read_members
 from dbgrains.backends.discovery.refresh_loop import RefreshLoop, log_fields
-from dbgrains.config.checks import check_positive
+from dbgrains.config.durations import check_seconds
 from dbgrains.core.membership.failure_detector import Contact
 from dbgrains.core.membership.gossiper import contact_of
 from dbgrains.errors import AlreadyStartedError, ConfigError, DbgrainsError, HandshakeError
@@ -74,7 +75,7 @@ class SeedProvider:
     three times `poll_interval_s`.
     """
 
-    def __init__(self, *addresses: str, poll_interval_s: float = 1.0) -> None:
+    def __init__(self, *addresses: str, poll_interval_s: float | timedelta = 1.0) -> None:
         if not addresses:
             raise ConfigError('SeedProvider: got no address; expected some, as in SeedProvider("10.0.0.1:8090")')
         for address in addresses:
@@ -86,7 +87,7 @@ class SeedProvider:
                 )
             split(address)
         self._addresses = _AddressBook(seeds=tuple(dict.fromkeys(addresses)))
-        self._interval_s = check_positive("SeedProvider: poll_interval_s", poll_interval_s, maximum=60)
+        self._interval_s = check_seconds("SeedProvider: poll_interval_s", poll_interval_s, maximum=60)
         self._refreshing = RefreshLoop()
         self._poller: _Poller | None = None
 

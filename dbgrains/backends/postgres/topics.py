@@ -10,14 +10,16 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
+from datetime import timedelta
 from typing import Any, Final, NamedTuple
 
 from dbgrains.backends.postgres.pool import PostgresPool, may_be_committed
 from dbgrains.backends.postgres.tables import TOPIC_TABLES
 from dbgrains.backends.postgres.url import parse_url
 from dbgrains.backends.topic_database import SubscriberList
-from dbgrains.config import check_count, check_positive
+from dbgrains.config import check_count
 from dbgrains.config.checks import check_installed
+from dbgrains.config.durations import check_seconds
 from dbgrains.errors import ConfigError, StorageCorruptError, StorageUnavailableError
 from dbgrains.interfaces.database_check import DatabaseCheck
 from dbgrains.model.identity import check_cluster_name, check_topic
@@ -181,12 +183,12 @@ class PostgresSubscriberStore:
     can_open_early: Final = True
     """True if `Topics.open` may start the store before the other extensions."""
 
-    def __init__(self, dsn: str, *, timeout_s: float = 5.0, connections: int = 4, **options: Any) -> None:
+    def __init__(self, dsn: str, *, timeout_s: float | timedelta = 5.0, connections: int = 4, **options: Any) -> None:
         check_installed("PostgresSubscriberStore", "asyncpg", extra="postgres")
         self._cluster = ""
         self._pool: PostgresPool | None = None
         self._url = parse_url(dsn, "PostgresSubscriberStore: dsn")
-        self._timeout_s = check_positive("timeout_s", timeout_s)
+        self._timeout_s = check_seconds("timeout_s", timeout_s)
         self._connections = check_count("connections", connections)
         self._options = options
         self.log = PostgresMessageLog(self)

@@ -16,12 +16,14 @@ from __future__ import annotations
 import re
 import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from dbgrains.actor.cells.cell import Cell
 from dbgrains.actor.fence import Fence
 from dbgrains.actor.future import Future
 from dbgrains.compat.members import with_old_members
+from dbgrains.config.durations import in_seconds
 from dbgrains.core.activation.activation import GrainCell
 from dbgrains.core.activation.activator import Activator
 from dbgrains.core.activation.lifecycle.drain import fence_all
@@ -288,7 +290,8 @@ class Node:
         self.system.registry.add(name, Service(name, answer))
         self._services.append(name)
 
-    async def ask(self, member: Member, name: str, message: object, timeout_s: float) -> Any:
+    async def ask(self, member: Member, name: str, message: object, timeout_s: float | timedelta) -> Any:
+        timeout_s = in_seconds(timeout_s)
         if member.id:
             return await self._member_requests.ask(member, name, message, timeout_s, self.topology.members)
         return await self._ask_by_address(member, name, message, timeout_s)

@@ -29,7 +29,8 @@ from typing import (
 )
 
 from dbgrains.actor.props import Props
-from dbgrains.config import check_count, check_flag, check_list, check_part, check_positive, described
+from dbgrains.config import check_count, check_flag, check_list, check_part, described
+from dbgrains.config.durations import check_seconds, timedelta_or_none
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.factory import maker
 from dbgrains.core.grains.method import TRANSACTION_TYPE
@@ -64,7 +65,7 @@ class ActivationOptions(TypedDict, total=False):
 
     can_spawn: SpawnPredicate | None
     member_strategy: MemberStrategy | None
-    idle_timeout_s: float | None
+    idle_timeout_s: float | timedelta | None
     max_active: int | None
     local_affinity: bool
     mailbox_count_max: int | None
@@ -77,10 +78,10 @@ class GrainOptions(ActivationOptions, total=False):
     """The keyword arguments that the `kind` of a generated class passes on to `GrainKind`."""
 
     call_chain_reentrancy: bool
-    turn_timeout_s: float | None
-    forget_after: timedelta | None
+    turn_timeout_s: float | timedelta | None
+    forget_after: float | timedelta | None
     jobs_max: int | None
-    keep_keys: timedelta | None
+    keep_keys: float | timedelta | None
 
 
 class ClusterKind:
@@ -130,7 +131,7 @@ class ClusterKind:
         *,
         can_spawn: SpawnPredicate | None = None,
         member_strategy: MemberStrategy | None = None,
-        idle_timeout_s: float | None = None,
+        idle_timeout_s: float | timedelta | None = None,
         max_active: int | None = None,
         local_affinity: bool = False,
         mailbox_count_max: int | None = None,
@@ -166,7 +167,7 @@ class ClusterKind:
         strategy = member_strategy or (LeastActivationsStrategy() if self.always else RendezvousStrategy())
         self.member_strategy: MemberStrategy = LocalAffinityStrategy(strategy) if local_affinity else strategy
         self.idle_timeout_s = (
-            None if idle_timeout_s is None else check_positive(f"kind {name!r}: idle_timeout_s", idle_timeout_s)
+            None if idle_timeout_s is None else check_seconds(f"kind {name!r}: idle_timeout_s", idle_timeout_s)
         )
         self.max_active = None if max_active is None else check_count(f"kind {name!r}: max_active", max_active)
         self.mailbox_count_max = (
@@ -222,10 +223,10 @@ class GrainKind(ClusterKind):
         provider: Any = None,
         tracebacks: bool = False,
         call_chain_reentrancy: bool = False,
-        turn_timeout_s: float | None = None,
-        forget_after: timedelta | None = None,
+        turn_timeout_s: float | timedelta | None = None,
+        forget_after: float | timedelta | None = None,
         jobs_max: int | None = None,
-        keep_keys: timedelta | None = None,
+        keep_keys: float | timedelta | None = None,
         **options: Unpack[ActivationOptions],
     ) -> None:
         """`factory` must return instances of `base`. `options` are those of `ClusterKind`."""
@@ -239,9 +240,7 @@ class GrainKind(ClusterKind):
         self.tracebacks = tracebacks
         self.call_chain_reentrancy = call_chain_reentrancy
         self.turn_timeout_s = (
-            None
-            if turn_timeout_s is None
-            else check_positive(f"kind {contract.kind!r}: turn_timeout_s", turn_timeout_s)
+            None if turn_timeout_s is None else check_seconds(f"kind {contract.kind!r}: turn_timeout_s", turn_timeout_s)
         )
         self.forget_after = _check_duration(f"kind {contract.kind!r}: forget_after", forget_after)
         self.keep_keys = _check_duration(f"kind {contract.kind!r}: keep_keys", keep_keys)
@@ -298,9 +297,10 @@ def _warn_of_transactions(stateless: type[GrainBase]) -> None:
 
 
 def _check_duration(what: str, given: object) -> timedelta | None:
-    if given is None or (isinstance(given, timedelta) and given > timedelta(0)):
-        return given
-    raise ConfigError(f"{what} is {given!r:.80}; expected a duration such as timedelta(days=30)")
+    duration = timedelta_or_none(given)
+    if given is None or (duration is not None and duration > timedelta(0)):
+        return duration
+    raise ConfigError(f"{what} is {given!r:.80}; expected a duration such as timedelta(days=30), or seconds > 0")
 
 
 def _unhosted() -> NoReturn:

@@ -16,7 +16,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from dbgrains.config import check_function, check_positive
-from dbgrains.config.timeouts import in_seconds
+from dbgrains.config.durations import in_seconds
 from dbgrains.core.membership.codec import Value
 from dbgrains.core.membership.gossip_state import Agreement, State, StateEntry, Update, agreement
 from dbgrains.core.membership.heartbeat import GossipKeys

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from dbgrains.config import described
+from dbgrains.config.durations import timedelta_or_none
 from dbgrains.errors import ConfigError
 from dbgrains.logger import get_logger
 from dbgrains.model.identity import check_topic
@@ -84,7 +85,10 @@ def _checked(keep: object) -> dict[str, float]:
         check_topic(name)
         if "*" in name[:-1]:
             raise ConfigError(f"Topics: keep: got {name!r}; expected the name of a topic, or a prefix followed by *")
-        if not isinstance(time, timedelta) or time <= timedelta():
-            raise ConfigError(f"Topics: keep: {name!r}: got {time!r:.80}; expected a time such as timedelta(days=7)")
-        found[name] = time.total_seconds()
+        retention = timedelta_or_none(time)
+        if retention is None or retention <= timedelta():
+            raise ConfigError(
+                f"Topics: keep: {name!r}: got {time!r:.80}; expected a time such as timedelta(days=7), or seconds > 0"
+            )
+        found[name] = retention.total_seconds()
     return found

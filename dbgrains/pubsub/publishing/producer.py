@@ -23,7 +23,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.config import BatchingProducerConfig, described_type
-from dbgrains.config.timeouts import in_seconds
+from dbgrains.config.durations import in_seconds
 from dbgrains.config.topics import BatchAction
 from dbgrains.config.topics import PublishingErrorHandler as PublishingErrorHandler
 from dbgrains.config.topics import PubSubBatch as PubSubBatch

@@ -15,6 +15,7 @@ import random
 import uuid
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import Any, Protocol, runtime_checkable
 
 import pytest
@@ -117,7 +118,7 @@ class RecordingServices:
     def serve(self, name: str, answer: Answer) -> None:
         raise NotImplementedError
 
-    async def ask(self, member: Member, name: str, message: object, timeout_s: float) -> Any:
+    async def ask(self, member: Member, name: str, message: object, timeout_s: float | timedelta) -> Any:
         raise NotImplementedError
 
     def say(self, key: str, value: object) -> None:

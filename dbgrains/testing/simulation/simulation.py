@@ -21,6 +21,7 @@ import asyncio
 import random
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from datetime import timedelta
 from typing import Any, Final, TypeVar
 
 from dbgrains.actor.system import ActorSystem
@@ -28,6 +29,7 @@ from dbgrains.api.cluster import Cluster, Extension
 from dbgrains.backends.memory.database import MemoryShard
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.config import ActorSystemConfig, ClusterConfig, LeaseConfig, RemoteConfig, check_function
+from dbgrains.config.durations import in_seconds
 from dbgrains.core.cluster.lifecycle import ClusterState
 from dbgrains.core.grains.kind import HasClusterKind
 from dbgrains.interfaces.plugins import IdentityLookup
@@ -160,9 +162,11 @@ class Simulation:
 
     # --- members and clients
 
-    async def add_member(self, name: str, *, rate: float = 1.0, offset_s: float | None = None) -> SimulatedMember:
+    async def add_member(
+        self, name: str, *, rate: float = 1.0, offset_s: float | timedelta | None = None
+    ) -> SimulatedMember:
         """Start a member and wait until it has joined. Reusing a name simulates a restart of that machine."""
-        member = self.make_member(name, rate=rate, offset_s=offset_s)
+        member = self.make_member(name, rate=rate, offset_s=in_seconds(offset_s))
         await member.process.run(member.cluster.start_member())
         return member
 
@@ -204,12 +208,13 @@ class Simulation:
 
     # --- time
 
-    async def sleep(self, seconds: float) -> None:
+    async def sleep(self, seconds: float | timedelta) -> None:
         """Sleep in true simulated time. Call it only from the scenario's own process."""
-        await asyncio.sleep(seconds)
+        await asyncio.sleep(in_seconds(seconds))
 
-    async def until(self, condition: Callable[[], Any], timeout_s: float = 30.0) -> None:
+    async def until(self, condition: Callable[[], Any], timeout_s: float | timedelta = 30.0) -> None:
         """Poll `condition` in virtual time. Raises AssertionError if it is still false after `timeout_s`."""
+        timeout_s = in_seconds(timeout_s)
         deadline = self.now + timeout_s
         while not condition():
             if self.now >= deadline:
@@ -270,7 +275,7 @@ class _Participant:
         """Start `work` as a task in this process."""
         return self.process.spawn(work)
 
-    async def request(self, identity: str, kind: str, message: object, timeout: float | None = None) -> Any:
+    async def request(self, identity: str, kind: str, message: object, timeout: float | timedelta | None = None) -> Any:
         """Run `Cluster.request` in this process. Any process may await the result."""
         return await self.process.run(self.cluster.request(identity, kind, message, timeout))
 
@@ -321,9 +326,9 @@ class SimulatedMember(_Participant):
             self.sim.network.powerless.add(self.name)
         self.process.crash()
 
-    def pause(self, seconds: float) -> None:
+    def pause(self, seconds: float | timedelta) -> None:
         """Pause the process for `seconds`, like SIGSTOP."""
-        self.process.pause(seconds)
+        self.process.pause(in_seconds(seconds))
 
     async def leave(self) -> None:
         """Shut the member down gracefully, and end its process."""
@@ -340,10 +345,16 @@ class SimulatedClient(_Participant):
     """A cluster client in a simulated process."""
 
     async def call(
-        self, identity: str, kind: str, message: object, timeout: float | None = None, *, operation: Any = None
+        self,
+        identity: str,
+        kind: str,
+        message: object,
+        timeout: float | timedelta | None = None,
+        *,
+        operation: Any = None,
     ) -> Any:
         """Send a request and record it in the history. Checkers see `operation`, which defaults to `message`."""
-        return await self.process.run(self._call(identity, kind, message, timeout, operation))
+        return await self.process.run(self._call(identity, kind, message, in_seconds(timeout), operation))
 
     async def _call(self, identity: str, kind: str, message: object, timeout: float | None, operation: Any) -> Any:
         timeout_s = self.cluster.config.request_timeout_s if timeout is None else timeout

@@ -19,6 +19,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
+from dbgrains.config.durations import Seconds, SecondsRange, convert_durations, seconds
 from dbgrains.errors import DbgrainsError
 from dbgrains.testing.simulation.checkers import PROTOCOL, Checker
 from dbgrains.testing.simulation.faults import ALL_FAULTS, Fault, Nemesis, draw_schedule
@@ -51,16 +52,19 @@ class Storm:
     """Returns custom checkers, which run in addition to the standard ones."""
 
     faults: Sequence[str] = ALL_FAULTS
-    every_s: tuple[float, float] = (0.1, 1.6)
+    every_s: SecondsRange = seconds((0.1, 1.6))
     """Minimum and maximum interval between faults."""
 
-    storm_s: float = 3.0
+    storm_s: Seconds = seconds(3.0)
     members: int = 3
     drift: float = 0.02
     """Maximum clock drift of a member, as a fraction."""
 
     prepare: Callable[[Simulation], object] = lambda sim: None
     """Called before the run starts, for example to install test doubles."""
+
+    def __post_init__(self) -> None:
+        convert_durations(self)
 
     def schedule(self, seed: int) -> list[Fault]:
         """Return the fault schedule for a seed."""

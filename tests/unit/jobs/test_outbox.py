@@ -213,7 +213,7 @@ async def test_invalid_call_is_rejected_early(cluster: Cluster):
         (outbox.call, (ada.note,), TypeError, "what"),
         (outbox.call, (ada.note, 5), SerializationError, "'what'"),
         (outbox.call, (ada.note, "x" * 300_000), ConfigError, "300,0.. bytes"),
-        (outbox.call_later, (5, ada.note, "x"), ConfigError, "expected a timedelta"),
+        (outbox.call_later, ("5", ada.note, "x"), ConfigError, "expected a timedelta"),
         (outbox.call_later, (-SECOND, ada.note, "x"), ConfigError, "a time from now"),
         (outbox.call_at, (datetime(2030, 1, 1), ada.note, "x"), ConfigError, "no time zone"),
     ]

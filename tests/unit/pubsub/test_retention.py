@@ -156,7 +156,7 @@ async def test_missing_retention_is_reported():
     ("keep", "text"),
     [
         ({"a*b": timedelta(1)}, "a prefix followed by"),
-        ({"a": 60}, "expected a time such as timedelta"),
+        ({"a": "60"}, "expected a time such as timedelta"),
         ({"a": timedelta(0)}, "expected a time such as timedelta"),
         (["a"], "expected names and times"),
     ],

@@ -336,7 +336,7 @@ async def test_due_time_parameter_is_optional(reminders: Reminders):
         ({}, "no time"),
         ({"every": "timedelta(milliseconds=1)"}, "at least 0:00:01"),
         ({"every": "timedelta(0)"}, "at least"),
-        ({"every": "30"}, "expected a timedelta"),
+        ({"every": "'30'"}, "expected a timedelta"),
         ({"after": "timedelta(seconds=-1)"}, "from now"),
         ({"after": "timedelta(days=100_000)"}, "until 2200"),
         ({"cron": "'0 8 31 2 *'"}, "bad day-of-month"),

@@ -27,7 +27,7 @@ import msgspec
 
 from dbgrains.actor.fence import FencedHeaders
 from dbgrains.actor.process import CHAIN_HEADER, Headers
-from dbgrains.config.timeouts import in_seconds
+from dbgrains.config.durations import in_seconds
 from dbgrains.core.activation.turns.effects import record_failure
 from dbgrains.errors import ActorFailedError, Outcome, RequestTimeoutError
 

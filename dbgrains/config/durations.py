@@ -1,0 +1,77 @@
+"""Converts durations. Every public parameter and setting takes a number of seconds or a `timedelta`.
+
+Convert a duration where it enters the library, so that the code behind that point sees only one form.
+"""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+from dataclasses import fields
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar, overload
+
+from dbgrains.config.checks import check_positive
+
+Read = TypeVar("Read")
+Given = TypeVar("Given")
+
+if TYPE_CHECKING:
+
+    class _Converted(Generic[Read, Given]):
+        """A dataclass field whose argument has a wider type than its attribute. Only a descriptor can express that."""
+
+        def __get__(self, instance: object, owner: type | None = None) -> Read: ...
+
+        def __set__(self, instance: object, value: Given) -> None: ...
+
+    Seconds: TypeAlias = _Converted[float, float | timedelta]
+    OptionalSeconds: TypeAlias = _Converted[float | None, float | timedelta | None]
+    SecondsRange: TypeAlias = _Converted[tuple[float, float], tuple[float | timedelta, float | timedelta]]
+else:
+    # At run time the fields are plain attributes, and libraries such as pydantic see the types that they hold.
+    Seconds = float
+    OptionalSeconds = float | None
+    SecondsRange = tuple[float, float]
+
+
+def seconds(default: float | tuple[float, float] | None) -> Any:
+    """Return the default of a `Seconds` field unchanged. Type checkers would reject it as a bare number."""
+    return default
+
+
+def convert_durations(settings: Any) -> None:
+    """Replace the timedeltas in the `Seconds` fields of a frozen dataclass. Call it first in `__post_init__`."""
+    for field in fields(settings):
+        if field.type in ("Seconds", "OptionalSeconds"):
+            object.__setattr__(settings, field.name, in_seconds(getattr(settings, field.name)))
+        elif field.type == "SecondsRange":
+            object.__setattr__(settings, field.name, tuple(map(in_seconds, getattr(settings, field.name))))
+
+
+@overload
+def in_seconds(duration: float | timedelta) -> float: ...
+
+
+@overload
+def in_seconds(duration: Given | timedelta) -> Given | float: ...
+
+
+def in_seconds(duration: object) -> object:
+    """Convert a timedelta. Any other value is returned as it is, for the caller to validate."""
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
+def check_seconds(name: str, duration: object, *, maximum: float = math.inf) -> float:
+    """Return a duration in seconds if it is > 0 and <= `maximum`. Raise ConfigError otherwise."""
+    return check_positive(name, in_seconds(duration), maximum=maximum)
+
+
+def timedelta_or_none(duration: object) -> timedelta | None:
+    """Return a duration as a timedelta, or None if it is not a duration: a bool, NaN, infinity or another type."""
+    if isinstance(duration, timedelta):
+        return duration
+    if isinstance(duration, int | float) and not isinstance(duration, bool):
+        with suppress(OverflowError, ValueError):
+            return timedelta(seconds=duration)
+    return None
