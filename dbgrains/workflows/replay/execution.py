@@ -156,24 +156,26 @@ class Execution:
     # --- called by the driver -------------------------------------------------------------------------------
 
     def deliver(self, entry: Entry, now_us: int) -> Decision | None:
-        """Run the method on one input, and return its decision. Call it outside of any task.
+        """Run the workflow's method on one input, until it waits again or ends. Call this outside of any task.
 
-        If the entry already has a decision, this is a replay, and the method must decide the same again. Returns None
-        if the run is blocked, for example because edited code starts other steps.
+        Returns the method's *decision*: what it did in response, such as the steps that it started. If the entry
+        already has a decision, this is a replay, and the method must decide the same again. Each stage may set
+        `self.problem`, for example because edited code starts other steps. That blocks the run, and None is returned.
         """
         self._start_decision(entry.decision, now_us)
         try:
             self._run_with_input(entry)
             if not self.problem:
                 self._check_waits(entry)
-                self._decide()
+                self._queue_requested_attempts()
         except MismatchError as error:
             self.problem = self.problem or str(error)
-        self._check_for_stall()
-        self.usage.add(replace(entry, decision=entry.decision or self._decision), self._unfinished)
+        self._block_if_stalled()
+        as_stored = replace(entry, decision=entry.decision or self._decision)
+        self.usage.add(as_stored, self._unfinished)  # toward the journal's size limit
 
         # Findings are logged as warnings, and do not block the run.
-        if self.loop.branches.has_orphans:
+        if self.loop.branches.has_orphans:  # a `gather` has failed while some of its branches were running
             self.findings.add(Finding("failed_gather"))
         if self.usage.counted.fullness >= WARNING_FULLNESS:
             self.findings.add(Finding("long_journal"))
@@ -243,7 +245,8 @@ class Execution:
         self.loop.set_timers(recorded.fired_after if recorded else None, self._decision.fired_after)
         self._run(entry.at_us)
 
-    def _check_for_stall(self) -> None:
+    def _block_if_stalled(self) -> None:
+        """Block a run whose method nothing can wake: it has no step, wait or timer, and no cancellation to come."""
         if self.restart or not self._has_started:
             return
         if self.problem or self.ending or self._unfinished or self._waits.total() or self.loop.next_timer_us:
@@ -302,7 +305,7 @@ class Execution:
         if not seems_unchanged:
             self.findings.add(Finding("changed_wait"))
 
-    def _decide(self) -> None:
+    def _queue_requested_attempts(self) -> None:
         """Add the attempts that the method has requested to its decision, and queue them for the driver to run.
 
         In a replay, `_ids_of_new_steps` raises MismatchError unless the journal has the same attempts. Replayed
