@@ -3,8 +3,8 @@
 Each name ends in its unit. Settings are validated on construction, so an invalid combination fails before anything
 starts. Class methods provide profiles, such as `ClusterConfig.for_wan` and `LeaseConfig.failover`.
 
-To add a setting, add a field with a docstring, a check in `__post_init__` and a test in `tests/unit/config`. Then
-regenerate docs/reference/settings.md with `make docs`. List limits in docs/reference/limits.md.
+To add a setting, add a field with a docstring, a check in `__post_init__` and a test in `tests/unit/config`. Declare a
+duration as `Seconds`. Then regenerate docs/reference/api/config.md with `make docs`.
 
 If all members must use the same value, the handshake has to compare it: add a lease setting to `LeaseConfig.describe`,
 and a lookup setting to the lookup's `settings`. Include it only if it differs from the default, because members of

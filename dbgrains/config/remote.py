@@ -90,6 +90,7 @@ class RemoteConfig:
     message_bytes_max: int = 4 * 1024 * 1024
     """The maximum size of a serialized message. The sender checks both its own limit and the receiver's. Collections
     are decoded incrementally, but a large pydantic model blocks the receiver's event loop while it is decoded.
+    A message above the limit raises MessageTooLargeError.
     """
 
     outbox_count_max: int = 50_000

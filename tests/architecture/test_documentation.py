@@ -87,6 +87,7 @@ def test_settings_page_is_up_to_date():
 
     assert sections == {name for name in config.__all__ if name.endswith(settings_page.ENDINGS)}
     assert settings_page.PAGE.read_text(encoding="utf-8") == settings_page.render(), "run: make docs"
+    assert settings_page.COMMON_PAGE.read_text(encoding="utf-8") == settings_page.render_common(), "run: make docs"
 
 
 def test_every_setting_has_description():
