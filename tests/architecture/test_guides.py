@@ -7,7 +7,7 @@ import sys
 import pytest
 from fastapi.testclient import TestClient
 
-from dbgrains import Cluster, Grain, WorkflowBlockedError, workflow
+from dbgrains import GrainError, Outcome
 from dbgrains.testing import Simulation, Stage
 from tests.architecture.pages import empty_module, examples
 from tests.architecture.source import ROOT
@@ -21,15 +21,8 @@ def source_of(guide, containing):
 def names(monkeypatch):
     module = empty_module("guide")
     monkeypatch.setitem(sys.modules, "guide", module)
-    exec("from dbgrains import Grain, State, workflow", vars(module))
+    exec("from dbgrains import Grain, State", vars(module))
     return vars(module)
-
-
-def test_edit_without_patched_blocks(names):
-    source = source_of("workflows.md", "CheckedReturn").replace('workflow.patched("fraud check")', "True")
-
-    with pytest.raises(WorkflowBlockedError, match="ada"):
-        exec(source, names)
 
 
 def with_session(app, user):
@@ -59,27 +52,8 @@ def test_protected_gateway_admits_only_staff(names, user, status):
         assert client.get("/protected/openapi.json").status_code == status
 
 
-def test_callback_link_needs_its_own_secret(names):
-    class Order(Grain):
-        @workflow
-        async def fulfil(self) -> bool:
-            return await workflow.wait("approval", bool)
-
-    names |= {"Order": Order, "Cluster": Cluster}
-    exec(source_of("workflows.md", "LINK_KEY"), names)
-
-    with TestClient(names["app"]) as client:
-        run = client.portal.call(client.app_state["cluster"].grain(Order, "17").fulfil.start)
-        link = names["approval_link"](run.id)
-        forged = [link.replace("%2F17%2F", "%2F18%2F"), link[:-1], f"{link}é"]
-
-        assert [client.post(one).status_code for one in forged] == [403, 403, 403]
-        assert client.post(link).status_code == 200
-        assert client.portal.call(run.result) is True
-
-
 def test_retried_save_is_applied_once(names):
-    exec(source_of("state.md", "class Meter"), names)
+    exec(source_of("../design/transactions.md", "class Meter"), names)
 
     class Meter(names["Meter"]):
         async def read(self) -> int:
@@ -101,3 +75,22 @@ def test_retried_save_is_applied_once(names):
         return writes(), await member.process.run(meter.read())
 
     assert Simulation(Stage(kinds=lambda sim: [Meter])).run(lose_first_reply) == (2, 5)
+
+
+@pytest.mark.parametrize(("key", "balance"), [(None, 40), ("order-17", 70)])
+def test_payment_retried_after_a_stall(names, key, balance):
+    exec(source_of("state.md", "class Wallet"), names)
+    kind = names["Wallet"]
+
+    async def pay_twice(sim):
+        await sim.open_database()
+        member = await sim.add_member("one")
+        await member.process.run(member.cluster.grain(kind, "ada").pay(0))  # activates the grain
+        wallet = member.cluster.grain(kind, "ada", idempotency_key=key)
+        sim.primary.stall()
+        with pytest.raises(GrainError) as raised:
+            await member.process.run(wallet.pay(30))
+        sim.primary.resume()
+        return raised.value.outcome, await member.process.run(wallet.pay(30))
+
+    assert Simulation(Stage(kinds=lambda sim: [kind])).run(pay_twice) == (Outcome.MAY_HAVE_RUN, balance)

@@ -1,4 +1,4 @@
-"""The README's commands and the quickstart's saga work as shown, and survive `kill -9`."""
+"""The README's commands and the quickstart's workflow work as shown, and survive `kill -9`."""
 
 import os
 import re
@@ -12,12 +12,18 @@ from uuid import uuid4
 import pytest
 
 from dbgrains.testing.redis_server import free_port
-from tests.architecture.pages import REDIS_URL, blocks
+from tests.architecture.pages import blocks
 from tests.architecture.source import ROOT
 from tests.long.matrix.packages import README, first_program, titled_files
 
 QUICKSTART = ROOT / "docs" / "tutorial" / "quickstart.md"
 SHIPMENT = "await asyncio.sleep(3)"
+STEP = 'return await workflow.step("ship", ship)'
+STEP_WITH_REFUND = f"""try:
+            {STEP}
+        except BaseException:
+            print("refunded", await buyer.withdraw(-price))
+            raise"""
 
 CLI_ON_ANOTHER_PORT = """#!/usr/bin/env python
 from dbgrains.cli import main, observer
@@ -74,10 +80,10 @@ def test_balance_survives_kill_and_restart(tmp_path):
     [*_, start], _ = transcript("dbgrains run")
     commands, output = transcript("kill -9")
 
-    with terminal.running(start, until=[" joined cluster="] * 2, stop=signal.SIGINT):
+    with terminal.running(start, until=["Ready: 2 members"], stop=signal.SIGINT):
         assert terminal.run("\n".join(["set -e", *commands])) == output
 
-    with terminal.running(start, until=[" joined cluster="] * 2, stop=signal.SIGINT):
+    with terminal.running(start, until=["Ready: 2 members"], stop=signal.SIGINT):
         assert terminal.run("\n".join(commands[:2]) + " --timeout 60") == "115\n"
 
 
@@ -93,7 +99,8 @@ def test_balance_survives_kill_and_restart(tmp_path):
 def test_saga_resumes_after_kill(tmp_path, request, database, shipment, ending):
     terminal = Terminal(tmp_path, QUICKSTART)
     url = request.getfixturevalue(f"{database}_url")
-    saga = titled_files(QUICKSTART)["shop.py"].replace(REDIS_URL, url).replace("redis=", f"{database}=")
+    saga = titled_files(QUICKSTART)["shop.py"].replace('os.getenv("DBGRAINS_REDIS")', repr(url))
+    saga = saga.replace("redis=", f"{database}=").replace(STEP, STEP_WITH_REFUND)
     saga = saga.replace('"shop"', repr(uuid4().hex))
     assert SHIPMENT in saga
     (tmp_path / "shop.py").write_text(saga.replace(SHIPMENT, "await asyncio.Event().wait()"))

@@ -1,7 +1,6 @@
-"""The files that a reader assembles from the tutorial pass the tutorial's own tests."""
+"""The files that a reader assembles from the tutorial and the testing guide pass their own tests."""
 
 import asyncio
-import re
 import subprocess
 import sys
 
@@ -9,28 +8,40 @@ import pytest
 from fastapi.testclient import TestClient
 
 from dbgrains.testing.waiting import until
-from tests.architecture.pages import empty_module, examples
-from tests.architecture.source import TUTORIAL
+from tests.architecture.pages import blocks, empty_module, examples
+from tests.architecture.source import ROOT, TUTORIAL
 
 pytestmark = pytest.mark.slow
 
 
+def run_pytest(directory, page, *options):
+    """Run pytest with the configuration that `page` shows, and return its output."""
+    [ini] = (block.text for block in blocks(page) if block.language == "ini")
+    (directory / "pytest.ini").write_text(ini, encoding="utf-8")
+    command = [sys.executable, "-m", "pytest", "-q", *options]
+    done = subprocess.run(command, cwd=directory, env={}, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
 def test_service_passes_its_tests(tmp_path):
     *service, tests = (block.text for block in examples(TUTORIAL))
-    [imports] = re.findall(r"`(from tickets import .*?)`", TUTORIAL.read_text(encoding="utf-8"))
     (tmp_path / "tickets.py").write_text("\n".join(service), encoding="utf-8")
-    (tmp_path / "test_tickets.py").write_text(f"{imports}\n{tests}", encoding="utf-8")
+    (tmp_path / "test_tickets.py").write_text(tests, encoding="utf-8")
 
-    done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q"], cwd=tmp_path, env={}, capture_output=True, text=True, check=False
-    )
-
-    assert "3 passed" in done.stdout, done.stdout + done.stderr
+    assert "3 passed" in run_pytest(tmp_path, TUTORIAL)
 
 
-@pytest.fixture(params=["REDIS_URL", pytest.param("TICKETS_DB", marks=pytest.mark.thorough)])
+def test_testing_guide_passes_its_tests(tmp_path):
+    guide = ROOT / "docs" / "guides" / "testing.md"
+    (tmp_path / "test_library.py").write_text("\n".join(block.text for block in examples(guide)), encoding="utf-8")
+
+    assert "10 passed" in run_pytest(tmp_path, guide, "-p", "dbgrains.testing.pytest_plugin", "--simulation-seeds", "1")
+
+
+@pytest.fixture(params=["DBGRAINS_REDIS", pytest.param("DBGRAINS_POSTGRES", marks=pytest.mark.thorough)])
 def database(request, monkeypatch):
-    fixture = {"REDIS_URL": "redis_url", "TICKETS_DB": "postgres_url"}[request.param]
+    fixture = {"DBGRAINS_REDIS": "redis_url", "DBGRAINS_POSTGRES": "postgres_url"}[request.param]
     monkeypatch.setenv(request.param, request.getfixturevalue(fixture))
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from dbgrains import Cluster, ConfigError, Grain, PostgresStateStore, Reminders, State, atomic
 from dbgrains.testing.postgres_server import PostgresServer
-from tests.architecture.pages import examples
+from tests.architecture.pages import definitions
 from tests.architecture.source import ROOT
 
 DAY = timedelta(days=1)
@@ -126,11 +126,9 @@ async def test_always_running_grains_start_first(postgres: PostgresServer, in_me
 
 @pytest.mark.thorough
 async def test_guides_fixture_isolates_tests(postgres: PostgresServer, monkeypatch):
-    monkeypatch.setenv("TEST_DATABASE_URL", postgres.dsn)
-    grains, recipe, *_ = examples(ROOT / "docs/guides/testing.md")
-    guide = {"__name__": __name__}
-    exec(grains.text.partition("async with")[0] + recipe.text, guide)
-    fixture = asynccontextmanager(inspect.unwrap(guide["library"]))
+    monkeypatch.setenv("DBGRAINS_POSTGRES", postgres.dsn)
+    guide = vars(definitions(ROOT / "docs/guides/testing.md"))
+    fixture = asynccontextmanager(inspect.unwrap(guide["postgres_cluster"]))
 
     async with Cluster("library", kinds=[guide["Book"]], postgres=postgres.dsn) as development:
         for _ in range(2):

@@ -32,7 +32,7 @@ CARTS = [f"user-{number}" for number in range(60)]
 
 def shop_server(folder: Path, redis_url: str) -> WebServer:
     """One process with the page's shop."""
-    return WebServer(folder, "shop:app", SHOP_REDIS=redis_url)
+    return WebServer(folder, "shop:app", DBGRAINS_REDIS=redis_url)
 
 
 class Balancer:
@@ -125,7 +125,7 @@ async def by_operator(server: WebServer) -> None:
     """Drain by member id, like an operator who sees members, not processes."""
     member = re.search(r"joined .* member=(\S+)", server.output)
     assert member is not None
-    await run_well("drain", member[1], "--redis", server.environment["SHOP_REDIS"], "--cluster", "shop")
+    await run_well("drain", member[1], "--redis", server.environment["DBGRAINS_REDIS"], "--cluster", "shop")
 
 
 async def test_shutdown_under_load_fails_no_request(tmp_path: Path):

@@ -1,4 +1,4 @@
-"""The recipes of docs/guides/recipes.md whose grains have an outbox, when a service fails at first."""
+"""The recipes in docs/guides whose grains have an outbox, when a service fails at first."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from dbgrains.api.cluster import Cluster
 from dbgrains.errors import GrainError
-from tests.support.recipes import recipes
+from tests.support.recipes import recipes, workflow_recipes
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -26,9 +26,9 @@ async def test_paid_order_cannot_be_cancelled(
         if len(asked) == 1:
             raise ConnectionError("no answer")
 
-    monkeypatch.setattr(recipes, "ship", ship)
-    async with Cluster("recipes", kinds=[recipes.Purchase]) as cluster:
-        purchase = cluster.grain(recipes.Purchase, "1")
+    monkeypatch.setattr(workflow_recipes(), "ship", ship)
+    async with Cluster("recipes", kinds=[workflow_recipes().Purchase]) as cluster:
+        purchase = cluster.grain(workflow_recipes().Purchase, "1")
         await purchase.order("tea", 500)
         await cluster.reminders.pass_time(timedelta(seconds=30))
         await until(lambda: bool(asked))
@@ -46,9 +46,9 @@ async def test_duplicate_order_changes_nothing(monkeypatch, is_cancelled, status
         charges.append(cents)
         return "receipt"
 
-    monkeypatch.setattr(recipes, "charge", charge)
-    async with Cluster("recipes", kinds=[recipes.Purchase]) as cluster:
-        purchase = cluster.grain(recipes.Purchase, "1")
+    monkeypatch.setattr(workflow_recipes(), "charge", charge)
+    async with Cluster("recipes", kinds=[workflow_recipes().Purchase]) as cluster:
+        purchase = cluster.grain(workflow_recipes().Purchase, "1")
         await purchase.order("tea", 500)
         if is_cancelled:
             await purchase.cancel()
@@ -130,9 +130,9 @@ async def test_cancel_during_step_records_outcome(monkeypatch, step, status):
         started.set()
         await cancelled.wait()
 
-    monkeypatch.setattr(recipes, step, slow)
-    async with Cluster("recipes", kinds=[recipes.Purchase]) as cluster:
-        purchase = cluster.grain(recipes.Purchase, "1")
+    monkeypatch.setattr(workflow_recipes(), step, slow)
+    async with Cluster("recipes", kinds=[workflow_recipes().Purchase]) as cluster:
+        purchase = cluster.grain(workflow_recipes().Purchase, "1")
         run = await purchase.fulfil.start("tea", 500)
         await started.wait()
         await run.cancel()
