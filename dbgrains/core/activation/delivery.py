@@ -37,7 +37,7 @@ MAX_ACTIVE_HEADER: Final = "dbgrains-max-active"
 """In the reply to an `Activate`: the kind's `max_active`, if the member has reached it."""
 
 _SKIP_EVICTION_CHECK: Final = inf
-"""As the time of a call's first attempt: later than any eviction, so the idempotency cache cannot have lost its key."""
+"""A time of a first attempt that is later than any eviction, so the idempotency cache cannot have lost the key."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -79,7 +79,7 @@ class StoredCursors:
                 try:
                     await self._detect_lost_writes()
                     if self._log.is_closed:
-                        return
+                        return  # type: ignore[unreachable]  # the log may close during the `await`
                     if self._history.has_lost:
                         positions = self._with_corrections(positions)
                     changed = await self._write(positions, sequences)

@@ -209,7 +209,7 @@ class RunStore:
         """
         record, previous = change.record, self.record
         jobs: dict[str, ReminderWrite] = {}
-        on_stored = self._activate_queue
+        on_stored: Callable[[], None] = self._activate_queue
         if record.ending is not None and record.watchers:  # send the outcome to the runs that await this one
             jobs |= self._notifications(record.ending, record.watchers)
             record = replace(record, watchers=(), has_notified=True)
