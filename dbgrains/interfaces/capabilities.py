@@ -2,7 +2,7 @@
 
 A backend is a store, an identity storage, a lookup or a provider. Custom ones have no base class, and may have been
 written for any release, so everything beyond their first protocol is optional. To add an optional method, declare it in
-`Capabilities`, check it with `capabilities_of`, and list the feature that needs it in `docs/reference/extending.md`.
+`Capabilities`, check it with `capabilities_of`, and list the feature that needs it in `docs/design/backends.md`.
 
 Do not check a store with `isinstance` and a runtime protocol. That is slow, and from Python 3.12 on it misses the
 methods that a wrapper forwards with `__getattr__`.

@@ -46,10 +46,8 @@ VARIABLES = {
 """The classes that a variable or attribute with each name may have."""
 
 NOT_USES = {
-    "formats.md": {"Hello"},
     "proto-actor.md": {"Publish"},
     "state.md": {"Counter"},
-    "upgrades.md": {"Cluster.forget_place", "Reminders.outbox"},
 }
 """By page, the words that mean something else there, or that the page calls internal."""
 

@@ -1,4 +1,4 @@
-"""Reads the primary database directly, by docs/reference/formats.md. Members would hide data that has only expired.
+"""Reads the primary database directly, by docs/design/formats.md. Members would hide data that has only expired.
 
 Grains are named by their decoded identities. Every method blocks.
 """
