@@ -11,7 +11,7 @@ from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Keeper, ReplyTo, Sender, has_changed_nothing, passed_on
 from dbgrains.errors import ActorFailedError, DbgrainsError, GrainError, NoReplyError, Outcome
 from dbgrains.serialization.message_copy import copied
-from dbgrains.util.failure_text import text_of
+from dbgrains.util.failure_text import summary_of, text_of
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
@@ -202,6 +202,6 @@ def actor_failed(what: str, error: BaseException) -> ActorFailedError:
     """The error for the caller of a failed turn, with the original exception as its cause."""
     type_name = type(error).__name__
     text = text_of(error)
-    failed = ActorFailedError(f"{what} failed: {type_name}: {text}", type_name=type_name, text=text)
+    failed = ActorFailedError(f"{what} failed: {summary_of(error)}", type_name=type_name, text=text)
     failed.__cause__ = error
     return failed.follow(error)

@@ -207,7 +207,7 @@ class ClusterThread:
         if self._thread is threading.current_thread():
             raise WrongLoopError(
                 f"SyncCluster {self.cluster.name!r} was called on its own event loop, which would deadlock; in "
-                "a grain, use self.context.cluster"
+                "a grain, use self.context.cluster, and in a workflow, self.context.grain"
             )
 
     def _closed(self, outcome: Outcome = Outcome.MAY_HAVE_RUN) -> ClusterNotRunningError:

@@ -107,3 +107,12 @@ async def find(cluster: Cluster) -> None:
     assert_type(await cluster.find(Order).page(20), Page[Order])
     assert_type(await cluster.find(Order).count(), int)
     _ = Order.status < 5  # type: ignore[operator]  # pyright: ignore[reportOperatorIssue]
+
+
+class Usher(Hall):
+    """May rename the parameter of `on_receive`, but not forget `.value`."""
+
+    async def on_receive(self, seat: Seat) -> None:
+        await super().on_receive(message=seat)
+        self.names.append(seat.name)  # type: ignore[attr-defined]  # pyright: ignore[reportAttributeAccessIssue]
+        _ = self.sold + 1  # type: ignore[operator]  # pyright: ignore[reportOperatorIssue]

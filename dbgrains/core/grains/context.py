@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import MISSING
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol, TypeVar
 
@@ -15,8 +16,9 @@ import msgspec
 from dbgrains.actor.context import Context
 from dbgrains.actor.messages import Lifecycle, Terminated
 from dbgrains.config import check_flag
-from dbgrains.core.grains.hooks import read_hooks
+from dbgrains.core.grains.hooks import any_parameter_names, read_hooks
 from dbgrains.core.grains.method import CallMessage, InvalidValue
+from dbgrains.core.grains.shared_attributes import warn_of_shared_attributes
 from dbgrains.errors import GrainError, UnknownMessageTypeError
 from dbgrains.renamed import moved_to_top_level
 
@@ -148,6 +150,24 @@ class GrainForgotten(msgspec.Struct, frozen=True):
     """The reply to `ForgetGrain`: everything stored for the grain was deleted."""
 
 
+class _MissingContext:
+    """Explains why a grain has no `context`. The instance attribute of an activated grain takes precedence."""
+
+    def __get__(self, grain: GrainBase | None, owner: type[GrainBase]) -> object:
+        mixins = super(GrainBase, owner if grain is None else grain)
+        if (inherited := getattr(mixins, "context", self)) is not self:
+            return inherited
+        if grain is None:
+            return MISSING  # loops over `dir(cls)` need a value, and a dataclass must not see a default
+        raise AttributeError(
+            f"{owner.__name__!r} object has no attribute 'context': it is set just before on_started, so it is not "
+            "available in __init__, nor on an object that you constructed yourself. Call the grain through "
+            f"cluster.grain({owner.__name__}, identity)",
+            name="context",
+            obj=grain,
+        )
+
+
 class GrainBase:
     """The lifecycle hooks of every grain class. One instance is one activation."""
 
@@ -166,6 +186,8 @@ class GrainBase:
     """True if `cluster.find(cls)` without conditions lists every grain that has saved state."""
 
     context: ActivationContext
+    if not TYPE_CHECKING:
+        context = _MissingContext()
 
     def __init_subclass__(cls, *, listed: bool | None = None, **options: Any) -> None:
         super().__init_subclass__(**options)
@@ -173,6 +195,7 @@ class GrainBase:
             check_flag(f"{cls.__qualname__}: listed", listed)
             cls.__dbgrains_listed__ = bool(listed)
         read_hooks(cls)
+        warn_of_shared_attributes(cls)
         if cls.__dbgrains_states__ is not None:
             cls.__dbgrains_states__.check_class(cls)
 
@@ -211,6 +234,7 @@ class GrainBase:
         An object that is replaced after a state conflict gets this hook too, but no `on_stopping`.
         """
 
+    @any_parameter_names
     async def on_receive(self, message: Any) -> object | None:
         """Handle a message that is not a method call, such as a topic message or `ReceiveTimeout`.
 

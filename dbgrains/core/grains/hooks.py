@@ -10,11 +10,13 @@ import functools
 import inspect
 from collections.abc import Callable, Mapping
 from difflib import get_close_matches
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from dbgrains.core.grains.class_errors import reject, warn
 from dbgrains.util.can_wait import handling_of
 from dbgrains.util.introspection import signature
+
+T = TypeVar("T")
 
 HOOKS: Final = ("on_started", "on_stopping", "on_stopped", "on_receive")
 
@@ -57,6 +59,14 @@ def awaitable(function: Callable[..., Any]) -> Callable[..., Any]:
         return await result if inspect.isawaitable(result) else result
 
     return call
+
+
+def any_parameter_names(hook: Callable[..., T]) -> Callable[..., T]:
+    """Hide the parameters of a hook from type checkers, so that an override may rename them.
+
+    Positional-only parameters would allow that too, but break calls by keyword. `read_hooks` checks their number.
+    """
+    return hook
 
 
 def _check_hook(cls: type, name: str, defined: Any) -> None:

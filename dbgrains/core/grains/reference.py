@@ -378,7 +378,8 @@ def compiled_method(method: GrainMethod) -> Callable[..., Any]:
     exec(compile(source, f"{GENERATED_FILE}{method.full_name}>", "exec"), scope)
     function: Callable[..., Any] = scope[method.attribute]
     if not method.is_stream:
-        scope["dbgrains_sent"].__name__ = method.attribute  # for warnings about a forgotten `await`
+        send = scope["dbgrains_sent"]  # Python's warning about a forgotten `await` quotes its name
+        send.__name__, send.__qualname__ = method.attribute, f"{method.kind}.{method.attribute}"
         mark = getattr(inspect, "markcoroutinefunction", None)  # since Python 3.12
         if mark is not None:
             mark(function)

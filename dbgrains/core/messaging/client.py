@@ -19,7 +19,8 @@ from dbgrains.actor.process import Headers, passed_on
 from dbgrains.actor.scheduler.inline import INLINE_BUDGET, NOT_INLINE, call_inline, call_inline_and_yield
 from dbgrains.actor.sending import response_of
 from dbgrains.config import REQUEST_TIMEOUT_S_MAX
-from dbgrains.config.timeouts import check_timeout, in_seconds
+from dbgrains.config.durations import in_seconds
+from dbgrains.config.timeouts import check_timeout
 from dbgrains.core.activation.delivery import Activate
 from dbgrains.core.activation.idempotency.deduplication import DIGEST_HEADER
 from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER, with_key
@@ -190,6 +191,8 @@ class MessagingClient(Requests):
         dispatcher = self._dispatcher
         if dispatcher is None or identity in dispatcher.cache.locations.get(kind, ()):
             return None  # the cluster is not running, or the grain was last seen on another member
+        if not self.system.home._is_owned():
+            return None  # the caller may be on another event loop, which the general path checks
         return dispatcher.start_here(hosted, identity)
 
     def _is_backing_off(self, kind: str, identity: str) -> bool:

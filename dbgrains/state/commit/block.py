@@ -78,6 +78,12 @@ class Block:
     def __init__(self, grain: GrainBase) -> None:
         session = session_of(grain)
         if session is None:
+            if getattr(type(grain), "__dbgrains_states__", None) is not None:
+                name = type(grain).__name__
+                raise TypeError(
+                    f"{self.keyword}: the state of this {name} is not loaded. It is not available in __init__, nor on "
+                    f"an object that you constructed yourself. Call the grain through cluster.grain({name}, identity)"
+                )
             raise TypeError(
                 f"{self.keyword}: got {described_type(grain)}; expected a grain that declares states, as in "
                 f"{self.keyword}(self). Its class needs a State, StateMap or StateList attribute"

@@ -38,6 +38,8 @@ CALLBACKS_MAX: Final = 200_000
 _PYTHON_CALLABLES: Final = (FunctionType, MethodType)
 """The callbacks of `gather` and `timeout` are among these. Most others resume a task, and are written in C."""
 
+_NO_IO: Final = "a workflow cannot use threads or I/O directly. Move this code into a `workflow.step`"
+
 log = get_logger("dbgrains.workflows.loop")
 
 
@@ -57,6 +59,12 @@ class WorkflowLoop(_EventLoop):
     tasks, futures and timeouts use. For a new input, timers fire when they are due. In a replay of the run's journal,
     the recorded ones fire instead.
     """
+
+    __dbgrains_advice__: Final = (
+        "A workflow runs on its own loop, so it cannot use the cluster directly. Get references from "
+        "`self.context.grain(...)`, and move other uses of the cluster into a `workflow.step`"
+    )
+    """For `wrong_loop_advice`."""
 
     def __init__(self) -> None:
         self.now_us = 0
@@ -250,10 +258,18 @@ class WorkflowLoop(_EventLoop):
         self._timers.remove(handle)
 
     def _reject_io(self, *args: object, **kwargs: object) -> NoReturn:
-        raise ConfigError("a workflow cannot use threads or I/O directly. Move this code into a `workflow.step`")
+        raise ConfigError(_NO_IO)
 
     run_in_executor = getaddrinfo = create_connection = create_unix_connection = sock_connect = _reject_io
     subprocess_exec = subprocess_shell = add_reader = add_writer = _reject_io
+
+    def _reject_unsupported(self, *args: object, **kwargs: object) -> NoReturn:
+        raise NotImplementedError(_NO_IO)  # the type that the base class raises, which libraries may catch
+
+    get_task_factory = _reject_unsupported  # anyio, and therefore httpx, calls it before it connects
+    create_server = create_unix_server = create_datagram_endpoint = start_tls = getnameinfo = _reject_unsupported
+    sock_accept = sock_recv = sock_recv_into = sock_recvfrom = sock_sendall = sock_sendto = _reject_unsupported
+    connect_read_pipe = connect_write_pipe = call_soon_threadsafe = _reject_unsupported
 
     @property
     def _as_asyncio(self) -> asyncio.AbstractEventLoop:

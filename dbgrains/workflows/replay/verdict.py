@@ -10,7 +10,7 @@ from asyncio import CancelledError
 
 from dbgrains.errors import GrainError
 from dbgrains.jobs.step_failure import encode_failure
-from dbgrains.util.failure_text import headline_of, summary_of, text_of
+from dbgrains.util.failure_text import headline_of, leaves_of, summary_of, text_of
 from dbgrains.util.visible_text import escape_surrogates
 from dbgrains.workflows.records import AttemptId, Ending
 from dbgrains.workflows.replay.attempt import is_deliberate
@@ -26,19 +26,19 @@ class Verdicts:
 
     def note_step_failure(self, error: Exception, attempt: AttemptId, *, is_cleanup: bool) -> None:
         self._has_failed_cleanup |= is_cleanup
-        self._step_failures |= {id(leaf): (leaf, attempt) for leaf in _leaves(error)}
+        self._step_failures |= {id(leaf): (leaf, attempt) for leaf in leaves_of(error)}
 
     def note_compensation(self, handled: BaseException | None) -> bool:
         """Record that a step starts while `handled` is being handled. Returns whether that is a bug."""
         if handled is None or isinstance(handled, CancelledError | GeneratorExit):
             return False
-        bugs = {id(one): one for one in _leaves(handled) if not self._is_decision(one)}
+        bugs = {id(one): one for one in leaves_of(handled) if not self._is_decision(one)}
         self._compensated_bugs |= bugs
         return bool(bugs)
 
     def ending_for(self, error: BaseException) -> Ending | None:
         """None if `error` blocks the run."""
-        errors = _leaves(error)
+        errors = leaves_of(error)
         if not (all(map(self._is_decision, errors)) or self._is_compensated(error)):
             return None
         first = errors[0]
@@ -48,7 +48,9 @@ class Verdicts:
 
     def is_decline(self, error: BaseException) -> bool:
         """True if the run failed on purpose, and its cleanup succeeded."""
-        return all(map(is_deliberate, _leaves(error))) and not (self._has_failed_cleanup or self._is_compensated(error))
+        return all(map(is_deliberate, leaves_of(error))) and not (
+            self._has_failed_cleanup or self._is_compensated(error)
+        )
 
     def attempts_behind(self, error: BaseException) -> set[AttemptId]:
         """The attempts whose failures have led to `error`."""
@@ -66,14 +68,8 @@ def _ids_in_chain(error: BaseException) -> set[int]:
     """The `id` of each leaf of `error`, and of the exceptions that were being handled when they were raised."""
     pending, seen = [error], set[int]()
     while pending:
-        for one in _leaves(pending.pop()):
+        for one in leaves_of(pending.pop()):
             if id(one) not in seen and one.__context__ is not None:
                 pending.append(one.__context__)
             seen.add(id(one))
     return seen
-
-
-def _leaves(error: BaseException) -> list[BaseException]:
-    if isinstance(error, BaseExceptionGroup):
-        return [leaf for inner in error.exceptions for leaf in _leaves(inner)]
-    return [error]

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Iterator
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, ClassVar
 
 import grpc
 import grpc.aio as aio
@@ -89,7 +89,7 @@ def kitchen(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SimpleNamespac
 
     class Oven(grains.OvenBase):  # type: ignore[misc]
         baked = 0
-        log: list[str] = []  # noqa: RUF012  of all ovens, for the tests
+        log: ClassVar[list[str]] = []  # of all ovens, for the tests
 
         async def bake(self, cake: Any) -> Any:
             self.baked += 1

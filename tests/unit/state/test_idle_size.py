@@ -86,7 +86,7 @@ def own_classes(use, *, kind="meter", idle_s=20.0):
         activator = cluster._running_node("test").activator
         first, second = (objects_of(activator.find(kind, identity)) for identity in ("a", "b"))
         own = (type(first[key]) for key in first.keys() - second.keys())
-        return sorted(cls.__name__ for cls in own if cls.__module__ != "builtins")
+        return sorted(cls.__qualname__ for cls in own if cls.__module__ != "builtins")
 
     return run_on_member(work, replace(topic_stage(Meter, Hall), extensions=lambda _: [Topics(), Reminders()]))
 

@@ -20,7 +20,7 @@ from dbgrains.errors import DbgrainsError, FencedError, GrainError, Outcome, Sto
 from dbgrains.remote.failure import plain_error
 from dbgrains.serialization.web import dump_shown
 from dbgrains.util.failure import is_exit_by_signal, is_failure
-from dbgrains.util.failure_text import text_of, traceback_of
+from dbgrains.util.failure_text import group_details, text_of, traceback_of
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.typed_cell import TypedCell
@@ -86,7 +86,7 @@ def grain_error(
         if isinstance(error, asyncio.CancelledError) and not text:
             text = "a task or future that it awaited was cancelled"
         wrapped = GrainError(
-            f"{cell.kind}/{cell.identity:.80}.{what} failed: {type_name}: {text}",
+            f"{cell.kind}/{cell.identity:.80}.{what} failed: {type_name}: {text}{group_details(reported)}",
             type_name=type_name,
             text=text,
             traceback=traceback,

@@ -21,7 +21,7 @@ class Outbid:
 
 
 class Bidder(Grain):
-    amounts: list[int] = []  # noqa: RUF012  what all activations were told
+    amounts: ClassVar[list[int]] = []  # what all activations were told
 
     @oneway
     async def outbid(self, amount: int) -> None:
@@ -32,7 +32,7 @@ class Busy(Grain):
     """Notes what it was told when it has time."""
 
     may_go_on = asyncio.Event()
-    notes: list[int] = []  # noqa: RUF012  of all activations
+    notes: ClassVar[list[int]] = []  # of all activations
 
     async def work(self) -> None:
         await self.may_go_on.wait()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from itertools import chain
-from typing import Any
+from typing import Any, ClassVar
 
 import pytest
 from structlog.testing import capture_logs
@@ -121,7 +121,7 @@ class Poller(Grain, kind="reader"):
     """Polls in a background task, and raises the errors in `failures`."""
 
     starts = polls = 0
-    failures: list[Exception] = []  # noqa: RUF012
+    failures: ClassVar[list[Exception]] = []
 
     async def on_started(self) -> None:
         Poller.starts += 1

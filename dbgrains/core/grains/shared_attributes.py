@@ -1,0 +1,45 @@
+"""Warns about `items: list[int] = []` on a grain class: it looks like a dataclass field, but the grains share it."""
+
+from __future__ import annotations
+
+import re
+import sys
+import warnings
+from collections import deque
+from types import FrameType
+from typing import Final
+
+from dbgrains.util.introspection import annotations_of
+
+_MUTABLE: Final = (list, dict, set, bytearray, deque)
+
+
+def warn_of_shared_attributes(cls: type) -> None:
+    """Warn about each mutable collection in the body of `cls`. Call it while the class is being defined."""
+    for name, value in list(vars(cls).items()):
+        kind = type(value)  # `isinstance` would evaluate a lazy proxy
+        if not issubclass(kind, _MUTABLE) or hasattr(kind, "__get__") or _is_shared_on_purpose(cls, name):
+            continue
+        text = (
+            f"{cls.__qualname__}.{name}: all grains of this class in a process share this {kind.__name__}. To give "
+            "each grain its own, declare a `State`, or assign it in `__init__`. To share it, annotate it as `ClassVar`"
+        )
+        frame = _defining_frame()
+        warnings.warn_explicit(text, UserWarning, frame.f_code.co_filename, frame.f_lineno, cls.__module__)
+
+
+def _is_shared_on_purpose(cls: type, name: str) -> bool:
+    """True for a constant, a declared class variable, and the special attributes of Python and libraries."""
+    if name.removeprefix(f"_{cls.__name__.lstrip('_')}__").isupper() or name.startswith("__"):
+        return True
+    # Annotations are compared as strings, because they may have names that are not defined yet.
+    annotations = (str(annotations_of(base).get(name)) for base in cls.__mro__)
+    return any(re.search(r"\b(ClassVar|Final)\b", annotation) for annotation in annotations)
+
+
+def _defining_frame() -> FrameType:
+    """The frame of the `class` statement, below the hooks of base classes and metaclasses."""
+    frame = sys._getframe(2)
+    while frame.f_back is not None and frame.f_code.co_name in ("__init_subclass__", "__new__"):
+        frame = frame.f_back
+    return frame
