@@ -1,4 +1,4 @@
-"""The Typer application. Each command is a function in a module of `commands/`, listed in `COMMANDS`."""
+"""The Typer application. Each command is a function in a module of `commands/`, listed in `GROUPS`."""
 
 from __future__ import annotations
 
@@ -17,32 +17,46 @@ from dbgrains.cli.options import address_options, with_address_options
 from dbgrains.cli.output import could_not_run, escape_unencodable_output
 from dbgrains.version import __version__
 
-COMMANDS: Final = {
-    "run": "commands.run_command:run",
-    "demo": "commands.demo_command:demo",
-    "members": "commands.cluster_commands:members",
-    "where": "commands.cluster_commands:where",
-    "why": "commands.why_command:why",
-    "top": "commands.top_command:top",
-    "events": "commands.events_command:events",
-    "dashboard": "commands.dashboard_command:dashboard",
-    "activations": "commands.cluster_commands:activations",
-    "find": "commands.find_command:find",
-    "call": "commands.call_command:call",
-    "reminders": "commands.reminder_commands:reminders",
-    "workflows": "commands.workflows_command:workflows",
-    "topics": "commands.topics_command:topics",
-    "end": "commands.end_command:end",
-    "forget": "commands.forget_command:forget",
-    "export": "commands.export_commands:export",
-    "import": "commands.export_commands:import_",
-    "drain": "commands.drain_command:drain",
-    "index": "commands.find_command:index",
-    "schema": "commands.schema_command:schema",
-    "bench": "commands.bench_command:bench",
-    "doctor": "doctor.command:doctor",
+GROUPS: Final = {
+    "Run and call": {
+        "run": "commands.run_command:run",
+        "call": "commands.call_command:call",
+        "demo": "commands.demo_command:demo",
+        "bench": "commands.bench_command:bench",
+    },
+    "Inspect": {
+        "members": "commands.cluster_commands:members",
+        "activations": "commands.cluster_commands:activations",
+        "where": "commands.cluster_commands:where",
+        "why": "commands.why_command:why",
+        "top": "commands.top_command:top",
+        "events": "commands.events_command:events",
+        "dashboard": "commands.dashboard_command:dashboard",
+        "doctor": "doctor.command:doctor",
+    },
+    "Background work": {
+        "jobs": "commands.reminder_commands:jobs",
+        "reminders": "commands.reminder_commands:reminders",
+        "workflows": "commands.workflows_command:workflows",
+        "topics": "commands.topics_command:topics",
+    },
+    "Stored data": {
+        "find": "commands.find_command:find",
+        "index": "commands.find_command:index",
+        "export": "commands.export_commands:export",
+        "import": "commands.export_commands:import_",
+        "forget": "commands.forget_command:forget",
+        "schema": "commands.schema_command:schema",
+    },
+    "Stop": {
+        "end": "commands.end_command:end",
+        "drain": "commands.drain_command:drain",
+    },
 }
-"""The module and function of each command, in help order."""
+"""The sections of `--help` in order, with the module and function of each command."""
+
+COMMANDS: Final = {name: group for group, commands in GROUPS.items() for name in commands}
+"""The group of each command."""
 
 _USAGE_ERROR: Final[Any] = typer.BadParameter.__base__
 """Base class of usage errors. Depending on the Typer version, it comes from Click or is private."""
@@ -91,6 +105,9 @@ class _Commands(TyperGroup):
 
     def get_params(self, ctx: Any) -> list[Any]:
         return [_as_flag(one) for one in super().get_params(ctx)]
+
+    def list_commands(self, ctx: Any) -> list[str]:
+        return list(self.commands)  # older versions of Typer would sort them, and with them the groups
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         try:
@@ -165,7 +182,8 @@ def application_for(arguments: Sequence[str]) -> typer.Typer:
     application.callback(help=_help_of(before_each_command))(before_each_command)
     names = [arguments[0]] if arguments and arguments[0] in COMMANDS else list(COMMANDS)
     for name in names:
-        file, _, function = COMMANDS[name].partition(":")
+        group = COMMANDS[name]
+        file, _, function = GROUPS[group][name].partition(":")
         command = getattr(importlib.import_module(f"dbgrains.cli.{file}"), function)
-        application.command(name, cls=_Command, help=_help_of(command))(command)
+        application.command(name, cls=_Command, help=_help_of(command), rich_help_panel=group)(command)
     return application

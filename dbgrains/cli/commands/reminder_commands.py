@@ -1,4 +1,4 @@
-"""`dbgrains reminders`: list scheduled and failed reminders, and retry or remove them."""
+"""`dbgrains jobs` and `dbgrains reminders`: list scheduled and failed entries, and retry or remove them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
-from typing import Annotated, Any
+from typing import Annotated, Any, Final, Literal
 from urllib.parse import unquote
 
 import typer
@@ -21,82 +21,108 @@ from dbgrains.reminders.schedule import from_us
 SHOWN: int = 100
 
 
-@inspects_cluster()
-def reminders(
-    address: Address,
-    failed: Annotated[bool, typer.Option("--failed", help="Show only entries with no attempts left.")] = False,
-    kind: Annotated[str, typer.Option("--kind", help="Only entries stored by, or sent to, this kind.")] = "",
-    limit: Annotated[int, typer.Option("--limit", min=0, help="Maximum number of entries; 0 for all.")] = SHOWN,
-    retry: Annotated[
-        str,
-        typer.Option(
-            "--retry",
-            metavar="KIND/ID NAME",
-            help="Retry one failed entry now and reset its attempts, such as 'subscription/ada renew'.",
-        ),
-    ] = "",
-    give_up: Annotated[
-        str,
-        typer.Option(
-            "--give-up",
-            metavar="KIND/ID NAME",
-            help="Remove one entry permanently. With a method as NAME, remove all outbox calls of that method.",
-        ),
-    ] = "",
-    give_up_all: Annotated[
-        bool,
-        typer.Option("--give-up-failed", help="Remove all failed entries, optionally of one --kind."),
-    ] = False,
-    retry_all: Annotated[
-        bool,
-        typer.Option("--retry-failed", help="Retry all failed entries without on_failure, optionally of one --kind."),
-    ] = False,
-    as_json: AsJson = False,
-) -> None:
-    """List, retry or remove reminders and jobs.
+Noun = Literal["reminder", "job"]
+"""The word for a command's entries. Jobs are stored as reminders, so "reminder" covers both."""
 
-    Failed entries come first, then the others by due time in UTC. A suspended job shows the signal that it waits for,
-    and its deadline as the due time.
+_HELP: Final = """{summary}
 
-    Exits with 1 if the list has failed entries, or if --retry or --give-up finds no such entry.
-    """
-    if retry:
-        asked = _parse_entry("--retry", retry)
-        found = carry_out(lambda: _retry(address, asked), as_json=as_json)
-        if as_json:
-            show_json({"kind": asked.kind, "identity": asked.identity, "name": asked.name, "found": found})
+Failed entries come first, then the others by due time in UTC. A suspended job shows the signal that it waits for,
+and its deadline as the due time.
+
+Exits with 1 if the list has failed entries, or if --retry or --give-up finds no such entry.
+"""
+
+
+def _command(noun: Noun, summary: str) -> Callable[..., None]:
+    """Create one of the two commands, which have the same options."""
+
+    def command(
+        address: Address,
+        failed: Annotated[bool, typer.Option("--failed", help="Show only entries with no attempts left.")] = False,
+        kind: Annotated[str, typer.Option("--kind", help="Only entries stored by, or sent to, this kind.")] = "",
+        limit: Annotated[int, typer.Option("--limit", min=0, help="Maximum number of entries; 0 for all.")] = SHOWN,
+        retry: Annotated[
+            str,
+            typer.Option(
+                "--retry",
+                metavar="KIND/ID NAME",
+                help="Retry one failed entry now and reset its attempts, such as 'subscription/ada renew'.",
+            ),
+        ] = "",
+        give_up: Annotated[
+            str,
+            typer.Option(
+                "--give-up",
+                metavar="KIND/ID NAME",
+                help="Remove one entry permanently. With a method as NAME, remove all outbox calls of that method.",
+            ),
+        ] = "",
+        give_up_all: Annotated[
+            bool,
+            typer.Option("--give-up-failed", help="Remove all failed entries, optionally of one --kind."),
+        ] = False,
+        retry_all: Annotated[
+            bool,
+            typer.Option(
+                "--retry-failed", help="Retry all failed entries without on_failure, optionally of one --kind."
+            ),
+        ] = False,
+        as_json: AsJson = False,
+    ) -> None:
+        if retry:
+            asked = _parse_entry("--retry", retry)
+            is_good = carry_out(lambda: _retry(address, asked), as_json=as_json)
+            _show_one(asked, "Retrying", f"failed {noun}", found=is_good, as_json=as_json)
+        elif give_up:
+            asked = _parse_entry("--give-up", give_up)
+            is_good = carry_out(lambda: _give_up(address, asked), as_json=as_json)
+            _show_one(asked, "Removed", noun, found=is_good, as_json=as_json)
+        elif retry_all or give_up_all:
+            _change_failed(address, noun, kind, retries=retry_all, as_json=as_json)
+            is_good = True
         else:
-            grain = f"{asked.kind}/{asked.identity}"
-            say(f"Retrying {asked.name!r} of {grain}." if found else f"{grain} has no failed reminder {asked.name!r}.")
-        sys.exit(EXIT_GOOD if found else EXIT_PROBLEM_FOUND)
-    if give_up:
-        asked = _parse_entry("--give-up", give_up)
-        found = carry_out(lambda: _give_up(address, asked), as_json=as_json)
-        if as_json:
-            show_json({"kind": asked.kind, "identity": asked.identity, "name": asked.name, "found": found})
-        else:
-            grain = f"{asked.kind}/{asked.identity}"
-            say(f"Removed {asked.name!r} of {grain}." if found else f"{grain} has no reminder {asked.name!r}.")
-        sys.exit(EXIT_GOOD if found else EXIT_PROBLEM_FOUND)
-    if retry_all or give_up_all:
-        request = RetryReminder if retry_all else partial(GiveUpReminder, if_failed=True)
-        done, handled = carry_out(lambda: _ask_about_failed(address, kind, request), as_json=as_json)
-        if as_json:
-            show_json([_as_json(row) for row in done])
-        else:
-            say(f"{'Retrying' if retry_all else 'Removed'} {counted(len(done), 'reminder')}.")
-        if handled:
-            note = (
-                f"Skipped {counted(len(handled), 'job')} whose on_failure handler has been stored: a retry could apply "
-                "work that the handler has undone. Remove such jobs with --give-up-failed, or force one with --retry."
-            )
-            typer.echo(note, err=as_json)
-        sys.exit(EXIT_GOOD)
-    rows = carry_out(lambda: _reminders(address, kind, limit, failed=failed), as_json=as_json)
+            rows = carry_out(lambda: _read(address, noun, kind, limit, failed=failed), as_json=as_json)
+            _show_list(address, noun, rows, as_json=as_json)
+            is_good = not any(row.failed for row in rows)
+        sys.exit(EXIT_GOOD if is_good else EXIT_PROBLEM_FOUND)
+
+    command.__doc__ = _HELP.format(summary=summary)
+    return inspects_cluster()(command)
+
+
+jobs = _command("job", "List, retry or remove jobs that are pending or have failed.")
+reminders = _command("reminder", "List, retry or remove reminders and jobs.")
+
+
+def _show_one(asked: RetryReminder, action: str, missing: str, *, found: bool, as_json: bool) -> None:
+    if as_json:
+        show_json({"kind": asked.kind, "identity": asked.identity, "name": asked.name, "found": found})
+    else:
+        grain = f"{asked.kind}/{asked.identity}"
+        say(f"{action} {asked.name!r} of {grain}." if found else f"{grain} has no {missing} {asked.name!r}.")
+
+
+def _change_failed(address: Address, noun: Noun, kind: str, *, retries: bool, as_json: bool) -> None:
+    """Retry or remove all failed entries."""
+    request = RetryReminder if retries else partial(GiveUpReminder, if_failed=True)
+    done, handled = carry_out(lambda: _ask_about_failed(address, noun, kind, request), as_json=as_json)
+    if as_json:
+        show_json([_as_json(row) for row in done])
+    else:
+        say(f"{'Retrying' if retries else 'Removed'} {counted(len(done), noun)}.")
+    if handled:
+        note = (
+            f"Skipped {counted(len(handled), 'job')} whose on_failure handler has been stored: a retry could apply "
+            "work that the handler has undone. Remove such jobs with --give-up-failed, or force one with --retry."
+        )
+        typer.echo(note, err=as_json)
+
+
+def _show_list(address: Address, noun: Noun, rows: list[ReminderRow], *, as_json: bool) -> None:
     if as_json:
         show_json([_as_json(row) for row in rows])
     else:
-        title = f"{counted(len(rows), 'reminder')} of {address.cluster}"
+        title = f"{counted(len(rows), noun)} of {address.cluster}"
         shown = table(title, "grain", "name", "method", "due (UTC)", "?schedule", "state")
         for row in rows:
             due = from_us(row.due_us).strftime("%Y-%m-%d %H:%M:%S")
@@ -105,7 +131,6 @@ def reminders(
         if any(row.failed for row in rows):
             say("To retry the failed entries, use --retry-failed, or --retry for one.")
             say("To remove them, use --give-up-failed, or --give-up for one.")
-    sys.exit(EXIT_PROBLEM_FOUND if any(row.failed for row in rows) else EXIT_GOOD)
 
 
 def _parse_entry(option: str, text: str) -> RetryReminder:
@@ -116,20 +141,20 @@ def _parse_entry(option: str, text: str) -> RetryReminder:
     return RetryReminder(unquote(kind), unquote(identity), name, even_if_handled=True)
 
 
-async def _reminders(address: Address, kind: str, limit: int, *, failed: bool) -> list[ReminderRow]:
+async def _read(address: Address, noun: Noun, kind: str, limit: int, *, failed: bool) -> list[ReminderRow]:
     async with observing(address) as observer:
-        found = await read_reminders(observer.cluster, kind, limit, failed=True)
+        found = await read_reminders(observer.cluster, kind, limit, failed=True, only_jobs=noun == "job")
         if not failed:
-            found += await read_reminders(observer.cluster, kind, limit, failed=False)
+            found += await read_reminders(observer.cluster, kind, limit, failed=False, only_jobs=noun == "job")
     return found[:limit] if limit else found
 
 
 async def _ask_about_failed(
-    address: Address, kind: str, request: Callable[[str, str, str], RetryReminder | GiveUpReminder]
+    address: Address, noun: Noun, kind: str, request: Callable[[str, str, str], RetryReminder | GiveUpReminder]
 ) -> tuple[list[ReminderRow], set[ReminderRow]]:
     """Returns the entries to which the question applied, and those that were skipped for their `on_failure`."""
     async with observing(address) as observer:
-        failed = await read_reminders(observer.cluster, kind, limit=0, failed=True)
+        failed = await read_reminders(observer.cluster, kind, limit=0, failed=True, only_jobs=noun == "job")
         done = await ask_about_failed(observer.cluster, failed, request)
     return done, {row for row in failed if row.is_handled}.difference(done)
 

@@ -25,12 +25,14 @@ from dbgrains.cli.observer import DEFAULT_REDIS_URL, REDIS_VARIABLE
 from dbgrains.cli.options import TransportName, use_transport
 from dbgrains.cli.program import load_cluster
 from dbgrains.cli.workers.cpu_limits import usable_cpus
+from dbgrains.cli.workers.ready_line import ReadyLine, ReadyReport
 from dbgrains.cli.workers.worker_health import WorkersHealthApp, serve_queries, serving_health
 from dbgrains.cli.workers.worker_processes import (
     EXIT_DRAINED,
     EXIT_NOT_LOADED,
     LOOPBACK,
     QUERY_SOCKET_VARIABLE,
+    READY_PIPE_VARIABLE,
     SUPERVISOR_PIPE_VARIABLE,
     WorkerProcesses,
 )
@@ -52,7 +54,12 @@ def run(
     workers: Annotated[str, typer.Option(metavar="N|auto", help="Member processes; auto is one per CPU.")] = "1",
     reload: Annotated[bool, typer.Option("--reload", help="Restart when a Python file changes.")] = False,
     dev: Annotated[bool, typer.Option("--dev", help="Start an embedded Redis if port 6379 is free.")] = False,
-    log_level: Annotated[str, typer.Option(help="debug, info, warning or error.")] = "info",
+    dev_port: Annotated[
+        int | None, typer.Option(min=1, max=65535, help="Start the Redis of --dev on this port, which must be free.")
+    ] = None,
+    log_level: Annotated[
+        str | None, typer.Option(help="debug, info (the default), warning or error. Without it, --dev is quiet.")
+    ] = None,
     transport: TransportName = None,
     health_port: Annotated[
         int | None, typer.Option(min=1, max=65535, help="Serve the health probes and metrics of all workers.")
@@ -68,21 +75,25 @@ def run(
     shutdown, 74 if that lost pending saves or on_stopping hooks, 69 if Redis or another server is unavailable at
     startup, and 78 for a configuration error.
     """
-    level = logging.getLevelNamesMapping().get(log_level.upper())
+    level = logging.getLevelNamesMapping().get("INFO" if log_level is None else log_level.upper())
     if level is None:
         raise typer.BadParameter(f"--log-level: got {log_level!r}; expected debug, info, warning or error")
     count = _worker_count(workers)
     health_address = None if health_port is None else (health_host, health_port)
     if data_dir is not None and not dev:
         raise typer.BadParameter("--data-dir holds the data of the embedded Redis; add --dev")
+    if dev_port is not None and not dev:
+        raise typer.BadParameter("--dev-port is the port of the embedded Redis; add --dev")
     try:
         use_transport(transport)
         needs_supervisor = count > 1 or workers == "auto" or reload or dev or health_address is not None
         if WORKER_VARIABLE not in os.environ and needs_supervisor:
-            redis = dev_server(DEFAULT_REDIS_URL, data_dir) if dev else None
-            code = asyncio.run(_supervise(program, count, log_level, health_address, reload=reload, redis=redis))
+            dev_mode = _dev_mode(program, dev_port, data_dir) if dev else None
+            code = asyncio.run(_supervise(program, count, log_level, health_address, reload=reload, dev=dev_mode))
         else:
             logging.basicConfig(level=level, format=LOG_FORMAT, datefmt="%H:%M:%S")
+            if dev and log_level is None:
+                logging.getLogger("dbgrains").setLevel(logging.WARNING)
             code = _run_worker(program) if WORKER_VARIABLE in os.environ else run_member(_load(program))
     except (DbgrainsError, RedisServerError) as error:
         print(f"dbgrains run {program}: {error}", file=sys.stderr)
@@ -120,7 +131,9 @@ def _frames_of_program(frames: TracebackType | None) -> TracebackType | None:
 
 def _run_worker(program: str) -> int:
     """Run a supervised member. The exit code lets the supervisor decide whether to replace it."""
-    listener, pipe = _inherited_listener(), _inherited_pipe()
+    listener, ready = _inherited_listener(), _inherited(READY_PIPE_VARIABLE)
+    # A supervisor of 0.5.0, still running after an upgrade, uses stdin as this pipe.
+    pipe = _inherited(SUPERVISOR_PIPE_VARIABLE) or sys.stdin.fileno()
     try:
         cluster = _load(program)
     except SystemExit as ending:  # also the application's own, as in sys.exit("REDIS_URL is not set")
@@ -135,32 +148,30 @@ def _run_worker(program: str) -> int:
         )
     if cluster.remote is not None:
         cluster.remote._spare_ports = processes - 1
-    code = run_member(cluster, until=lambda _: _serve_supervisor(cluster, listener, pipe), is_worker=True)
+    code = run_member(cluster, until=lambda _: _serve_supervisor(cluster, listener, pipe, ready), is_worker=True)
     return EXIT_DRAINED if code == EXIT_LEFT and cluster.asked_to_leave else code
 
 
-def _inherited_listener() -> socket.socket | None:
-    """Take the socket for health queries, if there is one, so that the application's subprocesses do not get it."""
-    if QUERY_SOCKET_VARIABLE not in os.environ:
+def _inherited(variable: str) -> int | None:
+    """Take a descriptor from the supervisor, if there is one, so that the application's subprocesses do not get it."""
+    if variable not in os.environ:
         return None
-    listener = socket.socket(fileno=int(os.environ.pop(QUERY_SOCKET_VARIABLE)))
-    listener.set_inheritable(False)
-    return listener
+    descriptor = int(os.environ.pop(variable))
+    os.set_inheritable(descriptor, False)
+    return descriptor
 
 
-def _inherited_pipe() -> int:
-    """Take the pipe that closes when the supervisor exits."""
-    if SUPERVISOR_PIPE_VARIABLE not in os.environ:  # a supervisor of 0.5.0, still running after an upgrade, uses stdin
-        return sys.stdin.fileno()
-    pipe = int(os.environ.pop(SUPERVISOR_PIPE_VARIABLE))
-    os.set_inheritable(pipe, False)
-    return pipe
+def _inherited_listener() -> socket.socket | None:
+    descriptor = _inherited(QUERY_SOCKET_VARIABLE)
+    return None if descriptor is None else socket.socket(fileno=descriptor)
 
 
-async def _serve_supervisor(cluster: Cluster, listener: socket.socket | None, pipe: int) -> None:
-    """Reply to health queries until the supervisor exits."""
+async def _serve_supervisor(cluster: Cluster, listener: socket.socket | None, pipe: int, ready: int | None) -> None:
+    """Report that the member has joined, and reply to health queries until the supervisor exits."""
     loop, is_closed = asyncio.get_running_loop(), asyncio.Event()
     with nullcontext() if listener is None else closing(await serve_queries(cluster, listener)):
+        if ready is not None:
+            ReadyReport.of(cluster).send(ready)
         loop.add_reader(pipe, is_closed.set)
         try:
             await is_closed.wait()
@@ -171,44 +182,63 @@ async def _serve_supervisor(cluster: Cluster, listener: socket.socket | None, pi
 async def _supervise(
     program: str,
     workers: int,
-    log_level: str,
+    log_level: str | None,
     health_address: tuple[str, int] | None,
     *,
     reload: bool,
-    redis: AbstractAsyncContextManager[None] | None,
+    dev: AbstractAsyncContextManager[ReadyLine] | None,
 ) -> int:
     """Run and supervise the members as child processes."""
     if reload:
         check_installed("--reload", "watchfiles", extra="cli")
     os.environ[WORKER_VARIABLE] = str(workers)
-    command = [sys.executable, "-m", "dbgrains", "run", program, "--log-level", log_level]
-    processes = WorkerProcesses(command, workers, reports_health=health_address is not None)
+    command = [sys.executable, "-m", "dbgrains", "run", program]
+    if log_level is not None:
+        command += ["--log-level", log_level]
     async with AsyncExitStack() as stack:
+        on_ready = None
+        if dev is not None:
+            command.append("--dev")  # in a worker, it only affects logging
+            on_ready = (await stack.enter_async_context(dev)).show
+        processes = WorkerProcesses(command, workers, reports_health=health_address is not None, on_ready=on_ready)
         if health_address is not None:
             await stack.enter_async_context(serving_health(WorkersHealthApp(processes.query_ports), *health_address))
-        if redis is not None:
-            await stack.enter_async_context(redis)
-            os.environ.setdefault(REDIS_VARIABLE, DEFAULT_REDIS_URL)
         return await processes.run(Path.cwd() if reload else None)
 
 
 @asynccontextmanager
-async def dev_server(url: str, data_dir: Path | None) -> AsyncGenerator[None]:
-    """Run a Redis at the local `url`, unless one is already running there."""
+async def _dev_mode(program: str, port: int | None, data_dir: Path | None) -> AsyncGenerator[ReadyLine]:
+    """Provide a Redis to the workers. An explicit `port` must be free, and takes precedence over the environment."""
+    if port is None:
+        url = DEFAULT_REDIS_URL
+        os.environ.setdefault(REDIS_VARIABLE, url)
+    else:
+        url = os.environ[REDIS_VARIABLE] = f"redis://localhost:{port}"
+        if _is_listening(url):
+            raise ConfigError(
+                f"--dev-port {port}: the port is in use; choose another one. To use a Redis that runs there, omit "
+                f"--dev and --dev-port, and set {REDIS_VARIABLE}={url}"
+            )
+    async with dev_server(url, data_dir) as data:
+        yield ReadyLine(program, url, data)
+
+
+@asynccontextmanager
+async def dev_server(url: str, data_dir: Path | None) -> AsyncGenerator[str]:
+    """Run a Redis at the local `url`, unless one is already running there. Yields a note on where its data is."""
     if _is_listening(url):
         if data_dir is not None:
             raise ConfigError(
-                f"--data-dir {data_dir}: a server is already running at {url}; stop it, or omit --data-dir to use it"
+                f"--data-dir {data_dir}: a server is already running at {url}; choose another port with --dev-port, "
+                "stop that server, or omit --data-dir to use it"
             )
-        print(f"Using the server at {url}.", file=sys.stderr)
-        yield
+        print(f"Using the server at {url}. To start a separate one, add --dev-port PORT.", file=sys.stderr)
+        yield "data in the existing server"
         return
     options = None if data_dir is None else _persistence(data_dir)
     # A cluster that finds its data from an earlier server still gets the quarantine: its members may have survived.
     async with EmbeddedRedis(port=urlsplit(url).port, options=options, skip_quarantine=True):
-        data = "lost when this command exits; --data-dir persists it" if data_dir is None else f"in {data_dir}"
-        print(f"Started a server at {url}. Its data is {data}.", file=sys.stderr)
-        yield
+        yield "temporary data" if data_dir is None else f"data in {data_dir}"
 
 
 def _persistence(data_dir: Path) -> Options:

@@ -16,9 +16,8 @@ import signal
 import socket
 import sys
 from asyncio.subprocess import DEVNULL, Process
-from collections.abc import Generator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
-from functools import partial
+from collections.abc import Callable, Generator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Final
 
@@ -37,6 +36,11 @@ QUERY_SOCKET_VARIABLE: Final = "DBGRAINS_WORKER_SOCKET"
 SUPERVISOR_PIPE_VARIABLE: Final = "DBGRAINS_WORKER_PIPE"
 """The descriptor of a pipe that closes when the supervisor exits. Nothing is written to it."""
 
+READY_PIPE_VARIABLE: Final = "DBGRAINS_WORKER_READY"
+"""The descriptor of a pipe to which a worker writes one report, after it has joined."""
+
+REPORT_BYTES_MAX: Final = 4096
+
 LOOPBACK: Final = "127.0.0.1"
 
 BACKOFF_FIRST_S: Final = 0.5
@@ -50,7 +54,17 @@ GROUP_EXIT_S: Final = 0.5
 
 
 class WorkerProcesses:
-    def __init__(self, command: Sequence[str], count: int, *, reports_health: bool) -> None:
+    def __init__(
+        self,
+        command: Sequence[str],
+        count: int,
+        *,
+        reports_health: bool,
+        on_ready: Callable[[int, bytes], None] | None = None,
+    ) -> None:
+        """`on_ready` gets the number of workers and the last one's report, each time that all have joined."""
+        self._on_ready = on_ready
+        self._ready: set[Process] = set()
         self.query_ports: dict[int, int | None] = dict.fromkeys(range(1, count + 1))
         """By worker number, the port for health queries, or None while it has none. Omits drained workers."""
         self._reports_health = reports_health
@@ -100,16 +114,47 @@ class WorkerProcesses:
         for process in self._running:
             _send(process, number)
 
-    async def _spawn(self, number: int, pipe: int) -> Process:
-        # Use a new session, so that Ctrl-C reaches only the supervisor, which forwards it.
-        spawn = partial(asyncio.create_subprocess_exec, *self._command, stdin=self._stdin, start_new_session=True)
-        environment = os.environ | {SUPERVISOR_PIPE_VARIABLE: str(pipe)}
-        if not self._reports_health:
-            return await spawn(pass_fds=[pipe], env=environment)
-        with socket.create_server((LOOPBACK, 0)) as listener:
-            self.query_ports[number] = listener.getsockname()[1]
-            descriptor = listener.fileno()
-            return await spawn(pass_fds=[pipe, descriptor], env=environment | {QUERY_SOCKET_VARIABLE: str(descriptor)})
+    async def _spawn(self, number: int, pipes: dict[str, int]) -> Process:
+        """Start a worker that inherits `pipes`. Each key is the environment variable that holds the descriptor."""
+        with ExitStack() as stack:
+            inherited = dict(pipes)
+            if self._reports_health:
+                listener = stack.enter_context(socket.create_server((LOOPBACK, 0)))
+                self.query_ports[number] = listener.getsockname()[1]
+                inherited[QUERY_SOCKET_VARIABLE] = listener.fileno()
+            return await asyncio.create_subprocess_exec(
+                *self._command,
+                stdin=self._stdin,
+                start_new_session=True,  # so that Ctrl-C reaches only the supervisor, which forwards it
+                pass_fds=list(inherited.values()),
+                env=os.environ | {name: str(descriptor) for name, descriptor in inherited.items()},
+            )
+
+    async def _run_once(self, number: int, pipe: int) -> tuple[Process, int]:
+        """Run a worker until it exits, and return it with its exit code."""
+        loop = asyncio.get_running_loop()
+        reports, their_end = os.pipe()
+        try:
+            process = await self._spawn(number, {SUPERVISOR_PIPE_VARIABLE: pipe, READY_PIPE_VARIABLE: their_end})
+            self._running.add(process)
+            if self._stopping.is_set():  # `_stop` ran during the spawn, so it has missed this process
+                _send(process, signal.SIGTERM)
+            loop.add_reader(reports, self._read_report, process, reports)
+            code = await process.wait()
+        finally:
+            loop.remove_reader(reports)
+            os.close(reports)
+            os.close(their_end)
+        self._running.discard(process)
+        self._ready.discard(process)
+        return process, code
+
+    def _read_report(self, process: Process, reports: int) -> None:
+        report = os.read(reports, REPORT_BYTES_MAX)
+        self._ready.add(process)
+        serving = len(self._ready - self._reloading)
+        if self._on_ready is not None and serving == len(self.query_ports) and not self._stopping.is_set():
+            self._on_ready(serving, report)
 
     async def _keep_running(self, number: int, pipe: int, *, reloads: bool) -> None:
         """Run one worker, and restart it as needed."""
@@ -117,12 +162,7 @@ class WorkerProcesses:
         is_replacement = False
         while not self._stopping.is_set():
             began_at = asyncio.get_running_loop().time()
-            process = await self._spawn(number, pipe)
-            self._running.add(process)
-            if self._stopping.is_set():  # `_stop` ran during the spawn, so it has missed this process
-                _send(process, signal.SIGTERM)
-            code = await process.wait()
-            self._running.discard(process)
+            process, code = await self._run_once(number, pipe)
             self.query_ports[number] = None
             self._changed.clear()
             if code not in (EXIT_LEFT, EXIT_DRAINED, EXIT_WORK_LOST):

@@ -21,11 +21,9 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(180)]
 
 COMMAND = """
-import fcntl, os, runpy, termios
-from dbgrains.cli.commands import run_command
+import fcntl, runpy, termios
 
 fcntl.ioctl(0, termios.TIOCSCTTY, 0)
-run_command.DEFAULT_REDIS_URL = os.environ["DBGRAINS_REDIS"]  # --dev must not use the machine's port 6379
 runpy.run_module("dbgrains", run_name="__main__")
 """
 
@@ -59,7 +57,7 @@ async def running_shop(folder, url, *options):
         stdin=theirs, stdout=theirs, stderr=theirs, start_new_session=True,
     )  # fmt: skip
     try:
-        await terminal.shows("hard fence enabled")
+        await terminal.shows("Ready: " if "--dev" in options else "hard fence enabled")
         async with Cluster("shop", redis=url, client=True) as client:
             cart = client.grain(Cart, "ada", timeout=10)
             await pid_of(cart)
@@ -111,8 +109,9 @@ async def test_member_continues_after_stop_beyond_its_lease(tmp_path, url, optio
 
 
 async def test_dev_gives_terminal_to_pdb_and_restores_it(tmp_path):
-    url = f"redis://127.0.0.1:{free_port()}"
-    async with running_shop(tmp_path, url, "--dev") as (process, terminal, cart):
+    port = str(free_port())
+    url = f"redis://127.0.0.1:{port}"
+    async with running_shop(tmp_path, url, "--dev", "--dev-port", port) as (process, terminal, cart):
         async with in_flight(cart.stop_at_breakpoint(21)):
             await terminal.shows("(Pdb)")
             terminal.type("print('twice', count * 2)\n")

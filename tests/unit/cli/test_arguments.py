@@ -246,3 +246,17 @@ def test_app_overrides_redis_env_except_for_data_commands(tmp_path, monkeypatch)
 
     assert "Give only one" not in run("members", "--program", program, DBGRAINS_REDIS=other).stderr
     assert "Give only one" in run("forget", "cart/ada", "--yes", "--program", program, DBGRAINS_REDIS=other).stderr
+
+
+def test_help_groups_commands():
+    output = run("--help").stdout
+
+    texts = ["Run and call", "│ run ", "Inspect", "│ members ", "Background work", "│ jobs ", "Stored data", "│ find "]
+    assert sorted(texts, key=output.index) == texts
+
+
+def test_dev_port_needs_dev():
+    result = run("run", "shop", "--dev-port", str(HELD.getsockname()[1]))
+
+    assert result.exit_code == EXIT_COULD_NOT_RUN
+    assert "add --dev" in result.stderr
